@@ -1,8 +1,10 @@
-"""Runs a node: hands it inputs, and executes the effects it returns. The same engine runs live and in the simulator.
+"""Runs a node: passes events to it, and executes the *effects* (requests for I/O) that it returns.
 
-The node decides, and the engine does I/O through its ports: clock, transport, workers, event log. It parses what peers
-sent, once, and turns each effect into one call on a port. A PeerError ends here as a named event; an InvariantError
-goes on to the caller. Messages of unknown kinds end here too, and those to and from older nodes are translated.
+The node only makes decisions. The engine does the I/O through four interfaces: a clock, a transport, workers and an
+event log. Live runs and the simulator use the same engine with different implementations of these interfaces.
+
+The engine also parses incoming messages, drops messages of unknown kinds, and translates messages to and from the
+format of older versions. It catches a PeerError and logs it as an event. An InvariantError propagates to the caller.
 """
 
 from __future__ import annotations
@@ -32,8 +34,8 @@ from gossip.protocol.node import Node
 from gossip.protocol.run_state.commands import SignatureCheckLimiter
 
 MODEL_PAYLOAD_KINDS = tuple(bytes([kind]) for kind in (PayloadKind.OFFER, PayloadKind.ANSWER, PayloadKind.FRAGMENT))
-# Rate limit per peer for messages of unknown kinds, each counted as at least UNKNOWN_BYTES_MIN. Any excess is reported
-# to `on_useless`. Otherwise an unknown kind would be a way to flood a node without being cut off.
+# Rate limit per peer for messages of unknown kinds. Each message counts as at least UNKNOWN_BYTES_MIN bytes. Messages
+# over the limit are reported to `on_useless`, so that a peer that floods us with them is disconnected.
 UNKNOWN_BYTES_PER_S = 8 << 20
 UNKNOWN_BYTES_MIN = 32 << 10
 
@@ -55,18 +57,18 @@ class Transport(Protocol):
 
 
 class Workers(Protocol):
-    """Executes effects on the model's parameters or the data's chunks. Results come back as inputs."""
+    """Executes the effects that work on model parameters or data files. Results reach the node later, as events."""
 
     def submit(self, effect: ev.Effect) -> None: ...
 
 
 def _is_rejection(effect: ev.Effect) -> bool:
-    """Return whether `effect` is only a log entry or a refusal, as for a payload that the node does not use."""
+    """Return whether `effect` is a log entry or a refusal, the only effects that an unwanted payload causes."""
     return isinstance(effect, ev.Emit) or (isinstance(effect, ev.Send) and isinstance(effect.message, Refusal))
 
 
 class Engine:
-    """One node and its ports. The caller runs the loop: it passes in events, and ticks when one is due."""
+    """Connects one node to its I/O. The caller runs the event loop: it passes in events and calls `tick_if_due`."""
 
     def __init__(
         self,
@@ -86,7 +88,7 @@ class Engine:
         encode: Callable[[Message], bytes] = wire.encode_message,
         decode: Callable[[bytes], Message] = wire.decode_message,
     ) -> None:
-        """Connect a node to its ports.
+        """Connect a node to the objects that do its I/O.
 
         Args:
             node: The protocol core.
@@ -96,17 +98,19 @@ class Engine:
             workers: Executes the effects that concern the model.
             ledger: Counts the bytes sent and received.
             observe: Receives every event for the log.
-            verify: Returns whether the swarm's owner signed a command. The default accepts none, as in a swarm without
-                an owner.
-            sign: Signs this node's statement of its partners' contributions.
-            data: Executes the effects that concern chunks, if the data set is downloaded during training.
-            shut_out: Closes the links to a peer and refuses new ones. By default they are closed each time it connects.
+            verify: Returns whether the swarm's owner signed a command. The default rejects every command, which suits a
+                swarm without an owner.
+            sign: Signs a `Thanks` message, in which this node certifies how much its peers have contributed.
+            data: Executes the effects that concern chunks (files of samples), if the data set is downloaded during
+                training.
+            shut_out: Disconnects a peer and refuses its future connections. By default, the peer is disconnected each
+                time it connects.
             on_useless: Called with the sender, a reason code and the wire size of every message that was not used.
             encode: Encodes control messages.
-            decode: Decodes control messages. Simulations of thousands of nodes pass a faster one.
+            decode: Decodes control messages. Simulations of thousands of nodes pass a faster decoder.
         """
         self.node = node
-        self.finished: str | None = None  # the reason, once the node is done
+        self.finished: str | None = None  # why the node has finished; None while it runs
         self.layout = 0  # 64-bit id of the parameter layout, mixed into the hash in model payloads
         self._spec_hash = spec_hash
         self._clock = clock
@@ -118,10 +122,11 @@ class Engine:
         self._encode = encode
         self._decode = decode
         self._checks = SignatureCheckLimiter()
-        self._unknown_traffic: dict[bytes, tuple[int, int]] = {}  # peer -> (second, bytes of unknown kinds in it)
-        self._deadline: float | None = None  # the node's next deadline; None after an input, which may have moved it
+        # For each peer: the current whole second, and the bytes of unknown messages received during that second.
+        self._unknown_traffic: dict[bytes, tuple[int, int]] = {}
+        self._deadline: float | None = None  # cache of `node.next_deadline()`, cleared by every input
         self._effect_handlers: dict[type, Callable[[Any], None]] = {
-            **dict.fromkeys(get_args(ev.Effect), workers.submit),  # the trainer takes all that is not named below
+            **dict.fromkeys(get_args(ev.Effect), workers.submit),  # the default for effects not listed below
             **dict.fromkeys(get_args(chunks.ChunkEffect), (data or workers).submit),
             ev.Dial: lambda e: transport.dial(e.peer, e.address, e.connect_s),
             ev.Punch: lambda e: transport.punch(e.peer, e.address, e.dials),
@@ -201,7 +206,10 @@ class Engine:
         self._execute_effects(effects)
 
     def _on_unknown(self, peer: bytes, wire_bytes: int) -> None:
-        """Ignore a message of a later version. Only the first one on a link is logged."""
+        """Ignore a message of unknown kind, presumably from a newer version.
+
+        Log only the first such message per link.
+        """
         if peer not in self._unknown_traffic:
             self._observe("message_ignored", {"peer": peer.hex()[:8], "why": "this version does not know its kind"})
         second = int(self._clock.now())
@@ -234,7 +242,7 @@ class Engine:
         raise PeerError("DECODE_FAILED", f"message of {len(frames)} frames, expected 1 or 2")
 
     def _check_signature(self, peer: bytes, command: Command, is_new: bool) -> None:
-        """Raises PeerError unless the owner signed `command`. One that would change nothing is not checked."""
+        """Raise PeerError unless the owner signed `command`. Skip the check if the command is not new."""
         if not is_new:
             return
         description = f"command {command.sequence}, {command.name!r}"
@@ -264,8 +272,8 @@ class Engine:
     def _hash_for(self, kind: bytes) -> bytes:
         """Return the experiment hash for the header of a payload whose kind is the byte `kind`.
 
-        For model payloads the hash changes with each rollback. So parameters from before the rollback are rejected,
-        whatever their sender's status claims.
+        For payloads that hold parameters, the hash changes each time the owner rolls the run back to a checkpoint.
+        Parameters from before the rollback are therefore rejected, even if their sender claims to have rolled back.
         """
         variant = self.node.membership.rolled_back ^ self.layout
         if not variant or kind not in MODEL_PAYLOAD_KINDS:

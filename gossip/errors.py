@@ -31,7 +31,7 @@ class GossipError(Exception):
     exit_status = 1
 
     def __str__(self) -> str:
-        """Return the message on one line. The middle of a very long one, such as a quoted value, is left out."""
+        """Return the message on one line. A very long message is shortened by omitting its middle."""
         text = super().__str__()
         if len(text) > TEXT_CHARS_MAX:
             text = f"{text[:KEPT_CHARS]} ... {text[-KEPT_CHARS:]}"
@@ -53,7 +53,7 @@ class MissingExtraError(GossipError):
 
 
 class DataError(GossipError):
-    """Training data is missing or not what its recipe says: the user can fetch or repair it."""
+    """Training data is missing or does not match its description: the user can download or repair it."""
 
 
 class DataWarning(UserWarning):
@@ -61,11 +61,11 @@ class DataWarning(UserWarning):
 
 
 class NetworkError(GossipError):
-    """A port, an address, a key file or a ticket does not work: the user can fix it."""
+    """A port, address, key file or ticket (the secret for joining a swarm) does not work: the user can fix it."""
 
 
 class PeerError(GossipError):
-    """A peer broke the protocol: drop the message, count it by `code`, carry on."""
+    """A peer violated the protocol. The node drops the message, counts the error by `code`, and continues."""
 
     def __init__(self, code: str, text: str) -> None:
         super().__init__(f"{code}: {text}")
@@ -77,7 +77,7 @@ class InvariantError(GossipError):
 
 
 def cause(error: Exception) -> str:
-    """Return the cause of `error` for the user, without the error number and the path, which the caller names."""
+    """Describe the cause of `error` for the user. Omit the errno and the path, since the caller adds the path."""
     advice = path_advice(str(error.filename)) if isinstance(error, OSError) and error.filename else ""
     return advice or getattr(error, "strerror", None) or str(error)
 

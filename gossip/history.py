@@ -1,7 +1,11 @@
 """Aggregates a run's event log (events.jsonl) into each node's state, metrics and outcome.
 
-Consoles, `gossip status`, the board, deployments and analysis all use this module, so that they agree. It imports only
-the standard library, because deployments send it to remote hosts as source.
+The console output, `gossip status`, the dashboard, deployments and analysis scripts all use this module, so that they
+show the same numbers. It imports only the standard library, because deployments send it to remote hosts as source.
+
+A *status* is an event with a node's current metrics, logged once a second. A *finding* is an event that warns the user
+of a problem. A node is *cut off* if it has lost its connection to the swarm. *Settling* is the phase after training in
+which the nodes average their models.
 """
 
 from __future__ import annotations
@@ -19,20 +23,21 @@ from typing import Any
 Event = dict[str, Any]
 
 OLDER_KEPT = 2  # rotated files that are kept beside events.jsonl
-COMPLETED = ("finished", "cut off")  # a node trained to the end of the run: with the swarm, or without a link to it
-GONE = ("left", "killed", "failed")  # it ended before the run was over
+COMPLETED = ("finished", "cut off")  # outcomes of a node that trained until the end of the run
+GONE = ("left", "killed", "failed")  # outcomes of a node that stopped before the end of the run
 ENDS = (*COMPLETED, *GONE)
 LATE_PROGRESS = 0.02  # a node that starts to train after this share of the run joined late; plots mark it
 RATE_WINDOW = 4  # number of recent statuses from which rates are computed
 NUMBERS = (int, float)
-REAL_TIME_MIN_S = 1e9  # events with earlier times are simulated: that clock begins at 0
+REAL_TIME_MIN_S = 1e9  # smaller timestamps come from the simulator, whose clock starts at 0
 SAMPLES_TOLERANCE = 0.05  # relative precision to which nodes agree on the swarm's sample count
 NAMES_SHOWN = 12  # class or node names listed in one line
 OWN_COPIES = "each member's own copy on its own samples, not the common model"
 
-# Events that only a living node writes.
+# Events that show that a node is running.
 SIGNS_OF_LIFE = ("started", "status", "ready", "training", "resumed", "paused", "settling")
-# The notable events that make up a run's timeline. KEPT_LONGEST are those that somebody has to act on.
+# The notable events that make up a run's timeline. The events in KEPT_LONGEST need the user's attention, so they are
+# dropped last when the timeline grows too long.
 MOMENTS = (
     "started", "training", "paused", "resumed", "settling", "killed", "finished", "failed", "finding", "command",
     "far_behind", "restored", "member_dead", "partition_suspected", "checkpoint_failed", "backup_failed", "disk_limit",
@@ -41,17 +46,19 @@ MOMENTS = (
 KEPT_LONGEST = ("finding", "command")
 MOMENTS_MAX = 400  # timeline events kept per run
 POINTS_MAX = 1_000  # points kept per curve
-# The fields that are kept of old statuses, to draw each node's curves.
+# The fields of earlier statuses that are kept to plot each node's curves.
 CURVE_FIELDS = ("t", "step", "samples", "bytes_sent", "bytes_received", "loss", "samples_per_s")
+# The fields of the last point of a node's evaluation curve. "looked_at" is the number of evaluated samples.
 FINAL_POINT_FIELDS = ("t", "node", "event", "accuracy", "looked_at", "step", "samples", "swarm_samples", "bytes_sent")
 
 # Most lines of a long run are `status` events, one per node and second. A file of up to WHOLE_BYTES is parsed
-# completely. Of a longer one, only the notable events and about STATUSES_READ statuses are parsed.
+# completely. In a longer file, only the notable events and about STATUSES_READ statuses are parsed.
 WHOLE_BYTES = 8 << 20
 STATUSES_READ = 6_000
-TAIL_BYTES = 256 << 10  # the end of a long file is always parsed completely: some seconds of a large swarm
-# If only the current state is wanted, the part before that end is read even more sparsely: each node's state changes,
-# and this many statuses, for metrics that later statuses lack.
+# This many bytes at the end of a file are always parsed. A large swarm logs that much in a few seconds.
+TAIL_BYTES = 256 << 10
+# If only the current state is wanted, even less is parsed before the last TAIL_BYTES: each node's state changes, and
+# this many statuses. These statuses supply metrics that are missing from later statuses.
 SUMMARY_STATUSES = 600
 
 
@@ -61,36 +68,36 @@ def _lines_with(*names: str) -> re.Pattern[bytes]:
 
 _NOTABLE_LINES = _lines_with(*MOMENTS, "evaluated", "metrics", "ready", "link_up", "link_down")
 _STATE_CHANGE_LINES = _lines_with(*(name for name in SIGNS_OF_LIFE if name != "status"), *ENDS, "restored")
-# Events after which a node reports no new metrics, so its last status before them is read too.
+# After these events a node reports no new metrics, so the status just before such an event is always parsed.
 _LAST_EVENT_MARKERS = tuple(f'"event":"{name}"'.encode() for name in ("killed", "failed", "paused"))
 
 
 @dataclass(slots=True)
 class NodeHistory:
-    """The history of one node. Times are those of its events, in seconds.
+    """The history of one node. Times are event timestamps, in seconds.
 
     A metric keeps its last measured value. Metrics that were never measured are absent.
     """
 
     name: str
     shard: int = 0
-    began_at: float = 0.0  # its latest start
+    began_at: float = 0.0  # when the node last started
     curve_max: int = RATE_WINDOW  # `statuses` is thinned evenly to between this many and twice as many entries
     key: str = ""  # the key prefix by which peers refer to it
     address: str = ""
     phase: str = "started"
     heard_at: float = 0.0
     metrics: Event = field(default_factory=dict)  # the latest value of each metric
-    status: Event = field(default_factory=dict)  # the last one
+    status: Event = field(default_factory=dict)  # the latest `status` event
     statuses: list[Event] = field(default_factory=list)  # reduced to CURVE_FIELDS
     points: list[Event] = field(default_factory=list)  # evaluations, and metrics that a job has printed
     links: set[str] = field(default_factory=set)  # the key prefixes of its neighbours
-    relayed: set[str] = field(default_factory=set)  # the links that a meeting point relays
-    is_late: bool = False  # it joined a run under way
+    relayed: set[str] = field(default_factory=set)  # neighbours that are connected through a relay
+    is_late: bool = False  # whether the node joined a run that was already in progress
     joined_at: float | None = None  # when it started to train
     ended_at: float | None = None
     end: str = ""  # one of ENDS; "" while it runs
-    why: str = ""  # the reason, where it failed
+    why: str = ""  # the reason for a failure
     result: Event | None = None  # its `finished` event
 
     @property
@@ -113,14 +120,14 @@ class NodeHistory:
         at = event["t"]
         self.heard_at = max(self.heard_at, at)
         if self.end and name in SIGNS_OF_LIFE:
-            if self.ended_at is None or at <= self.ended_at:  # an event from before its end that was logged late
+            if self.ended_at is None or at <= self.ended_at:  # the event predates the node's end, but was logged late
                 return
             self._begin(at)
         match name:
             case "started":
                 self.key = event.get("key", "")
                 self.address = event.get("address", "")
-                if at > self.began_at:  # otherwise it is the copy with which a rotated file begins
+                if at > self.began_at:  # otherwise this is a duplicate that log rotation has written
                     self._begin(at)
             case "status":
                 self._on_status(drop_unmeasured(event))
@@ -162,7 +169,7 @@ class NodeHistory:
 
     def _on_status(self, status: Event) -> None:
         has_trained = status.get("samples_per_s") and status.get("step", 0) > self.status.get("step", 0)
-        if status.get("loss") == 0 and not has_trained:  # versions before 0.3.0 wrote 0 where nothing was trained
+        if status.get("loss") == 0 and not has_trained:  # versions before 0.3.0 logged a loss of 0 when idle
             del status["loss"]
         self.phase = status.get("phase", self.phase)
         self.status = status
@@ -177,7 +184,7 @@ class NodeHistory:
         self.result = result
         self.metrics |= result | {"step": result.get("steps", self.metrics.get("step", 0))}
         if result_accuracy(result) is None:
-            self.metrics.pop("accuracy", None)  # it belongs to an earlier model
+            self.metrics.pop("accuracy", None)  # the stored accuracy was measured on an earlier model
         loss = {"held_out_loss": result["held_out_loss"]} if "held_out_loss" in result else {}
         if loss or result_accuracy(result) is not None:
             self._on_point({key: self.metrics[key] for key in FINAL_POINT_FIELDS if key in self.metrics} | loss)
@@ -202,9 +209,10 @@ def has_model(result: Event) -> bool:
 def result_accuracy(result: Event) -> float | None:
     """Return a node's accuracy or a swarm's mean accuracy; None if it was not measured or the model is untrained."""
     is_untrained = result.get("steps") == 0 and not has_model(result)
-    return (
-        None if is_untrained else drop_unmeasured(result).get("accuracy_mean", drop_unmeasured(result).get("accuracy"))
-    )
+    if is_untrained:
+        return None
+    measured = drop_unmeasured(result)
+    return measured.get("accuracy_mean", measured.get("accuracy"))
 
 
 def accuracy_note(figures: Event) -> str:
@@ -227,7 +235,10 @@ def cut_off_note(figures: Event) -> str:
 
 
 def _own_data_note(figures: Event) -> str:
-    """Return a caveat on what the accuracy does not cover if members have their own data, or else ""."""
+    """Return a caveat if the accuracy covers only some classes or only a member's local model, or else "".
+
+    This happens in swarms in which each member evaluates on its own private data.
+    """
     kind = figures.get("accuracy_of")
     untested = figures.get("untested")
     if kind == "own_copies":
@@ -259,13 +270,14 @@ def drop_unmeasured(event: Event) -> Event:
     for name in ("accuracy", "accuracy_mean", "loss", "held_out_loss"):
         if name in cleaned and (not isinstance(cleaned[name], NUMBERS) or (cleaned[name] < 0 and name == "accuracy")):
             del cleaned[name]
-    if cleaned.get("looked_at") == 0:  # no samples were evaluated: a user's loop reports its training loss here
+    # No samples were evaluated, so `held_out_loss` is really the training loss of a user's PyTorch loop.
+    if cleaned.get("looked_at") == 0:
         cleaned.pop("held_out_loss", None)
     return cleaned
 
 
 def _append(events: list[Event], event: Event, limit: int) -> None:
-    """Append an event. At twice the limit, drop every second one, so that the curve keeps its shape."""
+    """Append an event. When the list reaches twice `limit`, drop every second event to downsample the curve."""
     events.append(event)
     if len(events) >= 2 * limit:
         del events[1:-1:2]
@@ -283,7 +295,7 @@ FIGURES: dict[str, Callable[[list[float]], float]] = {
 
 
 class RunHistory:
-    """The history of a run's nodes. Call `update` to read what is new in its events.jsonl, or give it each event."""
+    """The history of all nodes of a run. Feed it with `update`, which reads events.jsonl, or with `on_event`."""
 
     def __init__(self, path: Path, only_present: bool = False) -> None:
         """Start with an empty history.
@@ -298,7 +310,7 @@ class RunHistory:
         self._reset()
 
     def _reset(self) -> None:
-        self._read_offsets: dict[int, int] = {}  # by inode: up to which byte a file was read
+        self._read_offsets: dict[int, int] = {}  # inode of a log file -> number of bytes already read
         self.nodes: dict[str, NodeHistory] = {}
         self.moments: list[Event] = []  # the timeline of notable events
         self.first = self.last = 0.0  # times of the first and the last event
@@ -307,7 +319,10 @@ class RunHistory:
 
     @property
     def metrics(self) -> dict[str, float]:
-        """The swarm's latest metrics, or those that a job printed. Departed nodes count only if all have departed."""
+        """The latest metrics, combined over the nodes. They include metrics that a user's job has printed.
+
+        Nodes that stopped early are excluded, unless all nodes stopped early.
+        """
         nodes = [node.metrics for node in self.nodes.values() if node.end not in GONE]
         nodes = nodes or [node.metrics for node in self.nodes.values()]
         metrics = {}
@@ -333,16 +348,18 @@ class RunHistory:
         return "; ".join(filter(None, (note, _own_data_note(nodes[0].metrics))))
 
     def progress(self, samples: float, planned_samples: float | None) -> float | None:
-        """Return the progress, from 0 to 1, of a run that has ended or is silent; None if it is unknown.
+        """Return the progress, from 0 to 1, of a run that has ended or stopped logging; None if it is unknown.
 
-        The latest status, up to a second older than the end, has both a sample count and a progress. Their ratio is the
-        run's actual length, which differs from the planned one if the owner changed it or a time limit applied.
+        The latest status can be up to a second out of date, so the progress is recomputed from `samples`. Dividing the
+        sample count in that status by its progress gives the run's actual length in samples. The actual length differs
+        from the planned length if the owner changed it or a time limit applied.
 
         Args:
             samples: The samples trained on by all nodes.
             planned_samples: The run's length according to the experiment.
         """
-        statuses = [node.status for node in self.nodes.values()]  # a newcomer's may lack the swarm's count
+        # A node that has just joined may not report `swarm_samples` yet.
+        statuses = [node.status for node in self.nodes.values()]
         latest = max(statuses, key=lambda status: (status.get("swarm_samples", 0), status.get("t", 0.0)), default={})
         share = latest.get("progress")
         swarm_samples = latest.get("swarm_samples")
@@ -373,13 +390,11 @@ class RunHistory:
             self._add_to_timeline(event)
 
     def _add_to_timeline(self, event: Event) -> None:
-        """Add an event to the timeline. If that is too long, drop every second event, sparing KEPT_LONGEST."""
+        """Add an event to the timeline. If the timeline is too long, drop every second event not in KEPT_LONGEST."""
         self.moments.append(event)
         if len(self.moments) >= 2 * MOMENTS_MAX:
-            droppable = [index for index, entry in enumerate(self.moments) if entry["event"] not in KEPT_LONGEST][
-                1:-1:2
-            ]
-            dropped = set(droppable or range(1, len(self.moments) - 1, 2))
+            unimportant = [index for index, entry in enumerate(self.moments) if entry["event"] not in KEPT_LONGEST]
+            dropped = set(unimportant[1:-1:2] or range(1, len(self.moments) - 1, 2))
             self.moments[:] = [entry for index, entry in enumerate(self.moments) if index not in dropped]
 
     def _on_line(self, line: bytes) -> None:
@@ -404,7 +419,7 @@ class RunHistory:
         stats = [file.stat() for file in files]
         old_offsets = [self._read_offsets.get(stat.st_ino, -1) for stat in stats]
         if max(old_offsets) < 0 or any(stat.st_size < end for stat, end in zip(stats, old_offsets, strict=True)):
-            self._reset()  # the run began anew
+            self._reset()  # the log was replaced or truncated, so this is a new run
         offsets = {}
         for file, stat in zip(files, stats, strict=True):
             start = self._read_offsets.get(stat.st_ino, 0)
@@ -451,7 +466,7 @@ def _sample_lines(
 ) -> Iterator[bytes]:
     """Yield the lines between two offsets that match `pattern`, and a sample of the statuses, in file order.
 
-    The sample is evenly spaced. It also has each node's last status before it was killed, failed or paused.
+    The statuses are evenly spaced. Each node's last status before it was killed, failed or paused is included too.
     """
     positions = set(range(start, end, max(1, (end - start) // status_count)))
     for match in pattern.finditer(data, start, end):
@@ -464,7 +479,10 @@ def _sample_lines(
 
 
 def _drop_superseded_statuses(lines: list[bytes]) -> Iterable[bytes]:
-    """Keep only each node's last status, and earlier ones with metrics that it lacks. Other lines all stay."""
+    """Drop the status lines that a later status of the same node makes redundant. Keep all other lines.
+
+    An earlier status is kept if it differs from the later statuses in whether it has a loss or an accuracy.
+    """
     result = []
     seen = set()
     for line in reversed(lines):

@@ -27,11 +27,11 @@ Observer = Callable[[str, dict[str, Any]], None]
 
 
 class Console(Protocol):
-    """Shows a run as it happens, to a person at a terminal or to the launcher at the other end of a pipe."""
+    """Displays a run's progress, either on a terminal or through a pipe to the parent process."""
 
     def say(self, line: str) -> None: ...
     def on_ticket(self, ticket: str) -> None:
-        """Others can join with `ticket` from now on. It works like a password, so no event contains it."""
+        """Show the ticket with which other nodes can join. A ticket works like a password, so it is never logged."""
 
     def on_event(self, event: Event) -> None: ...
     def on_warm_up(self, done: int, total: int, name: str) -> None: ...
@@ -46,13 +46,14 @@ class Silent:
     def on_warm_up(self, done: int, total: int, name: str) -> None: ...
 
 
-# Lines written per second for events of one name. A busy node mixes hundreds of times a second, and a stranger could
-# cause an event for every byte sent to us: gigabytes a day. Events that are left out are counted.
+# Maximum number of lines per second for events of the same name. A busy node averages with peers hundreds of times a
+# second, and an attacker could cause an event for every byte sent to us. Without a limit, the log could grow by
+# gigabytes a day. Omitted events are counted.
 EVENTS_PER_S_MAX = 10
 
 
-# Size at which an events.jsonl is replaced by a new one. Ten kinds of event at ten lines a second are some 100 MB a
-# day, so the last days take 192 MB at most.
+# Size at which events.jsonl is rotated. Ten kinds of event at ten lines a second produce about 100 MB a day. The
+# current file and the two rotated files together take at most 192 MB.
 FILE_BYTES_MAX = 64 * 2**20
 
 
@@ -70,7 +71,11 @@ class EventFile:
     """
 
     def __init__(self, path: Path, bytes_max: int = FILE_BYTES_MAX) -> None:
-        """Append to `path`, on a new line: a killed process may have left half a line. Raises OSError."""
+        """Open `path` for appending. If a killed process left an incomplete last line, start a new line.
+
+        Raises:
+            OSError: If the file cannot be opened.
+        """
         self._path = path
         self._bytes_max = bytes_max
         self._started: dict[str, str] = {}  # the latest `started` line of each node
@@ -106,12 +111,13 @@ class EventFile:
         self._file.close()
         full = self._path.with_suffix(".full")
         try:
-            self._path.replace(full)  # first, so that no older file is lost if this fails
+            self._path.replace(full)  # rename the current file first, so that no older file is lost on failure
             older = older_files(self._path)
             for old, new in zip(older, [*older[1:], full], strict=True):  # the oldest is replaced first
                 if new.exists():
                     new.replace(old)
-        except PermissionError:  # on Windows, while another program has one open: the next event tries again
+        # Windows cannot rename a file that another program has open. The next write tries the rotation again.
+        except PermissionError:
             if full.exists():
                 replace_file(full, self._path)
             return
@@ -123,9 +129,10 @@ class EventFile:
 
 
 class EventLog:
-    """Writes events as lines, each flushed at once, so that the log of a killed node is complete.
+    """Writes one line per event and flushes it immediately, so that the log of a killed node is complete.
 
-    At most EVENTS_PER_S_MAX lines of one name a second are written; the next one says in `left_out` how many were not.
+    At most EVENTS_PER_S_MAX events of the same name are written per second. The next written event of that name gives
+    the number of omitted events in its `left_out` field.
 
     A full disk does not stop training: the first failed write is reported on the console. Events that cannot be written
     are dropped, and counted in `dropped`.
@@ -138,7 +145,7 @@ class EventLog:
         self._console = console
         self.dropped = 0
         self._second = 0
-        self._written: Counter[str] = Counter()  # in this second, by name
+        self._written: Counter[str] = Counter()  # event name -> number of events in the current second
         self._left_out: Counter[str] = Counter()
 
     def __call__(self, name: str, fields: dict[str, Any]) -> None:

@@ -1,4 +1,4 @@
-"""The peer-to-peer protocol as pure code: inputs in, effects out.
+"""The peer-to-peer protocol as state machines that take events and return *effects* (requests for I/O).
 
 Standard library only. Nothing here reads a clock, opens a socket, starts a thread or holds an array.
 """

@@ -1,9 +1,13 @@
 """Keeps a member without peers from overfitting the common model to its own data.
 
-With non-IID data, a few hundred steps without exchanges make a model forget the others' classes. So a member with its
-own data trains only while other members are present. It notices a crash seconds late, and then reverts the steps made
-since its last exchanges. A node with a non-IID shard of a common data set completes its run, and reverts those steps if
-it is still alone at the end. Nothing is reverted with IID data, or in a user's own loop, which owns its model.
+The *common model* is the model that the members share by averaging in pairs (*exchanges*). With non-IID data, a few
+hundred steps without exchanges make a model forget the classes of the other members. There are three cases:
+
+- A member with a private data set trains only while another member is online. It takes some seconds to notice that the
+  last peer has crashed, so the member then reverts the steps that it has made since its last exchanges.
+- A node with a non-IID shard of a shared data set keeps training. If it is still alone at the end of the run, it
+  reverts the steps since its last exchanges.
+- Nothing is reverted with IID shards, or if the user's own PyTorch loop manages the model.
 """
 
 from __future__ import annotations
@@ -16,9 +20,11 @@ from gossip.protocol.interface.messages import Phase
 from gossip.protocol.members.membership import Membership
 from gossip.protocol.settings import NodeSettings
 
-ALONE_S = 600.0  # how long a member waits for another one to come back
+ALONE_S = 600.0  # how long a member without peers waits for a peer to return
 ENDED_WITHIN_S = 60.0  # members that ended their run more than this long before our last exchange are disregarded
-CUT_OFF_S = 1.0  # a member that leaves after this long without an exchange may have been alone without knowing it
+# If a member leaves and its last exchange is older than this, it reverts its latest steps, because it may have lost its
+# peers without noticing.
+CUT_OFF_S = 1.0
 
 
 class SoloTrainingGuard:
@@ -30,11 +36,11 @@ class SoloTrainingGuard:
         self._has_own_data = settings.has_local_holdout
         self._owns_model = not settings.has_own_optimizer
         self._is_non_iid = False
-        # Track whether our model includes other members' training. A node with a shard may have been started to train
-        # by itself, so in that case only an exchange sets the flag.
+        # Track whether our model includes other members' training. A node with a shard may be meant to train alone, so
+        # for such a node the flag is set only by its first exchange.
         has_joined_or_resumed = bool(settings.seeds) or (settings.resumed is not None and settings.resumed.steps > 0)
         self._has_common_model = self._has_own_data and has_joined_or_resumed
-        self.averaged_at = -math.inf  # the last exchange that changed our model
+        self.averaged_at = -math.inf  # when an exchange last changed our model
         self._alone_since: float | None = None  # when the last other member left or died
 
     @property
@@ -48,7 +54,7 @@ class SoloTrainingGuard:
 
     @property
     def _is_alone(self) -> bool:
-        """Whether there is nobody to train with. A paused member counts, since it resumes once it hears of us."""
+        """Whether no peer can train with us. A paused peer counts as available, since it resumes when we appear."""
         if not self.guards_model:
             return self._has_own_data and not self._membership.reachable_count
         if self._membership.cut_off_from:
@@ -57,12 +63,12 @@ class SoloTrainingGuard:
 
     @property
     def have_others_ended(self) -> bool:
-        """Whether all possible partners have ended the run. It is then over regardless of our own clock."""
+        """Whether all possible partners have ended the run. If so, we stop too, even if our progress is below 1."""
         ended = filter(has_ended, (self._members[key] for key in self._members.ending_members))
         return any(member.heard_at > self.averaged_at - ENDED_WITHIN_S for member in ended) and self._is_alone
 
     def on_steps(self, report: ev.StepsDone) -> None:
-        if not self._is_alone:  # without exchanges, the trainer cannot measure heterogeneity
+        if not self._is_alone:  # the trainer needs exchanges to detect non-IID data
             self._is_non_iid = report.is_non_iid
 
     def on_averaged(self, now: float) -> None:
@@ -71,7 +77,7 @@ class SoloTrainingGuard:
         self.averaged_at = now
 
     def on_stall(self, seconds: float) -> None:
-        """Excludes a suspension of this process from the waiting time, since nobody could reconnect meanwhile."""
+        """Excludes `seconds` of process suspension from the waiting time, since no peer could connect meanwhile."""
         if self._alone_since is not None:
             self._alone_since += seconds
 

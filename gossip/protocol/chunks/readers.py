@@ -1,9 +1,11 @@
-"""Assigns each chunk of a data set to one living member, its reader, without a coordinator.
+"""Assigns each chunk (file of samples) of a data set to one live member, its *reader*, without a coordinator.
 
-Weighted rendezvous hashing (Thaler and Ravishankar 1998; with weights: Schindelhauer and Schomaker 2005). For each
-chunk every member draws a waiting time from its key, exponentially distributed with its weight as the rate, and the
-shortest wins. So each gets its share of the chunks, and all members that know of the same others find the same readers.
-A join or a death moves only the chunks that the newcomer wins or that the dead one had.
+The method is weighted rendezvous hashing (Thaler and Ravishankar 1998; with weights: Schindelhauer and Schomaker 2005).
+Each pair of a member's key and a chunk is hashed to a "waiting time", which is exponentially distributed with the
+member's weight as the rate. The member with the shortest time becomes the chunk's reader.
+
+Each member thus gets chunks in proportion to its weight, and nodes with the same member list compute the same
+assignment. When a member joins or dies, only the chunks that it gains or loses are reassigned.
 """
 
 from __future__ import annotations
@@ -18,7 +20,8 @@ from gossip.protocol.interface.events import Effect, Emit
 from gossip.protocol.members.member import is_trained
 from gossip.protocol.members.membership import Membership
 
-SPEED_TOLERANCE = 0.75  # log2 of the change in speed that is not reported, because each new report moves chunks
+# A new speed is reported only if its log2 has changed by more than this, because each report reassigns chunks.
+SPEED_TOLERANCE = 0.75
 _MASK = 2**64 - 1
 
 
@@ -38,7 +41,7 @@ class ChunkAssignment:
 
     Attributes:
         own: Bit set of the chunks whose reader is this node.
-        wanted: Bit set of the chunks that it needs: those it trains on, and all held-out ones.
+        wanted: Bit set of the chunks that this node needs: its training chunks and all held-out chunks.
     """
 
     def __init__(self, membership: Membership, count: int, train_chunk_count: int, are_divided: bool) -> None:
@@ -80,11 +83,11 @@ class ChunkAssignment:
         return [AssignChunks(tuple(assigned)), Emit("chunks_dealt", {"chunks": len(assigned), "readers": len(speeds)})]
 
     def likely_to_have(self, chunk: int) -> tuple[bytes, bytes]:
-        """Return the chunk's reader, and its reader if this node were absent. b"" stands for no member."""
+        """Return the chunk's reader, and the member that would be the reader without this node (b"" if none)."""
         return self.readers.reader_of(chunk), self.readers.reader_without(chunk, self._membership.key)
 
 
-Dealing = ChunkAssignment  # its name up to version 0.3.0
+Dealing = ChunkAssignment  # alias for the name that the class had up to version 0.3.0
 
 
 class Readers:
@@ -109,7 +112,7 @@ class Readers:
         return True
 
     def reader_of(self, chunk: int) -> bytes:
-        """Return the key of the chunk's reader; b"" where there is no member."""
+        """Return the key of the chunk's reader, or b"" if there are no members."""
         return self._winners[chunk][1]
 
     def reader_without(self, chunk: int, key: bytes) -> bytes:
@@ -118,7 +121,7 @@ class Readers:
         return min(self._waits(others, chunk), default=(math.inf, b""))[1]
 
     def read_by(self, key: bytes, chunks: Iterable[int]) -> list[int]:
-        """Return which of `chunks` a member reads. It gets at least one, even if others win all of them."""
+        """Return the `chunks` assigned to member `key`. If it has none, return the chunk with its shortest wait."""
         chunks = list(chunks)
         won = [chunk for chunk in chunks if self._winners[chunk][1] == key]
         return won or sorted(chunks, key=lambda chunk: next(self._waits([key], chunk)))[:1]

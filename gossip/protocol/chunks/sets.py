@@ -21,7 +21,10 @@ def iter_chunks(chunks: int) -> Iterator[int]:
 
 
 def random_chunk(chunks: int, rng: random.Random) -> int:
-    """Return a random chunk of a non-empty bit set: the first at or after a random index, so not uniformly."""
+    """Return a random chunk of a non-empty bit set.
+
+    This picks a random index and returns the first chunk at or after it, so the choice is not uniform.
+    """
     start = rng.randrange(chunks.bit_length())
     remaining = chunks >> start << start or chunks
     return (remaining & -remaining).bit_length() - 1  # index of the lowest set bit

@@ -1,10 +1,12 @@
-"""Spreads the samples that members share on purpose, in swarms where all other data stay on their owners' machines.
+"""Distributes the few samples that members choose to share, in swarms whose other data stay private.
 
-A few samples of each class for everybody are the best remedy where members hold non-IID data (Zhao et al., "Federated
-Learning with Non-IID Data", 2018, arXiv:1806.00582). A member's shared samples are serialised into one *parcel*,
-identified by its digest. Every node serves the parcels that it has, so they reach members without a link to the owner.
+Giving every member a few samples of each class is the best remedy for non-IID data (Zhao et al., "Federated Learning
+with Non-IID Data", 2018, arXiv:1806.00582). A member's shared samples are serialised into one *parcel*, identified by
+its digest. Every node serves all parcels that it has, so a parcel also reaches members that are not connected to its
+owner.
 
-Parcels pass through here unread. They are few and small, and stay in memory.
+This module treats parcels as opaque bytes. They are few and small, so they stay in memory. Methods do no I/O. They
+return *effects*, such as messages to send, which the caller executes.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from gossip.protocol.interface.events import Effect, Emit, Send, SendPayload, Ta
 from gossip.protocol.interface.messages import DIGEST_BYTES, PIECE_BYTES, SHARED_BYTES_MAX, SHARED_MAX
 
 ALL_BYTES_MAX = 4 * SHARED_BYTES_MAX  # total size of the parcels that a node accepts
-REQUEST_TIMEOUT_S = 3.0  # a busy member does not answer, and is asked again later
+REQUEST_TIMEOUT_S = 3.0  # a busy peer ignores requests, so the download is retried after this long
 
 
 def parcel_digest(parcel: bytes) -> bytes:
@@ -42,7 +44,7 @@ class SharedSamples:
 
         Args:
             parcels: The initial parcels, such as this node's own.
-            incarnation: This node's incarnation, for payload headers.
+            incarnation: A number that distinguishes this start of the node from earlier starts, for payload headers.
             is_private: Whether the first parcel holds this node's differentially private per-class sums.
         """
         self._incarnation = incarnation
@@ -54,7 +56,7 @@ class SharedSamples:
         self._sums_digests: dict[bytes, bytes] = {}  # peer -> digest of the parcel with its class sums
 
     def class_sums(self, members: Iterable[bytes]) -> list[bytes]:
-        """Return the parcels with class sums: ours, and at most one for each of `members`."""
+        """Return the parcels with per-class sums: this node's parcel, and at most one parcel for each of `members`."""
         digests = [self._own_sums_digest, *map(self._sums_digests.get, members)]
         return [parcel for digest, parcel in sorted(self._parcels.items()) if digest in digests]
 

@@ -1,14 +1,17 @@
 """Downloads the chunks of the data set that this node needs, from members and web servers, and serves them to others.
 
-A node needs the chunks that it trains on (readers.py) and all held-out ones. Several chunks download at once, each from
-one source at a time. A chunk is neither used nor served until it is complete and its SHA-256 is verified. A member that
-sends a damaged chunk is not asked again.
+A *chunk* is a file of samples, and is sent in *pieces* of one message each. A node needs the chunks that it trains on
+(readers.py) and all held-out chunks. Several chunks download in parallel, each from one source at a time. A chunk is
+neither used nor served until it is complete and its SHA-256 is verified. A member that sends a damaged chunk is not
+asked again.
 
-Members are asked first. A chunk that no neighbour has is fetched from the web only by its reader, the node to which it
-is assigned. So a server sends the data set about once, however many nodes want all of it.
+A node first asks its *neighbours*, the members to which it is connected. If no neighbour has a chunk, only the chunk's
+*reader*, the node to which it is assigned, fetches it from the web. A web server therefore sends the data set about
+once, regardless of the number of nodes.
 
-Exchanges have priority: while they wait for bandwidth, chunks are served at a low rate. Sets of chunks are integers
-with one bit per chunk (sets.py).
+Model averaging has priority: while it waits for bandwidth, chunks are served at a low rate. Sets of chunks are integers
+with one bit per chunk (sets.py). Methods do no I/O. They return *effects*, such as messages to send, which the caller
+executes.
 """
 
 from __future__ import annotations
@@ -34,21 +37,21 @@ from gossip.protocol.interface.events import Effect, Emit, Send, SendPayload
 from gossip.protocol.interface.messages import PIECE_BYTES, Header, PayloadKind
 from gossip.protocol.members.membership import Membership
 
-CHECK_EVERY_S = 1.0  # time between two checks of the member table and for late sources
-INCOMING_MAX = 4  # chunks from members at the same time, one from each
-DOWNLOADS_MAX = 3  # chunks from web servers at the same time
-WINDOW = 8  # open requests for pieces of one chunk: 256 kB in a round trip
-SERVING_MAX = 32  # pieces being read for others, of 32 kB each
-THROTTLED_INTERVAL_S = 0.5  # time between two pieces while exchanges wait for the connection: 64 kB/s
-PIECE_TIMEOUT_S = 15.0  # timeout for a source's next piece: 1 mbit/s needs 1 s
+CHECK_EVERY_S = 1.0  # interval at which chunks are reassigned and timeouts are checked
+INCOMING_MAX = 4  # maximum number of parallel chunk downloads from members, at most one per member
+DOWNLOADS_MAX = 3  # maximum number of parallel chunk downloads from web servers
+WINDOW = 8  # maximum number of pending piece requests per chunk, which allows 256 kB per round trip
+SERVING_MAX = 32  # maximum number of 32 kB pieces being read from disk for peers
+THROTTLED_INTERVAL_S = 0.5  # minimum time between served pieces while our connection is busy; gives 64 kB/s
+PIECE_TIMEOUT_S = 15.0  # timeout for a source's next piece; even at 1 Mbit/s a piece arrives within 1 s
 # Wait before a source that refused or was late is asked again: doubles each time, up to the maximum.
 BACKOFF_FIRST_S = 0.25
 BACKOFF_MAX_S = 10.0
 WEB_BACKOFF_MAX_S = 60.0
-STARVED_S = 20.0  # if nothing arrives for this long, chunks assigned to others are fetched from the web too
-DISK_PAUSE_S = 30.0  # wait after a chunk could not be written
+STARVED_S = 20.0  # if nothing arrives for this long, we also fetch other readers' chunks from the web
+DISK_PAUSE_S = 30.0  # downloads pause for this long after a failed write to disk
 WEB = b""  # used in place of a member's key when the source is a web server
-SOURCES_TO_DIAL = 2  # members dialed at once to get chunks that no neighbour has
+SOURCES_TO_DIAL = 2  # how many members are dialed in parallel to get chunks that no neighbour has
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,10 +60,10 @@ class ChunkSettings:
 
     sizes: tuple[int, ...]  # bytes per chunk; training chunks first, then the held-out ones
     train_chunk_count: int  # number of training chunks
-    are_divided: bool = True  # living members divide them; else every node trains on all
+    are_divided: bool = True  # whether members divide the training chunks; if not, every node trains on all chunks
     has_urls: bool = False
-    held: Collection[int] = ()
-    # Chunk -> bytes of it that an earlier process has stored.
+    held: Collection[int] = ()  # indices of the complete chunks on this machine
+    # For each incomplete chunk, the number of bytes that were downloaded before a restart.
     partial_bytes: dict[int, int] = field(default_factory=dict)
     disk_bytes: float = math.inf  # disk quota for chunks
 
@@ -73,14 +76,14 @@ class _Incoming:
     """A chunk that is arriving from a member."""
 
     peer: bytes
-    next_offset: int  # of the next request
+    next_offset: int  # byte offset of the next piece to request
     progress_at: float
-    open: dict[int, int] = field(default_factory=dict)  # number of a request -> offset
+    open: dict[int, int] = field(default_factory=dict)  # pending requests: request id -> byte offset
 
 
 @dataclass(slots=True)
 class _Source:
-    """A linked member, or the web: what it has, and when it may be asked."""
+    """A neighbour or the web as a source of chunks: the chunks that it holds, and its retry back-off."""
 
     held: int = 0
     backoff: Backoff = field(default_factory=lambda: Backoff(BACKOFF_FIRST_S))
@@ -109,7 +112,7 @@ class ChunkTransfer:
         self._served_at = -math.inf
         self._number = rng.getrandbits(31) if settings.sizes else 0
         self._check_at = 0.0 if settings.sizes else math.inf
-        self._arrived_at = -math.inf  # when the last piece or chunk came; at first, when we began to ask
+        self._arrived_at = -math.inf  # when data last arrived; initially the time of the first tick
         self._pause_until = -math.inf  # nothing is asked for after a failure of our own disk
         self._is_full = False
 
@@ -121,7 +124,7 @@ class ChunkTransfer:
     def next_deadline(self) -> float:
         return self._check_at
 
-    # -- Needs ---------------------------------------------------------------------------------------
+    # -- Periodic checks -----------------------------------------------------------------------------
 
     def on_tick(self, now: float, linked: Iterable[bytes]) -> list[Effect]:
         if now < self._check_at:
@@ -204,7 +207,7 @@ class ChunkTransfer:
         size = self._settings.sizes[chunk]
         if len(body) != min(PIECE_BYTES, size - offset):
             return self._abandon_source(chunk, "a piece has the wrong size", now)
-        if offset != self._stored.get(chunk, 0):  # the one before was lost: ask again from there
+        if offset != self._stored.get(chunk, 0):  # an earlier piece was lost, so request again from the gap
             incoming.open.clear()
             incoming.next_offset = self._stored.get(chunk, 0)
             return self._request_pieces(chunk, incoming)
@@ -346,7 +349,7 @@ class ChunkTransfer:
     def _make_room(self, chunk: int, effects: list[Effect]) -> bool:
         """Free disk space for `chunk`, and return whether it fits. Deletions are appended to `effects`.
 
-        A chunk is deleted only if its reader has a copy, since the reader keeps it.
+        A chunk is deleted only if its reader has a copy. A reader keeps its chunks, so the chunk remains available.
         """
         sizes = self._settings.sizes
         limit_bytes = self._settings.disk_bytes

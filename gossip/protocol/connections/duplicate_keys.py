@@ -1,7 +1,8 @@
 """Detects two processes that run with the same key file.
 
-A new connection with a peer's key replaces the old one. A node that restarts does that once. Two processes with one key
-replace each other again and again, whenever either of them dials. Only their peers can see it.
+A key identifies a node, so a new connection with a peer's key replaces that peer's old connection. After a restart,
+this happens once. If two processes share a key, it happens every time either process reconnects. The two processes
+cannot detect this themselves, but their peers can.
 """
 
 from __future__ import annotations
@@ -10,15 +11,17 @@ from collections import deque
 
 from gossip.protocol.interface.events import Effect, Emit
 
-REPLACED_MAX = 3  # warn at this many replaced links within WITHIN_S: restarts and bad networks cause fewer
+# Warn if a peer's connection is replaced this many times within WITHIN_S. Restarts and unreliable networks cause fewer
+# replacements.
+REPLACED_MAX = 3
 WITHIN_S = 60.0
 WARNING_INTERVAL_S = 600.0
-REMEMBERED_MAX = 64
+REMEMBERED_MAX = 64  # number of recent replacements that are stored, over all peers
 ADVICE = "two processes use one key file; give each its own --key"
 
 
 class DuplicateKeys:
-    """Counts how often a link of each peer was replaced by a newer one of the same key."""
+    """Counts how often each peer's connection (link) is replaced by a new connection with the same key."""
 
     def __init__(self) -> None:
         self._replacements: deque[tuple[bytes, float]] = deque(maxlen=REMEMBERED_MAX)

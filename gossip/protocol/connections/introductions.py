@@ -1,10 +1,13 @@
 """Opens links between members behind NAT: a common neighbour introduces them, and both use TCP hole punching.
 
-A node asks its neighbours whom they can introduce (`Neighbours`), and chooses among those, so the swarm's size does not
-matter. The introducer sends each end the source address that it observes for the other, never a self-reported one. Both
-then connect at once, which opens a way through most routers (TCP simultaneous open; Ford et al. 2005). An introducer
-with an open port sees nodes on its own LAN at private addresses. To outsiders it reports its own public IP address with
-that node's source port, which most routers preserve.
+A *neighbour* is a peer to which a node has a connection (a *link*). A node asks its neighbours which members they can
+introduce (`Neighbours`) and chooses from these lists, so the cost does not grow with the size of the swarm. The
+introducer sends each of the two nodes the source address that it observes for the other node, never a self-reported
+address. Both nodes then connect simultaneously, which gets through most routers (TCP simultaneous open; Ford et al.
+2005).
+
+A publicly reachable introducer sees nodes on its own LAN at private addresses. When it introduces such a node to a node
+outside the LAN, it reports its own public IP address with the LAN node's source port, which most routers preserve.
 
 An introduction makes its receiver connect to an address chosen by another member. So introductions are rate-limited,
 per introducer and in total, and addresses are filtered as in reachability.py. links.py decides which links are wanted.
@@ -36,22 +39,22 @@ from gossip.protocol.members.member import LINKS_FEW
 from gossip.protocol.members.membership import Membership
 
 ANSWER_WITHIN_S = 2.0  # timeout of a request to a neighbour
-# Wait before a neighbour is asked for its list again, while links are wanted: doubles each time, up to the maximum.
+# Minimum time between requests for a neighbour's list of members. It doubles after each request, up to the maximum.
 LIST_FIRST_S = 1.0
 LIST_MAX_S = 30.0
 # Wait after a failed attempt to reach a peer: doubles each time, up to the maximum.
 RETRY_FIRST_S = 5.0
 RETRY_MAX_S = 600.0
-ATTEMPTS_MAX = 4  # concurrent introductions requested by this node
+ATTEMPTS_MAX = 4  # maximum number of pending introductions that this node has requested
 # After this many failures in a row our own router is the likely cause, so we ask only once per THROTTLED_INTERVAL_S.
 FAILURES_IN_A_ROW = 12
 THROTTLED_INTERVAL_S = 30.0
-PUNCHES_MAX = 8  # concurrent hole punches
-# Rate limits on introductions. A newcomer gets all its links, 16 at most, through its first neighbour.
+PUNCHES_MAX = 8  # maximum number of concurrent hole punches
+# Rate limits on introductions. They allow a joining node to get all its links (up to 16) through one neighbour.
 LIMIT_S = 60.0  # the window in which introductions are counted
-FROM_ONE_MAX = 24  # accepted from one introducer
-FOLLOWED_MAX = 48  # accepted in total
-FOR_ONE_MAX = 24  # made for one requester
+FROM_ONE_MAX = 24  # maximum number of introductions that we accept from one introducer
+FOLLOWED_MAX = 48  # maximum number of introductions that we accept in total
+FOR_ONE_MAX = 24  # maximum number of introductions that we make for one requester
 PUBLIC_IPV4 = network_scope("192.0.2.1:1")
 PRIVATE_IPV4 = network_scope("192.168.0.1:1")
 
@@ -62,14 +65,14 @@ IntroductionMessage = msg.NeighboursRequest | msg.Neighbours | msg.IntroductionR
 class _Neighbour:
     """A directly linked peer that supports introductions."""
 
-    seen: str  # IP:PORT of its end of the link
+    seen: str  # the neighbour's IP:PORT, as we observe it on the link
     ip: Ip
     scope: Scope
-    is_listening_port: bool  # we have dialed it, so `seen` is not the port from which it connects
+    is_listening_port: bool  # whether we dialed the neighbour, and so see its listening port and not its source port
     listed: tuple[bytes, ...] = ()  # members to which it can introduce us
-    at_our_ip: tuple[bytes, ...] = ()
+    at_our_ip: tuple[bytes, ...] = ()  # members that the neighbour sees at the same IP address as us
     answer_due_at: float = -math.inf  # deadline of our pending request for its neighbour list
-    list_backoff: Backoff = field(default_factory=lambda: Backoff(LIST_FIRST_S))  # between requests for its list
+    list_backoff: Backoff = field(default_factory=lambda: Backoff(LIST_FIRST_S))  # spaces our list requests
 
 
 @dataclass(slots=True)
@@ -78,8 +81,8 @@ class _Attempt:
 
     introducer: bytes
     until: float
-    is_ours: bool  # we have asked for it
-    address: str = ""  # where we punch; "" until the introduction has come
+    is_ours: bool  # whether this node requested the introduction
+    address: str = ""  # the address to hole-punch to; "" until the introduction arrives
 
 
 class _RateCounter:
@@ -98,7 +101,7 @@ class _RateCounter:
 
 
 class Introductions:
-    """Requests introductions, makes them for neighbours, and follows (acts on) those that it receives."""
+    """Requests introductions, makes introductions for neighbours, and acts on received introductions."""
 
     def __init__(self, membership: Membership, rng: random.Random, own_addresses: Callable[[], str]) -> None:
         self._membership = membership
@@ -117,6 +120,7 @@ class Introductions:
 
     @property
     def under_way(self) -> int:
+        """The number of introductions in progress."""
         return len(self._attempts)
 
     @property
@@ -128,7 +132,7 @@ class Introductions:
         return peer in self._attempts
 
     def is_punch_unlikely(self, peer: bytes) -> bool:
-        """Return whether our last attempt to reach `peer` failed, or the last ATTEMPTS_MAX attempts all did."""
+        """Return whether our last attempt to reach `peer` failed, or our last ATTEMPTS_MAX attempts all failed."""
         return peer in self._failed or self._failures_in_a_row >= ATTEMPTS_MAX
 
     def is_punching(self, peer: bytes, address: str) -> bool:
@@ -143,14 +147,21 @@ class Introductions:
         return any(peer in neighbour.at_our_ip for neighbour in self._neighbours.values())
 
     def is_unlisted(self, peer: bytes, now: float) -> bool:
-        """Return whether all neighbours were asked for their lists and none named `peer`, even at our IP address."""
+        """Return whether no neighbour lists `peer`, either as introducible or as sharing our IP address.
+
+        Return False while a neighbour has not been asked yet, or its answer is pending.
+        """
         neighbours = (neighbour for key, neighbour in self._neighbours.items() if self._membership.is_alive(key))
         if any(neighbour.list_backoff.until == -math.inf or now < neighbour.answer_due_at for neighbour in neighbours):
             return False
         return peer not in self._attempts and peer not in self.listed() and not self.shares_our_router(peer)
 
     def may_reach(self, peer: bytes, now: float) -> bool:
-        """Return whether an introduction to `peer` may still come: none has failed, and a neighbour may list it."""
+        """Return whether an introduction to `peer` may still succeed.
+
+        That is so if an attempt is in progress, or if no attempt has failed and a neighbour lists `peer` or has yet to
+        send its list.
+        """
         if peer in self._attempts:
             return True
         if peer in self._failed or now < self._next_request_at:
@@ -192,7 +203,7 @@ class Introductions:
         return [effect for peer in overdue for effect in self.on_failed(peer, now)]
 
     def on_failed(self, peer: bytes, now: float) -> list[Effect]:
-        """The attempt to reach `peer` has ended without a link: back off."""
+        """Record that the attempt to reach `peer` failed, and delay the next attempt."""
         attempt = self._attempts.pop(peer)
         members = self._membership.members
         self._failed.setdefault(peer, Backoff(RETRY_FIRST_S)).fail(now, RETRY_MAX_S)
@@ -204,7 +215,11 @@ class Introductions:
         return [Emit("punch_failed", {"peer": peer.hex()[:8], "address": attempt.address})]
 
     def on_message(self, peer: bytes, message: IntroductionMessage, now: float) -> list[Effect]:
-        """Handle an introduction message. Clients may request introductions too, but only members may make them."""
+        """Handle an introduction message.
+
+        Only members may introduce nodes. A client, such as a command-line tool that does not join the swarm, may
+        request introductions.
+        """
         if peer not in self._neighbours:
             return [Send(peer, msg.Neighbours())] if isinstance(message, msg.NeighboursRequest) else []
         match message:
@@ -234,7 +249,7 @@ class Introductions:
     def draw(self, is_wanted: Callable[[bytes], bool], now: float) -> list[bytes]:
         """Return the wanted members to which we could be introduced now, in random order.
 
-        Those with few links come last, since they may be the ones that cannot punch.
+        Members with few links come last, because having few links suggests that their router prevents hole punching.
         """
         if not self._may_ask(now):
             return []
@@ -246,7 +261,7 @@ class Introductions:
         return sorted(candidates, key=lambda peer: (peer in self._failed, members[peer].status.links <= LINKS_FEW))
 
     def ask_for(self, peer: bytes, now: float) -> list[Effect]:
-        """Ask for an introduction to `peer`, if a neighbour lists it and no back-off or limit holds."""
+        """Request an introduction to `peer`, if a neighbour lists it and the back-off and rate limits allow it."""
         if not self._is_due(peer, now) or not self._may_ask(now):
             return []
         common_neighbours = [key for key, neighbour in self._neighbours.items() if peer in neighbour.listed]
@@ -322,8 +337,9 @@ class Introductions:
         self._membership.late_refutations.has_routers = True
         requester = self._neighbours[asker]
         target = self._neighbours[wanted]
-        # An end that we see at its listening port is dialed there. Otherwise the lower key dials, so that the roles are
-        # the same if both ends ask at once. A client accepts no links, so it always dials.
+        # Decide which of the two nodes dials. If we know a node's listening port, the other node dials that port.
+        # Otherwise the node with the lower key dials, so that the roles are the same if both nodes request the
+        # introduction simultaneously. A client accepts no connections, so it always dials.
         is_client = asker not in self._membership.members
         dials = is_client or target.is_listening_port or (not requester.is_listening_port and asker < wanted)
         return [
@@ -331,13 +347,13 @@ class Introductions:
             Send(asker, msg.Introduction(wanted, self._address_for(requester, target), dials)),
         ]
 
-    # -- Following -----------------------------------------------------------------------------------
+    # -- Acting on received introductions ------------------------------------------------------------
 
     def _follow(self, introducer: bytes, message: msg.Introduction, now: float) -> list[Effect]:
         peer = message.peer
         attempt = self._attempts.get(peer)
         if peer in self._linked or (attempt is not None and attempt.address):
-            return []  # both ends have asked
+            return []  # a duplicate, because both nodes requested the introduction
         fields = {"peer": peer.hex()[:8], "address": message.address, "by": introducer.hex()[:8]}
         if refusal := self._refusal_code(introducer, message, now):
             return [Emit("introduction_refused", fields | {"code": refusal})]

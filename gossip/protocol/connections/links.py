@@ -1,15 +1,17 @@
-"""The neighbour list: keeps 8 to 16 links to other members open, and replaces one now and then.
+"""Keeps 8 to 16 *links* (connections) to other members open, and periodically replaces one link (*rotation*).
 
-Probes and exchanges use these links. A new connection is expensive (a CURVE handshake moves about 1 kB), so a node
-keeps a few and replaces them slowly; over time that still mixes models like random peers. This module knows peers and
-addresses, not sockets: dialing is an effect, and a link exists once LinkUp has come.
+Failure detection and model averaging use these links. A new connection is expensive (a CURVE handshake transfers about
+1 kB), so a node keeps a few links and replaces them slowly. Over time, models still mix as well as with random peers.
+This module does no I/O: it returns a `Dial` effect for the caller to execute, and a link exists once `LinkUp` arrives.
 
-A link that is closed on purpose is announced first (Parting), because one that ends unannounced is taken for a crash.
-Lost peers, that is seeds and members declared dead, are dialed again without end, with exponential back-off. Members
-that were lost together are dialed twice a second for ten minutes (network_partition.py).
+Before a node closes a link, it sends `Parting`, because the peer would otherwise suspect a crash. *Lost peers* are
+members that were declared dead, and absent *seeds* (the members whose addresses a node is given at startup). They are
+redialed indefinitely, with exponential back-off. If several members are lost at the same time, they are dialed twice a
+second for ten minutes (network_partition.py).
 
-A member that cannot be dialed is reached by an introduction (introductions.py). It is dialed through a meeting point
-only if that fails, because the meeting point may have to relay the link.
+A member behind NAT is reached by an *introduction*: a common neighbour helps both nodes with hole punching
+(introductions.py). Only if that fails is the member dialed through a *meeting point*, a public host that may have to
+relay all traffic of the link.
 """
 
 from __future__ import annotations
@@ -35,19 +37,19 @@ from gossip.protocol.members.membership import Member, Membership
 
 __all__ = ["LINKS_MAX", "LINKS_WANTED", "Links"]
 
-ROTATE_EVERY_S = 30.0  # on average
+ROTATE_EVERY_S = 30.0  # mean time between two rotations
 CHECK_EVERY_S = 0.5  # time between two checks whether to dial or to close a link
-# Of two nodes that can reach each other, the one with the lower key dials; the other waits this long before it dials
-# too. Without that rule every pair of a small swarm opens two connections. A node with fewer than LINKS_FEW links does
-# not wait: a newcomer needs a second donor.
+# If two nodes can reach each other, the node with the lower key dials first, and the other node waits this long.
+# Without this rule, every pair in a small swarm would open two connections. A node with fewer than LINKS_FEW links does
+# not wait, because a joining node needs a second member to download the model from.
 GRACE_S = 2.0
-DIAL_CANDIDATES = 64  # candidates for a dial, drawn at random from a larger swarm's members
+DIAL_CANDIDATES = 64  # size of the random sample of members from which peers to dial are chosen
 # Wait before a peer is dialed again after a failure: doubles each time, up to the maximum.
 RETRY_FIRST_S = 0.5
 RETRY_MAX_S = 30.0
 LOST_EVERY_S = 2.0  # time between two dials to lost peers, however many there are
-RESEED_EVERY_S = 180.0  # wait between dials to a seed that left: it may be started again, and has to be found
-# Timeout of the TCP connection where there is another address to try, or the same one is dialed again soon.
+RESEED_EVERY_S = 180.0  # time between dials to a seed that has left, in case the seed is restarted
+# A short TCP connect timeout, used if the peer has another address to try or will be redialed soon.
 CONNECT_QUICKLY_S = 1.0
 # A repeated refusal by the same peer is logged again only after this long.
 REFUSAL_LOG_INTERVAL_S = 600.0
@@ -59,7 +61,7 @@ NOT_FOUND_CODES = ("UNREACHABLE", "NO_HANDSHAKE")  # nothing answers at the addr
 class _Retry(Backoff):
     """Back-off of one peer."""
 
-    failures: int = 0  # failed dials so far: selects the address that is next
+    failures: int = 0  # number of failed dials, which selects the next address to try
 
 
 @dataclass(slots=True)
@@ -68,7 +70,7 @@ class _LoggedRefusal:
 
     code: str
     at: float
-    repeats: int = 0  # the same refusals since then, not logged
+    repeats: int = 0  # number of identical refusals since then, which were not logged
 
 
 class Links:
@@ -78,10 +80,9 @@ class Links:
         self._membership = membership
         self._rng = rng
         self.up: dict[bytes, float] = {}  # peer -> when the link opened; without links that we have closed
-        self.protected_peers: Callable[[], list[bytes]] = (
-            list  # returns the peers in a model download, whose links are kept
-        )
-        self._routes: dict[bytes, Route] = {}  # of open links
+        # Returns the peers that are downloading the model from us or serving it to us. Their links are kept open.
+        self.protected_peers: Callable[[], list[bytes]] = list
+        self._routes: dict[bytes, Route] = {}  # whether each open link is dialed, hole-punched or relayed
         self._parting: dict[bytes, None] = {}  # peers that have announced the end of their link
         self._seeds: dict[bytes, str] = {}
         self._dialing: dict[bytes, str] = {}  # peer -> the address being dialed
@@ -92,10 +93,11 @@ class Links:
         self.reachability = Reachability(membership, rng)
         self.introductions = Introductions(membership, rng, lambda: self.reachability.addresses)
         self._failed: dict[bytes, set[str]] = {}  # member -> its addresses at which our dials have failed
-        self._full_until: dict[bytes, float] = {}  # peers that have closed our link to make room
+        # Peers that closed our link because they had too many links, with the time until which we avoid them.
+        self._full_until: dict[bytes, float] = {}
         self._last_peer: bytes | None = None  # the peer whose link ended last
         self._replacement: bytes | None = None  # once the link to this peer is up, rotation closes an old one
-        self._rotates_by_introduction = False  # a replacement is still to be asked for
+        self._rotates_by_introduction = False  # whether the current rotation still has to request an introduction
         self._logged_refusals: dict[tuple[bytes, str], _LoggedRefusal] = {}
         self._rotate_at: float | None = None
         self._next_check_at = 0.0
@@ -119,25 +121,28 @@ class Links:
         return self._next_check_at
 
     def check_soon(self, now: float) -> None:
-        """Members have changed: check at the next tick instead of after CHECK_EVERY_S."""
+        """Check the links at the next tick instead of after CHECK_EVERY_S. Call this when the member list changes."""
         self._next_check_at = min(self._next_check_at, now)
 
     def on_members(self, peer: bytes, updates: Iterable[Update], now: float) -> None:
-        """`peer` sent its member list. If it was asked because of a split, dial lost members that are alive there."""
+        """Handle a member list from `peer`.
+
+        If we requested the list because the swarm seemed split, redial the lost members that `peer` reports as alive.
+        """
         for lost in self._split_detection.on_members(peer, updates):
             self._retry.pop(lost, None)
             self._next_lost_at = now
         self.check_soon(now)
 
     def dial_seed(self, peer: bytes, address: str) -> list[Effect]:
-        """Dial a seed that a ticket names; it need not be a known member."""
+        """Dial a seed, which need not be in the member table yet."""
         if peer == self._membership.key:
-            return []  # our own ticket
+            return []  # this node is itself one of the seeds
         self._seeds[peer] = address
         return [] if peer in self.up or peer in self._dialing else [self._dial(peer, address)]
 
     def seek(self, peers: Iterable[bytes], now: float) -> list[Effect]:
-        """Link to members that are needed now, such as donors, even beyond LINKS_WANTED. Back-off still holds."""
+        """Connect to specific members, even if we have LINKS_WANTED links already. The back-off still applies."""
         effects: list[Effect] = []
         for peer in peers:
             member = self._membership.members[peer]
@@ -169,7 +174,8 @@ class Links:
         effects: list[Effect] = [Emit("link_up", fields), *self.reachability.on_link_up(link, now)]
         introducer = self.introductions.on_link_up(link)
         if self._membership.members.state_of(peer) == State.DEAD:
-            effects.append(Send(peer, MembersRequest()))  # a partition may have ended: who else is on its side?
+            # A partition may have ended, so ask the peer which other members are alive.
+            effects.append(Send(peer, MembersRequest()))
         if peer == self._replacement:
             effects += self._end_rotation(peer, introducer)
         return effects + self._make_room(peer)
@@ -262,13 +268,13 @@ class Links:
         return [event, Send(peer, Parting()), HangUp(peer)]
 
     def shut_out(self, peer: bytes) -> list[Effect]:
-        """Close our link to a banned peer, if there is one. It is told why first, and refused from then on."""
+        """Close our link to a banned peer, if there is such a link, and refuse the peer's future connections."""
         return [*self.hang_up(peer, "banned by the owner"), ShutOut(peer)] if peer in self.up else []
 
     # -- Decisions -----------------------------------------------------------------------------------
 
     def _useful_links(self) -> int:
-        """Count our links, except those to peers that only we connect to the swarm."""
+        """Count our links, excluding peers that cannot be dialed and that depend on us to reach the swarm."""
         linked = map(self._membership.members.get, self.up)
         return sum(
             member is None or not depends_on_us(member) or bool(direct_addresses_in(member.address))
@@ -276,7 +282,10 @@ class Links:
         )
 
     def _dial_last_peer(self, now: float) -> list[Effect]:
-        """Redial the last peer if no link is left. If few members can be dialed, a random draw seldom finds one."""
+        """Redial the most recent peer if no link is left.
+
+        If most members are behind NAT, dialing random members would seldom find one that accepts connections.
+        """
         if self.up or self._last_peer is None or not self._membership.is_alive(self._last_peer):
             return []
         return self.seek([self._last_peer], now) if self._any_needs_introduction() else []
@@ -289,12 +298,14 @@ class Links:
         effects = self._ask_for_introductions(missing, now)
         sample = [member for member in self._membership.random_members(DIAL_CANDIDATES) if member.is_alive]
         undialable_count = sum(self._needs_introduction(member.key) for member in sample)
-        # If few members can be dialed, they soon run out of links. Redialing them at once would only evict other peers.
+        # If few members accept connections, these members soon reach their link limit. Redialing such a member
+        # immediately would only make it drop another peer.
         avoids_full_peers = undialable_count > 0 and len(self.up) >= LINKS_FEW
         eligible = [m for m in sample if not (avoids_full_peers and now < self._full_until.get(m.key, now))]
         may_relay = missing > 0 and (len(self.up) < LINKS_FEW or not self.introductions.under_way)
         candidates = self._due_for_dial(((m.key, self._addresses(m, now, may_relay)) for m in eligible), now)
-        if introducible := self.introductions.listed():  # these first: if the dial fails, they can be introduced
+        # Prefer members to which we can be introduced if the dial fails.
+        if introducible := self.introductions.listed():
             candidates.sort(key=lambda entry: (self._needs_introduction(entry[0]), entry[0] not in introducible))
         count = max(0, missing - len(self._dialing))
         effects += [self._dial(peer, address) for peer, address in candidates[:count]]
@@ -334,7 +345,7 @@ class Links:
         return has_public_address or self.introductions.has_outside_neighbour
 
     def _addresses(self, member: Member, now: float, may_relay: bool = True) -> str:
-        """Return the addresses at which to dial a member, without meeting points while an introduction may come."""
+        """Return the addresses at which to dial a member. Omit meeting points while an introduction may succeed."""
         is_on_our_lan = member.first_address and self.introductions.shares_our_router(member.key)
         addresses = member.first_address if is_on_our_lan else member.address
         direct = ",".join(direct_addresses_in(addresses))
@@ -383,9 +394,10 @@ class Links:
         return _Retry(RETRY_FIRST_S, until=now + (GRACE_S if peer_dials_first else 0.0))
 
     def _back_off(self, peer: bytes, now: float) -> None:
-        """Exponential back-off, with jitter, so that not all nodes dial at once when a network is repaired.
+        """Delay the next dial to `peer` by exponential back-off.
 
-        A peer's next address is tried at once; only after the last one does the wait begin.
+        The delay has jitter, so that nodes do not all dial simultaneously when a network is repaired. If the peer has
+        several addresses, the delay applies only after all of them have failed.
         """
         retry = self._retry.setdefault(peer, _Retry(RETRY_FIRST_S, until=now))
         member = self._membership.members.get(peer)
@@ -423,10 +435,10 @@ class Links:
         return []
 
     def _end_rotation(self, replacement: bytes, introducer: bytes | None) -> list[Effect]:
-        """The replacement is up: close the oldest link, or that to the introducer.
+        """Complete a rotation: close the link to the new peer's introducer if possible, or else the oldest link.
 
-        The introducer stays two links away. Keeping its link would add a triangle each time, and models mix slowly
-        in a graph of tight groups.
+        The introducer remains reachable in two hops, through the new peer. Keeping the direct link would add a triangle
+        to the graph with every rotation, and models mix slowly in a highly clustered graph.
         """
         self._replacement = None
         candidates = closable_links(self.up, self._membership.members, [replacement, *self.protected_peers()])

@@ -1,8 +1,9 @@
-"""Detects network partitions: members that die together are more likely cut off than crashed.
+"""Detects network partitions. If many members seem to die at the same time, a network failure is the likely cause.
 
-They are dialed in turn, one every half second, for ten minutes. A SYN costs 60 bytes, and the first one after the
-network is repaired joins the two halves again. After ten minutes they are dialed as rarely as any other dead member.
-One crash, or a few in a large swarm, is no partition.
+The lost members are dialed in turn, one every half second, for ten minutes. This is cheap, since a TCP SYN packet has
+60 bytes, and the first dial after the network is repaired reconnects the two halves of the swarm. After ten minutes the
+lost members are dialed as rarely as any other dead member. A single crash, or a few crashes in a large swarm, do not
+count as a partition.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class NetworkPartition:
     def on_tick(self, now: float) -> list[Effect]:
         """Look for members that died together. Emits an event when a partition is suspected, and when it is over.
 
-        It is over when all members lost in it are back or given up.
+        A partition is over when every lost member has either returned or been dialed for REDIAL_DURATION_S.
         """
         members = self._membership.members
         effects: list[Effect] = []

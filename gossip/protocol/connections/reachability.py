@@ -1,13 +1,15 @@
-"""Tests whether others can dial this node at its advertised addresses. Linked members dial back; we do so for them too.
+"""Tests whether this node is reachable at its advertised addresses, by asking connected members to dial back.
 
-Our own addresses: each is tested once, a while after the first link, unless a peer has dialed us there in the meantime.
-When two members cannot reach it (or one member twice, if there is no other), it is no longer advertised, so that nobody
-wastes a dial. It is tested again every ten minutes. A node with no address left only dials out, and
-is introduced to others. An address through a meeting point is never tested, and so never withdrawn.
+Each of our addresses is tested once, shortly after our first connection (*link*) opens, unless a peer has already
+dialed us at that address. If two members cannot reach the address (or the only member fails twice), we stop advertising
+it, and test it again every ten minutes. A node without any reachable address only makes outgoing connections, and
+relies on hole punching. An address at a *meeting point* (a public rendezvous and relay host) is never tested, and so is
+always advertised.
 
-Addresses of others: a member can only have its own addresses tested, a few times a minute, so that nobody can use this
-node to dial a third party. An address that a member calls its own may also lead back to us. Therefore loopback and
-link-local addresses are tried only if this node has one itself. The answer is yes or no, never what else listens there.
+This node also dials back for other members. A member may request tests only of its own addresses, a few times a minute,
+so that it cannot use this node to dial a third party. A member could also claim an address that points to our own
+machine. Loopback and link-local addresses are therefore tried only if this node advertises such an address itself. The
+answer says only whether the member was reached, and reveals nothing about other services at the address.
 """
 
 from __future__ import annotations
@@ -25,13 +27,13 @@ from gossip.protocol.interface.routes import Route, parse_meeting_point
 from gossip.protocol.interface.wire_events import AddressTried, LinkUp
 from gossip.protocol.members.membership import Membership
 
-FIRST_TEST_S = 5.0  # from the first link to the first test: by then some peer has usually dialed us
+FIRST_TEST_S = 5.0  # delay from the first link to the first test; a peer often dials us sooner, so no test is needed
 ANSWER_WITHIN_S = 6.0  # timeout of a request; the peer's attempt takes 3 s at most
 RETRY_INTERVAL_S = 5.0  # wait before the next request for the same address
 FAILURES_TO_WITHDRAW = 2  # failed attempts after which an address is no longer advertised
 RETEST_S = 600.0  # time between tests of an address that could not be reached
-TRIALS_MAX = 4  # concurrent dial-backs on behalf of others
-TRIALS_PER_PEER_MAX = 8  # within TRIALS_WITHIN_S
+TRIALS_MAX = 4  # maximum number of concurrent dial-backs for peers
+TRIALS_PER_PEER_MAX = 8  # maximum number of dial-backs for one peer within TRIALS_WITHIN_S
 TRIALS_WITHIN_S = 60.0
 TRIALS_REMEMBERED_MAX = 256
 USUAL_PORT = 7700  # suggested instead of an ephemeral port, which changes with every start
@@ -44,7 +46,7 @@ class _AddressTest:
     """The test of one of our own addresses."""
 
     next_at: float = math.inf
-    code: str | None = None  # result of the last test: "" if it can be reached; None before the first
+    code: str | None = None  # error code of the last test: "" if the address is reachable, None if it is untested
     asked_peer: bytes = b""  # the peer whose answer is awaited
     failed_peers: list[bytes] = field(default_factory=list)  # peers that could not reach it, since the last result
 
@@ -55,13 +57,12 @@ class Reachability:
     def __init__(self, membership: Membership, rng: random.Random) -> None:
         self._membership = membership
         self._rng = rng
-        self._tests = {
-            address: _new_address_test(address) for address in _split(membership.address)
-        }  # by our addresses
-        self._links: dict[bytes, str | None] = {}  # peer -> addresses in its hello; None where we dialed it
+        self._tests = {address: _new_address_test(address) for address in _split(membership.address)}
+        self._links: dict[bytes, str | None] = {}  # peer -> the addresses in its handshake; None if we dialed the peer
         self._has_punched = False
-        self._trials: dict[tuple[bytes, str], float] = {}  # attempts for others: (peer, address) -> deadline
-        self._tried: deque[tuple[bytes, float]] = deque(maxlen=TRIALS_REMEMBERED_MAX)  # (peer, when) of recent ones
+        self._trials: dict[tuple[bytes, str], float] = {}  # pending dial-backs: (peer, address) -> deadline
+        # The peer and time of each recent dial-back.
+        self._tried: deque[tuple[bytes, float]] = deque(maxlen=TRIALS_REMEMBERED_MAX)
 
     @property
     def addresses(self) -> str:
@@ -71,7 +72,8 @@ class Reachability:
     def on_link_up(self, link: LinkUp, now: float) -> list[Effect]:
         """Register a link, and schedule the first tests.
 
-        An incoming link to our only listening address proves it reachable. A punched or relayed link proves nothing.
+        If we have only one listening address, an incoming link proves that this address is reachable. A hole-punched or
+        relayed link proves nothing.
         """
         self._links[link.peer] = None if link.dialed else link.address
         self._has_punched |= link.route == Route.PUNCHED
@@ -126,11 +128,12 @@ class Reachability:
         return []
 
     def _ask(self, address: str, test: _AddressTest, now: float) -> list[Effect]:
-        """Ask a peer that knows this address as ours, if possible one that has not reported a failure yet."""
+        """Ask a peer to dial us at `address`. Prefer a peer that has not yet failed to reach the address."""
         test.next_at = now + ANSWER_WITHIN_S + RETRY_INTERVAL_S
         is_advertised = address in _split(self._membership.address)
         candidates = [peer for peer, hello in self._links.items() if self._membership.is_alive(peer)]
-        # A peer that we dialed knows all our addresses from our hello, others only those that we still advertise.
+        # A peer tests only addresses that it knows to be ours. A peer that we dialed learned all our addresses in the
+        # handshake. Other peers know only the addresses that we still advertise.
         candidates = [peer for peer in candidates if is_advertised or self._links[peer] is None]
         preferred = [peer for peer in candidates if peer not in test.failed_peers] or candidates
         if not preferred:

@@ -1,7 +1,8 @@
-"""Limits the number of a node's links, and chooses which links to close.
+"""Limits the number of a node's links (connections to peers), and chooses which links to close.
 
-A peer with very few links depends on ours: behind a NAT router with random ports, it can link only to the few members
-that can be dialed. Such links are kept in addition to LINKS_MAX, up to LINKS_HARD_MAX in total.
+A peer with very few links *depends* on its link to us. Such a peer is typically behind a NAT router that randomises
+ports, so it can connect only to the few publicly reachable members. Links to dependent peers do not count towards
+LINKS_MAX, only towards LINKS_HARD_MAX.
 """
 
 from __future__ import annotations
@@ -10,15 +11,16 @@ from collections.abc import Collection, Iterable, Mapping
 
 from gossip.protocol.members.member import LINKS_FEW, Member, is_trained
 
-LINKS_WANTED = 8
-LINKS_MAX = 16  # excluding links that peers depend on
-LINKS_HARD_MAX = 128  # including links that peers depend on
+LINKS_WANTED = 8  # a node opens new links until it has this many
+LINKS_MAX = 16  # maximum number of links to peers that do not depend on us
+LINKS_HARD_MAX = 128  # maximum number of links in total
 
 
 def depends_on_us(member: Member | None) -> bool:
-    """Return whether a neighbour has so few links that it needs ours.
+    """Return whether a connected peer has so few links that it needs its link to us.
 
-    `member` is None for a peer that has not joined yet, and knows only the nodes named in its ticket.
+    `member` is None if the peer has not joined yet. Such a peer depends on us too, because it knows only the few
+    addresses that it was started with.
     """
     return member is None or member.status.links <= LINKS_FEW
 
@@ -49,7 +51,8 @@ def surplus_links(
     if to_close or len(opened_at) <= LINKS_HARD_MAX:
         return to_close
     dependent = (peer for peer in opened_at if peer not in protected and depends_on_us(members.get(peer)))
-    # Links to well-connected peers join the dependent ones to the swarm, so LINKS_WANTED of them stay.
+    # Keep LINKS_WANTED links to well-connected peers, because the dependent peers reach the rest of the swarm through
+    # these links.
     has_enough = excess + LINKS_MAX > LINKS_WANTED
     candidates = closable_links(opened_at, members, protected) if has_enough else []
     return (candidates or _in_closing_order(dependent, opened_at, members))[:1]
@@ -58,8 +61,9 @@ def surplus_links(
 def _in_closing_order(
     peers: Iterable[bytes], opened_at: Mapping[bytes, float], members: Mapping[bytes, Member]
 ) -> list[bytes]:
-    """Sort peers for disconnection: those without a trained model first, then the oldest links.
+    """Sort peers for disconnection: peers without a trained model first, and within each group the oldest link first.
 
-    A burst of newcomers would otherwise push out links that training needs, and each other before any is served.
+    If many nodes join at the same time, this order keeps them from displacing the links that training needs. It also
+    keeps them from displacing each other before any of them has downloaded the model.
     """
     return sorted(peers, key=lambda peer: (peer in members and is_trained(members[peer]), opened_at[peer], peer))

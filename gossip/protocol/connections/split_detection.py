@@ -1,7 +1,8 @@
-"""Detects a swarm that has split unnoticed: we count 3 living members, and a linked peer counts 6.
+"""Detects an unnoticed split of the swarm: for example, we count 3 live members while a connected peer counts 6.
 
-A peer whose count differs from ours for MISMATCH_TIMEOUT_S is asked for its member list. Members that are alive in its
-list but not in ours are dialed. Short differences are normal, because news takes time to travel.
+If a peer's member count differs from our count for MISMATCH_TIMEOUT_S, we request its member list. We then dial the
+members that the peer considers alive and we do not. Brief differences are normal, because membership updates take time
+to spread.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ REQUEST_INTERVAL_S = 60.0  # shortest time between two requests to the same peer
 
 
 class SplitDetection:
-    """Compares the member counts in the statuses of linked peers with our own."""
+    """Compares the member counts that connected peers report with this node's count."""
 
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
@@ -51,7 +52,7 @@ class SplitDetection:
         return effects
 
     def on_members(self, peer: bytes, updates: Iterable[Update]) -> list[bytes]:
-        """Return the members that `peer` lists as alive and we do not. Empty unless this class requested the list."""
+        """Return the members that `peer` considers alive and we do not. Return [] if we did not ask `peer`."""
         if peer not in self._asked_at:
             return []
         alive = (update.key for update in updates if update.state == State.ALIVE)

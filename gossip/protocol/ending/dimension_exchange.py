@@ -1,20 +1,24 @@
 """Dimension exchange (Cybenko 1989): partners for the final averaging, when no node trains any more.
 
-Every node has a number. It averages with the node whose number differs in the first binary digit, then in the second,
-and so on. After k rounds 2^k nodes hold the mean of all models, except for rounding. Eight nodes need twelve exchanges,
-and thirty if pairs are random. With random pairs, nodes that exchange every 64 steps in training also end further
-apart, for a third more bytes.
+Nodes are ranked by their keys. In the first round, each node averages its model with the node whose rank differs in the
+first bit. In the second round the ranks differ in the second bit, and so on. After k rounds, 2^k nodes all hold the
+mean of their models, up to rounding errors.
+
+Eight nodes need twelve pairwise averagings (*exchanges*) this way, compared with thirty if pairs are random. In a run
+with an exchange every 64 training steps, random pairs also sent a third more bytes and left the models further apart.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
-ROUNDS_MIN = 3  # rounding leaves a difference between two models, which each further exchange halves
+# Even two nodes need several rounds: quantisation leaves a difference between their models, and each further exchange
+# halves it.
+ROUNDS_MIN = 3
 
 
 class DimensionExchange:
-    """The partners of one node, round by round. All nodes must be linked with each other, to agree on the numbers."""
+    """The partners of one node, round by round. The nodes must be fully connected, so that they agree on the ranks."""
 
     def __init__(
         self, own_key: bytes, peer_keys: Iterable[bytes], exchanges: int = 1, rounds_min: int = ROUNDS_MIN

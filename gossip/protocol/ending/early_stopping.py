@@ -1,14 +1,15 @@
 """Ends a run once the common model has stopped improving, after a cooldown of the learning rate.
 
-A member's local model soon scores 99 % on that member's classes, however poor the common (averaged) model is. So each
-member evaluates the model as it was right after its last exchanges, when its own classes have no advantage over the
-partner's. It tracks both loss and accuracy, and reports in its status whether they have reached a plateau. The history
-is reset whenever a member joins. No cooldown begins while a newcomer still prepares its data, which may take minutes
-for photos.
+The *common model* is the average of the members' models. A member's local model soon scores 99 % on that member's own
+classes, however poor the common model is. Each member therefore evaluates a snapshot taken right after it last averaged
+with its peers, when the model is not biased towards its own classes. The member tracks loss and accuracy, and tells the
+other members whether both have reached a plateau. The evaluation history is reset whenever a member joins. No cooldown
+starts while a joining node (a *newcomer*) still prepares its data, which may take minutes for photos.
 
-When more than two thirds of the members are on a plateau, the rest of the learning rate schedule is compressed into a
-third of the time that the run has taken so far: much of a model's accuracy comes from the last steps, at a small
-learning rate. Members that still improve start their cooldown once half of the others have.
+The *cooldown* starts when more than two thirds of the members are on a plateau. It compresses the rest of the learning
+rate schedule into a third of the time that the run has taken so far. Stopping immediately would lose accuracy, because
+much of the accuracy comes from the last steps, at a small learning rate. A member that still improves starts its
+cooldown once half of the other members are cooling down.
 """
 
 from __future__ import annotations
@@ -27,7 +28,9 @@ from gossip.protocol.members.membership import Membership
 CONVERGED = "the common model has stopped improving"
 COOLDOWN = 1 / 3  # length of the cooldown, as a fraction of the run before it
 SPEED_UP_MIN = 2.0  # minimum speed-up of the schedule, for a cooldown that begins late in the run
-WINDOW_MIN = 3  # minimum window size; the latest quarter of the evaluations is compared with the quarter before
+# A plateau is detected by comparing two windows: the latest quarter of the evaluations, and the quarter before it. Each
+# window holds at least this many evaluations.
+WINDOW_MIN = 3
 WINDOW_STEPS_MIN = 100  # both windows together must span this many steps to show a trend
 EVALUATIONS_KEPT = 60
 # The smallest improvements between two windows that count as progress. The loss must fall by both the relative and the
@@ -35,7 +38,7 @@ EVALUATIONS_KEPT = 60
 ACCURACY_GAIN_MIN = 0.003
 LOSS_SHARE_MIN = 0.02
 LOSS_GAIN_MIN = 0.005
-COUNT_EVERY_S = 0.5  # between two passes over the member table
+COUNT_EVERY_S = 0.5  # minimum time between two counts of the members' votes
 
 
 class CommonEvaluation(NamedTuple):
@@ -77,10 +80,12 @@ class EarlyStopping:
         self._after_s = after_s
         self._history: deque[CommonEvaluation] = deque(maxlen=EVALUATIONS_KEPT)
         self._plateau_streak = 0  # consecutive evaluations that showed a plateau: a single one may be noise
-        self._present: dict[bytes, bool] = {}  # living members, and whether they have a model
-        self._newcomers: set[bytes] = set()  # linked nodes that are no members yet
+        self._present: dict[bytes, bool] = {}  # live member -> whether it has a trained model
+        self._newcomers: set[bytes] = set()  # connected nodes that are not members yet
         self._next_count_at = -math.inf
-        self._cooldown_start = 0  # fraction of the run's limit, in COOLDOWN_UNITS; 0 before the cooldown
+        # The fraction of the run's time or sample budget at which the cooldown started, multiplied by COOLDOWN_UNITS.
+        # It is 0 before the cooldown.
+        self._cooldown_start = 0
 
     @property
     def is_cooling_down(self) -> bool:
@@ -93,12 +98,12 @@ class EarlyStopping:
         return max(SPEED_UP_MIN, (1 - start_fraction) / (COOLDOWN * start_fraction)) if start_fraction else 1.0
 
     def progress_at(self, share: float) -> float:
-        """Returns the progress, 0 to 1, at this share of the run's limit."""
+        """Returns the position in the schedule, from 0 to 1, when the fraction `share` of the budget is used."""
         start_fraction = self._cooldown_start / COOLDOWN_UNITS
         return min(1.0, share if share <= start_fraction else start_fraction + (share - start_fraction) * self.speed_up)
 
     def on_link_up(self, link: LinkUp) -> None:
-        """Registers a peer that dialed us as a newcomer if it has a listening address, which clients do not."""
+        """Registers a peer that dialed us as a newcomer. Command-line clients have no address, and are skipped."""
         if link.address and not link.dialed and self._after_s < math.inf:
             self._newcomers.add(link.peer)
 
@@ -111,7 +116,13 @@ class EarlyStopping:
         self._publish_status()
 
     def count(self, share: float, run_s: float, now: float) -> None:
-        """Counts the votes if due, and may begin the cooldown. `share` is the used fraction of the run's limit."""
+        """Counts the members' votes, at most every COUNT_EVERY_S, and starts the cooldown if enough members agree.
+
+        Args:
+            share: The fraction of the run's time or sample budget that is used.
+            run_s: The elapsed training time of the run.
+            now: The current time in seconds.
+        """
         if self._after_s == math.inf or self._cooldown_start or now < self._next_count_at:
             return
         self._next_count_at = now + COUNT_EVERY_S

@@ -1,16 +1,21 @@
-"""The final averaging of a run: nodes go on exchanging without training until their models agree, or time is up.
+"""The final averaging: after training, nodes keep averaging in pairs until their models agree or time runs out.
 
-Without training, an exchange only reduces the difference that is left between two models: the four nodes of
-deploy/experiments/mnist-mlp.toml end at the same accuracy. Where all members have stopped training and are linked with
-each other, they take turns by a plan (dimension_exchange.py). Otherwise partners are random: while some members still
-train, where links are missing, or once a member of the plan is gone.
+In an *exchange*, two nodes average a part of their models: one node sends an *offer* with its values, and the other
+sends back an *answer*. A *block* is 256 consecutive parameters. A block *fails* if the two models differ so much that
+the receiver cannot decode its quantised values. Members in the final averaging are in the phase SETTLING.
 
-An offer holds the whole model, or as much as a message can. On a slow link that would take many seconds, in which
-probes go unanswered, and several rounds would send as much as a short run does. So if one member's link is slow, all
-average *in pieces* of the size that they used in training, and make only the rounds that the mean needs.
+Without training, every exchange brings two models closer. For example, the four nodes of
+deploy/experiments/mnist-mlp.toml end at the same accuracy. If all members have stopped training and are fully
+connected, they follow a *plan* that gives each node one partner per round (dimension_exchange.py). Partners are random
+instead if some members still train, if connections are missing, or if a member of the plan has gone.
 
-Dead members are not waited for. Living ones that still train are waited for at most AVERAGING_TIMEOUT_S, plus the
-duration of a step, because a trainer answers only between steps.
+An offer normally holds the whole model, or as much as fits in a message. On a slow connection, such an offer would
+delay liveness probes for many seconds, and several rounds would send as many bytes as a short run. So if any member's
+connection is slow, all members average in *pieces*: small offers of the size that they used during training. They also
+run only the minimum number of rounds that yields the mean.
+
+A node does not wait for dead members. It waits for members that still train for at most AVERAGING_TIMEOUT_S plus the
+duration of a step, because a training node answers only between steps.
 """
 
 from __future__ import annotations
@@ -24,45 +29,50 @@ from gossip.protocol.interface.events import AnswerReady, Mixed
 from gossip.protocol.interface.messages import Phase, State
 from gossip.protocol.members.membership import Member, Membership, is_trained
 
-BODY_BYTES = 890_000  # bytes of parameters in one exchange
-FINE_BITS = 8  # bits per parameter where the usual quantisation would be too coarse for models to agree
-EXCHANGE_EVERY_S = 0.05  # between two checks whether an exchange should begin
-# Average time between the exchanges that a node begins, in round trips, and its maximum in seconds. An exchange that
-# overlaps with others of its two nodes halves a difference that no longer exists. Spaced like this, eight nodes need
-# half as many exchanges to agree.
+BODY_BYTES = 890_000  # maximum size of the parameters in one offer
+FINE_BITS = 8  # bits per parameter if the usual quantisation is too coarse for the models to agree
+EXCHANGE_EVERY_S = 0.05  # interval at which a node checks whether to start an exchange
+# The mean time between the exchanges that a node starts, in round trips, and its maximum in seconds. Overlapping
+# exchanges work on stale values, and so correct a difference that another exchange has already removed. With this
+# spacing, eight nodes need half as many exchanges to agree.
 SPACING_ROUND_TRIPS = 3.0
 SPACING_MAX_S = 0.5
-# Minimum and maximum number of times that a node offers its whole model after the last member has stopped training. It
-# continues beyond the minimum while the last exchange showed a distance above AGREEMENT_DISTANCE. Eight nodes with
-# small, frequent exchanges in training are 0.1 point of accuracy apart after one offer each; but if messages are lost,
-# some nodes would leave without any exchange. Nodes that exchanged every 32 steps are 0.3 point apart after two offers,
-# and 0.1 after ten.
+# Minimum and maximum number of times that a node offers its whole model after the last member has stopped training. The
+# node continues beyond the minimum while its last exchange showed a distance above AGREEMENT_DISTANCE.
+# If exchanges were small and frequent during training, one offer each brings eight nodes within 0.1 percentage points
+# of accuracy. The minimum is higher because a lost message would leave a node without any exchange. Nodes that
+# exchanged only every 32 steps are 0.3 points apart after two offers, and 0.1 points after ten.
 EXCHANGES = 2
 EXCHANGES_MAX = 10
-# Relative distance |x - y| / |x| below which two models agree. With non-IID data, predictions are more sensitive to it:
-# three members with different digits ended up to 5 points apart at 0.1, and lose 1 point at 0.04.
+# Relative distance |x - y| / |x| below which two models agree. Non-IID data need a low threshold. Three members that
+# trained on different digits ended up to 5 points of accuracy apart with a threshold of 0.1, and still lost 1 point
+# with 0.04.
 AGREEMENT_DISTANCE = 0.03
-FAILED_SHARE_MAX = 0.1  # the distance is unknown where this share of an exchange's blocks has failed
+FAILED_SHARE_MAX = 0.1  # if this fraction of an exchange's blocks fails, the measured distance is unreliable
 # With random partners, a node continues while more than this fraction of blocks fails. One diverged block can cost 14
-# points, and it is replaced only after three partners have failed to decode it (codec/unreadable_blocks.py).
+# points of accuracy, and is replaced only after three partners have failed to decode it (codec/unreadable_blocks.py).
 RESIDUAL_FAILURES_MAX = 0.002
 NO_PARTNER_TIMEOUT_S = 1.0  # after this long without a partner, the remaining members are assumed to have left
 # After this time plus three round trips, we begin an exchange that the partner should have begun. The partner may have
 # no plan, or a different one.
 OVERDUE_S = 1.0
 LINGER_S = 0.3  # we stay this long, plus two round trips, after our last answer, which may have to be repeated
-AVERAGING_TIMEOUT_S = 8.0  # time limit: a member that needs longer for its last period of training is not waited for
+AVERAGING_TIMEOUT_S = 8.0  # time limit of the final averaging, including the wait for members that still train
 EXCHANGE_S = 1.0  # added to the time limit for each further exchange that a large model takes
 DOWNLOADING_MAX = 4  # up to this many members download each other's models; for more, pairwise averaging is cheaper
-SLOW_OFFER_S = 0.5  # a link is slow if an offer of the whole model takes longer: a probe behind it would time out
+# A connection is slow if sending the whole model takes longer than this, because a liveness probe queued behind the
+# model would time out.
+SLOW_OFFER_S = 0.5
 FAILED_BLOCK_WEIGHT = 0.25  # fraction of a piece's failed blocks that count as done; the rest is offered again
-# The side that answers pieces goes on to its next round after this share. Otherwise it would wait in vain where its
-# partner has counted one more piece, such as an exchange from the end of training.
+# The node that answers pieces moves to its next round once this fraction of the model is averaged. The value is below 1
+# because the partner may have counted one more piece, such as an exchange from the end of training. The answering node
+# would then wait for a last piece that never comes.
 ANSWERED_SHARE = 0.9
-# The first pieces of a round, up to this fraction of the model, get more bits because they hold running statistics.
+# The first pieces of a round, up to this fraction of the model, get more bits per value because they hold the running
+# statistics of batch normalisation.
 FINE_SHARE = 0.05
 ROUNDING = 1e-9  # tolerance for rounding errors in a sum of fractions
-SLOWER_MAX = 10.0  # a partner's step is waited for if it is at most this many times as long as ours
+SLOWER_MAX = 10.0  # we wait for a partner's training step for at most this multiple of our own step time
 
 
 class FinalAveraging:
@@ -76,9 +86,11 @@ class FinalAveraging:
             exchanges: The number of exchanges needed to average the whole model once.
             is_streamed: Whether the model is a large one, for which members always download each other's models.
         """
-        self.averaged = 0  # exchanges so far
-        self.is_cut_short = False  # it has ended at its time limit, with models that differ
-        self.by_download = is_streamed  # the trainer computes the mean (loop/means.py), and then calls `release`
+        self.averaged = 0  # number of exchanges completed during the final averaging
+        self.is_cut_short = False  # whether the time limit was reached before the models agreed
+        # Whether the members download each other's models instead of exchanging. The trainer then computes the mean
+        # (loop/means.py) and calls `release`.
+        self.by_download = is_streamed
         self.is_in_pieces = False
         self._is_complete = False
         self._is_released = False
@@ -86,20 +98,20 @@ class FinalAveraging:
         self.exchanges = exchanges
         self._membership = membership
         self.began_at = math.inf
-        self._step_s = 0.0  # the longest step that may be under way
-        self._completed = 0.0  # exchanges of the whole model that we began and completed
-        self._max_blocks = 0  # the largest of these, in blocks
+        self._step_s = 0.0  # duration of the slowest training step that we may have to wait for
+        self._completed = 0.0  # number of completed full-size exchanges that we started
+        self._max_blocks = 0  # number of blocks in our largest offer so far
         self._completed_before: float | None = None  # `_completed` when the last partner stopped training
         self._next_at = math.inf  # the next check whether an exchange should begin
         self._exchange_at: float | None = None  # when the next exchange may begin
         self._no_partner_since = math.inf  # since when there has been no partner
-        self._distance = 0.0  # between our model and a partner's, in the last exchange; infinite if unknown
-        self._has_failed_blocks = False  # in the last exchange
+        self._distance = 0.0  # relative distance to the partner's model in the last exchange; infinite if unknown
+        self._has_failed_blocks = False  # whether too many blocks failed in the last exchange
         self._shares: defaultdict[bytes, float] = defaultdict(float)  # fraction averaged in pieces, by partner
-        self._unreadable: set[bytes] = set()  # partners with which many blocks have failed, and some still do
+        self._unreadable: set[bytes] = set()  # partners with which many blocks failed, until decoding works again
         self._plan: DimensionExchange | None = None  # None: partners are random
-        self._round = 0  # of the plan
-        self._takes_turn = False  # we offer the pieces of this round
+        self._round = 0  # the current round of the plan
+        self._takes_turn = False  # whether this node sends the offers in the current round of pieces
         self._answered_at = -math.inf  # when we last answered an exchange of the plan
         self._round_trip_s = 0.0
 
@@ -128,7 +140,7 @@ class FinalAveraging:
         self._step_s = max(step_s, min(SLOWER_MAX * step_s, max(peer_step_times, default=0.0)))
 
     def would_download(self) -> bool:
-        """Returns whether the present members end by downloading each other's models, and not with exchanges."""
+        """Returns whether the current members would average by downloading each other's models, not by exchanges."""
         statuses = [member.status for member in self._membership.alive() if is_trained(member)]
         all_support_download = all(status.reads_differences for status in (self._membership.status, *statuses))
         return self.by_download or (all_support_download and len(statuses) < DOWNLOADING_MAX)
@@ -144,15 +156,11 @@ class FinalAveraging:
             self.is_in_pieces = all_support_pieces and any(status.has_slow_link for status in statuses)
 
     def on_exchanged(self, peer: bytes, result: AnswerReady | Mixed, now: float) -> None:
-        """Records the result of a peer's offer, or of one that we have made for the final averaging."""
+        """Records the result of an exchange: a peer's offer that we answered, or our own final-averaging offer."""
         has_answered = isinstance(result, AnswerReady)
         if self.is_in_pieces and self.has_begun:
-            self._on_piece(
-                peer,
-                result.offered * (1 - (1 - FAILED_BLOCK_WEIGHT) * result.failed / result.blocks),
-                now,
-                has_answered,
-            )
+            done_share = result.offered * (1 - (1 - FAILED_BLOCK_WEIGHT) * result.failed / result.blocks)
+            self._on_piece(peer, done_share, now, has_answered)
             return
         if result.failed < result.blocks:
             self.on_averaged(peer, now, has_answered)
@@ -161,7 +169,10 @@ class FinalAveraging:
             self.on_mixed(result.distance, result.blocks, result.failed)
 
     def _on_piece(self, peer: bytes, share: float, now: float, has_answered: bool) -> None:
-        """Counts a piece. Both sides do so even before they have a plan, or have reached the round with `peer`."""
+        """Records that the fraction `share` of the model was averaged with `peer`.
+
+        Both nodes count the piece, even if they have no plan yet or have not reached their round with each other.
+        """
         self.averaged += 1
         self._completed += 0.0 if has_answered else share * self.exchanges
         member = self._membership.members.get(peer)
@@ -184,8 +195,9 @@ class FinalAveraging:
     def on_read(self, peer: bytes, blocks: int, failed: int) -> None:
         """Records the number of failed blocks in an exchange with `peer`, whichever side began it.
 
-        Quantisation ranges shrink as models converge, so the others cannot decode the offers of a member that has
-        missed a round. Each failure widens the ranges again, and the others stay until decoding succeeds.
+        An offer can be decoded only if the two models are within its quantisation range, and these ranges shrink as the
+        models converge. A member that has missed a round may therefore be too far away for decoding. Each failure
+        widens the ranges, so the member's partners keep exchanging until decoding succeeds.
         """
         if not self.has_begun or 2 * blocks <= self._max_blocks:
             return
@@ -197,12 +209,12 @@ class FinalAveraging:
     def on_mixed(self, distance: float, blocks: int, failed: int) -> None:
         """Records the result of an exchange that we began, with an offer of the whole model.
 
-        If several exchanges run at once, the later ones hold the few blocks that the first left over. These are
-        ignored. An exchange in which all blocks failed does not count either.
+        If several exchanges are open simultaneously, the later offers hold only the few blocks that the first offer
+        left out. Such small exchanges are ignored. An exchange in which all blocks failed does not count either.
 
         Args:
-            distance: The relative distance to the peer's model over the averaged blocks. Failed blocks are those that
-                differ most, so it is used only if few have failed.
+            distance: The relative distance to the peer's model over the averaged blocks. It omits the failed blocks,
+                which differ most, so it is used only if few blocks have failed.
             blocks: The number of offered blocks.
             failed: The number of blocks that could not be averaged.
         """
@@ -215,7 +227,7 @@ class FinalAveraging:
         self._has_failed_blocks = failed > RESIDUAL_FAILURES_MAX * blocks
 
     def exchange_is_due(self, now: float) -> bool:
-        """Returns True every EXCHANGE_EVERY_S: time to ask `is_over` and `should_exchange`."""
+        """Returns True once every EXCHANGE_EVERY_S. The caller should then call `is_over` and `should_exchange`."""
         if now < self._next_at:
             return False
         self._next_at = now + EXCHANGE_EVERY_S
@@ -227,7 +239,8 @@ class FinalAveraging:
             return False
         spacing_s = min(SPACING_ROUND_TRIPS * round_trip_s, SPACING_MAX_S)
         self._round_trip_s = round_trip_s
-        if self._exchange_at is None:  # by then most swarms have stopped training, and have a plan
+        # Delay the first exchange, so that the other members can stop training and a plan can be made.
+        if self._exchange_at is None:
             self._exchange_at = now + SPACING_MAX_S * (0.5 + jitter)
         if self.is_in_pieces:
             return self._is_piece_due(now)
@@ -243,7 +256,7 @@ class FinalAveraging:
         return True
 
     def _is_piece_due(self, now: float) -> bool:
-        """Returns whether to offer a piece now. Never while others still train, since their steps would undo it."""
+        """Returns whether to offer a piece now. Pieces wait until all members stop, since steps undo the averaging."""
         if self._plan is None:
             return self._completed_before is not None
         is_overdue = now - max(self._averaged_at, self._exchange_at or 0.0) >= self._overdue_s
@@ -263,7 +276,7 @@ class FinalAveraging:
         return self.partner is None or self._shares[self.partner] + in_flight < FINE_SHARE
 
     def is_over(self, linked: Collection[bytes], now: float) -> bool:
-        """Return whether this node may leave. A linked newcomer has until AVERAGING_TIMEOUT_S to download the model."""
+        """Return whether this node may leave. It stays up to AVERAGING_TIMEOUT_S for a peer that is still joining."""
         if not self._is_complete:
             self._is_complete = self._do_models_agree(linked, now)
         joining = (member.key for member in self._membership.alive() if member.status.phase == Phase.JOINING)
@@ -277,7 +290,7 @@ class FinalAveraging:
             return self.has_begun and self._is_released
         others = self._membership.alive()
         timeout_s = AVERAGING_TIMEOUT_S + self._step_s + EXCHANGE_S * (self.exchanges - 1)
-        if self.is_in_pieces and self._plan:  # a silent partner's turn must become ours before time is up
+        if self.is_in_pieces and self._plan:  # allow time to send the offers ourselves if the partner is silent
             timeout_s += self._overdue_s
         if all(member.status.phase == Phase.DONE for member in others):
             return True
@@ -285,14 +298,16 @@ class FinalAveraging:
             # Begin without the members that still train.
             self._completed_before = self._completed
             self._averaged_at = now
-        # A plan has a fixed number of exchanges. Where the model takes several, it goes on as long as they succeed.
+        # If the model needs several exchanges, each successful exchange restarts the timeout. This cannot go on
+        # forever, because a plan has a fixed number of exchanges.
         is_single = self.exchanges == 1 and not self.is_in_pieces
         if now - self.began_at > timeout_s and (is_single or now - self._averaged_at > timeout_s):
             self.is_cut_short = (
                 bool(self._plan) or self.averaged < self.exchanges or self._distance >= AGREEMENT_DISTANCE
             )
             return True
-        # Only linked members: news of the others is late, and their parameters reach us only through these.
+        # Consider only directly connected members. Our information about other members is delayed, and their parameters
+        # reach us only through the connected members.
         members = self._membership.members
         partners = {peer: members[peer] for peer in linked if peer in members and self._takes_part(members[peer])}
         self._no_partner_since = math.inf if partners else min(self._no_partner_since, now)
@@ -322,14 +337,18 @@ class FinalAveraging:
         return self._completed - self._completed_before >= rounds * self.exchanges
 
     def _takes_part(self, member: Member) -> bool:
-        """Returns whether we must agree with `member`. Ignored members are not waited for, but are still answered."""
+        """Returns whether our model must agree with the model of `member`.
+
+        We do not wait for a member that is ignored as an outlier, although we still answer its offers.
+        """
         is_ignored = member.status.is_ignored or self._membership.status.is_ignoring(member.key)
         return is_trained(member) and not is_ignored
 
     def _are_pieces_done(self, partners: Collection[bytes], now: float) -> bool:
         """Advances the plan, and returns whether averaging in pieces is complete.
 
-        That takes one pass over the model with each planned partner, and more with random ones if the plan is inexact.
+        It is complete after one pass over the model with each planned partner. If the plan does not give the exact
+        mean, further passes with random partners follow.
         """
         while self._plan and self._plan.partner:
             plan = self._plan
@@ -338,7 +357,8 @@ class FinalAveraging:
             is_linked = partner in partners
             if is_linked and share < (1.0 - ROUNDING if plan.is_first else ANSWERED_SHARE):
                 return False
-            # A partner that is gone may have counted a few pieces more than we have.
+            # A partner may have left because, by its own count of the pieces, the round was complete. So keep the plan
+            # if most of the round was done.
             self._plan = plan if is_linked or share > 0.5 else None
             self._takes_turn = False
             self._exchange_at = now

@@ -1,6 +1,7 @@
-"""Evaluates the common model after the final averaging, in swarms whose members have their own held-out samples.
+"""Evaluates the final, averaged model in swarms whose members each have their own held-out samples.
 
-Each member waits for the others' per-class results before it leaves, so that all report the same accuracy.
+Before it leaves, each member waits for the per-class results of the other members, so that every member reports the
+same accuracy.
 """
 
 from __future__ import annotations
@@ -11,12 +12,12 @@ from gossip.protocol.interface.messages import Phase
 from gossip.protocol.members.member import Member, is_trained
 from gossip.protocol.members.membership import Membership
 
-WAIT_S = 10.0  # longest wait for our own evaluation and those of the others
+WAIT_S = 10.0  # timeout for this node's evaluation and the other members' results
 CHECK_EVERY_S = 0.1
 
 
 class FinalEvaluation:
-    """The evaluation at the end of a run. `is_over` says when to leave."""
+    """Tracks the evaluation at the end of a run. The node may leave the swarm once `is_over` returns True."""
 
     def __init__(self, membership: Membership) -> None:
         self._membership = membership

@@ -1,14 +1,16 @@
 """Ends a run by majority vote: at a target accuracy, at a plateau, or because most members have ended it.
 
-The limits of samples and time are checked in progress.py, by a clock that all nodes read nearly alike. Accuracy is
-different: each node judges its own evaluations on held-out samples, and says in its status whether it wants to end. The
-run ends when more than half of the living trained members want it to, this node included. A member in the final
-averaging counts as a vote for the end, and so does one that left after it. So a node whose clock is a little behind
-does not train on alone.
+Limits on samples and time need no vote, because all nodes have nearly the same counts (progress.py). Accuracy differs
+between nodes, so each node evaluates on its held-out samples and gossips whether it wants to end the run. The run ends
+when more than half of the live members with a trained model want to end it, counting this node.
 
-A peer may invent what others said, so votes are counted twice: among all known members, and among those that told us
-their vote themselves. Both counts need a majority. In a large swarm the second count covers only our links; it follows
-the first as their neighbours end.
+A member that has finished training also counts as a vote to end, whether it is in the final averaging of the models
+(phase SETTLING) or has already left. This keeps a node whose progress lags slightly from training on alone.
+
+A peer could forge the votes that it forwards. Votes are therefore counted twice: once over all known members, and once
+over the members that sent us their vote directly. Both counts need a majority. In a large swarm, the second count
+covers only our directly connected peers. It reaches a majority a little later, as the end of the run spreads from peer
+to peer.
 """
 
 from __future__ import annotations
@@ -21,8 +23,8 @@ from gossip.protocol.members.member import TRAINED, Member, is_trained
 from gossip.protocol.members.membership import Membership
 
 ENDED_BY_MAJORITY = "most members have ended the run"
-VOTE_TTL_S = 60.0  # how long a directly received vote counts; over a link it is renewed at least every 16 s
-PROGRESS_MIN = 0.001  # the smallest gain of accuracy that is progress: one of the thousand samples of an evaluation
+VOTE_TTL_S = 60.0  # how long a directly received vote is valid; a connected peer resends its vote at least every 16 s
+PROGRESS_MIN = 0.001  # smallest accuracy gain that counts as an improvement: one sample in an evaluation of 1,000
 
 
 class Stopping:
@@ -49,8 +51,8 @@ class Stopping:
 
         Args:
             accuracy: The accuracy on held-out samples.
-            balanced: The balanced accuracy, if classes are skewed. It then measures progress, because by plain accuracy
-                an early model that predicts only the largest class would stay the best.
+            balanced: The balanced accuracy, if classes are imbalanced. It replaces `accuracy` in detecting a plateau,
+                because an early model that predicts only the largest class can have the best plain accuracy.
         """
         score = accuracy if balanced is None else balanced
         if score >= self._best_score + PROGRESS_MIN:
@@ -92,7 +94,7 @@ class Stopping:
 
 
 def _vote(member: Member) -> bool | None:
-    """Returns a member's vote, from any source; None for a member without one."""
+    """Returns a member's vote, whether received directly or forwarded; None if the member has no vote."""
     if is_trained(member):
         return member.status.wants_end or member.status.phase == Phase.SETTLING
     return True if has_ended(member) else None
@@ -108,8 +110,8 @@ def has_ended(member: Member) -> bool:
 def _first_hand_vote(member: Member, now: float) -> bool | None:
     """Returns the vote that a member sent us directly within the last VOTE_TTL_S, or None.
 
-    It still counts if others report that the member has left. It does not if the member is dead, because only our own
-    probes can establish that.
+    The vote still counts if other peers report that the member has left, since that report could be forged. The vote of
+    a dead member does not count, because we declare a member dead only after our own probes fail.
     """
     report = member.report
     if report is None or now - member.report_at > VOTE_TTL_S or member.state == State.DEAD:

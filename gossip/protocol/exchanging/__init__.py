@@ -1,1 +1,1 @@
-"""Schedules exchanges: chooses the partner, the frequency and the size."""
+"""Schedules exchanges, in which two nodes average parts of their models: the partner, frequency and size."""

@@ -1,8 +1,8 @@
 """Chooses a node's batch size so that all nodes do about the same number of steps per second.
 
-A node that processes samples ten times as fast as the others takes larger batches instead of more steps. Its model then
-drifts less between two exchanges, and its samples count as much as anyone's, because the trainer scales the learning
-rate with the batch.
+A node that processes samples ten times as fast as its peers uses larger batches instead of taking more steps. Its model
+then drifts less before it is next averaged with a peer's model. Each of its samples still has the same weight as a
+sample on any other node, because the trainer scales the learning rate with the batch size.
 """
 
 from __future__ import annotations
@@ -16,11 +16,13 @@ from gossip.protocol.interface.messages import Phase
 from gossip.protocol.members.membership import Membership
 
 BATCH_MIN, BATCH_MAX = 8, 256
-LANES = 16  # the kernels take samples in groups of this size; a batch in between costs as much as the next multiple
+# The compute kernels process samples in groups of this size, so a batch costs as much as the next multiple of this
+# size.
+LANES = 16
 
 
 class BatchSize:
-    """One node's batch size, from its own samples per second and the rates that other members report."""
+    """Chooses one node's batch size by comparing its throughput with the throughputs that other members report."""
 
     def __init__(self, membership: Membership, batch: int, config: BatchConfig = DEFAULTS.batch) -> None:
         """Start with `batch`, the batch size for a node of median speed."""
@@ -45,9 +47,8 @@ class BatchSize:
         median = statistics.median([local_rate, *peer_rates])
         ideal_batch = self._base_batch * local_rate / median
         batch = _round_batch(ideal_batch)
-        if batch == self.batch or max(ideal_batch, self.batch) <= self._config.change_min * min(
-            ideal_batch, self.batch
-        ):
+        smaller, larger = sorted((ideal_batch, self.batch))
+        if batch == self.batch or larger <= self._config.change_min * smaller:
             return []
         old_batch = self.batch
         self.batch = batch
@@ -58,7 +59,7 @@ class BatchSize:
 
 
 def _round_batch(batch: float) -> int:
-    """Returns the nearest multiple of LANES, or BATCH_MIN where that is nearer; at most BATCH_MAX."""
+    """Returns the nearest multiple of LANES, or BATCH_MIN if that is nearer. The result is at most BATCH_MAX."""
     if batch < 0.75 * LANES:
         return BATCH_MIN
     return min(BATCH_MAX, max(LANES, LANES * round(batch / LANES)))

@@ -1,6 +1,10 @@
-"""The thresholds that decide when a node exchanges, how much, and with whom, with the defaults that ship.
+"""The settings that decide how often a node averages with peers, how much of the model it sends, and to whom.
 
-Each node decides these for itself; none is part of the wire format. `analysis/ablation.py` varies any of them.
+In an *exchange*, two nodes average a part of their models: one node sends an *offer* with its values, and the other
+sends back an *answer*. The *update rule* is the averaging algorithm, which requests a certain fraction of the model per
+step. A *streamed model* is a PyTorch model so large that it is averaged in place, between steps, without a copy.
+
+The settings are local to each node, and are not part of the wire format. `analysis/ablation.py` can vary each setting.
 """
 
 from __future__ import annotations
@@ -10,62 +14,80 @@ from dataclasses import dataclass, field, replace
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PaceConfig:
-    """Limits on the frequency and size of exchanges, given what the update rule requests: frequency.py, pacing.py."""
+    """Limits on the *pace*, the frequency and size of exchanges. Used by frequency.py and pacing.py."""
 
-    # Steps between two exchanges. Fewer spend CPU time on small messages; more leave long gaps without contact.
+    # Minimum and maximum number of steps between two exchanges. Short intervals waste CPU time on small messages, and
+    # long intervals leave nodes without contact.
     every_min: int = 2
     every_max: int = 512
-    # Share of the model in one exchange. Less is mostly headers; more leaves nothing to offer while it is in flight.
+    # Minimum and maximum fraction of the model in one exchange. A smaller offer would consist mostly of headers. A
+    # larger offer would leave no parameters for the next offer while its answer is pending.
     blocks_min: float = 0.1
     blocks_max: float = 0.5
-    # Largest factor by which CPU time and delay may make exchanges rarer than the rule asks. Higher costs accuracy.
+    # To save CPU time or allow for network delay, exchanges may be up to this many times rarer than the update rule
+    # requests. A higher value costs accuracy.
     slack: float = 8.0
-    # Share of a core for exchanges, both initiated and answered. It grows to `cpu_share_max` with the heterogeneity,
-    # with a scaled learning rate, and when bandwidth is the limit. Higher takes time from steps.
+    # Fraction of a CPU core that sending and answering offers may use. It grows to `cpu_share_max` if the data are
+    # non-IID, if the learning rate is scaled up, or if bandwidth is the limit. A higher value slows training steps.
     cpu_share: float = 0.05
     cpu_share_max: float = 0.15
-    cpu_share_streamed: float = 0.1  # replaces `cpu_share` for a streamed model, which can use up any budget
-    # The cost model (analysis/bench/exchange_cost.py). Too high values make exchanges rarer than necessary.
-    loop_factor: float = 2.0  # ratio of an exchange's total CPU time to the workers' part: sockets double it
-    fixed_share: float = 0.25  # fixed CPU time, as a share of the model: measured 0.15 ms + 0.57 ms x blocks
+    # Replaces `cpu_share` for a streamed model, whose exchanges are so expensive that they always use the whole budget.
+    cpu_share_streamed: float = 0.1
+    # The next two values estimate the CPU cost of an exchange (analysis/bench/exchange_cost.py). If they are too high,
+    # exchanges are rarer than necessary.
+    # An exchange's total CPU time divided by its encoding and averaging time. Socket I/O doubles the cost.
+    loop_factor: float = 2.0
+    # The fixed CPU time of an exchange, relative to the time for processing the whole model. The measured cost is 0.15
+    # ms + 0.57 ms x the offered fraction of the model.
+    fixed_share: float = 0.25
     # With a scaled learning rate, momentum is averaged only if exchanges are at most this many steps apart, because
     # momentum reflects only about the last ten steps.
     momentum_steps_max: int = 4
-    # A peer that needs more exchange periods than this to answer is chosen less often, because it keeps our blocks in
-    # flight.
+    # A peer that takes more than this many exchange intervals to answer is chosen less often, because the offered
+    # parameters cannot be offered to another peer in the meantime.
     slow_periods: float = 4
-    # Size of an exchange under an upload cap, in seconds of that cap. Longer causes bursts; shorter adds headers.
+    # Under an upload cap, an exchange is sized to take this long at the capped rate. A higher value causes bursts, and
+    # a lower value spends more bytes on headers.
     capped_exchange_s: float = 0.2
-    # Compact offers are used below this exchange traffic, where they cost up to 4 % of a core more.
+    # If the exchange traffic is below this rate, offers use a more compact encoding. At such rates, that encoding costs
+    # at most 4 % of a core extra.
     compact_below_bytes_per_s: float = 2e6
-    change_min: float = 1.3  # the pace changes only by this factor or more; lower follows noise, and fills the log
-    reassess_s: float = 1.0  # time between two decisions, unless the rule asks for another share; longer reacts later
-    memory: int = 6  # measurements of time and bytes that are averaged; fewer follow faster, and are noisier
+    # The pace changes only by at least this factor. With a lower value it would react to noise and fill the log.
+    change_min: float = 1.3
+    # Time between two updates of the pace. A changed request from the update rule triggers an update sooner.
+    reassess_s: float = 1.0
+    # Number of time and size measurements that are averaged. A lower value adapts faster, but is noisier.
+    memory: int = 6
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScalingConfig:
-    """The factor on the learning rate with `train.scaling = "members"`, and the exchanges for it: rate_scale.py."""
+    """Settings for `train.scaling = "members"`, which raises the learning rate with the number of members.
 
-    # The number of members at which one more adds a quarter of what the first did. Higher suits tasks with noisier
-    # gradients, and overshoots the largest stable learning rate on others.
+    Used by rate_scale.py. The *factor* is the multiplier of the learning rate.
+    """
+
+    # The swarm size at which an additional member raises the factor a quarter as much as the first member did. A higher
+    # value suits tasks with noisy gradients, but exceeds the largest stable learning rate on other tasks.
     critical_members: float = 12.0
-    # The relative distance between models at which half of the gain is given up, and how sharply. Higher keeps a high
-    # learning rate although members no longer follow each other.
+    # The factor falls as the members' models drift apart. At the relative distance `distance_half`, half of the
+    # increase is removed, and `distance_power` sets how steep the fall is. A higher `distance_half` keeps the learning
+    # rate high even when the models diverge.
     distance_half: float = 0.11
     distance_power: float = 5.0
-    # Replaces `distance_half` for networks with batch normalisation. Too high a learning rate increases the norm of
-    # their weights, which lowers its effect again (Arora et al. 2019, arXiv 1812.03981). So a lower factor hardly
-    # brings their models closer, and only slows training.
+    # Replaces `distance_half` for networks with batch normalisation. In such networks a high learning rate increases
+    # the weight norm, which in turn lowers the effective learning rate (Arora et al. 2019, arXiv 1812.03981). A lower
+    # factor would therefore hardly bring the models closer, and would only slow training.
     distance_half_normalised: float = 0.25
-    # Target for the relative distance between models, which sets the exchange rate. Traffic and the gain both fall with
-    # its square.
+    # The exchange rate is adjusted to keep the relative distance between models at this target. Both the traffic and
+    # the benefit of scaling fall with the square of the target.
     distance_aim: float = 0.045
-    # In place of `PaceConfig.blocks_min`. These exchanges are limited by CPU time, most of which does not depend on
-    # their size, so they are large, up to the whole model.
+    # Replaces `PaceConfig.blocks_min`. With a scaled learning rate, exchanges are limited by CPU time. Most of that
+    # time is a fixed cost per exchange, so large exchanges, up to the whole model, are more efficient.
     blocks_min: float = 0.4
-    # Time constant for averaging the distance and adapting the factor, in units of whole models exchanged. The distance
-    # needs about one unit to respond, so less makes the factor oscillate; more reacts late.
+    # Time constant for averaging the distance and adapting the factor. One unit is the time in which the whole model is
+    # exchanged once. The distance takes about one unit to respond to a new factor, so a lower value makes the factor
+    # oscillate. A higher value delays the adaptation.
     memory_models: float = 2.0
     # Number of offers over which the interval between offers is averaged. A node without an exchange for this many
     # intervals counts as cut off.
@@ -85,47 +107,61 @@ class ScalingConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeadlineConfig:
-    """How long a node waits for peers: exchange.py."""
+    """How long a node waits for peers. Used by exchange.py."""
 
-    # Initial, minimum and maximum timeout for an answer. A lost message blocks its slot for that long: with a minimum
-    # of 0.5 s, a swarm that lost 20 % of its messages exchanged a third as often. Shorter timeouts give up on answers
-    # that are only late.
+    # Initial, minimum and maximum timeout for an answer. Only a few exchanges may be open, so a lost message holds up
+    # new exchanges until its timeout. With a minimum of 0.5 s, a swarm that lost 20 % of its messages exchanged a third
+    # as often. Shorter timeouts give up on answers that are merely late.
     first_s: float = 3.0
     min_s: float = 0.2
     max_s: float = 15.0
-    # The wait before the next offer to a peer that refused one doubles from `min_s` up to this. Without it offers fill
-    # a slow connection, and a newcomer never gets the model. Longer leaves a peer out that is no longer busy.
+    # After each refused offer, the wait before the next offer to that peer doubles, from `min_s` up to this value.
+    # Without the wait, offers would saturate the slow connection of a joining node, which could then never download the
+    # model. A higher value keeps avoiding peers that are no longer busy.
     backoff_max_s: float = 8.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CongestionConfig:
-    """Limits on the bytes in flight: congestion.py, queueing_delay.py and token_bucket.py."""
+    """Limits on the bytes in flight. Used by congestion.py, queueing_delay.py and token_bucket.py."""
 
-    # Queueing delay to aim at in our own connection and in a peer's (LEDBAT, RFC 6817, allows 0.1 s). A probe waits in
-    # both queues, and has 0.6 s to be answered. Lower leaves the connection idle at times.
+    # Target queueing delay in this node's internet connection and in a peer's connection (LEDBAT, RFC 6817, allows 0.1
+    # s). A liveness probe waits in both queues, and must be answered within 0.6 s. Lower targets sometimes leave the
+    # connection idle.
     ours_target_s: float = 0.12
     theirs_target_s: float = 0.3
-    # A streamed model sends all its messages at the end of a step, so its queue may be longer by a step, up to this.
-    # Higher fills the connection during longer steps, and delays probes and other programs' traffic.
+    # A node with a streamed model sends all its messages at the end of a step. Its target delay is therefore raised by
+    # the duration of a step, but by no more than this value. A higher value uses the connection better during long
+    # steps, but delays probes and other programs' traffic.
     burst_max_s: float = 0.5
-    # Size of the first exchanges, and the smallest size into which a window is split; less is largely headers.
+    # Size of the first exchanges, and the smallest exchange size into which a congestion window is divided. Smaller
+    # exchanges would consist largely of headers.
     small_exchange_bytes: int = 4_096
-    window_first_bytes: int = 32_768  # 0.25 s at 1 mbit/s; more builds up a queue at once, less starts slowly
-    window_min_bytes: int = 4_096  # more overloads the slowest connections; less is mostly headers
-    # A queue counts as empty below this fraction of the target delay. Higher grows the window sooner, and overshoots.
+    # The initial congestion window, which takes 0.25 s at 1 Mbit/s. A larger window immediately builds up a queue, and
+    # a smaller window starts slowly.
+    window_first_bytes: int = 32_768
+    # The minimum congestion window. A larger minimum overloads the slowest connections, and a smaller window carries
+    # mostly headers.
+    window_min_bytes: int = 4_096
+    # A queue counts as empty below this fraction of the target delay. With a higher value the window grows sooner, but
+    # overshoots.
     clear_share: float = 0.1
-    gain: float = 0.2  # the largest share by which a window changes in a round trip; more adapts sooner, and oscillates
-    # Consecutive round trips that must all show a queue. More are robust to a busy process, but react later.
+    # The largest fraction by which a window changes per round trip. A higher value adapts faster, but oscillates.
+    gain: float = 0.2
+    # Congestion is assumed once this many consecutive round trips show a queueing delay. A higher value is less easily
+    # misled by a busy CPU, but reacts later.
     recent_trips: int = 2
-    # How long these are remembered: a peer's delay measurement, a past queue, and bytes sent in excess of the upload
-    # cap, which applies to any ten seconds. Longer keeps exchanges small for long after a busy moment.
+    # How long a node remembers a peer's delay measurement, past congestion, and bytes sent in excess of the upload cap
+    # (the cap applies to every ten-second period). A higher value keeps exchanges small for longer after brief
+    # congestion.
     memory_s: float = 10.0
-    # The minimum one-way delay is remembered for between one and two times this long. Clocks that drift apart by 100 us
-    # per second then look like a queue of 12 ms at most; shorter mistakes a lasting queue for the minimum.
+    # Queueing delay is measured relative to the minimum one-way delay, which is remembered for between one and two
+    # times this long. A clock drift of 100 us per second then causes an error of at most 12 ms. With a lower value, a
+    # persistent queue would be mistaken for the minimum delay.
     base_delay_s: float = 60.0
-    # Seconds of the cap that the token bucket holds, and that it may owe before peers are refused. Both together bound
-    # the excess in any 10 s to 4 %. Smaller loses bandwidth whenever the process is not scheduled.
+    # Capacity of the token bucket, in seconds of sending at the upload cap. The bucket may also go into debt by the
+    # same amount before peers' offers are refused. The cap is thus exceeded by at most 4 % in any 10 s. A smaller
+    # bucket wastes bandwidth whenever the operating system does not schedule the process.
     bucket_s: float = 0.2
     # Bucket size for a streamed model, which accumulates tokens during a step. At this size, 3/4 of the cap remains
     # usable.
@@ -134,22 +170,27 @@ class CongestionConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CreditConfig:
-    """How many of a peer's offers are answered: offer_credit.py."""
+    """Rate limits on the offers that a node answers for each peer. Used by offer_credit.py."""
 
-    # Limit on the frequency and size of a peer's offers, as a multiple of the median peer's. Higher gives a flooding
-    # peer more influence; lower refuses honest ones with fast connections.
+    # Limit on the frequency and size of a peer's offers, as a multiple of the median over all peers. A higher value
+    # gives a flooding peer more influence. A lower value refuses honest peers with fast connections.
     share_max: float = 2.0
-    burst: float = 8.0  # burst allowance in offers; fewer cause chance refusals, since partners are drawn at random
-    peers_min: int = 4  # no offer is refused until this many peers are known; with fewer, one sets the median
-    memory_steps: int = 400  # window in which a peer's offers are counted; shorter adapts sooner, but is noisier
+    # Number of offers that a peer may send in a burst. Partners are chosen at random, so honest peers send bursts too.
+    burst: float = 8.0
+    # No offer is refused until this many peers are known. With fewer peers, a single peer could determine the median.
+    peers_min: int = 4
+    # Number of steps over which a peer's offers are counted. A lower value adapts faster, but is noisier.
+    memory_steps: int = 400
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BatchConfig:
-    """The automatic batch size: batch_size.py."""
+    """Settings of the automatic batch size. Used by batch_size.py."""
 
-    change_min: float = 1.5  # the batch changes only by this factor or more; lower follows the noise of busy machines
-    reassess_s: float = 3.0  # time between decisions; shorter makes members react to each other's changes
+    # The batch size changes only by at least this factor, so that it does not react to timing noise on busy machines.
+    change_min: float = 1.5
+    # Time between two updates of the batch size. With a lower value, members would react to each other's changes.
+    reassess_s: float = 3.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

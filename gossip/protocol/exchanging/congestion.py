@@ -1,11 +1,15 @@
 """Congestion windows, which limit the bytes in flight over connections of unknown speed.
 
-A window is small enough that a probe never waits behind seconds of payload, and large enough that the connection is
-never idle. The window for our total traffic reacts only to the queue in our own connection, so each node fills its own
-connection.
+The traffic consists of *exchanges*: a node sends an *offer* with model parameters, and a peer sends an *answer*. A
+node's *connection* means its access to the internet, which all its traffic shares.
 
-A second window for each peer reacts to the queue in that peer's connection. Without it, a peer that only answers could
-be overloaded. This window tolerates a longer queue, so that the connection's owner is the first to slow down.
+A window should be small enough that a liveness probe never waits behind seconds of payload, and large enough that the
+connection is never idle. One window limits our total traffic. It reacts only to the queue in our own connection, so a
+slow peer does not keep us from using our full bandwidth.
+
+Each peer also has a window, which reacts to the queue in that peer's connection. Without it, we could overload a peer
+that sends no offers of its own. This window tolerates a longer queue, so that a congested peer reduces its own offers
+before we reduce our offers to it.
 
 The windows only set limits; pacing.py decides what to send.
 """
@@ -24,12 +28,12 @@ WINDOW_MAX_BYTES = 1 << 26
 
 
 class CongestionWindow:
-    """The number of bytes that may be under way, adjusted to the queueing delay."""
+    """The number of bytes that may be in flight, adjusted to the queueing delay."""
 
     def __init__(self, target_s: float, config: CongestionConfig = DEFAULTS.congestion) -> None:
         """Create a window that aims at a queueing delay of `target_s`."""
         self.bytes = float(config.window_first_bytes)
-        self.has_queued = False  # the connection counts as slow, because it had a queue recently
+        self.has_queued = False  # whether the connection was congested recently
         self._target_s = target_s
         self._config = config
         self._busy_at = 0.0  # when there last was a queue, or more than half of the window was in use
@@ -44,18 +48,18 @@ class CongestionWindow:
     def on_trip(self, queue_s: float, size: float, in_flight: float, now: float, reserved: float = 0.0) -> None:
         """Adjust the window after a completed exchange.
 
-        The window doubles per round trip until there is a queue. From then on all windows grow by the same number of
-        bytes and shrink by the same share, so that the larger one gives up more (Chiu and Jain 1989): two nodes on one
-        connection end with half of it each. Growth in proportion to the room left in the queue would preserve any
-        unequal split (LEDBAT's latecomer problem).
+        The window doubles per round trip until a queue builds up. After that it uses additive increase and
+        multiplicative decrease (Chiu and Jain 1989), so two nodes on one connection converge to half of the bandwidth
+        each. LEDBAT instead grows the window in proportion to the distance from the target delay, which preserves an
+        unequal split (its latecomer problem).
 
         Args:
-            queue_s: The queueing delay that the exchange met.
+            queue_s: The queueing delay measured during the exchange.
             size: Bytes of the offer and its answer.
             in_flight: Bytes of all open exchanges, including this one. An unused window does not grow (RFC 7661).
             now: The current time in seconds.
-            reserved: If the window has limited the size of exchanges, that size times the number that may be open at
-                once. These bytes count as used even if fewer exchanges are open.
+            reserved: Bytes that count as in use even if they are not in flight. If the window limits the size of
+                exchanges, this is that size times the maximum number of open exchanges.
         """
         config = self._config
         self._recent_delays.append(queue_s)
@@ -90,15 +94,16 @@ class CongestionWindows:
         self._config = config
         self.queues = QueueingDelay(config)
         self.train = PacketTrain()
-        self._min_round_trip_s = math.inf  # over all peers; 0 if it is mostly transmission time
-        self.burst_s = 0.0  # queueing delay that does not count, because we send a step's messages all at its end
+        # The shortest round trip to any peer; set to 0 if the connection is so slow that transmission time dominates.
+        self._min_round_trip_s = math.inf
+        self.burst_s = 0.0  # queueing delay to tolerate because this node sends in bursts, at the end of each step
         self.local_window = CongestionWindow(config.ours_target_s, config)
         self._peer_windows: dict[bytes, CongestionWindow] = {}
         self._default_window = CongestionWindow(config.theirs_target_s, config)  # for peers not measured yet
 
     @property
     def total_bytes(self) -> float:
-        """How many bytes may be under way to all peers together."""
+        """How many bytes may be in flight to all peers together."""
         return min(
             self.local_window.bytes,
             sum(window.bytes for window in self._peer_windows.values()) or self.local_window.bytes,
@@ -106,7 +111,7 @@ class CongestionWindows:
 
     @property
     def has_queued(self) -> bool:
-        """Whether our own connection is congested, or every peer's is. Then only sending less helps."""
+        """Whether our connection or all peers' connections are congested, so that changing partners cannot help."""
         return self.local_window.has_queued or (
             bool(self._peer_windows) and all(w.has_queued for w in self._peer_windows.values())
         )
@@ -135,7 +140,7 @@ class CongestionWindows:
 
         Args:
             peer: The peer that answered.
-            lags: Raw one-way delays of the offer and of the answer, in ticks of queueing_delay.py.
+            lags: One-way delays of the offer and the answer, including the clock offset (see `queueing_delay.lag`).
             round_trip_s: Time from sending the offer to receiving the answer.
             size: Bytes of the offer and its answer.
             in_flight: See `CongestionWindow.on_trip`; a pair of (all peers, this peer).
@@ -162,7 +167,10 @@ class CongestionWindows:
             self._on_packet_train(size, offer_s, now)
 
     def _on_packet_train(self, size: float, offer_s: float, now: float) -> None:
-        """Shrink a far too large initial window, given an exchange of `size` bytes whose offer took `offer_s`."""
+        """Shrink the initial window if it is far too large for the bandwidth measured from the first offers.
+
+        `size` is the bytes of one exchange, and `offer_s` is the transmission time of its offer.
+        """
         bytes_per_s = size / 2 / offer_s  # an offer is at least half of an exchange
         window_bytes = bytes_per_s * (self._min_round_trip_s + self._config.ours_target_s)
         if window_bytes < self._config.window_first_bytes / 2:

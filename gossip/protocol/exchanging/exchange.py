@@ -1,13 +1,17 @@
-"""Pairwise exchange: offered -> answered -> mixed, or given up.
+"""The state machine of an *exchange*, in which two nodes average a part of their models.
 
-Knows exchange ids, peers, deadlines and how many exchanges may be open. Does not know arrays, sockets or clocks: bodies
-pass through untouched, and `now` (seconds, monotonic) is always an argument. Methods return effects. The engine has
-them carried out, by the trainer or a link, and reports back through `on_offer_ready`, `on_answer_ready` and `on_mixed`.
+A node sends an *offer* with some *blocks* (groups of 256 parameters). The peer updates its own model, and sends that
+update back as the *answer*. The first node then subtracts the update from its model, which is called *mixing*. Each
+open exchange occupies one of a few *slots*.
 
-One rule governs all of this: an answer is a displacement that the peer has already applied to its own model, so we
-apply our half exactly once per exchange id, however late the answer comes. A deadline therefore frees the slot and the
-blocks, never the id. The id of an unanswered offer is forgotten only when more than LATE_MAX are waiting, and the log
-names each. If an answer never comes, only the peer has moved: a difference remains, which later exchanges remove.
+This module tracks exchange ids, peers and deadlines. It treats message bodies as opaque bytes, and takes the monotonic
+time `now` as an argument. Methods return *effects*, requests that the engine passes to the trainer or the network. The
+results come back through `on_offer_ready`, `on_answer_ready` and `on_mixed`.
+
+The peer has already applied its update when it answers. To preserve the sum of the two models, we must apply each
+answer exactly once, however late it arrives. A timeout therefore frees the slot and the blocks, but the exchange id is
+remembered. An id is forgotten, with a log entry, only when more than LATE_MAX answers are overdue. If an answer never
+arrives, only the peer's model has changed, and later exchanges remove the remaining difference.
 """
 
 from __future__ import annotations
@@ -25,24 +29,26 @@ from gossip.protocol.interface.bookkeeping import Backoff, SmoothedTime, put_new
 from gossip.protocol.interface.events import Effect, Emit
 from gossip.protocol.interface.messages import Header, PayloadKind, Refusal
 
-OPEN_MAX = 4  # exchanges that a node may have open at once
-OPEN_MIN = 2  # fewest exchanges per congestion window: one can be sent while the other waits for its answer
-LATE_MAX = 64  # late exchanges that are remembered
-SERVED_MAX = 512  # answered ids that are remembered, so that a duplicated offer does not move our model twice
-ANSWERING_MAX = 8  # offers that are answered at once; further ones are refused as BUSY
-ROUND_TRIPS_MAX = 64  # peers whose round trips are remembered
+OPEN_MAX = 4  # maximum number of exchanges that a node may have open simultaneously
+# A congestion window is divided into at least this many exchanges, so that one offer can be sent while another waits
+# for its answer.
+OPEN_MIN = 2
+LATE_MAX = 64  # maximum number of timed-out exchanges that are remembered in case their answer arrives
+SERVED_MAX = 512  # number of answered offers that are remembered, so that a duplicate offer is not applied twice
+ANSWERING_MAX = 8  # maximum number of offers being answered concurrently; further offers are refused as BUSY
+ROUND_TRIPS_MAX = 64  # maximum number of peers whose round-trip times are stored
 
 
 @dataclass(slots=True)
 class _Exchange:
-    """One exchange that we began."""
+    """One exchange that this node started."""
 
     peer: bytes
     fraction: float  # share of the model
     began_at: float
     deadline: float  # infinite once it is given up or answered
     sent: bool = False
-    given_up: bool = False  # its answer is still applied if it comes
+    given_up: bool = False  # whether the exchange timed out or lost its connection; a late answer is still applied
     sent_at: float = math.inf
     mixing: bool = False  # its answer is being applied
 
@@ -51,8 +57,8 @@ class _Exchange:
 class Counts:
     """How many exchanges there are in each state."""
 
-    open: int  # begun and not given up
-    late: int  # given up, but remembered for a late answer
+    open: int  # started and not timed out
+    late: int  # timed out, but remembered in case the answer arrives
     answering: int  # offers of peers that are being answered
 
 
@@ -70,16 +76,18 @@ class Exchanges:
         """Start with no open exchanges.
 
         Args:
-            incarnation: This node's incarnation, for payload headers.
+            incarnation: A number that distinguishes this start of the node from earlier starts, for payload headers.
             first_id: The first exchange id. Should be random, so that a restarted node does not reuse ids.
             bits: Bits per parameter in our offers. Peers choose their own.
             key: This node's public key.
             config: Timeouts and back-off.
         """
-        self.completed = 0  # including those answered late
-        self.failed = 0  # given up, refused or undecodable; one that is answered late also counts as completed
+        self.completed = 0  # number of completed exchanges, including exchanges with a late answer
+        # Number of exchanges that timed out, were refused or could not be decoded. An exchange with a late answer
+        # counts as both failed and completed.
+        self.failed = 0
         self.answered = 0
-        self.blocks_offered = 0  # in completed exchanges
+        self.blocks_offered = 0  # total number of blocks in the completed exchanges
         self._incarnation = incarnation
         self._next_id = first_id
         self._bits = bits
@@ -89,17 +97,17 @@ class Exchanges:
         self._served: dict[tuple[bytes, int, int], None] = {}
         self._answering: dict[tuple[bytes, int], tuple[Header, int]] = {}  # the offer's header, and its `lag`
         self._trips: dict[bytes, SmoothedTime] = {}  # per peer, since a peer with slow steps answers later
-        self._overall_trip = SmoothedTime()  # over all peers, for one that has not been measured
-        # Time from choosing an offer's blocks to applying its answer, for a typical peer; 0 if unknown. It is read a
-        # dozen times for each exchange.
+        self._overall_trip = SmoothedTime()  # round-trip time over all peers, the fallback for unmeasured peers
+        # Time from choosing an offer's blocks to applying its answer, for the median peer; 0 if unknown. The value is
+        # cached because it is read a dozen times per exchange.
         self.round_trip_s = 0.0
         self._overdue_s = math.inf  # time after which a typical peer's answer is overdue
-        self._backoffs: dict[bytes, Backoff] = {}  # of peers that refused
+        self._backoffs: dict[bytes, Backoff] = {}  # retry delays for peers that refused an offer
 
     # -- Queries -------------------------------------------------------------------------------------
 
     def round_trip_with(self, peer: bytes) -> float:
-        """Returns `round_trip_s` of `peer`, or of a typical peer if this one has not been measured."""
+        """Returns the round-trip time to `peer`, or the median over all peers if `peer` has not been measured."""
         trip = self._trips.get(peer)
         return self.round_trip_s if trip is None else trip.mean_s
 
@@ -148,7 +156,7 @@ class Exchanges:
         return exchange.sent_at, exchange.fraction
 
     def state_dict(self) -> dict[str, int]:
-        """Returns the counts that continue after a restart; open exchanges do not."""
+        """Returns the counters for a checkpoint. Open exchanges are not saved."""
         return {"completed": self.completed, "failed": self.failed, "answered": self.answered}
 
     def restore(self, state: Mapping[str, int]) -> None:
@@ -191,7 +199,7 @@ class Exchanges:
             bits: Bits per parameter, or None for this node's default.
             **offer_options: Other fields of `PickBlocks`.
         """
-        # An exchange with a slow peer does not count, so it cannot block the others.
+        # An overdue exchange does not occupy a slot, so that a slow peer cannot block exchanges with other peers.
         slots_in_use = sum(
             not exchange.given_up and now - exchange.began_at <= self._overdue_s
             for exchange in self._initiated.values()
@@ -229,14 +237,14 @@ class Exchanges:
         return [ev.SendPayload(exchange.peer, header, body)]
 
     def on_answer(self, peer: bytes, header: Header, body: bytes) -> list[Effect]:
-        """Applies an answer once per exchange, however late: the peer has already moved by the same amount.
+        """Applies an answer exactly once, even if it is late, because the peer has already changed its model.
 
-        A second answer, one that was not asked for, or one from another peer changes nothing.
+        Duplicate answers, unsolicited answers and answers from the wrong peer are dropped.
         """
         if not self.pending_offer(peer, header.number):
             return [self._dropped_event("answer", peer, header.number)]
         if header.incarnation != self._incarnation:
-            # It answers an offer from before our restart, with other blocks and ranges than the one we remember.
+            # This answers an offer from before our restart. Our current offer with the same id holds different blocks.
             return [self._dropped_event("answer of a former start", peer, header.number)]
         exchange = self._initiated[header.number]
         exchange.mixing = True
@@ -269,11 +277,11 @@ class Exchanges:
         return self._fail(exchange_id, code)
 
     def on_unreadable(self, exchange_id: int, code: str) -> list[Effect]:
-        """The answer could not be decoded. Only the peer has moved, so a difference remains between the models."""
+        """Closes an exchange whose answer could not be decoded. Only the peer's model has been updated."""
         return self._fail(exchange_id, code) if exchange_id in self._initiated else []
 
     def on_link_down(self, peer: bytes) -> list[Effect]:
-        """Frees slots and blocks, but keeps the ids: answers of `peer` can still come over another link."""
+        """Gives up the exchanges with `peer`. Their ids are kept, since answers may arrive after a reconnection."""
         if self._trips.pop(peer, None) is not None:
             self._update_round_trip()
         self._backoffs.pop(peer, None)
@@ -285,8 +293,8 @@ class Exchanges:
         return [effect for number in lost for effect in self._give_up(number, "link lost")]
 
     def on_tick(self, now: float) -> list[Effect]:
-        # The wait is not measured as a round trip (Karn's rule): a lost message says nothing about the network.
-        # Measured, it would double the deadline each time, until every slot waits `max_s`.
+        # A timeout is not recorded as a round-trip time (Karn's rule), because a lost message says nothing about
+        # latency. If it were recorded, each loss would double the timeout, until every exchange waited `max_s`.
         late = [number for number, exchange in self._initiated.items() if exchange.deadline <= now]
         return [effect for number in late for effect in self._give_up(number, "no answer in time")]
 
@@ -304,7 +312,8 @@ class Exchanges:
     ) -> list[Effect]:
         """Answers or refuses an offer. A duplicate is dropped.
 
-        An overlap with blocks that we are offering ourselves is no reason to refuse, since nodes would then starve.
+        An offer is answered even if it overlaps with our own open offers. If such offers were refused, busy nodes would
+        hardly complete any exchange.
 
         Args:
             peer: The sender.
@@ -327,11 +336,11 @@ class Exchanges:
     def _crossing_offers(self, peer: bytes) -> tuple[int, ...]:
         """Returns our open offers to `peer` whose blocks must stay unchanged when we answer the peer's own offer.
 
-        If two offers of the same blocks cross on the way, each would move both models by half of their difference. The
-        models would swap places instead of meeting, again and again, and what they learn meanwhile would drive them
-        apart. So the node with the lower key leaves those blocks alone: the answer to its own offer moves them. Two
-        nodes with half of MNIST's shards end at 58.5 % accuracy with this rule, and at 33 to 38 % without it
-        (gossip simulate SPEC --nodes 2 --delay 30ms --step 3ms).
+        Two nodes may offer each other the same blocks simultaneously. Each exchange would move both models by half of
+        their difference, so the models would swap values instead of meeting in the middle. If this repeats, training
+        drives the models apart. The node with the lower key therefore skips these blocks when it answers, and they are
+        averaged by its own offer only. Two nodes with half of MNIST's shards reach 58.5 % accuracy with this rule, and
+        33 to 38 % without it (gossip simulate SPEC --nodes 2 --delay 30ms --step 3ms).
         """
         if self._key >= peer:
             return ()
@@ -344,7 +353,7 @@ class Exchanges:
         exchange_id = event.exchange_id
         header, offer_lag = self._answering.pop((peer, exchange_id))
         self.answered += 1
-        # The offer's incarnation goes back, so that the peer can tell whether it has restarted since.
+        # Echo the offer's incarnation, so that the peer can recognise an answer to an offer from before its restart.
         answer = Header(PayloadKind.ANSWER, header.incarnation, exchange_id, step, stamp(now), offer_lag)
         fields = {"peer": peer.hex()[:8], "id": exchange_id, **_block_counts(event)}
         return [ev.SendPayload(peer, answer, event.body), Emit("exchange_answered", fields)]
@@ -369,7 +378,7 @@ class Exchanges:
         return [ev.GiveUp(exchange_id), Emit("exchange_failed", fields)]
 
     def _fail(self, exchange_id: int, code: str) -> list[Effect]:
-        """Closes an exchange for good: the peer has not moved, or we cannot learn how."""
+        """Closes an exchange permanently, because the peer refused the offer or its answer could not be decoded."""
         exchange = self._initiated.pop(exchange_id)
         if exchange.given_up:
             return [ev.Forget(exchange_id)]
@@ -394,7 +403,7 @@ class Exchanges:
         return Emit("exchange_dropped", {"what": what, "peer": peer.hex()[:8], "id": exchange_id})
 
     def _measure(self, peer: bytes, seconds: float) -> None:
-        """Records a round-trip time. All but the first are clipped, because the peer may have been paused."""
+        """Records a round-trip time. After the first measurement, outliers (as from a paused peer) are clipped."""
         put_newest(self._trips, peer, self._trips.get(peer) or SmoothedTime(), ROUND_TRIPS_MAX)
         for trip in (self._overall_trip, self._trips[peer]):
             trip.measure(min(seconds, 2 * self._timeout_s(trip)) if trip.mean_s else seconds)

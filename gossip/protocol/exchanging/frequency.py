@@ -1,9 +1,11 @@
-"""Decides how often a node exchanges, what share of the model each exchange offers, and how many may be open at once.
+"""Decides how often a node averages with peers, how much of the model it sends, and how many exchanges may be open.
 
-`decide` is a function of measurements, which pacing.py collects.
+In an *exchange*, two nodes average a part of their models: one node sends an *offer* with its values, and the other
+sends back an *answer*. `decide` is a pure function of the measurements that pacing.py collects.
 
-The update rule says what share of the model to offer per step. At equal bytes, frequent small exchanges are better than
-rare large ones, so they are rare and large only where CPU time or delay demand it.
+The *update rule* (the averaging algorithm) requests a fraction of the model to offer per step. For the same traffic,
+frequent small exchanges work better than rare large exchanges. Exchanges are therefore made rarer and larger only if
+CPU time or network delay require it.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from gossip.protocol.exchanging.exchange import OPEN_MAX
 from gossip.protocol.exchanging.momentum import ALWAYS
 from gossip.protocol.interface.events import DEFAULT_EXCHANGE_SHARE
 
-BODY_BYTES = 1_000_000  # the largest offer
+BODY_BYTES = 1_000_000  # maximum size of an offer
 OFFER_SHARE = 0.7  # the offer's fraction of an exchange's bytes; the rest is the answer
 
 
@@ -27,17 +29,18 @@ class Measurements:
     step_s: float = 0.0
     step_cpu_s: float = 0.0  # CPU time of a step, on the trainer's thread
     exchange_cpu_s: float = 0.0  # worker CPU time for one side of a whole-model exchange, without momentum
-    round_trip_s: float = 0.0  # of a typical peer, without queueing delay
-    full_exchange_bytes: float = 0.0  # offer and answer of an exchange of the whole model, without momentum
+    round_trip_s: float = 0.0  # round-trip time to a typical peer, without queueing delay
+    full_exchange_bytes: float = 0.0  # bytes of the offer plus the answer for the whole model, without momentum
     cap_bytes_per_s: float = math.inf  # upload cap
-    burst_s: float = 0.0  # seconds' worth of the cap sent in one burst, by a node that can send only between steps
+    # If the node can send only between steps: the size of one burst, in seconds of sending at the upload cap.
+    burst_s: float = 0.0
     window_bytes: float = math.inf  # congestion window
-    is_link_slow: bool = False  # the congestion window has met a queue
+    is_link_slow: bool = False  # whether congestion was detected recently
     share: float = DEFAULT_EXCHANGE_SHARE  # fraction of the model to offer per step, as the update rule asks
     share_wanted: float = 0.0  # a higher `share`, used only as far as CPU time and delay allow
     cpu_share: float = DEFAULTS.pace.cpu_share  # fraction of a core that exchanges may use
     slots_max: int = OPEN_MAX  # exchanges that may be open at once; they share the congestion window
-    momentum_steps_max: int = 0  # exchanges average momentum up to this period, in steps
+    momentum_steps_max: int = 0  # momentum is averaged too if exchanges are at most this many steps apart
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,7 +51,8 @@ class Decision:
     blocks: float  # share of the model in one exchange
     slots: int  # exchanges that may be open at once
     with_momentum: bool = False
-    is_bandwidth_limited: bool = False  # limited by bandwidth: an exchange begins as soon as cap and window allow one
+    # If True, an exchange starts as soon as the upload cap and the congestion window allow it.
+    is_bandwidth_limited: bool = False
     why: str = ""
 
 
@@ -60,20 +64,23 @@ def decide(
 ) -> Decision:
     """Decide how often and how much to exchange.
 
-    The steps between two exchanges, H, are as few as possible. An exchange offers H x `share` of the model, but at most
-    half of it, so that other blocks can be offered while these are in flight. Two things make H larger, by at most the
-    factor `slack`:
-    - Delay: H is at least half of the one-way delay in steps. Fresher answers are impossible.
+    The number of steps between two exchanges, H, is kept as small as possible. An exchange offers the fraction H x
+    `share` of the model. It offers at most half of the model, so that the other half can be offered while the answer is
+    pending. Two limits can increase H, by at most the factor `config.slack`:
+
+    - Delay: H is at least half of the one-way delay in steps, since more frequent exchanges would not give fresher
+      values.
     - CPU time: exchanges take at most `cpu_share` of a core.
 
-    The number of slots is the number of exchanges that begin in a round trip, plus one. An upload cap or a congestion
-    window limits the bytes of one exchange here; token_bucket.py and congestion.py limit their sum.
+    The number of exchanges that may be open (`slots`) is the number that start within one round trip, plus one. This
+    function fits the size of a single exchange to the upload cap and the congestion window. token_bucket.py and
+    congestion.py limit the total traffic.
 
     Args:
         measurements: The node's current measurements.
         every_steps: H, if the experiment fixes it; None to choose it here.
         blocks: The fraction of the model per exchange, if the experiment fixes it; None to choose it here.
-        config: The limits of both.
+        config: The limits on H and on the fraction.
     """
     desired_share = min(measurements.share_wanted, config.blocks_max / config.every_min)
     required_share = measurements.share
@@ -166,8 +173,8 @@ def _limit_to_upload_cap(
     if fixed_every_steps is None and fixed_blocks is None and size > every_s * cap:
         blocks = min(1.0, exchange_s * cap / measurements.full_exchange_bytes)
     every_s = blocks * measurements.full_exchange_bytes / cap
-    # Half the steps, so that an exchange is due well before the bucket allows it. The median duration of a step says
-    # little about the next one where other processes use the CPU too.
+    # Use half of the expected number of steps, so that the token bucket, not the step count, determines when an
+    # exchange starts. Step times are unpredictable if other processes use the CPU too.
     interval = fixed_every_steps or _steps_between(
         pace, blocks, int(every_s / measurements.step_s / 2), measurements, config
     )
@@ -195,7 +202,8 @@ def _limit_to_window(
         slots = max(1, int(measurements.window_bytes / size))
         return replace(pace, slots=slots, is_bandwidth_limited=True)
     blocks = min(pace.blocks, measurements.window_bytes / measurements.slots_max / measurements.full_exchange_bytes)
-    # Until the window meets a queue it grows with each exchange, so saving CPU time would only keep it small.
+    # Before any congestion, the window grows with each exchange. Ignore the CPU budget in that phase, because rarer
+    # exchanges would slow the window's growth.
     interval = fixed_every_steps or _steps_between(
         pace, blocks, pace.every_steps if measurements.is_link_slow else 0, measurements, config
     )
@@ -210,7 +218,7 @@ def _steps_between(
 ) -> int:
     """Returns the interval for exchanges shrunk to `blocks`, so that they offer no more per step than `original`.
 
-    Their CPU time may lengthen the interval further, up to `max_cpu_steps`.
+    The CPU budget may lengthen the interval further, up to `max_cpu_steps`.
     """
     steps_for_cpu = math.ceil(min_steps_for_cpu_budget(measurements, blocks, config.cpu_share_max, config))
     return max(

@@ -1,9 +1,14 @@
-"""Publishes which members the outlier defence ignores (mixing/outliers.py), and recovers an ignored model.
+"""Tracks which members are ignored because their models are outliers (mixing/outliers.py), and helps them recover.
 
-Each member lists its outliers in its status. A member that most of its peers list is *ignored*: it does not serve
-newcomers, and is left out of all means. Exchanges cannot repair a model that is too far away to decode offers, so such
-a member downloads the swarm's model: at once, then periodically, and before the run ends. Once the cause is fixed, its
-model stays close to the others and its updates are accepted again.
+Each member lists the peers that it considers outliers in its *status*, the record that it gossips to the swarm. A
+member that most of its peers list is *ignored*: it does not serve its model to joining nodes, and is left out of all
+averages. If only two members exist, neither can be outvoted, so a large distance between them is only reported, as a
+*dispute*. A *finding* is a warning to the user.
+
+Pairwise averaging cannot repair an ignored model, because its compressed messages can be decoded only by a node with a
+similar model. An ignored member therefore downloads the swarm's model: immediately, then periodically, and once more
+before the run ends. Once the cause is fixed, its model stays close to the other models and its updates are accepted
+again.
 """
 
 from __future__ import annotations
@@ -16,7 +21,7 @@ from gossip.protocol.interface.messages import IGNORED_MAX, SHORT_KEY_BYTES, Sta
 from gossip.protocol.members.membership import Membership, is_trained
 
 CAUSES = "a wrong learning rate, inputs that are not normalised, or weights that were loaded during the run"
-DOWNLOAD_EVERY = 0.2  # fraction of the run between downloads, which use the healthy members' bandwidth
+DOWNLOAD_EVERY = 0.2  # fraction of the run between two downloads; each download costs the healthy members bandwidth
 
 
 class IgnoredMembers:
@@ -28,7 +33,7 @@ class IgnoredMembers:
     """
 
     def __init__(self, membership: Membership, is_restarted: bool = False) -> None:
-        self._has_old_votes = is_restarted  # the others' verdicts may be about the model before the restart
+        self._has_old_votes = is_restarted  # peers may still be ignoring us for the model that we had before a restart
         self.keys: tuple[bytes, ...] = ()
         self.is_ignored = False
         self._membership = membership
@@ -37,12 +42,12 @@ class IgnoredMembers:
         self._downloaded_at = -math.inf  # the run's progress at the last download
 
     def on_steps(self, report: StepsDone, linked: Collection[bytes]) -> list[Effect]:
-        """Publish the trainer's verdicts, and read those of the linked members."""
+        """Publish the outliers that our trainer has found, and check whether the connected members ignore us."""
         members = self._membership.members
         own_key = self._membership.key
         peers = {key: members[key].status for key in linked if key in members and is_trained(members[key])}
         effects = self._on_votes(peers.values())
-        if not self.is_ignored:  # to an ignored member, all others look like outliers
+        if not self.is_ignored:  # if our own model is the outlier, every peer looks like an outlier to us
             effects += self._on_outliers(report.ignored)
         disputed = [key for key in peers if key in report.disputed or peers[key].disputes == own_key[:SHORT_KEY_BYTES]]
         if disputed and len(peers) == 1 and not self._has_warned_of_dispute:
@@ -56,7 +61,7 @@ class IgnoredMembers:
         return effects + self._membership.broadcast_updates(linked)
 
     def begins_download(self, progress: float, is_run_over: bool) -> bool:
-        """Decide whether to replace our model by the swarm's now, given the run's `progress` from 0 to 1."""
+        """Decide whether to download the swarm's model now, given the run's `progress` from 0 to 1."""
         is_due = self._downloaded_at < math.inf if is_run_over else progress >= self._downloaded_at + DOWNLOAD_EVERY
         if not (self.is_ignored and is_due):
             return False
