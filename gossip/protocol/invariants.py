@@ -1,4 +1,4 @@
-"""Checks a node's invariants between two inputs, in simulations and tests."""
+"""Checks that a node's state is consistent and bounded. Simulations and tests call this between two events."""
 
 from __future__ import annotations
 

@@ -1,11 +1,12 @@
-"""Detects that a node has lost its links to all other members, although they have not left.
+"""Detects that a node is *cut off*: it has lost its connections (links) to all other members, who have not left.
 
-Such a node cannot tell a member that has crashed from one that trains on elsewhere. So it neither counts them nor
-declares them dead, which after a short outage would spread a suspicion of every member. Meanwhile it trains a local
-model, and its result is marked accordingly.
+A cut-off node cannot tell whether the other members have crashed or are still training. It stops counting them as
+reachable, but does not declare them dead. If it did, it would spread false reports about every member when it
+reconnects after a short outage. Meanwhile the node trains alone, and its result is marked as cut off.
 
-If its last neighbours had ended the run, it ends too. It cannot rely on its own clock for that: a late newcomer's clock
-lags, and alone it would need n times as long for the remaining samples as a swarm of n members.
+If the node's last peers had already ended the run, the node ends the run too, even if its own progress estimate is
+below 1. That estimate lags if the node joined late, and a single node would need n times as long for the remaining
+samples as a swarm of n members.
 """
 
 from __future__ import annotations
@@ -21,14 +22,15 @@ from gossip.protocol.interface.messages import Phase, State
 from gossip.protocol.members.member import TRAINED, Member
 from gossip.protocol.members.membership import Membership
 
-# Time without a link before a node counts as cut off. A link that is replaced is back sooner, and nodes that are
-# stopped together have left by then.
+# Time without a link before a node counts as cut off. The delay avoids false alarms while a link is being replaced, or
+# while several nodes are being stopped together.
 GRACE_S = 1.0
-FOLLOW_AFTER_S = 5.0  # time to dial another member before a node ends the run because its last neighbours did
+# If our last peers have ended the run, we try for this long to reach another member before we end the run too.
+FOLLOW_AFTER_S = 5.0
 
 
 class Isolation:
-    """Sets `Membership.cut_off_from`, and reports when that begins and ends."""
+    """Maintains `Membership.cut_off_from`, and logs when this node is cut off and when it reconnects."""
 
     def __init__(self, membership: Membership, state: Mapping[str, Any], is_founder: bool) -> None:
         """Restore from `state`, the checkpointed protocol state, which is empty on a first start."""
@@ -49,7 +51,7 @@ class Isolation:
     def state_dict(self) -> dict[str, Any]:
         """Return the state to checkpoint: the number of other members, under the stored key "company".
 
-        A restarted node that finds none of them is cut off as well.
+        If the node reaches none of these members after a restart, it counts as cut off.
         """
         others = _count_if_any_trained(self._membership.alive())
         return {"company": self._membership.cut_off_from or others or self._members_before_restart}
@@ -58,8 +60,9 @@ class Isolation:
         """Update whether this node is cut off. Call this at every tick, and when a link has ended.
 
         Args:
-            linked: The linked peers. Clients and dead members do not count.
-            takes_part: False while joining, which has its own messages, and in the final averaging, when all leave.
+            linked: The connected peers. Only live members among them count.
+            takes_part: Whether this node is training or paused. A joining node reports connection problems separately,
+                and at the end of a run peers are expected to leave.
             now: The current time in seconds.
         """
         was_linked = self._is_linked
@@ -92,7 +95,8 @@ class Isolation:
     def _have_neighbours_ended(self, now: float) -> bool:
         """Return whether most trained members that recently sent us a status have ended the run.
 
-        The swarm's founder adds a vote against: its clock does not lag, and one other member must not end its run.
+        If this node started the swarm, it adds its own vote against ending. Its progress estimate does not lag, and a
+        single peer must not be able to end its run.
         """
         members = self._membership.members.values()
         statuses = [m.report for m in members if m.report and m.has_trained and m.report_at > now - DEATH_WINDOW_S]
@@ -103,7 +107,7 @@ class Isolation:
         return 2 * ended_count > voters
 
     def _unreachable_count(self, now: float) -> int:
-        """Return how many members may be training without us; 0 if one has just ended the run."""
+        """Return how many members may be training without us, or 0 if a member has recently ended the run."""
         members = self._membership.members
         window_start = min(self._unlinked_since, now) - DEATH_WINDOW_S
         if any(has_ended(members[key]) and members[key].heard_at > window_start for key in members.ending_members):
@@ -113,8 +117,8 @@ class Isolation:
 
 
 def _count_if_any_trained(members: list[Member]) -> int:
-    """Return the number of members, or 0 if all are newcomers, which cannot train without us.
+    """Return the number of `members`, or 0 if none of them has a model, since they then cannot train without us.
 
-    Newcomers count if any member has a model, since our status of them may be out of date.
+    If any member has a model, the members that were still joining count too: they may have downloaded it by now.
     """
     return len(members) if any(member.status.phase in TRAINED for member in members) else 0

@@ -1,7 +1,12 @@
 """The phases of a node: joining -> training <-> paused -> settling -> done.
 
-Settling is the final averaging, without training. This module decides when a phase ends and which comes next, and
-whether the node continues from its own state or from the swarm's. The phase is published in the node's status.
+*Settling* is the final averaging of all members' models, after training. This module decides when a phase ends and
+which phase comes next. It also decides whether the node trains from its own *state* (parameters and momentum) or
+downloads the swarm's state from other members, the *donors*.
+
+*Seeds* are the members that a node dials at startup, and a *ticket* is the secret with which it joins. The phase is
+published in the node's *status*, the record that it gossips to the swarm. Methods do no I/O. They return *effects*,
+such as messages to send, which the caller executes.
 """
 
 from __future__ import annotations
@@ -34,15 +39,15 @@ OLD_TICKET = "the owner has banned a member since this node's ticket was made; j
 ROLLED_BACK = "the owner has taken the swarm back to an earlier state"
 OTHERS_LEFT = "the others have left"
 LAST_COMMON = "the saved model is the last one that this node had in common with them"
-RAMP_STEPS = 16  # steps over which a newcomer's learning rate ramps up: Adam's moments do not come with its state
+RAMP_STEPS = 16  # warm-up steps after a download. They are needed because the download does not include Adam's moments
 
 
 @dataclass
 class Lifecycle:
-    """The phase of one node, JOINING until it holds a state. Call `start` first, then a method for each input."""
+    """Tracks the phase of one node, which is JOINING until it has a state. Call `start` before any other method."""
 
     settings: NodeSettings
-    last_report: ev.StepsDone  # the trainer's last report; at first the steps and samples from before a restart
+    last_report: ev.StepsDone  # the trainer's last report; initially the counts from the checkpoint, if any
     membership: Membership
     links: Links
     progress: RunProgress
@@ -59,7 +64,8 @@ class Lifecycle:
             has_checkpoint = settings.resumed is not None and settings.resumed.has_state
             self.source = Source.UNDECIDED if has_checkpoint else Source.SWARM
         self.joiner = self._new_joiner()
-        # Users restart their training loops one by one, from checkpoints of any age.
+        # Users restart their PyTorch loops independently, from checkpoints of any age. Such a node must therefore
+        # compare its progress with the first peer that reports, however late that is.
         self.resuming = Resuming(self.progress, waits_for_report=settings.has_own_optimizer)
         exchanges = exchanges_for(settings.parameters, settings.last_bits)
         self.final_averaging = FinalAveraging(membership, exchanges, settings.is_streamed)
@@ -68,7 +74,7 @@ class Lifecycle:
         self.alone = SoloTrainingGuard(settings, membership)
         saved_state = settings.resumed.protocol_state if settings.resumed else None
         self.isolation = Isolation(membership, saved_state or {}, is_founder=not settings.seeds)
-        self._waits_alone_since: float | None = None  # after training with others
+        self._waits_alone_since: float | None = None  # when we paused because our last peer had gone
         self.evaluation_budget = EvaluationBudget()
         self._has_reported_cooldown = False
         self._has_trained = False
@@ -79,12 +85,15 @@ class Lifecycle:
 
     @property
     def has_state(self) -> bool:
-        """Whether there is a complete state to train from, our own or the swarm's."""
+        """Whether there is a complete state to train from, either local or downloaded."""
         return self.source != Source.SWARM or self.joiner.is_done
 
     @property
     def has_swarm_model(self) -> bool:
-        """Whether the swarm's model was fully received, now or before a restart. It is saved even without a step."""
+        """Whether the swarm's model was fully downloaded, now or before a restart.
+
+        If so, the model is worth saving even if this node has not trained a single step.
+        """
         if self.source == Source.SWARM:
             return self.joiner.is_done
         return self.settings.resumed is not None and bool(self.settings.resumed.protocol_state)
@@ -105,7 +114,7 @@ class Lifecycle:
     # -- Choice of the state to train from -----------------------------------------------------------
 
     def start(self, now: float) -> list[ev.Effect]:
-        """Train at once if there are no seeds. Otherwise they are being dialed, and the node waits for them."""
+        """Start training immediately if there are no seeds. Otherwise wait for the seeds to answer."""
         if self.settings.resumed:
             self.resuming.begin(self.settings.seeds, now)
         return self._start_training(now, ramp_steps=0) if self.source == Source.OWN else []
@@ -122,23 +131,27 @@ class Lifecycle:
         return self._choose_source(now)
 
     def on_members(self, peer: bytes, now: float) -> list[ev.Effect]:
-        """`peer` has sent its member list."""
+        """Handle the arrival of a member list from `peer`."""
         self.resuming.on_members(peer)
         return self.joiner.on_members(now, self.links.up) + self._choose_source(now)
 
     def on_news(self, reading: tuple[float, float], now: float) -> list[ev.Effect]:
-        """After a message, download the swarm's state if it is far ahead of `reading`, our clock before the message."""
+        """Download the swarm's state if the last message shows that the swarm is far ahead of this node.
+
+        `reading` is our estimate of (total samples, run time) from before that message.
+        """
         trains_own_state = self.source == Source.OWN and self.phase in (Phase.TRAINING, Phase.PAUSED)
         return self._download_state(now) if trains_own_state and self.resuming.is_overtaken(reading) else []
 
     def on_donors_compared(self, event: ev.DonorsCompared, now: float) -> list[ev.Effect]:
         effects = self.joiner.on_compared(event, now, self.links.up)
-        if not effects or not self.joiner.is_done:  # no effects: requested by an earlier Joiner
+        # No effects means that the comparison belongs to an abandoned download.
+        if not effects or not self.joiner.is_done:
             return effects
         return [*effects, ev.AcceptFragments(), *self._start_training(now, RAMP_STEPS)]
 
     def _choose_source(self, now: float) -> list[ev.Effect]:
-        """Decide between our own state and the swarm's, if that is still open."""
+        """Decide whether to keep our checkpoint or download the swarm's state, unless this is decided already."""
         if self.source != Source.UNDECIDED:
             return []
         self.source = self.resuming.choose(now)
@@ -147,7 +160,7 @@ class Lifecycle:
         return self._download_state(now) if self.source == Source.SWARM else []
 
     def _download_state(self, now: float, event: str = "far_behind") -> list[ev.Effect]:
-        """Download the swarm's state as a newcomer does. Our own is kept until that is complete."""
+        """Download the swarm's state, as a joining node does. The local state is kept until the download completes."""
         self.source = Source.SWARM
         self.joiner = self._new_joiner()
         reading = self.progress.clock.median_peer_reading() or self.progress.reading
@@ -155,7 +168,7 @@ class Lifecycle:
         return [log_event, *self._leave_training(now), ev.TakeFragments(), *self.joiner.on_tick(now, self.links.up)]
 
     def _leave_training(self, now: float) -> list[ev.Effect]:
-        """Stop training, exchanging, serving and saving our state until the new one has arrived."""
+        """Stop training, averaging, serving and checkpointing until the downloaded state has arrived."""
         if not self.is_trained:
             return []
         self._has_trained = False
@@ -165,7 +178,7 @@ class Lifecycle:
         return [ev.StopTraining(), *self.membership.broadcast_updates(self.links.up)]
 
     def _keep_own_state(self, now: float) -> list[ev.Effect]:
-        """No donor of the swarm's state is left: train on from our own."""
+        """Abandon the download because no donor is left, and resume training from the local state."""
         self.resuming.close()
         self.source = Source.OWN
         self.joiner = self._new_joiner()
@@ -173,7 +186,7 @@ class Lifecycle:
         return effects + self._start_training(now, ramp_steps=0)
 
     def _new_joiner(self) -> Joiner:
-        """Return a download of all fragments if the state comes from members, else one that is done already."""
+        """Return a Joiner that downloads the swarm's state, or a finished Joiner if no download is needed."""
         fragments = self.settings.fragments if self.source == Source.SWARM else 0
         return Joiner(fragments, self.membership, self.rng, self.links.is_out_of_reach, self.settings.start_digests)
 
@@ -200,7 +213,7 @@ class Lifecycle:
         self.alone.on_stall(seconds)
 
     def check_links(self, now: float) -> list[ev.Effect]:
-        """Find out whether this node is cut off from the others."""
+        """Update whether this node has lost its connections to all other members."""
         takes_part = self.phase in (Phase.TRAINING, Phase.PAUSED) and not self._waits_for_others
         return self.isolation.check(self.links.up, takes_part, now)
 
@@ -226,12 +239,13 @@ class Lifecycle:
         is_due = self.progress.evaluation_is_due()
         if self.evaluation_budget.try_start_evaluation(is_due, now):
             effects.append(ev.Evaluate(full=False))
-        if is_due:  # without our status the others would hear of our samples after the end of a short run
+        # Broadcast our sample count now. In a short run, regular gossip would deliver it only after the run has ended.
+        if is_due:
             effects += self.membership.broadcast_status(self.links.up)
         return effects + (self._begin_final_averaging(now) if self.progress.is_over else self._train_or_pause(now))
 
     def _start_training(self, now: float, ramp_steps: int) -> list[ev.Effect]:
-        """The node holds a state: train, unless it waits for others or the owner has paused or stopped the run."""
+        """Start training once a state is available, unless we must wait for peers or the run is paused or stopped."""
         self._ramp_steps = ramp_steps
         self.checkpoint_timing.begin(now)
         self.progress.begin(self.last_report.samples, now)
@@ -245,11 +259,12 @@ class Lifecycle:
         return effects + self._report_pause()
 
     def _train_or_pause(self, now: float) -> list[ev.Effect]:
-        """Pause while there is a reason to, else train.
+        """Switch between training and pausing as needed, or start the final averaging if the peers are done.
 
-        If a newcomer's provisional clock says that the run is over, a user's loop pauses until that is confirmed.
-        Without the pause, a run of two members made a quarter too many steps when the second joined in its last
-        seconds. The built-in trainer continues, because pausing made it miss the final averaging.
+        A node that has just joined has only a provisional estimate of the run's progress. If that estimate says that
+        the run is over, a user's PyTorch loop pauses until the estimate is confirmed. Without the pause, a run with two
+        members made 25 % too many steps when the second member joined in the last seconds. The built-in trainer does
+        not pause, because it would then miss the final averaging.
         """
         if self.alone.have_others_ended or self._are_all_out_of_steps():
             self.progress.follow_others(now)
@@ -262,7 +277,7 @@ class Lifecycle:
         return self._train(now) if self.phase == Phase.PAUSED else []
 
     def set_out_of_steps(self, is_spent: bool) -> None:
-        """Set whether the step budget is used up. If so, the node pauses at its next tick and only answers offers."""
+        """Set whether the step budget is used up. If so, the node pauses at its next tick, but still serves peers."""
         self._is_out_of_steps = is_spent
         self.membership.set_status(is_spent=is_spent)
 
@@ -286,9 +301,9 @@ class Lifecycle:
         progress = self.progress.fraction
         log_event = ev.Emit("resumed" if self._has_trained else "training", {"progress": round(progress, 4)})
         self._has_trained = True
-        if self.progress.is_over:  # the others are in phase SETTLING already
+        if self.progress.is_over:  # the other members are already in the final averaging
             return [log_event, *self._begin_final_averaging(now)]
-        # An estimate, until the trainer's first report (one period from now) tells how fast this node is.
+        # Estimate the progress per step until the trainer's first report gives this node's speed.
         per_step = self.progress.fraction_for_samples(self.settings.batch)
         effects: list[ev.Effect] = [ev.SetProgress(progress, per_step), ev.StartTraining(self._ramp_steps), log_event]
         self._ramp_steps = 0  # no ramp after a pause: the optimizer's state is still there
@@ -356,12 +371,15 @@ class Lifecycle:
 
     @property
     def must_roll_back(self) -> bool:
-        """Whether a rollback must restart this node. It never does if a user's own loop keeps the checkpoints."""
+        """Whether the owner's rollback command must restart this node.
+
+        A node in a user's PyTorch loop is never restarted, because the user manages its checkpoints.
+        """
         has_any_state = self.has_state or bool(self.joiner.donors)
         return has_any_state and self.phase != Phase.DONE and not self.settings.has_own_optimizer
 
     def start_over(self, now: float) -> list[ev.Effect]:
-        """Finish, in order to restart from an earlier checkpoint. Until then, others see this node as a newcomer."""
+        """Shut down in order to restart from an earlier checkpoint. Meanwhile, peers see this node as JOINING."""
         effects: list[ev.Effect] = [ev.StopTraining()] if self.phase == Phase.TRAINING else []
         self.progress.stop(now)
         self.membership.set_status(
@@ -372,11 +390,8 @@ class Lifecycle:
         return [*effects, ev.Emit("rolled_back", {"step": self.last_report.steps}), ev.Finish(ROLLED_BACK)]
 
     def _begin_final_averaging(self, now: float) -> list[ev.Effect]:
-        if (
-            self.ignored.is_ignored
-            and not self.final_averaging.would_download()
-            and self.ignored.begins_download(1.0, True)
-        ):
+        needs_swarm_model = self.ignored.is_ignored and not self.final_averaging.would_download()
+        if needs_swarm_model and self.ignored.begins_download(progress=1.0, is_run_over=True):
             return self._download_state(now, "replacing_model")
         self.progress.stop(now)
         self._enter(Phase.SETTLING)
@@ -390,6 +405,6 @@ class Lifecycle:
         return STOPPED if self.commands.is_stopped else f"{THE_RUN_IS_OVER}: {self.progress.end}"
 
     def _enter(self, phase: Phase) -> None:
-        """Change the phase, and publish it with the exact counts: the swarm's clock relies on them."""
+        """Change the phase, and publish it with our exact step count, which peers need to compute the progress."""
         self.phase = phase
         self.membership.set_status(phase=phase, step=self.last_report.steps)

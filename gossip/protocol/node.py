@@ -1,7 +1,13 @@
-"""One node of the swarm, without I/O: Node.handle(input, now) -> effects.
+"""One node of the swarm as a state machine without I/O: `Node.handle(event, now)` returns a list of effects.
 
-This module only passes inputs on. The decisions are made in membership, links, partners, exchange, joining, lifecycle
-and others, each of which can be read and tested alone.
+An *effect* is a request, such as a message to send, that the engine executes. This module mostly routes events to
+components (membership, links, exchanges, lifecycle and so on), each of which can be read and tested alone.
+
+A *link* is a connection to a peer. In an *exchange*, two nodes average a part of their models: one node sends an
+*offer* with its values, and the other sends back an *answer*. The *final averaging* follows the last training step, and
+gives all members the same model. Its phase is called SETTLING. A *newcomer* is a node that downloads the swarm's model
+before it trains, and a *donor* is a member that serves the model to it, in *fragments* of one message each. The swarm's
+*clock* estimates the total samples and the elapsed time of the run.
 """
 
 from __future__ import annotations
@@ -60,7 +66,7 @@ class Node:
     def __init__(self, settings: NodeSettings, rng: random.Random) -> None:
         self.settings = settings
         self._rng = rng
-        self.handled = 0  # inputs so far
+        self.handled = 0  # number of events handled so far
         self._handled_at = math.inf
         self.membership = Membership(settings.key, settings.address, rng, settings.incarnation)
         if settings.has_own_optimizer and settings.has_second_moments:
@@ -79,7 +85,8 @@ class Node:
         self.rate_scale = RateScale(
             lambda: self.progress.training_members, settings.scales_rate, settings.warmup, scaling
         )
-        # Scaling is suggested only to the founder, whose user wrote the experiment, and needs an automatic pace.
+        # Learning rate scaling is suggested only on the node that started the swarm, whose user can edit the
+        # experiment. Scaling also requires an automatic exchange interval.
         is_founder = not (settings.seeds or settings.has_own_optimizer)
         self._may_suggest_scaling = is_founder and settings.is_interval_auto and not settings.scales_rate
         self.pacing = Pacing(self.exchanges, settings, self.rate_scale)
@@ -101,7 +108,8 @@ class Node:
         self.checkpoint_timing = CheckpointTiming(settings.checkpoint_every_s)
         self.scores = Scores(self.membership)
         self.absent = AbsentClasses(self.membership, self.scores)
-        self._must_announce_classes = settings.has_local_holdout  # until our first evaluation tells the others
+        # Cleared when our first evaluation is requested. Its per-class results tell the peers which classes we have.
+        self._must_announce_classes = settings.has_local_holdout
         self.work = AuditResponder(settings.incarnation)
         self.vouching = Vouching(settings.display_name)
         self.reports = Reports(
@@ -175,7 +183,7 @@ class Node:
         return self.lifecycle.joiner
 
     def handle(self, event: ev.Input, now: float) -> list[ev.Effect]:
-        """Returns the effects of an input; none after Finish."""
+        """Handles one event and returns the resulting effects. A node that has finished returns no effects."""
         if self.lifecycle.phase == Phase.DONE:
             return []
         self.handled += 1
@@ -190,7 +198,7 @@ class Node:
         return effects + self._exchange_if_due(now) if self.pacing.is_wanted else effects
 
     def start(self, now: float) -> list[ev.Effect]:
-        """Returns the first effects: to train at once, or to dial the seeds."""
+        """Returns the initial effects: start training immediately, or dial the members through which to join."""
         if self.settings.key in self.membership.banned:
             return self.lifecycle.finish(BANNED, now)
         effects = self.lifecycle.start(now)
@@ -216,17 +224,20 @@ class Node:
 
     def state_dict(self, now: float) -> dict[str, Any]:
         """Returns what this node needs after a restart, as plain JSON for its checkpoints."""
-        self.progress.advance(now, at_once=True)  # a restart would lose what the swarm's clock has not counted yet
+        # Update the clock first, so that the checkpoint includes the latest samples.
+        self.progress.advance(now, at_once=True)
         return self._resume_state.state_dict() | self.lifecycle.isolation.state_dict()
 
     # -- Network -------------------------------------------------------------------------------------
 
     def _on_link_up(self, event: LinkUp, now: float) -> list[ev.Effect]:
-        if ban := self.commands.ban_of(event.peer):  # it was away when it was banned: let it know
+        if ban := self.commands.ban_of(event.peer):  # the peer was offline when it was banned, so tell it now
             return [ev.Send(event.peer, ban), ShutOut(event.peer)]
         self.greetings.on_link_up(event.peer, event.greeting)
         self.progress.early.on_link_up(event)
-        if self.settings.has_own_optimizer:  # a newcomer's schedule reads the progress before its first step
+        # Send the peer up-to-date progress, which a joining PyTorch loop needs for its learning rate schedule before
+        # its first step.
+        if self.settings.has_own_optimizer:
             self.progress.advance(now, at_once=True)
         effects = self.membership.on_link_up(event.peer)
         if len(self.links.up) >= LINKS_MAX and self.lifecycle.is_trained:
@@ -235,7 +246,7 @@ class Node:
         effects += self.lifecycle.on_link_up(event.peer, now) + self.chunks.on_link_up(event.peer)
         effects += self.shared.on_link_up(event.peer)
         effects += self.commands.on_link_up(event.peer, now)
-        # After the bans, so that the peer does not forward the key to a banned member.
+        # Send the swarm's secret key after the bans, so that the peer does not forward it to a banned member.
         return effects + self.keys.on_link_up(event.peer)
 
     def _on_link_refused(self, event: LinkRefused, now: float) -> list[ev.Effect]:
@@ -269,7 +280,8 @@ class Node:
         effects += self._on_message(event.peer, event.message, now)
         self.keys.on_heard(event.peer, now)
         effects += self.lifecycle.on_news(reading, now)
-        if self.membership.incarnation != old_incarnation:  # others suspect us: tell them at once that we are alive
+        # We have refuted a report that we crashed, so broadcast the refutation immediately.
+        if self.membership.incarnation != old_incarnation:
             effects += self.membership.broadcast_updates(self.links.up)
         missing_commands = self.commands.on_contact(event.peer, now) if event.peer in self.links.up else []
         return effects + missing_commands + (self.keys.send_key(event.peer) if missing_commands else [])
@@ -345,11 +357,11 @@ class Node:
             return []
         effects = self.membership.on_heard(peer, now)
         if header.kind == msg.PayloadKind.OFFER:
-            # Offers come so often that they would use up the upload cap before a newcomer asks again. While one waits
-            # for fragments of our model, any debt is a reason to refuse offers.
+            # Answers to offers could use up the whole upload cap and starve a newcomer's download. So while a newcomer
+            # waits for fragments, refuse offers as soon as the token bucket is overdrawn at all.
             in_debt = self.pacing.bucket.is_in_debt(now, is_deep=not self.donor.is_awaited(now))
-            # In the final averaging, two offers of the whole model that cross would swap the two models instead of
-            # averaging them. So the node with the lower key refuses the other's offer.
+            # In the final averaging, two nodes that offer each other the whole model simultaneously would swap their
+            # models instead of averaging them. So the node with the lower key refuses the other node's offer.
             has_priority = self.phase == Phase.SETTLING and self.settings.key < peer
             is_busy = in_debt or (has_priority and peer in self.exchanges.open_partners())
             is_busy |= self.phase == Phase.TRAINING and not self.credit.admit_offer(peer)
@@ -398,7 +410,7 @@ class Node:
             return effects
         if self.settings.has_local_holdout:
             effects += self.absent.on_steps(now)
-        if self._must_announce_classes:  # evaluate at once: if we crash, the others must know which classes are missing
+        if self._must_announce_classes:  # evaluate early, so that the peers know which classes are lost if we crash
             self._must_announce_classes = False
             effects.append(ev.Evaluate(full=False))
         if self.batching is not None:
@@ -410,7 +422,7 @@ class Node:
         return effects + self._check_link_speed(now) + self.pacing.on_steps(event, now)
 
     def _check_link_speed(self, now: float) -> list[ev.Effect]:
-        """Tell the others if our link is too slow for whole models, and the user if it is too slow for the run."""
+        """Tell peers if our connection is too slow for whole-model offers. Warn the user if it is too slow overall."""
         self.progress.clock.queued_s = self.exchanges.longest_wait_s(now)
         speed = self.pacing.link_bytes_per_s if self.links.up else math.inf
         self.membership.set_status(has_slow_link=is_link_slow(speed, self.settings.parameters, self._last_bits))
@@ -474,7 +486,8 @@ class Node:
         share = settling.piece(default_share, exchanges.share_under_way)
         if not share:
             return []
-        # Spend the bit that a compact offer saves on precision, since no later exchange corrects rounding errors.
+        # The compact encoding saves one bit per parameter. Use that bit for extra precision, since no later exchange
+        # will correct rounding errors.
         is_compact = self._supports_compact(peer) and bits + 1 in msg.COMPACT_BITS
         if is_compact:
             bits += 1
@@ -487,8 +500,8 @@ class Node:
     def _last_bits(self) -> int:
         """Bits per parameter for whole-model offers in the final averaging.
 
-        A small model gets more bits if quantisation ranges may still be wide: with non-IID data, and in a user's loop,
-        whose learning rate need not decay.
+        A small model gets more bits if the members' models may still be far apart, which makes the quantisation coarse.
+        That is the case with non-IID data, and in a user's PyTorch loop, whose learning rate need not decay.
         """
         is_small = exchanges_for(self.settings.parameters, FINE_BITS) == 1
         has_wide_ranges = self.lifecycle.last_report.is_non_iid or self.settings.has_own_optimizer
@@ -514,7 +527,7 @@ class Node:
     def _on_mixed(self, event: ev.Mixed, now: float) -> list[ev.Effect]:
         if share := self.exchanges.offered_fraction(event.exchange_id):
             self.credit.on_own_offer(event.blocks / share * self.pacing.decision.blocks)
-        if event.distance > 0.0:  # else the peer has refused to move
+        if event.distance > 0.0:  # a distance of 0 means that the peer rejected the update
             self.rate_scale.on_mixed()
         if event.failed < event.blocks:
             self.lifecycle.alone.on_averaged(now)
@@ -529,7 +542,7 @@ class Node:
         return effects + self._credit_partner(peer, now) if event.failed < event.blocks else effects
 
     def _credit_partner(self, peer: bytes | None, now: float) -> list[ev.Effect]:
-        """Credits the partner of a successful exchange that we began."""
+        """Records the partner's contribution to the run, after a successful exchange that we started."""
         member = self.membership.members.get(peer) if peer is not None else None
         if member is None:
             return []

@@ -1,4 +1,4 @@
-"""Reports once a second how this node is doing: to other members in its status, to the log as a `status` event."""
+"""Reports this node's metrics once a second, in the status that it gossips to peers and as a `status` log event."""
 
 from __future__ import annotations
 
@@ -30,10 +30,11 @@ class Reports:
     has_local_holdout: bool = False
 
     def __post_init__(self) -> None:
-        # See history.accuracy_note.
+        # With private held-out data, the accuracy refers to each member's local model, not to the averaged model. This
+        # label makes `history.accuracy_note` say so.
         self._accuracy_label = {"accuracy_of": "own_copies"} if self.has_local_holdout else {}
         self._next_at = 0.0
-        self._evaluation: Evaluated | None = None  # not logged yet: it waits for a new count of bytes
+        self._evaluation: Evaluated | None = None  # an evaluation that is logged once the traffic count arrives
 
     def next_deadline(self) -> float:
         return self._next_at
@@ -70,7 +71,7 @@ class Reports:
             "step": report.steps,
             "samples": report.samples,
             "samples_per_s": round(status.samples_per_s, 4),
-            "loss": round(loss, 5) if loss else None,  # 0 stands for none: nothing was trained yet
+            "loss": round(loss, 5) if loss else None,  # a loss of 0 means that no step has been made yet
             "accuracy": status.accuracy,
             "progress": round(self.progress.fraction, 5),
             "swarm_samples": self.progress.samples,
@@ -111,7 +112,8 @@ class Reports:
             "swarm_samples": self.progress.samples,
             "bytes_sent": traffic.bytes_sent,
         }
-        if evaluation.scores:  # the accuracy then combines each member's local model on its own samples
+        # In this case, "accuracy" pools the results of each member's local model on that member's samples.
+        if evaluation.scores:
             fields["own_accuracy"] = evaluation.accuracy
             fields["by_class"] = [[label, *counts] for label, counts in self.scores.by_class().items()]
         return [Emit("evaluated", fields | self._accuracy_label)]

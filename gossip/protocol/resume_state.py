@@ -36,7 +36,7 @@ class ResumeState:
             "progress": self.progress.state_dict(),
             "exchanges": self.exchanges.state_dict(),
             "commands": self.commands.state_dict(),
-            "vouched": self.vouching.state_dict(),  # the partners' contributions
+            "vouched": self.vouching.state_dict(),  # how much work each peer has contributed
             "scores": self.scores.state_dict(),
         }
 
@@ -46,11 +46,11 @@ class ResumeState:
             self.progress.restore(state["progress"])
             self.exchanges.restore(state["exchanges"])
             self.commands.restore(state["commands"])
-            self.vouching.restore(state.get("vouched", []))  # earlier versions wrote none
+            self.vouching.restore(state.get("vouched", []))  # checkpoints of earlier versions lack this key
             self.scores.restore(state.get("scores", {}))
             # Set this before the end of the run is checked. Otherwise a run that the owner extended would seem over.
             self.progress.samples_total = self.commands.samples or self.progress.samples_total
             if self.batching is not None:
                 self.batching.batch = state.get("batch", self.batching.batch)
         self.membership.set_status(step=resumed.steps, samples=resumed.samples)
-        return StepsDone(resumed.steps, resumed.samples, 0.0, 0.0, 0.0)
+        return StepsDone(resumed.steps, resumed.samples, loss=0.0, step_s=0.0, longest_gap_s=0.0)

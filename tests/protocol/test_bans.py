@@ -1,4 +1,4 @@
-"""Tests of bans: nobody links or exchanges with a banned member, and it is told why."""
+"""Tests of bans: a banned member is told of its ban, and no node connects to it or averages with it afterwards."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from gossip.protocol.node import Node
 from gossip.protocol.run_state.commands import BANNED, RESEND_MAX_S, checked_value
 from gossip.protocol.settings import NodeSettings
 
+# Public keys of the node under test and of three peers.
 ME, A, B, C = b"m" * 32, b"z" * 32, b"b" * 32, b"c" * 32
 SETTINGS = NodeSettings(key=ME, address="m:1", seeds=(), fragments=2, samples_total=10**6, every_steps=8, blocks=0.1)
 
@@ -28,6 +29,7 @@ def start_node(settings: NodeSettings = SETTINGS) -> Node:
 
 
 def status_news(peer: bytes, incarnation: int = 0, **status: int) -> msg.News:
+    """Return a gossip message that reports `peer` as alive and training."""
     return msg.News((Update(peer, "x:1", incarnation, State.ALIVE, Status(1, phase=Phase.TRAINING, **status)),))
 
 
@@ -55,7 +57,7 @@ def dialed_peers(node: Node, since: float, seconds: int) -> set[bytes]:
 
 
 def test_ban_is_sent_to_banned_member_before_link_closes() -> None:
-    """Its user should learn why the node stops. The other neighbours get the ban too."""
+    """The banned member's user should learn why the node stops. The other connected peers receive the ban too."""
     node = start_node()
     connect_peers(node, A, B)
     effects = receive(node, ban(A), 1.0)
@@ -65,7 +67,7 @@ def test_ban_is_sent_to_banned_member_before_link_closes() -> None:
 
 
 def test_messages_from_banned_member_are_ignored() -> None:
-    """An offer or a fragment request may already be queued when the link is closed."""
+    """A request to average or download the model may already be queued when the connection is closed."""
     node = start_node()
     connect_peers(node, A, B)
     receive(node, ban(A), 1.0)
@@ -77,7 +79,7 @@ def test_messages_from_banned_member_are_ignored() -> None:
 
 
 def test_banned_member_is_not_revived_by_reports() -> None:
-    """Members older than version 0.3.0 ignore bans, and go on reporting it alive."""
+    """Nodes older than version 0.3.0 ignore bans, and keep reporting the banned member as alive."""
     node = start_node()
     connect_peers(node, A, B)
     receive(node, ban(A), 1.0)
@@ -89,7 +91,7 @@ def test_banned_member_is_not_revived_by_reports() -> None:
 
 
 def test_member_banned_while_offline_gets_ban_on_connect() -> None:
-    """It gets only the ban: no member list, no model and no exchange."""
+    """The banned member receives only the ban, and neither the member list nor any parameters."""
     node = start_node()
     connect_peers(node, B)
     assert not any(isinstance(effect, ShutOut) for effect in receive(node, ban(A), 1.0))
@@ -100,7 +102,7 @@ def test_member_banned_while_offline_gets_ban_on_connect() -> None:
 
 
 def test_banned_node_stops_and_cannot_restart() -> None:
-    """The ban is stored in its checkpoint."""
+    """The node stores the ban in its checkpoint."""
     node = start_node()
     connect_peers(node, A)
     effects = receive(node, ban(ME), 1.0, sender=A)
@@ -112,7 +114,7 @@ def test_banned_node_stops_and_cannot_restart() -> None:
 
 
 def test_restarted_node_does_not_dial_banned_members() -> None:
-    """This holds even if a banned member is one of its seeds."""
+    """This holds even if a banned member is among the seeds, the members that a node dials at startup."""
     node = start_node()
     for sequence, peer in enumerate((A, C), 1):
         receive(node, ban(peer, sequence), 1.0, sender=B)

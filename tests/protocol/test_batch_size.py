@@ -31,7 +31,7 @@ def chosen_batch_sizes(rates: list[float]) -> list[int]:
 @pytest.mark.parametrize(
     ("rates", "batches"),
     [([250.0, 250.0, 250.0, 0.0], [128]), ([250.0, 0.0, 0.0], []), ([0.0], []), ([], [])],
-    ids=["one is silent", "most are silent", "the only other is silent", "alone"],
+    ids=["one peer has no rate", "most peers have no rate", "the only peer has no rate", "no peers"],
 )
 def test_batch_size_ignores_peers_without_a_rate(rates: list[float], batches: list[int]) -> None:
     """A broken or dishonest peer that reports 0 samples a second must not disable the adaptation for everybody."""

@@ -21,14 +21,14 @@ def get_state() -> dict[str, Any]:
 
 
 def test_nothing_is_saved_before_training() -> None:
-    """A newcomer has no state to save."""
+    """A node that is still joining has no model to save."""
     timing = CheckpointTiming(60.0)
     assert timing.next_deadline() == math.inf
     assert timing.on_tick(1000.0, get_state) == []
 
 
 def test_urgent_checkpoint_is_saved_immediately() -> None:
-    """If another save is in progress, the urgent one follows it."""
+    """If another save is in progress, the urgent save starts after that save has finished."""
     timing = CheckpointTiming(60.0)
     timing.soon(0.0)
     assert timing.next_deadline() == math.inf, "there is no state yet"
@@ -46,7 +46,7 @@ def test_checkpoints_are_periodic_and_do_not_overlap() -> None:
     timing = CheckpointTiming(60.0)
     timing.begin(100.0)
     first = timing.next_deadline()
-    assert 140.0 < first < 160.0, "how long the disk takes is not known yet"
+    assert 140.0 < first < 160.0, "the first save starts early, because the write time is not known yet"
     assert timing.on_tick(first - 1.0, get_state) == []
     assert timing.on_tick(first, get_state) == [ev.SaveCheckpoint({"a": 1})]
     skipped = timing.on_tick(first + 60.0, get_state)
@@ -58,7 +58,7 @@ def test_checkpoints_are_periodic_and_do_not_overlap() -> None:
 
 @pytest.mark.parametrize(("disk_s", "oldest_s"), [(0.1, 60.0), (10.0, 60.0), (30.0, 75.0)])
 def test_work_lost_by_kill_is_about_one_interval_including_write_time(disk_s: float, oldest_s: float) -> None:
-    """A checkpoint holds the state at the start of its save, and is the latest until the next save completes."""
+    """In the worst case, a kill just before a save completes loses all work since the previous save started."""
     timing = CheckpointTiming(60.0)
     timing.begin(0.0)
     start_times = [0.0]
@@ -71,7 +71,7 @@ def test_work_lost_by_kill_is_about_one_interval_including_write_time(disk_s: fl
 
 
 def test_saved_event_reports_late_start() -> None:
-    """The log then explains why a kill lost more than one interval."""
+    """With `late_s` in the log, a user can see why a killed node lost more than one interval of work."""
     timing = CheckpointTiming(60.0)
     timing.begin(0.0)
     timing.on_tick(timing.next_deadline() + 0.5, get_state)

@@ -1,4 +1,8 @@
-"""Tests of the swarm's clock: the sum of all members' samples, which must be robust to false reports."""
+"""Tests of the swarm's *clock*, a node's estimate of the total samples of all members and of the run time.
+
+Each peer gossips a *status* with its own sample count and its own clock (`swarm_samples`, `run_s`). A node sums the
+counts, and corrects the sum towards the median of the peers' clocks. Both steps must be robust to false reports.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ from gossip.protocol.run_state.clock import CORRECTION_DECAY, DEAD_BAND_S, Swarm
 from gossip.protocol.run_state.contributions import EXTRAPOLATE_MAX_S, PLAUSIBLE_SPEED_FACTOR, SLACK_S
 
 A, B, C = b"a" * 32, b"b" * 32, b"c" * 32
-RATE = 100.0
+RATE = 100.0  # samples per second of the node under test, and by default of its peers
 
 
 class ClockHarness:
@@ -28,7 +32,7 @@ class ClockHarness:
         self._sequence = 0
 
     def begin(self, seconds: float = 2.0) -> ClockHarness:
-        """Begin alone, and go on until our own speed is known."""
+        """Start the clock without peers, and train until the node's speed is known (200 samples by default)."""
         self.clock.begin(0, self.now)
         return self.train_for(seconds)
 
@@ -43,7 +47,11 @@ class ClockHarness:
     def receive_status(
         self, key: bytes, samples: float, rate: float = RATE, phase: Phase = Phase.TRAINING, **fields: Any
     ) -> None:
-        """Deliver a first-hand status. By default B's clock is very low and the others' high, so ours is the median."""
+        """Deliver a status directly from the peer `key`.
+
+        By default, B reports a very low clock and every other peer a very high clock. The clock under test is then the
+        median, and is not corrected.
+        """
         self._sequence += 1
         fields = {"swarm_samples": 1 if key == B else 10**12, "run_s": self.clock.run_s} | fields
         status = Status(self._sequence, phase, samples=int(samples), samples_per_s=rate, **fields)
@@ -56,7 +64,7 @@ def harness() -> ClockHarness:
 
 
 def test_clock_sums_samples_of_all_members(harness: ClockHarness) -> None:
-    """The sum uses our exact count and the others' last reports."""
+    """The sum consists of this node's exact count (3 s at RATE) and each peer's last reported count."""
     harness.begin()
     harness.receive_status(A, 150, 0.0)
     harness.receive_status(B, 80, 0.0)
@@ -75,17 +83,18 @@ def test_reports_are_extrapolated_for_a_limited_time(harness: ClockHarness) -> N
 
 
 def test_dead_members_samples_stay_counted(harness: ClockHarness) -> None:
-    """Their count is no longer extrapolated after their death."""
+    """A dead member's last count stays in the sum, but is no longer extrapolated."""
     harness.begin()
     harness.receive_status(A, 100)
     harness.membership.on_link_broken(A, harness.now, "reset")
-    for tenth in range(int(10 * SUSPICION_S) + 1):  # a node that misses its own ticks declares nobody dead
+    # Tick often: a node whose ticks are late assumes that it was suspended, and extends its timeouts.
+    for tenth in range(int(10 * SUSPICION_S) + 1):
         harness.membership.on_tick(harness.now + tenth / 10, [])
     assert harness.train_for(10).clock.samples == pytest.approx(1_200 + 100)
 
 
 def test_the_clock_never_goes_back(harness: ClockHarness) -> None:
-    """Otherwise an overestimate would make the learning rate rise again."""
+    """If the clock went back to correct an overestimate, a decaying learning rate would rise again."""
     harness.begin()
     harness.receive_status(A, 200)
     harness.train_for(2)
@@ -102,9 +111,9 @@ def test_own_speed_is_steady_between_reports(harness: ClockHarness) -> None:
         harness.clock.on_steps(320 * number, 1.6 * number)
         harness.clock.advance(1.6 * number)
         assert harness.clock.status_fields(1.6 * number + 0.7)["samples_per_s"] == pytest.approx(200)
-    harness.clock.advance(13.6)  # half a period on
+    harness.clock.advance(13.6)  # half a reporting interval after the last report
     assert harness.clock.samples == pytest.approx(8.5 * 320)
-    assert harness.clock.status_fields(60.0)["samples_per_s"] < 70, "a trainer that has fallen silent has no speed"
+    assert harness.clock.status_fields(60.0)["samples_per_s"] < 70, "the speed decays if the trainer stops reporting"
 
 
 # -- Joining ---------------------------------------------------------------------------------------------
@@ -131,7 +140,7 @@ def test_new_member_is_counted_from_its_first_sample(harness: ClockHarness) -> N
     assert harness.train_for(1).clock.samples == pytest.approx(1_100 + 250)
 
 
-# -- Lies ------------------------------------------------------------------------------------------------
+# -- False reports ---------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("claim", [10**15, 2**62])
@@ -145,7 +154,7 @@ def test_implausible_claim_is_credited_at_median_speed(harness: ClockHarness, cl
 
 
 def test_implausible_claim_does_not_change_earlier_credit(harness: ClockHarness) -> None:
-    """A slow node is credited at the median speed from its false claim on, not retroactively."""
+    """A slow peer is credited at the median speed only for the time after its false claim."""
     harness.begin()
     harness.receive_status(A, 0, RATE / 10)
     for second in range(1, 101):
@@ -158,7 +167,7 @@ def test_implausible_claim_does_not_change_earlier_credit(harness: ClockHarness)
 
 
 def test_fast_member_is_credited_in_full(harness: ClockHarness) -> None:
-    """Ten times our speed is plausible, as are jumps in its count due to delayed reports."""
+    """A peer may be ten times as fast as this node, and its count may jump because its reports are delayed."""
     harness.begin()
     harness.receive_status(A, 0, 10 * RATE)
     for second in range(8, 65, 8):
@@ -168,7 +177,7 @@ def test_fast_member_is_credited_in_full(harness: ClockHarness) -> None:
 
 
 def test_false_claims_are_bounded_by_plausibility_limit(harness: ClockHarness) -> None:
-    """The bound is the work of PLAUSIBLE_SPEED_FACTOR median nodes, plus SLACK_S seconds of one."""
+    """A peer can claim PLAUSIBLE_SPEED_FACTOR times a median node's samples, plus SLACK_S seconds at median speed."""
     harness.begin()
     harness.receive_status(A, 0)
     for _ in range(20):
@@ -181,7 +190,7 @@ def test_false_claims_are_bounded_by_plausibility_limit(harness: ClockHarness) -
 
 
 def test_lagging_clock_catches_up_at_double_speed_at_most(harness: ClockHarness) -> None:
-    """It follows the majority gradually, so that the learning rate does not jump."""
+    """The clock approaches the peers' median gradually, so that the learning rate does not jump."""
     harness.begin()
     for key in (A, B):
         harness.receive_status(key, 0)
@@ -195,7 +204,7 @@ def test_lagging_clock_catches_up_at_double_speed_at_most(harness: ClockHarness)
 
 
 def test_leading_clock_slows_to_half_speed(harness: ClockHarness) -> None:
-    """It never goes back, and a single low report does not slow it."""
+    """A clock that is ahead of both peers slows down instead of going back. One low report alone has no effect."""
     harness.begin()
     for _ in range(20):
         for key in (A, B):
@@ -213,7 +222,10 @@ def test_leading_clock_slows_to_half_speed(harness: ClockHarness) -> None:
 
 
 def test_differences_within_dead_band_are_not_corrected(harness: ClockHarness) -> None:
-    """Reports are never quite fresh: clocks that all followed each other would drift together."""
+    """Reports are always slightly stale.
+
+    If nodes corrected for such small lags, they would all slow each other down.
+    """
     harness.begin()
     for _ in range(20):
         for key in (A, B):
@@ -242,7 +254,7 @@ def test_pause_stops_run_time_and_samples(harness: ClockHarness) -> None:
 
 
 def test_run_time_converges_to_median(harness: ClockHarness) -> None:
-    """It catches up at double speed, and ignores a single false report."""
+    """The run time catches up at double speed, and ignores the false report from C."""
     harness.begin(10)
     for _ in range(40):
         for key, ahead_s in ((A, 10.0), (B, 10.0), (C, 1e9)):
@@ -272,7 +284,7 @@ def test_clock_resumes_from_checkpoint(harness: ClockHarness) -> None:
 
 
 def test_entries_of_dropped_members_are_merged_into_one_total(harness: ClockHarness) -> None:
-    """Their samples stay counted, but their entries must not fill the checkpoint."""
+    """The samples of dropped members stay counted, but a separate entry for each would bloat the checkpoint."""
     harness.begin()
     for number in range(MEMBERS_KNOWN_MAX + 100):
         key = number.to_bytes(32, "big")

@@ -1,8 +1,8 @@
-"""Decides whether an exchange averages the optimizer's momentum along with the parameters.
+"""Decides whether two nodes that average their parameters (an *exchange*) also average the optimizer's momentum.
 
-By default it does so only with a scaled learning rate. Otherwise it is enough to average low-rank projections of the
-momentum (rule/low_rank.py). Momentum reflects about the last 1 / (1 - coefficient) steps, so averaging it helps only
-if exchanges are frequent.
+By default, the full momentum is averaged only if the learning rate is scaled up with the number of members. Otherwise
+it is enough to average low-rank projections of the momentum (rule/low_rank.py). Momentum reflects about the last 1 / (1
+- coefficient) steps, so averaging it helps only if exchanges are frequent.
 """
 
 from __future__ import annotations
@@ -11,20 +11,20 @@ import sys
 
 from gossip.protocol.exchanging.config import DEFAULTS, PaceConfig
 
-ALWAYS = sys.maxsize  # longer than any period
-MOMENTUM_COST = 1.5  # bytes with momentum over bytes without: 2 bits more for each value, both ways
+ALWAYS = sys.maxsize  # a limit that no interval between exchanges exceeds, so momentum is always averaged
+MOMENTUM_COST = 1.5  # factor by which momentum enlarges an exchange: it adds 2 bits per value in each direction
 
 
 def momentum_steps_max(
     setting: str, momentum: float, scales_rate: bool = False, config: PaceConfig = DEFAULTS.pace
 ) -> int:
-    """Returns the longest period between exchanges, in local steps, at which they average momentum; 0 for never.
+    """Returns the longest interval between exchanges, in steps, at which momentum is still averaged; 0 for never.
 
     Args:
         setting: The experiment's `exchange.momentum`: "auto", "on" or "off".
         momentum: The optimizer's momentum coefficient, or 0 if it has none.
         scales_rate: Whether the learning rate is scaled with the number of members.
-        config: Provides the period for "auto".
+        config: Provides the interval for "auto".
     """
     if momentum <= 0.0 or setting == "off" or (setting == "auto" and not scales_rate):
         return 0
@@ -32,7 +32,7 @@ def momentum_steps_max(
 
 
 def momentum_refusal(setting: str, momentum: float, optimizer: str = "sgd") -> str:
-    """Returns the end of an error message if `setting` is invalid for this optimizer, or "" if it is valid.
+    """Returns an explanation for the user if `setting` is invalid for this optimizer, or "" if it is valid.
 
     With AdamW, "auto" averages only the second moment. Averaging the first moment too destroyed training in three of
     three runs.

@@ -1,9 +1,12 @@
-"""Rate-limits each peer's offers to little more than its fair share.
+"""Rate-limits each peer's *offers*, its requests to average a part of its model with our model.
 
-Each offer moves our model, so without a limit the peer that sends most would decide what everybody learns. The fair
-share is the median number of offers per training step, so fast nodes may send more. Offers beyond that are refused as
-if we were busy. An unusually large offer counts as several, since it moves more of the model. Size is measured in
-blocks: measured in bytes, an offer without momentum and with few bits would count for only a third of its effect.
+Each offer that we answer pulls our model towards the sender's model. Without a limit, the peer that sends the most
+offers would dominate training. A peer's allowance is a small multiple of the median number of offers per training step,
+so a peer that trains faster may send more offers. Offers beyond the allowance are refused with the code BUSY.
+
+An unusually large offer counts as several offers, since it changes more of the model. Size is measured in *blocks* of
+256 parameters. Bytes would be a poor measure: an offer with coarse quantisation and no momentum changes the same
+parameters with a third of the bytes.
 """
 
 from __future__ import annotations
@@ -21,10 +24,10 @@ PEERS_MAX = 256
 @dataclass(slots=True)
 class _Peer:
     step: int  # the peer's last reported step
-    credit: float
+    credit: float  # how many more offers the peer may send now
     steps: float = 0.0  # steps and offers are counted over about the last `memory_steps` steps
     offers: float = 0.0
-    blocks: int = 0  # in its last offer that was answered
+    blocks: int = 0  # size of the peer's last answered offer
 
 
 class OfferCredit:
@@ -62,7 +65,10 @@ class OfferCredit:
         return True
 
     def on_answered(self, key: bytes, blocks: int) -> None:
-        """Charges a peer extra for an oversized offer. Its credit may become negative, so rare offers may be large."""
+        """Charges a peer extra for an oversized offer that we have answered.
+
+        The peer's credit may become negative. A peer can thus send large offers, provided that it sends them rarely.
+        """
         peer = self._peers.get(key)
         if peer is None:
             return

@@ -1,7 +1,12 @@
-"""Decides when an exchange begins: collects the measurements for `frequency.decide`, and applies its decision.
+"""Decides when an exchange starts: collects the measurements for `frequency.decide`, and applies its decision.
 
-Every node has its own pace, that is frequency and size of exchanges. The pace changes only if a new decision differs
-markedly from the current one, and the reason is logged. Values that the experiment fixes are never changed.
+In an *exchange*, two nodes average a part of their models: one node sends an *offer* with its values, and the other
+sends back an *answer*. An offer may also carry low-rank *projections* of the whole model. Each open exchange occupies a
+*slot*.
+
+Every node chooses its own *pace*, the frequency and size of its exchanges. The pace changes only if a new decision
+differs markedly from the current decision, and the reason is logged. Values that the experiment fixes are never
+changed. The first offers form a *packet train*: they are sent back to back, to measure the bandwidth.
 """
 
 from __future__ import annotations
@@ -29,14 +34,17 @@ from gossip.protocol.interface.events import Effect, Emit
 from gossip.protocol.interface.messages import PayloadKind
 from gossip.protocol.interface.wire_events import LinkDown
 
-REPORT_S = 0.5  # the trainer reports at least this often, because the swarm's clock counts by its reports
-LONG_STEP_S = 0.1  # several small exchanges fit into a step that takes longer
-WEIGHT_MIN = 1e-6  # the weight of a peer whose connection is full of our exchanges
+# The trainer reports its step count at least this often, because the run's progress is computed from these reports.
+REPORT_S = 0.5
+LONG_STEP_S = 0.1  # if a step takes longer than this, several small exchanges may start during one step
+WEIGHT_MIN = 1e-6  # sampling weight of a peer whose congestion window is full
 RETRY_S = 0.001  # the shortest wait before the token bucket is asked again
-# The average step time is reset if steps become this many times faster. A loop's first step includes its start-up.
+# The average step time is reset if steps become this many times faster. This discards the first step of a PyTorch loop,
+# which is slow because it includes start-up work.
 STEP_TIME_DROP = 3.0
-# An offer counts as at most this multiple of its blocks' bytes. Projections and headers do not shrink with its share,
-# so without a limit each smaller offer would make the model seem larger, and the next offer smaller still.
+# The size of a whole-model offer is extrapolated from actual offers, but limited to this multiple of the quantised
+# parameters' size. Headers and projections have a fixed size, so a small offer overestimates the total. Without the
+# limit, the overestimate would shrink the next offer, which would raise the estimate further.
 OVERHEAD_MAX = 4.0
 PACING_INPUTS = (ev.Traffic, LinkDown, ev.PayloadReceived, ev.Mixed)  # the inputs that `Pacing.on_input` measures
 
@@ -45,29 +53,30 @@ PACING_INPUTS = (ev.Traffic, LinkDown, ev.PayloadReceived, ev.Mixed)  # the inpu
 class PaceSettings(Protocol):
     """The part of NodeSettings that pacing needs."""
 
-    every_steps: int  # like `blocks`, either fixed or the initial value for "auto"
-    blocks: float
+    every_steps: int  # `every_steps` and `blocks` are fixed values, or initial values if they are set to "auto"
+    blocks: float  # fraction of the model per exchange
     is_interval_auto: bool  # every_steps is "auto"
     are_blocks_auto: bool  # blocks is "auto"
     average_momentum: str  # "auto", "on" or "off"
-    momentum: float  # the optimizer's coefficient
+    momentum: float  # the optimizer's momentum coefficient
     has_second_moments: bool  # the optimizer is Adam
-    parameters: int  # of the model; 0 if its size is only known from the first offer
-    bits: int  # per parameter in an offer
+    parameters: int  # number of model parameters; 0 if unknown until the first offer
+    bits: int  # bits per parameter in an offer
     upload_bytes_per_s: float
-    is_streamed: bool
+    is_streamed: bool  # the model is so large that it is averaged in place, between steps
     thresholds: ExchangeConfig
 
 
 def first_period(every_steps: int) -> int:
-    """Returns the steps between the trainer's reports until the first SetPeriod, while a step's duration is unknown."""
+    """Returns the initial number of steps between the trainer's reports, used until the step time is known."""
     return min(every_steps, 16)
 
 
 def report_is_due(steps: int, seconds: float, every_steps: int) -> bool:
     """Returns whether the trainer should report, given the steps and seconds since its last report.
 
-    Long steps are reported one by one: a report after eight one-minute steps would be too late for the swarm's clock.
+    Slow steps are reported individually. With one-minute steps, a report every eight steps would leave the run's
+    progress far out of date.
     """
     return steps >= every_steps or seconds >= REPORT_S
 
@@ -115,10 +124,10 @@ class Pacing:
         self._parameters = settings.parameters
         self._cpu_before: tuple[float, int] | None = None  # CPU time and number of exchanges at the last measurement
         self._cpu_per_exchange_s = 0.0
-        self._was_link_measured = False  # in the last decision
+        self._was_link_measured = False  # whether the bandwidth was known at the last decision
         self._period = first_period(settings.every_steps)  # steps between the trainer's reports
         self._begun_at_step = 0
-        self._exchanges_in_period = 0  # exchanges begun since one last became due
+        self._exchanges_in_period = 0  # exchanges started in the current interval of `every_steps` steps
         self.is_wanted = False  # enough steps are done for another exchange
         self._reassess_at = -math.inf
         self._retry_at = math.inf
@@ -130,7 +139,7 @@ class Pacing:
 
     @property
     def link_bytes_per_s(self) -> float:
-        """The upload cap, or the speed of a connection that has met a queue; infinite where neither is known."""
+        """The upload cap or, if the connection is congested, its measured speed. Infinite if neither limit applies."""
         return self._bytes_per_s(self.windows.has_queued)
 
     @property
@@ -152,14 +161,15 @@ class Pacing:
 
     @property
     def saves_bytes(self) -> bool:
-        """Whether to send compact offers. They are used if traffic is so low that they cost little CPU time."""
+        """Whether to use the compact encoding for offers. It costs CPU time per byte, so it is for low traffic only."""
         bytes_per_s = self.decision.blocks * self._full_exchange_bytes / self.every_s if self.every_s else math.inf
         return min(bytes_per_s, self.link_bytes_per_s) < self._config.compact_below_bytes_per_s
 
     def _bytes_per_s(self, is_window_full: bool) -> float:
-        """Returns the upload rate that the cap allows and, if they are full, the congestion windows.
+        """Returns the upload rate that the cap allows. With `is_window_full`, the congestion windows limit it too.
 
-        A window counts our offers and their answers. That equals our upload, since peers begin as many exchanges.
+        A window counts our offers and the answers that we receive. This total approximates our upload, because we send
+        about as many answers as we receive.
         """
         if not (is_window_full and self._exchanges.round_trip_s):
             return self.bucket.bytes_per_s
@@ -188,7 +198,7 @@ class Pacing:
         return self._reassess(now)
 
     def on_input(self, event: ev.Input, now: float) -> None:
-        """Measures an input, before the rest of the node handles it and forgets a completed exchange."""
+        """Takes measurements from an input. Call this first, while the exchange that the input completes is open."""
         if isinstance(event, ev.Traffic):
             self.bucket.on_traffic(event.bytes_sent, now)
         elif isinstance(event, LinkDown):
@@ -210,7 +220,7 @@ class Pacing:
                 if share is not None:
                     full_model_bytes = len(effect.body) / share / self._momentum_cost
                     full_model_bytes = min(full_model_bytes, OVERHEAD_MAX * self._min_offer_bytes or math.inf)
-                    # An offer may hold less than its share, so the estimate has a lower bound.
+                    # An offer may hold fewer parameters than requested, which would make the estimate too low.
                     self._offer_bytes = self._average(self._offer_bytes, max(self._min_offer_bytes, full_model_bytes))
 
     # -- Decisions -------------------------------------------------------------------------------------
@@ -239,7 +249,7 @@ class Pacing:
     def share_with(self, peer: bytes) -> float:
         """Returns the share of the model to offer to `peer` now.
 
-        On a slow connection it follows the congestion windows at once, without waiting for a decision.
+        On a slow connection, the share adapts to the congestion windows immediately, not only at the next decision.
         """
         blocks = self.decision.blocks
         window = self.windows.with_peer(peer)
@@ -255,14 +265,15 @@ class Pacing:
         return min(blocks, window.bytes / self._open_per_peer / self._full_exchange_bytes)
 
     def sends_moments(self, report: ev.StepsDone) -> bool:
-        """Returns whether the next offer should carry momentum, or the factors of Adam's second moments."""
+        """Returns whether the next offer should carry optimizer state: momentum, or Adam's factored second moments."""
         are_due = self.shares_second_moments and (self._offers_since_moments + 1) * report.second_moments >= 1.0
         return are_due or self.decision.with_momentum
 
     def partner_weight(self, peer: bytes) -> float:
-        """Returns how often to choose `peer` compared with others, at most 1.
+        """Returns the sampling weight of `peer` as a partner, at most 1.
 
-        A peer that takes many periods to answer is chosen less often, because it keeps our blocks in flight meanwhile.
+        A peer that answers slowly is chosen less often, because the offered parameters cannot be offered to another
+        peer in the meantime.
         """
         if self._exchanges.share_under_way_with(peer) * self._full_exchange_bytes >= self.windows.with_peer(peer).bytes:
             return WEIGHT_MIN
@@ -274,8 +285,9 @@ class Pacing:
     def on_tried(self, effects: list[Effect], steps: int) -> list[Effect]:
         """Records an attempt to begin an exchange at step `steps`, and returns its `effects` unchanged.
 
-        The next attempt normally follows a later report of the trainer. If steps are long and bandwidth keeps exchanges
-        small, it follows at once, until they have offered as much of the model as one large exchange would.
+        Normally, the next attempt waits for a later report of the trainer. If steps are long and low bandwidth keeps
+        exchanges small, further attempts follow immediately, until the small exchanges add up to one exchange of the
+        desired size.
         """
         self.is_wanted = False
         for offer in (effect for effect in effects if isinstance(effect, ev.PickBlocks)):
@@ -293,7 +305,10 @@ class Pacing:
 
     @property
     def _window_slots(self) -> int:
-        """The number of exchanges that share the congestion window. It is low if their fixed overhead is large."""
+        """The number of exchanges into which the congestion window is divided.
+
+        Fewer, larger exchanges are used if the fixed overhead of each exchange would otherwise dominate.
+        """
         if self._is_streamed:
             return OPEN_MIN
         return max(OPEN_MIN, min(OPEN_MAX, int(self.windows.local_window.bytes / self._small_bytes)))
@@ -308,11 +323,15 @@ class Pacing:
         return self._momentum_cost * (self._offer_bytes + self._answer_bytes)
 
     def _is_packet_train_overdue(self, now: float) -> bool:
-        """Returns whether a message of the packet train was lost. Answers come at most a round trip apart."""
+        """Returns whether an answer to the packet train is so late that a message must have been lost."""
         return 0 < (TRAIN_LENGTH + 1) * self._exchanges.round_trip_s < self._exchanges.longest_wait_s(now)
 
     def _max_exchanges_per_period(self) -> float:
-        """Returns 1, or more if steps are long and bandwidth keeps exchanges small, as far as CPU time allows."""
+        """Returns how many exchanges may start per interval of `every_steps` steps.
+
+        This is normally 1. If steps are long and low bandwidth keeps exchanges small, it is higher, within the CPU
+        budget.
+        """
         pace = self.decision
         measurements = self.measurements
         if self.is_measuring_link:
@@ -333,7 +352,7 @@ class Pacing:
         return MOMENTUM_COST if self.decision.with_momentum else 1.0
 
     def _on_answer(self, event: ev.PayloadReceived, sent_at: float, share: float, now: float) -> None:
-        # Our own answers take about as many bytes as this one. A valid answer is never larger than its offer.
+        # Use this answer to estimate the size of the answers that we send. A valid answer is no larger than its offer.
         full_model_bytes = min(self._offer_bytes, len(event.body) / share / self._momentum_cost)
         self._answer_bytes = self._average(self._answer_bytes, full_model_bytes)
         shares = self._exchanges.share_under_way, self._exchanges.share_under_way_with(event.peer)
@@ -363,12 +382,14 @@ class Pacing:
         if self._is_streamed:
             self.bucket.allow_bursts(report.step_s)
         queued_s = self.windows.queues.local_delay_s(now) + self.windows.queues.median_remote_delay_s()
-        step_cpu_s = report.step_cpu_s or report.step_s  # in a user's loop, a pause counts as one long step
+        # A pause in a user's PyTorch loop looks like one long step, so the average below is clipped to recover quickly.
+        step_cpu_s = report.step_cpu_s or report.step_s
         self.measurements = Measurements(
             step_s=self._average(self.measurements.step_s, report.step_s),
             step_cpu_s=self._average(min(self.measurements.step_cpu_s, 1.5 * step_cpu_s), step_cpu_s),
             exchange_cpu_s=self._cpu_per_exchange_s,
-            round_trip_s=max(0.0, self._exchanges.round_trip_s - queued_s),  # our own traffic causes the queues
+            # Exclude the queueing delay, which our own traffic causes.
+            round_trip_s=max(0.0, self._exchanges.round_trip_s - queued_s),
             full_exchange_bytes=self._offer_bytes + self._answer_bytes,
             cap_bytes_per_s=self.bucket.bytes_per_s,
             burst_s=self.bucket.depth_s if self._is_streamed else 0.0,
@@ -378,7 +399,8 @@ class Pacing:
             share=report.share,
             share_wanted=self._scale.share_per_step() if self._scale else 0.0,
             cpu_share=max(self._config.cpu_share, report.heterogeneity * self._config.cpu_share_max),
-            # Once momentum is averaged, it is until the pace is clearly slower. Otherwise it could change every second.
+            # Hysteresis: once momentum is being averaged, raise the limit, so that averaging is not switched on and off
+            # every second.
             momentum_steps_max=int(
                 self._momentum_steps_max * (self._config.change_min if self.decision.with_momentum else 1)
             ),
@@ -412,7 +434,7 @@ class Pacing:
             "peers_queue_s": round(self.windows.queues.median_remote_delay_s(), 3),
             "failed_share": round(self._failed_share, 3),
             "share": round(self.measurements.share, 5),
-            "alarm": False,  # programs for version 0.4.0 read it
+            "alarm": False,  # unused, but programs written for version 0.4.0 expect this key
         }
         return [*effects, Emit("pacing", fields)]
 
@@ -431,5 +453,5 @@ class Pacing:
         return max(a, b) <= self._config.change_min * min(a, b)
 
     def _average(self, average: float, value: float) -> float:
-        """Returns the moving average after another measurement; the first one counts in full."""
+        """Returns the moving `average` updated with `value`. The first value initialises the average."""
         return average + (value - average) / self._config.memory if average > 0 else value

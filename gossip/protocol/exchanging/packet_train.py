@@ -1,8 +1,11 @@
-"""Estimates the speed of a slow link by sending a node's first offers back to back, as a packet train.
+"""Estimates the bandwidth of a slow connection by sending a node's first offers back to back, as a packet train.
 
-The initial congestion window suits 1 mbit/s. It would fill a much slower link for many seconds, just when models change
-most, and that queue would be mistaken for each peer's base delay. So the first offers are small, and all go to the same
-peer. The gap between their arrivals is then the time that the link takes to send one offer.
+An *offer* is a message with model parameters, which a peer answers. The initial congestion window suits 1 Mbit/s. On a
+much slower connection it would build up a queue of many seconds, early in training when models change fastest. The
+delay in that queue would also be mistaken for the normal latency to each peer.
+
+The first offers are therefore small, and all go to the same peer. The gap between their arrivals is the time that the
+connection takes to transmit one offer.
 """
 
 from __future__ import annotations
@@ -12,7 +15,9 @@ from typing import NamedTuple
 
 from gossip.protocol.exchanging.queueing_delay import signed_s
 
-TRAIN_LENGTH = 3  # offers: jitter or a busy process often widens one gap between them, and seldom both
+# Number of offers in the train. Three offers give two gaps, and the smaller gap is used, because jitter or a busy CPU
+# seldom widens both.
+TRAIN_LENGTH = 3
 QUEUED_SHARE_MIN = 0.25  # a gap counts only if at least this fraction of it is due to queueing, not to sending later
 
 
@@ -21,7 +26,7 @@ class Arrival(NamedTuple):
 
     peer: bytes
     sent_at: float
-    lag: int  # its raw one-way delay, in ticks of queueing_delay.py
+    lag: int  # the offer's one-way delay plus the offset between the two clocks (see `queueing_delay.lag`)
 
 
 class PacketTrain:
@@ -35,7 +40,10 @@ class PacketTrain:
         return len(self._arrivals) == TRAIN_LENGTH
 
     def add(self, arrival: Arrival) -> float:
-        """Records an arrival. Returns the transmission time per offer if this completes a train that queued, else 0."""
+        """Records an arrival, and returns the transmission time of one offer in seconds.
+
+        Returns 0 unless this arrival completes the train and the offers have queued behind each other.
+        """
         if self.is_complete:
             return 0.0
         self._arrivals.append(arrival)

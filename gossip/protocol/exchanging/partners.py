@@ -1,9 +1,12 @@
-"""Chooses the partner of the next exchange: a random peer among those that are linked and can take part.
+"""Chooses the partner for the next *exchange*, in which two nodes average some *blocks* (groups of 256 parameters).
 
-A peer is chosen at random, but the blocks for it are not: each block visits a node's partners in a fixed cycle
-(rule/candidates.py). Members are numbered by their keys, and a connection's place in the cycle follows from the XOR of
-both numbers. So both ends of it agree, without a message. With 2^k members that are all connected, every block is then
-averaged in perfect matchings, each of which differs from the last. Other swarms come close to that.
+The partner is a random connected peer. The blocks that are sent to the partner are not random: each block is averaged
+with a node's partners in a fixed cyclic order (rule/candidates.py).
+
+To build the cycle, members are ranked by their keys. A partner's position in the cycle is derived from the XOR of its
+rank and this node's rank. XOR is symmetric, so both nodes compute the same position without communicating. With 2^k
+fully connected members, each position in the cycle pairs up all members (a perfect matching), and each position pairs
+them differently. In other swarms this holds approximately.
 """
 
 from __future__ import annotations
@@ -16,16 +19,17 @@ from gossip.protocol.interface.events import Turn
 from gossip.protocol.interface.messages import State
 from gossip.protocol.members.membership import Membership, is_trained
 
-# Multiplicative hashing (Knuth) shuffles the cycle. In numerical order, three consecutive XOR values would often mix
-# only four members.
+# Multiplicative hashing (Knuth) shuffles the cycle. In numerical order, three consecutive XOR values such as 1, 2 and 3
+# would often average a block within a group of only four members, instead of eight.
 HASH_MULTIPLIER = 0x9E3779B1
 
 
 class Partners:
     """Draws partners independently and, unless weights say otherwise, uniformly.
 
-    The mixing time of random gossip is proven for such choices (Boyd et al. 2006). Preferring the node's own region
-    harms: where regions hold non-IID data, their models drift too far apart to be averaged (analysis/regions.py).
+    The bounds on the mixing time of random gossip assume such independent choices (Boyd et al. 2006). Preferring
+    geographically close peers is harmful: if regions hold non-IID data, their models drift too far apart to be averaged
+    (analysis/regions.py).
     """
 
     def __init__(self, membership: Membership, rng: random.Random) -> None:

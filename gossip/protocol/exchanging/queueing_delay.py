@@ -1,15 +1,17 @@
-"""Queueing delay in our own connection and in each peer's, from time stamps, as in LEDBAT (RFC 6817).
+"""Estimates the queueing delay in our internet connection and in each peer's connection, as LEDBAT does (RFC 6817).
 
-An offer carries a stamp of its sender's clock. The answer brings back the offer's one-way delay and a stamp of the
-answering peer's clock, from which the answer's own delay follows. Both delays contain the unknown offset between the
-two clocks, so only the excess over the recent minimum is used. That excess is queueing delay, most of it in the
-connection of the side that sent.
+Each request that we send (an *offer*) carries a timestamp. The peer's *answer* carries the offer's one-way delay and
+the peer's own timestamp, from which we compute the answer's one-way delay. Both delays include the unknown offset
+between the two clocks, so only the excess over the recent minimum is used. That excess is queueing delay, and is
+attributed to the sender's uplink.
 
-Clocks drift, so the minimum is renewed every `base_delay_s`. A queue that lasts longer than that raises the minimum and
-would be missed, but it still shows in the sum of both ways, in which offset and drift cancel out.
+Clocks drift, so the minimum is renewed every `base_delay_s`. A queue that lasts longer than that would become part of
+the minimum and go unnoticed. Such a queue is detected in the sum of both directions, in which offset and drift cancel
+out.
 
-A peer that sends false stamps about its own connection only slows down or speeds up our exchanges with itself. About
-our connection each peer has one vote among many, and no vote can exceed the round trip of the peer's own answer.
+False timestamps do little harm. If a peer misrepresents its own connection, only our traffic to that peer is affected.
+The delay in our connection is the median over all peers, and no peer can claim a delay longer than the round trip that
+we measured ourselves.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from dataclasses import dataclass
 from gossip.protocol.exchanging.config import DEFAULTS, CongestionConfig
 from gossip.protocol.interface.bookkeeping import put_newest
 
-STAMPS_PER_S = 10_000
+STAMPS_PER_S = 10_000  # timestamps count ticks of 0.1 ms
 STAMPS = 2**32  # stamps wrap around here, every five days; only differences are used
 ROUNDING_S = 2 / STAMPS_PER_S  # largest rounding error of two stamps, in seconds
 
@@ -35,12 +37,12 @@ def stamp(now: float) -> int:
 
 
 def lag(sent_at: int, now: float) -> int:
-    """Returns the ticks from another clock's stamp to our clock's time, with the offset between the clocks in it."""
+    """Returns the ticks from a peer's timestamp `sent_at` to `now`. The result includes the clock offset."""
     return (stamp(now) - sent_at) % STAMPS
 
 
 def signed_s(ticks: int) -> float:
-    """Returns a difference of stamps in seconds; one above half of the range is negative."""
+    """Converts a difference of timestamps to seconds. Values above half of the range wrap around to negative."""
     return ((ticks + STAMPS // 2) % STAMPS - STAMPS // 2) / STAMPS_PER_S
 
 
@@ -66,8 +68,8 @@ class _PeerDelays:
     """One-way delays to one peer and back."""
 
     def __init__(self, first: tuple[int, int], config: CongestionConfig) -> None:
-        self.first = first  # raw delays of the first round trip; the later ones are taken relative to them
-        self.min_round_trip_s = math.inf  # minimum of both ways together, since the link is up
+        self.first = first  # raw delays of the first round trip; later delays are measured relative to these
+        self.min_round_trip_s = math.inf  # smallest sum of both one-way delays since the peer connected
         self.outbound = _RecentMinimum(config.base_delay_s)
         self.inbound = _RecentMinimum(config.base_delay_s)
         self.recent: deque[tuple[float, float]] = deque(maxlen=config.recent_trips)
@@ -83,17 +85,17 @@ class _PeerDelays:
         inbound_min_s = self.inbound.update(inbound_s, now)
         # A standing queue that has raised the minima may be in either connection, so half is attributed to each.
         standing_queue_s = (outbound_min_s + inbound_min_s - self.min_round_trip_s) / 2
-        return max(0.0, outbound_s - outbound_min_s + standing_queue_s), max(
-            0.0, inbound_s - inbound_min_s + standing_queue_s
-        )
+        local_delay_s = max(0.0, outbound_s - outbound_min_s + standing_queue_s)
+        remote_delay_s = max(0.0, inbound_s - inbound_min_s + standing_queue_s)
+        return local_delay_s, remote_delay_s
 
 
 class QueueingDelay:
-    """Queueing delay, in seconds, of our own connection and of each peer's."""
+    """Tracks the queueing delay, in seconds, in our connection and in each peer's connection."""
 
     def __init__(self, config: CongestionConfig = DEFAULTS.congestion) -> None:
         self._config = config
-        self._peers: dict[bytes, _PeerDelays] = {}  # the peer heard last comes last
+        self._peers: dict[bytes, _PeerDelays] = {}  # ordered by the time of the last answer, oldest first
 
     def on_trip(self, peer: bytes, outbound: int, inbound: int, round_trip_s: float, now: float) -> bool:
         """Records the delays of an exchange.
@@ -113,9 +115,8 @@ class QueueingDelay:
             return False
         delays = self._peers.get(peer) or _PeerDelays((outbound, inbound), self._config)
         ours_s, remote_delay_s = delays.update(outbound, inbound, now)
-        if (
-            max(ours_s, remote_delay_s) > round_trip_s + ROUNDING_S
-        ):  # the peer's clock was set, or its process restarted
+        if max(ours_s, remote_delay_s) > round_trip_s + ROUNDING_S:
+            # The peer's clock has jumped or its process has restarted, so discard its earlier measurements.
             delays = _PeerDelays((outbound, inbound), self._config)
             ours_s, remote_delay_s = delays.update(outbound, inbound, now)
         delays.recent.append((ours_s, remote_delay_s))
@@ -124,7 +125,7 @@ class QueueingDelay:
         return True
 
     def local_delay_s(self, now: float) -> float:
-        """Returns the delay in our own connection: the median over peers heard within `memory_s`; 0 without any."""
+        """Returns the delay in our connection: the median over peers that answered within `memory_s`, or else 0."""
         histories = [delays.recent for delays in self._peers.values() if now - delays.heard_at <= self._config.memory_s]
         if not histories:
             return 0.0
@@ -144,5 +145,5 @@ class QueueingDelay:
         return statistics.median_low([self.remote_delay_s(peer) for peer in self._peers]) if self._peers else 0.0
 
     def forget(self, peer: bytes) -> None:
-        """Discards the measurements of a closed link, since the next one may take another route."""
+        """Discards the measurements of a disconnected peer, since a new connection may take another route."""
         self._peers.pop(peer, None)

@@ -5,11 +5,14 @@ learning rate has to grow with n, as it does with the batch size in data-paralle
 models stay close: a member far from the others gets no noise reduction (Vogels et al. 2022, arXiv 2301.02151; Kong et
 al. 2021, arXiv 2102.04828).
 
-The distance between models is measured in every exchange. It reflects everything that affects mixing: the connections,
-the members' speeds and CPU time, lost messages, and how much their data differ. It is used twice:
+In an *exchange*, two nodes average a part of their models: one node sends an *offer* with its values, and the other
+sends back an *answer*. The answering node measures the distance between the two models. This distance reflects
+everything that affects mixing: the connections, the members' speeds and CPU time, lost messages, and how much the
+members' data differ. It controls two things:
 
-- The factor on the learning rate falls from its ceiling towards 1 as the distance grows.
-- The exchange rate rises until the distance stays small at the ceiling, as far as frequency.py allows.
+- The *factor* that multiplies the learning rate falls from its maximum, the *ceiling*, towards 1 as the distance grows.
+- Exchanges are made frequent enough that the distance would stay small even with the factor at its ceiling, within the
+  limits of frequency.py.
 """
 
 from __future__ import annotations
@@ -20,8 +23,8 @@ from collections.abc import Callable
 from gossip.protocol.exchanging.config import DEFAULTS, ScalingConfig
 from gossip.protocol.interface.events import Effect, SetRateScale
 
-SUGGESTED_FROM = 3  # in a run without scaling, it is suggested to the user from this many members on
-COUNT_EVERY_S = 0.25  # counting the members that train takes a scan of the member table
+SUGGESTED_FROM = 3  # if a run without scaling has at least this many members, scaling is suggested to the user
+COUNT_EVERY_S = 0.25  # minimum time between counts of the training members, since each count scans the member table
 
 
 def ceiling(members: float, config: ScalingConfig = DEFAULTS.scaling) -> float:
@@ -66,7 +69,7 @@ class RateScale:
         self._next_count_at = -math.inf
         self._steps: int | None = None  # the trainer's step count at its last report
         self._steps_since_measurement = 0
-        self._steps_since_exchange = 0  # whichever side began the exchange
+        self._steps_since_exchange = 0  # reset by every exchange, whether we or the peer started it
         self._measurements = 0
         self._gap_steps = 0.0  # moving average of the steps between two measurements
         self._share = 0.0  # moving average of the model fraction per measurement
@@ -75,10 +78,10 @@ class RateScale:
 
     @property
     def distance(self) -> float:
-        """The RMS distance to the peers' models, relative to the norm of ours; 0 until it is measured.
+        """The RMS distance to the peers' models, relative to our model's norm; 0 until it is measured.
 
-        During the warm-up it is the distance to expect at the peak. Otherwise the factor would be highest when the
-        learning rate is low, and make the warm-up steeper than the swarm can follow.
+        During the warm-up, the distance is extrapolated to the peak learning rate. The low learning rate of the warm-up
+        keeps models close, so the raw distance would raise the factor early and make the warm-up too steep.
         """
         measured = math.sqrt(self._weighted_squares / self._weight) if self._weight else 0.0
         return measured * max(1.0, self._warmup / max(self._progress, 1e-6))
@@ -91,7 +94,7 @@ class RateScale:
             distance: The relative distance between the two models in those blocks, before averaging.
         """
         config = self._config
-        distance = min(distance, 1.0)  # unrelated models are about that far apart
+        distance = min(distance, 1.0)  # even unrelated models have a relative distance of only about 1
         decay = math.exp(-share / config.memory_models)
         self._weight = decay * self._weight + share
         self._weighted_squares = decay * self._weighted_squares + share * distance**2
@@ -124,10 +127,10 @@ class RateScale:
         return [SetRateScale(self.value)] if self.is_applied else []
 
     def share_per_step(self) -> float:
-        """Returns the share of the model to offer per step, so that models stay close enough for the ceiling.
+        """Returns the fraction of the model to offer per step to meet the target distance at the maximum factor.
 
-        The squared distance grows with the square of the learning rate, and falls in proportion to the mixing (Gu et
-        al. 2024, arXiv 2310.14423). Infinite until both are measured.
+        The squared distance grows with the square of the learning rate, and is inversely proportional to the exchange
+        rate (Gu et al. 2024, arXiv 2310.14423). Returns infinity until the exchange rate and the progress are known.
         """
         if not (self._gap_steps and self._progress):
             return math.inf
@@ -135,4 +138,5 @@ class RateScale:
         return self._share / self._gap_steps * (distance_at_ceiling / self._config.distance_aim) ** 2
 
     def _approach(self, target: float, time_constants: float) -> None:
+        """Moves the factor towards `target` by exponential decay on a logarithmic scale."""
         self.value = target * (self.value / target) ** math.exp(-time_constants)

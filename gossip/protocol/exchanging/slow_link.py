@@ -1,7 +1,8 @@
-"""Warns the user early if their link is too slow to benefit from the swarm, and suggests remedies.
+"""Warns the user early if their internet link is too slow to benefit from the swarm, and suggests remedies.
 
-The criterion is how many times the link can average the whole model during the run. With IID data, members that do so
-only once or twice end up about as good as a single machine (analysis/bench/bandwidth.py --bits 0.005).
+The criterion is how many times the bandwidth allows the whole model to be averaged with a peer during the run. With IID
+data, members that average only once or twice are about as accurate as a single machine (analysis/bench/bandwidth.py
+--bits 0.005).
 """
 
 from __future__ import annotations
@@ -11,11 +12,13 @@ import math
 from gossip.protocol.interface.events import Effect, Emit
 
 KIND = "link too slow"
-BITS_PER_PARAMETER = 3.5  # sent per averaged parameter: the mean of an offer and an answer
+BITS_PER_PARAMETER = 3.5  # bits that a node uploads per averaged parameter: the mean over a request and its reply
 AVERAGINGS_MIN = 2  # warn if the whole model can be averaged fewer times in a run
 AVERAGINGS_RECOMMENDED = 8  # the number of averagings that the advice aims at
-SLOW_DURATION_S = 5.0  # the link must be slow for this long: a congestion window briefly undershoots at its first queue
-PROGRESS_MAX = 0.5  # from this point in the run on, a warning would come too late
+# The link must be slow for this long before a warning, because the speed estimate is briefly too low after congestion
+# first occurs.
+SLOW_DURATION_S = 5.0
+PROGRESS_MAX = 0.5  # no warning is given after this fraction of the run, since it would come too late to help
 
 
 class SlowLinkWatch:

@@ -1,7 +1,7 @@
 """The upload cap: a token bucket over all bytes that this node sends.
 
-It only reports how much may be sent; pacing.py decides what to send. Connections that are slow without a cap are the
-subject of congestion.py.
+The bucket only reports how much may be sent, and pacing.py decides what to send. congestion.py handles connections that
+are slow but have no configured cap. A negative balance is called a *debt*.
 """
 
 from __future__ import annotations
@@ -10,31 +10,34 @@ import math
 
 from gossip.protocol.exchanging.config import DEFAULTS, CongestionConfig
 
-# Estimated header frame, encryption (CURVE) and framing of a payload. The exact traffic count of the ledger
-# (net/ledger.py) corrects the estimate each second.
+# Estimated bytes that the header, encryption (CURVE) and framing add to a payload. Once a second, the estimate is
+# corrected with the exact total from the traffic counter (net/ledger.py).
 PAYLOAD_OVERHEAD_BYTES = 150
 
 
 class TokenBucket:
-    """Counts the bytes that may still be sent. Control messages and answers never wait, but may leave a debt."""
+    """Counts the bytes that may still be sent. Control messages and replies are sent even if they cause a debt."""
 
     def __init__(self, bytes_per_s: float, config: CongestionConfig = DEFAULTS.congestion) -> None:
         """Creates an empty bucket that refills at `bytes_per_s`. Pass math.inf for no cap."""
         self.bytes_per_s = bytes_per_s
         self._config = config
-        self.depth_s = config.bucket_s  # capacity, and tolerated debt, in seconds of the cap
+        self.depth_s = config.bucket_s  # the capacity, and also the tolerated debt, in seconds of sending at the cap
         self._refill_bytes_per_s = bytes_per_s
         self._balance = 0.0
-        self._updated_at: float | None = None  # the time of `_balance`
-        self._ledger_bytes: int | None = None  # total of bytes sent, by the ledger's last count
-        self._since_ledger = 0  # bytes deducted since that count, which the next count includes
+        self._updated_at: float | None = None  # when `_balance` was last updated
+        self._ledger_bytes: int | None = None  # total bytes sent, as last passed to `on_traffic`
+        self._since_ledger = 0  # estimated bytes deducted since the last call of `on_traffic`
 
     @property
     def has_cap(self) -> bool:
         return self.bytes_per_s < math.inf
 
     def allow_bursts(self, every_s: float) -> None:
-        """Enlarges the bucket for a sender that sends only every `every_s`. It refills more slowly, to keep the cap."""
+        """Enlarges the bucket for a node that sends only once in `every_s` seconds.
+
+        The refill rate is lowered, so that the larger bursts still stay within the cap on average.
+        """
         config = self._config
         self.depth_s = max(config.bucket_s, min(config.bucket_max_s, every_s))
         share = (config.memory_s + 2 * config.bucket_s) / (config.memory_s + 2 * self.depth_s)
@@ -67,10 +70,9 @@ class TokenBucket:
             self._since_ledger += size
 
     def on_traffic(self, bytes_sent: int, now: float) -> None:
-        """Corrects the balance by the ledger's total, which includes control messages, handshakes and heartbeats.
+        """Corrects the balance with the exact total, which includes control messages, handshakes and heartbeats.
 
-        The first total is only a starting point: the ledger counts on after a restart, and bytes sent before the
-        restart are no debt of this process.
+        The first call only records a baseline, because the total includes bytes that were sent before a restart.
         """
         if self.has_cap and self._ledger_bytes is not None:
             balance = self.balance(now) - (bytes_sent - self._ledger_bytes - self._since_ledger)

@@ -1,1 +1,1 @@
-"""The protocol's interface: a node's inputs and effects, and the messages between nodes."""
+"""The protocol's interface: a node's input events, its effects (requests for I/O), and the messages between nodes."""

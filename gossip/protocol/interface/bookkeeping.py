@@ -12,7 +12,7 @@ V = TypeVar("V")
 
 
 def put_newest(table: dict[K, V], key: K, value: V, limit: int) -> None:
-    """Makes this the last entry of `table`, and drops the first one if there are then more than `limit`."""
+    """Inserts `key` as the newest entry of `table`, and evicts the oldest entry if the size exceeds `limit`."""
     table.pop(key, None)
     table[key] = value
     if len(table) > limit:
@@ -24,7 +24,7 @@ class Backoff:
     """Exponential back-off: the wait before the next attempt doubles with each failure."""
 
     wait_s: float  # the wait that the next failure will cause
-    until: float = -math.inf  # no attempt before then
+    until: float = -math.inf  # earliest time of the next attempt
 
     def fail(self, now: float, wait_max_s: float, jitter: random.Random | None = None) -> None:
         """Record a failure: postpone the next attempt, and double the wait.

@@ -1,4 +1,8 @@
-"""The inputs and effects of a node that concern the chunks of its data set. The chunks' bytes pass through unread."""
+"""The inputs and effects of a node that concern the chunks of its data set.
+
+An *input* is an event that the node receives, and an *effect* is I/O that the node requests. A *chunk* is a file of
+samples, and is transferred in *pieces* of one message each. The protocol treats their contents as opaque bytes.
+"""
 
 from __future__ import annotations
 
@@ -10,14 +14,14 @@ class PieceRead:
     """Input: the result of a ReadPiece. `body` is None if the chunk is missing or damaged."""
 
     peer: bytes
-    number: int
+    number: int  # id of the peer's request
     chunk: int
     body: bytes | None
 
 
 @dataclass(frozen=True, slots=True)
 class ChunkChecked:
-    """Input: the result of checking a chunk against the manifest. `why` holds the error, or "" on success."""
+    """Input: the result of verifying a chunk's checksum. `why` holds the error, or "" on success."""
 
     chunk: int
     why: str = ""
@@ -37,14 +41,14 @@ class ReadPiece:
     """Effect: read a piece of a chunk for a peer. Answered by PieceRead."""
 
     peer: bytes
-    number: int
+    number: int  # id of the peer's request
     chunk: int
     offset: int
 
 
 @dataclass(frozen=True, slots=True)
 class StorePiece:
-    """Effect: append a piece to an arriving chunk. Answered by ChunkChecked after the last one."""
+    """Effect: append a piece to a chunk that is being downloaded. ChunkChecked follows the last piece."""
 
     chunk: int
     offset: int
@@ -68,4 +72,4 @@ class DeleteChunk:
 ChunkInput = PieceRead | ChunkChecked
 ChunkEffect = AssignChunks | ReadPiece | StorePiece | DownloadChunk | DeleteChunk
 
-DealChunks = AssignChunks  # its name up to version 0.3.0
+DealChunks = AssignChunks  # alias for the name that the class had up to version 0.3.0

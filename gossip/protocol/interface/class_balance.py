@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-# Classes count as skewed if the largest has this many times the samples of the smallest. From a ratio of 80:20 on, a
-# model that always predicts the majority class looks good. With a milder imbalance, class weights cost accuracy, and
-# the model learns every class without them.
+# Classes count as skewed if the largest class has this many times as many samples as the smallest class. At a ratio of
+# 80:20 or more, a model that always predicts the majority class has a deceptively high accuracy. With a milder
+# imbalance, the model learns every class without class weights, and weights would only cost accuracy.
 SKEW_RATIO_MIN = 4.0
 # Minimum number of training samples for a class to be weighted. A smaller class keeps the weight 1, because its label
 # may be a typing error, and the model would memorise its samples.

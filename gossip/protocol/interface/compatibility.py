@@ -1,20 +1,21 @@
 """Explains how to extend messages, and translates them for nodes of version 0.3.0 and older.
 
-When a link opens, each end sends a `Greeting` with its version and its features (net/security.py). From 0.4.0 on, a
-node ignores fields, kinds and features that it does not know. Older nodes send no greeting, and refuse all of these.
+When a connection opens, each node sends a `Greeting` with its version and its features (net/security.py). Since version
+0.4.0, a node ignores fields, message kinds and features that it does not know. Older nodes send no greeting, and reject
+any message with an unknown field or kind.
 
-To add a field, append it to its dataclass in messages.py, with a default that means "unknown". It is sent only where
-it differs from the default, and the engine removes it for older peers (`to_legacy_message`); a client has to call that
-itself. A node that does not know a field of `Status` drops it when it passes the status on. Use numbers, strings, bytes
-and tuples, within the limits in net/wire.py. Nested tuples, enums and the bodies of payloads cannot be extended: add a
-field or a kind instead.
+To add a field, append it to its dataclass in messages.py, with a default that means "unknown". The field is sent only
+if it differs from the default. The engine removes it for older peers by calling `to_legacy_message`, and code that
+bypasses the engine must call that function itself. A node that does not know a field of `Status` drops the field when
+it forwards the status. Use numbers, strings, bytes and tuples, within the limits in net/wire.py. Nested tuples, enums
+and the bodies of payloads cannot be extended: add a field or a message kind instead.
 
 To add a kind of control message, add its dataclass to `Message`, append it to `_KINDS` in net/wire.py, and handle it in
 `Node._on_message`. For a kind of payload, use `PayloadKind` and `Node._on_payload`. Send it only to peers that announce
 a feature for it, because older nodes log it as an error.
 
 To add a feature, give it the next number in `Feature`. Every node then announces it, in the simulator too.
-`node.greetings.supports(peer, feature)` tells whether a peer does.
+`node.greetings.supports(peer, feature)` tells whether a peer has announced the feature.
 
 Raise `VERSION` only for a change that earlier nodes must refuse. Nodes with different values cannot train together.
 """
@@ -29,7 +30,7 @@ from gossip.protocol.interface.messages import Message, Status, Update
 
 T = TypeVar("T")
 
-# How many fields each kind had in version 0.3.0. These numbers never change.
+# How many fields each message class had in version 0.3.0. These numbers never change.
 FIELDS_OF_0_3: dict[type, int] = {
     msg.Ping: 2, msg.PingRequest: 3, msg.Ack: 2, msg.News: 1, msg.MembersRequest: 0, msg.Members: 1,
     msg.FragmentRequest: 1, msg.Refusal: 4, msg.Parting: 0, msg.Command: 4, msg.DialBackRequest: 1, msg.DialBack: 2,
@@ -41,7 +42,8 @@ _ADDED_FIELDS: dict[type, dict[str, Any]] = {
     kind: {field.name: field.default for field in [field for field in fields(kind) if field.init][count:]}
     for kind, count in FIELDS_OF_0_3.items()
 }
-# In a swarm of users' own training loops, version 0.3.0 has this `Status.speed` in place of `has_second_moments`.
+# Version 0.3.0 has no `Status.has_second_moments`. In swarms of user-written training loops, it signals the same thing
+# by setting `Status.speed` to this value.
 _SPEED_FOR_SECOND_MOMENTS = 1
 
 

@@ -1,7 +1,12 @@
-"""Every input and every effect of a node.
+"""The *inputs* (events) that a node receives, and the *effects* (requests for I/O or computation) that it returns.
 
-Inputs come in through `Node.handle(input, now)`. Effects go out, and the engine executes them. Where an effect is
-answered, its docstring names the input that answers it. Payload bodies (`bytes`) pass through the protocol unread.
+Inputs are passed to `Node.handle(input, now)`, and the engine executes the returned effects. If an effect has a result,
+its docstring names the input that delivers the result. The protocol treats payload bodies as opaque bytes.
+
+In an *exchange*, two nodes average a part of their models: one node sends an *offer* with its values, and the other
+sends back an *answer*. A *block* is 256 consecutive parameters. A *newcomer* is a node that downloads the swarm's model
+before it trains, and a *donor* is a member that serves the model to it, in *fragments* of one message each. The *common
+model* is the average of the members' models.
 """
 
 from __future__ import annotations
@@ -59,14 +64,14 @@ class StopRequested:
 
 @dataclass(frozen=True, slots=True)
 class AllAreReady:
-    """All nodes that were started together hold a model: those that wait for the others may begin to train."""
+    """All nodes that were launched together have a model, so the nodes that were waiting for this may start training."""
 
 
 # -- Inputs: from the workers ---------------------------------------------------------------------
 
 # Default fraction of the model that is exchanged per step. Used in estimates, and in simulations without a model.
 DEFAULT_EXCHANGE_SHARE = 0.05
-NON_IID_FROM = 0.5  # the heterogeneity from which data are reported as non-IID
+NON_IID_FROM = 0.5  # data are reported as non-IID if the estimated heterogeneity (0 to 1) is at least this value
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +86,8 @@ class StepsDone:
     step_cpu_s: float = 0.0  # mean CPU time of a step, without the work between steps
     exchange_cpu_s: float = 0.0  # total CPU time that the worker threads have spent on exchanges
     distance: float = 0.0  # |peer - own| / |own|, recent average over the peers that made us offers
-    # Requests of the update rule; see `gossip.rule.Controls`.
+    # Outputs of the averaging algorithm (see `gossip.rule.Controls`): the fraction of the model to offer per step, how
+    # non-IID the data are, and the fraction of offers that should carry Adam's second moments.
     share: float = DEFAULT_EXCHANGE_SHARE
     heterogeneity: float = 0.0
     second_moments: float = 0.0
@@ -104,7 +110,7 @@ class OfferReady:
 
 @dataclass(frozen=True, slots=True)
 class AnswerReady:
-    """Our model has moved halfway towards the peer's; the answer that moves the peer by the other half is encoded."""
+    """We have applied a peer's offer, moving halfway towards its model, and have encoded the answer to send back."""
 
     peer: bytes
     exchange_id: int
@@ -119,7 +125,7 @@ class AnswerReady:
 
 @dataclass(frozen=True, slots=True)
 class Mixed:
-    """The answer to an offer of ours is applied: the exchange is complete."""
+    """The answer to our offer has been applied, so the exchange is complete."""
 
     exchange_id: int
     blocks: int  # number of blocks in the offer
@@ -150,7 +156,7 @@ class FragmentReady:
 
 @dataclass(frozen=True, slots=True)
 class FragmentLoaded:
-    """A fragment of `peer`'s model is now part of ours."""
+    """A fragment from `peer` has been checked and stored."""
 
     peer: bytes
     index: int
@@ -161,8 +167,10 @@ class DonorLoss:
     """The loss of a newcomer's model with and without the fragments of one donor. Losses need not be finite."""
 
     peer: bytes
-    loss: float  # with this donor's copy of every fragment that two donors gave
-    loss_without: float  # with another donor's fragments instead; where there are none, with the untrained model's
+    loss: float  # loss if this donor's copy is used for every fragment that two donors have sent
+    # Loss if this donor's fragments are replaced by another donor's copies or, if there are no copies, by untrained
+    # weights.
+    loss_without: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,12 +193,12 @@ class Evaluated:
     scores: tuple[Score, ...] = ()  # results per class, if only this node has these samples
     seconds: float = 0.0  # duration of the evaluation; 0 in a simulation
     common: tuple[float, float] | None = None  # accuracy and loss of the common model, in a run that may end early
-    balanced: float | None = None  # the balanced accuracy, where the classes of these samples are skewed
+    balanced: float | None = None  # the balanced accuracy, if the classes of these samples are imbalanced
 
 
 @dataclass(frozen=True, slots=True)
 class AuditEvidenceReady:
-    """The evidence of our training is encoded for an auditor. If there is none, `body` is None and `why` is set."""
+    """The proof that we really train is encoded for an auditing peer. On failure, `body` is None and `why` is set."""
 
     peer: bytes
     number: int
@@ -200,11 +208,11 @@ class AuditEvidenceReady:
 
 @dataclass(frozen=True, slots=True)
 class TrainingFailed:
-    """The loss is no longer finite: from now on nothing of our model may be sent."""
+    """The loss is no longer finite, so the node must stop sending its parameters."""
 
     step: int
     loss: float
-    where: str = ""  # the first layer that failed, in words, if the model can tell
+    where: str = ""  # description of the first layer with non-finite values, if known
 
 
 @dataclass(frozen=True, slots=True)
@@ -221,13 +229,13 @@ class CheckpointSaved:
 
     step: int
     bytes: int
-    copy_s: float  # how long training stood still for the copy
+    copy_s: float  # how long training was blocked while the state was copied
     seconds: float  # how long writing took
 
 
 @dataclass(frozen=True, slots=True)
 class CheckpointFailed:
-    """A checkpoint could not be written; the one before is still there."""
+    """A checkpoint could not be written. The previous checkpoint is intact."""
 
     kind: str  # such as ENOSPC
     why: str
@@ -254,7 +262,7 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class Vouch:
-    """Sign this node's statement of its partners' contributions, and send it to `peer`."""
+    """Sign this node's record of how much work its partners have done (`thanks`), and send it to `peer`."""
 
     peer: bytes
     thanks: Thanks
@@ -274,14 +282,14 @@ class SendPayload:
 
 @dataclass(frozen=True, slots=True)
 class StartTraining:
-    """Begin to train. The learning rate ramps up over `ramp_steps`: 0 unless the model was received from others."""
+    """Start training, with a learning rate warm-up of `ramp_steps`. Only a downloaded model needs the warm-up."""
 
     ramp_steps: int
 
 
 @dataclass(frozen=True, slots=True)
 class StopTraining:
-    """Stop training; go on serving exchanges."""
+    """Stop training, but keep answering offers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -301,7 +309,7 @@ class SetLearningRate:
 
 @dataclass(frozen=True, slots=True)
 class SetRateScale:
-    """Set the factor on the learning rate that the swarm's size and mixing allow, 1 or more."""
+    """Set the multiplier (1 or more) that scales the learning rate with the size of the swarm."""
 
     factor: float
 
@@ -322,7 +330,7 @@ class SetBatch:
 
 @dataclass(frozen=True, slots=True)
 class Turn:
-    """A peer's place in the cycle of a node's partners (exchanging/partners.py)."""
+    """A peer's position in the cyclic order in which each block is offered to partners (exchanging/partners.py)."""
 
     cycle: tuple[bytes, ...]  # the partners' keys
     place: int  # the peer's index in `cycle`
@@ -337,14 +345,14 @@ class PickBlocks:
     fraction: float  # share of the model
     skip_in_flight: bool  # leave out blocks whose answer is still awaited
     with_momentum: bool = False  # send the momentum of these blocks too, and ask for the peer's
-    bits: int = 4  # per parameter
-    with_projections: bool = False  # add the low-rank part, if the rule has one
-    projects_momentum: bool = False  # the low-rank part may include the momentum
+    bits: int = 4  # bits per parameter
+    with_projections: bool = False  # add low-rank projections of the model, if the averaging algorithm uses them
+    projects_momentum: bool = False  # the projections may include the momentum
     peer: bytes = b"?"  # who will get the offer
-    budget: float = math.inf  # see `gossip.rule.State`
+    budget: float = math.inf  # bits per parameter and step that the bandwidth allows; see `gossip.rule.State`
     turn: Turn | None = None
     with_square_means: bool = False  # send the means of Adam's second moments, which the peer supports
-    is_compact: bool = False  # in the codec's form that takes fewer bytes and more CPU time
+    is_compact: bool = False  # use the encoding that takes fewer bytes but more CPU time
 
 
 @dataclass(frozen=True, slots=True)
@@ -354,7 +362,7 @@ class Respond:
     peer: bytes
     header: Header
     body: bytes
-    crossing: tuple[int, ...] = ()  # our own offers that crossed this one: their blocks are not changed
+    crossing: tuple[int, ...] = ()  # ids of our own open offers to this peer, whose blocks must not be changed
     with_momentum: bool = True  # also average the momentum, if the offer includes it
 
 
@@ -369,7 +377,7 @@ class Apply:
 
 @dataclass(frozen=True, slots=True)
 class GiveUp:
-    """Free the blocks of an exchange that was given up, but remember the offer: its answer may still come."""
+    """Release the blocks of a timed-out exchange, but remember the offer, since its answer may still arrive."""
 
     exchange_id: int
 
@@ -403,24 +411,27 @@ class LoadFragment:
 
 @dataclass(frozen=True, slots=True)
 class CompareDonors:
-    """Evaluate the model with and without each donor's fragments; drop those of others. Answered by DonorsCompared."""
+    """Evaluate the model with and without each donor's fragments. Answered by DonorsCompared.
+
+    Fragments from peers that are not in `donors` are discarded.
+    """
 
     donors: tuple[bytes, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class TakeFragments:
-    """A download of the swarm's model begins: forget the fragments of any earlier one."""
+    """Prepare for a download of the swarm's model, and discard the fragments of any earlier download."""
 
 
 @dataclass(frozen=True, slots=True)
 class AcceptFragments:
-    """Replace our own model by the swarm's, which is complete and trusted."""
+    """Replace our model with the downloaded model, which is complete and has passed the checks."""
 
 
 @dataclass(frozen=True, slots=True)
 class DropFragments:
-    """Keep our own model: the swarm's is not complete, or not trusted."""
+    """Keep our model and discard the downloaded model, which is incomplete or has failed the checks."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -439,7 +450,7 @@ class Evaluate:
 class TakeShared:
     """Add samples shared by another member to the training data.
 
-    `parcel` holds images, then labels, as a chunk does.
+    `parcel` holds the serialised images, followed by their labels.
     """
 
     parcel: bytes
@@ -447,12 +458,18 @@ class TakeShared:
 
 @dataclass(frozen=True, slots=True)
 class TakeSnapshot:
-    """Copy our model as a reference for RetainClasses. Also confirms that no class was absent at the previous copy."""
+    """Copy our model as a reference for RetainClasses.
+
+    This also confirms that the previous copy is a valid reference: no class had been lost when it was taken.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class RetainClasses:
-    """Keep the model from forgetting these classes, whose members have left. An empty tuple ends the retention."""
+    """Keep the model from forgetting these classes, of which no remaining member has samples.
+
+    An empty tuple turns this protection off.
+    """
 
     labels: tuple[int, ...]
 

@@ -1,7 +1,19 @@
-"""Every message between two nodes, with its limits.
+"""The messages that nodes send each other, and their size limits.
 
-A message checks its limits when it is created, on both sides of the wire. One that breaks a limit can neither be sent
-nor reach the protocol of the receiver. compatibility.py says how to add a field, a kind or a feature.
+A message validates its fields when it is constructed, both at the sender and at the receiver. An invalid message can
+therefore neither be sent nor be processed. compatibility.py explains how to add a field, a message kind or a feature.
+
+Terms used here:
+
+- A *control message* is one of the dataclasses in `Message`. A *payload* is a `Header` followed by a binary body.
+- A *link* is a connection between two nodes, and a *probe* is a liveness check over a link.
+- In an *exchange*, two nodes average a part of their models: one node sends an *offer* with its values, and the other
+  sends back an *answer*.
+- The *final averaging* follows the last training step, and gives all members the same model.
+- A *newcomer* is a joining node. It downloads the model in *fragments*.
+- A *chunk* is a file of the data set. It is sent in *pieces*.
+- In an *audit*, a peer asks a node for evidence that the node really trains.
+- An *incarnation* is a version number that a member raises when it restarts or refutes a report of its failure.
 """
 
 from __future__ import annotations
@@ -15,59 +27,66 @@ from typing import TypeVar
 
 VERSION = 6
 KEY_BYTES = 32
-ADDRESS_CHARS_MAX = 128  # everywhere: on the command line, in tickets, in hellos, in updates
+ADDRESS_CHARS_MAX = 128  # maximum length of a node's addresses, in messages and everywhere else
 SIGNATURE_BYTES = 64
-UPDATES_MAX = 8  # member records per probe, about 100 bytes each
-MEMBERS_MAX = 224  # in a Members reply: at most 287 bytes each, so 64,294 of the 65,536 bytes of a control message
-SCORES_MAX = 12  # per-class scores in a status: at most 17 bytes each
-MEMBERS_WITH_SCORES_MAX = 130  # in a Members reply, at most 493 bytes each
+UPDATES_MAX = 8  # maximum number of member records attached to a probe; each has about 100 bytes
+# Maximum number of records in a Members reply. At up to 287 bytes each, they fill 64,294 of the 65,536 bytes of a
+# control message.
+MEMBERS_MAX = 224
+SCORES_MAX = 12  # maximum number of per-class scores in a status; each has up to 17 bytes
+MEMBERS_WITH_SCORES_MAX = 130  # replaces MEMBERS_MAX if statuses hold scores, since a record then has up to 493 bytes
 COUNT_MAX = 2**62
-COOLDOWN_UNITS = 60_000  # the cooldown's start is sent in units of 1/60,000 of the run, which fits 3 bytes
+COOLDOWN_UNITS = 60_000  # resolution of `Status.cooldown_from`: 1/60,000 of the run, so that it fits in 3 bytes
 CONTROL_BYTES_MAX = 65_536
 HEADER_BYTES_MAX = 256
 BODY_BYTES_MAX = 1 << 20
 # Length of a link's send queue. libzmq counts messages instead of bytes, so a link buffers at most this many bodies.
 # When the queue is full, `send` returns False. 32 lets a burst of small messages through.
 QUEUE_MESSAGES = 32
-CHUNKS_MAX = 100_000  # chunks per data set
+CHUNKS_MAX = 100_000  # maximum number of chunks in a data set
 # Size limits of the fields of `Status` that describe a user's model.
 UNFROZEN_BYTES_MAX = 64
 FROZEN_SKETCH_BYTES_MAX = 17
 BUFFER_SKETCH_BYTES_MAX = 96
 SCALES_BYTES_MAX = 16
 SHORT_KEY_BYTES = 4  # length of the key prefix that identifies an ignored member
-IGNORED_MAX = 6  # ignored members listed in a status
-PIECE_BYTES = 1 << 15  # chunk data per payload: an exchange that waits behind it loses 26 ms at 10 mbit/s
-SHARED_BYTES_MAX = 16 << 20  # size of a parcel: the serialised samples that one member shares with the others
-SHARED_MAX = 224  # members that share samples
+IGNORED_MAX = 6  # maximum number of ignored members that a status lists
+PIECE_BYTES = 1 << 15  # size of a piece. Sending one piece delays an exchange by 26 ms at 10 Mbit/s
+SHARED_BYTES_MAX = 16 << 20  # maximum size of a *parcel*, the serialised samples that one member shares
+SHARED_MAX = 224  # maximum number of members that share samples
 DIGEST_BYTES = 16
 START_DIGEST_BYTES = 8  # size of the digests in `FragmentRequest.start` and `Status.final_mean`
-HELPERS_MAX = 224  # in a Thanks message: at most 226 bytes each, so 50,624 of the 65,536 bytes of a control message
-NAME_CHARS_MAX = 40  # of the name that a person chooses
-VERSION_CHARS_MAX = 16  # of a version of gossip, such as 0.4.0
-# Assumed for a node whose greeting names no rule or codec (version 0.4.0 and older).
+# Maximum number of contributors in a Thanks message. At up to 226 bytes each, they fill 50,624 of the 65,536 bytes of a
+# control message.
+HELPERS_MAX = 224
+NAME_CHARS_MAX = 40  # maximum length of a user's display name
+VERSION_CHARS_MAX = 16  # maximum length of a package version, such as 0.4.0
+# The update rule (averaging algorithm) and the codec that are assumed for nodes of version 0.4.0 and older, whose
+# greetings do not name them.
 DEFAULT_RULE = "gossip"
 DEFAULT_CODEC = "lattice"
-RULE_NAME_CHARS_MAX = 24  # of a rule's or a codec's name: both must fit into a routing id, with the rest of a greeting
+# Maximum length of the name of a rule or codec. The whole greeting, with both names, must fit into a ZeroMQ routing id.
+RULE_NAME_CHARS_MAX = 24
 RULE_NAME_FORM = f"1 to {RULE_NAME_CHARS_MAX} letters, digits and '._+-'"
-GREETINGS_MAX = 224  # in a Greetings message: at most 214 bytes each
-NEIGHBOURS_MAX = 32  # in each list of a Neighbours message
-MANIFEST = 2**32 - 1  # stands for the data set's manifest where a chunk is asked for
+GREETINGS_MAX = 224  # maximum number of entries in a Greetings message; each has up to 214 bytes
+NEIGHBOURS_MAX = 32  # maximum length of each list in a Neighbours message
+MANIFEST = 2**32 - 1  # reserved chunk index that requests the data set's manifest
 E = TypeVar("E", bound=enum.Enum)
 
 
 def fingerprint_index(fragments: int) -> int:
     """Return the reserved fragment index that requests a model's fingerprint (loop/fingerprint.py).
 
-    Members up to version 0.5.0 refuse it. Up to 0.4.0, they cannot read an index above 65,535.
+    Nodes up to version 0.5.0 refuse this request. The index is 65,535 if possible, because nodes up to version 0.4.0
+    cannot parse a higher index.
     """
     return max(fragments, 2**16 - 1)
 
 
 def with_plain_members(kind: type[E]) -> type[E]:
-    """Makes `State.ALIVE` a plain attribute, as it is from Python 3.12 on.
+    """Speeds up access to enum members such as `State.ALIVE` by making them plain attributes, as Python 3.12 does.
 
-    Python 3.11 looks each member up through a descriptor, in 0.2 microseconds, and nodes do that all the time.
+    Python 3.11 looks up each member through a descriptor, which takes 0.2 microseconds, and nodes do so very often.
     """
     for member in kind:
         type.__setattr__(kind, member.name, member)
@@ -76,7 +95,7 @@ def with_plain_members(kind: type[E]) -> type[E]:
 
 @with_plain_members
 class State(enum.IntEnum):
-    """The state of a member, as far as others know. Of two reports with the same incarnation, the higher value wins."""
+    """A member's liveness, as seen by other nodes. If two reports have the same incarnation, the higher value wins."""
 
     ALIVE = 0
     SUSPECT = 1
@@ -88,11 +107,11 @@ class State(enum.IntEnum):
 class Phase(enum.IntEnum):
     """The stage of a member's life cycle."""
 
-    JOINING = 0  # has no model of the swarm yet: can neither exchange nor give one to newcomers
+    JOINING = 0  # has not downloaded the swarm's model yet, so it can neither exchange nor serve newcomers
     TRAINING = 1
     SETTLING = 2  # final averaging: the run is over, the node exchanges but does not train
     DONE = 3
-    PAUSED = 4  # has a model and exchanges, but trains only when the owner says so
+    PAUSED = 4  # has a model and answers offers, but does not train, for example because the owner has paused the run
 
 
 class Purpose(enum.IntEnum):
@@ -101,11 +120,13 @@ class Purpose(enum.IntEnum):
     JOIN = 0  # a newcomer downloads the model
     MEAN = 1  # to compute the mean of the members' models; sent with higher precision
     FINAL = 2  # like MEAN, but served only once the model no longer changes
-    FROZEN = 3  # version 0.5.0 asks for digests of frozen tensors; it gets the fingerprint, and ignores that
+    # Sent by version 0.5.0 to request digests of frozen tensors. The reply is the model's fingerprint, which that
+    # version ignores.
+    FROZEN = 3
 
 
 class Feature(enum.IntEnum):
-    """Something that a node supports and others may not. The value is the number of its bit in a greeting."""
+    """An optional capability of a node. The value is the index of its bit in `Greeting.features`."""
 
     IGNORES_UNKNOWN = 0  # ignores unknown fields and kinds of messages
     LISTS_GREETINGS = 1  # answers a GreetingsRequest
@@ -116,7 +137,9 @@ class Feature(enum.IntEnum):
     COMPACT_OFFERS = 6  # decodes compact offers (codec/offer.py)
 
 
-COMPACT_BITS = (4, 5)  # bits per parameter that compact offers support; they transmit one bit fewer
+# Precisions, in bits per parameter, that compact offers support. A compact offer transmits one bit less per parameter
+# than its precision.
+COMPACT_BITS = (4, 5)
 FEATURES = sum(1 << feature for feature in Feature)  # bit mask of this version's features
 
 
@@ -140,7 +163,7 @@ class Greeting:
 
 
 Score = tuple[int, int, int]
-"""A class, how many held-out samples of it a member's model gets right, and how many there are."""
+"""One member's evaluation result for one class: (class label, correct predictions, held-out samples)."""
 
 _STATES = frozenset(State)
 _PHASES = frozenset(Phase)
@@ -149,7 +172,7 @@ _VERSION_CHARS = frozenset(string.ascii_letters + string.digits + ".+-")
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """A member's report on itself. The higher `sequence` wins. Counts are totals since the run began."""
+    """A member's report about itself. A higher `sequence` marks a newer report. Counts are totals for the run."""
 
     sequence: int = 0
     phase: int = Phase.JOINING
@@ -161,38 +184,46 @@ class Status:
     links: int = 0
     bytes_sent: int = 0
     bytes_received: int = 0
-    swarm_samples: int = 0  # samples of all members together, by this member's clock (clock.py)
-    run_s: float = 0.0  # how long the run has gone on, by this member's clock
+    swarm_samples: int = 0  # this member's estimate of the samples that all members have trained on (clock.py)
+    run_s: float = 0.0  # this member's estimate of the elapsed run time
     wants_end: bool = False  # a stopping criterion holds for this member
-    members: int = 0  # how many members are alive, itself included, by what this member knows
+    members: int = 0  # number of live members that this member knows of, including itself
     command: int = 0  # sequence number of the latest command of the owner that this member knows
-    speed: int = 0  # log2 of its samples per second, where living members divide the data (readers.py); else 0
+    speed: int = 0  # log2 of its samples per second if members divide the data by speed (readers.py); otherwise 0
     scores: tuple[Score, ...] = ()  # per-class results on the member's own held-out samples, if any (scores.py)
     has_last_scores: bool = False  # `scores` were measured after the final averaging
-    has_second_moments: bool = False  # its own training loop uses Adam, so exchanges average these instead of momentum
+    # The member's PyTorch loop uses Adam, so exchanges average second moments instead of momentum.
+    has_second_moments: bool = False
     is_clearly_non_iid: bool = False  # only nodes of version 0.4.0 set it, and only they read it
     is_on_plateau: bool = False  # the common model no longer improves on this member's samples (early_stopping.py)
-    cooldown_from: int = 0  # the share of the run's limit at which its cooldown began, in COOLDOWN_UNITS; 0 before
+    # The fraction of the run, in COOLDOWN_UNITS, at which the member started to decay its learning rate for an early
+    # stop. It is 0 until then.
+    cooldown_from: int = 0
     # For a user's own model (loop/frozen_part.py):
     unfrozen: bytes = b""  # which initially frozen parameters are now exchanged
     frozen_sketch: bytes = b""  # a short summary of the parameters that are still frozen
     buffer_sketch: bytes = b""  # a short summary of the model's buffers
     awaits_newcomer: bool = False  # a node that has joined through this one still prepares its data (early_stopping.py)
-    relayed_links: int = 0  # how many of `links` are relayed by a meeting point
+    relayed_links: int = 0  # how many of `links` go through a relay
     cut_off_from: int = 0  # number of members that became unreachable when its last link closed (isolation.py)
-    reads_differences: bool = False  # it keeps its starting weights, and can end its run by download
+    # The member keeps its initial weights, so it can decode models sent as differences from these weights, and can do
+    # the final averaging by downloading models.
+    reads_differences: bool = False
     final_mean: bytes = b""  # a digest of the members whose models it has downloaded (loop/means.py)
     is_spent: bool = False  # its training loop has used up its step budget, and waits for the final model
-    has_slow_link: bool = False  # too slow for offers of the whole model (ending/final_averaging.py)
+    # The member's connection is too slow for whole-model offers (ending/final_averaging.py).
+    has_slow_link: bool = False
     # Outliers, that is members whose models are far from the others' (exchanging/ignored_members.py):
     ignores: bytes = b""  # concatenated key prefixes of the outliers that this member ignores
-    disputes: bytes = b""  # key prefix of its only peer, if that is an outlier; the two still exchange
+    # If the member has a single peer and that peer is an outlier: the peer's key prefix. The two members still
+    # exchange.
+    disputes: bytes = b""
     is_ignored: bool = False  # most of its own peers ignore it
     scales: bytes = b""  # approximate learning rate and input scale of a user's loop (loop/scales.py)
 
     @property
     def ignored_names(self) -> list[str]:
-        """The first 8 hex digits of the keys of the members that it ignores."""
+        """The members that the sender ignores, each as the first 8 hex digits of its key."""
         return self.ignores.hex(" ", -SHORT_KEY_BYTES).split()
 
     def is_ignoring(self, key: bytes) -> bool:
@@ -240,11 +271,12 @@ class Update:
     """A membership record: the sender's view of one member, possibly itself."""
 
     key: bytes
-    address: str  # HOST:PORT, or several with commas between, best first; "" where it cannot be dialed
+    address: str  # comma-separated HOST:PORT entries, best first; "" if the member cannot be dialed
     incarnation: int
     state: int
     status: Status
-    packed: bytes = field(default=b"", init=False, repr=False, compare=False)  # encoded by wire.py, to be passed on
+    # The encoded record, cached by wire.py for forwarding.
+    packed: bytes = field(default=b"", init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         _require(len(self.key) == KEY_BYTES, "a key has 32 bytes")
@@ -300,12 +332,12 @@ class News:
 
 @dataclass(frozen=True, slots=True)
 class MembersRequest:
-    """Asks which members the receiver knows. Answered by Members."""
+    """Requests the receiver's member list. Answered by Members."""
 
 
 @dataclass(frozen=True, slots=True)
 class Members:
-    """Lists a sample of the members that the sender knows, itself first."""
+    """Lists the sender's own record, followed by a random subset of the members that it knows."""
 
     updates: tuple[Update, ...]
 
@@ -318,7 +350,9 @@ class FragmentRequest:
     """Asks for a fragment of the receiver's model. Answered by a FRAGMENT payload or a Refusal."""
 
     index: int
-    start: bytes = b""  # a digest of its starting weights, from a node that reads codec/difference.py
+    # Digest of the sender's initial weights, if the sender accepts the fragment as a difference from these weights
+    # (codec/difference.py).
+    start: bytes = b""
     purpose: int = Purpose.JOIN
 
     def __post_init__(self) -> None:
@@ -328,10 +362,10 @@ class FragmentRequest:
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """Refuses an offer, or a request for a fragment, a piece or a node's work."""
+    """Refuses an offer, or a request for a fragment, a piece or audit evidence."""
 
     kind: int  # PayloadKind.OFFER, FRAGMENT, PIECE or WORK
-    number: int  # exchange id, fragment index, number of the request for a piece, or offset in the work
+    number: int  # exchange id, fragment index, id of the piece request, or offset in the audit evidence
     code: str  # the reason, such as BUSY
     updates: tuple[Update, ...] = ()  # members to ask instead
 
@@ -345,7 +379,7 @@ class Refusal:
 
 @dataclass(frozen=True, slots=True)
 class Parting:
-    """Announces that the sender closes this link, only because it has enough of them."""
+    """Announces that the sender is closing this link on purpose, so that the receiver does not suspect a crash."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -355,7 +389,9 @@ class Command:
     sequence: int
     name: str  # pause | resume | stop | set NAME | ban
     value: str
-    signature: bytes  # Ed25519 over spec hash, sequence, name and value, by the key whose public half the spec names
+    # The owner's Ed25519 signature of the experiment's hash, `sequence`, `name` and `value`. The experiment holds the
+    # owner's public key.
+    signature: bytes
 
     def __post_init__(self) -> None:
         _require(1 <= self.sequence <= COUNT_MAX, "a command's sequence number is out of range")
@@ -366,7 +402,7 @@ class Command:
 
 @dataclass(frozen=True, slots=True)
 class SwarmKey:
-    """The swarm's new secret key, made by its owner with a ban. Sent only to members, after the ban itself."""
+    """The swarm's new secret key, which the owner creates with each ban. It is sent to members after the ban."""
 
     sequence: int  # sequence number of the ban command
     key: bytes = field(repr=False)
@@ -380,14 +416,14 @@ class SwarmKey:
     def as_command(self) -> Command:
         """Return the key as a Command, the form that the owner signs.
 
-        It is never sent in this form, because members log commands, and older versions log even unknown ones.
+        The key is never sent as a Command, because it would end up in logs: nodes log every command that they receive.
         """
         return Command(self.sequence, "swarm key", self.key.hex(), self.signature)
 
 
 @dataclass(frozen=True, slots=True)
 class Holdings:
-    """Says which chunks of the data set the sender has: a bit for each from `first` on, the lowest bit first."""
+    """Lists the sender's chunks as a bitmap. Bit i of `bits` (little-endian) stands for chunk `first` + i."""
 
     first: int
     bits: bytes
@@ -414,7 +450,7 @@ class SharedList:
     """Lists the sender's parcels (serialised sets of shared samples), each with its digest and its size in bytes."""
 
     parcels: tuple[tuple[bytes, int], ...]
-    class_sums: bytes = b""  # digest of the parcel that holds the sender's own noised class sums
+    class_sums: bytes = b""  # digest of the parcel with the sender's differentially private per-class sums
 
     def __post_init__(self) -> None:
         _require(len(self.class_sums) in (0, DIGEST_BYTES), "no such parcel")
@@ -439,7 +475,7 @@ class SharedRequest:
 class WorkRequest:
     """Asks for PIECE_BYTES of the evidence of the receiver's training. Answered by a WORK payload or a Refusal.
 
-    The first request of an audit, with the offset 0, is answered once there is something to show.
+    The first request of an audit has offset 0, and is answered once the trainer has produced the evidence.
     """
 
     number: int  # identifies the audit; chosen by the sender
@@ -455,7 +491,7 @@ class ThanksRequest:
 
 
 Helper = tuple[bytes, str, int, int, int]
-"""A member's key, its name or "", and what the sender has seen of its work: exchanges, samples and seconds."""
+"""One contributor, as observed by the sender: (key, display name or "", exchanges, samples, seconds)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -464,8 +500,8 @@ class Thanks:
 
     name: str
     helpers: tuple[Helper, ...]
-    signer: bytes = b""  # an Ed25519 public key of the sender's
-    signature: bytes = b""  # by that key, so that others can check it later
+    signer: bytes = b""  # the sender's Ed25519 public key
+    signature: bytes = b""  # made with the key `signer`, so that third parties can verify the statement later
 
     def __post_init__(self) -> None:
         _require(len(self.helpers) <= HELPERS_MAX, "too many helpers")
@@ -484,7 +520,7 @@ class GreetingsRequest:
 
 @dataclass(frozen=True, slots=True)
 class Greetings:
-    """Lists key, version and name of members that the sender is or was linked with. Version "": 0.3.0 or older."""
+    """Lists (key, version, name) of the sender's current and former peers. The version is "" for 0.3.0 and older."""
 
     members: tuple[tuple[bytes, str, str], ...]
 
@@ -524,12 +560,12 @@ class DialBack:
 
 @dataclass(frozen=True, slots=True)
 class NeighboursRequest:
-    """Asks to whom the receiver can introduce the sender. Answered by Neighbours."""
+    """Asks which members the receiver can introduce the sender to, for hole punching. Answered by Neighbours."""
 
 
 @dataclass(frozen=True, slots=True)
 class Neighbours:
-    """Lists linked members to which the sender can introduce the receiver, and those that share the receiver's IP."""
+    """Lists the members that the sender can introduce the receiver to, and the members at the receiver's IP."""
 
     members: tuple[bytes, ...] = ()
     at_your_ip: tuple[bytes, ...] = ()
@@ -542,7 +578,10 @@ class Neighbours:
 
 @dataclass(frozen=True, slots=True)
 class IntroductionRequest:
-    """Asks for an introduction to `peer`. Answered by an Introduction to both, or by Neighbours without `peer`."""
+    """Requests an introduction to `peer`.
+
+    The receiver sends an Introduction to both nodes, or declines with a Neighbours list that omits `peer`.
+    """
 
     peer: bytes
 
@@ -556,7 +595,7 @@ class Introduction:
 
     peer: bytes
     address: str  # IP:PORT
-    dials: bool  # true for one of the two ends
+    dials: bool  # whether the receiver starts the handshake; true for exactly one of the two nodes
 
     def __post_init__(self) -> None:
         _require(len(self.peer) == KEY_BYTES, "a key has 32 bytes")
@@ -600,7 +639,7 @@ class PayloadKind(enum.IntEnum):
     OFFER = 1
     ANSWER = 2
     FRAGMENT = 3
-    PIECE = 4  # of a chunk of the data set
+    PIECE = 4  # a piece of a chunk
     SHARED = 5  # the digest of a parcel of shared samples, followed by a part of the parcel
     WORK = 6  # the total size of the evidence for an audit, followed by a part of the evidence
 
@@ -611,10 +650,10 @@ class Header:
 
     kind: PayloadKind
     incarnation: int
-    number: int  # exchange id, fragment index, number of the request for a piece, or offset in a parcel or a work
+    number: int  # exchange id, fragment index, id of the piece request, or offset in a parcel or in audit evidence
     step: int  # the sender's training step when the body was made
     # Time stamps to measure queueing delay, in ticks of queueing_delay.py; 0 for a fragment or a piece.
-    sent_at: int = 0  # by the sender's clock, which may start anywhere
+    sent_at: int = 0  # the sending time on the sender's clock, whose origin is arbitrary
     lag: int = 0  # in an answer: arrival of the offer by the answering node's clock, minus the offer's `sent_at`
 
     def __post_init__(self) -> None:
@@ -627,7 +666,7 @@ def is_name(text: str) -> bool:
     """Return whether `text` is a valid name: one short line, without control characters or text direction marks."""
     if len(text) > NAME_CHARS_MAX:
         return False
-    # Characters that are new in Unicode (Cn) are let through: not every member's Python knows them yet.
+    # Unassigned characters (Cn) are allowed, because they may be assigned in another member's newer Python.
     return text.isprintable() or not any(unicodedata.category(char) in ("Cc", "Cf", "Cs", "Zl", "Zp") for char in text)
 
 

@@ -1,8 +1,9 @@
 """Kinds of links, and the address format for nodes that are reached through a meeting point (a rendezvous server).
 
-A node that waits at a meeting point advertises that as one of its addresses: the point's HOST:PORT, with SUFFIX after
-the host. So it travels wherever addresses do, in tickets, member lists and run folders, and `Dial` takes it like any
-other. A version that knows no meeting points finds no such host (RFC 6761, section 6.4), and tries the next address.
+A node that is registered at a meeting point advertises a special address: the meeting point's HOST:PORT, with SUFFIX
+appended to the host. This looks like an ordinary address, so it can be stored, gossiped and dialed like any other
+address. An older version without meeting points fails to resolve the ".invalid" host (RFC 6761, section 6.4), and tries
+the node's next address.
 """
 
 from __future__ import annotations
@@ -14,18 +15,19 @@ _IPV6 = ".ipv6"  # marks an IPv6 host; its colons are written as hyphens, since 
 
 
 class Route(enum.StrEnum):
-    """How a link was opened."""
+    """How a link (a connection between two nodes) was opened."""
 
-    DIALED = "dialed"  # one end has connected to a port at which the other listens
-    PUNCHED = "punched"  # directly, by TCP simultaneous open
-    RELAYED = "relayed"  # a meeting point copies its bytes
+    DIALED = "dialed"  # one node connected to the other node's listening port
+    PUNCHED = "punched"  # a direct connection through NAT, by TCP hole punching
+    RELAYED = "relayed"  # a meeting point relays the traffic
 
 
 def meeting_point_address(point: str) -> str:
-    """Return the address of a node that waits at the meeting point HOST:PORT."""
+    """Return the address of a node that is registered at the meeting point HOST:PORT."""
     host, _, port = point.rpartition(":")
     if host.startswith("["):
-        host = f"x{host.strip('[]').replace(':', '-')}x{_IPV6}"  # a label neither begins nor ends with a hyphen
+        # Pad with "x", because a DNS label must not start or end with a hyphen.
+        host = f"x{host.strip('[]').replace(':', '-')}x{_IPV6}"
     return f"{host}{SUFFIX}:{port}"
 
 

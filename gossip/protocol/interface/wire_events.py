@@ -1,6 +1,7 @@
-"""Effects that a transport executes, and inputs that it reports: links that open and close, frames received or dropped.
+"""The interface between a node and its transport: *effects* (requests to the transport) and *inputs* (its events).
 
-Both transports, the one over ZeroMQ and the simulated one, use them. A peer is its 32-byte public key.
+Both the ZeroMQ transport and the simulated transport use these classes. A *link* is an authenticated connection to a
+peer, and a peer is identified by its 32-byte public key.
 """
 
 from __future__ import annotations
@@ -11,8 +12,8 @@ from gossip.protocol.interface.messages import Greeting
 from gossip.protocol.interface.routes import Route
 
 REPLACED = "replaced by a newer connection"  # reason of a LinkDown: the same key has connected again
-# Time allowed from the start of a dial until the handshake is complete. It is short enough to report a wrong ticket or
-# a dead seed within 5 s, end to end.
+# Time allowed from the start of a dial until the handshake is complete. It is short enough that a user who joins with
+# wrong credentials or a dead address sees an error within 5 s.
 DIAL_TIMEOUT_S = 3.0
 PUNCH_S = 1.5  # how long both ends of a Punch try to connect
 
@@ -30,12 +31,12 @@ class Dial:
 class Punch:
     """Effect: open a link by TCP simultaneous open, while `peer` does the same towards us.
 
-    The end that `dials` sends the hello, and gets LinkUp or LinkRefused within PUNCH_S + DIAL_TIMEOUT_S. The other end
-    gets LinkUp as for any incoming link, or nothing.
+    The node for which `dials` is true starts the handshake, and gets LinkUp or LinkRefused within PUNCH_S +
+    DIAL_TIMEOUT_S. The other node gets LinkUp on success, and no input on failure.
     """
 
     peer: bytes
-    address: str  # IP:PORT from which a common neighbour sees the peer connect
+    address: str  # the peer's IP:PORT, as observed by a node that is connected to both of us
     dials: bool
 
 
@@ -59,18 +60,18 @@ class HangUp:
 
 @dataclass(frozen=True, slots=True)
 class ShutOut:
-    """Effect: close our links to `peer`, and accept no new one."""
+    """Effect: close our links to `peer`, and refuse its future connections."""
 
     peer: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class LinkUp:
-    """Input: `peer` has proved its key and can be sent to. Comes at most once until the peer's LinkDown."""
+    """Input: `peer` is authenticated and can receive messages. It is not repeated before the peer's LinkDown."""
 
     peer: bytes
     dialed: bool
-    address: str  # where it was dialed, or where it says it listens; "" for one that only dials out
+    address: str  # the address that we dialed, or the address that the peer advertises; "" if the peer does not listen
     # The default, used for simulated peers, announces all features of this version.
     greeting: Greeting = field(default=Greeting(), compare=False)
     route: Route = field(default=Route.DIALED, compare=False)
@@ -80,7 +81,7 @@ class LinkUp:
 
 @dataclass(frozen=True, slots=True)
 class LinkDown:
-    """Input: the last connection to `peer` has ended, closed by it, by us or by the network."""
+    """Input: the last connection to `peer` has ended, whether one side closed it or the network failed."""
 
     peer: bytes
     reason: str
@@ -88,7 +89,7 @@ class LinkDown:
 
 @dataclass(frozen=True, slots=True)
 class LinkRefused:
-    """Input: a dial of ours failed, or (`dialed` false) we refused a peer that dialed us."""
+    """Input: our dial failed or, if `dialed` is false, we refused an incoming connection."""
 
     peer: bytes
     address: str
@@ -110,7 +111,7 @@ class AddressTried:
 class AddressChanged:
     """Input: this machine has moved to another network, or was given another address."""
 
-    address: str  # what others can dial from now on: HOST:PORT or several with commas
+    address: str  # our new addresses, as comma-separated HOST:PORT entries
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +126,7 @@ class FramesReceived:
 class FramesDropped:
     """Input: `count` messages or connections were dropped, for the reason `code`.
 
-    peer: None if the sender never proved a key.
+    `peer` is None if the sender was not authenticated.
     """
 
     peer: bytes | None

@@ -1,7 +1,7 @@
-"""Keeps the greetings that peers sent when their links opened: features, version and chosen name.
+"""Stores the *greeting* that each peer sends when it connects: its features, version and display name.
 
-Nodes do not pass greetings on to each other. A client that wants those of the whole swarm asks several members, each of
-which lists only what it has heard first-hand (net/client.py).
+Greetings are not gossiped. To list the greetings of the whole swarm, a client (such as a command-line tool) asks
+several members. Each member replies with the greetings that it has received directly (net/client.py).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from gossip.protocol.members.membership import Membership
 
 
 class PeerGreetings:
-    """The greetings of linked peers, and of the last GREETINGS_MAX members that were linked."""
+    """The greetings of the connected peers, and of the GREETINGS_MAX most recently disconnected members."""
 
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
@@ -31,14 +31,15 @@ class PeerGreetings:
 
     def on_link_down(self, peer: bytes) -> None:
         greeting = self._linked.pop(peer, None)
-        if greeting is not None and peer in self._membership.members:  # else it was a client
+        if greeting is not None and peer in self._membership.members:  # greetings of clients are not kept
             put_newest(self._disconnected, peer, greeting, GREETINGS_MAX)
 
     def listed(self, thanks: Mapping[bytes, Thanks]) -> Greetings:
         """Build the reply to a GreetingsRequest.
 
         Args:
-            thanks: Each peer's Thanks message. Nodes of version 0.3.0 send their name only in that message.
+            thanks: Each peer's latest contribution report (`Thanks`). Nodes of version 0.3.0 send their display name
+                only in that message.
         """
         entries = [
             (peer, greeting.version, thanks[peer].name if not greeting.version and peer in thanks else greeting.name)

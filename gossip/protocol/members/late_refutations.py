@@ -1,8 +1,11 @@
-"""Keeps a suspected member from being declared dead when its refutation (its claim to be alive) spreads slowly.
+"""Keeps a member that is suspected of a crash from being declared dead just because its refutation spreads slowly.
 
-In a large swarm, refutations compete with join announcements for space in messages. Behind NAT, a leaf (a member with
-only one or two links, see member.py) has few paths for news. In both cases a node sends its list of suspects to a few
-neighbours, which reply with any refutation that they know. A leaf also gets time to reconnect when its link breaks.
+A *refutation* is the suspect's announcement that it is alive. It can spread slowly for two reasons. In a large swarm,
+it competes with join announcements for space in gossip messages. And a *leaf*, a member behind NAT with only one or two
+connections (links), has few paths to the swarm.
+
+In both cases, a node sends its list of suspects to a few connected peers, which reply with any refutation that they
+have received. A leaf also gets time to reconnect after its link breaks.
 """
 
 from __future__ import annotations
@@ -17,14 +20,17 @@ from gossip.protocol.members.member import LINKS_FEW, Member
 from gossip.protocol.members.member_table import MemberTable
 from gossip.protocol.members.probes import INDIRECT_PROBES, PROBE_INTERVAL_S
 
-REDIAL_S = 3.0  # from the loss of our link to a leaf until it is suspected
+REDIAL_S = 3.0  # time that a leaf has to reconnect before it is suspected
 
 
 class LateRefutations:
-    """Asks neighbours about our suspects, corrects theirs, and waits for leaves. It changes no member's state."""
+    """Requests and supplies missed refutations, and gives leaves time to reconnect.
+
+    Does not modify the member table.
+    """
 
     def __init__(self, members: MemberTable, rng: random.Random) -> None:
-        self.has_routers = False  # some members are behind NAT routers, and need introductions
+        self.has_routers = False  # whether some members are known to be behind NAT
         self._members = members
         self._rng = rng
         self._redialing: dict[bytes, tuple[float, str]] = {}  # leaf -> when to suspect it, and why
@@ -42,7 +48,7 @@ class LateRefutations:
         return [(member, why) for member, why in lost if member is not None and member.state == State.ALIVE]
 
     def ask(self, now: float, linked: Iterable[bytes]) -> list[Effect]:
-        """Send our oldest suspects to a few neighbours, one of which may know of a refutation."""
+        """Send our longest-standing suspicions to a few connected peers, which may have received a refutation."""
         if not self._may_miss_news():
             return []
         members = self._members

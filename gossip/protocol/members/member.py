@@ -1,4 +1,9 @@
-"""One entry of the member table: another node's last status, and whether it is believed alive."""
+"""One entry of the member table: another node's last status, and whether that node is believed to be alive.
+
+A member's *status* is the small record about itself that it gossips to the other members. A status is *first-hand* if
+the member sent it to us directly. A *link* is a connection between two nodes. An *incarnation* is a version number that
+a member raises when it restarts or refutes a report of its failure.
+"""
 
 from __future__ import annotations
 
@@ -8,9 +13,10 @@ from dataclasses import dataclass, field
 from gossip.protocol.interface.messages import SCORES_MAX, Phase, Score, State, Status, Update
 from gossip.protocol.interface.routes import direct_addresses_in
 
-TRAINED = (Phase.TRAINING, Phase.PAUSED, Phase.SETTLING)
-# A member with at most this many links depends on each of them. One would be too low: two neighbours may close their
-# links at the same time, or the second link may lead to an equally isolated node behind the same router.
+TRAINED = (Phase.TRAINING, Phase.PAUSED, Phase.SETTLING)  # the phases in which a member has the swarm's model
+# If a member has at most this many links, its peers avoid closing them. A threshold of 1 would not be safe: two peers
+# may close their links at the same time, or the second link may lead to an equally isolated node behind the same
+# router.
 LINKS_FEW = 2
 
 
@@ -23,15 +29,17 @@ class Member:
     incarnation: int
     state: State
     status: Status
-    heard_at: float  # when `status` last changed; its samples are extrapolated from there
+    heard_at: float  # when `status` last changed; the member's sample count is extrapolated from this time
     is_first_hand: bool = False  # the member sent `status` to us itself, so it was current at `heard_at`
     since: float = 0.0  # when `state` last changed
-    cleared_at: float = -math.inf  # when we last heard from it while it was suspect
-    sends_left: int = 0  # how many more times its last change is sent to others
-    report: Status | None = None  # the last status it sent to us itself; None once it has left before its run was over
+    cleared_at: float = -math.inf  # when a message from the member last ended our suspicion that it had crashed
+    sends_left: int = 0  # how many more times we will gossip the member's latest change of state
+    report: Status | None = None  # the last first-hand status; None if the member left before the end of the run
     report_at: float = 0.0  # when `report` arrived
-    has_trained: bool = False  # it has itself sent us a status with one of the phases in TRAINED
-    first_address: str = ""  # its addresses before it withdrew some; members on its LAN can still dial them
+    has_trained: bool = False  # whether any first-hand status had a phase in TRAINED
+    # The member's original addresses, if it has stopped advertising some as unreachable. Nodes on the same LAN can
+    # still dial them.
+    first_address: str = ""
     cached_update: Update | None = None  # cached result of `update()`
 
     def __post_init__(self) -> None:
@@ -40,7 +48,7 @@ class Member:
 
     @property
     def is_alive(self) -> bool:
-        """Alive as far as we know; a suspect still counts as alive."""
+        """Whether the member is alive as far as we know. A member that is only suspected of a crash counts as alive."""
         return self.state <= State.SUSPECT
 
     def set_address(self, address: str) -> None:
@@ -52,7 +60,11 @@ class Member:
             self.first_address = original if is_withdrawal else ""
 
     def record_status(self, update: Update, now: float, first_hand: bool) -> bool:
-        """Store the status in `update` if it is first-hand or newer than ours. Return whether `status` changed."""
+        """Store the status in `update` if it is first-hand or newer than the stored status.
+
+        Returns:
+            Whether `status` changed.
+        """
         if first_hand:
             self._store_report(update, now)
         is_later = first_hand or update.status.sequence > self.status.sequence
@@ -71,7 +83,7 @@ class Member:
         self.has_trained |= update.status.phase in TRAINED
 
     def update(self) -> Update:
-        """Return the record of this member that is sent to others."""
+        """Return the record (`Update`) that describes this member in gossip messages."""
         record = self.cached_update
         if (
             record is None
@@ -86,15 +98,17 @@ class Member:
 
 @dataclass(slots=True)
 class ReportedScores:
-    """A member's per-class evaluation results, collected over several statuses because each holds only a few."""
+    """A member's per-class evaluation results, merged from several statuses, since a status holds few classes."""
 
     rows: dict[int, Score] = field(default_factory=dict)  # the latest score of each class
-    final_rows: dict[int, Score] = field(default_factory=dict)  # the scores measured after the final averaging
+    final_rows: dict[int, Score] = field(default_factory=dict)  # the scores of the final, averaged model
 
     def record_status(self, status: Status) -> None:
         """Merge the scores in `status`."""
         scores = {row[0]: row for row in status.scores}
-        if len(scores) < SCORES_MAX:  # this is the full list; drop older classes, since its data may have changed
+        # The status lists all of the member's classes. Drop any other classes, since the member's data may have
+        # changed.
+        if len(scores) < SCORES_MAX:
             self.rows.clear()
         self.rows |= scores
         if status.has_last_scores:
@@ -108,14 +122,15 @@ class ReportedScores:
 
 
 def is_trained(member: Member) -> bool:
-    """Return whether the member is alive and has a trained model, so that it can exchange and serve newcomers."""
+    """Return whether the member is alive and has the swarm's model, so that it can average and serve that model."""
     return member.state <= State.SUSPECT and member.status.phase in TRAINED
 
 
 def is_leaf(address: str, status: Status) -> bool:
-    """Return whether a member cannot be dialed, and is linked to only one or two of several other members.
+    """Return whether a member cannot be dialed and has only one or two links, although more members exist.
 
-    All its traffic with the swarm passes over those links. NAT routers that assign random ports cause this.
+    All traffic between such a member and the swarm passes over these few links. The usual cause is a NAT router that
+    assigns random ports, which prevents hole punching.
     """
     return status.links <= LINKS_FEW and status.links < status.members - 1 and not direct_addresses_in(address)
 

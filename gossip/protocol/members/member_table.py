@@ -1,7 +1,11 @@
-"""The member table, with indices for frequent queries.
+"""The table of all known members, with indices for frequent queries.
 
-The number of living members, the suspects, the changes still to be sent and the members silent for longest are found
-without a scan of the table. In a swarm of a thousand such scans would take most of a node's time.
+The indices give the live members, the *suspects* (members that may have crashed), the changes that still have to be
+gossiped, and the members that have been silent for longest. Scanning the table for each query would take most of a
+node's time in a swarm of a thousand members.
+
+A member is *gone* if it is dead or has left. A member's *status* is the small record about itself that it gossips to
+the other members.
 """
 
 from __future__ import annotations
@@ -15,8 +19,9 @@ from gossip.protocol.interface.messages import Phase, State, Update
 from gossip.protocol.members.member import Member, ReportedScores
 
 ENDING = (Phase.SETTLING, Phase.DONE)
-# Dead and departed members are kept because their samples still count, they may come back, and a peer that believes
-# them alive has to be corrected. To bound the table, all but the newest GONE_KEPT are dropped after KEPT_S.
+# Gone members stay in the table for three reasons: their samples still count towards the run's progress, they may
+# return, and peers that believe them alive must be corrected. To bound the table, a gone member is dropped after
+# KEPT_S, unless it is among the GONE_KEPT most recent.
 GONE_KEPT = 1_024
 KEPT_S = 3_600.0
 
@@ -30,7 +35,9 @@ class MemberTable(dict[bytes, Member]):
         self.suspects: dict[bytes, Member] = {}
         self.ending_members: dict[bytes, None] = {}  # members that want the run to end, or have ended it
         self.scores_by_member: dict[bytes, ReportedScores] = {}  # per-class scores of the members that report any
-        self.changed: dict[bytes, None] = {}  # added, updated or removed since the swarm's clock last read this
+        # Members that were added, updated or removed since their samples were last counted
+        # (run_state/contributions.py).
+        self.changed: dict[bytes, None] = {}
         self._living: OrderedDict[bytes, Member] = OrderedDict()  # oldest status first
         self._gone: dict[bytes, Member] = {}
         self._keys_by_liveness = {True: IndexedSet(), False: IndexedSet()}  # keys by is_alive, for `draw`
@@ -68,7 +75,7 @@ class MemberTable(dict[bytes, Member]):
         self.changed[member.key] = None
 
     def on_stall(self, seconds: float) -> None:
-        """Exclude a pause of this process from the age of all statuses, since the others may have been paused too."""
+        """Exclude `seconds` of process suspension from the age of all statuses. Peers may have been suspended too."""
         for member in self.values():
             member.heard_at += seconds
 
@@ -126,7 +133,8 @@ class MemberTable(dict[bytes, Member]):
     def draw(self, rng: random.Random, count: int, exclude: Iterable[bytes] = ()) -> list[Member]:
         """Return up to `count` random members other than `exclude`.
 
-        Gone members are drawn no more often than living ones, although an old swarm has far more of them.
+        Gone members make up at most half of the draws on average, although a long run has far more gone members than
+        live members.
         """
         living = self._keys_by_liveness[True].keys
         gone = self._keys_by_liveness[False].keys
@@ -143,7 +151,7 @@ class MemberTable(dict[bytes, Member]):
 
 
 class IndexedSet:
-    """A set of keys from which one can be drawn in constant time: `keys` is a list of them in any order."""
+    """A set of keys that supports random choice in constant time, through the unordered list `keys`."""
 
     def __init__(self) -> None:
         self.keys: list[bytes] = []
@@ -154,7 +162,7 @@ class IndexedSet:
         self.keys.append(key)
 
     def discard(self, key: bytes) -> None:
-        """Remove `key`; the last one takes its place, so nothing else moves."""
+        """Remove `key` in constant time, by moving the last key of the list into its place."""
         index = self._index_by_key.pop(key)
         last = self.keys.pop()
         if last != key:
@@ -163,7 +171,7 @@ class IndexedSet:
 
 
 class PendingChanges:
-    """Members whose last change is still to be sent to others, and how many more times."""
+    """Tracks the members whose latest change must still be gossiped, and how many more times."""
 
     def __init__(self) -> None:
         self._by_sends_left: dict[int, dict[bytes, Member]] = {}
@@ -180,7 +188,7 @@ class PendingChanges:
             self._by_sends_left.setdefault(times, {})[member.key] = member
 
     def least_sent(self, count: int, exclude: bytes) -> list[Member]:
-        """Return up to `count` members other than `exclude`, those whose change has been sent least often first."""
+        """Return up to `count` members other than `exclude`, starting with the least often gossiped changes."""
         selected: list[Member] = []
         for times in sorted(self._by_sends_left, reverse=True) if self._by_sends_left else ():
             for member in self._by_sends_left[times].values():
@@ -199,7 +207,7 @@ def expired_keys(members: Iterable[Member], now: float, room_for: int = 0) -> li
     Args:
         members: All members in the table.
         now: The current time in seconds.
-        room_for: Return at least this many if possible, by including the oldest entries that have not expired.
+        room_for: The minimum number of keys to return. The oldest gone members are included early if necessary.
     """
     gone = sorted((member for member in members if not member.is_alive), key=lambda member: (-member.since, member.key))
     old = [member.key for member in gone[GONE_KEPT:] if now - member.since > KEPT_S]

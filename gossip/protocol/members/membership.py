@@ -1,8 +1,13 @@
-"""Failure detection: which members are alive. SWIM with suspicion and incarnations (Das, Gupta, Motivala 2002).
+"""Tracks which members are alive, using the SWIM failure detector (Das, Gupta, Motivala 2002).
 
-Holds the member table. Probes go over open links only; callers pass in the linked peers. What a peer says of itself
-over its own link is taken as it is. What it says of other members is a hint: a reported death is only a suspicion here,
-which our own probe confirms, or which the suspect refutes by raising its incarnation (its own version number).
+Nodes send *probes* (pings) over their open *links* (connections), and attach membership records (`Update`) to them. A
+record holds a member's liveness state and its *status*, the member's own report of its phase and metrics.
+
+A record that a peer sends about itself is *first-hand*, and is trusted. A record about another member is only a hint: a
+member that is reported dead merely becomes a *suspect*. Either our own probe confirms the death, or the suspect
+*refutes* the report by raising its *incarnation*, a version number that only the member itself may raise.
+
+Methods do no I/O. They return *effects*, such as messages to send, which the caller executes.
 """
 
 from __future__ import annotations
@@ -32,26 +37,34 @@ from gossip.protocol.members.probes import (
 
 __all__ = ["Member", "Membership", "is_trained"]
 
-# Time from suspicion to death in a swarm of up to 8. It grows with log(members): a refutation has further to go.
-# A crash is known this long after a connection breaks. If the node just falls silent it is known within 5 s: peers
-# silent for longest are probed first, and a suspicion is sent to all linked peers at once. A pause of 2 s is suspected
-# after 1.2 s at the earliest, which leaves 1.4 s to refute. Of 1,000 such pauses none ended in a false death; with 2.0
-# here two did.
+# Time until a suspect is declared dead, in a swarm of up to 8 members. It grows with log(members), because a refutation
+# needs more hops in a larger swarm.
+# A crash that breaks a connection is detected after this time. A node that just falls silent is detected within 5 s,
+# because the peers that have been silent for longest are probed first, and a suspicion is broadcast immediately.
+# A node that freezes for 2 s is suspected after 1.2 s at the earliest, so it has 1.4 s to refute when it wakes up. In
+# 1,000 such freezes, no node was wrongly declared dead. With a value of 2.0, two nodes were.
 SUSPICION_S = 2.2
-LATE_S = 0.3  # a tick later than this means that this process was stopped: peers get that much longer to answer
-# Last resort for a member that dies while nobody is linked to it: it is suspected after this long without a new status.
-# One arrives about every members/6 s, with a long tail (64 nodes: 10 s, 44 at worst).
+# If a tick is late by more than this, our process was suspended, and the peers' deadlines are extended by the delay.
+LATE_S = 0.3
+# A member that has no links is never probed. To detect its death, any member is suspected after SILENT_S +
+# SILENT_S_PER_MEMBER x members seconds without a new status. Normally, each member's status arrives about every
+# members/6 seconds, with a long tail (with 64 nodes: 10 s on average, 44 s at worst).
 SILENT_S = 15.0
 SILENT_S_PER_MEMBER = 4.0
 INCARNATION_JUMP_MAX = 1_000  # reports that raise a known incarnation by more are errors or malice, and are ignored
-INCARNATION_MAX = 2**32 - 1  # the largest that an update can carry
-REFUTED_MAX = INCARNATION_MAX - 2**20  # false reports can raise our incarnation up to here; the rest is for restarts
+INCARNATION_MAX = 2**32 - 1  # the largest incarnation that the wire format allows
+# Refutations may raise our incarnation up to this value. Higher values are reserved for restarts, so that false reports
+# cannot use them up.
+REFUTED_MAX = INCARNATION_MAX - 2**20
 REFUTE_EVERY_S = 0.1  # shortest time between refutations: peers ignore an incarnation that rises too fast
 MEMBERS_KNOWN_MAX = 4_096
 STATES = tuple(State)
-STATUSES_PER_MESSAGE = 3  # messages are filled up to this many statuses of others: 0.9 kB/s per node at 64 nodes
-STATUSES_PER_INCARNATION = 2**28  # status numbers start at incarnation * this: above all numbers from before a restart
-RETRANSMIT_FACTOR = 3  # a change is sent to others this many times log2(members)
+# Random members' records are added to a message until it has this many. With 64 nodes, this costs each node 0.9 kB/s.
+STATUSES_PER_MESSAGE = 3
+# Status sequence numbers start at the incarnation times this value, so that they exceed all numbers from before a
+# restart.
+STATUSES_PER_INCARNATION = 2**28
+RETRANSMIT_FACTOR = 3  # each change is gossiped RETRANSMIT_FACTOR x log2(members) times
 
 
 class Membership:
@@ -66,9 +79,9 @@ class Membership:
         self._changes: dict[str, Any] = {}
         self._cached_update: Update | None = None
         self.members = MemberTable()
-        self.banned: dict[bytes, None] = {}  # keys that the owner has banned; ours too, if it is one of them
+        self.banned: dict[bytes, None] = {}  # keys that the owner has banned, possibly including our own key
         self.rolled_back = 0  # sequence number of the owner's latest command to go back to an earlier state
-        self.cut_off_from = 0  # members that became unreachable when our last link closed; see isolation.py
+        self.cut_off_from = 0  # number of members that became unreachable when our last link closed (isolation.py)
         self.late_refutations = LateRefutations(self.members, rng)
         self._rng = rng
         self._has_left = False
@@ -83,7 +96,7 @@ class Membership:
 
     @property
     def probes(self) -> int:
-        """The number of probes in flight, including those on behalf of others."""
+        """The number of probes in flight, including probes that we send on behalf of peers."""
         return len(self._probes)
 
     @property
@@ -118,7 +131,7 @@ class Membership:
 
     @property
     def status(self) -> Status:
-        """Our own status. Built when it is read, since most changes are replaced before they are sent."""
+        """Our own status. It is built lazily, since most changes are overwritten before they are sent."""
         if self._changes:
             self._status_fields |= self._changes
             self._status_fields["sequence"] += 1
@@ -131,18 +144,21 @@ class Membership:
         self._changes.update(changes)
 
     def set_cut_off(self, members: int) -> None:
-        """Record from how many members this node is cut off. Pass 0 once it has a link again."""
+        """Record how many members this node has lost contact with. Pass 0 once it has a link again."""
         self.cut_off_from = members
         self.set_status(cut_off_from=members)
-        self.members.changed |= dict.fromkeys(self.members)  # makes the swarm clock recount every member
+        self.members.changed |= dict.fromkeys(self.members)  # forces a recount of every member's samples
 
     def set_address(self, address: str) -> None:
-        """Change our own address ("" if nobody can dial us). The higher incarnation spreads it beyond linked peers."""
+        """Change our own address ("" if nobody can dial us).
+
+        The incarnation is raised, because members accept a forwarded address only with a higher incarnation.
+        """
         self.address = address
         self.incarnation = min(self.incarnation + 1, INCARNATION_MAX)
 
     def sample(self, count: int, since: float = -math.inf) -> msg.Members:
-        """Build a member list: our own record, then up to `count` others, living ones first.
+        """Build a member list: our own record, then the records of up to `count` other members, live members first.
 
         Args:
             count: The maximum number of other members.
@@ -184,7 +200,7 @@ class Membership:
             for leaf, why in self.late_refutations.take_overdue_leaves(now):
                 effects += self._suspect(leaf, now, why)
             effects += self.late_refutations.ask(now, linked)
-            # Jitter, because four nodes that probe at the same instant see no more than one does.
+            # Add jitter: probes of different nodes detect a crash sooner if they are spread out in time.
             self._next_probe_at = now + PROBE_INTERVAL_S * self._rng.uniform(0.8, 1.0)
             effects += self._probe_next(now, linked)
             self._make_room(now)
@@ -194,23 +210,23 @@ class Membership:
         return effects
 
     def on_heard(self, peer: bytes, now: float) -> list[Effect]:
-        """A message or payload came from `peer`: stop suspecting it."""
+        """Record that a message arrived from `peer`, and stop suspecting that peer."""
         self._contact_at[peer] = now
         self.late_refutations.on_heard(peer)
         return self._on_contact(peer, now) if peer in self.members.suspects else []
 
     def on_link_up(self, peer: bytes) -> list[Effect]:
-        """Send our own record. The peer becomes a member when it sends its own: a link alone does not make it one."""
+        """Send our own record to a newly linked peer. The peer becomes a member only when it sends us its record."""
         return [Send(peer, msg.News(self._updates_for(peer)))]
 
     def on_link_closed(self, peer: bytes) -> None:
-        """Drop the probes of `peer`: without a link, a missing answer says nothing about it."""
+        """Cancel the probes of `peer`. Without a link, a missing answer does not indicate a crash."""
         self._contact_at.pop(peer, None)
         self._listed_at.pop(peer, None)
         self._probes.forget(peer)
 
     def on_link_broken(self, peer: bytes, now: float, reason: str) -> list[Effect]:
-        """The connection ended unannounced, the earliest sign of a crash: suspect `peer`, and let others probe it."""
+        """Suspect `peer`, because its connection closed without notice, which is the earliest sign of a crash."""
         member = self.members.get(peer)
         if member is None or member.state != State.ALIVE:
             return []
@@ -220,9 +236,10 @@ class Membership:
         return self._suspect(member, now, f"link lost: {reason}")
 
     def on_members_request(self, peer: bytes, now: float) -> list[Effect]:
-        """Reply with a member list. A newcomer that asks again gets only possible donors and changed members.
+        """Reply with a member list.
 
-        Full lists for a burst of newcomers would saturate the connection of the one member that they can all reach.
+        If a joining node asks again, it gets only the members that have a model or whose state has changed. When many
+        nodes join through one member, repeated full lists would saturate that member's connection.
         """
         is_newcomer = peer in self.members and self.members[peer].status.phase == Phase.JOINING
         since = self._listed_at.get(peer, -math.inf) if is_newcomer else -math.inf
@@ -254,7 +271,7 @@ class Membership:
         return effects + self._on_contact(probe.target, now)
 
     def ban(self, key: bytes, now: float) -> list[Effect]:
-        """The owner has banned `key`: it has left, whatever it and others say from now on. Its samples still count."""
+        """Mark a banned member as LEFT, regardless of later reports. Its samples still count towards the progress."""
         self.banned[key] = None
         member = self.members.get(key)
         if member is None:
@@ -264,7 +281,7 @@ class Membership:
         return self._change_state(member, State.LEFT, now, "banned by the owner")
 
     def on_updates(self, peer: bytes, updates: Sequence[Update], now: float) -> list[Effect]:
-        """Merge the records sent by `peer`. Its own record is trusted; those of other members are only hints."""
+        """Merge the records sent by `peer`. Only the record about `peer` itself is trusted."""
         effects: list[Effect] = []
         for update in map(self._reset_if_before_rollback, updates) if self.rolled_back else updates:
             if update.key == self.key:
@@ -283,8 +300,8 @@ class Membership:
     def _reset_if_before_rollback(self, update: Update) -> Update:
         """Return `update`, with a blank status if the member has not applied the owner's latest rollback yet.
 
-        Such a member is treated as a newcomer: it neither exchanges nor serves its model, and its samples and clock do
-        not count.
+        Such a member is treated like a joining node: we do not average with it or download its model, and we ignore its
+        sample counts and run time.
         """
         status = update.status
         if status.command >= self.rolled_back:
@@ -292,7 +309,7 @@ class Membership:
         return replace(update, status=Status(sequence=status.sequence, command=status.command))
 
     def leave(self, linked: Iterable[bytes]) -> list[Effect]:
-        """Tell all linked peers that we leave; they tell the others."""
+        """Tell all linked peers that we are leaving. They gossip this to the rest of the swarm."""
         self._has_left = True
         return [Send(peer, msg.News((self.own_update(),))) for peer in linked]
 
@@ -301,9 +318,9 @@ class Membership:
         return [effect for peer in linked for effect in self.on_link_up(peer)]
 
     def broadcast_status(self, linked: Collection[bytes]) -> list[Effect]:
-        """Send our record to all neighbours now. Records of others are included unless the swarm is fully connected.
+        """Send our record to all linked peers now. Add other members' records unless the swarm is fully connected.
 
-        It counts as fully connected if we are linked with every member, and at most one of them cannot be dialed.
+        The swarm counts as fully connected if we are linked with every member, and at most one member cannot be dialed.
         """
         if len(linked) < self.members.living or self.members.suspects:
             return self.broadcast_updates(linked)
@@ -315,7 +332,7 @@ class Membership:
     # -- Merging -------------------------------------------------------------------------------------
 
     def _refute(self, update: Update, now: float) -> list[Effect]:
-        """Refute by raising our incarnation: others believe us suspect, dead or gone, or know a higher one of ours."""
+        """Raise our incarnation if a record about this node says that it is not alive, or has a higher incarnation."""
         is_outdated = update.incarnation < self.incarnation
         is_accurate = update.state == State.ALIVE and update.incarnation == self.incarnation
         if self._has_left or is_outdated or is_accurate or now < self._refute_again_at:
@@ -328,12 +345,12 @@ class Membership:
 
     def _add_member(self, update: Update, now: float, first_hand: bool) -> list[Effect]:
         if update.state >= State.DEAD and not first_hand and len(self.members) - self.members.living >= GONE_KEPT:
-            return []  # long gone: removed from our table already, and not yet from the peer's
+            return []  # we probably dropped this long-gone member already, so do not add it again
         if len(self.members) >= MEMBERS_KNOWN_MAX:
             self._make_room(now, room_for=1)
         if len(self.members) >= MEMBERS_KNOWN_MAX:
             return [Emit("members_full", {"peer": update.key.hex()[:8]})]
-        # Members that are dead or have left are added too: the swarm's clock counts their samples.
+        # Members that are dead or have left are added too, because their samples count towards the progress.
         identity = (update.key, update.address, update.incarnation)
         state = State(update.state)
         member = Member(*identity, state, update.status, now, is_first_hand=first_hand, since=now, cached_update=update)
@@ -353,13 +370,15 @@ class Membership:
         # A reported death is only a suspicion.
         state = State.SUSPECT if update.state == State.DEAD else STATES[update.state]
         if update.incarnation == member.incarnation:
-            # The higher state wins, so a report of life never revives a dead member.
+            # At the same incarnation, the later state in ALIVE, SUSPECT, DEAD, LEFT wins. A stale ALIVE record
+            # therefore cannot revive a dead member.
             if state <= member.state or (state == State.LEFT and not first_hand and member.state == State.DEAD):
                 return []
             if state == State.SUSPECT and member.key in self._contact_at and now < member.cleared_at + SUSPICION_S:
-                return []  # we told it of the suspicion when we heard from it; its refutation is on the way
+                return []  # we have just told the member of the suspicion, so its refutation is on the way
         elif first_hand or newer:
-            # A higher incarnation, or a lower one from the peer itself: our belief is false or of an earlier process.
+            # Accept a higher incarnation from any peer. Accept a lower incarnation from the member itself, because our
+            # stored value must then be forged or belong to an earlier process.
             member.incarnation = update.incarnation
             self.members.pending.set_remaining(member, self._retransmit_count())
         else:
@@ -370,14 +389,14 @@ class Membership:
         return Emit("incarnation_ignored", {"peer": update.key.hex()[:8], "incarnation": update.incarnation})
 
     def _on_contact(self, peer: bytes, now: float) -> list[Effect]:
-        """`peer` was heard from: our own suspicion ends now, that of others once the peer has refuted it."""
+        """Stop suspecting `peer`, which has just answered. Other nodes keep suspecting it until it refutes."""
         member = self.members.get(peer)
         if member is None or member.state == State.ALIVE:
             return []
-        # The peer may not know that it was suspected. Told so, it refutes by raising its incarnation.
+        # The peer may not know that it was suspected. Send it our record of it, so that it can refute.
         notification = Send(peer, msg.News((member.update(),)))
         if member.state != State.SUSPECT:
-            return [notification]  # only its own higher incarnation brings it back
+            return [notification]  # a dead or departed member is revived only by raising its incarnation
         member.cleared_at = now
         return [notification, *self._change_state(member, State.ALIVE, now, "heard from it")]
 
@@ -401,7 +420,7 @@ class Membership:
         return self._change_state(member, State.SUSPECT, now, why)
 
     def _extend_deadlines(self, late_s: float) -> None:
-        """This process was stopped for `late_s`: allow probed peers and suspects that much longer."""
+        """Give probed peers and suspects `late_s` more time, because this process was suspended for that long."""
         self._probes.extend_deadlines(late_s)
         for suspect in self.members.suspects.values():
             suspect.since += late_s
@@ -414,16 +433,17 @@ class Membership:
         timeout_s = self.silence_s
         silent = self.members.silent_since(now - timeout_s)
         for member in silent:
-            member.heard_at = now  # one suspicion per silence
+            member.heard_at = now  # restart the timer, so that the same silence does not cause another suspicion
         why = f"no new status for {timeout_s:.0f} s"
         return [effect for member in silent for effect in self._suspect(member, now, why)]
 
     # -- Probing -------------------------------------------------------------------------------------
 
     def _probe_next(self, now: float, linked: Iterable[bytes]) -> list[Effect]:
-        """Probe a suspect, else the peer silent for longest; then a second one, without updates, if silent for 1 s.
+        """Probe a suspect or, if there is none, the peer that has been silent for longest.
 
-        Dead and unknown peers are probed too if there is a link: their answer is what brings them back.
+        The next such peer also gets a probe, without attached records, if it has been silent for PROBE_INTERVAL_S.
+        Linked peers that are dead or unknown are probed too, because an answer restores their membership.
         """
         candidates = [p for p in linked if self.members.state_of(p) != State.LEFT]
         busy = {probe.target for probe in self._probes.values()}
@@ -456,9 +476,10 @@ class Membership:
         return [Send(peer, msg.PingRequest(number, probe.target, self._updates_for(peer))) for peer in probe.helpers]
 
     def _updates_for(self, peer: bytes) -> tuple[Update, ...]:
-        """Return the records to attach to a message: our own, pending changes (least sent first), then other members'.
+        """Return the records to attach to a message: our own record, pending changes, and some random members.
 
-        The other members are drawn at random. In a fixed order, each neighbour would always get the same ones.
+        The least often sent changes come first. The remaining members are random because, with a fixed rotation, each
+        peer would always hear about the same members.
         """
         members = self.members
         selected = members.pending.least_sent(UPDATES_MAX - 1, exclude=peer)

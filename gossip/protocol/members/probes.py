@@ -1,6 +1,6 @@
-"""Tracks the liveness probes in flight, both our own and those on behalf of others, and their timeouts.
+"""Tracks the liveness probes (pings) in flight and their timeouts, including probes sent on behalf of peers.
 
-The timeout follows the round trips measured for each peer.
+Each peer's timeout adapts to its measured round-trip time.
 """
 
 from __future__ import annotations
@@ -12,14 +12,18 @@ from statistics import median_low
 from gossip.protocol.interface.bookkeeping import put_newest
 
 PROBE_INTERVAL_S = 1.0
-INDIRECT_PROBES = 3  # members asked to probe a peer that did not answer us
-PROBE_TIMEOUT_S = 0.6  # shortest timeout: a direct probe and then an indirect one fit into two probe intervals
-# The timeout is at least this many round trips, for satellite links and long queues. With a fixed 0.6 s, eight nodes
-# whose messages take that long keep suspecting each other, and each sends 35 kB of suspicions per second.
+INDIRECT_PROBES = 3  # number of members that we ask to probe a peer that did not answer us
+# Minimum timeout. It lets a direct probe and the following indirect probe finish within two probe intervals.
+PROBE_TIMEOUT_S = 0.6
+# The timeout is at least this many round trips, to allow for satellite links and long queues. With a fixed timeout of
+# 0.6 s and a latency of 0.6 s, eight nodes kept suspecting each other of crashes, and each node sent 35 kB of such
+# reports per second.
 TIMEOUT_ROUND_TRIPS = 2
-ROUND_TRIP_MAX_S = 5.0  # measurements are clipped to this: a longer one means that a machine was suspended
-ROUND_TRIPS = 3  # measurements kept per peer: their median ignores one slow answer of a machine that was busy starting
-PROBES_MAX = 64  # including those on behalf of others
+ROUND_TRIP_MAX_S = 5.0  # round-trip times are clipped to this; a longer time means that a machine was suspended
+# Number of round-trip times kept per peer. Their median is robust to one slow answer, such as from a machine that is
+# starting up.
+ROUND_TRIPS = 3
+PROBES_MAX = 64  # maximum number of probes in flight, including probes on behalf of peers
 REMEMBERED_MAX = 1_024  # size limit of the tables of sent probes and of round-trip times
 
 Asker = tuple[bytes, int] | None  # the peer that asked us to probe, and its own probe number; None for our own probes
@@ -39,8 +43,9 @@ class Probes(dict[int, Probe]):
     def __init__(self) -> None:
         super().__init__()
         self._number = 0
-        self._sent_probes: dict[int, tuple[bytes, float]] = {}  # number -> target and time sent, also after the timeout
-        self._round_trips_s: dict[bytes, tuple[float, ...]] = {}  # the last few, by peer
+        # Probe number -> (target, time sent). Entries outlive the timeout, so that late answers can be measured.
+        self._sent_probes: dict[int, tuple[bytes, float]] = {}
+        self._round_trips_s: dict[bytes, tuple[float, ...]] = {}  # the latest round-trip times of each peer
         self._shortest_s = 0.0  # shortest of all known round trips
 
     def begin(self, target: bytes, now: float, on_behalf_of: Asker, is_member: bool = True) -> int:
@@ -61,7 +66,8 @@ class Probes(dict[int, Probe]):
     def timeout_s(self, target: bytes) -> float:
         """Return the timeout for a probe of `target`.
 
-        With fewer than two measurements, the quickest peer's round trip is used: our own connection delays all answers.
+        If `target` has fewer than two measurements, the fastest peer's round trip is used. That time approximates the
+        delay of our own connection, which affects every peer.
         """
         round_trips_s = self._round_trips_s.get(target, ())
         typical_s = median_low(round_trips_s) if len(round_trips_s) > 1 else self._shortest_s
@@ -83,7 +89,7 @@ class Probes(dict[int, Probe]):
             del self[number]
 
     def extend_deadlines(self, late_s: float) -> None:
-        """Extend all deadlines by `late_s`, for which this process was stopped."""
+        """Extend all deadlines by `late_s`, the time for which this process was suspended."""
         for probe in self.values():
             probe.deadline += late_s
 

@@ -1,8 +1,11 @@
-"""The donor's side of a model download: serves fragments to a few newcomers, and refers the rest to other donors.
+"""The serving side of a model download: serves a few newcomers, and refers further newcomers to other donors.
 
-A donor continues to train meanwhile. A refusal lists other members that have the model, the least recently suggested
-first. A newcomer that has just finished its download has never been suggested, so a burst of newcomers is served in a
-tree.
+A *newcomer* is a node that downloads the swarm's model before it trains, and a *donor* is a member that serves the
+model to it, in *fragments* of one message each. A donor keeps training while it serves.
+
+A refusal lists other members that have the model, starting with the least recently suggested. A node that has just
+finished its own download has never been suggested, so it comes first. When many nodes join together, each new member
+thus serves the next newcomers, and the model spreads along a tree.
 """
 
 from __future__ import annotations
@@ -16,29 +19,31 @@ from gossip.protocol.interface.events import Effect, Emit, ReadFragment, Send, S
 from gossip.protocol.interface.messages import FragmentRequest, Header, PayloadKind, Refusal, Update, fingerprint_index
 from gossip.protocol.members.membership import Membership, is_trained
 
-JOINERS_MAX = 4  # newcomers served at once
-# Fragments being prepared, for one newcomer (as many as it requests at once, joining.WINDOW) and in total. A body has
-# 133,600 bytes at most, so a donor holds at most 1.6 MB for newcomers.
+JOINERS_MAX = 4  # maximum number of newcomers that are served concurrently; each occupies a *slot*
+# Maximum number of fragments being prepared for one newcomer (this matches joining.WINDOW), and for all newcomers. A
+# fragment has at most 133,600 bytes, so these limits bound the memory to 1.6 MB.
 FOR_ONE_MAX = 3
 SERVING_MAX = JOINERS_MAX * FOR_ONE_MAX
-DIFFERENCES_MAX = 16  # replaces FOR_ONE_MAX for fragments sent as differences, which may be as small as 9 kB
-SLOT_IDLE_S = 5.0  # a newcomer without a request for this long loses its slot; one that trains loses it at once
-NAMES_MAX = 4  # other donors named in one refusal
+# Replaces FOR_ONE_MAX if fragments are sent as differences from the initial weights. Such fragments may be as small as
+# 9 kB.
+DIFFERENCES_MAX = 16
+SLOT_IDLE_S = 5.0  # a newcomer loses its slot after this long without a request, or as soon as it starts training
+NAMES_MAX = 4  # maximum number of other donors that a refusal suggests
 
 
 class Donor:
-    """The newcomers that this node serves, and the donors that it has named to others."""
+    """Serves this node's model to newcomers, and remembers which other donors it has suggested to them."""
 
     def __init__(self, fragments: int, incarnation: int, membership: Membership, rng: random.Random) -> None:
         self._fragments = fragments
         self._incarnation = incarnation
         self._membership = membership
         self._rng = rng
-        self.serving: list[tuple[bytes, int]] = []  # fragments being prepared: for whom, and which
+        self.serving: list[tuple[bytes, int]] = []  # (newcomer, fragment index) of the fragments being prepared
         self._asked_at: dict[bytes, float] = {}  # newcomer -> time of its last request; each entry is a slot
-        self._suggested_in: dict[bytes, int] = {}  # member -> number of the refusal that named it last
+        self._suggested_in: dict[bytes, int] = {}  # member -> sequence number of the last refusal that suggested it
         self._refusals = count(1)
-        self._refused_in_debt_at = -math.inf  # last refusal because the upload cap was spent
+        self._refused_in_debt_at = -math.inf  # when we last refused because the upload cap was used up
 
     @property
     def joiners(self) -> list[bytes]:
@@ -96,7 +101,7 @@ class Donor:
         self._asked_at.pop(peer, None)
 
     def suggest_other_donors(self, peer: bytes) -> list[Effect]:
-        """Suggest other donors to a peer that connects while we have too many links, since its link may close next."""
+        """Suggest other donors to a peer that connects while we have too many connections, and may be dropped soon."""
         return [self._refuse(peer, 0, "BUSY")]
 
     # -- Decisions -----------------------------------------------------------------------------------
@@ -107,7 +112,7 @@ class Donor:
     def _alternative_donors(self, peer: bytes) -> tuple[Update, ...]:
         """Return other dialable members that have the model, least recently suggested first, with random ties.
 
-        In a fixed order all newcomers would go to the first one.
+        Without the rotation, all newcomers would be sent to the same donor.
         """
         candidates = [m for m in self._membership.members.values() if is_trained(m) and m.address and m.key != peer]
         self._rng.shuffle(candidates)

@@ -1,4 +1,8 @@
-"""Decides which donors' fragments to discard, from the downloaded model's loss with and without each donor's part."""
+"""Detects *donors* (members that serve the model to a joining node) that have sent bad parameters.
+
+A joining node assembles its model from the parts that several donors send. It then compares the model's loss with and
+without each donor's part.
+"""
 
 from __future__ import annotations
 
@@ -13,19 +17,23 @@ from gossip.protocol.run_state.contributions import lower_median
 # losses are small. Honest nodes of a non-IID swarm differ a lot: with three classes each, one had a loss of 4.28 and
 # another of 0.54, where an untrained model had 2.4.
 #
-# Measured by analysis/donor_comparison.py, on 380 honest joins, half of them in the first fifth of a run. These values
-# rejected no honest donor; (8, 0.5) did so in 2 joins, (4, 1) in 5, and (2, 0.2) in 60. A model scaled by 10 or
-# 1000 was caught in 380 of 380 cases. Noise, zeros or flipped signs were caught in 450 of 760, and in 236 of 248 in the
-# second half of a run. If no donor is rejected, a small model keeps the copy with the lower loss, which was the bad
-# copy in 23 cases.
+# The values were measured with analysis/donor_comparison.py on 380 joins, half of them in the first fifth of a run.
+# They rejected no honest donor. Stricter (factor, offset) pairs did: (8, 0.5) in 2 joins, (4, 1) in 5 joins, and (2,
+# 0.2) in 60 joins. A model scaled by 10 or 1000 was caught in 380 of 380 cases. Noise, zeros or flipped signs were
+# caught in 450 of 760 cases, and in 236 of 248 cases in the second half of a run. A small model is downloaded from two
+# donors in full. If neither donor is rejected, the copy with the lower loss is kept, which was the bad copy in 23
+# cases.
 WORSE_FACTOR = 8.0
 WORSE_LOSS = 1.0
-# The factor for losses on the newcomer's own data. On a class that the swarm never saw, an honest model is confidently
-# wrong: its loss is the size of its logits, about 20. A model scaled by 100 is still detected.
+# Replaces WORSE_FACTOR if losses are measured on the joining node's private data. On a class that the swarm has never
+# seen, an honest model is confidently wrong, and its loss is about the size of its logits, roughly 20. A model scaled
+# by 100 is still detected.
 WORSE_FACTOR_OWN = 64.0
-# A model is suspicious if its error rate exceeds factor * (the members' median error rate) + margin. That means an
-# accuracy below 85 % where members have 95 %, below 65 % where they have 85 %, and never while they have 50 %.
-MORE_ERRORS = 2.0, 0.05  # factor, margin
+# A model is suspicious if its error rate exceeds factor * (the members' median error rate) + margin. If the members
+# have an accuracy of 95 %, the threshold is an accuracy of 85 %. If they have 85 %, the threshold is 65 %. If they have
+# only 50 %, no model is suspicious.
+ERROR_RATE_FACTOR = 2.0
+ERROR_RATE_MARGIN = 0.05
 
 
 def is_clearly_worse(loss: float, baseline: float, factor: float = WORSE_FACTOR) -> bool:
@@ -36,15 +44,15 @@ def is_clearly_worse(loss: float, baseline: float, factor: float = WORSE_FACTOR)
 def distrusted_donors(comparison: DonorsCompared) -> list[bytes]:
     """Return the donors to distrust: none, one or all.
 
-    A donor is distrusted if the model is clearly better without its part. Of several such donors, only the one whose
-    removal helps most is returned. All are distrusted if every donor's part leaves the model clearly worse than an
-    untrained one.
+    A donor is distrusted if the model is clearly better without its part. If that holds for several donors, only the
+    donor whose removal helps most is returned. All donors are distrusted if each donor's part leaves the model clearly
+    worse than an untrained model.
     """
     untrained = comparison.untrained
     factor = WORSE_FACTOR
     floor = 0.0
     if comparison.uses_local_data:
-        # Removing a part that has learnt other classes may lower the loss on our own data by chance.
+        # An honest part that was trained on other classes can raise the loss on our private data, so be more tolerant.
         factor = WORSE_FACTOR_OWN
         floor = untrained
     suspects = [
@@ -58,14 +66,14 @@ def distrusted_donors(comparison: DonorsCompared) -> list[bytes]:
 
 
 def find_suspicious_donor(comparison: DonorsCompared, accuracies: Sequence[float]) -> bytes | None:
-    """Find a suspicious donor if the downloaded model is far less accurate than the members report for theirs.
+    """Find a suspicious donor if the downloaded model is far less accurate than the members' reported accuracies.
 
     This catches cases that `distrusted_donors` misses, such as two bad donors that mask each other. It is no proof,
     since an honest donor may lag behind.
 
     Args:
         comparison: The evaluation of the downloaded model.
-        accuracies: The members' reported accuracies, -1 where unknown. At least MAJORITY must be known.
+        accuracies: The members' reported accuracies, with -1 for unknown. At least MAJORITY values must be known.
 
     Returns:
         The donor whose removal gives the lowest loss, or None if the model is not suspicious.
@@ -73,8 +81,8 @@ def find_suspicious_donor(comparison: DonorsCompared, accuracies: Sequence[float
     known_accuracies = [accuracy for accuracy in accuracies if accuracy >= 0.0]
     if comparison.accuracy < 0.0 or len(known_accuracies) < MAJORITY:
         return None
-    factor, margin = MORE_ERRORS
-    is_far_worse = 1.0 - comparison.accuracy > factor * (1.0 - lower_median(known_accuracies)) + margin
+    median_error_rate = 1.0 - lower_median(known_accuracies)
+    is_far_worse = 1.0 - comparison.accuracy > ERROR_RATE_FACTOR * median_error_rate + ERROR_RATE_MARGIN
     return min(comparison.losses, key=_loss_without).peer if is_far_worse else None
 
 

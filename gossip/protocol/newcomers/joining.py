@@ -1,15 +1,18 @@
-"""A newcomer's download of the swarm's state (parameters and momentum) from members that have it, its donors.
+"""Downloads the swarm's *state* (parameters and momentum) to a joining node from other members, the *donors*.
 
-The state comes in fragments, from two donors at a time. Any donor can send any fragment, so the requests to a lost
-donor go to another. Fragments are kept as long as the process runs, but not on disk. Donors go on training meanwhile,
-so the result mixes several moments of training. In measurements, that was mostly better than one donor's snapshot.
+The state arrives in *fragments* of one message each, from two donors at a time. Any donor can send any fragment, so if
+a donor is lost, its requests go to another donor. Fragments are kept in memory only. Donors keep training during the
+download, so the fragments come from different training steps. In measurements, this mixture was usually better than a
+single donor's snapshot.
 
-A few secretly chosen fragments are *audited*, that is requested from two donors each. When all fragments are loaded,
-the trainer evaluates the state with and without each donor's part (donor_check.py). Until the state passes, the node
-stays in phase JOINING: it neither serves nor exchanges. If the state passes but is far less accurate than the members
-report, the most suspicious donor's part is fetched again from others, a few times at most.
+A few secretly chosen fragments are *audited*: each is requested from two donors. When all fragments are loaded, the
+trainer evaluates the state with and without each donor's fragments (donor_check.py). Until the state passes this
+comparison, the node stays in phase JOINING, and neither serves nor averages its model. If the state passes but is far
+less accurate than the members report, the most suspicious donor's fragments are downloaded again from other donors, up
+to REFETCHES_MAX times.
 
-A newcomer's steps in order: ticket, hello, member list, state, comparison, training.
+In order, a joining node reads its ticket (the swarm's addresses and secret), connects to a member, requests the member
+list, downloads the state, compares the donors, and starts training.
 """
 
 from __future__ import annotations
@@ -30,32 +33,37 @@ from gossip.protocol.newcomers.donating import DIFFERENCES_MAX
 from gossip.protocol.newcomers.donor_check import distrusted_donors, find_suspicious_donor
 from gossip.protocol.run_state.progress import RunProgress
 
-DONORS = 2  # donors used at the same time
-WINDOW = 3  # open requests per donor: covers a round trip, and bounds the donor's queue
-WINDOW_BYTES = 250_000  # the window grows to this many bytes if fragments are sent as small differences
+DONORS = 2  # number of donors that are used in parallel
+WINDOW = 3  # maximum number of pending requests per donor: enough to hide the latency without a long queue at the donor
+# Fragments that are sent as differences from the initial weights are small, so more requests may be pending, up to this
+# many bytes.
+WINDOW_BYTES = 250_000
 SLOW_S = 0.3  # a donor that takes longer per fragment gets one request at a time
-AUDITED = 2  # fragments that are requested from COPIES donors, to compare them
+AUDITED = 2  # number of fragments that are requested from COPIES donors each, to compare the donors
 COPIES = 2
-SECOND_COPY_TIMEOUT_S = 10.0  # longest wait for a second donor that is busy
+SECOND_COPY_TIMEOUT_S = 10.0  # how long to wait for the second copy of an audited fragment if its donor is busy
 REFETCHES_MAX = 4  # how often a suspicious donor's part is fetched again; after that the state is accepted as it is
-SUSPECT_BACKOFF_S = 20.0  # time until a suspicious donor may be asked again, in case the others are lost
-# Timeout for a donor's next fragment. At first a guess, for a quarter of 1 Mbit/s; then it follows the measured time
-# between its fragments, as in RFC 6298. Once any donor is measured, its timeout replaces the guess for the others:
-# while a newcomer waits for a lost fragment, the rest of its state grows old, until members cannot read it.
+SUSPECT_BACKOFF_S = 20.0  # time until a suspicious donor may be asked again, in case no other donor remains
+# Initial, minimum and maximum timeout for a donor's next fragment. The initial value suits 0.25 Mbit/s. The timeout
+# then adapts to the measured time between the donor's fragments, as in RFC 6298. Once one donor is measured, its
+# timeout also replaces the initial value for the other donors. Short timeouts matter: while we wait for a lost
+# fragment, the swarm trains on, and our other fragments can become too stale to be averaged.
 TIMEOUT_FIRST_S = 5.0
 TIMEOUT_MIN_S = 1.0
 TIMEOUT_MAX_S = 60.0
 # Wait before a donor that refused or timed out is asked again: doubles each time, up to the maximum.
 BACKOFF_FIRST_S = 0.5
 BACKOFF_MAX_S = 10.0
-CHECK_EVERY_S = 1.0  # time between checks whether there are still donors, and second donors
-LATE_MAX = 64  # timed-out requests whose fragment is still accepted
+CHECK_EVERY_S = 1.0  # interval at which the availability of donors is checked
+LATE_MAX = 64  # number of timed-out requests that are remembered, so that a late fragment is still accepted
 ASK_MEMBERS_FIRST_S = 1.0
 ASK_MEMBERS_MAX_S = 10.0
-# A joiner gives up after this long without a living member that holds a state. A restart from a checkpoint takes less
-# than a minute. A joiner that has part of a state waits longer, for the end of a partition.
+# The download is abandoned after this long without any live member that has a state. One minute is enough for a crashed
+# member to restart from its checkpoint. If some fragments have already arrived, the wait is longer, since the cause may
+# be a network partition.
 ALONE_MAX_S = 60.0
 ALONE_WITH_PART_MAX_S = 600.0
+# While there is no donor, a `no_donor` event is logged after REPORT_FIRST_S, and then every REPORT_EVERY_S.
 REPORT_FIRST_S = 5.0
 REPORT_EVERY_S = 20.0
 ENDED_FIRST = "the run ended before this node had its state"
@@ -66,15 +74,15 @@ class _DonorRecord:
     """One donor: its open requests, measured speed and back-off."""
 
     requests: dict[int, float] = field(default_factory=dict)  # fragment -> time of the request, oldest first
-    progress_at: float = 0.0  # when the last fragment came, or the first one was requested
+    progress_at: float = 0.0  # when the last fragment arrived or, before that, when the first request was sent
     timeout_s: float = 0.0  # 0 until its first fragment or timeout
-    interval: SmoothedTime = field(default_factory=SmoothedTime)  # between its fragments
+    interval: SmoothedTime = field(default_factory=SmoothedTime)  # time between two fragments from this donor
     backoff: Backoff = field(default_factory=lambda: Backoff(BACKOFF_FIRST_S))
     is_distrusted: bool = False
     window: int = WINDOW
 
     def on_fragment(self, asked_at: float, now: float) -> None:
-        """A fragment came: update the timeout, and end the back-off. The first one is timed from its request."""
+        """Update the timeout and reset the back-off after a fragment has arrived."""
         self.interval.measure(now - max(asked_at, self.progress_at))
         self.timeout_s = min(TIMEOUT_MAX_S, max(TIMEOUT_MIN_S, self.interval.timeout_estimate_s))
         self.progress_at = now
@@ -87,7 +95,7 @@ class _DonorRecord:
 
 
 class Joiner:
-    """Collects the fragments of the swarm's state; `is_done` once they are compared and trusted."""
+    """Downloads the fragments of the swarm's state. `is_done` is set once they have passed the donor comparison."""
 
     def __init__(
         self,
@@ -112,15 +120,17 @@ class Joiner:
         self._rng = rng
         self._audited = sorted(rng.sample(range(fragments), min(AUDITED, fragments)))
         self._missing = deque(index for index in range(fragments) if index not in self._audited)
-        self._copies: list[list[bytes]] = [[] for _ in range(fragments)]  # who gave each fragment we have
-        self._without_copy = fragments  # number of fragments that nobody has given yet
+        # For each fragment, the donors that have sent it.
+        self._copies: list[list[bytes]] = [[] for _ in range(fragments)]
+        self._without_copy = fragments  # number of fragments that have not arrived from any donor
         self._loading: dict[tuple[bytes, int], bool] = {}
         self._late: dict[tuple[bytes, int], bool] = {}
         self._donor_records: dict[bytes, _DonorRecord] = {}
         self._named_in_refusal: tuple[bytes, ...] = ()
         self._is_comparing = False
         self._refetches = 0
-        # The members' accuracies when the first fragment came. On a slow link they are much higher by the last one.
+        # The members' accuracies when the first fragment arrived. Later values would be an unfair baseline, because the
+        # members improve a lot during a slow download.
         self._accuracies: list[float] = []
         self._complete_since = math.inf
         self._alone_since = math.inf
@@ -191,7 +201,7 @@ class Joiner:
         return effects + self._compare_or_ask(now, linked)
 
     def on_members(self, now: float, linked: Iterable[bytes]) -> list[Effect]:
-        """The member table has changed: there may be new donors."""
+        """Look for new donors after the member table has changed."""
         return self._compare_or_ask(now, linked)
 
     def on_fragment(self, peer: bytes, header: Header, body: bytes, now: float) -> list[Effect]:
@@ -201,7 +211,7 @@ class Joiner:
         is_late = self._late.pop((peer, index), False)
         effects: list[Effect] = []
         if record is not None and was_asked:
-            # A link keeps the order, so the fragments of older requests were dropped.
+            # Messages arrive in order, so the replies to older pending requests must have been dropped.
             older = list(takewhile(lambda requested_index: requested_index != index, record.requests))
             effects += self._give_up(peer, older, "overtaken by a later one")
             record.on_fragment(record.requests.pop(index), now)
@@ -220,7 +230,7 @@ class Joiner:
 
     def on_loaded(self, peer: bytes, index: int, now: float, linked: Iterable[bytes]) -> list[Effect]:
         if not self._loading.pop((peer, index), False):
-            return []  # requested by an earlier Joiner that was given up
+            return []  # the fragment belongs to an earlier, abandoned download
         if not self._accuracies:
             self._accuracies = [
                 member.status.accuracy for member in self._membership.members.values() if is_trained(member)
@@ -292,7 +302,7 @@ class Joiner:
     # -- Choice of donors ----------------------------------------------------------------------------
 
     def peers_to_dial(self, now: float, linked: Iterable[bytes]) -> list[bytes]:
-        """Return members to dial while fewer than DONORS are linked, those suggested by the last refusal first."""
+        """Return members to dial if fewer than DONORS are connected. Members suggested in a refusal come first."""
         if self.is_done or self._is_comparing:
             return []
         linked = dict.fromkeys(linked)
@@ -356,7 +366,8 @@ class Joiner:
         for turn in range(DIFFERENCES_MAX * len(donors)):
             donor = donors[turn % len(donors)]
             record = self._donor_records.setdefault(donor, _DonorRecord())
-            # One request shows whether a new donor serves us. A slow one gets no more: they would delay its probes.
+            # Send a new donor a single request, to see whether it serves us. A slow donor also gets one request at a
+            # time, because a queue of fragments would delay its liveness probes.
             window = record.window if 0 < record.interval.mean_s < SLOW_S else 1
             if len(record.requests) < window and self._has_request_for(donor):
                 copies = [index for index in self._audited if self._wants_copy(donor, index)]
@@ -367,7 +378,7 @@ class Joiner:
         return effects
 
     def _ask_members(self, now: float, linked: list[bytes]) -> list[Effect]:
-        """Request one peer's member list while we know too few donors. The reply is long, so the interval grows."""
+        """Request a peer's member list if we know too few donors. The list is large, so requests back off."""
         if now < self._ask_members_at + self._ask_members_s:
             return []
         self._ask_members_at = now
@@ -398,7 +409,7 @@ class Joiner:
         return [CompareDonors(tuple(self.donors))]
 
     def _check_donors(self, now: float) -> list[Effect]:
-        """Note how long there has been no living member that could give us a state, and report it now and then."""
+        """Track how long no live member has been able to serve a state, and log this periodically."""
         if any(map(self._can_donate, self._membership.members)):
             self._alone_since = self._report_at = math.inf
             return []
@@ -413,7 +424,7 @@ class Joiner:
         return [Emit("no_donor", fields)]
 
     def _timeout_s(self, record: _DonorRecord) -> float:
-        """Return a donor's timeout. An unmeasured donor gets the longest measured one, up to TIMEOUT_FIRST_S."""
+        """Return a donor's timeout. A new donor gets the longest timeout of any donor, up to TIMEOUT_FIRST_S."""
         measured = (entry.timeout_s for entry in self._donor_records.values() if entry.interval.mean_s)
         return record.timeout_s or min(TIMEOUT_FIRST_S, max(measured, default=math.inf))
 
@@ -440,18 +451,18 @@ class Joiner:
         return [Emit("fragment_lost", {"peer": peer.hex()[:8], "index": index, "why": why})]
 
     def _distrust(self, peer: bytes, fields: dict[str, float | None]) -> list[Effect]:
-        """Discard all that `peer` gave, and never ask it again."""
+        """Discard all fragments from `peer`, and never ask that peer again."""
         self._donor_records[peer].is_distrusted = True
         return [Emit("donor_distrusted", {"peer": peer.hex()[:8], "fragments": self._discard(peer), **fields})]
 
     def _suspicious_donor(self, comparison: DonorsCompared, now: float, linked: list[bytes]) -> bytes | None:
-        """Return the donor whose part should be fetched again; None if the state is good or no other is available."""
+        """Return the donor whose fragments should be replaced; None if the state is good or no other donor is free."""
         suspect = find_suspicious_donor(comparison, self._accuracies)
         has_other = any(peer != suspect and self._is_available(peer, now) for peer in linked)
         return suspect if has_other and self._refetches < REFETCHES_MAX else None
 
     def _refetch_from_others(self, peer: bytes, accuracy: float, now: float) -> list[Effect]:
-        """Discard all that `peer` gave, and ask others for a while."""
+        """Discard all fragments from `peer`, and use only other donors for SUSPECT_BACKOFF_S."""
         self._refetches += 1
         self._donor_records[peer].backoff.until = now + SUSPECT_BACKOFF_S
         fields = {"peer": peer.hex()[:8], "fragments": self._discard(peer), "accuracy": round(accuracy, 4)}

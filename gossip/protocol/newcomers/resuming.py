@@ -1,12 +1,15 @@
-"""Decides whether a restarted node continues from its own checkpoint or downloads the swarm's state.
+"""Decides whether a restarted node continues from its checkpoint or downloads the swarm's current model (*state*).
 
-The node waits briefly for a status from a member that trains, and compares the run's progress with that in its
-checkpoint. If the swarm is hardly further, or nobody answers, the node keeps its own state. If the swarm is far ahead,
-the node downloads the state as a newcomer does, but keeps its identity and counters.
+Every member keeps a *clock*: its estimate of the run's total samples and elapsed time. A *reading* is one value of that
+pair. A restarted node waits briefly for the reading of a training member, and compares it with the reading in its
+checkpoint. If the swarm is only slightly ahead, or no member answers, the node keeps its checkpoint. If the swarm is
+far ahead, the node downloads the state, but keeps its identity and counters.
 
-A node that has kept its own state continues to compare until it has itself advanced by FAR_AHEAD, since the swarm may
-appear late. When several nodes restart together, at least one of them trains: a node downloads only if the sender's
-clock is ahead of what its own showed before the message, so they cannot all wait for each other.
+Peers may become reachable only later. A node that has kept its checkpoint therefore goes on comparing until it has
+trained for the fraction FAR_AHEAD of the run.
+
+Nodes that restart together cannot all end up waiting to download from each other. A node downloads only if its peers'
+reading is ahead of the reading that it had before their message, so the node with the newest checkpoint always trains.
 """
 
 from __future__ import annotations
@@ -21,12 +24,12 @@ from gossip.protocol.run_state.progress import RunProgress
 
 FIRST_REPORT_S = 2.0  # longest wait for a message from a member that trains
 FAR_AHEAD = 0.02  # download the swarm's state if it is ahead by more than this fraction of the run
-ALONE_AFTER_S = 10.0  # without a link for this long, the donors are gone and the node trains on from its own state
+ALONE_AFTER_S = 10.0  # after this long without any connection, the node abandons the download and uses its checkpoint
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Resumed:
-    """The counters and protocol state from a node's last checkpoint; all zero if none was written."""
+    """The counters and protocol state from a node's last checkpoint. The counters are 0 if there is no checkpoint."""
 
     steps: int = 0
     samples: int = 0
@@ -53,35 +56,35 @@ class Resuming:
         self._waits_for_report = waits_for_report
         self._progress = progress
         self._waits_for: dict[bytes, list[str]] = {}  # peer -> its addresses that have not refused us yet
-        # The swarm's clock in the checkpoint, in samples and seconds. As a share of the run it would be wrong if the
-        # owner changed the run's length in the meantime.
+        # The clock reading in the checkpoint: (samples, seconds). It is not stored as a fraction of the run, because
+        # the owner may have changed the run's length since then.
         self._saved_at = (0.0, 0.0)
         self._deadline = math.inf
         self._unlinked_since = math.inf
-        self.is_open = False  # the swarm's state may still be taken
+        self.is_open = False  # whether the node may still decide to download the swarm's state
 
     def next_deadline(self) -> float:
         return self._deadline
 
     def begin(self, seeds: Iterable[tuple[bytes, str]], now: float) -> None:
-        """Start waiting for the seeds, given as (key, comma-separated addresses), which are being dialed."""
+        """Start waiting for answers from `seeds`, the members being dialed, as (key, comma-separated addresses)."""
         self._waits_for = {peer: addresses.split(",") for peer, addresses in seeds}
         self._saved_at = self._progress.reading
         self._deadline = now + FIRST_REPORT_S if self._waits_for else math.inf
         self.is_open = True
 
     def on_refused(self, peer: bytes, address: str) -> None:
-        """`peer` was not reached at this address; wait for it only if it has others."""
+        """Record that `peer` was not reached at `address`. Keep waiting for the peer only if it has more addresses."""
         remaining = [other for other in self._waits_for.pop(peer, []) if other != address]
         if remaining:
             self._waits_for[peer] = remaining
 
     def on_members(self, peer: bytes) -> None:
-        """`peer` has sent its member list: wait for it no longer."""
+        """Stop waiting for `peer`, which has sent its member list."""
         self._waits_for.pop(peer, None)
 
     def choose(self, now: float) -> Source:
-        """Return the source of our state; UNDECIDED while no training member has reported and one still may."""
+        """Return the source of our state, or UNDECIDED while we still wait for a report from a training member."""
         swarm_reading = self._progress.clock.median_peer_reading()
         if swarm_reading is None and self._waits_for and now < self._deadline:
             return Source.UNDECIDED

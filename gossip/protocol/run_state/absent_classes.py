@@ -1,8 +1,10 @@
 """Detects when the last member with samples of a class has gone, so that the trainer can avoid forgetting that class.
 
-The trainer needs a snapshot of the model from before the departure (training/retention.py). A crash is noticed seconds
-late, when a small model has long forgotten the class. So snapshots are taken continually. A snapshot is confirmed once,
-for every class, a newer status has arrived from a member with that class.
+The trainer needs a snapshot of the model from before the departure (training/retention.py). A crash takes seconds to
+detect, and by then a small model has already forgotten the class. Snapshots are therefore taken continually.
+
+A snapshot is known to predate any departure once, for every class, a member with that class has sent a status report
+after the snapshot. Only then is the next snapshot taken. A *suspect* is a member that may have crashed.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from gossip.protocol.members.member import is_trained
 from gossip.protocol.members.membership import Membership
 from gossip.protocol.run_state.scores import Scores
 
-CHECK_EVERY_S = 0.5  # and at once when the number of members or of suspects has changed
+CHECK_EVERY_S = 0.5  # interval between checks; a change in the number of members or suspects triggers an extra check
 
 
 class AbsentClasses:
@@ -27,7 +29,7 @@ class AbsentClasses:
         self._absent: tuple[int, ...] = ()
         self._reported: tuple[int, ...] = ()
         self._snapshot_at = self._checked_at = -math.inf
-        self._counts = 0, 0  # living members and suspects at the last check
+        self._counts = 0, 0  # numbers of live members and of suspects at the last check
 
     def on_steps(self, now: float) -> list[Effect]:
         """Update the absent classes and take a snapshot if due. Called after each report of the trainer."""
@@ -42,7 +44,8 @@ class AbsentClasses:
         for member, scores in self._scores.others():
             if member.state == State.SUSPECT:
                 suspect_labels |= dict.fromkeys(scores.rows)
-            elif is_trained(member) or scores.final_rows:  # a member with final scores has stayed to the end
+            # A member that has reported final scores finished the run, so its classes are not absent.
+            elif is_trained(member) or scores.final_rows:
                 heard_at |= {label: max(member.heard_at, heard_at.get(label, -math.inf)) for label in scores.rows}
         absent = tuple(
             label for label in self._scores.others_classes() if label not in own_labels and label not in heard_at

@@ -1,8 +1,8 @@
 """Decides when a node writes a checkpoint, and which failures it reports.
 
 Checkpoints are written at a regular interval, one at a time, while the node trains. A killed node loses all work since
-its last complete checkpoint, so each save begins early by the duration of the previous one. A slow disk makes
-checkpoints rarer.
+the start of its last completed save. To keep that loss within one interval, each save starts early by the time that the
+previous save took. If a save is still running when the next save is due, the next save is skipped.
 
 A failed save does not stop training, and the last good checkpoint stays. Each kind of failure is reported once until a
 save succeeds again. The last save, when a node leaves, is not decided here.
@@ -16,8 +16,9 @@ from typing import Any
 
 from gossip.protocol.interface.events import CheckpointFailed, CheckpointSaved, Effect, Emit, SaveCheckpoint
 
-LEAD_SHARE_MAX = 0.25  # a save begins early by at most this share of the interval, so a slow disk gets idle time
-URGENT_AGAIN_S = 1.0  # time until an urgent save is tried again if another one is under way
+# A save starts early by at most this fraction of the interval, so that a slow disk is not writing all the time.
+LEAD_SHARE_MAX = 0.25
+URGENT_AGAIN_S = 1.0  # retry delay for an urgent save while another save is still running
 
 
 class CheckpointTiming:
@@ -26,9 +27,9 @@ class CheckpointTiming:
     def __init__(self, every_s: float) -> None:
         self._every_s = every_s
         self._due_at = math.inf  # nothing to save before training has begun
-        # A save begins this much before the interval ends. The first one begins as if the disk were slow.
+        # How long before the end of the interval a save starts. Until a save has been timed, assume a slow disk.
         self._lead_s = LEAD_SHARE_MAX * every_s
-        self._late_s = 0.0  # how much later than due the save under way began
+        self._late_s = 0.0  # how long after its due time the current save started
         self._is_under_way = False
         self._is_urgent = False
         self._reported: dict[str, None] = {}  # kinds of failure since the last success
@@ -37,11 +38,11 @@ class CheckpointTiming:
         return self._due_at
 
     def begin(self, now: float) -> None:
-        """The node begins to train: start saving."""
+        """Schedule the first checkpoint. Call this when the node starts training."""
         self._due_at = min(self._due_at, now + self._every_s - self._lead_s)
 
     def suspend(self) -> None:
-        """Save nothing until `begin` is called again: the node does not hold a complete state."""
+        """Stop saving until `begin` is called again. Call this while the node's model is incomplete."""
         self._due_at = math.inf
 
     def soon(self, now: float) -> None:

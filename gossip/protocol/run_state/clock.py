@@ -1,14 +1,18 @@
-"""The swarm's clock: one member's estimate of the samples that all members have trained on, and of the run time.
+"""The swarm's *clock*: one member's estimate of the total samples trained on by all members, and of the run time.
 
-The sample count is a grow-only sum: each member raises its own count, the counts spread with the membership messages,
-and those of members that died or left remain. Delayed messages only make the sum lag. Only finished steps count.
+Each member gossips a *status* with its own sample count, its speed, and its *reading*, the current value of its clock.
+The total is the sum of all members' counts, including members that have died or left. Counts only grow and cover only
+finished steps, so a delayed message can make the total lag, but cannot make it too high.
 
-Two rules protect the clock against false reports. A member's claim is accepted only as far as it is plausible
-(contributions.py). And a clock that deviates from the median of the others' clocks is pulled towards it: it runs at
-most twice and at least half as fast as the swarm trains, and never backwards. Differences of up to one step per member
-are not corrected, because steps may take a minute.
+Two rules protect the clock against false reports:
 
-Time in which this process was suspended, or waited alone, counts only as far as the others report that they trained.
+- A member's claimed count is accepted only if it is plausible (contributions.py).
+- If our reading deviates from the median of the peers' readings, our clock speeds up or slows down to approach the
+  median. It runs at between half and twice the swarm's training speed, and never backwards. Differences of up to one
+  step per member are not corrected, because a step may take a minute and is reported only when it ends.
+
+The clock stops while this process is suspended or waits for peers. Afterwards it catches up only if the peers report
+that they kept training.
 """
 
 from __future__ import annotations
@@ -28,65 +32,74 @@ from gossip.protocol.run_state.contributions import (
 )
 from gossip.protocol.run_state.speed import Speed
 
-ADVANCE_EVERY_S = 0.1  # between two recounts
-# In a larger swarm recounts are rarer, down to one per second, and medians use a random sample of the members.
+ADVANCE_EVERY_S = 0.1  # minimum time between two updates of the clock
+# In a swarm with more than MEMBER_SAMPLE_SIZE members, the time between updates grows up to this value, and medians are
+# computed over a random subset of the members.
 ADVANCE_EVERY_S_MAX = 1.0
-DEAD_BAND_S = 0.5  # seconds of the swarm's work: a clock closer than this to the median follows its own sum
-RUN_DEAD_BAND_S = 0.3  # the same for the run time: the age of a first-hand reading, a recount and a one-way delay
-# Rate, as a fraction of the swarm's speed, at which past corrections are undone while the clock is near the median.
-# Otherwise corrections caused by delayed reports while a swarm of 64 formed would stay for good (2 % at 60 s).
+# Our sample total is not corrected if it differs from the median by less than the swarm trains in this time.
+DEAD_BAND_S = 0.5
+# Our run time is not corrected if it differs from the median by less than this. A peer's value can be out of date by
+# one update interval plus the network delay.
+RUN_DEAD_BAND_S = 0.3
+# While our total is close to the median, earlier corrections are undone at this fraction of the swarm's speed. Reports
+# are delayed while a large swarm forms, which causes needless corrections. Without the decay these would be permanent
+# (an error of 2 % after 60 s with 64 members).
 CORRECTION_DECAY = 0.1
-# With fewer than MAJORITY reports, a single false one can decide the median. A newcomer that began with so few
-# publishes no clock for up to PROVISIONAL_S, and resets it if later reports differ by more than that time.
+# With fewer than MAJORITY readings, a single false reading can determine the median. If a joining node initialises its
+# clock from fewer readings, the clock is *provisional* for up to PROVISIONAL_S. A provisional clock is not published,
+# and is initialised again if later readings disagree with it by more than PROVISIONAL_S.
 MAJORITY = 3
 PROVISIONAL_S = 5.0
-# A clock is published after this run time even without samples. That is well before PROVISIONAL_S, so that a newcomer
-# whose first report was false gets another one in time.
+# After this run time, a member publishes its clock even if no step has finished yet. The value is well below
+# PROVISIONAL_S, so that a joining node that got a false reading first also gets a true reading while its clock is still
+# provisional.
 FIRST_READING_S = 1.0
 
 
 class SwarmClock:
-    """One member's clock: call `begin` when it starts to train, and `advance` as time passes. Never goes back."""
+    """One member's clock, which never runs backwards. Call `begin` when training starts, then `advance` regularly."""
 
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
         self.speed = Speed()
         self._contributions = Contributions(membership)
         self.samples = 0.0  # total samples trained on by all members
-        self._reported = 0.0  # `samples` without the estimate for the time since our trainer's last report
-        self._own_reported = 0  # our own count when `_reported` was computed
-        self.run_s = 0.0  # how long the run has gone on, without pauses
-        self.queued_s = 0.0  # how long the others' readings may have waited in full links, which makes them seem late
-        self._offset = 0.0  # samples trained on before our clock began to count
+        self._reported = 0.0  # like `samples`, but without our own estimated samples since our trainer's last report
+        self._own_reported = 0  # this node's sample count when `_reported` was computed
+        self.run_s = 0.0  # elapsed run time, excluding pauses
+        self.queued_s = 0.0  # how long peers' readings may have been delayed by congestion; widens the tolerances
+        self._offset = 0.0  # the swarm's samples from before this clock started counting
         self._correction = 0.0  # accumulated correction towards the median
-        self._own_base = 0
+        self._own_base = 0  # this node's sample count when the clock started counting
         self._every_s = ADVANCE_EVERY_S
         self._swarm_per_s = 0.0
-        self._floor = (0.0, 0.0)  # samples and run time that were read before a restart
-        self._without_own: float | None = None  # the checkpoint's sample total, minus our own count
+        self._floor = (0.0, 0.0)  # lower bounds for (samples, run time): the reading from before a restart
+        self._without_own: float | None = None  # the sample total in the checkpoint, minus this node's samples
         self.has_begun = False
         self._begun_at = 0.0
-        self._initial_report_count = 0  # how many reports the clock began with
-        self.is_provisional = False  # too few reports yet, see MAJORITY
+        self._initial_report_count = 0  # number of peer readings from which the clock was initialised
+        self.is_provisional = False  # whether the clock is based on too few readings to be trusted; see MAJORITY
         self._is_stepping = False
         self._paused_at: float | None = None
         self._resumed_at = -math.inf
-        self._missed_s = 0.0  # time in which others may have trained without us; limits a jump of the run time
+        # How long peers may have trained while our clock was stopped. The run time may jump forward by up to this much.
+        self._missed_s = 0.0
         self._updated_at = 0.0
 
     def samples_with(self, own_samples: int) -> float:
-        """Returns `samples` for a caller that knows our own count, so that it need not be estimated."""
+        """Returns the swarm's sample total, using the exact count `own_samples` for this node instead of an estimate."""
         return self._reported + own_samples - self._own_reported if self.has_begun else self.samples
 
     def has_reached(self, samples: int) -> bool:
-        """Returns whether the total has reached `samples`.
+        """Returns whether the swarm's sample total has reached `samples`.
 
-        Ours count only once reported, in case the trainer stalls.
+        This node's samples are included only once its trainer has reported them. An extrapolated count could end the
+        run too early if the trainer has stalled.
         """
         return (self._reported if self.has_begun else self.samples) >= samples
 
     def samples_per_s(self, now: float) -> float:
-        """Returns the swarm's throughput. In a small swarm, a member of unknown speed is assumed to match ours."""
+        """Returns the swarm's throughput. In a small swarm, this node's speed is assumed for unmeasured members."""
         members = self._membership.members
         own_rate = self.speed.per_s(now)
         if self._membership.cut_off_from:
@@ -98,7 +111,7 @@ class SwarmClock:
         )
 
     def samples_by(self, now: float) -> float:
-        """Returns an estimate of `samples` at `now`, without a recount."""
+        """Returns `samples` extrapolated to `now`, without updating the clock."""
         return self.samples + (now - self._updated_at) * self._swarm_per_s
 
     @property
@@ -107,9 +120,10 @@ class SwarmClock:
         return PLAUSIBLE_SPEED_FACTOR * self._contributions.median_per_s
 
     def status_fields(self, now: float) -> dict[str, Any]:
-        """Returns the clock's fields of our status. `swarm_samples` is 0 while the clock has no reading.
+        """Returns the clock's fields for our status. `swarm_samples` is 0 if there is no reading to publish.
 
-        It is at least 1 after FIRST_READING_S: the first step may take a minute, and newcomers need somebody's clock.
+        After FIRST_READING_S, a total of 0 is published as 1, to mark the reading as valid. The first step may take a
+        minute, and joining nodes need a valid reading before then.
         """
         if not self.has_begun:
             return {"swarm_samples": min(int(self.samples), COUNT_MAX), "run_s": self.run_s}
@@ -121,7 +135,7 @@ class SwarmClock:
         return swarm | {"samples": self.speed.samples, "samples_per_s": min(rate, 1e11)}
 
     def median_peer_reading(self) -> tuple[float, float] | None:
-        """Returns the lower medians of the trained members' samples and run times; None without such members."""
+        """Returns the lower medians of the peers' sample totals and run times, or None if no peer has a reading."""
         trained = self._members_with_reading()
         if not trained:
             return None
@@ -131,14 +145,17 @@ class SwarmClock:
     # -- Inputs ----------------------------------------------------------------------------------------
 
     def begin(self, own_samples: int, now: float) -> None:
-        """Sets the clock to the lower median of the trained members' clocks, or to its own last reading without any.
+        """Starts the clock at the lower median of the peers' readings, or at its last value if no peer has a reading.
 
-        Each member's contribution is counted from the same reports on, so nothing counts twice. Calling `begin` again
-        never sets the clock back.
+        That starting value already includes the samples that each peer has reported so far. To avoid counting these
+        samples twice, only later increases of each peer's count are added. Calling `begin` again never sets the clock
+        back.
         """
         if self.has_begun:
             self._floor = self.samples, self.run_s
-        elif self._without_own is not None:  # the checkpoint knows our own count, which the clock had only guessed
+        # The saved total included an estimate of this node's samples. Replace the estimate with the exact count from
+        # the checkpoint.
+        elif self._without_own is not None:
             saved = self._floor[0]
             exact = self._without_own + own_samples
             self._floor = exact, self._floor[1]
@@ -146,17 +163,19 @@ class SwarmClock:
         self.speed.restart(own_samples, now)
         self._sync_with_swarm(now)
         self.has_begun = self._is_stepping = True
-        # A reading from our own checkpoint can be trusted, and members that are behind it need it at once.
+        # A reading from our own checkpoint is trusted, so it is not provisional. It must be published immediately, so
+        # that peers with older checkpoints learn that they are behind.
         is_from_checkpoint = 0 < self._floor[0] == self.samples
         self.is_provisional = 0 < self._initial_report_count < MAJORITY and not is_from_checkpoint
         self._updated_at = self._begun_at = now
 
     def _sync_with_swarm(self, now: float) -> None:
+        """Initialises the sample total, the run time and the speed estimates from the peers' statuses."""
         trained = self._members_with_reading()
         self._initial_report_count = len(trained)
         rates = self._rates(self._membership.random_members(MEMBER_SAMPLE_SIZE), now, include_own=self.has_begun)
         known_rates = [rate for rate in rates if rate > 0]
-        # A single report is not used, since it may be false.
+        # A speed that only one peer reports is not used, since it may be false.
         self.speed.initial_per_s = lower_median(known_rates) if len(known_rates) > 1 else 0.0
         self._contributions.median_per_s = lower_median(rates) if len(rates) > 1 else 0.0
         if trained:
@@ -164,7 +183,7 @@ class SwarmClock:
             swarm_per_s = sum(map(self._contributions.plausible_rate, trained))
             self.samples = max(self._floor[0], lower_median(self._current_readings(trained, swarm_per_s, now)))
             self._contributions.begin_anew(now)
-        else:  # what we last heard, from members that are gone by now
+        else:  # no live peer has a reading, so keep the last values that we received
             self.samples = max(self._floor[0], self.samples)
             self.run_s = max(self._floor[1], self.run_s)
             self._contributions.run_s = self.run_s
@@ -175,7 +194,7 @@ class SwarmClock:
         self._own_base = self._own_reported = self.speed.samples
 
     def _correct_start(self, now: float) -> None:
-        """Sets a newcomer's clock anew where it began with the reports of one or two members and others differ."""
+        """Initialises a provisional clock again if additional peers have reported and their readings disagree."""
         reports = self._members_with_reading()
         if len(reports) > self._initial_report_count:
             time_error_s = abs(self.run_s - self._estimate_run_s(reports, now))
@@ -212,7 +231,7 @@ class SwarmClock:
         self._resumed_at = now
 
     def on_stall(self, seconds: float) -> None:
-        """Discounts a suspension of this process that has just ended. Call it before passing the new time anywhere."""
+        """Excludes `seconds` of process suspension from the clock. Call this first when the process wakes up."""
         self._updated_at += seconds
         self.speed.on_stall(seconds)
         self._contributions.on_stall(seconds)
@@ -221,11 +240,11 @@ class SwarmClock:
             self.on_missed(seconds)
 
     def on_missed(self, seconds: float) -> None:
-        """Records that others may have trained for `seconds` while our run time was stopped."""
+        """Records that peers may have trained for `seconds` while our clock was stopped."""
         self._missed_s += seconds
 
     def advance(self, now: float, at_once: bool = False) -> bool:
-        """Recounts if it is time to, or `at_once`. Returns whether it did."""
+        """Updates the clock if an update is due or `at_once` is set. Returns whether the clock was updated."""
         elapsed_s = now - self._updated_at
         if elapsed_s < self._every_s and not at_once:
             return False
@@ -249,11 +268,12 @@ class SwarmClock:
     # -- Samples ---------------------------------------------------------------------------------------
 
     def _advance_samples(self, trained: list[Member], elapsed_s: float, now: float) -> None:
+        """Recomputes the sample total from all members' counts, and corrects it towards the peers' median."""
         own_samples = self.speed.samples - self._own_base
         unreported_samples = self.speed.since_report(now) if self._is_stepping else 0
         swarm_per_s = self.speed.per_s(now) if self._is_stepping else 0.0
         self._contributions.count(elapsed_s, now)
-        total = own_samples + self._contributions.samples  # including members that we only met before a restart
+        total = own_samples + self._contributions.samples  # includes members known only from our checkpoint
         swarm_per_s += self._contributions.per_s
         local_value = max(self.samples, self._offset + self._correction + total + unreported_samples)
         median = lower_median((local_value, *self._current_readings(trained, swarm_per_s, now)))
@@ -261,20 +281,24 @@ class SwarmClock:
         new_samples = swarm_per_s * elapsed_s
         dead_band = (DEAD_BAND_S + self.queued_s) * swarm_per_s + self._samples_in_flight(trained)
         correction = _correction_to(local_value, median, dead_band, new_samples)
-        self._correction += correction or -math.copysign(
-            min(abs(self._correction), CORRECTION_DECAY * new_samples), self._correction
-        )
+        if correction:
+            self._correction += correction
+        else:
+            decay = min(abs(self._correction), CORRECTION_DECAY * new_samples)
+            self._correction -= math.copysign(decay, self._correction)
         reported = self._offset + self._correction + total
         self._own_reported = self.speed.samples
         self._reported = max(self._reported, reported)
         self.samples = max(self.samples, reported + unreported_samples)
 
     def _current_readings(self, trained: list[Member], swarm_per_s: float, now: float) -> list[float]:
-        """Returns what the clocks of these members read now."""
+        """Returns the sample totals that these members have reported, extrapolated to `now`."""
         return [_reading(m) + self._contributions.age_s(m, now) * swarm_per_s for m in trained]
 
     def _samples_in_flight(self, trained: list[Member]) -> float:
-        """Returns the samples in one step of every member. Correct clocks may differ by that, since reports lag.
+        """Returns the number of samples that the swarm processes if every member takes one step.
+
+        Two correct clocks may differ by this amount, because a step is reported only when it has finished.
 
         The lower median of the batch sizes is used, so that a single member cannot inflate this tolerance.
         """
@@ -282,13 +306,16 @@ class SwarmClock:
         return (self._membership.members.living + 1) * lower_median(batch_sizes)
 
     def _rates(self, sampled_members: list[Member], now: float, include_own: bool) -> list[float]:
-        """Returns the reported speeds of the members that train, and ours if `include_own` is set.
+        """Returns the reported speeds of the training members, plus this node's speed if `include_own` is set.
 
-        While ours is unknown, as in a long first step, at least two reports are required, since one may be false.
+        If this node trains but has not measured its speed yet, as during a long first step, a single peer's speed is
+        not returned, because it could be false.
         """
         rates = [m.status.samples_per_s for m in sampled_members if is_stepping(m)]
         if not include_own or not self._is_stepping:
-            return rates  # a newcomer cannot compare them with its own speed, so those that are still 0 count too
+            # We have no speed of our own to check the reports against, so keep the zeros, which make the median
+            # conservative.
+            return rates
         if self.speed.is_measured:
             rates.append(self.speed.per_s(now))
         known_rates = [rate for rate in rates if rate > 0]
@@ -298,7 +325,7 @@ class SwarmClock:
         return [m for m in self._membership.random_members(MEMBER_SAMPLE_SIZE) if has_reading(m)]
 
     def _follow_others(self) -> None:
-        """Before `begin`: follows the clocks of trained members or, without any, of those that have left."""
+        """Copies the peers' median reading until `begin` is called. Uses departed members if no live peer has one."""
         joined_members = [
             member
             for member in self._membership.random_members(MEMBER_SAMPLE_SIZE)
@@ -312,9 +339,10 @@ class SwarmClock:
 
     @staticmethod
     def _estimate_run_s(members: list[Member], now: float) -> float:
-        """Returns the lower median of the directly reported run times.
+        """Returns the lower median of the run times that members have sent us directly.
 
-        If there are too few, returns the upper quartile of all run times, because relayed reports lag behind.
+        With fewer than MAJORITY direct reports, forwarded reports are used too. These are out of date and therefore too
+        low, so the upper quartile is returned instead of the median.
         """
         first_hand = [member for member in members if member.is_first_hand]
         if len(first_hand) >= MAJORITY:
@@ -323,7 +351,7 @@ class SwarmClock:
         return run_times[3 * (len(run_times) - 1) // 4]
 
     def _advance_run(self, trained: list[Member], elapsed_s: float, now: float) -> None:
-        """Advances the run time, pulling it towards the median of direct reports. Relayed reports are too old."""
+        """Advances the run time, and corrects it towards the peers' median. Forwarded reports are too stale to use."""
         if self._paused_at is not None:
             return
         local_value = self.run_s + elapsed_s
@@ -372,7 +400,8 @@ def _run_s_now(member: Member, now: float) -> float:
 def _correction_to(local_value: float, median: float, band: float, progress: float) -> float:
     """Returns the correction that moves `local_value` to within `band` of `median`.
 
-    It is clipped to [-progress / 2, progress], so that the clock runs at between half and double speed.
+    `progress` is the clock's normal increase in this update. The correction is clipped to [-progress / 2, progress], so
+    that the clock runs at between half and double speed.
     """
     if median > local_value + band:
         return min(median - band - local_value, progress)

@@ -1,9 +1,12 @@
 """Stores the swarm owner's commands in last-writer-wins registers, and spreads them to every node.
 
-A command writes one register, and there is one for each banned member and for each rollback. Of two that write the same
-one, the higher sequence number wins, in whatever order they arrive. A new command is passed on at once over every link.
-A node that joins later, or was cut off, is sent all registers when a link opens, and again when its status shows that
-it lacks one. Signatures are checked where messages are parsed (engine.py), so every command here is the owner's.
+Each command writes one register. There are registers for the run state, the learning rate and the run length, and a
+separate register for each ban and each rollback. If two commands write the same register, the higher sequence number
+wins, regardless of the order of arrival.
+
+A node immediately forwards a new command to all connected peers. It also sends its stored commands to each peer that
+connects, and again if the peer's gossiped status shows that the peer has missed a command. engine.py verifies
+signatures when it parses messages, so every command that reaches this module is authentic.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ from gossip.protocol.interface.messages import KEY_BYTES, Command
 from gossip.protocol.members.membership import Membership
 
 BAN = "ban"
-ROLLBACK = "rollback"  # its value: the point to go back to, in whole seconds of Unix time
+ROLLBACK = "rollback"  # the value of this command is the time to roll back to, in whole seconds of Unix time
 REGISTER_OF = {
     "pause": "run", "resume": "run", "stop": "run", "set lr": "lr", "set samples": "samples", BAN: BAN,
     ROLLBACK: ROLLBACK,
@@ -27,12 +30,14 @@ REGISTER_OF = {
 UNIX_S_MAX = 10**11
 SAMPLES_MAX = 10**15
 LEARNING_RATE_MAX = 100.0
-# Time until a peer is sent commands again: its status may be as old as a probe and its answer. It doubles, up to the
-# maximum, while the peer takes none of them: versions before 0.3.0 know no bans, and log each one.
+# Minimum time before commands are resent to a peer, which allows the peer's updated status to reach us. While the peer
+# accepts none of the commands, the time doubles, up to the maximum. Versions before 0.3.0 never accept a ban, and write
+# a log entry each time they receive it.
 RESEND_S = 2.0
 RESEND_MAX_S = 600.0
-# Burst size and rate of signature checks per peer. A check costs about 60 us. A new link brings a few commands at once;
-# more than that is an attack, and a genuine command still arrives over the other links.
+# Burst size and rate of signature checks per peer. A check costs about 60 us. An honest peer sends only a few commands
+# when it connects, so a higher rate indicates an attack. If the limit drops a genuine command, the command still
+# arrives from other peers.
 CHECKS_AT_ONCE = 16
 CHECKS_PER_S = 2.0
 _KEY = re.compile(f"[0-9a-f]{{{2 * KEY_BYTES}}}")
@@ -53,7 +58,7 @@ def checked_value(name: str, value: str) -> float:
             return 0
         case "set lr":
             rate = _parse_number(value, float)
-            if not 0 < rate <= LEARNING_RATE_MAX:  # NaN, for text that is no number, compares as false
+            if not 0 < rate <= LEARNING_RATE_MAX:  # also rejects NaN, which stands for unparsable text
                 raise ValueError(f"lr={value}: expected a number above 0, at most {LEARNING_RATE_MAX:g}")
             return rate
         case "set samples":
@@ -126,12 +131,12 @@ class Commands:
 
     @property
     def learning_rate(self) -> float | None:
-        """The new peak of the learning rate schedule; None for the spec's."""
+        """The peak learning rate that the owner has set, or None if the experiment's value applies."""
         return self._value_in("lr")
 
     @property
     def samples(self) -> int | None:
-        """The new number of samples of the whole run; None for the spec's."""
+        """The run length in samples that the owner has set, or None if the experiment's value applies."""
         value = self._value_in("samples")
         return None if value is None else int(value)
 
@@ -152,7 +157,7 @@ class Commands:
         return any(ban.sequence == sequence for ban in self.bans)
 
     def first_ban_after(self, sequence: int) -> float:
-        """Return the lowest sequence number of a ban above this one; infinite if there is none."""
+        """Return the sequence number of the first ban after `sequence`, or infinity if there is no such ban."""
         return min((ban.sequence for ban in self.bans if ban.sequence > sequence), default=math.inf)
 
     # -- Inputs ----------------------------------------------------------------------------------------
@@ -183,7 +188,7 @@ class Commands:
         self._resends.pop(peer, None)
 
     def on_contact(self, peer: bytes, now: float) -> list[Effect]:
-        """Send a neighbour that has just sent us a message the commands that, by its status, it lacks."""
+        """After a message from `peer`, resend any commands that the peer's status shows it has missed."""
         member = self._membership.members.get(peer)
         if member is None or member.status.command >= self.sequence:
             return []
@@ -229,7 +234,7 @@ class Commands:
         return self._membership.ban(bytes.fromhex(command.value), now) if command.name == BAN else []
 
     def _ignore_reason(self, command: Command) -> str:
-        """Return why a command has no effect, or "" if it has one."""
+        """Return why `command` is ignored, or "" if it takes effect."""
         try:
             checked_value(command.name, command.value)
         except ValueError as error:
@@ -254,7 +259,10 @@ class Commands:
 
 
 def _sort_key(command: Command) -> tuple[int, str, str]:
-    """Order commands by sequence number. Ties (an owner at two terminals) are broken the same way on every node."""
+    """Order commands by sequence number.
+
+    Ties occur if the owner issues commands from two terminals. They are broken in the same way on every node.
+    """
     return command.sequence, command.name, command.value
 
 
@@ -263,18 +271,18 @@ class _ResendState:
     """When a linked peer was last sent commands that it lacked."""
 
     at: float
-    gap: tuple[int, int] = (0, 0)  # the latest command that it knew then, and the latest that we knew
-    wait_s: float = RESEND_S  # until it is sent the same again
+    gap: tuple[int, int] = (0, 0)  # the peer's and our highest sequence numbers at that time
+    wait_s: float = RESEND_S  # delay before the same commands are sent again
 
 
 class SignatureCheckLimiter:
-    """Limits the signature checks per linked peer: CHECKS_AT_ONCE, then CHECKS_PER_S."""
+    """A token bucket that limits each peer's signature checks to CHECKS_PER_S, with bursts of CHECKS_AT_ONCE."""
 
     def __init__(self) -> None:
-        self._by_peer: dict[bytes, tuple[float, float]] = {}  # checks left, and when they were counted
+        self._by_peer: dict[bytes, tuple[float, float]] = {}  # peer -> (remaining tokens, time of the last update)
 
     def take(self, peer: bytes, now: float) -> bool:
-        """Count one check for `peer`. False if it has used up its share."""
+        """Take one token from the bucket of `peer`. Return False if the bucket is empty."""
         tokens, since = self._by_peer.get(peer, (CHECKS_AT_ONCE, now))
         tokens = min(CHECKS_AT_ONCE, tokens + (now - since) * CHECKS_PER_S)
         self._by_peer[peer] = (tokens - 1 if tokens >= 1 else tokens), now

@@ -1,7 +1,11 @@
-"""Sums the samples that the other members have trained on, for the swarm's clock (clock.py).
+"""Sums the samples that the other members have trained on, for this node's estimate of the run's progress.
 
-A member that claims an implausible total is credited with the work of a node of median speed instead. Only totals are
-checked, not increments, because delayed reports arrive in bursts.
+That estimate is called the *clock* (clock.py). Each member gossips a *status* with its sample count, speed and run
+time. A status is *first-hand* if the member sent it to us directly, and *relayed* otherwise. Between statuses, a
+member's count is extrapolated.
+
+If a member claims an implausible count, it is credited with the samples of a node of median speed instead. Only totals
+are checked. Increments are not, because delayed statuses make an honest member's count jump.
 """
 
 from __future__ import annotations
@@ -15,19 +19,21 @@ from gossip.protocol.members.member import is_stepping
 from gossip.protocol.members.membership import MEMBERS_KNOWN_MAX, Member, Membership
 
 MEMBER_SAMPLE_SIZE = 32  # in a swarm up to this size, every member is recounted at each update
-# In a larger swarm, each update recounts the members with a new status and this many others, because a silent member is
-# extrapolated only for a limited time.
+# In a larger swarm, each update recounts the members with a new status, plus this many further members in rotation. The
+# rotation is needed to stop the extrapolation for members that have been silent for too long.
 RECOUNTS_PER_UPDATE = 8
-# How long a silent member is assumed to go on training. Among 64 nodes news of a member is 20 s old on average and 80 s
-# at worst, while a death is known within seconds. With 30 s the clock of 64 nodes ran 4-10 % late.
+# How long a silent member is assumed to keep training. With 64 nodes, our latest status of a member is 20 s old on
+# average and 80 s at worst. A long limit is safe, because a crash is detected within seconds. With a limit of 30 s, the
+# sample total of 64 nodes was 4-10 % too low.
 EXTRAPOLATE_MAX_S = 120.0
-CLOCK_TOLERANCE_S = (
-    3.0  # the run time in a relayed status tells its age only if that member's clock is this close to ours
-)
-RELAY_MAX_S = 60.0  # a relayed status counts as at most this much older than its arrival
+# The age of a relayed status is inferred from its run time, but only if the member's run time is known to agree with
+# our run time within this tolerance.
+CLOCK_TOLERANCE_S = 3.0
+RELAY_MAX_S = 60.0  # a relayed status is assumed to have taken at most this long to reach us
 PLAUSIBLE_SPEED_FACTOR = 32.0  # a member may claim up to this many times the samples of a node of median speed
-# Extra allowance, in seconds of a median node's work, for a member whose first report reached us late. It is not
-# multiplied by the factor above, or a burst of false reports could gain a quarter of an hour at once.
+# A member may additionally claim the samples that a median node trains on in this time, since its first status may have
+# reached us late. This allowance is not multiplied by PLAUSIBLE_SPEED_FACTOR. Otherwise a false report could instantly
+# add a quarter of an hour's worth of samples.
 SLACK_S = 30.0
 
 
@@ -35,16 +41,17 @@ SLACK_S = 30.0
 class _Entry:
     """The contribution of one other member to our clock."""
 
-    base: float  # its count when our clock began to include it
-    median_samples_at_start: float  # `Contributions._median_samples` at that moment
-    credited: float = 0.0  # samples since then that it reported and we believe; never falls
-    is_clock_in_sync: bool = True  # its run time, heard first-hand, agrees with ours
-    counted: float = 0.0  # its contribution at the time `at`: credited samples, and those extrapolated since its report
+    base: float  # the member's sample count when we started to count it
+    median_samples_at_start: float  # the value of `Contributions._median_samples` at that time
+    credited: float = 0.0  # accepted samples beyond `base`; never decreases
+    is_clock_in_sync: bool = True  # whether the member's first-hand run time agrees with our run time
+    # The contribution at time `at`: `credited` plus the samples extrapolated since the last status.
+    counted: float = 0.0
     at: float = 0.0
-    per_s: float = 0.0  # growth of the contribution from then on
+    per_s: float = 0.0  # samples per second at which the contribution is extrapolated after `at`
 
     def samples_at(self, now: float) -> float:
-        """Returns its contribution at `now`."""
+        """Returns the member's contribution, extrapolated to `now`."""
         return self.counted + (now - self.at) * self.per_s
 
     def freeze(self, now: float) -> None:
@@ -58,36 +65,42 @@ class Contributions:
     """Counts the other members' samples. Call `set_median_speed` and then `count` at each update."""
 
     def __init__(self, membership: Membership) -> None:
-        self.samples = self.per_s = 0.0  # sums over all others, those that are gone included
+        self.samples = self.per_s = 0.0  # sums over all other members, including dead and departed members
         self.run_s = 0.0  # the run time; SwarmClock sets it before each call
         self.median_per_s = 0.0  # the lower median of all speeds; 0 while it is unknown
         self._membership = membership
         self._entries: dict[bytes, _Entry] = {}
         self._dropped_samples = 0.0  # samples of members that were dropped from the member table
-        self._rotation: deque[bytes] = deque()  # members that are counted anew in turn
-        self._extrapolate_s = EXTRAPOLATE_MAX_S  # longer in a large swarm: until silence makes a member suspect
+        self._rotation: deque[bytes] = deque()  # queue of members to recount in a large swarm
+        # In a large swarm, this grows to the time after which a silent member is suspected of a crash.
+        self._extrapolate_s = EXTRAPOLATE_MAX_S
         self._median_samples = 0.0  # samples that a node of median speed would have trained on
-        self._median_samples_before = 0.0  # its value before the last `set_median_speed`
-        self._unknown_speed_s = 0.0  # time without a known median speed; counted once there is one
+        self._median_samples_before = 0.0  # `_median_samples` before the last call of `set_median_speed`
+        # Time during which the median speed was unknown. It is added to `_median_samples` once the speed is known.
+        self._unknown_speed_s = 0.0
         self._begun_at = 0.0
 
     @property
     def has_unchecked_claims(self) -> bool:
-        """Whether others have reported samples that are not counted yet, because the median speed is unknown."""
+        """Whether peers have reported samples that cannot be checked yet, because the median speed is unknown."""
         return self.median_per_s <= 0 and any(m.status.samples > 0 for m in self._membership.members.values())
 
     # -- Inputs ----------------------------------------------------------------------------------------
 
     def begin(self, now: float) -> None:
-        """Begins to count again, from what has been counted so far."""
+        """Starts or resumes counting, and keeps the contributions counted so far."""
         for entry in self._entries.values():
             entry.freeze(now)
         self._add_up()
         self._begun_at = now
-        self._membership.members.changed = dict.fromkeys(self._membership.members)  # count them all
+        # Recount every member at the next update.
+        self._membership.members.changed = dict.fromkeys(self._membership.members)
 
     def begin_anew(self, now: float) -> None:
-        """Restarts the count from each member's current total, which the clock's initial reading already includes."""
+        """Resets all contributions to zero, and counts only samples beyond each member's current total.
+
+        The current totals are already included in the value from which the clock starts.
+        """
         self._entries.clear()
         self._dropped_samples = 0.0
         for member in self._membership.members.values():
@@ -111,13 +124,17 @@ class Contributions:
             self._unknown_speed_s += elapsed_s
 
     def on_stall(self, seconds: float) -> None:
-        """Handles a suspension of this process: reports about that time are accepted, but nothing is extrapolated."""
+        """Handles a suspension of this process that lasted `seconds`.
+
+        Members may later report samples for that period, but we do not extrapolate any, since they may have been
+        suspended too.
+        """
         self._median_samples += seconds * self.median_per_s
         for entry in self._entries.values():
             entry.at += seconds
 
     def count(self, elapsed_s: float, now: float) -> None:
-        """Updates the sums over all members. Those that are not counted anew go on at their last speed."""
+        """Updates the sums over all members. Members that are not recounted are extrapolated at their last speed."""
         members = self._membership.members
         entries = self._entries
         changed = members.changed
@@ -151,7 +168,11 @@ class Contributions:
         return rate if rate <= PLAUSIBLE_SPEED_FACTOR * self.median_per_s else self.median_per_s
 
     def age_s(self, member: Member, now: float) -> float:
-        """Returns the age of a status: the time since it arrived or, for a relayed one, the lag of its run time."""
+        """Returns the age of a member's status.
+
+        For a first-hand status, this is the time since it arrived. For a relayed status, it is how far the run time in
+        the status is behind our run time.
+        """
         heard_s = max(0.0, now - member.heard_at)
         entry = self._entries.get(member.key)
         if member.is_first_hand or (entry is not None and not entry.is_clock_in_sync):
@@ -160,7 +181,7 @@ class Contributions:
         return min(self._extrapolate_s, max(heard_s, lag_s))
 
     def _is_stepping(self, member: Member) -> bool:
-        """Returns whether the member is assumed to be training. None is while we are cut off."""
+        """Returns whether the member is assumed to be training. Always False while we have no link to the swarm."""
         return is_stepping(member) and not self._membership.cut_off_from
 
     def _is_plausible(self, member: Member) -> bool:
@@ -187,7 +208,7 @@ class Contributions:
             self._membership.members.changed[key] = None
             return  # its total is checked and counted later, once the median speed is known
         if entry is None:
-            # Samples from before our clock began are already included in its initial reading.
+            # Samples from before our clock started are already included in the clock's starting value.
             base = float(member.status.samples) if self._trained_before_start(member, now) else 0.0
             entry = self._entries[key] = _Entry(base, self._median_samples_before, at=now)
         if member.is_first_hand:
@@ -219,13 +240,17 @@ class Contributions:
         self.per_s = sum(entry.per_s for entry in self._entries.values())
 
     def _drop_forgotten(self) -> None:
-        """Drops the entries of forgotten members, but keeps their samples. One that returns is counted from then on."""
+        """Drops the entries of members that are no longer in the member table, but keeps their samples in the sum.
+
+        If such a member returns, it gets a new entry.
+        """
         for key in [key for key in self._entries if key not in self._membership.members]:
             self._dropped_samples += self._entries.pop(key).counted
 
     # -- Checkpoints -----------------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any]:
+        """Returns the state for a checkpoint. The stored key "ordinary" holds the samples of a median node."""
         entries = {
             key.hex(): [e.base, e.median_samples_at_start, e.credited, e.is_clock_in_sync, e.counted]
             for key, e in self._entries.items()
@@ -240,6 +265,6 @@ class Contributions:
 
 
 def lower_median(values: Iterable[float]) -> float:
-    """Returns the lower median, or 0 without values. Of two values, an inflated one thus has no effect."""
+    """Returns the lower median, or 0 if there are no values. If one of two values is inflated, it has no effect."""
     ordered = sorted(values)
     return ordered[(len(ordered) - 1) // 2] if ordered else 0.0

@@ -1,8 +1,8 @@
 """Postpones evaluations on held-out samples, so that they take at most a tenth of a node's time.
 
-The run's progress says when one is due (progress.py). On a slow machine, or in a short run, following that alone would
-leave little time for steps. The first evaluation is always made: nothing else tells how long one takes. Simulated
-evaluations report no duration, so they are never postponed.
+progress.py schedules evaluations at fixed fractions of the run. On a slow machine, or in a short run, running all of
+them would leave little time for training. The first evaluation is never postponed, because it is needed to measure how
+long an evaluation takes. Simulated evaluations report a duration of 0, so they are never postponed either.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ SHARE_MAX = 0.1  # largest fraction of the time since this node's first steps to
 
 
 class EvaluationBudget:
-    """Limits the time spent on evaluations. Those that become due while one is postponed are merged with it."""
+    """Limits the time spent on evaluations. Several postponed evaluations are merged into a single evaluation."""
 
     def __init__(self) -> None:
         self._started_at: float | None = None

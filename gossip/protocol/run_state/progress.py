@@ -1,8 +1,11 @@
-"""The progress of a run, from 0 to 1: it sets the learning rate, the times of evaluations, and the end.
+"""The progress of a run, from 0 to 1, which determines the learning rate, when to evaluate, and when to stop.
 
-A run is limited by samples, by time, or by both; its progress is the larger of the two shares. So a run of ninety
-seconds, too, has the whole cosine schedule of its learning rate, and forty evaluations if it can afford them.
-Where the run ends early, its progress speeds up during the cooldown (ending/early_stopping.py).
+Progress is computed from the swarm's *clock* (clock.py). A *reading* of the clock is the pair (samples trained on by
+all members, elapsed run time). A run has a sample limit, a time limit, or both, and its progress is the larger of the
+two used fractions. Even a run limited to ninety seconds thus goes through the whole cosine learning rate schedule, and
+has forty evaluations if time allows.
+
+If the run stops early, progress speeds up during a final *cooldown* of the learning rate (ending/early_stopping.py).
 """
 
 from __future__ import annotations
@@ -18,11 +21,11 @@ from gossip.protocol.members.member import is_stepping
 from gossip.protocol.members.membership import Membership
 from gossip.protocol.run_state.clock import SwarmClock
 
-EVALUATIONS = 40  # evaluations per run on held-out samples: the points of the accuracy plot
+EVALUATIONS = 40  # number of evaluations on held-out samples per run; each gives one point of the accuracy plot
 
 
 class RunProgress:
-    """Reads the swarm's clock for the rest of the node, and reports it in our status. Never goes back."""
+    """Converts the swarm's clock to progress, and publishes the clock in the status that this node gossips."""
 
     def __init__(
         self,
@@ -53,16 +56,19 @@ class RunProgress:
 
     @property
     def run_s(self) -> float:
-        """How long the run has gone on, without pauses."""
+        """The elapsed run time in seconds, excluding pauses."""
         return self.clock.run_s
 
     @property
     def fraction(self) -> float:
-        """0 at the start, 1 at the end. An estimate: where our trainer has stalled, its last steps are made at 1."""
+        """The estimated progress, from 0 at the start to 1 at the end.
+
+        The estimate extrapolates our own samples, so it can reach 1 before the last steps if our trainer stalls.
+        """
         return self.share(self.reading)
 
     def fraction_with(self, own_samples: int) -> float:
-        """Returns `fraction` by our trainer's present count. It is exact for a member that is alone."""
+        """Returns the progress, given this node's exact sample count. The result is exact if there are no peers."""
         return self.share((self.clock.samples_with(own_samples), self.clock.run_s))
 
     @property
@@ -81,16 +87,16 @@ class RunProgress:
 
     @property
     def reading(self) -> tuple[float, float]:
-        """The clock as we read it: the swarm's samples, and seconds of run time."""
+        """The current reading of the clock: (samples of all members, run time in seconds)."""
         return self.clock.samples, self.clock.run_s
 
     def share(self, reading: tuple[float, float]) -> float:
-        """Returns the progress that belongs to a reading of the clock, by the run's present length."""
+        """Returns the progress that corresponds to a clock reading, under the run's current limits."""
         return self.early.progress_at(self._share_of_limit(reading))
 
     @property
     def is_cooling_down(self) -> bool:
-        """Whether the common model has stopped improving, so that the run will end early."""
+        """Whether the swarm's model has stopped improving, so that the run will end early."""
         return self.early.is_cooling_down
 
     @property
@@ -104,7 +110,7 @@ class RunProgress:
 
     @property
     def may_be_over(self) -> bool:
-        """Whether the run is over according to a newcomer's provisional clock, which may still be wrong."""
+        """Whether the run seems to be over, but this node has just joined and its clock is not confirmed yet."""
         return self.clock.is_provisional and not self._end_reason and self.fraction >= 1.0
 
     @property
@@ -115,9 +121,9 @@ class RunProgress:
     # -- Inputs ----------------------------------------------------------------------------------------
 
     def begin(self, own_samples: int, now: float) -> None:
-        """Adopts the swarm's position in the run. Called when this node has the model and begins to train."""
+        """Initialises the progress from the peers' clocks. Call this when the node has a model and starts training."""
         self.clock.begin(own_samples, now)
-        self._end_reason = ""  # judged anew: until now we only knew what others said
+        self._end_reason = ""  # any earlier reason was based only on peers' reports, so check again
         self._evaluations = max(self._evaluations, self._evaluations_due())
         self._check_end(now)
 
@@ -125,8 +131,8 @@ class RunProgress:
         """Records our trainer's total sample count, and the number of samples per step."""
         self.clock.on_steps(own_samples, now, step_samples)
         estimated_fraction = self.share((self.clock.samples_by(now), self.clock.run_s))
-        # At once after a long step, and where an evaluation or the end is due, so that a run of one second, too,
-        # ends at the right time.
+        # Update the clock immediately after a long step, or if an evaluation or the end of the run is due. Waiting for
+        # the regular update would make a very short run, such as one second, end noticeably late.
         is_due = int(estimated_fraction * EVALUATIONS) > self._evaluations or (
             estimated_fraction >= 1.0 and not self._end_reason
         )
@@ -143,7 +149,7 @@ class RunProgress:
             self._check_end(now)
 
     def follow_others(self, now: float) -> None:
-        """Ends the run even without a majority, because the others have ended it and we cannot continue alone."""
+        """Ends the run without a majority vote, because our peers have ended it and we cannot continue alone."""
         self._follows_others = True
         self._check_end(now)
 
@@ -167,7 +173,7 @@ class RunProgress:
         self._membership.set_status(wants_end=self.wants_end, **self.clock.status_fields(now))
 
     def evaluation_is_due(self) -> bool:
-        """Returns True EVALUATIONS times per run, evenly spaced: time for an evaluation."""
+        """Returns whether an evaluation is due. This is True EVALUATIONS times per run, at even intervals."""
         due = self._evaluations_due()
         if due <= self._evaluations:
             return False
@@ -198,7 +204,7 @@ class RunProgress:
         return int(self.fraction * EVALUATIONS)
 
     def _have_others_ended(self) -> bool:
-        """Returns whether no member trains, and at least two, present or gone, have ended their run."""
+        """Returns whether no peer is training, and at least two current or former peers have ended the run."""
         members = self._membership.members.values()
         ended = sum(member.status.phase in (Phase.SETTLING, Phase.DONE) for member in members)
         return ended > 1 and not any(map(is_stepping, members))
@@ -206,7 +212,8 @@ class RunProgress:
     def _check_end(self, now: float) -> None:
         if self.clock.has_begun and not self._has_stopped:
             self.early.count(self._share_of_limit(self.reading), self.run_s, now)
-        # Before `begin` the end is judged anew each time: what a newcomer hears until it has a model is not final.
+        # Once training has started, an end reason is final. Before that, it is recomputed at every call, because a
+        # joining node's information may still change.
         if self._follows_others:
             self._end_reason = self._end_reason or ENDED_BY_MAJORITY
         elif self.clock.is_provisional and not self._have_others_ended():

@@ -1,11 +1,13 @@
 """Computes the accuracy of a swarm whose members have their own held-out samples, by summing their results.
 
-Each member reports, per class, its number of held-out samples and how many of them its model classifies correctly. So
-members learn how good the model is on each other's data without seeing it. A status holds only a few classes, so
-members with more classes report them in rotation.
+Each member reports, per class, its number of held-out samples and how many of them its model classifies correctly.
+Members thus learn how good the model is on each other's data without seeing the data. The results are sent in the
+member's *status*, the record that it gossips to the swarm. A status has room for only a few classes, so a member with
+more classes reports them in rotation.
 
-While members train, each tests its own copy of the model, which favours its own classes. Only counts from after the
-final averaging are about the common model. The two kinds are never added up in a result.
+During training, each member evaluates its local model, which is biased towards its own classes. After training, a
+*final averaging* gives all members the same *common model*, which they evaluate once more. The final result never mixes
+counts for local models with counts for the common model.
 """
 
 from __future__ import annotations
@@ -20,11 +22,14 @@ from gossip.protocol.members.membership import Membership
 Counts = dict[int, tuple[int, int]]
 """Maps each class to (correct predictions, held-out samples)."""
 
-STATUSES_AT_ONCE = QUEUE_MESSAGES // 2  # statuses sent in one burst, which must fit into a link's queue
+STATUSES_AT_ONCE = QUEUE_MESSAGES // 2  # maximum number of statuses per burst; they must fit in the send queue
 
 
 class Scores:
-    """The per-class results of all past and present members except banned ones. Empty without own held-out data."""
+    """The per-class results of all current and former members that are not banned.
+
+    There are no results if all members share one held-out set.
+    """
 
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
@@ -65,7 +70,10 @@ class Scores:
         return not self._unsent_rows
 
     def by_class(self) -> Counts:
-        """Return the summed latest counts of members that are alive or stayed to the end, each for its local model."""
+        """Return the latest counts, summed over the members that are alive or have finished the run.
+
+        Each member's counts refer to its own local model.
+        """
         member_rows = (scores.rows for member, scores in self.others() if member.is_alive or scores.final_rows)
         return _sum_by_class([self._own_scores, *(rows.values() for rows in member_rows)])
 
@@ -79,14 +87,12 @@ class Scores:
         """Return the counts for the common model, or {} until this node has evaluated it too.
 
         Args:
-            unsent: Counts to use in place of this node's published ones.
+            unsent: Counts to use for this node instead of the counts that it has published.
         """
         own_rows = [(label, *counts) for label, counts in unsent.items()] if unsent else self._own_scores
-        return (
-            _sum_by_class([own_rows, *(scores.final_rows.values() for _, scores in self.others())])
-            if self._is_final
-            else {}
-        )
+        if not self._is_final:
+            return {}
+        return _sum_by_class([own_rows, *(scores.final_rows.values() for _, scores in self.others())])
 
     def missing(self) -> Counts:
         """Return the latest counts that `final` lacks, from members that left, crashed or reported too late."""
@@ -97,20 +103,23 @@ class Scores:
         return _sum_by_class([*rows, *self._restored_only().values()])
 
     def own_counts(self) -> Counts:
-        """Return this member's latest counts. They are included in `final` unless that is empty."""
+        """Return this member's latest counts. After the final evaluation, `final` includes them too."""
         return _sum_by_class([self._own_scores])
 
     def own_classes(self) -> dict[int, None]:
         return dict.fromkeys(label for label, _, _ in self._own_scores)
 
     def others_classes(self) -> list[int]:
-        """Return the classes of which other members have held out samples, now or earlier."""
+        """Return the classes for which any current or former peer has reported held-out samples."""
         return list(
             _sum_by_class([*(scores.rows.values() for _, scores in self.others()), *self._restored_only().values()])
         )
 
     def state_dict(self) -> dict[str, list[Score]]:
-        """Return the others' results for a checkpoint, since after a restart nobody may remember departed members."""
+        """Return the peers' results for a checkpoint.
+
+        They are saved because the results of departed members would be lost if all remaining nodes restarted.
+        """
         rows_by_key = self._restored_only() | {
             member.key: list(scores.rows.values()) for member, scores in self.others()
         }

@@ -1,7 +1,8 @@
-"""Serves audits: sends evidence of this node's training to an auditor, one requested part at a time.
+"""Serves *audits*, in which a peer (the auditor) requests evidence that this node really trains.
 
-Producing the evidence costs the trainer a step, and takes three bytes per parameter. So only one audit is served at a
-time, with a pause between audits, to keep them from slowing a node down. This module does not decode the evidence.
+The evidence is sent in parts, one part per request, and this module treats it as opaque bytes. Producing it costs the
+trainer the time of one step, and its size is three bytes per parameter. To keep audits from slowing the node down, only
+one audit is served at a time, with a pause between audits.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from gossip.protocol.interface.events import AuditEvidenceReady, Effect, Emit, P
 from gossip.protocol.interface.messages import PIECE_BYTES, Header, PayloadKind, Refusal, WorkRequest
 
 EVERY_S = 5.0  # minimum time between two audits
-EVERY_STEPS = 50  # minimum steps between two audits: they then cost 2 % of the training at most
+EVERY_STEPS = 50  # minimum number of steps between two audits, which limits their cost to 2 % of the training time
 SAME_PEER_S = 20.0  # minimum time between two audits by the same peer
 SILENT_S = 5.0  # an auditor that sends no request for this long may be replaced by another
 
@@ -23,11 +24,11 @@ class _Audit:
     peer: bytes
     number: int
     asked_at: float
-    body: bytes | None = None  # None until the trainer is done
+    body: bytes | None = None  # the evidence; None until the trainer has produced it
 
 
 class AuditResponder:
-    """Tracks the audit in progress, and rate-limits new ones."""
+    """Tracks the audit in progress, and rate-limits new audits."""
 
     def __init__(self, incarnation: int) -> None:
         self._incarnation = incarnation
@@ -42,7 +43,7 @@ class AuditResponder:
             peer: The auditor.
             request: The audit's number and the requested offset.
             step_s: The duration of a training step.
-            is_busy: Whether exchanges need all of our bandwidth.
+            is_busy: Whether model averaging currently needs all of our bandwidth.
             now: The current time in seconds.
         """
         audit = self._audit

@@ -1,11 +1,11 @@
-"""Measures the speed of this node's trainer, and estimates what it has done since its last report."""
+"""Measures the throughput of this node's trainer, and estimates the samples processed since its last report."""
 
 from __future__ import annotations
 
 from collections import deque
 
-WINDOW_S = 5.0  # time window of the measurement: a single report of a slow node says little about its speed
-LONG_STEP_S = 0.1  # steps that take at least this long update the swarm's clock immediately
+WINDOW_S = 5.0  # the speed is averaged over this time, because a single report is too noisy on a slow node
+LONG_STEP_S = 0.1  # after a step that takes at least this long, the run's progress is updated immediately
 
 
 class Speed:
@@ -16,9 +16,11 @@ class Speed:
         self.samples = 0
         self._last_report_at = 0.0
         self._report_interval_s = 0.0  # time between the last two reports
-        self._step_samples = 0.0  # samples in one step, where known
-        self._was_single_step = False  # the last report was of one step
-        self.is_measured = False  # stays true after a pause: `initial_per_s` is then the speed measured before it
+        self._step_samples = 0.0  # samples per step; 0 if unknown
+        self._was_single_step = False  # whether the last report covered a single step
+        # Whether the trainer has ever reported. This stays true after a pause, when `initial_per_s` holds the speed
+        # from before the pause.
+        self.is_measured = False
         self._reports: deque[tuple[float, int]] = deque()  # (time, samples) of reports within WINDOW_S
 
     def restart(self, samples: int, now: float) -> None:
@@ -41,7 +43,7 @@ class Speed:
             self._reports.append((now, samples))
 
     def on_stall(self, seconds: float) -> None:
-        """Excludes from the measurement a time in which this process was suspended."""
+        """Excludes `seconds` of process suspension from the measurement."""
         self._last_report_at += seconds
         self._reports = deque((at + seconds, samples) for at, samples in self._reports)
 
@@ -62,8 +64,9 @@ class Speed:
         return (self.samples - start_samples) / (now - start_time if is_silent else elapsed_s)
 
     def since_report(self, now: float) -> float:
-        """Returns an estimate of the samples since the last report, without those of the step that is under way.
+        """Returns an estimate of the samples in the steps that have finished since the last report.
 
-        At most one reporting interval's worth: a trainer that reports each step has none to add.
+        The estimate covers at most one reporting interval, and excludes the step in progress. It is therefore 0 for a
+        trainer that reports every step.
         """
         return max(0.0, min(now - self._last_report_at, self._report_interval_s) * self.per_s(now) - self._step_samples)

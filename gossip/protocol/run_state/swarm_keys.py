@@ -1,9 +1,11 @@
-"""Rotates the swarm's secret key after a ban: distributes the new key, and decides who may still use an old one.
+"""Rotates the swarm's secret key after a ban: distributes the new key, and decides who may still use an old key.
 
-Anybody with the key can join and invite others, so the owner creates and signs a new key with each ban. Nodes forward
-it after the ban, but only to members that they had met before the ban: a node that appeared later may have got its
-ticket or key from the banned member. A member that was offline knows only an old key. Any node that had met it accepts
-that key, and sends it the new one. The handshake that uses these keys is in net/security.py.
+Anybody with the key can join, and can create *tickets* that let other nodes join. The owner therefore creates and signs
+a new key with each ban. A node forwards the new key only to members that it had *met* (received a message from) before
+the ban, because a later arrival may have been invited by the banned member.
+
+A member that was offline during the ban knows only an old key. Any node that had met this member before the ban accepts
+the old key, and sends the member the new key. The handshake that uses these keys is in net/security.py.
 """
 
 from __future__ import annotations
@@ -18,13 +20,16 @@ from gossip.protocol.interface.messages import KEY_BYTES, Command, SwarmKey
 from gossip.protocol.members.membership import Membership
 from gossip.protocol.run_state.commands import Commands
 
-MET_MAX = 1_024  # members remembered; beyond that, the one met first is forgotten, and needs a new ticket after a ban
-EARLIER_MAX = 16  # keys remembered: a member that was away during more bans needs a new ticket
-# Tolerance between the owner's clock, which dates the ban, and ours, which dates the first contact with a member. A
-# larger value would admit somebody who joins right after the ban.
+# Maximum number of members whose first contact is remembered. The oldest entry is dropped first, and a forgotten member
+# needs a new ticket after a ban.
+MET_MAX = 1_024
+EARLIER_MAX = 16  # maximum number of old keys that are kept. A member that has missed more bans needs a new ticket
+# Tolerated difference between the owner's clock, which timestamps the ban, and this node's clock, which timestamps the
+# first contact with a member. A larger value would admit nodes that join shortly after the ban.
 CLOCK_SKEW_S = 60.0
-# Time from a key change until links to unknown peers are closed. A peer that has the new key too sends it at once,
-# which proves that it is a member; so do the owner's client, and members that joined with a new ticket.
+# After a key change, peers that we had not met before the ban are disconnected after this time, unless they prove that
+# they have the new key by sending it to us. Legitimate peers do so immediately, including the owner's command-line
+# client and members that joined with a new ticket.
 PROOF_S = 3.0
 
 
@@ -33,7 +38,7 @@ class EarlierKey:
     """A former key of the swarm."""
 
     key: bytes = field(repr=False)
-    began: int  # sequence number of the ban that introduced it; 0 for the first key, or if unknown
+    began: int  # sequence number of the ban that introduced this key; 0 for the first key, or if unknown
 
     def __post_init__(self) -> None:
         if len(self.key) != KEY_BYTES:
@@ -47,9 +52,9 @@ class SavedSwarmKeys:
     key: bytes = field(default=b"", repr=False)  # the current key
     announcement: SwarmKey | None = None  # the owner's signed announcement of that key, once received
     earlier: tuple[EarlierKey, ...] = ()  # latest first
-    met: Mapping[bytes, float] = field(default_factory=dict)  # member -> when we first met it: Unix time
+    met: Mapping[bytes, float] = field(default_factory=dict)  # member -> Unix time of our first contact
     commands: tuple[Command, ...] = ()  # all of the owner's commands, including the bans that replaced keys
-    unix_s: float = 0.0  # Unix time when this node's own clock shows 0
+    unix_s: float = 0.0  # the Unix time at which this node's monotonic clock was 0
 
     @property
     def began(self) -> int:
@@ -61,7 +66,7 @@ NO_KEYS = SavedSwarmKeys()
 
 
 class SwarmKeys:
-    """One node's copy of the keys."""
+    """Holds one node's current and former swarm keys, and decides which peers may use or receive them."""
 
     def __init__(self, membership: Membership, commands: Commands, saved: SavedSwarmKeys) -> None:
         self._membership = membership
@@ -72,7 +77,7 @@ class SwarmKeys:
         self.earlier = saved.earlier
         self.met = dict(saved.met)
         self._authorised: dict[bytes, None] = {}  # neighbours that are allowed to have the latest key
-        self._check_at = math.inf  # when links to others are closed
+        self._check_at = math.inf  # when to disconnect the peers that are not in `_authorised`
 
     @property
     def began(self) -> int:
@@ -95,7 +100,7 @@ class SwarmKeys:
     # -- Admission -------------------------------------------------------------------------------------
 
     def may_use(self, peer: bytes, earlier: EarlierKey) -> bool:
-        """Return whether `peer` may connect with an earlier key, because it was a member before that was replaced.
+        """Return whether `peer` may connect with an old key, because it was a member before that key was replaced.
 
         A banned member is admitted too: it is notified of its ban, and disconnected before it gets anything else.
         """
@@ -120,8 +125,8 @@ class SwarmKeys:
     def on_link_up(self, peer: bytes) -> list[Effect]:
         """Send the latest key to a newly admitted peer.
 
-        Right after a key change, the peer may have been admitted with the previous key. It then gets the new one only
-        if it was a member before the ban.
+        Right after a key change, the peer may have been admitted with the previous key. In that case, the peer gets the
+        new key only if it was a member before the ban.
         """
         if self._check_at == math.inf or self.may_use(peer, self.earlier[0]):
             self._authorised[peer] = None
@@ -131,7 +136,7 @@ class SwarmKeys:
         self._authorised.pop(peer, None)
 
     def send_key(self, peer: bytes) -> list[Effect]:
-        """Send `peer` the latest key, if it may have it. Call this after the bans were sent to it."""
+        """Send the latest key to `peer` if the peer is authorised. Send the bans to the peer first."""
         return [Send(peer, self.announcement)] if self.announcement is not None and peer in self._authorised else []
 
     def is_new(self, message: SwarmKey) -> bool:
@@ -145,11 +150,12 @@ class SwarmKeys:
         if not self.is_new(message):
             return []
         fields = {"sequence": message.sequence, "from": peer.hex()[:8]}
-        if not self._commands.has_ban(message.sequence):  # else we might give the key to the banned member
+        # Without the ban, we might forward the key to the banned member.
+        if not self._commands.has_ban(message.sequence):
             return [Emit("key_ignored", fields | {"why": "its ban is not known here yet"})]
         previous_key = EarlierKey(self.key, self.began)
         self.announcement = message
-        if message.key == self.key:  # we have joined with it
+        if message.key == self.key:  # we already have this key, because we joined after the ban
             return []
         self.key = message.key
         self.earlier = (previous_key, *self.earlier)[:EARLIER_MAX]
@@ -161,7 +167,7 @@ class SwarmKeys:
         return [Emit("key_changed", fields), *(Send(other, message) for other in trusted_peers)]
 
     def on_tick(self, now: float, linked: Iterable[bytes]) -> list[bytes]:
-        """Return the neighbours to disconnect: those that we did not meet before the ban and that lack the new key."""
+        """Return the peers to disconnect, because we had not met them before the ban and they lack the new key."""
         if now < self._check_at:
             return []
         self._check_at = math.inf

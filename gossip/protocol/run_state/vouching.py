@@ -1,9 +1,14 @@
-"""Records each partner's contribution to the run, for crediting members, and collects the partners' own records.
+"""Records how much each peer has contributed to the run, so that contributors can be credited.
 
-Only exchanges that this node began count. It draws its partners itself, so nobody gains by sending more offers. A
-peer's sample count is its own claim: only the increase between two exchanges counts, clipped to what a node can do in
-that time. When the table is full, the peer with the fewest exchanges is dropped, so new keys cannot displace
-long-standing contributors.
+Nodes send each other these records in `Thanks` messages, in which contributors are called *helpers*. A contribution
+consists of *exchanges* (pairwise model averagings), samples and time. Three rules limit cheating:
+
+- Only exchanges that this node started count. The node picks its partners at random, so a peer gains nothing by
+  starting more exchanges.
+- A peer reports its own sample count. Only the increase between two exchanges is credited, clipped to what a node could
+  plausibly process in that time.
+- When the table is full, the peer with the fewest exchanges is dropped, so a flood of new identities cannot displace
+  long-standing contributors.
 """
 
 from __future__ import annotations
@@ -15,14 +20,16 @@ from typing import Any
 from gossip.protocol.interface.events import Effect, Send, Vouch
 from gossip.protocol.interface.messages import COUNT_MAX, HELPERS_MAX, Helper, Thanks, ThanksRequest
 
-ASK_AFTER = 4  # exchanges with a peer before its records are first requested, which skips brief visitors
-# The request is repeated when the exchange count has grown by this factor. So a peer's records miss at most a fifth of
-# the run, and a million exchanges cause 60 requests.
+ASK_AFTER = 4  # a peer's records are first requested after this many exchanges, to skip peers that stay only briefly
+# The request is repeated whenever the exchange count has grown by this factor. Our copy of a peer's records thus misses
+# at most the last fifth of the run, while a million exchanges cause only 60 requests.
 ASK_AGAIN = 1.25
-UNANSWERED_MAX = 2  # versions before 0.3.0 do not know the request, and log each as an error
+# Stop asking a peer after this many unanswered requests. Versions before 0.3.0 do not support the request, and log an
+# error each time.
+UNANSWERED_MAX = 2
 ANSWER_EVERY_S = 5.0  # minimum time between answers to the same peer: an answer can take 50 kB
-ASK_EVERY_S = 2 * ANSWER_EVERY_S  # minimum time between requests, so that none hits the limit above
-AWAY_S = 600.0  # a longer break between two exchanges does not count as time that a peer has helped
+ASK_EVERY_S = 2 * ANSWER_EVERY_S  # minimum time between our requests, safely above the peer's ANSWER_EVERY_S
+AWAY_S = 600.0  # a longer gap between two exchanges is not credited as contributed time
 
 
 @dataclass(slots=True)
@@ -33,9 +40,8 @@ class _PeerRecord:
     exchanges: int = 0
     samples: int = 0
     seconds: float = 0.0
-    claimed: int | None = (
-        None  # its reported sample count at `claimed_at`; None before the first exchange since our start
-    )
+    # The sample count that the peer reported at `claimed_at`. None until this process has exchanged with the peer.
+    claimed: int | None = None
     claimed_at: float = 0.0
     next_request_exchanges: float = ASK_AFTER  # exchange count at which to request its records again
     asked_at: float = -math.inf
@@ -47,7 +53,7 @@ class Vouching:
 
     def __init__(self, name: str = "") -> None:
         """Start with no records. `name` is the user's display name, which is sent with our records."""
-        self.peer_records: dict[bytes, Thanks] = {}  # by peer, its latest answer
+        self.peer_records: dict[bytes, Thanks] = {}  # the latest records received from each peer
         self._name = name
         self._peers: dict[bytes, _PeerRecord] = {}
         self._answered_at: dict[bytes, float] = {}
@@ -68,7 +74,7 @@ class Vouching:
             claimed: The total number of samples that it reports.
             possible_per_s: The highest plausible samples per second of a node, or 0 if not known yet.
             now: The current time in seconds.
-            is_last: Whether the exchange is part of the final averaging.
+            is_last: Whether training has ended, so that this is one of the last exchanges of the run.
         """
         record = self._peers.get(peer) or self._add_peer(peer)
         record.exchanges += 1
