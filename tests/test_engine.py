@@ -1,4 +1,8 @@
-"""Tests of the engine, which must handle malformed, hostile and late messages without stopping its node."""
+"""Tests of the engine, which must handle malformed, hostile and late messages without stopping its node.
+
+The engine parses incoming messages for a node, and executes the *effects* (requests for I/O) that the node returns.
+*Seeds* are the members that a joining node dials at startup.
+"""
 
 from __future__ import annotations
 
@@ -82,19 +86,19 @@ class EngineHarness:
 
 
 def test_the_first_node_trains_at_once() -> None:
-    """No seeds: there is nobody to wait for."""
+    """A node without seeds starts a new swarm, so it has no model to download."""
     harness = EngineHarness()
     assert [type(effect) for effect in harness.work] == [ev.SetProgress, ev.StartTraining]
 
 
 def test_a_joiner_dials_its_seeds_and_trains_later() -> None:
-    """It needs the swarm's model before it can train."""
+    """A joining node must download the swarm's model before it can train."""
     harness = EngineHarness(seeds=((PEER, "p:1"), (OTHER, "o:1")))
     assert harness.calls == [("dial", PEER, "p:1"), ("dial", OTHER, "o:1")] and not harness.work
 
 
 def test_malformed_message_is_logged_as_refused() -> None:
-    """A peer's error never raises past the engine."""
+    """The engine catches the PeerError, so a bad message cannot crash the node."""
     harness = EngineHarness()
     harness.engine.on_transport(LinkUp(PEER, False, "p:1"))
     for frames in ((b"\xff",), (b"", b""), (b"a", b"b", b"c"), ()):
@@ -103,7 +107,7 @@ def test_malformed_message_is_logged_as_refused() -> None:
 
 
 def test_forged_commands_are_refused_with_limited_signature_checks() -> None:
-    """Any member can send one, so commands beyond the limit are refused without a check."""
+    """Any member can send forged commands, so commands beyond the rate limit are refused without a signature check."""
     harness = EngineHarness()
     harness.engine.on_transport(LinkUp(PEER, False, "p:1"))
     for sequence in range(1, 101):
@@ -113,11 +117,11 @@ def test_forged_commands_are_refused_with_limited_signature_checks() -> None:
     harness.receive(msg.Command(1, "stop", "", bytes(64)), peer=OTHER)
     assert harness.events[-1][1]["code"] == "BAD_SIGNATURE", "each peer has its own limit"
     harness.receive(msg.Command(1, "set lr", "-1", bytes(64)), peer=OTHER)
-    assert harness.events[-1][0] == "command_ignored", "what would change nothing is not even verified"
+    assert harness.events[-1][0] == "command_ignored", "an invalid command is dropped without a signature check"
 
 
 def test_unused_messages_are_counted_against_sender() -> None:
-    """Unreadable messages and unrequested payloads count. An offer that is answered does not."""
+    """Unreadable messages and unrequested payloads are reported as unused. A valid offer to average is not."""
     harness = EngineHarness()
     harness.engine.on_transport(LinkUp(PEER, False, "p:1"))
     harness.engine.on_transport(FramesReceived(PEER, (b"\xff",)))
@@ -129,14 +133,14 @@ def test_unused_messages_are_counted_against_sender() -> None:
     send(msg.PayloadKind.OFFER)
     assert [(peer, code) for peer, code, _ in harness.unused_messages] == [(PEER, "DECODE_FAILED")]
     known_kinds = [kind for kind in msg.PayloadKind if kind != msg.PayloadKind.UNKNOWN]
-    for kind in known_kinds:  # the same offer again, too
+    for kind in known_kinds:  # the offer is now a duplicate, so it is unwanted too
         send(kind)
     assert [code for _, code, _ in harness.unused_messages[1:]] == ["UNWANTED"] * len(known_kinds)
     assert all(wire_bytes > 1_000 for _, _, wire_bytes in harness.unused_messages[1:])
 
 
 def test_frames_dropped_by_transport_are_logged() -> None:
-    """Every drop is an event, whoever it came from."""
+    """Dropped frames are logged even if their sender is not authenticated."""
     harness = EngineHarness()
     harness.engine.on_transport(FramesDropped(None, "TOO_LARGE", 3))
     assert harness.events[-1] == ("frames_dropped", {"peer": "a stranger", "code": "TOO_LARGE", "count": 3})
@@ -152,13 +156,13 @@ def test_failed_send_is_logged() -> None:
 def test_a_tick_leaves_nothing_due() -> None:
     """A deadline left in the past would have the live loop spin at 100 % of a core."""
     harness = EngineHarness(seeds=((PEER, "p:1"),))
-    while harness.time < 150.0:  # a minute without a donor, and it leaves
+    while harness.time < 150.0:  # stop after 50 s, because a node that cannot get a model leaves after 60 s
         harness.tick(harness.engine.seconds_to_deadline())
         assert harness.engine.seconds_to_deadline() > 0
 
 
 def test_finished_node_ignores_input_and_has_no_deadline() -> None:
-    """It does not even answer a probe."""
+    """A finished node does not even answer a ping."""
     harness = EngineHarness()
     harness.engine.handle(ev.StopRequested("enough"))
     assert harness.engine.finished == "enough"
@@ -168,14 +172,14 @@ def test_finished_node_ignores_input_and_has_no_deadline() -> None:
 
 
 def test_broken_invariant_raises() -> None:
-    """A bug of our own stops the node, unlike a peer's error."""
+    """A broken invariant is a bug in this program, so it raises, unlike an error caused by a peer."""
     harness = EngineHarness()
     harness.engine.node.membership.members[ME] = Member(ME, "", 0, State.ALIVE, Status(), 0.0)
     with pytest.raises(InvariantError, match="not in its own member table"):
         check(harness.engine.node)
 
 
-# -- Hostile but admitted ---------------------------------------------------------------------------------
+# -- Fuzzing with authenticated but hostile peers ---------------------------------------------------------
 
 _known_keys = st.sampled_from([ME, PEER, OTHER, b"x" * 32])
 _plausible_update = st.builds(
@@ -229,6 +233,7 @@ engine_inputs = st.one_of(
 
 
 def _worker_results(effect: ev.Effect) -> list[ev.Input]:
+    """Return the events with which a stub trainer answers `effect`. Payloads with an odd step fail to decode."""
     match effect:
         case ev.Respond(peer, header):
             return [ev.AnswerReady(peer, header.number, b"a", 1, 0)]

@@ -1,4 +1,7 @@
-"""Tests that all views of a run agree: the console, `gossip status`, the board, the run list and deployments."""
+"""Tests that all views of a run's event log agree.
+
+The views are the console, `gossip status`, the dashboard ("board"), the run list and a deployment's status.
+"""
 
 from __future__ import annotations
 
@@ -90,13 +93,13 @@ def test_zero_loss_is_distinguished_from_missing_loss(tmp_path: Path, fields: di
     ],
 )
 def test_views_agree_on_final_accuracy(tmp_path: Path, end: dict[str, Any], accuracy: float | None) -> None:
-    assert values_by_view(tmp_path, "accuracy", status(1, accuracy=-1.0), event(2, "finished", **end)) == same_in_views(
-        accuracy
-    )
+    values = values_by_view(tmp_path, "accuracy", status(1, accuracy=-1.0), event(2, "finished", **end))
+    assert values == same_in_views(accuracy)
 
 
 def test_loop_without_logged_accuracy_has_no_curve(tmp_path: Path) -> None:
-    """The placeholder -1 must not be plotted as -100 %."""
+    """An accuracy of -1 means "not measured", and must not be plotted as -100 %."""
+    # "looked_at" is the number of evaluated samples.
     evaluation = {"accuracy": -1.0, "looked_at": 0, "swarm_samples": 9, "bytes_sent": 0}
     run = write_run(
         tmp_path,
@@ -114,7 +117,7 @@ def test_last_accuracy_is_kept_until_next_evaluation(tmp_path: Path) -> None:
 
 
 def test_late_status_does_not_revive_killed_node(tmp_path: Path) -> None:
-    """The launcher logs the kill before it has read the node's last output."""
+    """The parent process logs the kill before it has read the node's last output, so events can be out of order."""
     events = status(1), event(3, "killed"), status(2)
     views = "console", "status", "board"
     values = values_by_view(tmp_path, "state", *events)
@@ -122,7 +125,7 @@ def test_late_status_does_not_revive_killed_node(tmp_path: Path) -> None:
 
 
 def test_restarted_node_is_shown_as_started(tmp_path: Path) -> None:
-    """It may load its data for minutes before it writes its first status."""
+    """A restarted node may load its data for minutes before it writes its first status."""
     views = "console", "status", "board"
     values = values_by_view(
         tmp_path, "state", status(1), event(2, "finished", outcome="left", steps=9), event(3, "started")
@@ -136,7 +139,7 @@ def test_later_status_revives_simulated_node_without_started_event(tmp_path: Pat
 
 
 def test_newcomer_does_not_lower_run_progress(tmp_path: Path) -> None:
-    """It has not heard yet how far the others are."""
+    """A joining node reports a progress of 0 until it has heard from the other members."""
     newcomer = status(2, "n1", phase="joining", progress=0.0, swarm_samples=0, accuracy=-1.0)
     run = write_run(tmp_path, status(1), newcomer)
     assert report_past(run)["swarm"]["progress"] == 0.5
@@ -155,7 +158,10 @@ def test_views_read_previous_file_after_log_rotation(tmp_path: Path) -> None:
 
 
 def test_commands_and_findings_survive_thinning_of_timeline(tmp_path: Path) -> None:
-    """To halve the learning rate after a finding, the owner's last rate is looked up in the timeline."""
+    """A long timeline (`moments`) is downsampled, but must keep the owner's commands and the warnings (findings).
+
+    For example, halving the learning rate after a warning needs the last "set lr" command.
+    """
     deaths = [event(number, "member_dead") for number in range(2, 4 * MOMENTS_MAX)]
     run = write_run(tmp_path, event(1, "command", name="set lr", value="0.01"), event(1, "finding"), *deaths)
     assert [entry["event"] for entry in run.history().moments[:2]] == ["command", "finding"]

@@ -87,7 +87,7 @@ def test_failed_atomic_write_keeps_old_file(tmp_path: Path, monkeypatch: pytest.
 
 
 def test_frequent_event_is_rate_limited_and_counted(tmp_path: Path) -> None:
-    """Frequent exchanges or junk traffic must not fill the disk. Other events are not affected."""
+    """An event that occurs very often must not fill the disk. Events with other names are not affected."""
     console = RecordingConsole()
     seconds = iter([1.0] * (EVENTS_PER_S_MAX + 5) + [1.5, 2.0, 2.1])
     with (tmp_path / "events.jsonl").open("a") as stream:
@@ -103,7 +103,7 @@ def test_frequent_event_is_rate_limited_and_counted(tmp_path: Path) -> None:
 
 
 def test_log_rotation_keeps_three_files(tmp_path: Path) -> None:
-    """They are read as one log, and each begins with the `started` event that has the node's key."""
+    """The three files are read as one log. Each file starts with the `started` event that holds the node's key."""
     path = tmp_path / "events.jsonl"
     file = EventFile(path, bytes_max=2_000)
     observe = EventLog(file, "n1", iter(range(10_000)).__next__, RecordingConsole())

@@ -1,4 +1,7 @@
-"""Tests of the owner's commands: the last writer wins on every node, whatever order commands arrive in."""
+"""Tests of the owner's commands: the last writer wins on every node, whatever order commands arrive in.
+
+Each command writes one *register*, such as the run state or the learning rate. The highest sequence number wins.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +55,7 @@ def test_new_command_is_stored_logged_and_forwarded_to_other_peers() -> None:
 
 
 def test_replayed_command_is_ignored() -> None:
-    """It is logged, but neither applied nor forwarded."""
+    """A duplicate or outdated command is logged, but neither applied nor forwarded."""
     commands, _ = make_commands()
     commands.on_command(A, command(3, "pause"), 0.0, (A, B))
     commands.on_command(A, command(4, "resume"), 0.0, (A, B))
@@ -108,7 +111,7 @@ def test_new_link_gets_all_commands_in_sequence_order() -> None:
 
 
 def test_missing_commands_are_resent_at_limited_rate() -> None:
-    """The peer's status may predate the commands that we have just sent."""
+    """A peer's report of its latest command may be out of date, so resending immediately would often be wasted."""
     commands, membership = make_commands()
     commands.on_command(A, command(2, "pause"), 0.0, ())
     commands.on_command(A, command(5, "set lr", "0.5"), 0.0, ())
@@ -131,7 +134,7 @@ def test_registers_survive_a_restart() -> None:
 
 
 def test_signature_checks_are_rate_limited_per_peer() -> None:
-    """A burst of 16 and then 2 a second limit a peer to 0.1 ms of our CPU time per second."""
+    """After a burst of 16 checks, a peer gets 2 checks per second, which cost 0.1 ms of CPU time."""
     checks = SignatureCheckLimiter()
     assert sum(checks.take(A, 0.0) for _ in range(1000)) == CHECKS_AT_ONCE
     assert checks.take(B, 0.0)

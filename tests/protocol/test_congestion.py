@@ -1,4 +1,7 @@
-"""Tests of the congestion windows: one for our own connection, and one for each peer's."""
+"""Tests of the congestion windows: one for this node's internet connection, and one for each peer's connection.
+
+A *packet train* is a node's first three messages (offers), sent back to back to measure the bandwidth.
+"""
 
 from __future__ import annotations
 
@@ -13,25 +16,28 @@ from gossip.protocol.exchanging.queueing_delay import STAMPS, STAMPS_PER_S
 
 CONFIG = DEFAULTS.congestion
 A, B = b"a" * 32, b"b" * 32
+# Bytes in flight (to all peers, to one peer). The values are so high that the windows count as full, and may grow.
+SATURATED = (1e9, 1e9)
 
 
 def lags(outbound_s: float, inbound_s: float, clock_offset_s: float = 1_000.0) -> tuple[int, int]:
     """Return the raw one-way delays in ticks, for a peer whose clock is ahead by `clock_offset_s`."""
-    return round((outbound_s + clock_offset_s) * STAMPS_PER_S) % STAMPS, round(
-        (inbound_s - clock_offset_s) * STAMPS_PER_S
-    ) % STAMPS
+    outbound_ticks = round((outbound_s + clock_offset_s) * STAMPS_PER_S)
+    inbound_ticks = round((inbound_s - clock_offset_s) * STAMPS_PER_S)
+    return outbound_ticks % STAMPS, inbound_ticks % STAMPS
 
 
 def record_round_trips(
     windows: CongestionWindows, peer: bytes, outbound_s: float, inbound_s: float, count: int = 40, at: float = 0.0
 ) -> None:
+    """Record `count` round trips of 10 kB with these one-way delays, two per second, starting at time `at`."""
     for index in range(count):
         round_trip_s = outbound_s + inbound_s + 0.01
-        windows.on_trip(peer, lags(outbound_s, inbound_s), round_trip_s, 10_000, (1e9, 1e9), at + index * 0.5)
+        windows.on_trip(peer, lags(outbound_s, inbound_s), round_trip_s, 10_000, SATURATED, at + index * 0.5)
 
 
 def test_window_grows_until_queue_is_near_target() -> None:
-    """Under a permanently long queue, it shrinks to its minimum and no further."""
+    """If the queue stays long, the window shrinks to its minimum and no further."""
     window = CongestionWindow(CONFIG.ours_target_s)
     link_bytes_per_s = 125_000
     for _ in range(300):
@@ -44,7 +50,7 @@ def test_window_grows_until_queue_is_near_target() -> None:
 
 
 def test_a_window_that_is_not_used_does_not_grow() -> None:
-    """Otherwise it would allow anything by the time it is needed (RFC 7661)."""
+    """An idle window that kept growing would no longer limit anything when traffic increases (RFC 7661)."""
     window = CongestionWindow(CONFIG.ours_target_s)
     for _ in range(100):
         window.on_trip(0.0, 1_000, 1_000, now=0.0)
@@ -52,7 +58,7 @@ def test_a_window_that_is_not_used_does_not_grow() -> None:
 
 
 def test_link_stops_counting_as_slow_after_calm_period() -> None:
-    """Momentum is not averaged over slow links, so two late answers must not mark a link as slow for good."""
+    """A slow link disables momentum averaging, so brief congestion must not mark a link as slow permanently."""
     window = CongestionWindow(CONFIG.ours_target_s)
     now = 0.0
     for queue_s, in_flight, is_slow in ((0.3, 50_000, True), (0.0, 50_000, True), (0.0, 1_000, False)):
@@ -73,7 +79,7 @@ def test_only_the_window_of_the_congested_end_shrinks() -> None:
 
 
 def test_congested_peer_does_not_limit_other_peers() -> None:
-    """One household on a slow connection must not slow a swarm of fast ones."""
+    """One peer with a slow connection must not slow down the traffic to fast peers."""
     windows = CongestionWindows()
     for peer in (A, B):
         record_round_trips(windows, peer, 0.01, 0.01, 4)
@@ -84,22 +90,22 @@ def test_congested_peer_does_not_limit_other_peers() -> None:
 
 
 def test_impossible_time_stamps_shrink_only_their_senders_window() -> None:
-    """A's stamps imply delays that do not fit into the round trip."""
+    """The timestamps from A imply one-way delays that add up to more than the round-trip time."""
     windows = CongestionWindows()
     for index in range(40):
-        windows.on_trip(A, (index * 7_919_000 % STAMPS, 5), 0.1, 10_000, (1e9, 1e9), index * 0.5)
-        windows.on_trip(B, lags(0.02, 0.02), 0.1, 10_000, (1e9, 1e9), index * 0.5)
+        windows.on_trip(A, (index * 7_919_000 % STAMPS, 5), 0.1, 10_000, SATURATED, index * 0.5)
+        windows.on_trip(B, lags(0.02, 0.02), 0.1, 10_000, SATURATED, index * 0.5)
     assert windows.with_peer(A).bytes == CONFIG.window_min_bytes
     assert windows.with_peer(B).bytes > 400_000 and windows.local_window.bytes > 400_000
 
 
 def test_reopened_link_starts_with_fresh_measurements() -> None:
-    """It may take another route, or lead to a restarted process with another clock offset."""
+    """A new connection may take another route, or lead to a restarted process with another clock offset."""
     windows = CongestionWindows()
     record_round_trips(windows, A, 0.05, 0.05, 4)
     windows.forget(A)
     assert windows.peers == 0
-    windows.on_trip(A, lags(0.5, 0.5, clock_offset_s=-77.0), 1.1, 10_000, (1e9, 1e9), 9.0)
+    windows.on_trip(A, lags(0.5, 0.5, clock_offset_s=-77.0), 1.1, 10_000, SATURATED, 9.0)
     assert windows.queues.remote_delay_s(A) == 0.0
 
 
@@ -112,6 +118,7 @@ def window_after_packet_train(delays_s: tuple[float, ...], peers: tuple[bytes, .
 
 
 def test_packet_train_sets_the_window_of_a_slow_link() -> None:
+    """Offers of 2,000 bytes that arrive 0.05 s apart imply 40,000 bytes/s. The shortest round trip is 0.06 s."""
     window = window_after_packet_train((0.05, 0.1, 0.15))
     assert window.has_queued and window.bytes == pytest.approx(40_000 * (0.06 + CONFIG.ours_target_s), rel=0.01)
 
@@ -119,7 +126,7 @@ def test_packet_train_sets_the_window_of_a_slow_link() -> None:
 @pytest.mark.parametrize(
     ("delays_s", "peers"),
     [((0.03, 0.032, 0.034), (A, A, A)), ((0.001, 0.002, 0.1), (A, A, A)), ((0.05, 0.1, 0.15), (A, B, A))],
-    ids=["10 mbit/s", "a busy moment", "different peers"],
+    ids=["10 mbit/s", "one offer is delayed", "different peers"],
 )
 def test_packet_train_keeps_initial_window_unless_link_is_slow(delays_s: tuple, peers: tuple) -> None:
     window = window_after_packet_train(delays_s, peers)

@@ -1,4 +1,8 @@
-"""Tests of the donor, which serves a few newcomers at a time and refers the rest to other members."""
+"""Tests of the donor, which serves a few newcomers at a time and refers the rest to other members.
+
+A *newcomer* is a node that downloads the swarm's model before it trains, and a *donor* is a member that serves the
+model to it, in *fragments* of one message each. Each newcomer being served occupies a *slot*.
+"""
 
 from __future__ import annotations
 
@@ -43,6 +47,7 @@ def suggested_donors(effects: list[ev.Effect]) -> list[int]:
 
 
 def serve(donor: Donor, count: int, now: float = 0.0) -> list[bytes]:
+    """Let `count` newcomers each request their first fragment, and return their keys."""
     joiners = [key(100 + number) for number in range(count)]
     for joiner in joiners:
         assert donor.on_request(joiner, FragmentRequest(0), True, now) == [ev.ReadFragment(joiner, 0)]
@@ -63,7 +68,7 @@ def test_donor_limits_concurrent_newcomers_and_requests(donor: Donor) -> None:
 
 
 def test_slot_is_freed_when_newcomer_disconnects_trains_or_idles(donor: Donor) -> None:
-    """No message announces the end of a download."""
+    """No message announces the end of a download, so the donor has to infer it."""
     gone, trained, idle, busy = serve(donor, JOINERS_MAX)
     for joiner in (gone, trained, idle):
         donor.on_ready(joiner, 0, b"x", step=3)
@@ -97,7 +102,7 @@ def test_donor_refuses_to_serve_non_finite_model(donor: Donor) -> None:
 
 
 def test_refusals_suggest_donors_evenly(donor: Donor) -> None:
-    """The first place must vary too, because newcomers try that donor first."""
+    """The first entry of the list must vary too, because newcomers try that donor first."""
     serve(donor, JOINERS_MAX)
     refusals = [suggested_donors(donor.on_request(key(200), FragmentRequest(0), True, 0.0)) for _ in range(120)]
     suggestion_counts = Counter(number for numbers in refusals for number in numbers)
@@ -108,7 +113,7 @@ def test_refusals_suggest_donors_evenly(donor: Donor) -> None:
 
 
 def test_new_donor_is_suggested_first(donor: Donor) -> None:
-    """This spreads a burst of newcomers over a tree. The requester is never suggested to itself."""
+    """Nodes that have just joined then serve later newcomers. A requester is never suggested to itself."""
     serve(donor, JOINERS_MAX)
     for _ in range(3):
         donor.on_request(key(200), FragmentRequest(0), True, 0.0)
@@ -120,6 +125,9 @@ def test_new_donor_is_suggested_first(donor: Donor) -> None:
 
 
 def test_newcomer_refused_for_upload_cap_is_awaited(donor: Donor) -> None:
-    """Offers arrive ten times as often as its requests, and would use up the cap unless they were refused."""
+    """While `is_awaited` is true, the node reserves its upload for the newcomer by refusing requests to average.
+
+    Such requests are ten times as frequent as the newcomer's requests, and would otherwise use up the upload cap.
+    """
     assert refusal(donor.on_request(key(100), FragmentRequest(0), True, 0.0, in_debt=True)).code == "BUSY"
     assert donor.is_awaited(1.0) and not donor.is_awaited(SLOT_IDLE_S)

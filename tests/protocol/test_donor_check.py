@@ -1,4 +1,4 @@
-"""Tests of which donors' fragments a newcomer discards."""
+"""Tests of how a joining node detects bad *donors*, the members from which it downloads parts of the model."""
 
 from __future__ import annotations
 
@@ -10,12 +10,13 @@ from gossip.protocol.interface.events import DonorLoss, DonorsCompared
 from gossip.protocol.newcomers.donor_check import distrusted_donors, find_suspicious_donor
 
 A, B = b"a" * 32, b"b" * 32
-UNTRAINED = 2.4
+UNTRAINED = 2.4  # loss of an untrained model
 
 
 @pytest.mark.parametrize(
     ("with_and_without", "distrusted"),
     [
+        # For donor A and then donor B: (loss with the donor's part, loss without it).
         ([(0.3, 0.4), (0.4, 0.3)], []),
         ([(2.4, 2.5), (2.5, 2.4)], []),
         ([(4.28, 0.54), (0.54, 4.28)], []),
@@ -29,13 +30,13 @@ UNTRAINED = 2.4
         ([(math.nan, UNTRAINED)], [A]),
     ],
     ids=[
-        "both fine",
-        "both hardly trained",
+        "both donors are fine",
+        "both donors are hardly trained",
         "donors differ in a non-IID swarm",
-        "one gives an untrained model",
-        "one is scaled, and in both variants",
-        "one is not finite, and in both variants",
-        "the other is not finite",
+        "A sends an untrained model",
+        "A sends scaled weights, which spoil both of B's losses",
+        "A sends NaN, which spoils both of B's losses",
+        "B sends non-finite weights",
         "both worse than untrained",
         "one donor, fine",
         "one donor, worse than untrained",
@@ -67,13 +68,12 @@ def test_donor_is_trusted_despite_high_loss_on_unseen_class() -> None:
         (0.8, [0.85, 0.85, 1.0, 1.0], False),  # half of the members overstate their accuracy
         (0.1, [0.0, 0.95, 0.95], True),  # one member understates its accuracy
         (0.1, [0.95, 0.95, -1.0], False),  # too few members have reported
-        (-1.0, [0.95, 0.95, 0.95], False),  # no common held-out samples: own data, or a user's loop
+        (-1.0, [0.95, 0.95, 0.95], False),  # the accuracy is unknown without shared held-out samples
     ],
 )
 def test_donor_is_suspected_if_accuracy_is_far_below_members_median(
     accuracy: float, reported: list[float], is_doubtful: bool
 ) -> None:
     losses = DonorLoss(A, 12.4, 7.8), DonorLoss(B, 12.4, 6.8)
-    assert find_suspicious_donor(DonorsCompared(losses, UNTRAINED, accuracy=accuracy), reported) == (
-        B if is_doubtful else None
-    )
+    comparison = DonorsCompared(losses, UNTRAINED, accuracy=accuracy)
+    assert find_suspicious_donor(comparison, reported) == (B if is_doubtful else None)

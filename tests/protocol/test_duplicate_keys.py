@@ -9,7 +9,7 @@ A, B = b"a" * 32, b"b" * 32
 
 
 def test_duplicate_key_is_reported_once_per_interval() -> None:
-    """Two processes with one key replace each other's link about every second."""
+    """Two processes with the same key replace each other's connection about once a second."""
     detector = DuplicateKeys()
     effects = [detector.on_replaced(A, float(second)) for second in range(20)]
     assert effects[:2] == [[], []] and isinstance(effects[2][0], Emit) and effects[2][0].name == "same_key_elsewhere"

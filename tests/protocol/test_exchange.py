@@ -1,4 +1,9 @@
-"""Pairwise exchange: each displacement is applied once, however the network treats it."""
+"""Tests that each exchange is applied exactly once, even if messages are delayed, duplicated or lost.
+
+In an *exchange*, two nodes average a part of their models: one node sends an *offer* with its values, and the other
+sends back an *answer*. Applying the answer is called *mixing*. An open exchange occupies a *slot*, and reserves the
+*blocks* of parameters that it offers. An *incarnation* number distinguishes one start of a node from the next.
+"""
 
 from __future__ import annotations
 
@@ -75,7 +80,7 @@ def test_unexpected_answers_are_dropped() -> None:
 
 
 def test_late_answer_is_still_applied() -> None:
-    """The peer has already applied its half, so a timeout frees the slot and the blocks but keeps the id."""
+    """The peer has already updated its model, so we must apply the answer even after the timeout."""
     exchanges = Exchanges()
     exchange_id = send_offer(exchanges)
     assert effect_types(exchanges.on_tick(DEADLINES.first_s)) == [ev.GiveUp, ev.Emit]
@@ -118,7 +123,7 @@ def test_unsent_offer_is_forgotten() -> None:
 
 
 def test_refused_exchange_is_forgotten() -> None:
-    """The peer has not applied it. A refusal after a timeout does not count as a second failure."""
+    """A refused offer changes neither model. A refusal after a timeout does not count as a second failure."""
     exchanges = Exchanges()
     exchange_id = send_offer(exchanges)
     assert effect_types(exchanges.on_refusal(B, exchange_id, "BUSY", 0.0)) == [ev.Forget, ev.Emit]
@@ -129,7 +134,7 @@ def test_refused_exchange_is_forgotten() -> None:
 
 
 def test_backoff_doubles_with_each_refusal() -> None:
-    """Offers to a peer that cannot answer waste both connections: a slow hub refused 96 % of them."""
+    """Offers to an overloaded peer waste bandwidth. Without a back-off, one slow peer refused 96 % of all offers."""
     exchanges = Exchanges()
     now = 0.0
     for wait_s in (DEADLINES.min_s, 2 * DEADLINES.min_s, 4 * DEADLINES.min_s):
@@ -141,7 +146,7 @@ def test_backoff_doubles_with_each_refusal() -> None:
 
 
 def test_open_exchanges_are_limited_by_slots() -> None:
-    """If answers take 3 periods, 3 open exchanges keep the link busy. OPEN_MAX is never exceeded."""
+    """A round trip takes three exchange intervals, so three slots are useful. OPEN_MAX is never exceeded."""
     exchanges = Exchanges()
     exchanges.on_answer(B, answer(send_offer(exchanges)), b"")
     exchanges.on_mixed(ev.Mixed(1, 1, 0), now=0.3)
@@ -169,7 +174,7 @@ def test_lost_answers_do_not_increase_timeout() -> None:
 
 
 def test_one_very_late_answer_barely_changes_round_trip_estimate() -> None:
-    """An answer delayed for 20 s by a suspended laptop says little about the next ones."""
+    """A 20 s delay, as caused by a suspended laptop, does not predict the delay of later answers."""
     exchanges = Exchanges()
     for index in range(20):
         exchanges.on_answer(B, answer(send_offer(exchanges, index)), b"")
@@ -182,7 +187,7 @@ def test_one_very_late_answer_barely_changes_round_trip_estimate() -> None:
 
 
 def test_timeout_grows_when_all_answers_are_late() -> None:
-    """When every answer comes after its deadline, the deadline must grow until they are in time."""
+    """If every answer misses its deadline, the timeout must grow until answers arrive in time."""
     exchanges = Exchanges()
     exchanges.on_answer(B, answer(send_offer(exchanges)), b"")
     exchanges.on_mixed(ev.Mixed(1, 1, 0), 0.01)
@@ -199,12 +204,13 @@ def test_timeout_grows_when_all_answers_are_late() -> None:
 
 
 def test_an_offer_is_answered_once() -> None:
-    """A duplicated offer would move us twice and the peer once."""
+    """Answering a duplicate offer would update our model twice, but the peer's model only once."""
     exchanges = Exchanges()
     assert effect_types(exchanges.on_offer(B, offer(3), b"blocks", 2.5, is_ready=True)) == [ev.Respond]
     assert event_names(exchanges.on_offer(B, offer(3), b"blocks", 2.5, is_ready=True)) == ["exchange_dropped"]
     send, _ = exchanges.on_answer_ready(ev.AnswerReady(B, 3, b"half", 10, 0), step=9, now=3.0)
-    assert isinstance(send, ev.SendPayload) and send.header == Header(PayloadKind.ANSWER, 0, 3, 9, 30_000, 25_000)
+    expected_header = Header(PayloadKind.ANSWER, 0, 3, 9, 30_000, 25_000)
+    assert isinstance(send, ev.SendPayload) and send.header == expected_header, "times are in ticks of 0.1 ms"
     assert event_names(exchanges.on_offer(B, offer(3), b"blocks", 2.5, is_ready=True)) == ["exchange_dropped"]
     assert effect_types(exchanges.on_offer(A, offer(3), b"blocks", 2.5, is_ready=True)) == [ev.Respond], (
         "ids are per peer"
@@ -213,7 +219,10 @@ def test_an_offer_is_answered_once() -> None:
 
 
 def test_crossing_offers_move_shared_blocks_only_once() -> None:
-    """If both were answered in full, the models would swap places. The offer of the lower key takes effect."""
+    """If two simultaneous offers of the same blocks were both applied, the models would swap their values.
+
+    Only the offer from the node with the lower key takes effect.
+    """
     a = Exchanges(key=A)
     b = Exchanges(key=B, first_id=70)
     late_id = send_offer(a, now=-100.0)

@@ -1,4 +1,10 @@
-"""Tests of the final averaging: models must agree at the end, without endless waiting for absent members."""
+"""Tests of the final averaging after training: models must agree, without endless waiting for absent members.
+
+In an *exchange*, two nodes average a part of their models: one node sends an *offer* with its values, and the other
+sends back an *answer*. Fully connected members follow a *plan* that assigns one partner per round. On slow connections
+the model is sent in small *pieces*. A *block* of parameters *fails* if the receiver cannot decode it. Members in the
+final averaging are in the phase SETTLING.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +30,7 @@ from gossip.protocol.interface.messages import Phase, State, Status, Update
 from gossip.protocol.members.membership import Membership
 
 A, B, C = b"a" * 32, b"b" * 32, b"c" * 32
+MODEL_BLOCKS = 398  # size of the whole model in these tests
 
 
 @pytest.fixture
@@ -46,7 +53,7 @@ def start_averaging(membership: Membership) -> FinalAveraging:
 def test_node_without_peers_finishes_immediately(membership: Membership) -> None:
     """There is nobody to agree with."""
     assert start_averaging(membership).is_over([A, B], 0.0)
-    assert not FinalAveraging(membership).is_over([A, B], 0.0), "not before it has begun"
+    assert not FinalAveraging(membership).is_over([A, B], 0.0), "averaging cannot end before it has started"
 
 
 @pytest.mark.parametrize(("is_slow", "all_support"), [(True, True), (True, False), (False, True)])
@@ -64,7 +71,7 @@ def test_pieces_count_before_the_plan_and_go_on_beyond_the_time_limit(membership
     membership.set_status(has_slow_link=True)
     averaging.choose_form(all_support_pieces=True)
     receive_status(membership, A, Phase.TRAINING)
-    averaging.on_exchanged(A, piece, 0.0)  # an ordinary offer
+    averaging.on_exchanged(A, piece, 0.0)  # this offer is not counted as a piece, because A is still training
     receive_status(membership, A, Phase.SETTLING, sequence=2)
     averaging.on_exchanged(A, piece, 0.0)
     for now in range(5, 50, 5):
@@ -87,7 +94,9 @@ def test_pieces_begin_without_a_member_that_does_not_stop(membership: Membership
     assert averaging.is_over([A, B], after_timeout)
 
 
-def complete_exchanges(averaging: FinalAveraging, times: int, distance: float = 0.02, blocks: int = 398) -> None:
+def complete_exchanges(
+    averaging: FinalAveraging, times: int, distance: float = 0.02, blocks: int = MODEL_BLOCKS
+) -> None:
     for _ in range(times):
         averaging.on_mixed(distance, blocks, 0)
 
@@ -132,7 +141,7 @@ def test_averaging_continues_while_models_are_far_apart(membership: Membership) 
     complete_exchanges(averaging, EXCHANGES, distance=0.3)
     assert not averaging.is_over([A], 0.2)
     for _ in range(EXCHANGES_MAX):
-        averaging.on_mixed(0.0, 398, 398)
+        averaging.on_mixed(0.0, MODEL_BLOCKS, MODEL_BLOCKS)
     assert not averaging.is_over([A], 0.3), "the distance is unknown if all blocks failed"
     complete_exchanges(averaging, 1)
     assert averaging.is_over([A], 0.4)
@@ -147,7 +156,7 @@ def test_averaging_continues_while_a_block_fails(membership: Membership) -> None
     receive_status(membership, C, Phase.SETTLING)  # not linked
     assert not averaging.is_over([A], 0.1)
     for _ in range(EXCHANGES):
-        averaging.on_mixed(0.001, 398, 1)
+        averaging.on_mixed(0.001, MODEL_BLOCKS, 1)
     assert not averaging.is_over([A], 0.2)
     complete_exchanges(averaging, 1)
     assert averaging.is_over([A], 0.3)
@@ -181,13 +190,13 @@ def test_node_without_linked_partner_finishes_after_timeout(membership: Membersh
     averaging = start_averaging(membership)
     receive_status(membership, A, Phase.SETTLING)
     assert not averaging.is_over([A], 0.5) and not averaging.is_over([B], 1.0)
-    assert not averaging.is_over([A], 1.5), "a link was only just replaced"
+    assert not averaging.is_over([A], 1.5), "a brief gap without a partner does not end the averaging"
     assert not averaging.is_over([], 2.0)
     assert averaging.is_over([], 2.0 + NO_PARTNER_TIMEOUT_S)
 
 
 def test_exchanges_are_due_at_a_steady_pace(membership: Membership) -> None:
-    """Checks are frequent because nothing else runs, but spaced so that peers have time to answer."""
+    """Checks can be frequent because training has stopped, but are spaced so that peers have time to answer."""
     averaging = FinalAveraging(membership)
     assert not averaging.exchange_is_due(1e9)
     averaging.begin(5.0)
@@ -196,7 +205,7 @@ def test_exchanges_are_due_at_a_steady_pace(membership: Membership) -> None:
 
 
 def test_exchanges_at_the_end_begin_some_round_trips_apart(membership: Membership) -> None:
-    """Overlapping exchanges undo each other. The spacing is negligible on fast links, and capped on slow ones."""
+    """Overlapping exchanges use stale values. The spacing is negligible on fast links, and capped on slow links."""
     rng = random.Random(1)
 
     def count_started(round_trip_s: float) -> int:
@@ -206,7 +215,7 @@ def test_exchanges_at_the_end_begin_some_round_trips_apart(membership: Membershi
         return sum(averaging.should_exchange(round_trip_s, rng.random(), n * EXCHANGE_EVERY_S) for n in range(times))
 
     assert count_started(0.001) >= (AVERAGING_TIMEOUT_S - 0.75) / EXCHANGE_EVERY_S - 1, (
-        "all begin, except during the initial wait"
+        "after the initial wait of up to 0.75 s, every check starts an exchange"
     )
     assert 20 < count_started(0.1) < 32
     assert EXCHANGES_MAX < count_started(5.0) < 20
@@ -217,7 +226,7 @@ def test_exchanges_at_the_end_begin_some_round_trips_apart(membership: Membershi
 
 @pytest.mark.parametrize("count", range(1, 18))
 def test_dimension_exchange_reaches_the_mean(count: int) -> None:
-    """It is exact for 2^k nodes, and approximate otherwise. Partners agree on their pairing and on who begins."""
+    """The mean is exact for 2^k nodes, and approximate otherwise. Partners agree on their pairing and roles."""
     keys = [bytes([number]) * 32 for number in range(count)]
     plans = {key: DimensionExchange(key, [other for other in keys if other != key], exchanges=2) for key in keys}
     values = {key: float(2**number) for number, key in enumerate(keys)}
@@ -241,7 +250,7 @@ def test_dimension_exchange_reaches_the_mean(count: int) -> None:
 
 
 def test_a_round_lasts_until_the_whole_model_is_averaged() -> None:
-    """A large model takes several exchanges per round. Exchanges with other peers do not count."""
+    """This model takes 71 exchanges per round. Exchanges with peers other than the partner do not count."""
     plan = DimensionExchange(A, [B], exchanges=exchanges_for(125_000_000, bits=4))
     for number in range(ROUNDS_MIN * 71):
         assert plan.partner == B and plan.round == number // 71
@@ -251,11 +260,14 @@ def test_a_round_lasts_until_the_whole_model_is_averaged() -> None:
 
 
 def test_fully_linked_node_follows_dimension_exchange(membership: Membership) -> None:
-    """The lower key begins, unless it is overdue. The node that answers last stays until its answer has arrived."""
+    """The node with the lower key sends the offers, and the other node takes over only if they are overdue.
+
+    After the last answer, the answering node stays long enough for that answer to arrive.
+    """
     averaging = start_averaging(membership)
     receive_status(membership, A, Phase.SETTLING)
     assert not averaging.is_over([A], 0.1)
-    assert averaging.partner == A and not averaging.should_exchange(0.01, 0.5, 0.1), "its key is lower: it begins"
+    assert averaging.partner == A and not averaging.should_exchange(0.01, 0.5, 0.1), "A has the lower key, so A starts"
     assert averaging.should_exchange(0.01, 0.5, 0.2 + OVERDUE_S)
     for _ in range(ROUNDS_MIN):
         assert not averaging.is_over([A], 0.3)
@@ -267,7 +279,7 @@ def test_fully_linked_node_follows_dimension_exchange(membership: Membership) ->
 
 
 def test_partners_become_random_when_planned_partner_is_lost(membership: Membership) -> None:
-    """The members no longer agree on the plan's numbering."""
+    """The plan depends on the members' ranks, on which they no longer agree once a member is lost."""
     averaging = start_averaging(membership)
     for key in (A, B, C):
         receive_status(membership, key, Phase.SETTLING)
@@ -280,7 +292,7 @@ def test_partners_become_random_when_planned_partner_is_lost(membership: Members
 
 
 def answering_pieces(membership: Membership, share: float) -> FinalAveraging:
-    """Return a node with a slow link, which has answered this share of its only round."""
+    """Return the state of a node with a slow link that has answered pieces for `share` of the model."""
     averaging = start_averaging(membership)
     membership.set_status(has_slow_link=True)
     averaging.choose_form(all_support_pieces=True)
@@ -292,7 +304,7 @@ def answering_pieces(membership: Membership, share: float) -> FinalAveraging:
 
 def test_round_ends_although_the_partner_has_counted_one_more_piece(membership: Membership) -> None:
     averaging = answering_pieces(membership, 0.97)
-    assert not averaging.is_over([A], 0.1), "that piece may still come"
+    assert not averaging.is_over([A], 0.1), "the node waits briefly, because a last piece may still arrive"
     assert averaging.is_over([A], 1.0) and not averaging.is_cut_short
 
 

@@ -1,4 +1,7 @@
-"""Tests of how a node stores its peers' greetings (version, name and features), and lists them for a client."""
+"""Tests of how a node stores its peers' greetings (version, name and features), and lists them for a client.
+
+A *client* is a program that connects to a node without joining the swarm.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +20,7 @@ from gossip.protocol.interface.messages import (
 from gossip.protocol.members.greetings import PeerGreetings
 from gossip.protocol.members.membership import Membership
 
+# Keys of a member with a current version, a member with an old version, and a client.
 NEW, OLD, CLIENT = b"n" * 32, b"o" * 32, b"c" * 32
 
 
@@ -28,14 +32,14 @@ def make_greetings(*members: bytes) -> PeerGreetings:
 
 
 def test_list_includes_disconnected_members_and_excludes_clients() -> None:
-    """An old version sends no greeting, so its name is taken from its Thanks message."""
+    """An old version sends no greeting, so its name is taken from its contribution report (`Thanks`)."""
     greetings = make_greetings(NEW, OLD)
     greetings.on_link_up(NEW, Greeting(version="0.4.0", name="Anna"))
     greetings.on_link_up(OLD, NO_GREETING)
     greetings.on_link_up(CLIENT, Greeting(version="0.4.0"))
     assert [greetings.supports(peer, Feature.IGNORES_UNKNOWN) for peer in (NEW, OLD)] == [True, False]
     greetings.on_link_down(NEW)
-    assert not greetings.supports(NEW, Feature.IGNORES_UNKNOWN), "it may come back as another version"
+    assert not greetings.supports(NEW, Feature.IGNORES_UNKNOWN), "the peer may reconnect with another version"
     assert greetings.listed({OLD: Thanks("Bert", ())}).members == ((NEW, "0.4.0", "Anna"), (OLD, "", "Bert"))
 
 

@@ -1,4 +1,8 @@
-"""Tests of introductions, by which a common neighbour helps two members behind NAT to hole-punch a link."""
+"""Tests of introductions, by which a common neighbour helps two members behind NAT to hole-punch a link.
+
+A *link* is a connection, and a *neighbour* is a connected peer. A *meeting point* is a publicly reachable host that
+connects nodes behind NAT.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,7 @@ def without_log_events(effects: list[ev.Effect]) -> list[ev.Effect]:
 
 
 def test_introduction_gives_each_end_the_others_observed_address() -> None:
-    """The roles are the same whoever asks, so two requests that cross open one link."""
+    """The same node dials regardless of who asked, so two simultaneous requests open only one link."""
     links = make_links()
     add_neighbour(links, A, "192.0.2.1:5")
     add_neighbour(links, B, "192.0.2.2:6")
@@ -52,7 +56,7 @@ def test_introduction_gives_each_end_the_others_observed_address() -> None:
 
 @pytest.mark.parametrize("asker", [A, B])
 def test_lan_neighbour_is_introduced_with_our_public_ip_and_its_source_port(asker: bytes) -> None:
-    """Neither our private address nor our meeting point leads to our router."""
+    """Of our four addresses, only the public IPv4 address belongs to the router that B is behind."""
     links = make_links(f"192.168.1.10:7700,{MEETING_POINT},[2001:db8::1]:7700,198.51.100.7:7700")
     add_neighbour(links, A, "192.0.2.1:5")
     add_neighbour(links, B, "192.168.1.11:6")
@@ -63,7 +67,10 @@ def test_lan_neighbour_is_introduced_with_our_public_ip_and_its_source_port(aske
 
 
 def test_a_member_is_out_of_reach_only_once_the_neighbours_have_answered() -> None:
-    """Otherwise a newcomer with a fast first donor would never compare it with a second one."""
+    """A joining node cross-checks its model download with a second member, unless that member is out of reach.
+
+    If members counted as out of reach too early, a fast download would always skip this check.
+    """
     links = make_links()
     add_neighbour(links, C, "192.0.2.3:7")
     add_member(links, A)
@@ -76,23 +83,24 @@ def test_a_member_is_out_of_reach_only_once_the_neighbours_have_answered() -> No
 
 
 def test_a_client_is_introduced_and_dials() -> None:
-    """A client is not a member and accepts no links, but an auditor must be able to reach a member behind NAT."""
+    """A client, such as an auditing tool, is not a member and accepts no links, but must reach members behind NAT."""
     links = make_links()
     add_neighbour(links, A, "192.0.2.1:5")
     links.on_link_up(LinkUp(C, False, "", observed_address="192.0.2.3:7"), 0.0)
     assert ev.Send(C, msg.Introduction(A, "192.0.2.1:5", True)) in links.on_introduction(
         C, msg.IntroductionRequest(A), 0
     )
-    assert not links.on_introduction(C, msg.Introduction(B, "192.0.2.2:6", True), 0.0), "only members are followed"
+    assert not links.on_introduction(C, msg.Introduction(B, "192.0.2.2:6", True), 0.0), "a client cannot introduce"
 
 
 @pytest.mark.parametrize(
     ("seen", "features"),
+    # The feature mask 3 lacks Feature.INTRODUCES.
     [("", msg.FEATURES), ("[2001:db8::1]:6", msg.FEATURES), ("192.168.1.2:6", msg.FEATURES), ("192.0.2.2:6", 3)],
     ids=["relayed", "other IP version", "on our LAN", "older version"],
 )
 def test_a_pair_that_cannot_punch_is_not_introduced(seen: str, features: int) -> None:
-    """The asker gets the list instead, and the other end hears nothing."""
+    """The requester gets an empty list of introducible members, and the other node gets no message."""
     links = make_links()
     add_neighbour(links, A, "192.0.2.1:5")
     add_neighbour(links, B, seen, features)
@@ -114,7 +122,7 @@ def test_an_introduction_to_a_forbidden_address_is_refused(address: str) -> None
 
 @pytest.mark.parametrize(("introducers", "limit"), [(1, intro.FROM_ONE_MAX), (5, intro.FOLLOWED_MAX)])
 def test_accepted_introductions_are_rate_limited(introducers: int, limit: int) -> None:
-    """Each makes us connect to an address that another member has chosen."""
+    """Each introduction makes us connect to an address that another member has chosen."""
     links = make_links()
     punches = 0
     for number in range(introducers):
@@ -129,7 +137,7 @@ def test_accepted_introductions_are_rate_limited(introducers: int, limit: int) -
 
 
 def test_a_meeting_point_is_dialed_only_after_the_punch_has_failed() -> None:
-    """A meeting point may have to relay the link, so an introduction is tried first. It is not retried at once."""
+    """A meeting point may have to relay all traffic, so hole punching is tried first, but only once."""
     links = make_links()
     add_neighbour(links, C, "192.0.2.3:7")
     add_member(links, A, MEETING_POINT)

@@ -1,4 +1,9 @@
-"""Tests of a newcomer's model download, and of the check of its donors."""
+"""Tests of a newcomer's model download, and of the check of its donors.
+
+A *newcomer* is a node that downloads the swarm's model before it trains, and a *donor* is a member that serves the
+model to it, in *fragments* of one message each. The *state* is the model with its momentum. A few *audited* fragments
+are fetched from two donors, and a final *comparison* evaluates the loss with and without each donor's fragments.
+"""
 
 from __future__ import annotations
 
@@ -75,7 +80,7 @@ def make_joiner(*members: Update, fragments: int = FRAGMENTS) -> Joiner:
 
 @pytest.fixture
 def joiner() -> Joiner:
-    """A and B hold a state; C is a newcomer as well."""
+    """A joiner with three peers: A and B have the model, and C is another newcomer."""
     return make_joiner(member_update(A), member_update(B, Phase.SETTLING), member_update(C, Phase.JOINING))
 
 
@@ -94,6 +99,7 @@ def deliver_all(
 
 
 def good_comparison(*peers: bytes) -> ev.DonorsCompared:
+    """Return a comparison in which every donor's fragments lower the loss."""
     return ev.DonorsCompared(tuple(ev.DonorLoss(peer, 0.4, 0.5) for peer in peers), 2.3)
 
 
@@ -115,7 +121,7 @@ def test_two_donors_get_full_request_window_after_first_fragment(joiner: Joiner)
 
 
 def test_unmeasured_donor_gets_timeout_of_measured_donors(joiner: Joiner) -> None:
-    """A has sent the whole state, which grows old while B's lost copy is awaited."""
+    """A delivers everything, while B's first fragment is lost. A long wait for B would make A's fragments stale."""
     deliver_all(joiner, [(A, dict(fragment_requests(joiner.on_tick(0.0, [A, B])))[A])], [A, B])
     assert "fragment_lost" not in event_names(joiner.on_tick(TIMEOUT_MIN_S / 2, [A, B]))
     assert joiner.next_deadline() == TIMEOUT_MIN_S
@@ -145,14 +151,14 @@ def test_audited_fragments_come_from_two_donors_and_others_from_one(joiner: Join
 
 
 def test_a_small_model_is_audited_as_a_whole() -> None:
-    """One fragment: both donors give all of it."""
+    """If the model fits in one fragment, both donors send the whole model."""
     joiner = make_joiner(member_update(A), member_update(B), fragments=1)
     effects = deliver_all(joiner, fragment_requests(joiner.on_tick(0.0, [A, B])), [A, B])
     assert sorted(compared_donors(effects)) == [A, B] and joiner.donors == {A: 1, B: 1}
 
 
 def test_outstanding_fragments_of_lost_donor_come_from_another(joiner: Joiner) -> None:
-    """They are requested as soon as the link closes."""
+    """The outstanding fragments are requested again as soon as the connection closes."""
     requests = fragment_requests(joiner.on_tick(0.0, [A, B]))
     outstanding = [index for peer, index in requests if peer == A]
     joiner._membership.on_updates(A, (member_update(A, state=State.LEFT, sequence=2),), 0.0)
@@ -178,7 +184,7 @@ def test_received_fragments_survive_loss_of_all_links(joiner: Joiner) -> None:
 
 
 def test_donor_is_backed_off_after_timeout(joiner: Joiner) -> None:
-    """Another donor is used meanwhile, and the first is asked again after its back-off."""
+    """B is used in the meantime, and A is asked again after its back-off."""
     joiner.on_tick(0.0, [A])
     late = joiner.on_tick(TIMEOUT_FIRST_S, [A, B])
     assert {peer for peer, _ in fragment_requests(late)} == {B}
@@ -268,7 +274,7 @@ def test_backoff_from_busy_donor_doubles_with_jitter(joiner: Joiner) -> None:
 
 
 def test_joiner_dials_suggested_donors_first() -> None:
-    """It dials only members that have a model, and not the one that has just refused."""
+    """The joiner dials only members that have a model, and skips the member that has just refused."""
     joiner = make_joiner(
         member_update(A), member_update(B), member_update(C), member_update(D), member_update(b"e" * 32, Phase.JOINING)
     )
@@ -280,7 +286,7 @@ def test_joiner_dials_suggested_donors_first() -> None:
 
 
 def test_member_list_is_requested_only_while_donors_are_lacking() -> None:
-    """A list of members has tens of kilobytes: a hundred newcomers that ask every second would be a flood."""
+    """A member list has tens of kilobytes, so a hundred newcomers must not each request it every second."""
     with_two_donors = make_joiner(member_update(A), member_update(B))
     with_one_donor = make_joiner(member_update(A))
 
@@ -297,13 +303,12 @@ def test_member_list_is_requested_only_while_donors_are_lacking() -> None:
 
 def download_all(joiner: Joiner, linked: list[bytes]) -> None:
     """Deliver all fragments, and check that the comparison of donors is requested."""
-    assert sorted(
-        compared_donors(deliver_all(joiner, fragment_requests(joiner.on_tick(0.0, linked)), linked))
-    ) == sorted(linked)
+    requests = fragment_requests(joiner.on_tick(0.0, linked))
+    assert sorted(compared_donors(deliver_all(joiner, requests, linked))) == sorted(linked)
 
 
 def test_distrusted_donors_fragments_are_fetched_from_others(joiner: Joiner) -> None:
-    """That donor is not asked again, and the model is evaluated once more before it is accepted."""
+    """The distrusted donor is not asked again, and the model is evaluated once more before it is accepted."""
     download_all(joiner, [A, B])
     fragment_count = joiner.donors[A]
     comparison = ev.DonorsCompared((ev.DonorLoss(A, math.inf, 3.0), ev.DonorLoss(B, 900.0, math.nan)), 2.3)
@@ -350,7 +355,7 @@ def test_two_bad_donors_that_mask_each_other_are_replaced_in_turn() -> None:
 
 @pytest.mark.parametrize(("reachable", "doubts"), [(1, 0), (2, 1), (8, REFETCHES_MAX)])
 def test_refetching_from_suspicious_donors_is_bounded(reachable: int, doubts: int) -> None:
-    """All donors may be honest but lag behind. A part is discarded only if another member can serve it at once."""
+    """Honest donors may lag behind, so refetching is limited, and happens only if another donor is available."""
     members = [bytes([number]) * 32 for number in range(8)]
     joiner = joiner_with_accurate_members(*members)
     linked = members[:reachable]
@@ -373,7 +378,7 @@ def test_refetching_from_suspicious_donors_is_bounded(reachable: int, doubts: in
 
 
 def test_swarm_progress_during_download_does_not_make_donors_suspicious() -> None:
-    """Otherwise a newcomer on a bad connection would fetch parts again and again, and never train."""
+    """The download is compared with the accuracy at its start. Otherwise a slow download would never be accepted."""
     membership = Membership(b"m" * 32, "m:1", random.Random(1))
 
     def report_accuracy(sequence: int, accuracy: float) -> None:
@@ -397,13 +402,12 @@ def test_suspicious_donor_is_asked_again_if_others_are_lost() -> None:
     download_all(joiner, [A, B])
     joiner.on_compared(bad_comparison(A, B), 0.2, [A, B])
     joiner.on_link_down(B, 0.3, [A])
-    assert not fragment_requests(joiner.on_tick(SUSPECT_BACKOFF_S, [A])) and fragment_requests(
-        joiner.on_tick(SUSPECT_BACKOFF_S + 1.0, [A])
-    )
+    assert not fragment_requests(joiner.on_tick(SUSPECT_BACKOFF_S, [A]))
+    assert fragment_requests(joiner.on_tick(SUSPECT_BACKOFF_S + 1.0, [A]))
 
 
 def test_a_second_donor_that_stays_busy_is_not_waited_for_long(joiner: Joiner) -> None:
-    """Then the state is compared with the untrained model alone."""
+    """After the timeout, the first donor's state is compared only with the untrained model."""
     todo = fragment_requests(joiner.on_tick(0.0, [A]))
     assert not compared_donors(deliver_all(joiner, todo, [A]))
     assert not compared_donors(joiner.on_tick(SECOND_COPY_TIMEOUT_S, [A]))
@@ -411,7 +415,7 @@ def test_a_second_donor_that_stays_busy_is_not_waited_for_long(joiner: Joiner) -
 
 
 def test_one_donor_in_the_whole_swarm_is_compared_at_once() -> None:
-    """There is nobody to wait for."""
+    """No second donor exists, so the joiner does not wait for second copies."""
     joiner = make_joiner(member_update(A))
     download_all(joiner, [A])
     comparison = ev.DonorsCompared((ev.DonorLoss(A, 40.0, 2.3),), 2.3)
@@ -436,7 +440,7 @@ def run_until_give_up(joiner: Joiner, until_s: float) -> tuple[float, str, list[
 
 
 def test_joiner_without_donors_gives_up_after_timeout() -> None:
-    """It reports the lack of donors periodically while it waits."""
+    """While it waits, the joiner periodically logs that it has no donor."""
     at, why, report_times = run_until_give_up(make_joiner(member_update(C, Phase.JOINING)), 200)
     assert at == ALONE_MAX_S and "no live member" in why
     assert report_times == [REPORT_FIRST_S, REPORT_FIRST_S + REPORT_EVERY_S, REPORT_FIRST_S + 2 * REPORT_EVERY_S]
@@ -463,7 +467,7 @@ def test_download_starts_when_a_member_regains_its_model() -> None:
 
 
 def test_joiner_gives_up_if_all_donors_are_distrusted() -> None:
-    """It never trains from a model that is worse than an untrained one."""
+    """A newcomer never trains from a model that is worse than an untrained model."""
     joiner = make_joiner(member_update(A), member_update(B))
     download_all(joiner, [A, B])
     comparison = ev.DonorsCompared((ev.DonorLoss(A, 90.0, 80.0), ev.DonorLoss(B, 80.0, 90.0)), 2.3)

@@ -1,4 +1,9 @@
-"""Tests of a node's phases, and of whether it trains from its own state or the swarm's."""
+"""Tests of a node's phases, and of whether it trains from its own model (*state*) or downloads the swarm's model.
+
+*Seeds* are the members that a node dials at startup. The *founder* starts the swarm, and has no seeds. A *newcomer* is
+a node that downloads the swarm's model before it trains, and a *donor* is a member that serves the model to it, in
+*fragments* of one message each. SETTLING is the phase in which members average their models after training.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +38,7 @@ from gossip.protocol.settings import NodeSettings
 
 ME, A, B = b"m" * 32, b"a" * 32, b"b" * 32
 SEEDS = ((A, "a:1"), (B, "b:1"))
-TOTAL = 1_000_000
+TOTAL = 1_000_000  # length of the run in samples
 CHECKPOINT = Resumed(steps=3_000, samples=100_000)
 
 
@@ -129,7 +134,7 @@ class LifecycleHarness:
 
 
 def test_initial_source_of_state_depends_on_seeds_and_checkpoint() -> None:
-    """A founder's state is its own, a newcomer's is the swarm's, and a node that comes back does not know yet."""
+    """A founder uses its own state, and a newcomer downloads a state. A restarted node first asks its seeds."""
     founder = LifecycleHarness()
     newcomer = LifecycleHarness(SEEDS)
     restarted = LifecycleHarness(SEEDS, CHECKPOINT)
@@ -195,7 +200,7 @@ def test_completed_run_enters_final_averaging_and_finishes_with_reason() -> None
 
 
 def test_a_newcomer_trains_once_members_gave_it_a_state() -> None:
-    """Its learning rate ramps up, because it lacks part of the optimizer state."""
+    """The newcomer warms up its learning rate, because the download lacks part of the optimizer state."""
     harness = LifecycleHarness(SEEDS)
     harness.receive_status(A, Phase.TRAINING, samples=500_000)
     harness.serve_download()
@@ -204,7 +209,7 @@ def test_a_newcomer_trains_once_members_gave_it_a_state() -> None:
 
 
 def test_fragments_are_accepted_only_after_their_donors_were_trusted() -> None:
-    """They are accepted once, before the first step. A rejected download never replaces the model."""
+    """Fragments are accepted once, before the first step. A rejected download never replaces the model."""
     harness = LifecycleHarness(SEEDS)
     harness.receive_status(A, Phase.TRAINING, samples=500_000)
     harness.serve_download(loss=1_000.0)
@@ -216,11 +221,14 @@ def test_fragments_are_accepted_only_after_their_donors_were_trusted() -> None:
     harness.record(
         harness.lifecycle.on_donors_compared(ev.DonorsCompared((ev.DonorLoss(B, 0.4, 2.3),), 2.3), harness.now)
     )
-    assert harness.effects.count(ev.AcceptFragments()) == 1, "a comparison that nobody awaits changes nothing"
+    assert harness.effects.count(ev.AcceptFragments()) == 1, "an unrequested comparison has no effect"
 
 
 def test_newcomer_pauses_until_end_of_run_is_confirmed() -> None:
-    """Its only peer's clock may be false, so it must not end yet. Nor should it train on after the others."""
+    """The newcomer's progress comes from a single peer, and may be false. It pauses when that progress reaches 1.
+
+    Ending would be wrong if the report is false, and training on would overshoot the run's length if it is true.
+    """
     harness = LifecycleHarness(SEEDS, is_user_loop=True)
     harness.receive_status(A, Phase.TRAINING, samples=TOTAL - 1_000)
     harness.serve_download()
@@ -245,7 +253,7 @@ def test_newcomer_trains_once_false_end_of_run_is_corrected() -> None:
 
 
 def test_newcomer_without_donor_leaves() -> None:
-    """Unlike a restarted node, it has no state of its own to fall back on."""
+    """Unlike a restarted node, a newcomer has no state of its own to fall back on."""
     newcomer = LifecycleHarness(SEEDS)
     for _ in range(62):
         newcomer.wait(1.0)
@@ -273,7 +281,7 @@ def test_restarted_node_falls_back_to_checkpoint_if_download_fails() -> None:
 
 
 def test_restarted_node_stops_training_to_download_when_overtaken() -> None:
-    """During the download it neither serves, exchanges nor saves its state."""
+    """During the download, the node does not serve, average or save its state."""
     restarted = LifecycleHarness(SEEDS, CHECKPOINT)
     restarted.wait(2.0)
     assert restarted.lifecycle.phase == Phase.TRAINING and restarted.checkpoint_timing.next_deadline() < math.inf
@@ -283,12 +291,10 @@ def test_restarted_node_stops_training_to_download_when_overtaken() -> None:
         and not restarted.lifecycle.has_state
     )
     assert restarted.checkpoint_timing.next_deadline() == math.inf
-    stop, take = (effects.index(effect) for effect in (ev.StopTraining(), ev.TakeFragments()))
-    assert (
-        stop
-        < take
-        < next(n for n, e in enumerate(effects) if isinstance(e, ev.Send) and e.message == FragmentRequest(0))
-    )
+    stop_index = effects.index(ev.StopTraining())
+    download_index = effects.index(ev.TakeFragments())
+    request_index = next(n for n, e in enumerate(effects) if isinstance(e, ev.Send) and e.message == FragmentRequest(0))
+    assert stop_index < download_index < request_index
     reading = restarted.progress.reading
     restarted.serve_download()
     assert restarted.lifecycle.phase == Phase.TRAINING and restarted.progress.reading >= reading
@@ -297,6 +303,7 @@ def test_restarted_node_stops_training_to_download_when_overtaken() -> None:
     assert restarted.receive_status(A, Phase.TRAINING, samples=TOTAL * 3 // 4) == [], "it downloads only once"
 
 
+# Names of the events that `apply_input` can deliver.
 INPUTS = st.sampled_from(
     ["tick", "untrained", "trained", "ahead", "silence", "pause", "resume", "stop", "steps", "state"]
 )
@@ -344,7 +351,7 @@ def apply_input(harness: LifecycleHarness, name: str) -> None:
 
 
 def test_member_with_own_data_never_trains_alone() -> None:
-    """The common model would forget the others' classes. The member waits a while for them to return."""
+    """Training alone would make the model forget the peers' classes, so the member waits up to ALONE_S for a peer."""
     harness = LifecycleHarness(has_own_data=True)
     assert harness.lifecycle.phase == Phase.PAUSED
     harness.receive_status(A, Phase.JOINING)

@@ -1,4 +1,8 @@
-"""Tests of link management: dialing, back-off, rotation, and the limits on the number of links."""
+"""Tests of link management: dialing, back-off, rotation, and the limits on the number of links.
+
+A *link* is a connection to a peer, and *rotation* periodically replaces one link. A *seed* is a member whose address is
+given at startup. A *meeting point* is a publicly reachable host that connects nodes behind NAT.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ ME = b"m" * 32
 
 
 def key(number: int) -> bytes:
-    """Return a key that is higher than ours, so that we dial first."""
+    """Return a key that is higher than ME. The node with the lower key dials first."""
     return b"z" + bytes([number]) * 31
 
 
@@ -62,14 +66,17 @@ def refuse_all_dials(links: Links, seconds: float, start: float = 0.0) -> list[t
 
 
 def test_node_dials_until_it_has_wanted_number_of_links(links: Links) -> None:
-    """Eight links are wanted, dials under way included."""
+    """Pending dials count towards LINKS_WANTED."""
     add_members(links, *map(key, range(20)))
     assert len(dialed_peers(links.on_tick(0.0))) == LINKS_WANTED
     assert dialed_peers(links.on_tick(1.0)) == []
 
 
 def test_lower_key_dials_first(links: Links) -> None:
-    """This avoids double connections. The higher key dials after a grace period, or at once if it lacks links."""
+    """The rule avoids duplicate connections.
+
+    The node with the higher key dials only after a grace period, or immediately if it has too few links.
+    """
     for number in (1, 2):
         links.on_link_up(LinkUp(key(number), True, ""), 0.0)
     lower = b"a" * 32
@@ -104,7 +111,7 @@ def test_dead_members_are_redialed_and_departed_ones_are_not(links: Links) -> No
 
 
 def test_dials_to_dead_members_are_rate_limited(links: Links) -> None:
-    """One dial per two seconds, however many are lost."""
+    """There is at most one dial every two seconds, regardless of the number of dead members."""
     for number in range(100):
         mark_dead(links, key(number), now=20.0 * number)
     assert not links._membership.alive()
@@ -112,7 +119,7 @@ def test_dials_to_dead_members_are_rate_limited(links: Links) -> None:
 
 
 def test_closing_a_link_is_announced(links: Links) -> None:
-    """The other end would take a link that breaks unannounced for a crash."""
+    """Without the announcement, the peer would suspect that we have crashed."""
     add_members(links, *map(key, range(100)))
     for number in range(LINKS_MAX):
         links.on_link_up(LinkUp(key(number), False, ""), float(number))
@@ -134,13 +141,13 @@ def test_announced_disconnect_is_not_unexpected(links: Links) -> None:
 
 
 def test_links_are_rotated_in_large_swarm(links: Links) -> None:
-    """Replacing a link about every 30 s mixes like random peers over time, and costs 1 kB per link."""
+    """Replacing a link about every 30 s costs 1 kB each time, and mixes models as well as random peers would."""
     add_members(links, *map(key, range(30)))
     rotations = 0
     for check in range(240):
         now = check * CHECK_EVERY_S
         effects = links.on_tick(now)
-        assert not disconnected_peers(effects), "not before the replacement is up"
+        assert not disconnected_peers(effects), "no link is closed before its replacement is open"
         for peer in dialed_peers(effects):
             for old in disconnected_peers(links.on_link_up(LinkUp(peer, True, ""), now)):
                 rotations += 1
@@ -150,7 +157,7 @@ def test_links_are_rotated_in_large_swarm(links: Links) -> None:
 
 
 def test_a_small_swarm_rotates_nothing(links: Links) -> None:
-    """Everybody is linked with everybody: closing a link would only have it opened again."""
+    """In a fully connected swarm, a closed link would only be reopened."""
     add_members(links, *map(key, range(4)))
     for check in range(240):
         effects = links.on_tick(check * CHECK_EVERY_S)
@@ -160,7 +167,7 @@ def test_a_small_swarm_rotates_nothing(links: Links) -> None:
 
 
 def test_burst_of_newcomers_does_not_evict_links_in_use(links: Links) -> None:
-    """Links to trained members and links with a download stay. Newcomers that are not being served are dropped."""
+    """Links to trained members and to downloading nodes are kept. Other joining nodes are disconnected."""
     trained = key(0)
     served = key(1)
     status = Status(1, Phase.TRAINING, links=8)
@@ -173,7 +180,7 @@ def test_burst_of_newcomers_does_not_evict_links_in_use(links: Links) -> None:
 
 
 def test_seek_dials_beyond_wanted_number_of_links(links: Links) -> None:
-    """A joiner whose donors are busy does not wait for its links to rotate; after a failure the back-off holds."""
+    """`seek` dials a needed member immediately, without waiting for a rotation. After a failure it backs off."""
     for number in range(LINKS_WANTED):
         links.on_link_up(LinkUp(key(number), True, ""), 0.0)
     needed = b"a" * 32
@@ -209,6 +216,7 @@ def test_repeated_refusal_is_logged_once(links: Links) -> None:
     assert len(refuse(0.0, "UNREACHABLE")) == 1
     assert not any(refuse(float(now), "UNREACHABLE") for now in range(1, 500))
     (new_refusal,) = refuse(500.0, "BAD_TICKET")
+    # "untold" counts the refusals that were not logged, and "is_known" marks a repeat of the last logged reason.
     assert new_refusal.fields["untold"] == 499 and not new_refusal.fields["is_known"]  # type: ignore[union-attr]
     (repeated_refusal,) = refuse(1_200.0, "BAD_TICKET")
     assert repeated_refusal.fields["is_known"]  # type: ignore[union-attr]
@@ -218,7 +226,7 @@ def test_repeated_refusal_is_logged_once(links: Links) -> None:
 
 
 def test_departed_seed_is_redialed_every_few_minutes(links: Links) -> None:
-    """It may be restarted, and we may be the only member that knows its address."""
+    """The seed may be restarted, and we may be the only member that knows its address."""
     links.dial_seed(key(1), "x:1")
     links.on_link_up(LinkUp(key(1), True, ""), 0.0)
     add_members(links, key(1), state=State.LEFT)
@@ -228,7 +236,7 @@ def test_departed_seed_is_redialed_every_few_minutes(links: Links) -> None:
 
 
 def test_a_peers_only_link_is_not_closed_to_make_room(links: Links) -> None:
-    """The peer may not reach any other member, and would be declared dead. The link closes once it has others."""
+    """Without its only link, a peer could be declared dead. The link may close once the peer has more links."""
     add_members(links, *map(key, range(40)), address="", link_count=1)
     for number in range(40):
         assert not disconnected_peers(links.on_link_up(LinkUp(key(number), False, ""), float(number)))
@@ -239,7 +247,7 @@ def test_a_peers_only_link_is_not_closed_to_make_room(links: Links) -> None:
 
 
 def test_links_have_a_hard_limit(links: Links) -> None:
-    """Each link costs memory. Links to well-connected peers stay, since they connect the rest to the swarm."""
+    """Each link costs memory. Links to well-connected peers are kept, since the other peers depend on them."""
     well_linked = list(map(key, range(LINKS_WANTED)))
     add_members(links, *well_linked)
     add_members(links, *map(key, range(LINKS_WANTED, 200)), address="", link_count=1)

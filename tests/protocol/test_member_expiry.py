@@ -20,7 +20,7 @@ def make_member(number: int, since: float = 0.0, state: State = State.DEAD) -> M
 
 
 def test_only_old_entries_beyond_the_limit_expire() -> None:
-    """Living members never expire, nor do those that have been gone for less than an hour."""
+    """A member expires only if it has been gone for KEPT_S and is not among the GONE_KEPT most recently gone."""
     members = [make_member(n, since=float(n)) for n in range(GONE_KEPT + 10)]
     members.append(make_member(9_999, since=-1.0, state=State.ALIVE))
     assert expired_keys(members, KEPT_S) == []
@@ -30,7 +30,7 @@ def test_only_old_entries_beyond_the_limit_expire() -> None:
 
 @pytest.mark.slow
 def test_full_member_table_evicts_departed_members() -> None:
-    """Newcomers are still admitted, and the swarm's clock keeps the evicted members' samples."""
+    """New members are still admitted, and the evicted members' samples still count towards the run's progress."""
     membership = Membership(ME, "m:1", random.Random(1))
     progress = RunProgress(membership, 10**9)
     progress.begin(0, 0.0)
@@ -50,7 +50,10 @@ def test_full_member_table_evicts_departed_members() -> None:
 
 
 def test_reports_do_not_restore_expired_members() -> None:
-    """Nodes expire entries at different times, so dead members would circulate forever. Living ones are added."""
+    """Nodes expire entries at different times. If gossip restored expired entries, they would circulate forever.
+
+    Unknown members that are reported as alive are still added.
+    """
     membership = Membership(ME, "m:1", random.Random(1))
     for number in range(GONE_KEPT):
         member = make_member(number)
@@ -61,7 +64,7 @@ def test_reports_do_not_restore_expired_members() -> None:
 
 
 def test_dead_members_do_not_crowd_living_ones_out_of_messages() -> None:
-    """The table holds six living members and almost a thousand dead ones."""
+    """The table holds six live members and almost a thousand dead members."""
     membership = Membership(ME, "m:1", random.Random(1))
     for number in range(1_000):
         membership.members[make_member(number).key] = make_member(

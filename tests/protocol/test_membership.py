@@ -1,4 +1,9 @@
-"""Tests of membership and failure detection (SWIM with suspicion), including false reports."""
+"""Tests of membership and failure detection (SWIM with suspicion), including false reports.
+
+Nodes gossip membership records (`Update`), each with a member's liveness and its *status* (phase and metrics). A record
+is *first-hand* if it describes its sender. A member that is suspected of a crash *refutes* the suspicion by raising its
+*incarnation*, a version number. A *link* is a connection, and a *probe* is a ping.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +54,7 @@ def membership() -> Membership:
 
 
 def wait(membership: Membership, since: float, seconds: float, linked: tuple[bytes, ...] = ()) -> list[ev.Effect]:
-    """Advance the time one deadline at a time. After a larger jump, the node would extend all its timeouts."""
+    """Advance the time deadline by deadline. A larger jump would look like a suspension, and extend all timeouts."""
     effects = []
     now = since
     while now < since + seconds:
@@ -84,7 +89,7 @@ def test_reported_death_only_causes_suspicion(membership: Membership) -> None:
 
 
 def test_direct_contact_clears_suspicion_and_notifies_suspect(membership: Membership) -> None:
-    """The suspect must learn of the suspicion, because only it can refute it for the other members."""
+    """The suspect must learn of the suspicion, because other members accept only the suspect's own refutation."""
     membership.on_updates(A, (make_update(B, State.SUSPECT),), 1.0)
     effects = membership.on_ping(B, msg.Ping(1, (make_update(B),)), 2.0)
     assert state_of(membership, B) == State.ALIVE
@@ -93,7 +98,7 @@ def test_direct_contact_clears_suspicion_and_notifies_suspect(membership: Member
 
 
 def test_node_refutes_report_of_its_own_death(membership: Membership) -> None:
-    """Reports from other members cannot revive it."""
+    """Only the node itself can correct the report, by raising its incarnation."""
     assert event_names(membership.on_updates(A, (make_update(ME, State.DEAD),), 1.0)) == ["refuted"]
     assert (membership.own_update().incarnation, membership.own_update().state) == (1, State.ALIVE)
 
@@ -109,13 +114,13 @@ def test_a_suspicion_of_us_is_refuted_by_a_higher_incarnation(membership: Member
 
 
 def test_dead_member_is_revived_only_by_higher_incarnation(membership: Membership) -> None:
-    """Otherwise stale reports could keep reviving it forever."""
+    """Otherwise stale reports could keep reviving a dead member forever."""
     membership.on_updates(A, (make_update(B, State.DEAD),), 0.0)
     wait(membership, 0.0, SUSPICION_S)
     membership.on_updates(A, (make_update(B, sequence=9),), 4.0)
     assert state_of(membership, B) == State.DEAD
     assert sent_messages(membership.on_updates(B, (make_update(B, sequence=10),), 5.0), msg.News), (
-        "it is told that it is dead"
+        "B is told that we consider it dead"
     )
     membership.on_updates(A, (make_update(B, incarnation=1),), 6.0)
     assert state_of(membership, B) == State.ALIVE
@@ -131,14 +136,14 @@ def test_departure_is_accepted_and_forwarded(membership: Membership) -> None:
 
 
 def test_false_report_of_departure_is_refuted(membership: Membership) -> None:
-    """A departure made up by others is refuted like a death."""
+    """A false report that a member has left is refuted in the same way as a false report of its death."""
     membership.on_updates(A, (make_update(B, State.LEFT),), 1.0)
     assert sent_messages(membership.on_ping(B, msg.Ping(1, (make_update(B),)), 2.0), msg.News)
     assert event_names(membership.on_updates(A, (make_update(ME, State.LEFT),), 1.0)) == ["refuted"]
 
 
 def test_false_reports_cannot_raise_our_incarnation_quickly(membership: Membership) -> None:
-    """Peers ignore jumps above 1,000, so after a faster rise they would ignore our refutations."""
+    """Peers ignore incarnation jumps above 1,000. If an attacker forced such a jump, our refutations would fail."""
     lies = [make_update(ME, State.SUSPECT, incarnation=number) for number in range(5_000)]
     for start in range(0, 5_000, 250):
         membership.on_updates(A, lies[start : start + 250], 1.0 + start / 1e6)
@@ -159,7 +164,7 @@ def test_first_hand_record_overrides_higher_reported_incarnation(membership: Mem
         "incarnation_ignored"
     ]
     membership.on_updates(b"n" * 32, (make_update(b"n" * 32, incarnation=5_000),), 3.0)
-    assert membership.is_alive(b"n" * 32), "a long-lived member may well have refuted a lot"
+    assert membership.is_alive(b"n" * 32), "an unknown member may start with any incarnation"
 
 
 def test_the_later_status_wins(membership: Membership) -> None:
@@ -183,7 +188,7 @@ def test_message_carries_own_record_and_pending_changes(membership: Membership) 
 
 
 def test_status_omits_other_members_in_fully_linked_swarm(membership: Membership) -> None:
-    """It is sent forty times per run on every link, and would otherwise take an eighth of a short run's bytes."""
+    """The status is broadcast forty times per run. Redundant records would be an eighth of a short run's traffic."""
 
     def record_counts(*linked: bytes) -> set[int]:
         return {len(news.updates) for _, news in sent_messages(membership.broadcast_status(linked), msg.News)}  # type: ignore[union-attr]
@@ -206,7 +211,7 @@ def test_member_list_puts_living_members_first(membership: Membership) -> None:
 
 
 def test_departed_node_does_not_refute(membership: Membership) -> None:
-    """A refutation would make the others consider it alive again."""
+    """A refutation would make the other members consider the departed node alive again."""
     effects = membership.leave([A, B])
     assert [news.updates[0].state for _, news in sent_messages(effects, msg.News)] == [State.LEFT] * 2  # type: ignore[union-attr]
     assert membership.on_updates(A, (make_update(ME, State.DEAD),), 1.0) == []
@@ -227,7 +232,7 @@ def test_unanswered_probe_leads_to_suspicion_then_death(membership: Membership) 
     notified = [
         peer for peer, news in sent_messages(effects, msg.News) if news.updates[0].state or news.updates[1].state
     ]  # type: ignore[union-attr]
-    assert sorted(notified) == [A, B, C], "at once: so all wait together, and the suspect can refute"
+    assert sorted(notified) == [A, B, C], "the suspicion is sent to all peers immediately, including the suspect"
     wait(membership, 2.0 + 2 * PROBE_TIMEOUT_S, SUSPICION_S)
     assert state_of(membership, A) == State.DEAD
 
@@ -238,7 +243,7 @@ def test_probe_timeout_adapts_to_round_trip_time() -> None:
 
     def answer(peer: bytes, after_s: float) -> None:
         number = probes.begin(peer, 0.0, None)
-        probes.pop(number)  # given up, or answered
+        probes.pop(number)  # the probe is no longer pending, as after a timeout
         probes.measure(C, number, after_s / 2)  # an answer from the wrong peer
         probes.measure(peer, number, after_s)
 
@@ -256,7 +261,7 @@ def test_probe_timeout_adapts_to_round_trip_time() -> None:
 
 def test_slow_answers_during_startup_do_not_extend_timeout(membership: Membership) -> None:
     """A starting node compiles kernels for seconds. That must not delay the detection of its later crash."""
-    newcomer = b"d" * 32  # nobody told us of it yet
+    newcomer = b"d" * 32  # not in the member table yet
     for at in (0.0, 10.0, 20.0):
         membership.on_ack(newcomer, msg.Ack(wait_for_probe(membership, newcomer, at), ()), at + 6.0)
     membership.on_updates(newcomer, (make_update(newcomer, State.ALIVE),), 30.0)
@@ -268,7 +273,10 @@ def test_slow_answers_during_startup_do_not_extend_timeout(membership: Membershi
 
 
 def test_departed_members_do_not_slow_failure_detection(membership: Membership) -> None:
-    """They stay in the table for their sample counts. Counting a thousand of them would make detection take 7 s."""
+    """Timeouts grow with the number of members, but must not count the departed members in the table.
+
+    Counting a thousand departed members would raise the detection time to 7 s.
+    """
     before = membership.silence_s, membership._suspicion_s()
     for number in range(500):
         key = number.to_bytes(32, "big")
@@ -288,7 +296,7 @@ def test_suspicion_is_ignored_right_after_direct_contact(membership: Membership)
     membership.on_heard(B, 4.0)
     membership.on_link_closed(B)
     assert event_names(membership.on_updates(C, (make_update(B, State.SUSPECT),), 4.1)) == ["member_suspect"], (
-        "no link, so no grace"
+        "without a link to B, the suspicion is accepted immediately"
     )
 
 
@@ -321,7 +329,7 @@ def test_probes_for_others_are_bounded(membership: Membership) -> None:
 
 
 def test_a_broken_link_is_a_suspicion_and_a_closed_one_is_not(membership: Membership) -> None:
-    """A crash resets its connections; a rotated link says nothing about the peer, nor does a ping lost with it."""
+    """A crash resets connections. A link that is closed on purpose, even during a probe, does not indicate a crash."""
     assert event_names(membership.on_link_broken(A, 1.0, "reset")) == ["member_suspect"]
     wait_for_probe(membership, B, 1.0)
     membership.on_link_closed(B)
@@ -331,7 +339,7 @@ def test_a_broken_link_is_a_suspicion_and_a_closed_one_is_not(membership: Member
 
 
 def test_dead_member_is_probed_if_linked(membership: Membership) -> None:
-    """After a partition both ends of a link may consider each other dead, and one has to send first."""
+    """After a partition, two linked nodes may consider each other dead. Without a probe, neither would ever send."""
     membership.on_updates(B, (make_update(A, State.DEAD),), 0.0)
     wait(membership, 0.0, SUSPICION_S)
     assert state_of(membership, A) == State.DEAD
@@ -339,7 +347,7 @@ def test_dead_member_is_probed_if_linked(membership: Membership) -> None:
 
 
 def test_member_without_new_status_is_suspected(membership: Membership) -> None:
-    """Links are few: a member may die while nobody is linked to it, and nobody would ever probe it."""
+    """A member that dies while no node is linked to it is never probed, so only its silence reveals the death."""
     for now in range(60):
         membership.on_updates(A, (make_update(A, sequence=now + 2), make_update(B, sequence=now + 2)), float(now))
         membership.on_tick(float(now), [])
@@ -349,7 +357,7 @@ def test_member_without_new_status_is_suspected(membership: Membership) -> None:
 
 
 def test_larger_swarms_leave_more_time_to_refute(membership: Membership) -> None:
-    """A refutation has further to go. With a fixed 3 s, 64 nodes had cascades of false deaths."""
+    """A refutation needs more hops in a larger swarm. With a fixed 3 s, 64 nodes kept declaring live members dead."""
     for number in range(60):
         membership.on_updates(A, (make_update(bytes([number]) * 32),), 0.0)
     membership.on_updates(A, (make_update(B, State.SUSPECT),), 1.0)
@@ -360,7 +368,7 @@ def test_larger_swarms_leave_more_time_to_refute(membership: Membership) -> None
 
 
 def test_joining_member_does_not_count_as_trained(membership: Membership) -> None:
-    """A joiner has nothing to average yet."""
+    """A joining member has no model to average yet."""
     membership.on_updates(A, (make_update(A, sequence=2, phase=Phase.TRAINING),), 1.0)
     assert is_trained(membership.members[A]) and not is_trained(membership.members[B])
 
@@ -373,7 +381,7 @@ def test_unknown_member_is_accepted_with_high_incarnation(membership: Membership
 
 
 def test_incarnation_does_not_overflow(membership: Membership) -> None:
-    """Refutations stop at REFUTED_MAX to leave room for restarts, which stop at the wire format's maximum."""
+    """Refutations stop at REFUTED_MAX, which leaves values for restarts. Restarts stop at INCARNATION_MAX."""
     membership.incarnation = REFUTED_MAX - 5
     for second in range(1, 10):
         accused = membership.incarnation + 1
@@ -385,7 +393,7 @@ def test_incarnation_does_not_overflow(membership: Membership) -> None:
 
 
 def test_in_a_large_swarm_a_neighbour_makes_up_for_a_missed_refutation() -> None:
-    """While hundreds join, a refutation may never find room in a message to us."""
+    """While hundreds of nodes join, their announcements can crowd a refutation out of every message that we get."""
     membership = Membership(ME, "m:1", random.Random(1))
     neighbour = Membership(A, "a:1", random.Random(2))
     other_members = [make_update(bytes([number]) * 32) for number in range(msg.UPDATES_MAX)]
@@ -399,7 +407,10 @@ def test_in_a_large_swarm_a_neighbour_makes_up_for_a_missed_refutation() -> None
 
 
 def test_repeated_member_request_gets_only_donors_and_changes(membership: Membership) -> None:
-    """Two hundred newcomers that each got the whole list every few seconds would fill a home connection."""
+    """A joining node that asks again gets only the members that have a model (donors) or have changed.
+
+    Sending the full list to two hundred joining nodes every few seconds would saturate a home connection.
+    """
 
     def listed_keys(peer: bytes, now: float) -> set[bytes]:
         ((_, reply),) = sent_messages(membership.on_members_request(peer, now), msg.Members)
@@ -410,6 +421,6 @@ def test_repeated_member_request_gets_only_donors_and_changes(membership: Member
     assert listed_keys(A, 1.0) == listed_keys(B, 1.0) == {ME, A, B, C}
     membership.on_updates(new_key, (make_update(new_key),), 1.5)
     assert listed_keys(A, 2.0) == {ME, B, new_key}
-    assert listed_keys(B, 2.0) == {ME, A, B, C, new_key}, "a member with a model looks for lost members"
+    assert listed_keys(B, 2.0) == {ME, A, B, C, new_key}, "a member that has a model always gets the full list"
     membership.on_link_closed(A)
-    assert listed_keys(A, 3.0) == {ME, A, B, C, new_key}, "it may have restarted"
+    assert listed_keys(A, 3.0) == {ME, A, B, C, new_key}, "after a disconnect, A may have restarted and lost its list"

@@ -1,4 +1,4 @@
-"""A message that breaks a limit cannot be made, so it can be neither sent nor received."""
+"""Tests that messages validate their fields on construction, so that invalid messages cannot be sent or received."""
 
 from __future__ import annotations
 
@@ -40,6 +40,7 @@ UPDATE = msg.Update(KEY, "x:1", 0, msg.State.ALIVE, msg.Status())
         lambda: msg.Refusal(1, 1, "\x1b[2J"),
         lambda: msg.Thanks("x" * (msg.NAME_CHARS_MAX + 1), ()),
         lambda: msg.Thanks("Anna\x1b[2J", ()),
+        # U+202E reverses the text direction, so this name would be displayed as "Anna".
         lambda: msg.Thanks("", ((KEY, "\u202eannA", 1, 1, 1),)),
         lambda: msg.Thanks("", ((KEY, "", 1, -1, 1),)),
         lambda: msg.Thanks("", ((KEY, "", 1, 1, 1),) * (msg.HELPERS_MAX + 1)),
@@ -56,5 +57,5 @@ def test_message_with_out_of_range_field_raises(make) -> None:  # type: ignore[n
 
 
 def test_states_are_ordered_by_precedence() -> None:
-    """Of two reports with the same incarnation, the higher state wins."""
+    """If two reports about a member have the same version number (incarnation), the higher state wins."""
     assert msg.State.ALIVE < msg.State.SUSPECT < msg.State.DEAD < msg.State.LEFT

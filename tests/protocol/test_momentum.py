@@ -1,4 +1,8 @@
-"""Tests of when exchanges include optimizer state, and of the validation of the momentum setting."""
+"""Tests of when exchanges include optimizer state, and of the validation of the momentum setting.
+
+In an *exchange*, two nodes average a part of their models: one node sends an *offer* with its values, and the other
+sends back an *answer*. `PickBlocks` is a node's request to its trainer to encode an offer.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ from tests.protocol.test_node import ME, A, connect_peer, effects_of_type
         ("auto", 0.9, 5, False),  # momentum has mostly decayed by then, so bytes are better spent on parameters
         ("auto", 0.0, 1, False),
         ("on", 0.9, 100, True),
-        ("on", 0.0, 1, False),  # the spec refuses it; a node that gets it all the same sends nothing
+        ("on", 0.0, 1, False),  # config validation rejects this combination, but the node must handle it too
         ("off", 0.9, 1, False),
     ],
 )
@@ -43,7 +47,7 @@ def test_setting_on_is_refused_for_optimizer_without_momentum() -> None:
 
 @pytest.mark.parametrize(("every_steps", "expected"), [(4, True), (8, False)])
 def test_momentum_is_not_sent_in_final_averaging(every_steps: int, expected: bool) -> None:
-    """It has no use after the last step."""
+    """Momentum is useless after the last training step, when the members only average their models."""
     settings = NodeSettings(
         key=ME,
         address="m:1",
@@ -75,7 +79,7 @@ def test_momentum_is_not_sent_in_final_averaging(every_steps: int, expected: boo
 def test_optimizer_state_is_averaged_only_between_matching_optimizers(
     has_second_moments: bool, peer_has_second_moments: bool
 ) -> None:
-    """Members with loops of their own may have any optimizer, and those of earlier versions know momentum only."""
+    """Users' own PyTorch loops may use different optimizers, and older versions can average only momentum."""
     settings = NodeSettings(
         key=ME,
         address="m:1",
@@ -113,11 +117,13 @@ def test_exchange_event_counts_blocks_with_averaged_momentum() -> None:
 
 @pytest.mark.parametrize("is_new", [False, True])
 def test_nodes_of_version_0_4_get_no_projections(is_new: bool) -> None:
+    """Low-rank projections of the model are added to an offer only if the peer announces support for them."""
     settings = NodeSettings(key=ME, address="m:1", seeds=(), fragments=2, samples_total=999, every_steps=4, blocks=0.1)
     node = Node(settings, random.Random(1))
     node.start(0.0)
     connect_peer(node, A)
-    node.greetings.on_link_up(A, Greeting(features=FEATURES if is_new else FEATURES ^ 1 << Feature.PROJECTIONS))
+    features_without_projections = FEATURES ^ (1 << Feature.PROJECTIONS)
+    node.greetings.on_link_up(A, Greeting(features=FEATURES if is_new else features_without_projections))
     (pick,) = effects_of_type(node.handle(ev.StepsDone(4, 256, 0.5, 0.01, 0.02), 1.0), ev.PickBlocks)
     assert pick.with_projections is is_new
 
@@ -129,6 +135,7 @@ def test_compact_offers_and_second_moment_means_require_peer_support(is_new: boo
     node = Node(NodeSettings(key=ME, address="m:1", seeds=(), **sizes, **adam), random.Random(1))
     node.start(0.0)
     connect_peer(node, A, has_second_moments=True)
-    node.greetings.on_link_up(A, Greeting(FEATURES if is_new else (1 << Feature.ENDS_IN_PIECES) - 1))
+    old_features = (1 << Feature.ENDS_IN_PIECES) - 1  # only the features that predate ENDS_IN_PIECES
+    node.greetings.on_link_up(A, Greeting(FEATURES if is_new else old_features))
     (pick,) = effects_of_type(node.handle(ev.StepsDone(4, 256, 0.5, 0.01, 0.02), 1.0), ev.PickBlocks)
     assert pick.is_compact is pick.with_square_means is is_new

@@ -1,4 +1,4 @@
-"""Tests of partition detection: members that die together are redialed much more often than a single one."""
+"""Tests of partition detection: members lost at the same time are redialed far more often than one lost member."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_unanswered_dial_does_not_delay_the_next(links: Links) -> None:
 
 
 def test_single_crash_is_not_a_partition(links: Links) -> None:
-    """Nor are two crashes a minute apart. Losing the only peer does count as one."""
+    """Two crashes a minute apart are not a partition either. Losing the only peer does count as a partition."""
     add_members(links, key(4), key(5), address="")
     mark_dead(links, key(1), now=1.0)
     assert len(refuse_all_dials(links, 60, start=1.0)) < 15
@@ -63,7 +63,7 @@ def test_small_fraction_of_deaths_is_not_a_partition(links: Links) -> None:
 
 
 def test_frequent_redialing_ends_after_ten_minutes(links: Links) -> None:
-    """The usual back-off then applies. The start and the end of the partition are each logged once."""
+    """Afterwards, the normal back-off applies. The start and the end of the partition are each logged once."""
     add_members(links, key(4), address="")
     mark_dead(links, key(1), key(2), now=1.0)
     events = []
@@ -74,11 +74,12 @@ def test_frequent_redialing_ends_after_ten_minutes(links: Links) -> None:
             elif isinstance(effect, ev.Emit):
                 events.append((effect.name, effect.fields.get("given_up")))
     assert events == [("partition_suspected", None), ("partition_over", 2)]
+    # Each of the two members is now dialed at most once every 15 s.
     assert len(refuse_all_dials(links, 300, start=1.0 + REDIAL_DURATION_S + 60)) < 2 * 300 / 15
 
 
 def test_reconnected_member_is_no_longer_dialed(links: Links) -> None:
-    """It is asked for its member list, which leads to the rest of its half."""
+    """We request the reconnected member's member list, to find the other members on its side of the partition."""
     add_members(links, key(4), address="")
     mark_dead(links, key(1), key(2), now=1.0)
     refuse_all_dials(links, 5, start=1.0)

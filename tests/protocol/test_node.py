@@ -1,4 +1,9 @@
-"""Tests of a whole Node, driven by inputs and checked by its effects."""
+"""Tests of a whole Node, which takes events and returns *effects* (requests for I/O or computation).
+
+In an *exchange*, two nodes average a part of their models: one node sends an *offer* with its values, and the other
+sends back an *answer*. A *joiner* dials its *seeds*, and downloads the model (*state*) in fragments from other members
+(*donors*). SETTLING is the phase in which members average their models after training.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +49,7 @@ def event_names(effects: list[ev.Effect]) -> list[str]:
 
 
 def test_a_joiner_trains_once_its_state_is_complete() -> None:
-    """It starts at the swarm's progress, with a learning rate that ramps up."""
+    """The joiner starts at the swarm's progress, and warms up its learning rate."""
     node = start_node(seeds=((A, "a:1"),), samples_total=1_000)
     connect_peer(node, A, samples=500, swarm_samples=500)
     requests = effects_of_type(node.handle(ev.Tick(), 0.1), ev.Send)
@@ -65,7 +70,7 @@ def test_a_joiner_trains_once_its_state_is_complete() -> None:
 
 
 def test_every_period_of_steps_begins_an_exchange() -> None:
-    """The partner must be linked, alive and trained. Without one, training simply continues."""
+    """The partner must be connected and alive, and have a model. Without a partner, training simply continues."""
     node = start_node()
     assert not effects_of_type(node.handle(STEP, 1.0), ev.PickBlocks)
     connect_peer(node, A, Phase.JOINING)
@@ -75,7 +80,7 @@ def test_every_period_of_steps_begins_an_exchange() -> None:
 
 
 def test_a_joiner_answers_no_offers() -> None:
-    """It has no model yet, and refuses so that the sender does not wait."""
+    """A joiner has no model yet. It sends a refusal so that the peer does not wait for an answer."""
     node = start_node(seeds=((A, "a:1"),))
     connect_peer(node, A)
     (send, *_) = effects_of_type(
@@ -85,7 +90,7 @@ def test_a_joiner_answers_no_offers() -> None:
 
 
 def test_refutation_is_sent_to_all_neighbours_immediately() -> None:
-    """A suspect has only seconds to refute, too little to wait for the next probe."""
+    """A node that is suspected of a crash has only seconds to object, so it cannot wait for regular gossip."""
     node = start_node()
     connect_peer(node, A)
     connect_peer(node, B)
@@ -96,7 +101,7 @@ def test_refutation_is_sent_to_all_neighbours_immediately() -> None:
 
 
 def test_announced_disconnect_causes_no_suspicion() -> None:
-    """The same LinkDown, with and without a Parting before."""
+    """A closed connection makes the peer a crash suspect only if the peer has not sent Parting first."""
     node = start_node()
     connect_peer(node, A)
     node.handle(ev.MessageReceived(A, msg.Parting()), 1.0)
@@ -130,14 +135,14 @@ def test_the_run_ends_by_the_swarms_clock() -> None:
 
 
 def test_only_one_of_two_crossing_final_offers_is_answered() -> None:
-    """Each moves both nodes by half their distance: together they would swap two models that should become one."""
+    """Each offer moves both models by half their difference, so applying both offers would swap the models."""
     for peer, is_answered in ((B, True), (A, False)):  # the offer of the lower key is answered
         node = start_node(samples_total=1_000)
         connect_peer(node, peer, Phase.SETTLING, samples=900)
         node.handle(STEP, 1.0)
         picks = []
         now = 1.0
-        while not picks:  # B should begin, so we offer only once it is overdue
+        while not picks:  # if the peer has the lower key, we send an offer only once the peer's offer is overdue
             now = node.lifecycle.final_averaging.next_deadline()
             picks = effects_of_type(node.handle(ev.Tick(), now), ev.PickBlocks)
         node.handle(ev.OfferReady(picks[0].exchange_id, b"ours"), now)
@@ -150,7 +155,7 @@ def test_only_one_of_two_crossing_final_offers_is_answered() -> None:
 
 
 def test_diverged_node_leaves_without_sending_its_model() -> None:
-    """It leaves at once, with a reason that the user can act on."""
+    """The node leaves immediately, with a reason that the user can act on."""
     node = start_node()
     connect_peer(node, A)
     effects = node.handle(ev.TrainingFailed(40, math.nan, 'layer 1 "relu": it broke'), 1.0)
@@ -164,9 +169,8 @@ def test_diverged_node_leaves_without_sending_its_model() -> None:
 def test_status_is_reported_once_per_second() -> None:
     """The console, the launcher and the plots read these fields."""
     node = start_node()
-    assert effects_of_type(node.handle(ev.Tick(), 0.5), ev.MeasureTraffic) and not effects_of_type(
-        node.handle(ev.Tick(), 1.0), ev.MeasureTraffic
-    )
+    assert effects_of_type(node.handle(ev.Tick(), 0.5), ev.MeasureTraffic)
+    assert not effects_of_type(node.handle(ev.Tick(), 1.0), ev.MeasureTraffic)
     node.handle(ev.Traffic(1, 2), 0.5)
     node.handle(STEP, 1.0)
     (status,) = effects_of_type(node.handle(ev.Traffic(100, 200), 1.5), ev.Emit)
@@ -176,7 +180,7 @@ def test_status_is_reported_once_per_second() -> None:
 
 
 def test_node_with_unreachable_seed_does_not_busy_loop() -> None:
-    """It keeps dialing, with only a few ticks per second."""
+    """The node keeps dialing, but needs only a few ticks per second."""
     node = start_node(seeds=((A, "a:1"),))
     now = 0.0
     ticks = 0
@@ -204,7 +208,7 @@ def owner_command(sequence: int, name: str, value: str = "") -> ev.MessageReceiv
 
 
 def test_extended_run_length_survives_restart() -> None:
-    """If the experiment's original total were checked first, the run would end for good."""
+    """The node has passed the original sample limit, so it must restore the extended limit before any end check."""
     node = start_node(samples_total=1_000)
     node.handle(owner_command(5, "set samples", "5000"), 0.5)
     node.handle(ev.StepsDone(60, 1_920, 0.5, 0.01, 0.02), 10.0)

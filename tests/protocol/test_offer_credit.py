@@ -1,4 +1,8 @@
-"""Tests of the limit on each peer's offers, which keeps a flooding peer from dominating our model."""
+"""Tests of the limit on each peer's offers, which keeps a flooding peer from dominating our model.
+
+An *offer* is a peer's request to average a part of its model with our model. Its size is measured in *blocks* of
+parameters. In these tests, a normal offer has 20 blocks, and the whole model has 400.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,8 @@ from gossip.protocol.members.membership import Membership
 
 CONFIG = DEFAULTS.credit
 ME, *PEERS = (letter * 32 for letter in (b"m", b"a", b"b", b"c", b"d", b"e", b"f"))
-SECONDS, STEPS_PER_OFFER = 400, 40  # steps between two offers of an honest peer to us
+SECONDS = 400  # simulated duration
+STEPS_PER_OFFER = 40  # steps between two offers that an honest peer sends us
 
 
 def count_answered_offers(
@@ -20,7 +25,7 @@ def count_answered_offers(
 ) -> Counter[bytes]:
     """Simulate peers that send a status every second and offers at random. Count the answered offers by peer.
 
-    The offers of `large_peer` are twenty times the size of the others'.
+    The offers of `large_peer` are twenty times as large as the other peers' offers.
     """
     membership = Membership(ME, "m:1", random.Random(1))
     rng = random.Random(2)
@@ -40,7 +45,7 @@ def count_answered_offers(
 
 
 def test_a_fast_honest_peer_is_always_answered() -> None:
-    """One peer is ten times as fast as the others, and another exchanges twice as often."""
+    """One peer trains ten times as fast as the rest, and another peer sends twice as many offers per step."""
     speeds = dict.fromkeys(PEERS, 20) | {PEERS[0]: 200}
     rates = dict.fromkeys(PEERS, 1 / STEPS_PER_OFFER) | {PEERS[1]: 2 / STEPS_PER_OFFER}
     counts = count_answered_offers(speeds, rates)
@@ -58,7 +63,7 @@ def test_flooding_peers_get_little_more_than_fair_share() -> None:
 
 
 def test_offers_of_the_whole_model_count_by_their_size() -> None:
-    """If each counted as one offer, they would move twenty times as much of our model as an honest peer's."""
+    """If size were ignored, a peer with whole-model offers would have twenty times an honest peer's influence."""
     counts = count_answered_offers(
         dict.fromkeys(PEERS, 20), dict.fromkeys(PEERS, 1 / STEPS_PER_OFFER) | {PEERS[0]: 0.25}, large_peer=PEERS[0]
     )
@@ -82,7 +87,7 @@ def test_large_offers_are_limited_before_anybody_has_made_many_steps() -> None:
 
 
 def test_offers_as_large_as_our_own_count_as_one() -> None:
-    """This happens when two members have fast connections and all others slow ones."""
+    """If only this node and one peer have fast connections, both legitimately send larger offers than the median."""
     counts = count_answered_offers(
         dict.fromkeys(PEERS, 20), dict.fromkeys(PEERS, 1 / STEPS_PER_OFFER), large_peer=PEERS[0], own_blocks=400
     )
@@ -96,7 +101,7 @@ def test_a_slow_machine_may_make_its_offers_rare_and_large() -> None:
 
 
 def test_in_a_small_swarm_nobody_is_refused() -> None:
-    """Among three peers, one may be the only one with a fast connection."""
+    """With only three peers the median is unreliable: the busiest peer may simply have the only fast connection."""
     counts = count_answered_offers(
         dict.fromkeys(PEERS[:3], 20), dict.fromkeys(PEERS[:3], 1 / STEPS_PER_OFFER) | {PEERS[0]: 0.5}
     )

@@ -1,4 +1,10 @@
-"""Tests of how delay, CPU time and bandwidth determine the frequency and size of exchanges."""
+"""Tests of how delay, CPU time and bandwidth determine the frequency and size of exchanges.
+
+In an *exchange*, two nodes average a part of their models: one node sends an *offer* with its values, and the other
+sends back an *answer*. The *pace* consists of the steps between exchanges (`every_steps`), the offered fraction of the
+model (`blocks`) and the number of concurrent exchanges (`slots`). The update *rule* requests a fraction of the model
+per step (`share`). The first three offers form a *packet train*, which measures the bandwidth.
+"""
 
 from __future__ import annotations
 
@@ -33,10 +39,10 @@ def test_fast_link_and_slow_steps_give_most_frequent_exchanges() -> None:
 
 
 def test_cpu_budget_limits_frequency_when_steps_are_fast() -> None:
-    """Exchanges become large and rare, but only up to `slack`, so that non-IID models do not drift apart."""
+    """Exchanges become large and rare, but at most `slack` times rarer than requested, to limit model drift."""
     pace = decide(replace(MLP, step_cpu_s=6e-4))
     assert pace.blocks == 0.5 and "CPU" in pace.why
-    assert pace.every_steps == pytest.approx(58, abs=1), "1.7 ms for both sides with their sockets, in 35 ms of steps"
+    assert pace.every_steps == pytest.approx(58, abs=1), "an exchange costs 1.7 ms of CPU, 5 % of 58 steps (35 ms)"
     assert decide(replace(MLP, step_cpu_s=1e-5)).every_steps == PACE.slack / MLP.share / 2
 
 
@@ -44,11 +50,11 @@ def test_cpu_budget_prefers_smaller_and_more_frequent_exchanges() -> None:
     """At a medium step time, the interval is the shortest whose exchanges fit the CPU budget."""
     pace = decide(replace(MLP, step_s=4e-3, step_cpu_s=4e-3))
     assert 2 < pace.every_steps < 0.5 / MLP.share and pace.blocks == pace.every_steps * MLP.share
-    assert pace.every_steps == 7, "1.4 ms for both sides of a third of the model, in 28 ms of steps"
+    assert pace.every_steps == 7, "exchanging a third of the model costs 1.4 ms of CPU, 5 % of 7 steps (28 ms)"
 
 
 def test_long_round_trip_sets_interval() -> None:
-    """The interval is half the one-way delay, since answers cannot be fresher. Several exchanges are open at once."""
+    """The interval is half the one-way delay of 40 steps, and several exchanges are open concurrently."""
     pace = decide(replace(MLP, step_s=0.01, step_cpu_s=0.01, round_trip_s=0.8))
     assert pace.every_steps == 20 and pace.blocks == 0.5 and pace.slots == 4 and "round trip" in pace.why
 
@@ -107,7 +113,7 @@ def test_values_fixed_by_experiment_are_kept() -> None:
 
 
 def test_upload_cap_makes_exchanges_small() -> None:
-    """An exchange takes 0.2 s of the 1 mbit/s cap, regardless of the model and the step time."""
+    """An exchange is sized to take 0.2 s at the cap of 1 Mbit/s, regardless of the model and the step time."""
     pace = decide(replace(MLP, cap_bytes_per_s=125_000))
     assert (
         pace.is_bandwidth_limited and pace.blocks * MLP.full_exchange_bytes == pytest.approx(25_000) and pace.slots == 4
@@ -154,7 +160,7 @@ def test_pace_change_is_logged_and_ignores_noise() -> None:
 
 
 def test_slow_steps_are_reported_between_exchanges() -> None:
-    """The swarm's clock relies on reports, so a node that exchanges every 8 s still reports every second."""
+    """Progress is computed from the trainer's reports, so it reports every second even if exchanges are 8 s apart."""
     pacing = make_pacing(Exchanges(), is_interval_auto=False, are_blocks_auto=False)
     effects = pacing.on_steps(StepsDone(8, 256, 1.0, 1.0, 1.0), 8.0)
     assert SetPeriod(1) in effects and pacing.decision.every_steps == 8
@@ -168,7 +174,7 @@ def test_trainer_reports_despite_very_long_exchange_interval() -> None:
 
 
 def test_report_interval_divides_exchange_interval() -> None:
-    """With reports every 4 steps, an exchange that is due every 5 steps could begin only every 8."""
+    """Exchanges start after reports. With a report every 4 steps, a 5-step interval would become 8 steps."""
     pacing = make_pacing(Exchanges())
     pacing.measurements = replace(pacing.measurements, step_s=0.01)
     for every, expected in ((4, [SetPeriod(4)]), (5, [SetPeriod(5)]), (5, []), (10, [SetPeriod(10)])):
@@ -177,7 +183,7 @@ def test_report_interval_divides_exchange_interval() -> None:
 
 
 def test_the_pace_follows_the_cost_of_the_first_exchanges_at_once() -> None:
-    """Waiting a second would mean a thousand short steps, with an exchange after every other one."""
+    """The regular update comes after a second, by which time a fast model would have made 500 costly exchanges."""
     exchanges = Exchanges()
     pacing = make_pacing(exchanges)
     report_steps(pacing, 0.001, 0.02)
@@ -214,7 +220,7 @@ def test_the_pace_follows_the_rules_share_at_once() -> None:
 
 
 def test_members_with_non_iid_data_spend_more_on_exchanges() -> None:
-    """Their models drift apart between exchanges, until the mean classifies neither member's classes well."""
+    """Non-IID models drift apart between exchanges. With rare exchanges, their mean would be poor on all classes."""
     periods = []
     for heterogeneity in (0.0, 1.0):
         pacing = make_pacing(Exchanges())
@@ -225,7 +231,7 @@ def test_members_with_non_iid_data_spend_more_on_exchanges() -> None:
 
 
 def test_oversized_answers_do_not_shrink_offers() -> None:
-    """They must not inflate the estimated model size, which would shrink offers towards zero."""
+    """Oversized answers must not inflate the estimated model size, which would shrink offers towards zero."""
     exchanges = Exchanges()
     pacing = make_pacing(exchanges, upload_bytes_per_s=125_000.0)
     full_offer_bytes = pacing._offer_bytes
@@ -249,7 +255,7 @@ def test_exchange_waits_until_token_bucket_refills() -> None:
 
 
 def test_long_steps_leave_time_for_many_small_exchanges() -> None:
-    """A large model steps once a second. A link that fits 1 % of it per exchange must not idle between steps."""
+    """A step takes a second, and an exchange fits only 1 % of the model. The link must not idle between steps."""
     pacing = make_pacing(Exchanges())
     pacing.measurements = replace(pacing.measurements, step_s=1.0, step_cpu_s=1.0)
     pacing.decision = replace(pacing.decision, every_steps=2, blocks=0.01, is_bandwidth_limited=True)
@@ -258,7 +264,7 @@ def test_long_steps_leave_time_for_many_small_exchanges() -> None:
     while pacing.is_wanted:
         pacing.on_tried([PickBlocks(started_count, PEER, 0.01, False)], 2)
         started_count += 1
-    assert started_count * 0.01 == pytest.approx(2 * MLP.share, abs=0.01), "as much as one exchange of the usual size"
+    assert started_count * 0.01 == pytest.approx(2 * MLP.share, abs=0.01), "the small exchanges add up to the request"
     pacing.measurements = replace(pacing.measurements, step_s=0.01)
     pacing.is_wanted = True
     pacing.on_tried([PickBlocks(started_count, PEER, 0.01, False)], 2)
@@ -278,13 +284,17 @@ def test_second_moments_go_with_the_share_of_offers_that_the_rule_asks_for(setti
 
 
 def test_cpu_time_does_not_hold_back_a_window_that_still_grows() -> None:
-    """Otherwise a run would start at a fortieth of the requested exchange rate, and detect non-IID data late."""
+    """The congestion window grows with each exchange, so the CPU budget must not make the first exchanges rare.
+
+    If it did, a run would start at a fortieth of the requested exchange rate, and detect non-IID data late.
+    """
     measurements = replace(MLP, step_s=0.001, step_cpu_s=0.001, exchange_cpu_s=0.015, share=0.05, window_bytes=32_768)
     pace = decide(measurements)
     assert pace.is_bandwidth_limited and pace.every_steps / pace.blocks <= PACE.slack / measurements.share
 
 
 def test_budget_recovers_at_once_from_a_wait_before_the_first_step() -> None:
+    """The budget (bits per parameter and step) must reflect the normal 0.04 s step, not the 30 s start-up."""
     pacing = make_pacing(Exchanges(), upload_bytes_per_s=12_500.0)
     pacing.on_steps(StepsDone(1, 1, 1.0, 30.0, 30.0), 30.0)
     pacing.on_steps(StepsDone(2, 2, 1.0, 0.04, 0.04), 30.04)
@@ -292,6 +302,7 @@ def test_budget_recovers_at_once_from_a_wait_before_the_first_step() -> None:
 
 
 def test_projections_larger_than_an_exchange_do_not_shrink_offers_to_nothing() -> None:
+    """Every offer takes 8 kB regardless of its share, as if low-rank projections of a fixed size dominated it."""
     exchanges = Exchanges()
     pacing = make_pacing(exchanges, upload_bytes_per_s=12_500.0)
     for second in range(0, 100, 2):
@@ -309,11 +320,13 @@ def test_first_offers_are_three_small_ones_at_once() -> None:
     while pacing.is_wanted:
         shares.append(pacing.share_with(PEER))
         pacing.on_tried([PickBlocks(len(shares), shares[-1], True)], 10)
-    assert len(shares) == pacing.slots == 3 and max(shares) * 10**7 / 2 < 4_096
+    offer_bytes = max(shares) * 10**7 / 2  # 4 bits per parameter
+    assert len(shares) == pacing.slots == 3 and offer_bytes < 4_096
 
 
 @pytest.mark.parametrize("step_s", [0.2, 0.8, 2.0])
 def test_streamed_model_with_long_steps_uses_most_of_its_cap_and_no_more(step_s: float) -> None:
+    """A streamed model (one too large to copy) can send only between steps, and therefore sends in bursts."""
     cap = 100_000.0
     send_times = []
     pacing = make_pacing(Exchanges(), upload_bytes_per_s=cap, is_streamed=True, parameters=10**8)
@@ -325,10 +338,8 @@ def test_streamed_model_with_long_steps_uses_most_of_its_cap_and_no_more(step_s:
             pacing.bucket.spend(size, now)
             send_times.append(now)
     assert len(send_times) * size > 0.7 * 100 * cap
-    assert (
-        max(sum(first <= sent_at < first + 9.99 for sent_at in send_times) for first in send_times) * size
-        <= 1.04 * 10 * cap
-    )
+    most_sends_in_10_s = max(sum(first <= sent_at < first + 9.99 for sent_at in send_times) for first in send_times)
+    assert most_sends_in_10_s * size <= 1.04 * 10 * cap
 
 
 def test_lost_message_of_the_packet_train_holds_up_offers_for_only_a_few_round_trips() -> None:

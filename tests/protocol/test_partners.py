@@ -1,4 +1,7 @@
-"""Tests of the choice of exchange partners, and of the cycle in which each block visits them."""
+"""Tests of how a node chooses the partner for an *exchange*, in which two nodes average parts of their models.
+
+The partner is random, but each *block* of parameters is averaged with a node's partners in a fixed cyclic order.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ def make_membership(own_key: bytes = ME, others: list[bytes] = OTHERS) -> Member
 
 
 def test_peer_with_open_exchange_is_chosen_only_as_last_resort() -> None:
-    """Its answer is on the way, and a second exchange would halve a difference that is gone by then."""
+    """A second exchange with the same peer would use stale values, and correct the same difference twice."""
     partners = Partners(make_membership(), random.Random(1))
     a, b, c = OTHERS
     assert {partners.choose(OTHERS, busy=[a, b]) for _ in range(50)} == {c}
@@ -41,6 +44,7 @@ def test_partners_are_chosen_uniformly() -> None:
 
 @pytest.mark.parametrize("count", [2, 4, 8])
 def test_partner_cycle_averages_each_block_in_perfect_matchings(count: int) -> None:
+    """In each round, every node averages every block exactly once, and each round uses a different partner."""
     keys = [bytes([number]) * 32 for number in range(count)]
     blocks = 30
     peers = {key: [other for other in keys if other != key] for key in keys}
@@ -64,6 +68,11 @@ def test_partner_cycle_averages_each_block_in_perfect_matchings(count: int) -> N
 
 
 def test_partner_cycle_survives_lost_partner_and_weighs_less_in_large_offers() -> None:
+    """Blocks whose last partner has left rejoin the cycle.
+
+    A block has the selection weight 1 if it is this peer's turn. Other blocks have a lower weight, which rises with the
+    offered share of the model.
+    """
     partners = Partners(make_membership(), random.Random(1))
     departed_tags = np.full(12, peer_tag(b"gone"), np.int32)
 

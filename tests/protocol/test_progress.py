@@ -66,7 +66,7 @@ def test_extrapolated_samples_do_not_end_the_run(membership: Membership) -> None
 
 
 def test_progress_is_published_in_status(membership: Membership) -> None:
-    """Our status carries our count, our speed and how we read the swarm's clock and the run's time."""
+    """The status that a node gossips holds its own samples and speed, the swarm's total samples and the run time."""
     train(start_progress(membership), 10)
     status = membership.status
     assert (status.samples, status.samples_per_s, status.swarm_samples, status.run_s) == (1_000, 100, 1_000, 10)
@@ -74,7 +74,7 @@ def test_progress_is_published_in_status(membership: Membership) -> None:
 
 
 def test_vote_to_end_is_withdrawn_when_node_leaves(membership: Membership) -> None:
-    """A node stopped by its user leaves no vote behind."""
+    """If a user stops a node, that node's vote to end the run no longer counts."""
     progress = RunProgress(membership, 10**9, target_accuracy=0.9)
     progress.begin(0, 0.0)
     for key in (A, B):
@@ -99,7 +99,7 @@ def test_newcomers_view_of_run_end_is_revised_by_later_reports(membership: Membe
 
 
 def test_a_joiner_skips_the_evaluations_that_are_past(membership: Membership) -> None:
-    """It starts at the swarm's progress, and evaluates only at the next scheduled point."""
+    """A joining node starts at the swarm's progress, and evaluates only at the next scheduled point."""
     update = Update(A, "x:1", 0, State.ALIVE, Status(1, Phase.TRAINING, swarm_samples=5_000))
     membership.on_updates(A, (update,), 0.0)
     progress = start_progress(membership, 10_000)
@@ -120,7 +120,7 @@ def test_progress_resumes_from_checkpoint(membership: Membership) -> None:
 def test_resumed_progress_uses_actual_instead_of_extrapolated_samples(
     membership: Membership, saved_samples: int
 ) -> None:
-    """The trainer stalls while it saves, and its last steps are not reported yet, so the saved estimate is off."""
+    """The saved total includes extrapolated samples, which are wrong if the trainer stalled to write the checkpoint."""
     before = start_progress(membership, 1_050)
     train(before, 10)
     before.advance(11.0)

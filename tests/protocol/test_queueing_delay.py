@@ -25,7 +25,7 @@ class Peer:
     def exchange(
         self, queues: QueueingDelay, now: float, outbound_s: float, inbound_s: float, processing_s: float = 0.05
     ) -> bool:
-        """Record an exchange whose answer arrives at `now`."""
+        """Record a request and its answer, which arrives at `now`. Return whether the timestamps were accepted."""
         sent_at = now - outbound_s - processing_s - inbound_s
         outbound = lag(stamp(sent_at), self.clock(sent_at + outbound_s))
         inbound = lag(stamp(self.clock(now - inbound_s)), now)
@@ -55,7 +55,7 @@ def test_processing_time_does_not_count_as_queue() -> None:
 
 @pytest.mark.parametrize("drift", [1e-4, -1e-4])
 def test_drifting_clocks_do_not_look_like_a_queue(drift: float) -> None:
-    """Clocks drift ten times as much as a quartz does, for two hours, while queues vary at both ends."""
+    """The clocks drift for two hours, ten times as fast as a typical quartz clock, while both queues vary."""
     rng = random.Random(3)
     queues = QueueingDelay()
     peer = Peer(PEERS[0], 50.0, drift)
@@ -75,7 +75,10 @@ def test_drifting_clocks_do_not_look_like_a_queue(drift: float) -> None:
 
 
 def test_standing_queue_is_not_mistaken_for_base_delay() -> None:
-    """One-way minima expire because clocks drift. The round-trip minimum does not, and still reveals the queue."""
+    """The minimum one-way delays expire, but the minimum round trip does not, so it still reveals the queue.
+
+    A round trip cannot show which side has the queue, so half of the 0.5 s is attributed to each side.
+    """
     queues = QueueingDelay()
     peer = Peer(PEERS[0])
     peer.exchange(queues, 0.0, 0.02, 0.02)
@@ -102,7 +105,8 @@ def test_one_dishonest_peer_cannot_skew_estimate_of_our_queue(lie_s: float) -> N
     queues = QueueingDelay()
     for index in range(4):
         for key in PEERS[:4]:
-            Peer(key).exchange(queues, 10.0 + index, 0.02 + 0.5 * (index > 1), 0.02)
+            own_queue_s = 0.5 if index > 1 else 0.0
+            Peer(key).exchange(queues, 10.0 + index, 0.02 + own_queue_s, 0.02)
         for _ in range(20):
             liar = Peer(PEERS[4], lie_s if index > 1 else 0.0)
             liar.exchange(queues, 10.0 + index, 0.52, 0.02, processing_s=3.5)

@@ -1,4 +1,8 @@
-"""Tests of the learning rate factor, for given numbers of members and distances between models."""
+"""Tests of the factor that scales the learning rate with the number of members, as long as models stay close.
+
+In an *exchange*, two nodes average a part of their models: one node sends an *offer* with its values, and the other
+sends back an *answer*. The answering node measures the distance between the two models.
+"""
 
 from __future__ import annotations
 
@@ -13,10 +17,12 @@ from gossip.protocol.exchanging.rate_scale import RateScale, ceiling
 from gossip.protocol.interface.events import SetRateScale
 
 STEP_S = 0.02
-CLOSE, FAR = 0.01, 1.0
+CLOSE, FAR = 0.01, 1.0  # distances between two models, relative to their norm
 
 
 class Member:
+    """A simulated node that feeds steps and measured distances to a RateScale."""
+
     def __init__(self, members: int, warmup: float = 0.0) -> None:
         self.members = members
         self.steps = 0
@@ -24,7 +30,10 @@ class Member:
         self.scale = RateScale(lambda: self.members, True, warmup)
 
     def train(self, steps: int, distance: float | None, every: int = 2, share: float = 0.5) -> list[float]:
-        """Train, and return the factors sent to the trainer. Offers arrive with `distance`, or never if it is None."""
+        """Train, and return the factors sent to the trainer.
+
+        After every `every` steps, an offer arrives from a peer at `distance`. If `distance` is None, no offers arrive.
+        """
         factors = []
         for _ in range(steps // every):
             self.steps += every
@@ -44,7 +53,7 @@ def test_factor_grows_with_members_with_diminishing_returns() -> None:
     factors = [Member(members).train(400, CLOSE)[-1] for members in (1, 2, 3, 4, 5)]
     gains = [b - a for a, b in itertools.pairwise(factors)]
     assert factors[0] == 1.0 and gains == sorted(gains, reverse=True) and 0 < gains[-1] < gains[0] < 1
-    assert Member(4_096).train(400, CLOSE)[-1] < 13, "however many keys a bad member makes"
+    assert Member(4_096).train(400, CLOSE)[-1] < 13, "the factor is bounded, even if an attacker invents members"
 
 
 def test_factor_falls_to_one_as_distance_grows() -> None:

@@ -1,4 +1,7 @@
-"""Tests of the assignment of chunks to members: proportional to speed, unique, and stable when members change."""
+"""Tests of the assignment of chunks to members: proportional to speed, unique, and stable when members change.
+
+A *chunk* is a file of samples, and its *reader* is the member that trains on it.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ def test_assignment_is_independent_of_membership_history(seed: int) -> None:
     weights = {key: 2.0 ** rng.randint(1, 6) for key in all_keys[:7]}
     late = make_readers(weights, 300)
     early = Readers(300)
-    for _ in range(10):  # others came and went, and were faster or slower
+    for _ in range(10):  # simulate members that join, leave and change speed
         early.set_weights({key: 2.0 ** rng.randint(1, 6) for key in rng.sample(all_keys, rng.randint(1, 12))})
     early.set_weights(weights)
     assert [early.reader_of(chunk) for chunk in range(300)] == [late.reader_of(chunk) for chunk in range(300)]
@@ -69,7 +72,7 @@ def test_every_member_gets_at_least_one_chunk() -> None:
 
 
 def test_reported_speed_ignores_small_changes() -> None:
-    """Each change moves chunks, and speeds are measured anew each second."""
+    """The reported speed is a rounded log2. It must ignore noise, because every change reassigns chunks."""
     assert speed_to_report(0, 1_000.0) == 10
     assert speed_to_report(10, 1_600.0) == speed_to_report(10, 640.0) == 10
     assert speed_to_report(10, 2_000.0) == 11

@@ -1,4 +1,8 @@
-"""Tests of whether a restarted node continues from its checkpoint or downloads the swarm's model."""
+"""Tests of whether a restarted node continues from its checkpoint or downloads the swarm's model.
+
+The node dials its *seeds* (known members), which reply with a *status*. It then compares their *clock readings*, the
+run's total samples and elapsed time, with the reading in its checkpoint.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +18,8 @@ from gossip.protocol.newcomers.resuming import FAR_AHEAD, FIRST_REPORT_S, Resumi
 from gossip.protocol.run_state.progress import RunProgress
 
 A, B = b"a" * 32, b"b" * 32
-TOTAL = 1_000_000
-SAVED = 500_000
+TOTAL = 1_000_000  # length of the run in samples
+SAVED = 500_000  # the swarm's samples at the time of the checkpoint
 
 
 class RestartedNode:
@@ -24,6 +28,7 @@ class RestartedNode:
     def __init__(self, samples: int = SAVED, run_s: float = 0.0) -> None:
         self.membership = Membership(b"m" * 32, "m:1", random.Random(1))
         self.progress = RunProgress(self.membership, TOTAL, time_s=1_000.0)
+        # In a checkpoint, "ordinary" is the samples of a median node, and "looks" counts evaluations.
         state = {"samples": samples, "run_s": run_s, "ordinary": 0.0, "entries": {}, "looks": 0}
         self.progress.restore(state | {"stopping": {"best": 0.0, "looks_since": 0}})
         self.resuming = Resuming(self.progress)
@@ -71,7 +76,7 @@ def test_status_of_joining_member_does_not_decide_source() -> None:
 
 
 def test_own_state_is_used_when_no_seed_is_left_to_wait_for() -> None:
-    """That is at once if all seeds are unreachable or have no model, and after two seconds if they are silent."""
+    """The node decides immediately if all seeds are unreachable or lack a model, and after 2 s if they are silent."""
     restarted = RestartedNode()
     restarted.receive_status(A, Phase.JOINING)
     restarted.resuming.on_refused(B, "b:1")
@@ -84,10 +89,10 @@ def test_own_state_is_used_when_no_seed_is_left_to_wait_for() -> None:
 
 
 def test_late_swarm_triggers_download_only_soon_after_restart() -> None:
-    """There is no download if the swarm is level with the node, or the node has already trained on for long."""
+    """There is no download if the swarm is hardly ahead, or if the node has trained for long since its restart."""
     restarted = node_training_alone()
     assert not restarted.is_overtaken_by(A, samples=SAVED + 5_000) and restarted.resuming.is_open
-    assert restarted.is_overtaken_by(B, samples=SAVED + TOTAL // 4) is False, "one of two may lie"
+    assert restarted.is_overtaken_by(B, samples=SAVED + TOTAL // 4) is False, "one report out of two may be false"
     assert restarted.is_overtaken_by(A, samples=SAVED + TOTAL // 4)
     advanced = node_training_alone()
     advanced.progress.on_steps(TOTAL // 20, 60.0)
@@ -95,7 +100,7 @@ def test_late_swarm_triggers_download_only_soon_after_restart() -> None:
 
 
 def test_clock_correction_does_not_hide_that_swarm_is_ahead() -> None:
-    """A provisional clock jumps to the others' reading within seconds, so the earlier reading is compared."""
+    """The node's clock soon jumps to its peers' reading, so the lag must be measured before that jump."""
     restarted = RestartedNode()
     restarted.receive_status(A, Phase.TRAINING, samples=SAVED + 1_000)
     assert restarted.resuming.choose(0.1) == Source.OWN
@@ -108,7 +113,7 @@ def test_clock_correction_does_not_hide_that_swarm_is_ahead() -> None:
 @pytest.mark.slow
 @given(saved=st.lists(st.integers(1, TOTAL - 1), min_size=2, max_size=6), rng=st.randoms(use_true_random=False))
 def test_at_least_one_of_jointly_restarted_nodes_keeps_its_state(saved: list[int], rng: random.Random) -> None:
-    """If each waited for another's state, nobody would have one to give. Reports travel in any order, and are late."""
+    """If all nodes chose to download, no node could serve a model. Reports arrive late and in random order."""
     swarm = {bytes([number]) * 32: RestartedNode(samples) for number, samples in enumerate(saved)}
     all_reports: list[tuple[bytes, Phase, int]] = []
     for step in range(80):

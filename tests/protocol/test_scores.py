@@ -1,4 +1,8 @@
-"""Tests of the swarm's accuracy, combined from each member's results on its own held-out samples."""
+"""Tests of the swarm's accuracy, combined from each member's results on its own held-out samples.
+
+A *score* is a tuple (class, correct predictions, samples), and is gossiped in a member's *status*. During training,
+each member evaluates its local model. The *final evaluation* (`is_last`) uses the average of all models.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +58,7 @@ def test_many_classes_are_reported_in_rotation() -> None:
 
 
 def test_scores_of_member_that_left_early_are_excluded() -> None:
-    """They belong to an early model. A member that left after the final evaluation still counts."""
+    """Such scores belong to an outdated model. A member that left after the final evaluation still counts."""
     membership = Membership(A, "h:1", random.Random(1))
     scores = Scores(membership)
     receive_scores(membership, B, ((0, 1, 9),))
@@ -67,7 +71,7 @@ def test_scores_of_member_that_left_early_are_excluded() -> None:
 
 
 def test_final_evaluation_waits_for_all_scores_until_timeout() -> None:
-    """All members then report the same accuracy. One that hangs delays the others by ten seconds."""
+    """Waiting lets all members report the same accuracy. A member that hangs delays its peers by at most WAIT_S."""
     membership = Membership(A, "h:1", random.Random(1))
     evaluation = FinalEvaluation(membership)
     scores = Scores(membership)
@@ -93,7 +97,7 @@ def test_final_result_excludes_scores_of_local_models() -> None:
 
 
 def test_the_final_evaluation_waits_for_all_classes_of_a_member_that_has_many() -> None:
-    """Its first status after the final averaging has only some of them; the other rows are still of its own copy."""
+    """The first final status holds only some classes. The stored scores of the rest still refer to the local model."""
     sender = Membership(A, "h:1", random.Random(1))
     receiver = Membership(B, "h:2", random.Random(2))
     sender_scores = Scores(sender)

@@ -7,11 +7,11 @@ from gossip.protocol.interface.events import Effect, Send, SendPayload, TakeShar
 from gossip.protocol.interface.messages import PIECE_BYTES, SHARED_BYTES_MAX, SHARED_MAX, SharedList, SharedRequest
 
 A, B, C = (letter * 32 for letter in (b"a", b"b", b"c"))
-PARCEL = bytes(range(250)) * 400  # four pieces
+PARCEL = bytes(range(250)) * 400  # large enough to need four messages
 
 
 class Chain:
-    """Members A, B and C in a row: A and C have no link. Delivers at once."""
+    """Three members connected as A - B - C, with instant message delivery. Only A has a parcel at first."""
 
     def __init__(self) -> None:
         self.nodes = {A: SharedSamples([PARCEL], 0), B: SharedSamples((), 0), C: SharedSamples((), 0)}
@@ -42,7 +42,7 @@ def test_a_parcel_reaches_members_without_a_link_to_its_owner() -> None:
 
 
 def test_request_to_busy_member_is_repeated() -> None:
-    """Exchanges have priority, so a member with a busy connection does not answer."""
+    """Model averaging has priority, so a member with a busy connection does not answer requests for parcels."""
     node = SharedSamples((), 0)
     owner = SharedSamples([PARCEL], 0)
     (request,) = node.on_list(A, SharedList(((parcel_digest(PARCEL), len(PARCEL)),)), 0.0)
@@ -84,14 +84,14 @@ def test_listing_parcels_again_with_larger_sizes_does_not_lift_the_bound() -> No
 
 
 def test_long_parcel_list_is_split_into_several_messages() -> None:
-    """Parcels stay when their owners leave. A list that is too long raises, which would end the node."""
+    """Parcels outlive their owners, so their number can exceed one message's limit, which must not crash the node."""
     parcels = [b"%d" % number for number in range(SHARED_MAX + 1)]
     lists = [effect.message for effect in SharedSamples(parcels, 0).on_link_up(B)]
     assert [digest for message in lists for digest, _ in message.parcels] == list(map(parcel_digest, parcels))
 
 
 def test_a_parcel_that_is_larger_than_listed_is_refused() -> None:
-    """The bound counts listed sizes, so parcels listed as one byte each could fill the memory."""
+    """The memory limit uses the announced sizes, so a peer could bypass it by announcing one byte per parcel."""
     node = SharedSamples((), 0)
     parcel = PARCEL[:PIECE_BYTES]
     node.on_list(A, SharedList(((parcel_digest(parcel), 1),)), 0.0)

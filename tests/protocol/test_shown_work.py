@@ -7,7 +7,7 @@ from gossip.protocol.interface.messages import PIECE_BYTES, PayloadKind, Refusal
 from gossip.protocol.run_state.shown_work import EVERY_S, EVERY_STEPS, SAME_PEER_S, SILENT_S, AuditResponder
 
 A, B = b"a" * 32, b"b" * 32
-BODY = bytes(range(250)) * 300  # three parts
+BODY = bytes(range(250)) * 300  # evidence that is large enough to be sent in three parts
 
 
 def request_part(
@@ -30,16 +30,16 @@ def unwrap_reply(effects: list[Effect]) -> object:
 
 
 def test_auditor_receives_evidence_in_parts() -> None:
-    """The first part is sent as soon as it is ready, the others on request."""
+    """The first part is sent as soon as the evidence is ready. The remaining parts are sent on request."""
     audits = AuditResponder(0)
     assert request_part(audits, A, 0.0) == [PrepareAuditEvidence(A, 7)]
     assert request_part(audits, A, 1.0) == [], "the evidence is not ready yet"
     parts = [unwrap_reply(audits.on_ready(AuditEvidenceReady(A, 7, BODY)))]
-    assert request_part(audits, A, 2.0, PIECE_BYTES, busy=True) == "BUSY", "exchanges come first"
+    assert request_part(audits, A, 2.0, PIECE_BYTES, busy=True) == "BUSY", "model averaging has priority"
     parts += [request_part(audits, A, 2.0, offset) for offset in range(PIECE_BYTES, len(BODY), PIECE_BYTES)]
     assert b"".join(parts) == BODY  # type: ignore[arg-type]
     assert request_part(audits, A, 2.0, PIECE_BYTES) == "GONE", (
-        "it takes as much memory as the model, so it is not kept"
+        "the evidence is as large as the model, so it is freed after the last part"
     )
 
 
@@ -51,7 +51,7 @@ def test_audits_are_rate_limited() -> None:
     assert request_part(audits, B, EVERY_S, step_s=1.0) == "BUSY"
     assert request_part(audits, B, EVERY_STEPS * 1.0) == [PrepareAuditEvidence(B, 7)]
     audits.on_link_down(B)
-    assert audits.on_ready(AuditEvidenceReady(B, 7, BODY)) == [], "it has left"
+    assert audits.on_ready(AuditEvidenceReady(B, 7, BODY)) == [], "the auditor has disconnected"
     assert request_part(audits, B, EVERY_STEPS + EVERY_S) == "BUSY"
     assert request_part(audits, B, EVERY_STEPS + SAME_PEER_S) == [PrepareAuditEvidence(B, 7)]
 

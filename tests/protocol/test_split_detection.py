@@ -1,4 +1,4 @@
-"""Tests of detecting a split swarm from a neighbour's differing member count."""
+"""Tests of detecting a split swarm, in which a connected peer counts a different number of members than we do."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Tests of ending a run by a majority vote of the trained members."""
+"""Tests of ending a run by a majority vote of the trained members.
+
+A member in the phase SETTLING has finished training, and takes part in the *final averaging* of all models.
+"""
 
 from __future__ import annotations
 
@@ -35,14 +38,14 @@ def test_a_node_alone_ends_when_its_own_criterion_holds(membership: Membership) 
 
 
 def test_ending_requires_strict_majority(membership: Membership) -> None:
-    """Half is not enough, a newcomer has no vote, and a member in the final averaging wants the end."""
+    """Half of the votes is not enough. A joining node has no vote, and a SETTLING member counts as a vote to end."""
     stopping = Stopping(membership)
     for member_id in range(1, 4):
         receive_vote(membership, member_id, wants_end=False)
     receive_vote(membership, 4, wants_end=True, phase=Phase.JOINING)
     receive_vote(membership, 1, wants_end=True)
     receive_vote(membership, 2, wants_end=False, phase=Phase.SETTLING)
-    assert stopping.end_reason(votes_itself=True, now=0.0) == "", "two of four"
+    assert stopping.end_reason(votes_itself=True, now=0.0) == "", "two votes out of four are not a majority"
     receive_vote(membership, 3, wants_end=True)
     assert stopping.end_reason(votes_itself=True, now=0.0) == "most members have ended the run"
 
@@ -60,14 +63,14 @@ def test_vote_of_member_that_finished_and_left_still_counts(membership: Membersh
 
 
 def test_vote_cannot_be_withdrawn_after_a_peer_has_ended(membership: Membership) -> None:
-    """Two members hold non-IID data, and reach the target a moment apart. One counts the other's vote and ends."""
+    """Our accuracy reaches the target and then drops. If the peer has already ended on our vote, we must end too."""
     stopping = Stopping(membership, target_accuracy=0.9)
     receive_vote(membership, 1, wants_end=False)
     stopping.on_evaluation(0.91)
     assert stopping.end_reason(votes_itself=True, now=0.0) == ""
     stopping.on_evaluation(0.85)
     receive_vote(membership, 1, wants_end=True)
-    assert stopping.end_reason(votes_itself=True, now=0.0) == "", "it may still be taken back"
+    assert stopping.end_reason(votes_itself=True, now=0.0) == "", "we can withdraw our vote while the peer trains"
     receive_vote(membership, 1, wants_end=True, phase=Phase.SETTLING)
     assert stopping.end_reason(votes_itself=True, now=0.0) == "an accuracy of 0.9 is reached"
 
@@ -81,6 +84,7 @@ def relay_statuses(membership: Membership, keys: list[bytes], state: State, stat
 
 
 FAKE_KEYS = [hashlib.sha256(bytes([member_id])).digest() for member_id in range(40)]
+# Each forgery is (the keys that it is about, their claimed state, their claimed status).
 LIES = {
     "members that have left": (FAKE_KEYS, State.LEFT, Status(1, Phase.DONE, wants_end=True)),
     "members in the final averaging": (FAKE_KEYS, State.ALIVE, Status(1, Phase.SETTLING, wants_end=True)),
@@ -110,7 +114,7 @@ def test_member_that_never_trained_has_no_vote(membership: Membership) -> None:
 
 
 def test_direct_votes_expire(membership: Membership) -> None:
-    """Links change, and the stale votes of former neighbours must not outweigh those of current ones."""
+    """Connections change, and the stale votes of former peers must not outweigh the votes of current peers."""
     stopping = Stopping(membership)
     for member_id in range(1, 12):
         receive_vote(membership, member_id, wants_end=False)

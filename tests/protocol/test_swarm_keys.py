@@ -15,7 +15,8 @@ from gossip.protocol.settings import NodeSettings
 
 ME, A, B, BANNED_PEER, NEWCOMER, OWNER = (letter * 32 for letter in (b"m", b"a", b"b", b"x", b"n", b"o"))
 OLD_KEY, NEW_KEY = b"1" * 32, b"2" * 32
-BAN_S = 1_000.0  # Unix time, which these nodes' clocks show
+# Time of the ban. In these tests `now` is Unix time, and a ban's sequence number is its time in milliseconds.
+BAN_S = 1_000.0
 SETTINGS = NodeSettings(
     key=ME,
     address="m:1",
@@ -67,7 +68,7 @@ def test_new_key_is_sent_to_all_members_except_the_banned() -> None:
 
 
 def test_new_key_is_ignored_until_its_ban_arrives() -> None:
-    """A node that does not know who is banned might pass it on to them."""
+    """A node that does not know of the ban might forward the new key to the banned member."""
     node = start_node()
     connect_peers(node, A, BANNED_PEER, now=10.0)
     assert not key_recipients(receive(node, KEY_MESSAGE, BAN_S)) and node.keys.key == OLD_KEY
@@ -76,7 +77,7 @@ def test_new_key_is_ignored_until_its_ban_arrives() -> None:
 
 
 def test_unknown_peer_linked_during_key_change_is_disconnected() -> None:
-    """The transport may have admitted it with the old key, just before the node got the new one."""
+    """The peer may have been admitted with the old key, just before this node received the new key."""
     node = start_node()
     connect_peers(node, A, now=10.0)
     receive(node, BAN, BAN_S)
@@ -84,7 +85,7 @@ def test_unknown_peer_linked_during_key_change_is_disconnected() -> None:
     assert not key_recipients(connect_peers(node, NEWCOMER, now=BAN_S))
     assert disconnected_peers(node, BAN_S + PROOF_S) == [NEWCOMER]
     assert key_recipients(connect_peers(node, NEWCOMER, now=BAN_S + 2 * PROOF_S)) == [NEWCOMER], (
-        "now it has come with the new key"
+        "a peer that connects this late must have used the new key"
     )
 
 

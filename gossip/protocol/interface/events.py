@@ -64,7 +64,7 @@ class StopRequested:
 
 @dataclass(frozen=True, slots=True)
 class AllAreReady:
-    """All nodes that were launched together have a model, so the nodes that were waiting for this may start training."""
+    """All nodes that were launched together have a model, so the waiting nodes may start training."""
 
 
 # -- Inputs: from the workers ---------------------------------------------------------------------

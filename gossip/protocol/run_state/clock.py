@@ -87,7 +87,7 @@ class SwarmClock:
         self._updated_at = 0.0
 
     def samples_with(self, own_samples: int) -> float:
-        """Returns the swarm's sample total, using the exact count `own_samples` for this node instead of an estimate."""
+        """Returns the swarm's sample total, using the exact `own_samples` for this node instead of an estimate."""
         return self._reported + own_samples - self._own_reported if self.has_begun else self.samples
 
     def has_reached(self, samples: int) -> bool:
