@@ -262,12 +262,12 @@ def test_long_steps_leave_time_for_many_small_exchanges() -> None:
     pacing.on_steps(StepsDone(2, 64, 1.0, 0.0, 0.0), 0.0)
     started_count = 0
     while pacing.is_wanted:
-        pacing.on_tried([PickBlocks(started_count, PEER, 0.01, False)], 2)
+        pacing.on_tried([PickBlocks(started_count, fraction=0.01, skip_in_flight=False, peer=PEER)], 2)
         started_count += 1
     assert started_count * 0.01 == pytest.approx(2 * MLP.share, abs=0.01), "the small exchanges add up to the request"
     pacing.measurements = replace(pacing.measurements, step_s=0.01)
     pacing.is_wanted = True
-    pacing.on_tried([PickBlocks(started_count, PEER, 0.01, False)], 2)
+    pacing.on_tried([PickBlocks(started_count, fraction=0.01, skip_in_flight=False, peer=PEER)], 2)
     assert not pacing.is_wanted, "with fast steps, only one exchange begins per period"
 
 
