@@ -7,7 +7,7 @@ from gossip.protocol.connections.room import LINKS_HARD_MAX
 from gossip.protocol.exchanging.exchange import ANSWERING_MAX, LATE_MAX, OPEN_MAX
 from gossip.protocol.members.membership import MEMBERS_KNOWN_MAX
 from gossip.protocol.members.probes import PROBES_MAX
-from gossip.protocol.newcomers.donating import JOINERS_MAX, SERVING_MAX
+from gossip.protocol.newcomers.donating import JOINERS_MAX, SERVING_DIFFERENCES_MAX
 from gossip.protocol.node import Node
 from gossip.protocol.run_state.commands import REGISTER_OF, ROLLBACK
 
@@ -33,7 +33,7 @@ def check(node: Node) -> None:
         "open exchanges are bounded": counts.open <= OPEN_MAX,
         "late exchanges are bounded": counts.late <= LATE_MAX + OPEN_MAX,
         "offers being answered are bounded": counts.answering <= ANSWERING_MAX,
-        "fragments being served are bounded": len(node.donor.serving) <= SERVING_MAX,
+        "fragments being served are bounded": len(node.donor.serving) <= SERVING_DIFFERENCES_MAX,
         "stored owner commands are bounded": len(commands) <= max_registers,
         "joiners served at once are bounded": len(node.donor.joiners) <= JOINERS_MAX,
         "progress is between 0 and 1": 0.0 <= node.progress.fraction <= 1.0,

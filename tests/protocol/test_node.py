@@ -12,10 +12,12 @@ import math
 import random
 from dataclasses import replace
 
+from gossip.protocol import invariants
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface import messages as msg
 from gossip.protocol.interface.messages import Header, PayloadKind, Phase, State, Status, Update
 from gossip.protocol.interface.wire_events import LinkDown, LinkRefused, LinkUp
+from gossip.protocol.newcomers.donating import DIFFERENCES_MAX, JOINERS_MAX
 from gossip.protocol.newcomers.resuming import Resumed
 from gossip.protocol.node import Node, NodeSettings
 
@@ -67,6 +69,19 @@ def test_a_joiner_trains_once_its_state_is_complete() -> None:
         and set_progress.per_step > 0
         and effects_of_type(effects, ev.StartTraining)[0].ramp_steps > 0
     )
+
+
+def test_invariants_allow_serving_a_full_window_of_differences_to_every_joiner() -> None:
+    """Fragments that are sent as differences from the initial weights are small, so more of them may be pending."""
+    node = Node(replace(start_node().settings, fragments=DIFFERENCES_MAX), random.Random(1))
+    node.start(0.0)
+    for number in range(JOINERS_MAX):
+        joiner = bytes([number]) * 32
+        connect_peer(node, joiner, Phase.JOINING)
+        for index in range(DIFFERENCES_MAX):
+            node.handle(ev.MessageReceived(joiner, msg.FragmentRequest(index, start=b"digest")), now=0.0)
+    assert len(node.donor.serving) == JOINERS_MAX * DIFFERENCES_MAX
+    invariants.check(node)
 
 
 def test_every_period_of_steps_begins_an_exchange() -> None:

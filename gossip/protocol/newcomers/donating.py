@@ -27,6 +27,7 @@ SERVING_MAX = JOINERS_MAX * FOR_ONE_MAX
 # Replaces FOR_ONE_MAX if fragments are sent as differences from the initial weights. Such fragments may be as small as
 # 9 kB.
 DIFFERENCES_MAX = 16
+SERVING_DIFFERENCES_MAX = JOINERS_MAX * DIFFERENCES_MAX  # replaces SERVING_MAX for such fragments
 SLOT_IDLE_S = 5.0  # a newcomer loses its slot after this long without a request, or as soon as it starts training
 NAMES_MAX = 4  # maximum number of other donors that a refusal suggests
 
@@ -69,7 +70,7 @@ class Donor:
         self._free_slots(now)
         has_slot = peer in self._asked_at or len(self._asked_at) < JOINERS_MAX
         per_peer_limit = DIFFERENCES_MAX if start else FOR_ONE_MAX
-        total_limit = JOINERS_MAX * DIFFERENCES_MAX if start else SERVING_MAX
+        total_limit = SERVING_DIFFERENCES_MAX if start else SERVING_MAX
         if (
             in_debt
             or not has_slot
