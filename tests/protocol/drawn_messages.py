@@ -82,6 +82,9 @@ all_messages = st.one_of(
         value=st.text(printable_ascii, max_size=64),
         signature=st.binary(min_size=64, max_size=64),
     ),
+    st.builds(
+        msg.SwarmKey, sequence=st.integers(1, msg.COUNT_MAX), key=keys, signature=st.binary(min_size=64, max_size=64)
+    ),
     st.builds(msg.Holdings, first=st.integers(0, 90_000), bits=st.binary(max_size=1_000)),
     st.builds(msg.PieceRequest, number=numbers, chunk=numbers, offset=numbers),
     st.builds(
