@@ -36,14 +36,14 @@ OWN_COPIES = "each member's own copy on its own samples, not the common model"
 
 # Events that show that a node is running.
 SIGNS_OF_LIFE = ("started", "status", "ready", "training", "resumed", "paused", "settling")
-# The notable events that make up a run's timeline. The events in KEPT_LONGEST need the user's attention, so they are
-# dropped last when the timeline grows too long.
-MOMENTS = (
+# The notable events that make up a run's timeline. The events in IMPORTANT_EVENTS need the user's attention, so they
+# are dropped last when the timeline grows too long.
+TIMELINE_EVENTS = (
     "started", "training", "paused", "resumed", "settling", "killed", "finished", "failed", "finding", "command",
     "far_behind", "restored", "member_dead", "partition_suspected", "checkpoint_failed", "backup_failed", "disk_limit",
     "cut_off", "reconnected", "accepted_again", "replacing_model",
 )  # fmt: skip
-KEPT_LONGEST = ("finding", "command")
+IMPORTANT_EVENTS = ("finding", "command")
 MOMENTS_MAX = 400  # timeline events kept per run
 POINTS_MAX = 1_000  # points kept per curve
 # The fields of earlier statuses that are kept to plot each node's curves.
@@ -66,7 +66,7 @@ def _lines_with(*names: str) -> re.Pattern[bytes]:
     return re.compile(rb'"event":"(?:%b)"' % "|".join(names).encode())
 
 
-_NOTABLE_LINES = _lines_with(*MOMENTS, "evaluated", "metrics", "ready", "link_up", "link_down")
+_NOTABLE_LINES = _lines_with(*TIMELINE_EVENTS, "evaluated", "metrics", "ready", "link_up", "link_down")
 _STATE_CHANGE_LINES = _lines_with(*(name for name in SIGNS_OF_LIFE if name != "status"), *ENDS, "restored")
 # After these events a node reports no new metrics, so the status just before such an event is always parsed.
 _LAST_EVENT_MARKERS = tuple(f'"event":"{name}"'.encode() for name in ("killed", "failed", "paused"))
@@ -82,7 +82,7 @@ class NodeHistory:
     name: str
     shard: int = 0
     began_at: float = 0.0  # when the node last started
-    curve_max: int = RATE_WINDOW  # `statuses` is thinned evenly to between this many and twice as many entries
+    curve_points_max: int = RATE_WINDOW  # `statuses` is thinned evenly to between this many and twice as many entries
     key: str = ""  # the key prefix by which peers refer to it
     address: str = ""
     phase: str = "started"
@@ -174,7 +174,7 @@ class NodeHistory:
         self.phase = status.get("phase", self.phase)
         self.status = status
         self.metrics |= status
-        _append(self.statuses, {key: status[key] for key in CURVE_FIELDS if key in status}, self.curve_max)
+        _append(self.statuses, {key: status[key] for key in CURVE_FIELDS if key in status}, self.curve_points_max)
 
     def _on_point(self, point: Event) -> None:
         self.metrics |= point
@@ -215,32 +215,32 @@ def result_accuracy(result: Event) -> float | None:
     return measured.get("accuracy_mean", measured.get("accuracy"))
 
 
-def accuracy_note(figures: Event) -> str:
+def accuracy_note(report: Event) -> str:
     """Return the caveats to show beside the accuracy of a result or a status, or "" if there are none."""
-    return "; ".join(filter(None, (cut_off_note(figures), _own_data_note(figures))))
+    return "; ".join(filter(None, (cut_off_note(report), _own_data_note(report))))
 
 
-def cut_off_note(figures: Event) -> str:
+def cut_off_note(report: Event) -> str:
     """Return a caveat if a result or status belongs to a model trained while cut off from the swarm, or else ""."""
-    names = figures.get("cut_off")
+    names = report.get("cut_off")
     if isinstance(names, list) and names:
         return f"{abbreviate_names([str(name) for name in names])} ended cut off from the other members"
-    members = figures.get("cut_off_from")
+    members = report.get("cut_off_from")
     if not members:
         return ""
     others = f"{members} member{'' if members == 1 else 's'}"
-    if "outcome" in figures and figures.get("event") != "status":
+    if "outcome" in report and report.get("event") != "status":
         return f"ended cut off from {others}, so this is not the swarm's result"
     return f"cut off from {others}, so this is not the swarm's model"
 
 
-def _own_data_note(figures: Event) -> str:
+def _own_data_note(report: Event) -> str:
     """Return a caveat if the accuracy covers only some classes or only a member's local model, or else "".
 
     This happens in swarms in which each member evaluates on its own private data.
     """
-    kind = figures.get("accuracy_of")
-    untested = figures.get("untested")
+    kind = report.get("accuracy_of")
+    untested = report.get("untested")
     if kind == "own_copies":
         return OWN_COPIES
     classes = (
@@ -288,7 +288,7 @@ def _mean(values: list[float]) -> float:
 
 
 # The metrics of a whole swarm, each with the function that combines the nodes' values.
-FIGURES: dict[str, Callable[[list[float]], float]] = {
+METRIC_AGGREGATORS: dict[str, Callable[[list[float]], float]] = {
     "accuracy": _mean, "loss": _mean, "held_out_loss": _mean, "progress": max, "swarm_samples": max,
     "samples_per_s": sum,
 }  # fmt: skip
@@ -306,7 +306,7 @@ class RunHistory:
                 then have gaps.
         """
         self._path = path
-        self._only_present = only_present
+        self._current_state_only = only_present
         self._reset()
 
     def _reset(self) -> None:
@@ -326,7 +326,7 @@ class RunHistory:
         nodes = [node.metrics for node in self.nodes.values() if node.end not in GONE]
         nodes = nodes or [node.metrics for node in self.nodes.values()]
         metrics = {}
-        for name, combine in FIGURES.items():
+        for name, combine in METRIC_AGGREGATORS.items():
             values = [node[name] for node in nodes if isinstance(node.get(name), NUMBERS)]
             if values:
                 metrics[name] = combine(values)
@@ -380,20 +380,20 @@ class RunHistory:
         at = float(event["t"])
         node = self.nodes.get(event["node"])
         if node is None:
-            node = self.nodes[event["node"]] = NodeHistory(str(event["node"]), began_at=at, curve_max=POINTS_MAX)
+            node = self.nodes[event["node"]] = NodeHistory(str(event["node"]), began_at=at, curve_points_max=POINTS_MAX)
         elif name == "started" and at <= node.began_at:
             return
         self.first = self.first or at
         self.last = max(self.last, at)
         node.on_event(event)
-        if name in MOMENTS:
+        if name in TIMELINE_EVENTS:
             self._add_to_timeline(event)
 
     def _add_to_timeline(self, event: Event) -> None:
-        """Add an event to the timeline. If the timeline is too long, drop every second event not in KEPT_LONGEST."""
+        """Add an event to the timeline. If the timeline is full, drop every second event not in IMPORTANT_EVENTS."""
         self.moments.append(event)
         if len(self.moments) >= 2 * MOMENTS_MAX:
-            unimportant = [index for index, entry in enumerate(self.moments) if entry["event"] not in KEPT_LONGEST]
+            unimportant = [index for index, entry in enumerate(self.moments) if entry["event"] not in IMPORTANT_EVENTS]
             dropped = set(unimportant[1:-1:2] or range(1, len(self.moments) - 1, 2))
             self.moments[:] = [entry for index, entry in enumerate(self.moments) if index not in dropped]
 
@@ -424,15 +424,15 @@ class RunHistory:
         for file, stat in zip(files, stats, strict=True):
             start = self._read_offsets.get(stat.st_ino, 0)
             offsets[stat.st_ino] = self._read(file, start, len(files)) if stat.st_size > start else start
-        has_news = offsets != self._read_offsets
+        has_new_data = offsets != self._read_offsets
         self._read_offsets = offsets
-        return has_news
+        return has_new_data
 
     def _read(self, path: Path, start: int, file_count: int) -> int:
         """Read the complete lines from byte `start` of one of the run's `file_count` logs. Return the end offset."""
-        full_parse_bytes = TAIL_BYTES if self._only_present else WHOLE_BYTES
-        pattern = _STATE_CHANGE_LINES if self._only_present else _NOTABLE_LINES
-        status_count = (SUMMARY_STATUSES if self._only_present else STATUSES_READ) // file_count
+        full_parse_bytes = TAIL_BYTES if self._current_state_only else WHOLE_BYTES
+        pattern = _STATE_CHANGE_LINES if self._current_state_only else _NOTABLE_LINES
+        status_count = (SUMMARY_STATUSES if self._current_state_only else STATUSES_READ) // file_count
         with path.open("rb") as file:
             size = file.seek(0, os.SEEK_END)
             if size - start > full_parse_bytes:

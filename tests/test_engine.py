@@ -27,7 +27,7 @@ from gossip.protocol.interface.wire_events import FramesDropped, FramesReceived,
 from gossip.protocol.invariants import check
 from gossip.protocol.members.member import Member
 from gossip.protocol.node import Node, NodeSettings
-from gossip.protocol.run_state.commands import CHECKS_AT_ONCE
+from gossip.protocol.run_state.commands import CHECKS_BURST
 
 SPEC_HASH = b"the-spec"
 ME, PEER, OTHER = b"m" * 32, b"p" * 32, b"o" * 32
@@ -85,7 +85,7 @@ class EngineHarness:
         self.engine.tick_if_due()
 
 
-def test_the_first_node_trains_at_once() -> None:
+def test_first_node_starts_training_immediately() -> None:
     """A node without seeds starts a new swarm, so it has no model to download."""
     harness = EngineHarness()
     assert [type(effect) for effect in harness.work] == [ev.SetProgress, ev.StartTraining]
@@ -113,7 +113,7 @@ def test_forged_commands_are_refused_with_limited_signature_checks() -> None:
     for sequence in range(1, 101):
         harness.receive(msg.Command(sequence, "stop", "", bytes(64)))
     codes = [fields["code"] for name, fields in harness.events if name == "message_refused"]
-    assert codes == ["BAD_SIGNATURE"] * CHECKS_AT_ONCE + ["TOO_MANY_COMMANDS"] * (100 - CHECKS_AT_ONCE)
+    assert codes == ["BAD_SIGNATURE"] * CHECKS_BURST + ["TOO_MANY_COMMANDS"] * (100 - CHECKS_BURST)
     harness.receive(msg.Command(1, "stop", "", bytes(64)), peer=OTHER)
     assert harness.events[-1][1]["code"] == "BAD_SIGNATURE", "each peer has its own limit"
     harness.receive(msg.Command(1, "set lr", "-1", bytes(64)), peer=OTHER)
@@ -153,7 +153,7 @@ def test_failed_send_is_logged() -> None:
     assert ("send_dropped", {"peer": PEER.hex()[:8], "message": "News"}) in harness.events
 
 
-def test_a_tick_leaves_nothing_due() -> None:
+def test_next_deadline_is_in_the_future_after_tick() -> None:
     """A deadline left in the past would have the live loop spin at 100 % of a core."""
     harness = EngineHarness(seeds=((PEER, "p:1"),))
     while harness.time < 150.0:  # stop after 50 s, because a node that cannot get a model leaves after 60 s

@@ -187,7 +187,7 @@ def test_sampled_long_log_has_last_status_of_every_node(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_only_present_parses_few_lines_of_long_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reading_current_state_parses_few_lines_of_long_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """`gossip status` shows no curves, so it should not spend seconds on parsing every evaluation.
 
     Three nodes stop reporting a loss early on: one is killed, one leaves and one is paused.
@@ -213,7 +213,7 @@ def test_only_present_parses_few_lines_of_long_log(tmp_path: Path, monkeypatch: 
         assert brief.nodes[name].metrics == node.metrics, name
 
 
-def test_a_link_is_relayed_until_it_ends_or_comes_back_direct() -> None:
+def test_relayed_peer_is_removed_on_disconnect_or_direct_reconnect() -> None:
     node = NodeHistory("n")
     for peer, route in (("a", "relayed"), ("b", "relayed"), ("c", "relayed"), ("d", "dialed"), ("b", "punched")):
         node.on_event({"t": 1.0, "node": "n", "event": "link_up", "peer": peer, "route": route})

@@ -38,7 +38,7 @@ THE_RUN_IS_OVER = "the run is over"  # followed by the reason
 OLD_TICKET = "the owner has banned a member since this node's ticket was made; join again with a new ticket"
 ROLLED_BACK = "the owner has taken the swarm back to an earlier state"
 OTHERS_LEFT = "the others have left"
-LAST_COMMON = "the saved model is the last one that this node had in common with them"
+LAST_COMMON_MODEL_NOTE = "the saved model is the last one that this node had in common with them"
 RAMP_STEPS = 16  # warm-up steps after a download. They are needed because the download does not include Adam's moments
 
 
@@ -135,13 +135,13 @@ class Lifecycle:
         self.resuming.on_members(peer)
         return self.joiner.on_members(now, self.links.up) + self._choose_source(now)
 
-    def on_news(self, reading: tuple[float, float], now: float) -> list[ev.Effect]:
+    def download_if_far_behind(self, reading: tuple[float, float], now: float) -> list[ev.Effect]:
         """Download the swarm's state if the last message shows that the swarm is far ahead of this node.
 
         `reading` is our estimate of (total samples, run time) from before that message.
         """
         trains_own_state = self.source == Source.OWN and self.phase in (Phase.TRAINING, Phase.PAUSED)
-        return self._download_state(now) if trains_own_state and self.resuming.is_overtaken(reading) else []
+        return self._download_state(now) if trains_own_state and self.resuming.is_far_behind(reading) else []
 
     def on_donors_compared(self, event: ev.DonorsCompared, now: float) -> list[ev.Effect]:
         effects = self.joiner.on_compared(event, now, self.links.up)
@@ -234,7 +234,7 @@ class Lifecycle:
             ev.SetProgress(self.progress.fraction, self.progress.fraction_for_seconds(event.step_s, now))
         ]
         effects += self.ignored.on_steps(event, self.links.up)
-        if not self.progress.is_over and self.ignored.begins_download(self.progress.fraction, is_run_over=False):
+        if not self.progress.is_over and self.ignored.try_start_download(self.progress.fraction, is_run_over=False):
             return effects + self._download_state(now, "replacing_model")
         is_due = self.progress.evaluation_is_due()
         if self.evaluation_budget.try_start_evaluation(is_due, now):
@@ -267,7 +267,7 @@ class Lifecycle:
         not pause, because it would then miss the final averaging.
         """
         if self.alone.have_others_ended or self._are_all_out_of_steps():
-            self.progress.follow_others(now)
+            self.progress.end_with_peers(now)
             return self._begin_final_averaging(now)
         if self.alone.must_wait:
             return self._wait_alone(now) if self.phase == Phase.TRAINING else []
@@ -324,13 +324,13 @@ class Lifecycle:
         effects = self.check_links(now)
         has_run_ended = self.isolation.has_run_ended(now)
         if has_run_ended:
-            self.progress.follow_others(now)
+            self.progress.end_with_peers(now)
         if self.phase in (Phase.TRAINING, Phase.PAUSED):
             effects += self._begin_final_averaging(now) if self.progress.is_over else self._train_or_pause(now)
         if self.phase == Phase.PAUSED:
             effects += self.alone.on_tick(now, self._has_trained)
             if self._has_trained and self.alone.has_waited_enough(now):
-                reason = f"{OTHERS_LEFT}; {LAST_COMMON}" if self.alone.guards_model else OTHERS_LEFT
+                reason = f"{OTHERS_LEFT}; {LAST_COMMON_MODEL_NOTE}" if self.alone.guards_model else OTHERS_LEFT
                 return effects + self.finish(reason, now)
         if self.phase == Phase.TRAINING and self.progress.is_cooling_down and not self._has_reported_cooldown:
             self._has_reported_cooldown = True
@@ -350,7 +350,7 @@ class Lifecycle:
     def on_settled(self, now: float) -> list[ev.Effect]:
         """Finish after the final averaging. A node with its own held-out samples evaluates the result first."""
         if self.alone.guards_model and self.alone.averaged_at < self.final_averaging.began_at:
-            why = f"{self._end_reason()}; {OTHERS_LEFT} before the final averaging, so {LAST_COMMON}"
+            why = f"{self._end_reason()}; {OTHERS_LEFT} before the final averaging, so {LAST_COMMON_MODEL_NOTE}"
             return self.alone.keep_common_model() + self.finish(why, now)
         if self.settings.has_local_holdout and not self.final_evaluation.has_begun:
             self.final_evaluation.begin(now)
@@ -391,7 +391,7 @@ class Lifecycle:
 
     def _begin_final_averaging(self, now: float) -> list[ev.Effect]:
         needs_swarm_model = self.ignored.is_ignored and not self.final_averaging.would_download()
-        if needs_swarm_model and self.ignored.begins_download(progress=1.0, is_run_over=True):
+        if needs_swarm_model and self.ignored.try_start_download(progress=1.0, is_run_over=True):
             return self._download_state(now, "replacing_model")
         self.progress.stop(now)
         self._enter(Phase.SETTLING)

@@ -29,7 +29,7 @@ from gossip.protocol.exchanging.exchange import OPEN_MAX, Exchanges
 from gossip.protocol.exchanging.offer_credit import OfferCredit
 from gossip.protocol.exchanging.pacing import PACING_INPUTS, Pacing
 from gossip.protocol.exchanging.partners import Partners
-from gossip.protocol.exchanging.rate_scale import SUGGESTED_FROM, RateScale
+from gossip.protocol.exchanging.rate_scale import SUGGESTION_MEMBERS_MIN, RateScale
 from gossip.protocol.exchanging.slow_link import SlowLinkWatch
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface import messages as msg
@@ -225,7 +225,7 @@ class Node:
     def state_dict(self, now: float) -> dict[str, Any]:
         """Returns what this node needs after a restart, as plain JSON for its checkpoints."""
         # Update the clock first, so that the checkpoint includes the latest samples.
-        self.progress.advance(now, at_once=True)
+        self.progress.advance(now, force=True)
         return self._resume_state.state_dict() | self.lifecycle.isolation.state_dict()
 
     # -- Network -------------------------------------------------------------------------------------
@@ -238,7 +238,7 @@ class Node:
         # Send the peer up-to-date progress, which a joining PyTorch loop needs for its learning rate schedule before
         # its first step.
         if self.settings.has_own_optimizer:
-            self.progress.advance(now, at_once=True)
+            self.progress.advance(now, force=True)
         effects = self.membership.on_link_up(event.peer)
         if len(self.links.up) >= LINKS_MAX and self.lifecycle.is_trained:
             effects += self.donor.suggest_other_donors(event.peer)
@@ -279,7 +279,7 @@ class Node:
         effects = self.membership.on_heard(event.peer, now)
         effects += self._on_message(event.peer, event.message, now)
         self.keys.on_heard(event.peer, now)
-        effects += self.lifecycle.on_news(reading, now)
+        effects += self.lifecycle.download_if_far_behind(reading, now)
         # We have refuted a report that we crashed, so broadcast the refutation immediately.
         if self.membership.incarnation != old_incarnation:
             effects += self.membership.broadcast_updates(self.links.up)
@@ -416,7 +416,7 @@ class Node:
         if self.batching is not None:
             effects += self.batching.on_steps(now)
         effects += self.rate_scale.on_steps(event.steps, self.progress.fraction, now)
-        if self._may_suggest_scaling and self.rate_scale.members >= SUGGESTED_FROM:
+        if self._may_suggest_scaling and self.rate_scale.members >= SUGGESTION_MEMBERS_MIN:
             self._may_suggest_scaling = False
             effects.append(ev.Emit("scaling_suggested", {"members": self.rate_scale.members}))
         return effects + self._check_link_speed(now) + self.pacing.on_steps(event, now)
@@ -458,7 +458,7 @@ class Node:
             share,
             pacing.every_s,
             now,
-            with_momentum=has_same_optimizer and pacing.sends_moments(self.lifecycle.last_report),
+            with_momentum=has_same_optimizer and pacing.sends_optimizer_state(self.lifecycle.last_report),
             slots=pacing.slots,
             with_projections=sends_projections and not pacing.is_measuring_link,
             projects_momentum=projects_momentum,
@@ -477,13 +477,13 @@ class Node:
         if not settling.is_in_pieces:
             return exchanges.begin(peer, 1.0, 0.0, now, slots=min(OPEN_MAX, settling.exchanges), bits=self._last_bits)
         bits = (
-            self.settings.last_bits if settling.piece_needs_more_bits(exchanges.share_under_way) else self.settings.bits
+            self.settings.last_bits if settling.piece_needs_more_bits(exchanges.share_in_flight) else self.settings.bits
         )
         slots = self.pacing.decision.slots
         default_share = self.pacing.share_with(peer) * self.settings.bits / bits
         if len(exchanges.open_partners()) >= slots:
             return []
-        share = settling.piece(default_share, exchanges.share_under_way)
+        share = settling.piece(default_share, exchanges.share_in_flight)
         if not share:
             return []
         # The compact encoding saves one bit per parameter. Use that bit for extra precision, since no later exchange
@@ -547,7 +547,7 @@ class Node:
         if member is None:
             return []
         is_last = self.phase == Phase.SETTLING
-        per_s = self.progress.clock.possible_per_s
+        per_s = self.progress.clock.max_plausible_per_s
         return self.vouching.on_exchanged(member.key, member.status.samples, per_s, now, is_last)
 
     def _on_evaluated(self, event: ev.Evaluated, now: float) -> list[ev.Effect]:
@@ -589,7 +589,7 @@ class Node:
                 return effects + self.lifecycle.on_settled(now)
         elif self.lifecycle.final_averaging.exchange_is_due(now):
             supports_pieces = partial(self.greetings.supports, feature=msg.Feature.ENDS_IN_PIECES)
-            self.lifecycle.final_averaging.choose_form(all(map(supports_pieces, self.links.up)))
+            self.lifecycle.final_averaging.decide_on_pieces(all(map(supports_pieces, self.links.up)))
             if self.lifecycle.final_averaging.is_over(self.links.up, now):
                 effects += self.lifecycle.on_settled(now)
                 return effects + (self._save_and_report(now) if self.lifecycle.final_evaluation.has_begun else [])

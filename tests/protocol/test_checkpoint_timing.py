@@ -12,7 +12,7 @@ from gossip.protocol.interface import events as ev
 from gossip.protocol.run_state.checkpoint_timing import CheckpointTiming
 
 SAVED = ev.CheckpointSaved(step=8, bytes=100, copy_s=0.0, seconds=0.1)
-FULL = ev.CheckpointFailed("ENOSPC", "no space left on device")
+DISK_FULL = ev.CheckpointFailed("ENOSPC", "no space left on device")
 READ_ONLY = ev.CheckpointFailed("EROFS", "read-only file system")
 
 
@@ -57,7 +57,7 @@ def test_checkpoints_are_periodic_and_do_not_overlap() -> None:
 
 
 @pytest.mark.parametrize(("disk_s", "oldest_s"), [(0.1, 60.0), (10.0, 60.0), (30.0, 75.0)])
-def test_work_lost_by_kill_is_about_one_interval_including_write_time(disk_s: float, oldest_s: float) -> None:
+def test_work_lost_by_kill_is_about_one_interval_including_write_time(write_s: float, max_lost_s: float) -> None:
     """In the worst case, a kill just before a save completes loses all work since the previous save started."""
     timing = CheckpointTiming(60.0)
     timing.begin(0.0)
@@ -65,9 +65,9 @@ def test_work_lost_by_kill_is_about_one_interval_including_write_time(disk_s: fl
     for _ in range(6):
         start_times.append(timing.next_deadline())
         assert timing.on_tick(start_times[-1], get_state)
-        timing.on_saved(ev.CheckpointSaved(step=8, bytes=100, copy_s=0.0, seconds=disk_s))
-    lost_s = [after + disk_s - before for before, after in itertools.pairwise(start_times)]
-    assert max(lost_s) == pytest.approx(oldest_s), "a slow disk makes the loss exceed the interval"
+        timing.on_saved(ev.CheckpointSaved(step=8, bytes=100, copy_s=0.0, seconds=write_s))
+    lost_s = [after + write_s - before for before, after in itertools.pairwise(start_times)]
+    assert max(lost_s) == pytest.approx(max_lost_s), "a slow disk makes the loss exceed the interval"
 
 
 def test_saved_event_reports_late_start() -> None:
@@ -82,14 +82,14 @@ def test_saved_event_reports_late_start() -> None:
 def test_each_failure_kind_is_reported_once_until_a_save_succeeds() -> None:
     """A full disk must not flood the log."""
     timing = CheckpointTiming(60.0)
-    assert [len(timing.on_failed(event)) for event in (FULL, FULL, READ_ONLY, FULL)] == [1, 0, 1, 0]
+    assert [len(timing.on_failed(event)) for event in (DISK_FULL, DISK_FULL, READ_ONLY, DISK_FULL)] == [1, 0, 1, 0]
     timing.on_saved(SAVED)
-    assert len(timing.on_failed(FULL)) == 1
+    assert len(timing.on_failed(DISK_FULL)) == 1
 
 
 def test_saving_continues_after_a_failure() -> None:
     timing = CheckpointTiming(60.0)
     timing.begin(0.0)
     assert timing.on_tick(60.0, get_state)
-    timing.on_failed(FULL)
+    timing.on_failed(DISK_FULL)
     assert timing.on_tick(120.0, get_state) == [ev.SaveCheckpoint({"a": 1})]

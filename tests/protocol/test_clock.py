@@ -290,7 +290,7 @@ def test_entries_of_dropped_members_are_merged_into_one_total(harness: ClockHarn
         key = number.to_bytes(32, "big")
         harness.receive_status(key, 10, 0.0, swarm_samples=0)
         if number % 1_000 == 999:
-            harness.clock.advance(harness.now, at_once=True)
+            harness.clock.advance(harness.now, force=True)
             for member_key in list(harness.membership.members):
                 del harness.membership.members[member_key]
     before = harness.train_for(1).clock.samples

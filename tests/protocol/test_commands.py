@@ -16,7 +16,7 @@ from gossip.protocol.interface.events import Effect, Emit, Send
 from gossip.protocol.interface.messages import Command, Status, Update
 from gossip.protocol.members.membership import Membership
 from gossip.protocol.run_state.commands import (
-    CHECKS_AT_ONCE,
+    CHECKS_BURST,
     CHECKS_PER_S,
     REGISTER_OF,
     RESEND_S,
@@ -136,7 +136,7 @@ def test_registers_survive_a_restart() -> None:
 def test_signature_checks_are_rate_limited_per_peer() -> None:
     """After a burst of 16 checks, a peer gets 2 checks per second, which cost 0.1 ms of CPU time."""
     checks = SignatureCheckLimiter()
-    assert sum(checks.take(A, 0.0) for _ in range(1000)) == CHECKS_AT_ONCE
+    assert sum(checks.take(A, 0.0) for _ in range(1000)) == CHECKS_BURST
     assert checks.take(B, 0.0)
-    assert sum(checks.take(A, 10.0) for _ in range(1000)) == min(CHECKS_AT_ONCE, 10 * CHECKS_PER_S)
+    assert sum(checks.take(A, 10.0) for _ in range(1000)) == min(CHECKS_BURST, 10 * CHECKS_PER_S)
     assert sum(checks.take(A, 11.0) for _ in range(1000)) == CHECKS_PER_S

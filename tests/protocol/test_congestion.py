@@ -43,7 +43,7 @@ def test_window_grows_until_queue_is_near_target() -> None:
     for _ in range(300):
         queue_s = max(0.0, window.bytes / link_bytes_per_s - 0.1)
         window.on_trip(queue_s, window.bytes / 4, window.bytes, now=0.0)
-    assert window.has_queued and 0.5 * CONFIG.ours_target_s < queue_s < 2 * CONFIG.ours_target_s
+    assert window.is_congested and 0.5 * CONFIG.ours_target_s < queue_s < 2 * CONFIG.ours_target_s
     for _ in range(300):
         window.on_trip(5.0, window.bytes / 4, window.bytes, now=0.0)
     assert window.bytes == CONFIG.window_min_bytes
@@ -65,7 +65,7 @@ def test_link_stops_counting_as_slow_after_calm_period() -> None:
         for _ in range(60):
             now += CONFIG.memory_s / 50
             window.on_trip(queue_s, 1_000, in_flight, now)
-        assert window.has_queued == is_slow
+        assert window.is_congested == is_slow
 
 
 def test_only_the_window_of_the_congested_end_shrinks() -> None:
@@ -85,7 +85,7 @@ def test_congested_peer_does_not_limit_other_peers() -> None:
         record_round_trips(windows, peer, 0.01, 0.01, 4)
     record_round_trips(windows, B, 0.01, 3 * CONFIG.theirs_target_s, at=2.0)
     record_round_trips(windows, A, 0.01, 0.01, at=2.0)
-    assert windows.with_peer(B).bytes == CONFIG.window_min_bytes and not windows.has_queued
+    assert windows.with_peer(B).bytes == CONFIG.window_min_bytes and not windows.is_congested
     assert windows.total_bytes > 400_000
 
 
@@ -120,7 +120,7 @@ def window_after_packet_train(delays_s: tuple[float, ...], peers: tuple[bytes, .
 def test_packet_train_sets_the_window_of_a_slow_link() -> None:
     """Offers of 2,000 bytes that arrive 0.05 s apart imply 40,000 bytes/s. The shortest round trip is 0.06 s."""
     window = window_after_packet_train((0.05, 0.1, 0.15))
-    assert window.has_queued and window.bytes == pytest.approx(40_000 * (0.06 + CONFIG.ours_target_s), rel=0.01)
+    assert window.is_congested and window.bytes == pytest.approx(40_000 * (0.06 + CONFIG.ours_target_s), rel=0.01)
 
 
 @pytest.mark.parametrize(
@@ -130,7 +130,7 @@ def test_packet_train_sets_the_window_of_a_slow_link() -> None:
 )
 def test_packet_train_keeps_initial_window_unless_link_is_slow(delays_s: tuple, peers: tuple) -> None:
     window = window_after_packet_train(delays_s, peers)
-    assert not window.has_queued and window.bytes >= CONFIG.window_first_bytes
+    assert not window.is_congested and window.bytes >= CONFIG.window_first_bytes
 
 
 @pytest.mark.parametrize(("one_way_s", "is_queue"), [(0.02, True), (0.3, False)])
@@ -138,4 +138,4 @@ def test_jitter_on_long_path_does_not_count_as_queue(one_way_s: float, is_queue:
     windows = CongestionWindows()
     record_round_trips(windows, A, one_way_s, one_way_s, count=3)
     record_round_trips(windows, A, one_way_s + 0.2, one_way_s, count=5, at=2.0)
-    assert windows.has_queued is is_queue
+    assert windows.is_congested is is_queue

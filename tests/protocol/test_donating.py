@@ -14,7 +14,14 @@ import pytest
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import FragmentRequest, PayloadKind, Phase, Refusal, State, Status, Update
 from gossip.protocol.members.membership import Membership
-from gossip.protocol.newcomers.donating import FOR_ONE_MAX, JOINERS_MAX, NAMES_MAX, SERVING_MAX, SLOT_IDLE_S, Donor
+from gossip.protocol.newcomers.donating import (
+    FOR_ONE_MAX,
+    JOINERS_MAX,
+    SERVING_MAX,
+    SLOT_IDLE_S,
+    SUGGESTED_DONORS_MAX,
+    Donor,
+)
 
 FRAGMENTS = 10
 
@@ -84,13 +91,16 @@ def test_slot_is_freed_when_newcomer_disconnects_trains_or_idles(donor: Donor) -
 def test_donor_refuses_when_upload_cap_is_used_up(donor: Donor) -> None:
     """The refusal suggests other donors."""
     assert refusal(donor.on_request(key(100), FragmentRequest(0), True, 0.0, in_debt=True)).code == "BUSY"
-    assert len(suggested_donors(donor.on_request(key(100), FragmentRequest(0), True, 0.0, in_debt=True))) == NAMES_MAX
+    assert (
+        len(suggested_donors(donor.on_request(key(100), FragmentRequest(0), True, 0.0, in_debt=True)))
+        == SUGGESTED_DONORS_MAX
+    )
 
 
 def test_donor_refuses_when_not_ready_or_index_is_invalid(donor: Donor) -> None:
     """A node without a model still suggests members that have one."""
     assert refusal(donor.on_request(key(100), FragmentRequest(0), False, 0.0)).code == "NOT_READY"
-    assert len(suggested_donors(donor.on_request(key(100), FragmentRequest(0), False, 0.0))) == NAMES_MAX
+    assert len(suggested_donors(donor.on_request(key(100), FragmentRequest(0), False, 0.0))) == SUGGESTED_DONORS_MAX
     assert refusal(donor.on_request(key(100), FragmentRequest(99), True, 0.0)).code == "NO_SUCH_FRAGMENT"
 
 

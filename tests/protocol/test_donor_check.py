@@ -14,7 +14,7 @@ UNTRAINED = 2.4  # loss of an untrained model
 
 
 @pytest.mark.parametrize(
-    ("with_and_without", "distrusted"),
+    ("loss_pairs", "distrusted"),
     [
         # For donor A and then donor B: (loss with the donor's part, loss without it).
         ([(0.3, 0.4), (0.4, 0.3)], []),
@@ -44,10 +44,10 @@ UNTRAINED = 2.4  # loss of an untrained model
     ],
 )
 def test_donor_is_distrusted_only_if_its_part_is_clearly_harmful(
-    with_and_without: list[tuple[float, float]], distrusted: list[bytes]
+    loss_pairs: list[tuple[float, float]], distrusted: list[bytes]
 ) -> None:
     """All donors are distrusted if each is clearly worse than an untrained model."""
-    losses = [DonorLoss(peer, *pair) for peer, pair in zip((A, B), with_and_without, strict=False)]
+    losses = [DonorLoss(peer, *pair) for peer, pair in zip((A, B), loss_pairs, strict=False)]
     assert distrusted_donors(DonorsCompared(tuple(losses), UNTRAINED)) == distrusted
 
 
@@ -60,7 +60,7 @@ def test_donor_is_trusted_despite_high_loss_on_unseen_class() -> None:
 
 
 @pytest.mark.parametrize(
-    ("accuracy", "reported", "is_doubtful"),
+    ("accuracy", "reported", "is_suspicious"),
     [
         (0.8, [0.95, 0.95, 0.96], True),
         (0.9, [0.95, 0.95, 0.96], False),
@@ -72,8 +72,8 @@ def test_donor_is_trusted_despite_high_loss_on_unseen_class() -> None:
     ],
 )
 def test_donor_is_suspected_if_accuracy_is_far_below_members_median(
-    accuracy: float, reported: list[float], is_doubtful: bool
+    accuracy: float, reported: list[float], is_suspicious: bool
 ) -> None:
     losses = DonorLoss(A, 12.4, 7.8), DonorLoss(B, 12.4, 6.8)
     comparison = DonorsCompared(losses, UNTRAINED, accuracy=accuracy)
-    assert find_suspicious_donor(comparison, reported) == (B if is_doubtful else None)
+    assert find_suspicious_donor(comparison, reported) == (B if is_suspicious else None)

@@ -90,7 +90,7 @@ def test_late_answer_is_still_applied() -> None:
     assert exchanges.completed == 1 and exchanges.counts().late == 0
 
 
-def test_a_lost_link_frees_the_slot_at_once() -> None:
+def test_lost_link_frees_slot_immediately() -> None:
     """An answer that arrives over a new link is still applied."""
     exchanges = Exchanges()
     exchange_id = send_offer(exchanges)
@@ -218,7 +218,7 @@ def test_an_offer_is_answered_once() -> None:
     assert exchanges.answered == 1
 
 
-def test_crossing_offers_move_shared_blocks_only_once() -> None:
+def test_simultaneous_offers_average_shared_blocks_only_once() -> None:
     """If two simultaneous offers of the same blocks were both applied, the models would swap their values.
 
     Only the offer from the node with the lower key takes effect.

@@ -57,19 +57,21 @@ def test_node_without_peers_finishes_immediately(membership: Membership) -> None
 
 
 @pytest.mark.parametrize(("is_slow", "all_support"), [(True, True), (True, False), (False, True)])
-def test_all_average_in_pieces_if_one_link_is_slow(membership: Membership, is_slow: bool, all_support: bool) -> None:
+def test_all_members_average_in_pieces_if_one_link_is_slow(
+    membership: Membership, is_slow: bool, all_support: bool
+) -> None:
     """All members must support pieces: version 0.5.0 would mistake the first piece for the whole model."""
     averaging = start_averaging(membership)
     membership.on_updates(A, (Update(A, "x:1", 0, State.ALIVE, Status(1, Phase.SETTLING, has_slow_link=is_slow)),), 0.0)
-    averaging.choose_form(all_support)
+    averaging.decide_on_pieces(all_support)
     assert averaging.is_in_pieces is (is_slow and all_support)
 
 
-def test_pieces_count_before_the_plan_and_go_on_beyond_the_time_limit(membership: Membership) -> None:
+def test_pieces_are_counted_before_plan_exists_and_extend_time_limit(membership: Membership) -> None:
     averaging = start_averaging(membership)
     piece = AnswerReady(A, 1, b"", blocks=10, failed=0, offered=0.1)
     membership.set_status(has_slow_link=True)
-    averaging.choose_form(all_support_pieces=True)
+    averaging.decide_on_pieces(all_support_pieces=True)
     receive_status(membership, A, Phase.TRAINING)
     averaging.on_exchanged(A, piece, 0.0)  # this offer is not counted as a piece, because A is still training
     receive_status(membership, A, Phase.SETTLING, sequence=2)
@@ -80,11 +82,11 @@ def test_pieces_count_before_the_plan_and_go_on_beyond_the_time_limit(membership
     assert averaging.is_over([A], 45 + 2 * LINGER_S) and not averaging.is_cut_short
 
 
-def test_pieces_begin_without_a_member_that_does_not_stop(membership: Membership) -> None:
+def test_averaging_in_pieces_starts_after_timeout_if_a_member_keeps_training(membership: Membership) -> None:
     averaging = start_averaging(membership)
     after_timeout = AVERAGING_TIMEOUT_S + 1
     membership.set_status(has_slow_link=True)
-    averaging.choose_form(all_support_pieces=True)
+    averaging.decide_on_pieces(all_support_pieces=True)
     receive_status(membership, A, Phase.SETTLING)
     receive_status(membership, B, Phase.TRAINING)
     assert not averaging.is_over([A, B], 1.0) and not averaging.should_exchange(0.1, 0.5, 1.0)
@@ -204,7 +206,7 @@ def test_exchanges_are_due_at_a_steady_pace(membership: Membership) -> None:
     assert averaging.next_deadline() == 5.0 + EXCHANGE_EVERY_S
 
 
-def test_exchanges_at_the_end_begin_some_round_trips_apart(membership: Membership) -> None:
+def test_final_exchanges_are_spaced_by_several_round_trips(membership: Membership) -> None:
     """Overlapping exchanges use stale values. The spacing is negligible on fast links, and capped on slow links."""
     rng = random.Random(1)
 
@@ -295,7 +297,7 @@ def answering_pieces(membership: Membership, share: float) -> FinalAveraging:
     """Return the state of a node with a slow link that has answered pieces for `share` of the model."""
     averaging = start_averaging(membership)
     membership.set_status(has_slow_link=True)
-    averaging.choose_form(all_support_pieces=True)
+    averaging.decide_on_pieces(all_support_pieces=True)
     receive_status(membership, A, Phase.SETTLING)
     assert not averaging.is_over([A], 0.0)
     averaging.on_exchanged(A, AnswerReady(A, 1, b"", blocks=10, failed=0, offered=share), 0.0)
@@ -308,7 +310,7 @@ def test_round_ends_although_the_partner_has_counted_one_more_piece(membership: 
     assert averaging.is_over([A], 1.0) and not averaging.is_cut_short
 
 
-def test_silent_partners_turn_is_taken_over_before_the_time_limit(membership: Membership) -> None:
+def test_node_sends_offers_itself_before_time_limit_if_partner_is_silent(membership: Membership) -> None:
     averaging = answering_pieces(membership, 0.5)
     round_trip_s = AVERAGING_TIMEOUT_S / 2
     assert not averaging.should_exchange(round_trip_s, 0.5, 1.0)

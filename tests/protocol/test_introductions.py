@@ -30,9 +30,9 @@ def add_member(links: Links, peer: bytes, address: str = "") -> None:
     links._membership.on_updates(peer, [msg.Update(peer, address, 0, msg.State.ALIVE, msg.Status(links=8))], 0.0)
 
 
-def add_neighbour(links: Links, peer: bytes, seen: str, features: int = msg.FEATURES) -> None:
+def add_neighbour(links: Links, peer: bytes, observed_address: str, features: int = msg.FEATURES) -> None:
     add_member(links, peer)
-    links.on_link_up(LinkUp(peer, False, "", msg.Greeting(features), Route.PUNCHED, seen), 0.0)
+    links.on_link_up(LinkUp(peer, False, "", msg.Greeting(features), Route.PUNCHED, observed_address), 0.0)
 
 
 def without_log_events(effects: list[ev.Effect]) -> list[ev.Effect]:
@@ -50,7 +50,7 @@ def test_introduction_gives_each_end_the_others_observed_address() -> None:
     }
     assert set(links.on_introduction(A, msg.IntroductionRequest(B), 1.0)) == expected
     assert set(links.on_introduction(B, msg.IntroductionRequest(A), 1.0)) == expected
-    answers = [links.on_introduction(A, msg.IntroductionRequest(B), 2.0) for _ in range(intro.FOR_ONE_MAX)]
+    answers = [links.on_introduction(A, msg.IntroductionRequest(B), 2.0) for _ in range(intro.MADE_PER_REQUESTER_MAX)]
     assert answers[-1] == [ev.Send(A, msg.Neighbours())] and len(answers[-2]) == 2
 
 
@@ -99,11 +99,11 @@ def test_a_client_is_introduced_and_dials() -> None:
     [("", msg.FEATURES), ("[2001:db8::1]:6", msg.FEATURES), ("192.168.1.2:6", msg.FEATURES), ("192.0.2.2:6", 3)],
     ids=["relayed", "other IP version", "on our LAN", "older version"],
 )
-def test_a_pair_that_cannot_punch_is_not_introduced(seen: str, features: int) -> None:
+def test_a_pair_that_cannot_punch_is_not_introduced(observed_address: str, features: int) -> None:
     """The requester gets an empty list of introducible members, and the other node gets no message."""
     links = make_links()
     add_neighbour(links, A, "192.0.2.1:5")
-    add_neighbour(links, B, seen, features)
+    add_neighbour(links, B, observed_address, features)
     assert links.on_introduction(A, msg.IntroductionRequest(B), 1.0) == [ev.Send(A, msg.Neighbours())]
 
 
@@ -120,7 +120,9 @@ def test_an_introduction_to_a_forbidden_address_is_refused(address: str) -> None
     assert isinstance(event, ev.Emit) and event.fields["code"] == "CANNOT_DIAL"
 
 
-@pytest.mark.parametrize(("introducers", "limit"), [(1, intro.FROM_ONE_MAX), (5, intro.FOLLOWED_MAX)])
+@pytest.mark.parametrize(
+    ("introducers", "limit"), [(1, intro.ACCEPTED_PER_INTRODUCER_MAX), (5, intro.ACCEPTED_TOTAL_MAX)]
+)
 def test_accepted_introductions_are_rate_limited(introducers: int, limit: int) -> None:
     """Each introduction makes us connect to an address that another member has chosen."""
     links = make_links()
@@ -164,8 +166,8 @@ def test_punched_or_relayed_link_does_not_prove_reachability(route: Route) -> No
 
 
 @pytest.mark.parametrize(("seen", "can_punch"), [("192.0.2.1:5", False), ("10.0.0.2:5", False), ("100.99.0.1:5", True)])
-def test_a_member_in_tailscale_is_introduced_only_to_others_there(seen: str, can_punch: bool) -> None:
+def test_tailscale_member_is_introduced_only_to_other_tailscale_members(observed_address: str, can_punch: bool) -> None:
     links = make_links("198.51.100.7:7700")
-    add_neighbour(links, A, seen)
+    add_neighbour(links, A, observed_address)
     add_neighbour(links, B, "100.64.0.2:6")
     assert len(links.on_introduction(A, msg.IntroductionRequest(B), 1.0)) == (2 if can_punch else 1)

@@ -353,8 +353,8 @@ def test_two_bad_donors_that_mask_each_other_are_replaced_in_turn() -> None:
     )
 
 
-@pytest.mark.parametrize(("reachable", "doubts"), [(1, 0), (2, 1), (8, REFETCHES_MAX)])
-def test_refetching_from_suspicious_donors_is_bounded(reachable: int, doubts: int) -> None:
+@pytest.mark.parametrize(("reachable", "refetches"), [(1, 0), (2, 1), (8, REFETCHES_MAX)])
+def test_refetching_from_suspicious_donors_is_bounded(reachable: int, refetches: int) -> None:
     """Honest donors may lag behind, so refetching is limited, and happens only if another donor is available."""
     members = [bytes([number]) * 32 for number in range(8)]
     joiner = joiner_with_accurate_members(*members)
@@ -374,7 +374,7 @@ def test_refetching_from_suspicious_donors_is_bounded(reachable: int, doubts: in
             logged += event_names(effects)
         assert now <= SECOND_COPY_TIMEOUT_S
         now += 1.0
-    assert logged.count("donor_doubted") == doubts
+    assert logged.count("donor_doubted") == refetches
 
 
 def test_swarm_progress_during_download_does_not_make_donors_suspicious() -> None:
@@ -406,7 +406,7 @@ def test_suspicious_donor_is_asked_again_if_others_are_lost() -> None:
     assert fragment_requests(joiner.on_tick(SUSPECT_BACKOFF_S + 1.0, [A]))
 
 
-def test_a_second_donor_that_stays_busy_is_not_waited_for_long(joiner: Joiner) -> None:
+def test_wait_for_busy_second_donor_times_out(joiner: Joiner) -> None:
     """After the timeout, the first donor's state is compared only with the untrained model."""
     todo = fragment_requests(joiner.on_tick(0.0, [A]))
     assert not compared_donors(deliver_all(joiner, todo, [A]))
@@ -414,7 +414,7 @@ def test_a_second_donor_that_stays_busy_is_not_waited_for_long(joiner: Joiner) -
     assert compared_donors(joiner.on_tick(SECOND_COPY_TIMEOUT_S + 0.2, [A])) == [A]
 
 
-def test_one_donor_in_the_whole_swarm_is_compared_at_once() -> None:
+def test_sole_donor_is_checked_without_waiting() -> None:
     """No second donor exists, so the joiner does not wait for second copies."""
     joiner = make_joiner(member_update(A))
     download_all(joiner, [A])

@@ -95,7 +95,9 @@ class LifecycleHarness:
         reading = self.progress.reading
         status = Status(self.sequence, phase=phase, samples=samples, swarm_samples=samples)
         self.membership.on_updates(peer, (Update(peer, "x:1", 0, State.ALIVE, status), *others), self.now)
-        return self.record([*self.lifecycle.on_members(peer, self.now), *self.lifecycle.on_news(reading, self.now)])
+        return self.record(
+            [*self.lifecycle.on_members(peer, self.now), *self.lifecycle.download_if_far_behind(reading, self.now)]
+        )
 
     def wait(self, seconds: float) -> list[ev.Effect]:
         self.now += seconds
@@ -173,7 +175,7 @@ def test_node_launched_with_others_trains_once_all_are_ready() -> None:
     assert harness.lifecycle.on_all_ready(harness.now) == [], "a repeated signal has no effect"
 
 
-def test_a_pause_by_the_owner_outlasts_the_wait_for_others() -> None:
+def test_paused_node_stays_paused_when_all_nodes_become_ready() -> None:
     harness = LifecycleHarness(waits_for_others=True)
     harness.send_command("pause")
     harness.record(harness.lifecycle.on_all_ready(harness.now))
@@ -199,7 +201,7 @@ def test_completed_run_enters_final_averaging_and_finishes_with_reason() -> None
     )
 
 
-def test_a_newcomer_trains_once_members_gave_it_a_state() -> None:
+def test_newcomer_trains_after_downloading_state() -> None:
     """The newcomer warms up its learning rate, because the download lacks part of the optimizer state."""
     harness = LifecycleHarness(SEEDS)
     harness.receive_status(A, Phase.TRAINING, samples=500_000)
@@ -280,7 +282,7 @@ def test_restarted_node_falls_back_to_checkpoint_if_download_fails() -> None:
     assert ev.AcceptFragments() not in restarted.effects
 
 
-def test_restarted_node_stops_training_to_download_when_overtaken() -> None:
+def test_restarted_node_stops_training_to_download_when_far_behind() -> None:
     """During the download, the node does not serve, average or save its state."""
     restarted = LifecycleHarness(SEEDS, CHECKPOINT)
     restarted.wait(2.0)

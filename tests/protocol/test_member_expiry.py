@@ -45,7 +45,7 @@ def test_full_member_table_evicts_departed_members() -> None:
     before = progress.samples
     membership.on_tick(10 * KEPT_S, [])
     assert len(membership.members) == GONE_KEPT
-    progress.advance(float(number), at_once=True)
+    progress.advance(float(number), force=True)
     assert progress.samples >= before
 
 

@@ -328,7 +328,7 @@ def test_probes_for_others_are_bounded(membership: Membership) -> None:
     assert membership.probes == PROBES_MAX and "probe_skipped" in event_names(effects)
 
 
-def test_a_broken_link_is_a_suspicion_and_a_closed_one_is_not(membership: Membership) -> None:
+def test_broken_link_causes_suspicion_but_closed_link_does_not(membership: Membership) -> None:
     """A crash resets connections. A link that is closed on purpose, even during a probe, does not indicate a crash."""
     assert event_names(membership.on_link_broken(A, 1.0, "reset")) == ["member_suspect"]
     wait_for_probe(membership, B, 1.0)
@@ -392,7 +392,7 @@ def test_incarnation_does_not_overflow(membership: Membership) -> None:
     assert restarted.own_update().incarnation == INCARNATION_MAX
 
 
-def test_in_a_large_swarm_a_neighbour_makes_up_for_a_missed_refutation() -> None:
+def test_neighbour_supplies_missed_refutation_in_large_swarm() -> None:
     """While hundreds of nodes join, their announcements can crowd a refutation out of every message that we get."""
     membership = Membership(ME, "m:1", random.Random(1))
     neighbour = Membership(A, "a:1", random.Random(2))

@@ -115,27 +115,27 @@ def test_exchange_event_counts_blocks_with_averaged_momentum() -> None:
     assert (mixed.name, mixed.fields["momentum_mixed"]) == ("exchange_mixed", 6)
 
 
-@pytest.mark.parametrize("is_new", [False, True])
-def test_nodes_of_version_0_4_get_no_projections(is_new: bool) -> None:
+@pytest.mark.parametrize("peer_has_feature", [False, True])
+def test_nodes_of_version_0_4_get_no_projections(peer_has_feature: bool) -> None:
     """Low-rank projections of the model are added to an offer only if the peer announces support for them."""
     settings = NodeSettings(key=ME, address="m:1", seeds=(), fragments=2, samples_total=999, every_steps=4, blocks=0.1)
     node = Node(settings, random.Random(1))
     node.start(0.0)
     connect_peer(node, A)
     features_without_projections = FEATURES ^ (1 << Feature.PROJECTIONS)
-    node.greetings.on_link_up(A, Greeting(features=FEATURES if is_new else features_without_projections))
+    node.greetings.on_link_up(A, Greeting(features=FEATURES if peer_has_feature else features_without_projections))
     (pick,) = effects_of_type(node.handle(ev.StepsDone(4, 256, 0.5, 0.01, 0.02), 1.0), ev.PickBlocks)
-    assert pick.with_projections is is_new
+    assert pick.with_projections is peer_has_feature
 
 
-@pytest.mark.parametrize("is_new", [True, False])
-def test_compact_offers_and_second_moment_means_require_peer_support(is_new: bool) -> None:
+@pytest.mark.parametrize("peer_has_feature", [True, False])
+def test_compact_offers_and_second_moment_means_require_peer_support(peer_has_feature: bool) -> None:
     sizes = {"fragments": 2, "samples_total": 1_000, "parameters": 10_000, "every_steps": 4, "blocks": 0.1}
     adam = {"has_second_moments": True, "has_own_optimizer": True, "average_momentum": "auto"}
     node = Node(NodeSettings(key=ME, address="m:1", seeds=(), **sizes, **adam), random.Random(1))
     node.start(0.0)
     connect_peer(node, A, has_second_moments=True)
     old_features = (1 << Feature.ENDS_IN_PIECES) - 1  # only the features that predate ENDS_IN_PIECES
-    node.greetings.on_link_up(A, Greeting(FEATURES if is_new else old_features))
+    node.greetings.on_link_up(A, Greeting(FEATURES if peer_has_feature else old_features))
     (pick,) = effects_of_type(node.handle(ev.StepsDone(4, 256, 0.5, 0.01, 0.02), 1.0), ev.PickBlocks)
-    assert pick.is_compact is pick.with_square_means is is_new
+    assert pick.is_compact is pick.with_square_means is peer_has_feature

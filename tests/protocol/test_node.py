@@ -84,7 +84,7 @@ def test_invariants_allow_serving_a_full_window_of_differences_to_every_joiner()
     invariants.check(node)
 
 
-def test_every_period_of_steps_begins_an_exchange() -> None:
+def test_step_report_starts_exchange_if_partner_is_available() -> None:
     """The partner must be connected and alive, and have a model. Without a partner, training simply continues."""
     node = start_node()
     assert not effects_of_type(node.handle(STEP, 1.0), ev.PickBlocks)
@@ -133,7 +133,7 @@ def test_departure_message_closes_link() -> None:
     assert effects_of_type(effects, ev.HangUp) == [ev.HangUp(A)] and A not in node.links.up
 
 
-def test_the_run_ends_by_the_swarms_clock() -> None:
+def test_run_ends_when_total_samples_of_all_members_reach_limit() -> None:
     """The node stops training, averages and finishes once all members together have reached the total."""
     node = start_node(samples_total=1_000)
     connect_peer(node, A, Phase.SETTLING, samples=900)
@@ -149,7 +149,7 @@ def test_the_run_ends_by_the_swarms_clock() -> None:
     assert node.phase == Phase.DONE and node.next_deadline() == math.inf
 
 
-def test_only_one_of_two_crossing_final_offers_is_answered() -> None:
+def test_only_one_of_two_simultaneous_final_offers_is_answered() -> None:
     """Each offer moves both models by half their difference, so applying both offers would swap the models."""
     for peer, is_answered in ((B, True), (A, False)):  # the offer of the lower key is answered
         node = start_node(samples_total=1_000)

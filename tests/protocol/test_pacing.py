@@ -182,7 +182,7 @@ def test_report_interval_divides_exchange_interval() -> None:
         assert pacing._set_period() == expected
 
 
-def test_the_pace_follows_the_cost_of_the_first_exchanges_at_once() -> None:
+def test_pace_adapts_immediately_to_cpu_cost_of_first_exchanges() -> None:
     """The regular update comes after a second, by which time a fast model would have made 500 costly exchanges."""
     exchanges = Exchanges()
     pacing = make_pacing(exchanges)
@@ -203,7 +203,7 @@ def test_shrunk_exchanges_send_no_more_per_step_than_requested(limit: dict[str, 
     assert limited.blocks / limited.every_steps <= 1.05 * unlimited.blocks / unlimited.every_steps
 
 
-def test_long_steps_under_a_cap_begin_no_more_exchanges_than_iid_data_need() -> None:
+def test_long_steps_with_upload_cap_exchange_little_more_than_requested_share() -> None:
     pacing = make_pacing(Exchanges(), upload_bytes_per_s=12_500.0)
     report_steps(pacing, 0.25, 10, share=0.002)
     pace = pacing.decision
@@ -211,7 +211,7 @@ def test_long_steps_under_a_cap_begin_no_more_exchanges_than_iid_data_need() -> 
     assert max(1, pacing._max_exchanges_per_period()) * pace.blocks / pace.every_steps < 1 / 400
 
 
-def test_the_pace_follows_the_rules_share_at_once() -> None:
+def test_pace_adapts_immediately_to_requested_share() -> None:
     pacing = make_pacing(Exchanges())
     report_steps(pacing, 0.03, 5, distance=0.2)
     initial_blocks = pacing.decision.blocks
@@ -272,18 +272,18 @@ def test_long_steps_leave_time_for_many_small_exchanges() -> None:
 
 
 @pytest.mark.parametrize(("setting", "expected"), [("auto", [2, 5, 8]), ("off", [])])
-def test_second_moments_go_with_the_share_of_offers_that_the_rule_asks_for(setting: str, expected: list[int]) -> None:
+def test_second_moments_are_sent_with_requested_fraction_of_offers(setting: str, expected: list[int]) -> None:
     pacing = make_pacing(Exchanges(), has_second_moments=True, average_momentum=setting)
     offers_with_moments = []
     for number in range(9):
-        with_moments = pacing.sends_moments(StepsDone(number, number, 1.0, 0.1, 0.1, second_moments=0.34))
+        with_moments = pacing.sends_optimizer_state(StepsDone(number, number, 1.0, 0.1, 0.1, second_moments=0.34))
         pacing.on_tried([PickBlocks(number, 0.1, False, with_moments)], number)
         if with_moments:
             offers_with_moments.append(number)
     assert offers_with_moments == expected
 
 
-def test_cpu_time_does_not_hold_back_a_window_that_still_grows() -> None:
+def test_cpu_budget_is_ignored_while_congestion_window_grows() -> None:
     """The congestion window grows with each exchange, so the CPU budget must not make the first exchanges rare.
 
     If it did, a run would start at a fortieth of the requested exchange rate, and detect non-IID data late.
@@ -293,7 +293,7 @@ def test_cpu_time_does_not_hold_back_a_window_that_still_grows() -> None:
     assert pace.is_bandwidth_limited and pace.every_steps / pace.blocks <= PACE.slack / measurements.share
 
 
-def test_budget_recovers_at_once_from_a_wait_before_the_first_step() -> None:
+def test_bandwidth_budget_discards_slow_first_step() -> None:
     """The budget (bits per parameter and step) must reflect the normal 0.04 s step, not the 30 s start-up."""
     pacing = make_pacing(Exchanges(), upload_bytes_per_s=12_500.0)
     pacing.on_steps(StepsDone(1, 1, 1.0, 30.0, 30.0), 30.0)
@@ -313,7 +313,7 @@ def test_projections_larger_than_an_exchange_do_not_shrink_offers_to_nothing() -
     assert pacing.share_with(PEER) > 0.01
 
 
-def test_first_offers_are_three_small_ones_at_once() -> None:
+def test_packet_train_is_three_small_concurrent_offers() -> None:
     pacing = make_pacing(Exchanges(), has_measured_link=False, parameters=10**7)
     shares = []
     report_steps(pacing, 0.03, 0.1)
@@ -342,7 +342,7 @@ def test_streamed_model_with_long_steps_uses_most_of_its_cap_and_no_more(step_s:
     assert most_sends_in_10_s * size <= 1.04 * 10 * cap
 
 
-def test_lost_message_of_the_packet_train_holds_up_offers_for_only_a_few_round_trips() -> None:
+def test_lost_packet_train_message_delays_offers_only_briefly() -> None:
     exchanges = Exchanges()
     pacing = make_pacing(exchanges, has_measured_link=False)
     for number in (1, 2, 3):

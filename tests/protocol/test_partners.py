@@ -67,7 +67,7 @@ def test_partner_cycle_averages_each_block_in_perfect_matchings(count: int) -> N
     assert all(len(set(tags)) == count - 1 for tags in np.transpose(history))
 
 
-def test_partner_cycle_survives_lost_partner_and_weighs_less_in_large_offers() -> None:
+def test_partner_cycle_survives_lost_partner_and_is_relaxed_for_large_offers() -> None:
     """Blocks whose last partner has left rejoin the cycle.
 
     A block has the selection weight 1 if it is this peer's turn. Other blocks have a lower weight, which rises with the

@@ -42,7 +42,7 @@ def start_progress(membership: Membership, samples_total: int = 10**9, time_s: f
         (10**9, 100.0, "its time limit of 100 s has passed"),
     ],
 )
-def test_the_first_bound_reached_ends_the_run(
+def test_run_ends_at_sample_limit_or_time_limit(
     membership: Membership, samples_total: int, time_s: float, why: str
 ) -> None:
     """With either limit, the progress never exceeds 1, and forty evaluations become due."""

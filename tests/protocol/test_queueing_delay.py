@@ -37,10 +37,10 @@ def test_queue_is_attributed_to_correct_end(ahead_s: float) -> None:
     """This holds for any clock offset, including one near the point where stamps wrap around."""
     queues = QueueingDelay()
     peer = Peer(PEERS[0], ahead_s)
-    for index, (ours_s, remote_delay_s) in enumerate([(0.0, 0.0), (0.4, 0.0), (0.4, 0.0), (0.0, 0.7), (0.0, 0.7)]):
-        assert peer.exchange(queues, 100.0 + index, 0.03 + ours_s, 0.02 + remote_delay_s)
+    for index, (own_delay_s, remote_delay_s) in enumerate([(0.0, 0.0), (0.4, 0.0), (0.4, 0.0), (0.0, 0.7), (0.0, 0.7)]):
+        assert peer.exchange(queues, 100.0 + index, 0.03 + own_delay_s, 0.02 + remote_delay_s)
         if index in (2, 4):
-            assert queues.local_delay_s(100.0 + index) == pytest.approx(ours_s, abs=1e-3)
+            assert queues.local_delay_s(100.0 + index) == pytest.approx(own_delay_s, abs=1e-3)
             assert queues.remote_delay_s(PEERS[0]) == pytest.approx(remote_delay_s, abs=1e-3)
 
 
@@ -62,13 +62,13 @@ def test_drifting_clocks_do_not_look_like_a_queue(drift: float) -> None:
     max_error_s = 0.0
     for index in range(14_400):
         now = 10.0 + 0.5 * index
-        ours_s, remote_delay_s = (rng.choice([0.0, 0.1, 0.2]) for _ in range(2))
+        own_delay_s, remote_delay_s = (rng.choice([0.0, 0.1, 0.2]) for _ in range(2))
         for _ in range(2):
-            peer.exchange(queues, now, 0.02 + ours_s, 0.02 + remote_delay_s)
+            peer.exchange(queues, now, 0.02 + own_delay_s, 0.02 + remote_delay_s)
         if index > 100:  # by now an empty queue has been seen
             max_error_s = max(
                 max_error_s,
-                abs(queues.local_delay_s(now) - ours_s),
+                abs(queues.local_delay_s(now) - own_delay_s),
                 abs(queues.remote_delay_s(PEERS[0]) - remote_delay_s),
             )
     assert max_error_s < 0.015

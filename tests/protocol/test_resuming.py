@@ -42,11 +42,11 @@ class RestartedNode:
         self.membership.on_updates(peer, (Update(peer, "x:1", 0, State.ALIVE, status),), 0.0)
         self.resuming.on_members(peer)
 
-    def is_overtaken_by(self, peer: bytes, samples: int) -> bool:
+    def is_far_behind_peer(self, peer: bytes, samples: int) -> bool:
         """Deliver the peer's status, and return whether the node now finds the swarm far ahead."""
         reading = self.progress.reading
         self.receive_status(peer, Phase.TRAINING, samples=samples)
-        return self.resuming.is_overtaken(reading)
+        return self.resuming.is_far_behind(reading)
 
 
 def node_training_alone() -> RestartedNode:
@@ -88,15 +88,15 @@ def test_own_state_is_used_when_no_seed_is_left_to_wait_for() -> None:
     assert silent.resuming.choose(FIRST_REPORT_S) == Source.OWN and silent.resuming.is_open
 
 
-def test_late_swarm_triggers_download_only_soon_after_restart() -> None:
+def test_late_peer_report_triggers_download_only_soon_after_restart() -> None:
     """There is no download if the swarm is hardly ahead, or if the node has trained for long since its restart."""
     restarted = node_training_alone()
-    assert not restarted.is_overtaken_by(A, samples=SAVED + 5_000) and restarted.resuming.is_open
-    assert restarted.is_overtaken_by(B, samples=SAVED + TOTAL // 4) is False, "one report out of two may be false"
-    assert restarted.is_overtaken_by(A, samples=SAVED + TOTAL // 4)
+    assert not restarted.is_far_behind_peer(A, samples=SAVED + 5_000) and restarted.resuming.is_open
+    assert restarted.is_far_behind_peer(B, samples=SAVED + TOTAL // 4) is False, "one report out of two may be false"
+    assert restarted.is_far_behind_peer(A, samples=SAVED + TOTAL // 4)
     advanced = node_training_alone()
     advanced.progress.on_steps(TOTAL // 20, 60.0)
-    assert not advanced.is_overtaken_by(A, samples=SAVED + TOTAL // 4) and not advanced.resuming.is_open
+    assert not advanced.is_far_behind_peer(A, samples=SAVED + TOTAL // 4) and not advanced.resuming.is_open
 
 
 def test_clock_correction_does_not_hide_that_swarm_is_ahead() -> None:
@@ -105,7 +105,7 @@ def test_clock_correction_does_not_hide_that_swarm_is_ahead() -> None:
     restarted.receive_status(A, Phase.TRAINING, samples=SAVED + 1_000)
     assert restarted.resuming.choose(0.1) == Source.OWN
     restarted.progress.begin(0, 0.1)
-    assert [restarted.is_overtaken_by(peer, samples=SAVED + TOTAL // 4) for peer in (B, b"c" * 32)] == [False, True]
+    assert [restarted.is_far_behind_peer(peer, samples=SAVED + TOTAL // 4) for peer in (B, b"c" * 32)] == [False, True]
     restarted.progress.advance(0.5)
     assert restarted.progress.fraction > 0.74
 
@@ -129,7 +129,7 @@ def test_at_least_one_of_jointly_restarted_nodes_keeps_its_state(saved: list[int
             restarted.source = restarted.resuming.choose(FIRST_REPORT_S if rng.random() < 0.3 else 0.0)
             if restarted.source == Source.OWN:
                 restarted.progress.begin(0, now)
-        elif restarted.source == Source.OWN and restarted.resuming.is_overtaken(before):
+        elif restarted.source == Source.OWN and restarted.resuming.is_far_behind(before):
             restarted.source = Source.SWARM
         phase = Phase.TRAINING if restarted.source == Source.OWN else Phase.JOINING
         all_reports.append((key, phase, int(restarted.progress.reading[0])))

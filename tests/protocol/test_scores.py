@@ -118,7 +118,7 @@ def test_the_final_evaluation_waits_for_all_classes_of_a_member_that_has_many() 
     assert receiver_scores.final() == dict.fromkeys(labels, (1, 3)) and not receiver_scores.missing()
 
 
-def test_a_restart_remembers_the_samples_of_members_that_have_gone() -> None:
+def test_scores_of_departed_members_survive_restart() -> None:
     before, after = (Membership(A, "h:1", random.Random(1)) for _ in range(2))
     receive_scores(before, B, ((1, 8, 9),))
     receive_scores(before, C, ((2, 3, 4),))

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
-from gossip.protocol.chunks.shared_samples import ALL_BYTES_MAX, REQUEST_TIMEOUT_S, SharedSamples, parcel_digest
+from gossip.protocol.chunks.shared_samples import (
+    REQUEST_TIMEOUT_S,
+    TOTAL_PARCEL_BYTES_MAX,
+    SharedSamples,
+    parcel_digest,
+)
 from gossip.protocol.interface.events import Effect, Send, SendPayload, TakeShared
 from gossip.protocol.interface.messages import PIECE_BYTES, SHARED_BYTES_MAX, SHARED_MAX, SharedList, SharedRequest
 
@@ -71,16 +76,16 @@ def test_memory_is_bounded_despite_many_announced_parcels() -> None:
         node.on_list(A, SharedList(((bytes([number]) * 16, SHARED_BYTES_MAX),)), 0.0)
     requests = [node.on_tick((number + 1) * REQUEST_TIMEOUT_S) for number in range(20)]
     digests = {effect.message.digest for (effect,) in requests if isinstance(effect.message, SharedRequest)}
-    assert len(digests) * SHARED_BYTES_MAX <= ALL_BYTES_MAX
+    assert len(digests) * SHARED_BYTES_MAX <= TOTAL_PARCEL_BYTES_MAX
     assert len(PARCEL) > 3 * PIECE_BYTES
 
 
-def test_listing_parcels_again_with_larger_sizes_does_not_lift_the_bound() -> None:
+def test_reannouncing_parcels_with_larger_sizes_does_not_bypass_memory_limit() -> None:
     node = SharedSamples((), 0)
     digests = [bytes([number]) * 16 for number in range(20)]
     for size in (1, SHARED_BYTES_MAX):
         node.on_list(A, SharedList(tuple((digest, size) for digest in digests)), 0.0)
-    assert sum(node._sizes.values()) <= ALL_BYTES_MAX
+    assert sum(node._sizes.values()) <= TOTAL_PARCEL_BYTES_MAX
 
 
 def test_long_parcel_list_is_split_into_several_messages() -> None:

@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from gossip.protocol.interface.events import AuditEvidenceReady, Effect, PrepareAuditEvidence, Send, SendPayload
 from gossip.protocol.interface.messages import PIECE_BYTES, PayloadKind, Refusal, WorkRequest
-from gossip.protocol.run_state.shown_work import EVERY_S, EVERY_STEPS, SAME_PEER_S, SILENT_S, AuditResponder
+from gossip.protocol.run_state.shown_work import (
+    AUDIT_INTERVAL_S,
+    AUDIT_INTERVAL_STEPS,
+    AUDITOR_TIMEOUT_S,
+    SAME_AUDITOR_INTERVAL_S,
+    AuditResponder,
+)
 
 A, B = b"a" * 32, b"b" * 32
 BODY = bytes(range(250)) * 300  # evidence that is large enough to be sent in three parts
@@ -48,22 +54,22 @@ def test_audits_are_rate_limited() -> None:
     audits = AuditResponder(0)
     assert request_part(audits, A, 0.0, step_s=1.0) == [PrepareAuditEvidence(A, 7)]
     audits.on_ready(AuditEvidenceReady(A, 7, b"", "NO_STEPS"))
-    assert request_part(audits, B, EVERY_S, step_s=1.0) == "BUSY"
-    assert request_part(audits, B, EVERY_STEPS * 1.0) == [PrepareAuditEvidence(B, 7)]
+    assert request_part(audits, B, AUDIT_INTERVAL_S, step_s=1.0) == "BUSY"
+    assert request_part(audits, B, AUDIT_INTERVAL_STEPS * 1.0) == [PrepareAuditEvidence(B, 7)]
     audits.on_link_down(B)
     assert audits.on_ready(AuditEvidenceReady(B, 7, BODY)) == [], "the auditor has disconnected"
-    assert request_part(audits, B, EVERY_STEPS + EVERY_S) == "BUSY"
-    assert request_part(audits, B, EVERY_STEPS + SAME_PEER_S) == [PrepareAuditEvidence(B, 7)]
+    assert request_part(audits, B, AUDIT_INTERVAL_STEPS + AUDIT_INTERVAL_S) == "BUSY"
+    assert request_part(audits, B, AUDIT_INTERVAL_STEPS + SAME_AUDITOR_INTERVAL_S) == [PrepareAuditEvidence(B, 7)]
 
 
 def test_idle_auditor_is_replaced() -> None:
     audits = AuditResponder(0)
     assert request_part(audits, A, 0.0) == [PrepareAuditEvidence(A, 7)]
     audits.on_ready(AuditEvidenceReady(A, 7, BODY))
-    assert request_part(audits, A, EVERY_S, PIECE_BYTES)
-    assert request_part(audits, B, EVERY_S + SILENT_S / 2) == "BUSY"
-    assert request_part(audits, B, EVERY_S + SILENT_S) == [PrepareAuditEvidence(B, 7)]
-    assert request_part(audits, A, EVERY_S + SILENT_S, PIECE_BYTES) == "GONE"
+    assert request_part(audits, A, AUDIT_INTERVAL_S, PIECE_BYTES)
+    assert request_part(audits, B, AUDIT_INTERVAL_S + AUDITOR_TIMEOUT_S / 2) == "BUSY"
+    assert request_part(audits, B, AUDIT_INTERVAL_S + AUDITOR_TIMEOUT_S) == [PrepareAuditEvidence(B, 7)]
+    assert request_part(audits, A, AUDIT_INTERVAL_S + AUDITOR_TIMEOUT_S, PIECE_BYTES) == "GONE"
 
 
 def test_audit_without_evidence_is_refused_with_reason() -> None:

@@ -53,7 +53,7 @@ def test_small_or_brief_mismatch_is_ignored() -> None:
     assert tick_for(detector, 60, start=8) == []
 
 
-def test_members_alive_only_for_peer_are_dialed() -> None:
+def test_members_that_only_the_peer_considers_alive_are_dialed() -> None:
     """We consider B gone and do not know C. A member list that was not requested is ignored."""
     membership = make_membership(peer_count=6)
     membership.on_updates(A, [Update(B, "b:1", 0, State.LEFT, Status())], 0.0)

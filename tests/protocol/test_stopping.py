@@ -32,9 +32,9 @@ def test_a_node_alone_ends_when_its_own_criterion_holds(membership: Membership) 
     """The returned reason names the criterion."""
     stopping = Stopping(membership, target_accuracy=0.9)
     stopping.on_evaluation(0.89)
-    assert stopping.end_reason(votes_itself=True, now=0.0) == ""
+    assert stopping.end_reason(include_own_vote=True, now=0.0) == ""
     stopping.on_evaluation(0.9)
-    assert stopping.end_reason(votes_itself=True, now=0.0) == "an accuracy of 0.9 is reached"
+    assert stopping.end_reason(include_own_vote=True, now=0.0) == "an accuracy of 0.9 is reached"
 
 
 def test_ending_requires_strict_majority(membership: Membership) -> None:
@@ -45,9 +45,9 @@ def test_ending_requires_strict_majority(membership: Membership) -> None:
     receive_vote(membership, 4, wants_end=True, phase=Phase.JOINING)
     receive_vote(membership, 1, wants_end=True)
     receive_vote(membership, 2, wants_end=False, phase=Phase.SETTLING)
-    assert stopping.end_reason(votes_itself=True, now=0.0) == "", "two votes out of four are not a majority"
+    assert stopping.end_reason(include_own_vote=True, now=0.0) == "", "two votes out of four are not a majority"
     receive_vote(membership, 3, wants_end=True)
-    assert stopping.end_reason(votes_itself=True, now=0.0) == "most members have ended the run"
+    assert stopping.end_reason(include_own_vote=True, now=0.0) == "most members have ended the run"
 
 
 def test_vote_of_member_that_finished_and_left_still_counts(membership: Membership) -> None:
@@ -55,11 +55,11 @@ def test_vote_of_member_that_finished_and_left_still_counts(membership: Membersh
     stopping = Stopping(membership)
     for member_id in (1, 2):
         receive_vote(membership, member_id, wants_end=False, phase=Phase.DONE, state=State.LEFT)
-    assert stopping.end_reason(votes_itself=True, now=0.0) == ""
+    assert stopping.end_reason(include_own_vote=True, now=0.0) == ""
     for member_id in (3, 4):
         receive_vote(membership, member_id, wants_end=False)
         receive_vote(membership, member_id, wants_end=True, phase=Phase.DONE, state=State.LEFT)
-    assert stopping.end_reason(votes_itself=True, now=0.0)
+    assert stopping.end_reason(include_own_vote=True, now=0.0)
 
 
 def test_vote_cannot_be_withdrawn_after_a_peer_has_ended(membership: Membership) -> None:
@@ -67,12 +67,12 @@ def test_vote_cannot_be_withdrawn_after_a_peer_has_ended(membership: Membership)
     stopping = Stopping(membership, target_accuracy=0.9)
     receive_vote(membership, 1, wants_end=False)
     stopping.on_evaluation(0.91)
-    assert stopping.end_reason(votes_itself=True, now=0.0) == ""
+    assert stopping.end_reason(include_own_vote=True, now=0.0) == ""
     stopping.on_evaluation(0.85)
     receive_vote(membership, 1, wants_end=True)
-    assert stopping.end_reason(votes_itself=True, now=0.0) == "", "we can withdraw our vote while the peer trains"
+    assert stopping.end_reason(include_own_vote=True, now=0.0) == "", "we can withdraw our vote while the peer trains"
     receive_vote(membership, 1, wants_end=True, phase=Phase.SETTLING)
-    assert stopping.end_reason(votes_itself=True, now=0.0) == "an accuracy of 0.9 is reached"
+    assert stopping.end_reason(include_own_vote=True, now=0.0) == "an accuracy of 0.9 is reached"
 
 
 MEMBER_KEYS = [bytes([member_id]) * 32 for member_id in range(1, 21)]
@@ -85,7 +85,7 @@ def relay_statuses(membership: Membership, keys: list[bytes], state: State, stat
 
 FAKE_KEYS = [hashlib.sha256(bytes([member_id])).digest() for member_id in range(40)]
 # Each forgery is (the keys that it is about, their claimed state, their claimed status).
-LIES = {
+FORGERIES = {
     "members that have left": (FAKE_KEYS, State.LEFT, Status(1, Phase.DONE, wants_end=True)),
     "members in the final averaging": (FAKE_KEYS, State.ALIVE, Status(1, Phase.SETTLING, wants_end=True)),
     "the others are averaging": (MEMBER_KEYS[1:], State.ALIVE, Status(10**9, Phase.SETTLING, wants_end=True)),
@@ -93,15 +93,15 @@ LIES = {
 }
 
 
-@pytest.mark.parametrize("lie", LIES)
+@pytest.mark.parametrize("lie", FORGERIES)
 @pytest.mark.parametrize("votes_to_end", [2, 12])
 def test_forged_second_hand_votes_do_not_change_outcome(membership: Membership, lie: str, votes_to_end: int) -> None:
     """One member can neither end the run with invented votes nor cancel real ones."""
     stopping = Stopping(membership)
     for member_id in range(1, 21):
         receive_vote(membership, member_id, wants_end=member_id <= votes_to_end)
-    relay_statuses(membership, *LIES[lie])
-    assert bool(stopping.end_reason(votes_itself=True, now=1.0)) == (votes_to_end > 10)
+    relay_statuses(membership, *FORGERIES[lie])
+    assert bool(stopping.end_reason(include_own_vote=True, now=1.0)) == (votes_to_end > 10)
 
 
 def test_member_that_never_trained_has_no_vote(membership: Membership) -> None:
@@ -110,7 +110,7 @@ def test_member_that_never_trained_has_no_vote(membership: Membership) -> None:
     receive_vote(membership, 1, wants_end=False)
     for member_id in range(2, 22):
         receive_vote(membership, member_id, wants_end=True, phase=Phase.DONE, state=State.LEFT)
-    assert stopping.end_reason(votes_itself=True, now=0.0) == ""
+    assert stopping.end_reason(include_own_vote=True, now=0.0) == ""
 
 
 def test_direct_votes_expire(membership: Membership) -> None:
@@ -122,8 +122,8 @@ def test_direct_votes_expire(membership: Membership) -> None:
     now = VOTE_TTL_S + 1
     for key in MEMBER_KEYS[:5]:
         membership.on_updates(key, (Update(key, "x:1", 0, State.ALIVE, Status(9, Phase.SETTLING)),), now)
-    assert stopping.end_reason(votes_itself=True, now=VOTE_TTL_S) == ""
-    assert stopping.end_reason(votes_itself=True, now=now)
+    assert stopping.end_reason(include_own_vote=True, now=VOTE_TTL_S) == ""
+    assert stopping.end_reason(include_own_vote=True, now=now)
 
 
 def test_balanced_accuracy_measures_progress_when_given(membership: Membership) -> None:

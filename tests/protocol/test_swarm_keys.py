@@ -10,7 +10,14 @@ from gossip.protocol.interface import messages as msg
 from gossip.protocol.interface.messages import Command, Phase, State, Status, SwarmKey, Update
 from gossip.protocol.interface.wire_events import HangUp, LinkUp
 from gossip.protocol.node import Node
-from gossip.protocol.run_state.swarm_keys import CLOCK_SKEW_S, EARLIER_MAX, MET_MAX, PROOF_S, EarlierKey, SavedSwarmKeys
+from gossip.protocol.run_state.swarm_keys import (
+    CLOCK_SKEW_S,
+    EARLIER_MAX,
+    MET_MEMBERS_MAX,
+    PROOF_S,
+    EarlierKey,
+    SavedSwarmKeys,
+)
 from gossip.protocol.settings import NodeSettings
 
 ME, A, B, BANNED_PEER, NEWCOMER, OWNER = (letter * 32 for letter in (b"m", b"a", b"b", b"x", b"n", b"o"))
@@ -115,11 +122,11 @@ def test_keys_survive_restart() -> None:
 
 def test_tables_of_met_members_and_old_keys_are_bounded() -> None:
     node = start_node()
-    for number in range(MET_MAX + 5):
+    for number in range(MET_MEMBERS_MAX + 5):
         peer = number.to_bytes(32, "big")
         node.membership.on_updates(peer, (Update(peer, "", 0, State.ALIVE, Status(1)),), 1.0)
         node.keys.on_heard(peer, 1.0)
-    assert len(node.keys.met) == MET_MAX
+    assert len(node.keys.met) == MET_MEMBERS_MAX
     for number in range(1, EARLIER_MAX + 5):
         receive(node, Command(number, "ban", number.to_bytes(32, "big").hex(), bytes(64)), 2.0)
         receive(node, SwarmKey(number, number.to_bytes(32, "big"), bytes(64)), 2.0)

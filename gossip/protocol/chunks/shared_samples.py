@@ -20,7 +20,7 @@ from gossip.protocol.interface import messages as msg
 from gossip.protocol.interface.events import Effect, Emit, Send, SendPayload, TakeShared
 from gossip.protocol.interface.messages import DIGEST_BYTES, PIECE_BYTES, SHARED_BYTES_MAX, SHARED_MAX
 
-ALL_BYTES_MAX = 4 * SHARED_BYTES_MAX  # total size of the parcels that a node accepts
+TOTAL_PARCEL_BYTES_MAX = 4 * SHARED_BYTES_MAX  # total size of the parcels that a node accepts
 REQUEST_TIMEOUT_S = 3.0  # a busy peer ignores requests, so the download is retried after this long
 
 
@@ -83,7 +83,9 @@ class SharedSamples:
             self._sums_digests[peer] = message.class_sums
         for digest, size in message.parcels:
             growth = size - self._sizes.get(digest, 0)
-            if digest not in self._parcels and (growth <= 0 or sum(self._sizes.values()) + growth <= ALL_BYTES_MAX):
+            if digest not in self._parcels and (
+                growth <= 0 or sum(self._sizes.values()) + growth <= TOTAL_PARCEL_BYTES_MAX
+            ):
                 self._sizes[digest] = size
                 self._sources.setdefault(digest, {})[peer] = None
         return self._start_next_download(now)

@@ -40,8 +40,8 @@ from gossip.protocol.members.membership import Membership
 
 ANSWER_WITHIN_S = 2.0  # timeout of a request to a neighbour
 # Minimum time between requests for a neighbour's list of members. It doubles after each request, up to the maximum.
-LIST_FIRST_S = 1.0
-LIST_MAX_S = 30.0
+LIST_INTERVAL_FIRST_S = 1.0
+LIST_INTERVAL_MAX_S = 30.0
 # Wait after a failed attempt to reach a peer: doubles each time, up to the maximum.
 RETRY_FIRST_S = 5.0
 RETRY_MAX_S = 600.0
@@ -51,10 +51,10 @@ FAILURES_IN_A_ROW = 12
 THROTTLED_INTERVAL_S = 30.0
 PUNCHES_MAX = 8  # maximum number of concurrent hole punches
 # Rate limits on introductions. They allow a joining node to get all its links (up to 16) through one neighbour.
-LIMIT_S = 60.0  # the window in which introductions are counted
-FROM_ONE_MAX = 24  # maximum number of introductions that we accept from one introducer
-FOLLOWED_MAX = 48  # maximum number of introductions that we accept in total
-FOR_ONE_MAX = 24  # maximum number of introductions that we make for one requester
+RATE_WINDOW_S = 60.0  # the window in which introductions are counted
+ACCEPTED_PER_INTRODUCER_MAX = 24  # maximum number of introductions that we accept from one introducer
+ACCEPTED_TOTAL_MAX = 48  # maximum number of introductions that we accept in total
+MADE_PER_REQUESTER_MAX = 24  # maximum number of introductions that we make for one requester
 PUBLIC_IPV4 = network_scope("192.0.2.1:1")
 PRIVATE_IPV4 = network_scope("192.168.0.1:1")
 
@@ -65,14 +65,14 @@ IntroductionMessage = msg.NeighboursRequest | msg.Neighbours | msg.IntroductionR
 class _Neighbour:
     """A directly linked peer that supports introductions."""
 
-    seen: str  # the neighbour's IP:PORT, as we observe it on the link
+    observed_address: str  # the neighbour's IP:PORT, as we observe it on the link
     ip: Ip
     scope: Scope
     is_listening_port: bool  # whether we dialed the neighbour, and so see its listening port and not its source port
     listed: tuple[bytes, ...] = ()  # members to which it can introduce us
     at_our_ip: tuple[bytes, ...] = ()  # members that the neighbour sees at the same IP address as us
     answer_due_at: float = -math.inf  # deadline of our pending request for its neighbour list
-    list_backoff: Backoff = field(default_factory=lambda: Backoff(LIST_FIRST_S))  # spaces our list requests
+    list_backoff: Backoff = field(default_factory=lambda: Backoff(LIST_INTERVAL_FIRST_S))  # spaces our list requests
 
 
 @dataclass(slots=True)
@@ -81,12 +81,12 @@ class _Attempt:
 
     introducer: bytes
     until: float
-    is_ours: bool  # whether this node requested the introduction
+    is_requested_by_us: bool  # whether this node requested the introduction
     address: str = ""  # the address to hole-punch to; "" until the introduction arrives
 
 
 class _RateCounter:
-    """Counts the events of the last LIMIT_S seconds, per peer or in total."""
+    """Counts the events of the last RATE_WINDOW_S seconds, per peer or in total."""
 
     def __init__(self) -> None:
         self._events: deque[tuple[float, bytes]] = deque()
@@ -95,7 +95,7 @@ class _RateCounter:
         self._events.append((now, peer))
 
     def count(self, now: float, peer: bytes | None = None) -> int:
-        while self._events and self._events[0][0] <= now - LIMIT_S:
+        while self._events and self._events[0][0] <= now - RATE_WINDOW_S:
             self._events.popleft()
         return len(self._events) if peer is None else sum(key == peer for _, key in self._events)
 
@@ -113,7 +113,7 @@ class Introductions:
         self._failed: dict[bytes, Backoff] = {}  # peers that our last attempt did not reach
         self._failures_in_a_row = 0
         self._next_request_at = -math.inf
-        self._followed_introductions = _RateCounter()
+        self._accepted_introductions = _RateCounter()
         self._made_introductions = _RateCounter()
 
     # -- Queries -------------------------------------------------------------------------------------
@@ -126,7 +126,7 @@ class Introductions:
     @property
     def has_outside_neighbour(self) -> bool:
         """Whether a neighbour has a public address. If so, members' private addresses are probably on other LANs."""
-        return not all(is_private(neighbour.seen) for neighbour in self._neighbours.values())
+        return not all(is_private(neighbour.observed_address) for neighbour in self._neighbours.values())
 
     def is_under_way(self, peer: bytes) -> bool:
         return peer in self._attempts
@@ -210,7 +210,7 @@ class Introductions:
         self._failed = {key: backoff for key, backoff in self._failed.items() if key in members}
         if not attempt.address:
             return []
-        if attempt.is_ours:
+        if attempt.is_requested_by_us:
             self._failures_in_a_row += 1
         return [Emit("punch_failed", {"peer": peer.hex()[:8], "address": attempt.address})]
 
@@ -231,7 +231,7 @@ class Introductions:
             case msg.IntroductionRequest(wanted):
                 return self._introduce(peer, wanted, now)
             case msg.Introduction():
-                return self._follow(peer, message, now) if self._membership.is_alive(peer) else []
+                return self._act_on_introduction(peer, message, now) if self._membership.is_alive(peer) else []
 
     # -- Asking --------------------------------------------------------------------------------------
 
@@ -242,7 +242,7 @@ class Introductions:
             if now >= neighbour.list_backoff.until and self._membership.is_alive(peer):
                 neighbour.listed = ()
                 neighbour.answer_due_at = now + ANSWER_WITHIN_S
-                neighbour.list_backoff.fail(now, LIST_MAX_S)
+                neighbour.list_backoff.fail(now, LIST_INTERVAL_MAX_S)
                 effects.append(Send(peer, msg.NeighboursRequest()))
         return effects
 
@@ -265,21 +265,25 @@ class Introductions:
         if not self._is_due(peer, now) or not self._may_ask(now):
             return []
         common_neighbours = [key for key, neighbour in self._neighbours.items() if peer in neighbour.listed]
-        candidates = [key for key in common_neighbours if self._followed_introductions.count(now, key) < FROM_ONE_MAX]
+        candidates = [
+            key
+            for key in common_neighbours
+            if self._accepted_introductions.count(now, key) < ACCEPTED_PER_INTRODUCER_MAX
+        ]
         if not candidates:
             return []
         introducer = self._rng.choice(candidates)
-        self._attempts[peer] = _Attempt(introducer, now + ANSWER_WITHIN_S, is_ours=True)
+        self._attempts[peer] = _Attempt(introducer, now + ANSWER_WITHIN_S, is_requested_by_us=True)
         if self._failures_in_a_row >= FAILURES_IN_A_ROW:
             self._next_request_at = now + THROTTLED_INTERVAL_S
         return [Send(introducer, msg.IntroductionRequest(peer))]
 
     def _may_ask(self, now: float) -> bool:
-        pending_requests = sum(attempt.is_ours for attempt in self._attempts.values())
+        pending_requests = sum(attempt.is_requested_by_us for attempt in self._attempts.values())
         return (
             now >= self._next_request_at
             and pending_requests < ATTEMPTS_MAX
-            and self._followed_introductions.count(now) < FOLLOWED_MAX
+            and self._accepted_introductions.count(now) < ACCEPTED_TOTAL_MAX
         )
 
     def _is_due(self, peer: bytes, now: float) -> bool:
@@ -317,7 +321,7 @@ class Introductions:
     def _address_for(self, viewer: _Neighbour, target: _Neighbour) -> str:
         """Return the address at which `viewer` can hole-punch to `target`, or "" if it is unknown."""
         if viewer.scope == target.scope or (viewer.scope, target.scope) == (PRIVATE_IPV4, PUBLIC_IPV4):
-            return target.seen
+            return target.observed_address
         if (viewer.scope, target.scope) != (PUBLIC_IPV4, PRIVATE_IPV4) or target.is_listening_port:
             return ""
         public_ips = [
@@ -326,15 +330,15 @@ class Introductions:
             if network_scope(address) == PUBLIC_IPV4
         ]
         ip = next((address for address in public_ips if address is not None), None)
-        return "" if ip is None or ip == viewer.ip else f"{ip}:{target.seen.rpartition(':')[2]}"
+        return "" if ip is None or ip == viewer.ip else f"{ip}:{target.observed_address.rpartition(':')[2]}"
 
     def _introduce(self, asker: bytes, wanted: bytes, now: float) -> list[Effect]:
-        if self._made_introductions.count(now, asker) >= FOR_ONE_MAX:
+        if self._made_introductions.count(now, asker) >= MADE_PER_REQUESTER_MAX:
             return [Send(asker, msg.Neighbours())]
         if not self._can_introduce(asker, wanted):
             return [Send(asker, self._list_for(asker))]
         self._made_introductions.add(asker, now)
-        self._membership.late_refutations.has_routers = True
+        self._membership.late_refutations.has_nat_members = True
         requester = self._neighbours[asker]
         target = self._neighbours[wanted]
         # Decide which of the two nodes dials. If we know a node's listening port, the other node dials that port.
@@ -349,7 +353,7 @@ class Introductions:
 
     # -- Acting on received introductions ------------------------------------------------------------
 
-    def _follow(self, introducer: bytes, message: msg.Introduction, now: float) -> list[Effect]:
+    def _act_on_introduction(self, introducer: bytes, message: msg.Introduction, now: float) -> list[Effect]:
         peer = message.peer
         attempt = self._attempts.get(peer)
         if peer in self._linked or (attempt is not None and attempt.address):
@@ -357,8 +361,8 @@ class Introductions:
         fields = {"peer": peer.hex()[:8], "address": message.address, "by": introducer.hex()[:8]}
         if refusal := self._refusal_code(introducer, message, now):
             return [Emit("introduction_refused", fields | {"code": refusal})]
-        self._followed_introductions.add(introducer, now)
-        self._membership.late_refutations.has_routers = True
+        self._accepted_introductions.add(introducer, now)
+        self._membership.late_refutations.has_nat_members = True
         until = now + PUNCH_S + DIAL_TIMEOUT_S
         self._attempts[peer] = _Attempt(introducer, until, attempt is not None, message.address)
         return [Emit("introduced", fields), Punch(peer, message.address, message.dials)]
@@ -370,7 +374,7 @@ class Introductions:
             return "CANNOT_DIAL"
         punches = sum(bool(attempt.address) for attempt in self._attempts.values())
         is_rate_limited = (
-            self._followed_introductions.count(now, introducer) >= FROM_ONE_MAX
-            or self._followed_introductions.count(now) >= FOLLOWED_MAX
+            self._accepted_introductions.count(now, introducer) >= ACCEPTED_PER_INTRODUCER_MAX
+            or self._accepted_introductions.count(now) >= ACCEPTED_TOTAL_MAX
         )
         return "BUSY" if is_rate_limited or punches >= PUNCHES_MAX else ""

@@ -47,8 +47,8 @@ DIAL_CANDIDATES = 64  # size of the random sample of members from which peers to
 # Wait before a peer is dialed again after a failure: doubles each time, up to the maximum.
 RETRY_FIRST_S = 0.5
 RETRY_MAX_S = 30.0
-LOST_EVERY_S = 2.0  # time between two dials to lost peers, however many there are
-RESEED_EVERY_S = 180.0  # time between dials to a seed that has left, in case the seed is restarted
+LOST_PEER_DIAL_INTERVAL_S = 2.0  # time between two dials to lost peers, however many there are
+DEPARTED_SEED_RETRY_S = 180.0  # time between dials to a seed that has left, in case the seed is restarted
 # A short TCP connect timeout, used if the peer has another address to try or will be redialed soon.
 CONNECT_QUICKLY_S = 1.0
 # A repeated refusal by the same peer is logged again only after this long.
@@ -255,7 +255,7 @@ class Links:
             effects.append(self._dial(peer, address, CONNECT_QUICKLY_S))
         if now >= self._next_lost_at:
             for peer, address in self._due_for_dial(self._lost_peers(), now)[:1]:
-                self._next_lost_at = now + LOST_EVERY_S
+                self._next_lost_at = now + LOST_PEER_DIAL_INTERVAL_S
                 effects.append(self._dial(peer, address))
         return effects
 
@@ -389,7 +389,7 @@ class Links:
 
     def _first_retry(self, peer: bytes, now: float) -> _Retry:
         if self._membership.members.state_of(peer) == State.LEFT:
-            return _Retry(RESEED_EVERY_S, until=now + RESEED_EVERY_S)
+            return _Retry(DEPARTED_SEED_RETRY_S, until=now + DEPARTED_SEED_RETRY_S)
         peer_dials_first = bool(self._membership.address) and peer < self._membership.key and len(self.up) >= LINKS_FEW
         return _Retry(RETRY_FIRST_S, until=now + (GRACE_S if peer_dials_first else 0.0))
 
@@ -404,7 +404,7 @@ class Links:
         addresses = self._seeds.get(peer, "") if member is None else member.address
         retry.failures += 1
         if retry.failures % len(addresses.split(",")) == 0:
-            longest_s = RESEED_EVERY_S if self._membership.members.state_of(peer) == State.LEFT else RETRY_MAX_S
+            longest_s = DEPARTED_SEED_RETRY_S if self._membership.members.state_of(peer) == State.LEFT else RETRY_MAX_S
             retry.fail(now, longest_s, self._rng)
 
     def _forget_unknown(self) -> None:

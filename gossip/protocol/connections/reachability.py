@@ -33,9 +33,9 @@ RETRY_INTERVAL_S = 5.0  # wait before the next request for the same address
 FAILURES_TO_WITHDRAW = 2  # failed attempts after which an address is no longer advertised
 RETEST_S = 600.0  # time between tests of an address that could not be reached
 TRIALS_MAX = 4  # maximum number of concurrent dial-backs for peers
-TRIALS_PER_PEER_MAX = 8  # maximum number of dial-backs for one peer within TRIALS_WITHIN_S
-TRIALS_WITHIN_S = 60.0
-TRIALS_REMEMBERED_MAX = 256
+TRIALS_PER_PEER_MAX = 8  # maximum number of dial-backs for one peer within DIAL_BACK_WINDOW_S
+DIAL_BACK_WINDOW_S = 60.0
+DIAL_BACK_HISTORY_MAX = 256
 USUAL_PORT = 7700  # suggested instead of an ephemeral port, which changes with every start
 EPHEMERAL_PORT_MIN = 32_768
 INCONCLUSIVE = ("BUSY", "NOT_YOURS", "CANNOT_DIAL")  # answers that do not tell whether we can be reached
@@ -60,9 +60,9 @@ class Reachability:
         self._tests = {address: _new_address_test(address) for address in _split(membership.address)}
         self._links: dict[bytes, str | None] = {}  # peer -> the addresses in its handshake; None if we dialed the peer
         self._has_punched = False
-        self._trials: dict[tuple[bytes, str], float] = {}  # pending dial-backs: (peer, address) -> deadline
+        self._pending_dial_backs: dict[tuple[bytes, str], float] = {}  # pending dial-backs: (peer, address) -> deadline
         # The peer and time of each recent dial-back.
-        self._tried: deque[tuple[bytes, float]] = deque(maxlen=TRIALS_REMEMBERED_MAX)
+        self._recent_dial_backs: deque[tuple[bytes, float]] = deque(maxlen=DIAL_BACK_HISTORY_MAX)
 
     @property
     def addresses(self) -> str:
@@ -160,18 +160,18 @@ class Reachability:
     # -- Addresses of others -------------------------------------------------------------------------
 
     def _on_request(self, peer: bytes, address: str, now: float) -> list[Effect]:
-        self._trials = {trial: until for trial, until in self._trials.items() if now < until}
+        self._pending_dial_backs = {trial: until for trial, until in self._pending_dial_backs.items() if now < until}
         if refusal := self._refusal_code(peer, address, now):
             return [
                 Emit("dial_back_refused", {"peer": peer.hex()[:8], "address": address, "code": refusal}),
                 Send(peer, DialBack(address, refusal)),
             ]
-        self._trials[peer, address] = now + ANSWER_WITHIN_S
-        self._tried.append((peer, now))
+        self._pending_dial_backs[peer, address] = now + ANSWER_WITHIN_S
+        self._recent_dial_backs.append((peer, now))
         return [TryAddress(peer, address)]
 
     def on_tried(self, tried: AddressTried) -> list[Effect]:
-        self._trials.pop((tried.peer, tried.address), None)
+        self._pending_dial_backs.pop((tried.peer, tried.address), None)
         code = tried.code if tried.code in ("", *INCONCLUSIVE) else "UNREACHABLE"
         return [Send(tried.peer, DialBack(tried.address, code))]
 
@@ -182,8 +182,8 @@ class Reachability:
             return "NOT_YOURS"
         if parse_meeting_point(address) or is_forbidden(address, self.addresses):
             return "CANNOT_DIAL"
-        recent = sum(asker == peer and now - at < TRIALS_WITHIN_S for asker, at in self._tried)
-        return "BUSY" if len(self._trials) >= TRIALS_MAX or recent >= TRIALS_PER_PEER_MAX else ""
+        recent = sum(asker == peer and now - at < DIAL_BACK_WINDOW_S for asker, at in self._recent_dial_backs)
+        return "BUSY" if len(self._pending_dial_backs) >= TRIALS_MAX or recent >= TRIALS_PER_PEER_MAX else ""
 
 
 def _split(addresses: str) -> Iterable[str]:

@@ -80,7 +80,7 @@ class EarlyStopping:
         self._after_s = after_s
         self._history: deque[CommonEvaluation] = deque(maxlen=EVALUATIONS_KEPT)
         self._plateau_streak = 0  # consecutive evaluations that showed a plateau: a single one may be noise
-        self._present: dict[bytes, bool] = {}  # live member -> whether it has a trained model
+        self._has_model_by_member: dict[bytes, bool] = {}  # live member -> whether it has a trained model
         self._newcomers: set[bytes] = set()  # connected nodes that are not members yet
         self._next_count_at = -math.inf
         # The fraction of the run's time or sample budget at which the cooldown started, multiplied by COOLDOWN_UNITS.
@@ -127,14 +127,14 @@ class EarlyStopping:
             return
         self._next_count_at = now + COUNT_EVERY_S
         members = self._membership.alive()
-        present = {member.key: is_trained(member) for member in members}
-        if any(self._present.get(key) != has_model for key, has_model in present.items()):
+        has_model_by_member = {member.key: is_trained(member) for member in members}
+        if any(self._has_model_by_member.get(key) != has_model for key, has_model in has_model_by_member.items()):
             self._history.clear()
             self._plateau_streak = 0
-        self._present = present
-        self._newcomers -= present.keys()
+        self._has_model_by_member = has_model_by_member
+        self._newcomers -= has_model_by_member.keys()
         awaits_newcomer = bool(self._newcomers) or any(member.status.awaits_newcomer for member in members)
-        statuses = [member.status for member in members if present[member.key]]
+        statuses = [member.status for member in members if has_model_by_member[member.key]]
         cooldown_starts = [status.cooldown_from for status in statuses if status.cooldown_from]
         votes = [self._is_on_plateau, *(status.is_on_plateau for status in statuses)]
         if run_s >= self._after_s and 0 < share < 1:

@@ -72,7 +72,7 @@ ANSWERED_SHARE = 0.9
 # statistics of batch normalisation.
 FINE_SHARE = 0.05
 ROUNDING = 1e-9  # tolerance for rounding errors in a sum of fractions
-SLOWER_MAX = 10.0  # we wait for a partner's training step for at most this multiple of our own step time
+PEER_STEP_RATIO_MAX = 10.0  # we wait for a partner's training step for at most this multiple of our own step time
 
 
 class FinalAveraging:
@@ -101,7 +101,7 @@ class FinalAveraging:
         self._step_s = 0.0  # duration of the slowest training step that we may have to wait for
         self._completed = 0.0  # number of completed full-size exchanges that we started
         self._max_blocks = 0  # number of blocks in our largest offer so far
-        self._completed_before: float | None = None  # `_completed` when the last partner stopped training
+        self._completed_at_training_end: float | None = None  # `_completed` when the last partner stopped training
         self._next_at = math.inf  # the next check whether an exchange should begin
         self._exchange_at: float | None = None  # when the next exchange may begin
         self._no_partner_since = math.inf  # since when there has been no partner
@@ -111,7 +111,7 @@ class FinalAveraging:
         self._unreadable: set[bytes] = set()  # partners with which many blocks failed, until decoding works again
         self._plan: DimensionExchange | None = None  # None: partners are random
         self._round = 0  # the current round of the plan
-        self._takes_turn = False  # whether this node sends the offers in the current round of pieces
+        self._sends_offers = False  # whether this node sends the offers in the current round of pieces
         self._answered_at = -math.inf  # when we last answered an exchange of the plan
         self._round_trip_s = 0.0
 
@@ -137,7 +137,7 @@ class FinalAveraging:
         statuses = [member.status for member in self._membership.alive() if is_trained(member)]
         self.by_download = self.would_download()
         peer_step_times = [status.run_s / status.step for status in statuses if status.step > 0]
-        self._step_s = max(step_s, min(SLOWER_MAX * step_s, max(peer_step_times, default=0.0)))
+        self._step_s = max(step_s, min(PEER_STEP_RATIO_MAX * step_s, max(peer_step_times, default=0.0)))
 
     def would_download(self) -> bool:
         """Returns whether the current members would average by downloading each other's models, not by exchanges."""
@@ -149,9 +149,9 @@ class FinalAveraging:
         """Allows this node to leave: the trainer has computed the mean, and no longer needs the other members."""
         self._is_released = True
 
-    def choose_form(self, all_support_pieces: bool) -> None:
+    def decide_on_pieces(self, all_support_pieces: bool) -> None:
         """Switches to averaging in pieces if a member's link is slow. The choice is final once nobody trains."""
-        if self._completed_before is None:
+        if self._completed_at_training_end is None:
             statuses = (self._membership.status, *(member.status for member in self._membership.alive()))
             self.is_in_pieces = all_support_pieces and any(status.has_slow_link for status in statuses)
 
@@ -258,10 +258,10 @@ class FinalAveraging:
     def _is_piece_due(self, now: float) -> bool:
         """Returns whether to offer a piece now. Pieces wait until all members stop, since steps undo the averaging."""
         if self._plan is None:
-            return self._completed_before is not None
+            return self._completed_at_training_end is not None
         is_overdue = now - max(self._averaged_at, self._exchange_at or 0.0) >= self._overdue_s
-        self._takes_turn = self._plan.is_first or self._takes_turn or is_overdue
-        return self._takes_turn and not self._plan.is_over
+        self._sends_offers = self._plan.is_first or self._sends_offers or is_overdue
+        return self._sends_offers and not self._plan.is_over
 
     def piece(self, default_share: float, in_flight: float) -> float:
         """Returns the model fraction for the next piece: `default_share`, or less at the end of a round, possibly 0.
@@ -294,9 +294,9 @@ class FinalAveraging:
             timeout_s += self._overdue_s
         if all(member.status.phase == Phase.DONE for member in others):
             return True
-        if self.is_in_pieces and self._completed_before is None and now - self.began_at > timeout_s:
+        if self.is_in_pieces and self._completed_at_training_end is None and now - self.began_at > timeout_s:
             # Begin without the members that still train.
-            self._completed_before = self._completed
+            self._completed_at_training_end = self._completed
             self._averaged_at = now
         # If the model needs several exchanges, each successful exchange restarts the timeout. This cannot go on
         # forever, because a plan has a fixed number of exchanges.
@@ -313,11 +313,11 @@ class FinalAveraging:
         self._no_partner_since = math.inf if partners else min(self._no_partner_since, now)
         if not partners:
             return now - self._no_partner_since >= NO_PARTNER_TIMEOUT_S
-        waits_for_all = self._completed_before is None or not self.is_in_pieces
+        waits_for_all = self._completed_at_training_end is None or not self.is_in_pieces
         if waits_for_all and any(member.status.phase != Phase.SETTLING for member in partners.values()):
             return False
-        if self._completed_before is None:
-            self._completed_before = self._completed
+        if self._completed_at_training_end is None:
+            self._completed_at_training_end = self._completed
             if len(partners) == sum(map(self._takes_part, others)) and not self._membership.status.is_ignored:
                 rounds = 1 if self.is_in_pieces else ROUNDS_MIN
                 self._plan = DimensionExchange(self._membership.key, partners, self.exchanges, rounds)
@@ -334,7 +334,7 @@ class FinalAveraging:
             self._plan = None
         rounds = EXCHANGES if self._distance < AGREEMENT_DISTANCE and not self._has_failed_blocks else EXCHANGES_MAX
         rounds = rounds if are_readable else 2 * EXCHANGES_MAX
-        return self._completed - self._completed_before >= rounds * self.exchanges
+        return self._completed - self._completed_at_training_end >= rounds * self.exchanges
 
     def _takes_part(self, member: Member) -> bool:
         """Returns whether our model must agree with the model of `member`.
@@ -360,13 +360,13 @@ class FinalAveraging:
             # A partner may have left because, by its own count of the pieces, the round was complete. So keep the plan
             # if most of the round was done.
             self._plan = plan if is_linked or share > 0.5 else None
-            self._takes_turn = False
+            self._sends_offers = False
             self._exchange_at = now
             plan.next_round()
         if self._plan and self._plan.is_exact:
             return now - self._answered_at >= LINGER_S + 2 * self._round_trip_s
         self._plan = None
-        return self._completed - (self._completed_before or 0.0) >= EXCHANGES * self.exchanges
+        return self._completed - (self._completed_at_training_end or 0.0) >= EXCHANGES * self.exchanges
 
 
 def is_link_slow(bytes_per_s: float, parameters: int, bits: int) -> bool:

@@ -68,15 +68,15 @@ class Stopping:
             self.stop_reason = ""
         self._last_stop_reason = self.stop_reason or self._last_stop_reason
 
-    def end_reason(self, votes_itself: bool, now: float) -> str:
-        """Returns why the run is over, or "" if it is not. `votes_itself` is False for a newcomer without a model."""
+    def end_reason(self, include_own_vote: bool, now: float) -> str:
+        """Returns why the run is over, or "" if it is not. `include_own_vote` is False until we have a model."""
         if not self.stop_reason and not self._membership.members.ending_members:
             return ""
         members = list(self._membership.members.values())
         # Accuracy fluctuates. But once a member has ended its run because of our vote, we cannot withdraw that vote, or
         # we would train on alone.
         stop_reason = self.stop_reason or (self._last_stop_reason if any(map(has_ended, members)) else "")
-        own_vote = [bool(stop_reason)] if votes_itself else []
+        own_vote = [bool(stop_reason)] if include_own_vote else []
         all_votes = [vote for vote in map(_vote, members) if vote is not None]
         first_hand = (_first_hand_vote(member, now) for member in members)
         direct_votes = [vote for vote in first_hand if vote is not None]

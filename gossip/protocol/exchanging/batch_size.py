@@ -18,7 +18,7 @@ from gossip.protocol.members.membership import Membership
 BATCH_MIN, BATCH_MAX = 8, 256
 # The compute kernels process samples in groups of this size, so a batch costs as much as the next multiple of this
 # size.
-LANES = 16
+BATCH_MULTIPLE = 16
 
 
 class BatchSize:
@@ -59,7 +59,7 @@ class BatchSize:
 
 
 def _round_batch(batch: float) -> int:
-    """Returns the nearest multiple of LANES, or BATCH_MIN if that is nearer. The result is at most BATCH_MAX."""
-    if batch < 0.75 * LANES:
+    """Returns the nearest multiple of BATCH_MULTIPLE, or BATCH_MIN if that is nearer, capped at BATCH_MAX."""
+    if batch < 0.75 * BATCH_MULTIPLE:
         return BATCH_MIN
-    return min(BATCH_MAX, max(LANES, LANES * round(batch / LANES)))
+    return min(BATCH_MAX, max(BATCH_MULTIPLE, BATCH_MULTIPLE * round(batch / BATCH_MULTIPLE)))

@@ -33,7 +33,7 @@ class CongestionWindow:
     def __init__(self, target_s: float, config: CongestionConfig = DEFAULTS.congestion) -> None:
         """Create a window that aims at a queueing delay of `target_s`."""
         self.bytes = float(config.window_first_bytes)
-        self.has_queued = False  # whether the connection was congested recently
+        self.is_congested = False  # whether the connection was congested recently
         self._target_s = target_s
         self._config = config
         self._busy_at = 0.0  # when there last was a queue, or more than half of the window was in use
@@ -42,7 +42,7 @@ class CongestionWindow:
     def on_slow_link(self, window_bytes: float, now: float) -> None:
         """Ends the slow start at the size that suits the link's measured speed."""
         self.bytes = max(self._config.window_min_bytes, window_bytes)
-        self.has_queued = True
+        self.is_congested = True
         self._busy_at = now
 
     def on_trip(self, queue_s: float, size: float, in_flight: float, now: float, reserved: float = 0.0) -> None:
@@ -64,18 +64,18 @@ class CongestionWindow:
         config = self._config
         self._recent_delays.append(queue_s)
         if (
-            not self.has_queued
+            not self.is_congested
             and len(self._recent_delays) == config.recent_trips
             and min(self._recent_delays) > self._target_s
         ):
-            self.has_queued = True
+            self.is_congested = True
             self.bytes /= 2
         is_full = self.bytes < 2 * in_flight
         is_used = self.bytes < 2 * max(in_flight, reserved)
-        if self.has_queued:
+        if self.is_congested:
             is_clear = max(self._recent_delays) < config.clear_share * self._target_s
             self._busy_at = self._busy_at if is_clear and not is_full else now
-            self.has_queued = now - self._busy_at < config.memory_s
+            self.is_congested = now - self._busy_at < config.memory_s
             growth = self.bytes if is_clear else config.window_min_bytes
             if not is_used:
                 growth = 0.0
@@ -110,10 +110,10 @@ class CongestionWindows:
         )
 
     @property
-    def has_queued(self) -> bool:
+    def is_congested(self) -> bool:
         """Whether our connection or all peers' connections are congested, so that changing partners cannot help."""
-        return self.local_window.has_queued or (
-            bool(self._peer_windows) and all(w.has_queued for w in self._peer_windows.values())
+        return self.local_window.is_congested or (
+            bool(self._peer_windows) and all(w.is_congested for w in self._peer_windows.values())
         )
 
     @property

@@ -119,7 +119,7 @@ class Exchanges:
         )
 
     @property
-    def share_under_way(self) -> float:
+    def share_in_flight(self) -> float:
         """The total model fraction in all open exchanges."""
         return sum(exchange.fraction for exchange in self._initiated.values() if not exchange.given_up)
 
@@ -130,7 +130,7 @@ class Exchanges:
         ]
         return max(self.round_trip_s, min(waits, default=0.0))
 
-    def share_under_way_with(self, peer: bytes) -> float:
+    def share_in_flight_with(self, peer: bytes) -> float:
         """Returns the total model fraction in open exchanges with `peer`."""
         return sum(
             exchange.fraction

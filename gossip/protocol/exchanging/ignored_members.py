@@ -60,7 +60,7 @@ class IgnoredMembers:
         self._membership.set_status(ignores=short_keys[0], disputes=short_keys[1], is_ignored=self.is_ignored)
         return effects + self._membership.broadcast_updates(linked)
 
-    def begins_download(self, progress: float, is_run_over: bool) -> bool:
+    def try_start_download(self, progress: float, is_run_over: bool) -> bool:
         """Decide whether to download the swarm's model now, given the run's `progress` from 0 to 1."""
         is_due = self._downloaded_at < math.inf if is_run_over else progress >= self._downloaded_at + DOWNLOAD_EVERY
         if not (self.is_ignored and is_due):

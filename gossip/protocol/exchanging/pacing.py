@@ -140,7 +140,7 @@ class Pacing:
     @property
     def link_bytes_per_s(self) -> float:
         """The upload cap or, if the connection is congested, its measured speed. Infinite if neither limit applies."""
-        return self._bytes_per_s(self.windows.has_queued)
+        return self._bytes_per_s(self.windows.is_congested)
 
     @property
     def budget(self) -> float:
@@ -260,11 +260,11 @@ class Pacing:
         if self.decision.is_bandwidth_limited:
             max_fraction = blocks if self.bucket.has_cap else min(1.0, self._config.change_min * blocks)
             blocks = min(max_fraction, self.windows.local_window.bytes / self._window_slots / self._full_exchange_bytes)
-        elif not window.has_queued:
+        elif not window.is_congested:
             return blocks
         return min(blocks, window.bytes / self._open_per_peer / self._full_exchange_bytes)
 
-    def sends_moments(self, report: ev.StepsDone) -> bool:
+    def sends_optimizer_state(self, report: ev.StepsDone) -> bool:
         """Returns whether the next offer should carry optimizer state: momentum, or Adam's factored second moments."""
         are_due = self.shares_second_moments and (self._offers_since_moments + 1) * report.second_moments >= 1.0
         return are_due or self.decision.with_momentum
@@ -275,7 +275,7 @@ class Pacing:
         A peer that answers slowly is chosen less often, because the offered parameters cannot be offered to another
         peer in the meantime.
         """
-        if self._exchanges.share_under_way_with(peer) * self._full_exchange_bytes >= self.windows.with_peer(peer).bytes:
+        if self._exchanges.share_in_flight_with(peer) * self._full_exchange_bytes >= self.windows.with_peer(peer).bytes:
             return WEIGHT_MIN
         round_trip_s = self._exchanges.round_trip_with(peer)
         if round_trip_s * self.every_s <= 0:
@@ -355,7 +355,7 @@ class Pacing:
         # Use this answer to estimate the size of the answers that we send. A valid answer is no larger than its offer.
         full_model_bytes = min(self._offer_bytes, len(event.body) / share / self._momentum_cost)
         self._answer_bytes = self._average(self._answer_bytes, full_model_bytes)
-        shares = self._exchanges.share_under_way, self._exchanges.share_under_way_with(event.peer)
+        shares = self._exchanges.share_in_flight, self._exchanges.share_in_flight_with(event.peer)
         lags = event.header.lag, lag(event.header.sent_at, now)
         size, in_total, to_peer = (part * self._full_exchange_bytes for part in (share, *shares))
         reserved = (
@@ -394,7 +394,7 @@ class Pacing:
             cap_bytes_per_s=self.bucket.bytes_per_s,
             burst_s=self.bucket.depth_s if self._is_streamed else 0.0,
             window_bytes=self.windows.total_bytes,
-            is_link_slow=self.windows.has_queued or self._is_streamed,
+            is_link_slow=self.windows.is_congested or self._is_streamed,
             slots_max=self._window_slots,
             share=report.share,
             share_wanted=self._scale.share_per_step() if self._scale else 0.0,

@@ -114,12 +114,12 @@ class QueueingDelay:
             self.forget(peer)
             return False
         delays = self._peers.get(peer) or _PeerDelays((outbound, inbound), self._config)
-        ours_s, remote_delay_s = delays.update(outbound, inbound, now)
-        if max(ours_s, remote_delay_s) > round_trip_s + ROUNDING_S:
+        own_delay_s, remote_delay_s = delays.update(outbound, inbound, now)
+        if max(own_delay_s, remote_delay_s) > round_trip_s + ROUNDING_S:
             # The peer's clock has jumped or its process has restarted, so discard its earlier measurements.
             delays = _PeerDelays((outbound, inbound), self._config)
-            ours_s, remote_delay_s = delays.update(outbound, inbound, now)
-        delays.recent.append((ours_s, remote_delay_s))
+            own_delay_s, remote_delay_s = delays.update(outbound, inbound, now)
+        delays.recent.append((own_delay_s, remote_delay_s))
         delays.heard_at = now
         put_newest(self._peers, peer, delays, PEERS_MAX)
         return True
@@ -131,7 +131,7 @@ class QueueingDelay:
             return 0.0
         # The median of three or more peers rejects an outlier; with fewer, each peer's smallest recent delay is used.
         votes = [min(recent) if len(histories) < 3 else recent[-1] for recent in histories]
-        return statistics.median_high(ours_s for ours_s, _ in votes)
+        return statistics.median_high(own_delay_s for own_delay_s, _ in votes)
 
     def remote_delay_s(self, peer: bytes) -> float:
         """Returns the delay in that peer's connection; 0 if unknown."""

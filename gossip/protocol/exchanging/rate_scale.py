@@ -23,7 +23,7 @@ from collections.abc import Callable
 from gossip.protocol.exchanging.config import DEFAULTS, ScalingConfig
 from gossip.protocol.interface.events import Effect, SetRateScale
 
-SUGGESTED_FROM = 3  # if a run without scaling has at least this many members, scaling is suggested to the user
+SUGGESTION_MEMBERS_MIN = 3  # if a run without scaling has at least this many members, scaling is suggested to the user
 COUNT_EVERY_S = 0.25  # minimum time between counts of the training members, since each count scans the member table
 
 

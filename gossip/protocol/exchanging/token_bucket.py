@@ -26,8 +26,8 @@ class TokenBucket:
         self._refill_bytes_per_s = bytes_per_s
         self._balance = 0.0
         self._updated_at: float | None = None  # when `_balance` was last updated
-        self._ledger_bytes: int | None = None  # total bytes sent, as last passed to `on_traffic`
-        self._since_ledger = 0  # estimated bytes deducted since the last call of `on_traffic`
+        self._last_total_bytes: int | None = None  # total bytes sent, as last passed to `on_traffic`
+        self._spent_since_total = 0  # estimated bytes deducted since the last call of `on_traffic`
 
     @property
     def has_cap(self) -> bool:
@@ -67,15 +67,15 @@ class TokenBucket:
         if self.has_cap:
             size = body_bytes + PAYLOAD_OVERHEAD_BYTES
             self._balance = self.balance(now) - size
-            self._since_ledger += size
+            self._spent_since_total += size
 
     def on_traffic(self, bytes_sent: int, now: float) -> None:
         """Corrects the balance with the exact total, which includes control messages, handshakes and heartbeats.
 
         The first call only records a baseline, because the total includes bytes that were sent before a restart.
         """
-        if self.has_cap and self._ledger_bytes is not None:
-            balance = self.balance(now) - (bytes_sent - self._ledger_bytes - self._since_ledger)
+        if self.has_cap and self._last_total_bytes is not None:
+            balance = self.balance(now) - (bytes_sent - self._last_total_bytes - self._spent_since_total)
             self._balance = max(balance, -self._config.memory_s * self.bytes_per_s)
-        self._ledger_bytes = bytes_sent
-        self._since_ledger = 0
+        self._last_total_bytes = bytes_sent
+        self._spent_since_total = 0

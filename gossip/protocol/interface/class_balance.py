@@ -15,8 +15,8 @@ WEIGHTED_SAMPLES_MIN = 4
 
 def is_skewed(samples: Iterable[int]) -> bool:
     """Return whether the classes are imbalanced, given the sample count of each. Empty classes are ignored."""
-    present = [count for count in samples if count]
-    return bool(present) and max(present) >= SKEW_RATIO_MIN * min(present)
+    nonzero_counts = [count for count in samples if count]
+    return bool(nonzero_counts) and max(nonzero_counts) >= SKEW_RATIO_MIN * min(nonzero_counts)
 
 
 def needs_weights(samples: Iterable[int]) -> bool:

@@ -30,7 +30,7 @@ class LateRefutations:
     """
 
     def __init__(self, members: MemberTable, rng: random.Random) -> None:
-        self.has_routers = False  # whether some members are known to be behind NAT
+        self.has_nat_members = False  # whether some members are known to be behind NAT
         self._members = members
         self._rng = rng
         self._redialing: dict[bytes, tuple[float, str]] = {}  # leaf -> when to suspect it, and why
@@ -49,7 +49,7 @@ class LateRefutations:
 
     def ask(self, now: float, linked: Iterable[bytes]) -> list[Effect]:
         """Send our longest-standing suspicions to a few connected peers, which may have received a refutation."""
-        if not self._may_miss_news():
+        if not self._may_miss_refutations():
             return []
         members = self._members
         old_suspects = (member for member in members.suspects.values() if now - member.since >= PROBE_INTERVAL_S / 2)
@@ -64,7 +64,7 @@ class LateRefutations:
 
     def correct(self, peer: bytes, updates: Sequence[Update]) -> list[Effect]:
         """Tell `peer` of the refutations that it has missed."""
-        if not self._may_miss_news():
+        if not self._may_miss_refutations():
             return []
         suspicions = ((self._members.get(u.key), u) for u in updates if u.state in (State.SUSPECT, State.DEAD))
         refutations = tuple(
@@ -72,5 +72,5 @@ class LateRefutations:
         )
         return [Send(peer, News(refutations[:UPDATES_MAX]))] if refutations else []
 
-    def _may_miss_news(self) -> bool:
-        return self.has_routers or self._members.living > UPDATES_MAX
+    def _may_miss_refutations(self) -> bool:
+        return self.has_nat_members or self._members.living > UPDATES_MAX

@@ -114,9 +114,9 @@ class MemberTable(dict[bytes, Member]):
         """Return the living members, oldest status first."""
         return self._living.values()
 
-    def silent_since(self, moment: float) -> list[Member]:
-        """Return the members in state ALIVE without a new status since `moment`."""
-        silent = takewhile(lambda member: member.heard_at < moment, self._living.values())
+    def silent_since(self, cutoff: float) -> list[Member]:
+        """Return the members in state ALIVE without a new status since `cutoff`."""
+        silent = takewhile(lambda member: member.heard_at < cutoff, self._living.values())
         return [member for member in silent if member.state == State.ALIVE]
 
     def gone(self) -> Iterable[Member]:

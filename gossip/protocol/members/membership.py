@@ -30,8 +30,8 @@ from gossip.protocol.members.probes import (
     PROBE_INTERVAL_S,
     PROBE_TIMEOUT_S,
     PROBES_MAX,
-    Asker,
     Probe,
+    ProbeRequester,
     Probes,
 )
 
@@ -456,7 +456,9 @@ class Membership:
             del targets[1]
         return [effect for index, peer in enumerate(targets) for effect in self._ping(peer, now, is_brief=index > 0)]
 
-    def _ping(self, target: bytes, now: float, *, on_behalf_of: Asker = None, is_brief: bool = False) -> list[Effect]:
+    def _ping(
+        self, target: bytes, now: float, *, on_behalf_of: ProbeRequester = None, is_brief: bool = False
+    ) -> list[Effect]:
         if len(self._probes) >= PROBES_MAX:
             return [Emit("probe_skipped", {"peer": target.hex()[:8], "under_way": len(self._probes)})]
         self._contact_at[target] = now

@@ -22,18 +22,20 @@ TIMEOUT_ROUND_TRIPS = 2
 ROUND_TRIP_MAX_S = 5.0  # round-trip times are clipped to this; a longer time means that a machine was suspended
 # Number of round-trip times kept per peer. Their median is robust to one slow answer, such as from a machine that is
 # starting up.
-ROUND_TRIPS = 3
+ROUND_TRIPS_KEPT = 3
 PROBES_MAX = 64  # maximum number of probes in flight, including probes on behalf of peers
 REMEMBERED_MAX = 1_024  # size limit of the tables of sent probes and of round-trip times
 
-Asker = tuple[bytes, int] | None  # the peer that asked us to probe, and its own probe number; None for our own probes
+ProbeRequester = (
+    tuple[bytes, int] | None
+)  # the peer that asked us to probe, and its own probe number; None for our own probes
 
 
 @dataclass(slots=True)
 class Probe:
     target: bytes
     deadline: float
-    on_behalf_of: Asker
+    on_behalf_of: ProbeRequester
     helpers: tuple[bytes, ...] | None = None  # peers asked to probe the target for us; None before that
 
 
@@ -48,7 +50,7 @@ class Probes(dict[int, Probe]):
         self._round_trips_s: dict[bytes, tuple[float, ...]] = {}  # the latest round-trip times of each peer
         self._shortest_s = 0.0  # shortest of all known round trips
 
-    def begin(self, target: bytes, now: float, on_behalf_of: Asker, is_member: bool = True) -> int:
+    def begin(self, target: bytes, now: float, on_behalf_of: ProbeRequester, is_member: bool = True) -> int:
         """Register a probe and return its number.
 
         Args:
@@ -79,7 +81,7 @@ class Probes(dict[int, Probe]):
         if target != peer:
             return
         del self._sent_probes[number]
-        earlier_s = self._round_trips_s.get(peer, ())[1 - ROUND_TRIPS :]
+        earlier_s = self._round_trips_s.get(peer, ())[1 - ROUND_TRIPS_KEPT :]
         put_newest(self._round_trips_s, peer, (*earlier_s, min(now - sent_at, ROUND_TRIP_MAX_S)), REMEMBERED_MAX)
         self._shortest_s = min(map(min, self._round_trips_s.values()))
 

@@ -29,7 +29,7 @@ SERVING_MAX = JOINERS_MAX * FOR_ONE_MAX
 DIFFERENCES_MAX = 16
 SERVING_DIFFERENCES_MAX = JOINERS_MAX * DIFFERENCES_MAX  # replaces SERVING_MAX for such fragments
 SLOT_IDLE_S = 5.0  # a newcomer loses its slot after this long without a request, or as soon as it starts training
-NAMES_MAX = 4  # maximum number of other donors that a refusal suggests
+SUGGESTED_DONORS_MAX = 4  # maximum number of other donors that a refusal suggests
 
 
 class Donor:
@@ -117,7 +117,7 @@ class Donor:
         """
         candidates = [m for m in self._membership.members.values() if is_trained(m) and m.address and m.key != peer]
         self._rng.shuffle(candidates)
-        chosen = sorted(candidates, key=lambda member: self._suggested_in.get(member.key, 0))[:NAMES_MAX]
+        chosen = sorted(candidates, key=lambda member: self._suggested_in.get(member.key, 0))[:SUGGESTED_DONORS_MAX]
         refusal = next(self._refusals)
         self._suggested_in.update((member.key, refusal) for member in chosen)
         return tuple(member.update() for member in chosen)

@@ -10,7 +10,7 @@ import math
 from collections.abc import Sequence
 
 from gossip.protocol.interface.events import DonorLoss, DonorsCompared
-from gossip.protocol.run_state.clock import MAJORITY
+from gossip.protocol.run_state.clock import REPORTS_FOR_MEDIAN_MIN
 from gossip.protocol.run_state.contributions import lower_median
 
 # A loss is clearly worse than a baseline if it exceeds WORSE_FACTOR * baseline + WORSE_LOSS. The offset matters when
@@ -28,7 +28,7 @@ WORSE_LOSS = 1.0
 # Replaces WORSE_FACTOR if losses are measured on the joining node's private data. On a class that the swarm has never
 # seen, an honest model is confidently wrong, and its loss is about the size of its logits, roughly 20. A model scaled
 # by 100 is still detected.
-WORSE_FACTOR_OWN = 64.0
+WORSE_FACTOR_LOCAL_DATA = 64.0
 # A model is suspicious if its error rate exceeds factor * (the members' median error rate) + margin. If the members
 # have an accuracy of 95 %, the threshold is an accuracy of 85 %. If they have 85 %, the threshold is 65 %. If they have
 # only 50 %, no model is suspicious.
@@ -53,7 +53,7 @@ def distrusted_donors(comparison: DonorsCompared) -> list[bytes]:
     floor = 0.0
     if comparison.uses_local_data:
         # An honest part that was trained on other classes can raise the loss on our private data, so be more tolerant.
-        factor = WORSE_FACTOR_OWN
+        factor = WORSE_FACTOR_LOCAL_DATA
         floor = untrained
     suspects = [
         entry for entry in comparison.losses if is_clearly_worse(entry.loss, max(entry.loss_without, floor), factor)
@@ -73,13 +73,14 @@ def find_suspicious_donor(comparison: DonorsCompared, accuracies: Sequence[float
 
     Args:
         comparison: The evaluation of the downloaded model.
-        accuracies: The members' reported accuracies, with -1 for unknown. At least MAJORITY values must be known.
+        accuracies: The members' reported accuracies, with -1 for unknown.
+            At least REPORTS_FOR_MEDIAN_MIN values must be known.
 
     Returns:
         The donor whose removal gives the lowest loss, or None if the model is not suspicious.
     """
     known_accuracies = [accuracy for accuracy in accuracies if accuracy >= 0.0]
-    if comparison.accuracy < 0.0 or len(known_accuracies) < MAJORITY:
+    if comparison.accuracy < 0.0 or len(known_accuracies) < REPORTS_FOR_MEDIAN_MIN:
         return None
     median_error_rate = 1.0 - lower_median(known_accuracies)
     is_far_worse = 1.0 - comparison.accuracy > ERROR_RATE_FACTOR * median_error_rate + ERROR_RATE_MARGIN

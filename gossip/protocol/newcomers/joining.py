@@ -122,11 +122,11 @@ class Joiner:
         self._missing = deque(index for index in range(fragments) if index not in self._audited)
         # For each fragment, the donors that have sent it.
         self._copies: list[list[bytes]] = [[] for _ in range(fragments)]
-        self._without_copy = fragments  # number of fragments that have not arrived from any donor
+        self._missing_count = fragments  # number of fragments that have not arrived from any donor
         self._loading: dict[tuple[bytes, int], bool] = {}
         self._late: dict[tuple[bytes, int], bool] = {}
         self._donor_records: dict[bytes, _DonorRecord] = {}
-        self._named_in_refusal: tuple[bytes, ...] = ()
+        self._suggested_donors: tuple[bytes, ...] = ()
         self._is_comparing = False
         self._refetches = 0
         # The members' accuracies when the first fragment arrived. Later values would be an unfair baseline, because the
@@ -148,7 +148,7 @@ class Joiner:
     @property
     def share(self) -> float:
         """The fraction of the fragments that have arrived, from 0 to 1."""
-        return 1.0 - self._without_copy / max(1, len(self._copies))
+        return 1.0 - self._missing_count / max(1, len(self._copies))
 
     def in_use(self) -> list[bytes]:
         """Return the donors with open requests."""
@@ -161,7 +161,7 @@ class Joiner:
         members = self._membership.members
         if progress.is_over or is_stopped or any(has_ended(members[key]) for key in members.ending_members):
             return ENDED_FIRST
-        has_part = self._without_copy < len(self._copies)
+        has_part = self._missing_count < len(self._copies)
         alone_s = now - self._alone_since
         if alone_s < (ALONE_WITH_PART_MAX_S if has_part else ALONE_MAX_S):
             return ""
@@ -236,7 +236,7 @@ class Joiner:
                 member.status.accuracy for member in self._membership.members.values() if is_trained(member)
             ]
         if not self._copies[index]:
-            self._without_copy -= 1
+            self._missing_count -= 1
         self._copies[index].append(peer)
         return self._compare_or_ask(now, linked)
 
@@ -246,7 +246,7 @@ class Joiner:
         """Back off from a donor that refused. `others` are the donors it suggests, already in the member table."""
         if self.is_done:
             return []
-        self._named_in_refusal = tuple(update.key for update in others)
+        self._suggested_donors = tuple(update.key for update in others)
         record = self._donor_records.setdefault(peer, _DonorRecord())
         if record.requests.pop(index, None) is not None:
             self._requeue(index)
@@ -314,7 +314,7 @@ class Joiner:
         unlinked = (peer for peer in self._membership.members if peer not in linked)
         candidates = [peer for peer in unlinked if self._is_available(peer, now) and self._has_request_for(peer)]
         self._rng.shuffle(candidates)
-        return sorted(candidates, key=lambda peer: peer not in self._named_in_refusal)[:donors_needed]
+        return sorted(candidates, key=lambda peer: peer not in self._suggested_donors)[:donors_needed]
 
     def _is_available(self, peer: bytes, now: float) -> bool:
         record = self._donor_records.get(peer)
@@ -393,7 +393,7 @@ class Joiner:
         """Start the comparison if all fragments are here, else request what is missing."""
         if self._is_comparing or self.is_done:
             return []
-        if self._loading or self._without_copy:
+        if self._loading or self._missing_count:
             self._complete_since = math.inf
             return self._request_fragments(now, linked)
         self._complete_since = min(self._complete_since, now)
@@ -420,7 +420,7 @@ class Joiner:
             return []
         self._report_at = now + REPORT_EVERY_S
         total = len(self._copies)
-        fields = {"seconds": round(now - self._alone_since, 1), "fragments": total - self._without_copy, "of": total}
+        fields = {"seconds": round(now - self._alone_since, 1), "fragments": total - self._missing_count, "of": total}
         return [Emit("no_donor", fields)]
 
     def _timeout_s(self, record: _DonorRecord) -> float:
@@ -475,7 +475,7 @@ class Joiner:
             self._copies[index].remove(peer)
             self._requeue(index)
             if not self._copies[index]:
-                self._without_copy += 1
+                self._missing_count += 1
         self._complete_since = math.inf
         return len(discarded)
 

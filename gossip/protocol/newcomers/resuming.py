@@ -48,7 +48,7 @@ class Source(enum.Enum):
 class Resuming:
     """Chooses the source of a restarted node's state.
 
-    Call `choose` until it has decided. If the node keeps its own state, call `is_overtaken` after every message.
+    Call `choose` until it has decided. If the node keeps its own state, call `is_far_behind` after every message.
     """
 
     def __init__(self, progress: RunProgress, waits_for_report: bool = False) -> None:
@@ -92,7 +92,7 @@ class Resuming:
         self._waits_for_report &= swarm_reading is None
         return Source.SWARM if swarm_reading is not None and self._is_far(swarm_reading, self._saved_at) else Source.OWN
 
-    def is_overtaken(self, reading: tuple[float, float]) -> bool:
+    def is_far_behind(self, reading: tuple[float, float]) -> bool:
         """Return whether the swarm turns out to be far ahead of `reading`, our clock before the last message."""
         self.is_open = self.is_open and (self._waits_for_report or not self._is_far(reading, self._saved_at))
         swarm_reading = self._progress.clock.median_peer_reading() if self.is_open else None

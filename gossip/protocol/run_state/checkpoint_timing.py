@@ -18,7 +18,7 @@ from gossip.protocol.interface.events import CheckpointFailed, CheckpointSaved, 
 
 # A save starts early by at most this fraction of the interval, so that a slow disk is not writing all the time.
 LEAD_SHARE_MAX = 0.25
-URGENT_AGAIN_S = 1.0  # retry delay for an urgent save while another save is still running
+URGENT_RETRY_S = 1.0  # retry delay for an urgent save while another save is still running
 
 
 class CheckpointTiming:
@@ -30,7 +30,7 @@ class CheckpointTiming:
         # How long before the end of the interval a save starts. Until a save has been timed, assume a slow disk.
         self._lead_s = LEAD_SHARE_MAX * every_s
         self._late_s = 0.0  # how long after its due time the current save started
-        self._is_under_way = False
+        self._is_saving = False
         self._is_urgent = False
         self._reported: dict[str, None] = {}  # kinds of failure since the last success
 
@@ -60,18 +60,18 @@ class CheckpointTiming:
             return []
         due_at = self._due_at
         self._due_at = now + self._every_s
-        if self._is_under_way:
+        if self._is_saving:
             if self._is_urgent:
-                self._due_at = now + min(URGENT_AGAIN_S, self._every_s)
+                self._due_at = now + min(URGENT_RETRY_S, self._every_s)
             return [Emit("checkpoint_skipped", {"why": "the one before is still being written"})]
-        self._is_under_way = True
+        self._is_saving = True
         self._is_urgent = False
         self._due_at = now + self._every_s - self._lead_s
         self._late_s = now - due_at
         return [SaveCheckpoint(get_state())]
 
     def on_saved(self, event: CheckpointSaved) -> list[Effect]:
-        self._is_under_way = False
+        self._is_saving = False
         self._reported.clear()
         self._lead_s = min(event.copy_s + event.seconds, LEAD_SHARE_MAX * self._every_s)
         fields = {
@@ -84,7 +84,7 @@ class CheckpointTiming:
         return [Emit("checkpoint_saved", fields)]
 
     def on_failed(self, event: CheckpointFailed) -> list[Effect]:
-        self._is_under_way = False
+        self._is_saving = False
         if event.kind in self._reported:
             return []
         self._reported[event.kind] = None

@@ -45,10 +45,10 @@ RUN_DEAD_BAND_S = 0.3
 # are delayed while a large swarm forms, which causes needless corrections. Without the decay these would be permanent
 # (an error of 2 % after 60 s with 64 members).
 CORRECTION_DECAY = 0.1
-# With fewer than MAJORITY readings, a single false reading can determine the median. If a joining node initialises its
-# clock from fewer readings, the clock is *provisional* for up to PROVISIONAL_S. A provisional clock is not published,
-# and is initialised again if later readings disagree with it by more than PROVISIONAL_S.
-MAJORITY = 3
+# With fewer than REPORTS_FOR_MEDIAN_MIN readings, a single false reading can determine the median. If a joining node
+# initialises its clock from fewer readings, the clock is *provisional* for up to PROVISIONAL_S. A provisional clock is
+# not published, and is initialised again if later readings disagree with it by more than PROVISIONAL_S.
+REPORTS_FOR_MEDIAN_MIN = 3
 PROVISIONAL_S = 5.0
 # After this run time, a member publishes its clock even if no step has finished yet. The value is well below
 # PROVISIONAL_S, so that a joining node that got a false reading first also gets a true reading while its clock is still
@@ -64,21 +64,25 @@ class SwarmClock:
         self.speed = Speed()
         self._contributions = Contributions(membership)
         self.samples = 0.0  # total samples trained on by all members
-        self._reported = 0.0  # like `samples`, but without our own estimated samples since our trainer's last report
-        self._own_reported = 0  # this node's sample count when `_reported` was computed
+        self._confirmed_samples = (
+            0.0  # like `samples`, but without our own estimated samples since our trainer's last report
+        )
+        self._own_samples_at_update = 0  # this node's sample count when `_confirmed_samples` was computed
         self.run_s = 0.0  # elapsed run time, excluding pauses
         self.queued_s = 0.0  # how long peers' readings may have been delayed by congestion; widens the tolerances
         self._offset = 0.0  # the swarm's samples from before this clock started counting
         self._correction = 0.0  # accumulated correction towards the median
-        self._own_base = 0  # this node's sample count when the clock started counting
+        self._own_samples_at_start = 0  # this node's sample count when the clock started counting
         self._every_s = ADVANCE_EVERY_S
         self._swarm_per_s = 0.0
-        self._floor = (0.0, 0.0)  # lower bounds for (samples, run time): the reading from before a restart
-        self._without_own: float | None = None  # the sample total in the checkpoint, minus this node's samples
+        self._min_reading = (0.0, 0.0)  # lower bounds for (samples, run time): the reading from before a restart
+        self._saved_peer_samples: float | None = None  # the sample total in the checkpoint, minus this node's samples
         self.has_begun = False
         self._begun_at = 0.0
         self._initial_report_count = 0  # number of peer readings from which the clock was initialised
-        self.is_provisional = False  # whether the clock is based on too few readings to be trusted; see MAJORITY
+        self.is_provisional = (
+            False  # whether the clock is based on too few readings to be trusted; see REPORTS_FOR_MEDIAN_MIN
+        )
         self._is_stepping = False
         self._paused_at: float | None = None
         self._resumed_at = -math.inf
@@ -88,7 +92,7 @@ class SwarmClock:
 
     def samples_with(self, own_samples: int) -> float:
         """Returns the swarm's sample total, using the exact `own_samples` for this node instead of an estimate."""
-        return self._reported + own_samples - self._own_reported if self.has_begun else self.samples
+        return self._confirmed_samples + own_samples - self._own_samples_at_update if self.has_begun else self.samples
 
     def has_reached(self, samples: int) -> bool:
         """Returns whether the swarm's sample total has reached `samples`.
@@ -96,7 +100,7 @@ class SwarmClock:
         This node's samples are included only once its trainer has reported them. An extrapolated count could end the
         run too early if the trainer has stalled.
         """
-        return (self._reported if self.has_begun else self.samples) >= samples
+        return (self._confirmed_samples if self.has_begun else self.samples) >= samples
 
     def samples_per_s(self, now: float) -> float:
         """Returns the swarm's throughput. In a small swarm, this node's speed is assumed for unmeasured members."""
@@ -110,12 +114,12 @@ class SwarmClock:
             self._contributions.plausible_rate(m) or own_rate for m in members.values() if is_stepping(m)
         )
 
-    def samples_by(self, now: float) -> float:
+    def extrapolated_samples(self, now: float) -> float:
         """Returns `samples` extrapolated to `now`, without updating the clock."""
         return self.samples + (now - self._updated_at) * self._swarm_per_s
 
     @property
-    def possible_per_s(self) -> float:
+    def max_plausible_per_s(self) -> float:
         """The highest plausible samples per second of one member; 0 while it is unknown."""
         return PLAUSIBLE_SPEED_FACTOR * self._contributions.median_per_s
 
@@ -136,11 +140,11 @@ class SwarmClock:
 
     def median_peer_reading(self) -> tuple[float, float] | None:
         """Returns the lower medians of the peers' sample totals and run times, or None if no peer has a reading."""
-        trained = self._members_with_reading()
-        if not trained:
+        peers = self._members_with_reading()
+        if not peers:
             return None
-        samples = lower_median(member.status.swarm_samples for member in trained)
-        return samples, lower_median(member.status.run_s for member in trained)
+        samples = lower_median(member.status.swarm_samples for member in peers)
+        return samples, lower_median(member.status.run_s for member in peers)
 
     # -- Inputs ----------------------------------------------------------------------------------------
 
@@ -152,48 +156,48 @@ class SwarmClock:
         back.
         """
         if self.has_begun:
-            self._floor = self.samples, self.run_s
+            self._min_reading = self.samples, self.run_s
         # The saved total included an estimate of this node's samples. Replace the estimate with the exact count from
         # the checkpoint.
-        elif self._without_own is not None:
-            saved = self._floor[0]
-            exact = self._without_own + own_samples
-            self._floor = exact, self._floor[1]
+        elif self._saved_peer_samples is not None:
+            saved = self._min_reading[0]
+            exact = self._saved_peer_samples + own_samples
+            self._min_reading = exact, self._min_reading[1]
             self.samples = self.samples if self.samples > saved else exact
         self.speed.restart(own_samples, now)
         self._sync_with_swarm(now)
         self.has_begun = self._is_stepping = True
         # A reading from our own checkpoint is trusted, so it is not provisional. It must be published immediately, so
         # that peers with older checkpoints learn that they are behind.
-        is_from_checkpoint = 0 < self._floor[0] == self.samples
-        self.is_provisional = 0 < self._initial_report_count < MAJORITY and not is_from_checkpoint
+        is_from_checkpoint = 0 < self._min_reading[0] == self.samples
+        self.is_provisional = 0 < self._initial_report_count < REPORTS_FOR_MEDIAN_MIN and not is_from_checkpoint
         self._updated_at = self._begun_at = now
 
     def _sync_with_swarm(self, now: float) -> None:
         """Initialises the sample total, the run time and the speed estimates from the peers' statuses."""
-        trained = self._members_with_reading()
-        self._initial_report_count = len(trained)
+        peers = self._members_with_reading()
+        self._initial_report_count = len(peers)
         rates = self._rates(self._membership.random_members(MEMBER_SAMPLE_SIZE), now, include_own=self.has_begun)
         known_rates = [rate for rate in rates if rate > 0]
         # A speed that only one peer reports is not used, since it may be false.
         self.speed.initial_per_s = lower_median(known_rates) if len(known_rates) > 1 else 0.0
         self._contributions.median_per_s = lower_median(rates) if len(rates) > 1 else 0.0
-        if trained:
-            self.run_s = self._contributions.run_s = max(self._floor[1], self._estimate_run_s(trained, now))
-            swarm_per_s = sum(map(self._contributions.plausible_rate, trained))
-            self.samples = max(self._floor[0], lower_median(self._current_readings(trained, swarm_per_s, now)))
-            self._contributions.begin_anew(now)
+        if peers:
+            self.run_s = self._contributions.run_s = max(self._min_reading[1], self._estimate_run_s(peers, now))
+            swarm_per_s = sum(map(self._contributions.plausible_rate, peers))
+            self.samples = max(self._min_reading[0], lower_median(self._current_readings(peers, swarm_per_s, now)))
+            self._contributions.reset_baselines(now)
         else:  # no live peer has a reading, so keep the last values that we received
-            self.samples = max(self._floor[0], self.samples)
-            self.run_s = max(self._floor[1], self.run_s)
+            self.samples = max(self._min_reading[0], self.samples)
+            self.run_s = max(self._min_reading[1], self.run_s)
             self._contributions.run_s = self.run_s
             self._contributions.begin(now)
         self._offset = self.samples - self._contributions.samples
-        self._reported = self.samples
+        self._confirmed_samples = self.samples
         self._correction = 0.0
-        self._own_base = self._own_reported = self.speed.samples
+        self._own_samples_at_start = self._own_samples_at_update = self.speed.samples
 
-    def _correct_start(self, now: float) -> None:
+    def _recheck_provisional_clock(self, now: float) -> None:
         """Initialises a provisional clock again if additional peers have reported and their readings disagree."""
         reports = self._members_with_reading()
         if len(reports) > self._initial_report_count:
@@ -204,7 +208,7 @@ class SwarmClock:
                 or samples_error > 2 * PROVISIONAL_S * self._swarm_per_s + self._samples_in_flight(reports)
             ):
                 self._sync_with_swarm(now)
-        self.is_provisional = len(reports) < MAJORITY and now < self._begun_at + PROVISIONAL_S
+        self.is_provisional = len(reports) < REPORTS_FOR_MEDIAN_MIN and now < self._begun_at + PROVISIONAL_S
 
     def on_steps(self, own_samples: int, now: float, step_samples: float = 0.0) -> None:
         """Records our trainer's total sample count. `step_samples` is the number per step, or 0 if unknown."""
@@ -216,7 +220,7 @@ class SwarmClock:
 
     def pause(self, now: float) -> None:
         """Stops the run time and the count of our own samples until `resume`."""
-        self.advance(now, at_once=True)
+        self.advance(now, force=True)
         self.speed.initial_per_s = self.speed.per_s(now)
         self._is_stepping = False
         self._paused_at = now
@@ -224,7 +228,7 @@ class SwarmClock:
     def resume(self, now: float) -> None:
         if self._paused_at is None:
             return
-        self.advance(now, at_once=True)
+        self.advance(now, force=True)
         self.speed.restart(self.speed.samples, now)
         self._is_stepping = True
         self._paused_at = None
@@ -243,43 +247,43 @@ class SwarmClock:
         """Records that peers may have trained for `seconds` while our clock was stopped."""
         self._missed_s += seconds
 
-    def advance(self, now: float, at_once: bool = False) -> bool:
-        """Updates the clock if an update is due or `at_once` is set. Returns whether the clock was updated."""
+    def advance(self, now: float, force: bool = False) -> bool:
+        """Updates the clock if an update is due or `force` is set. Returns whether the clock was updated."""
         elapsed_s = now - self._updated_at
-        if elapsed_s < self._every_s and not at_once:
+        if elapsed_s < self._every_s and not force:
             return False
         self._updated_at = now
         size_factor = len(self._membership.members) / MEMBER_SAMPLE_SIZE
         self._every_s = min(ADVANCE_EVERY_S_MAX, ADVANCE_EVERY_S * max(1.0, size_factor))
         if not self.has_begun:
-            self._follow_others()
+            self._copy_peer_readings()
             return True
         sampled_members = [] if self._membership.cut_off_from else self._membership.random_members(MEMBER_SAMPLE_SIZE)
-        trained = [member for member in sampled_members if has_reading(member)]
-        self._advance_run(trained, elapsed_s, now)
+        peers = [member for member in sampled_members if has_reading(member)]
+        self._advance_run_time(peers, elapsed_s, now)
         self._contributions.run_s = self.run_s
         median_rate = lower_median(self._rates(sampled_members, now, include_own=True))
         self._contributions.set_median_speed(median_rate, elapsed_s, self._is_stepping)
         if self.is_provisional:
-            self._correct_start(now)
-        self._advance_samples(trained, elapsed_s, now)
+            self._recheck_provisional_clock(now)
+        self._advance_samples(peers, elapsed_s, now)
         return True
 
     # -- Samples ---------------------------------------------------------------------------------------
 
-    def _advance_samples(self, trained: list[Member], elapsed_s: float, now: float) -> None:
+    def _advance_samples(self, peers: list[Member], elapsed_s: float, now: float) -> None:
         """Recomputes the sample total from all members' counts, and corrects it towards the peers' median."""
-        own_samples = self.speed.samples - self._own_base
+        own_samples = self.speed.samples - self._own_samples_at_start
         unreported_samples = self.speed.since_report(now) if self._is_stepping else 0
         swarm_per_s = self.speed.per_s(now) if self._is_stepping else 0.0
         self._contributions.count(elapsed_s, now)
         total = own_samples + self._contributions.samples  # includes members known only from our checkpoint
         swarm_per_s += self._contributions.per_s
         local_value = max(self.samples, self._offset + self._correction + total + unreported_samples)
-        median = lower_median((local_value, *self._current_readings(trained, swarm_per_s, now)))
+        median = lower_median((local_value, *self._current_readings(peers, swarm_per_s, now)))
         self._swarm_per_s = swarm_per_s
         new_samples = swarm_per_s * elapsed_s
-        dead_band = (DEAD_BAND_S + self.queued_s) * swarm_per_s + self._samples_in_flight(trained)
+        dead_band = (DEAD_BAND_S + self.queued_s) * swarm_per_s + self._samples_in_flight(peers)
         correction = _correction_to(local_value, median, dead_band, new_samples)
         if correction:
             self._correction += correction
@@ -287,22 +291,22 @@ class SwarmClock:
             decay = min(abs(self._correction), CORRECTION_DECAY * new_samples)
             self._correction -= math.copysign(decay, self._correction)
         reported = self._offset + self._correction + total
-        self._own_reported = self.speed.samples
-        self._reported = max(self._reported, reported)
+        self._own_samples_at_update = self.speed.samples
+        self._confirmed_samples = max(self._confirmed_samples, reported)
         self.samples = max(self.samples, reported + unreported_samples)
 
-    def _current_readings(self, trained: list[Member], swarm_per_s: float, now: float) -> list[float]:
+    def _current_readings(self, peers: list[Member], swarm_per_s: float, now: float) -> list[float]:
         """Returns the sample totals that these members have reported, extrapolated to `now`."""
-        return [_reading(m) + self._contributions.age_s(m, now) * swarm_per_s for m in trained]
+        return [_reported_total(m) + self._contributions.age_s(m, now) * swarm_per_s for m in peers]
 
-    def _samples_in_flight(self, trained: list[Member]) -> float:
+    def _samples_in_flight(self, peers: list[Member]) -> float:
         """Returns the number of samples that the swarm processes if every member takes one step.
 
         Two correct clocks may differ by this amount, because a step is reported only when it has finished.
 
         The lower median of the batch sizes is used, so that a single member cannot inflate this tolerance.
         """
-        batch_sizes = [m.status.samples / m.status.step for m in trained if m.status.step > 0]
+        batch_sizes = [m.status.samples / m.status.step for m in peers if m.status.step > 0]
         return (self._membership.members.living + 1) * lower_median(batch_sizes)
 
     def _rates(self, sampled_members: list[Member], now: float, include_own: bool) -> list[float]:
@@ -324,16 +328,16 @@ class SwarmClock:
     def _members_with_reading(self) -> list[Member]:
         return [m for m in self._membership.random_members(MEMBER_SAMPLE_SIZE) if has_reading(m)]
 
-    def _follow_others(self) -> None:
+    def _copy_peer_readings(self) -> None:
         """Copies the peers' median reading until `begin` is called. Uses departed members if no live peer has one."""
         joined_members = [
             member
             for member in self._membership.random_members(MEMBER_SAMPLE_SIZE)
             if member.status.phase != Phase.JOINING
         ]
-        trained = self._members_with_reading()
-        self.samples = max(self._floor[0], lower_median(m.status.swarm_samples for m in trained or joined_members))
-        self.run_s = max(self._floor[1], lower_median(m.status.run_s for m in trained or joined_members))
+        peers = self._members_with_reading()
+        self.samples = max(self._min_reading[0], lower_median(m.status.swarm_samples for m in peers or joined_members))
+        self.run_s = max(self._min_reading[1], lower_median(m.status.run_s for m in peers or joined_members))
 
     # -- Time ------------------------------------------------------------------------------------------
 
@@ -341,21 +345,21 @@ class SwarmClock:
     def _estimate_run_s(members: list[Member], now: float) -> float:
         """Returns the lower median of the run times that members have sent us directly.
 
-        With fewer than MAJORITY direct reports, forwarded reports are used too. These are out of date and therefore too
-        low, so the upper quartile is returned instead of the median.
+        With fewer than REPORTS_FOR_MEDIAN_MIN direct reports, forwarded reports are used too. These are out of date and
+        therefore too low, so the upper quartile is returned instead of the median.
         """
         first_hand = [member for member in members if member.is_first_hand]
-        if len(first_hand) >= MAJORITY:
+        if len(first_hand) >= REPORTS_FOR_MEDIAN_MIN:
             return lower_median(_run_s_now(member, now) for member in first_hand)
         run_times = sorted(_run_s_now(member, now) for member in members)
         return run_times[3 * (len(run_times) - 1) // 4]
 
-    def _advance_run(self, trained: list[Member], elapsed_s: float, now: float) -> None:
+    def _advance_run_time(self, peers: list[Member], elapsed_s: float, now: float) -> None:
         """Advances the run time, and corrects it towards the peers' median. Forwarded reports are too stale to use."""
         if self._paused_at is not None:
             return
         local_value = self.run_s + elapsed_s
-        peer_run_times = [_run_s_now(m, now) for m in trained if m.is_first_hand and m.heard_at > self._resumed_at]
+        peer_run_times = [_run_s_now(m, now) for m in peers if m.is_first_hand and m.heard_at > self._resumed_at]
         behind_s = lower_median(peer_run_times) - local_value if self._missed_s else 0.0
         if behind_s > RUN_DEAD_BAND_S:
             jump_s = min(behind_s, self._missed_s)
@@ -370,15 +374,15 @@ class SwarmClock:
 
     def state_dict(self) -> dict[str, Any]:
         """Returns what is needed after a restart, as plain JSON."""
-        exact = {"without_own": self._reported - self.speed.samples} if self.has_begun else {}
+        exact = {"without_own": self._confirmed_samples - self.speed.samples} if self.has_begun else {}
         return {"samples": self.samples, "run_s": self.run_s, **exact, **self._contributions.state_dict()}
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Restores `state`, before `begin`. Raises KeyError, TypeError or ValueError if it is malformed."""
         self._contributions.restore(state)
         self.samples, self.run_s = float(state["samples"]), float(state["run_s"])
-        self._floor = self.samples, self.run_s
-        self._without_own = float(state["without_own"]) if "without_own" in state else None
+        self._min_reading = self.samples, self.run_s
+        self._saved_peer_samples = float(state["without_own"]) if "without_own" in state else None
 
 
 def has_reading(member: Member) -> bool:
@@ -386,7 +390,7 @@ def has_reading(member: Member) -> bool:
     return is_trained(member) and member.status.swarm_samples > 0
 
 
-def _reading(member: Member) -> int:
+def _reported_total(member: Member) -> int:
     """Returns the member's sample total. The placeholder 1 (see `status_fields`) is converted back to 0."""
     status = member.status
     return 0 if status.swarm_samples == 1 and status.samples == 0 else status.swarm_samples
@@ -397,14 +401,14 @@ def _run_s_now(member: Member, now: float) -> float:
     return member.status.run_s + (0.0 if member.status.phase == Phase.PAUSED else now - member.heard_at)
 
 
-def _correction_to(local_value: float, median: float, band: float, progress: float) -> float:
-    """Returns the correction that moves `local_value` to within `band` of `median`.
+def _correction_to(local_value: float, median: float, tolerance: float, increment: float) -> float:
+    """Returns the correction that moves `local_value` to within `tolerance` of `median`.
 
-    `progress` is the clock's normal increase in this update. The correction is clipped to [-progress / 2, progress], so
-    that the clock runs at between half and double speed.
+    `increment` is the clock's normal increase in this update. The correction is clipped to [-increment / 2, increment],
+    so that the clock runs at between half and double speed.
     """
-    if median > local_value + band:
-        return min(median - band - local_value, progress)
-    if median < local_value - band:
-        return -min(local_value - band - median, 0.5 * progress)
+    if median > local_value + tolerance:
+        return min(median - tolerance - local_value, increment)
+    if median < local_value - tolerance:
+        return -min(local_value - tolerance - median, 0.5 * increment)
     return 0.0

@@ -38,7 +38,7 @@ RESEND_MAX_S = 600.0
 # Burst size and rate of signature checks per peer. A check costs about 60 us. An honest peer sends only a few commands
 # when it connects, so a higher rate indicates an attack. If the limit drops a genuine command, the command still
 # arrives from other peers.
-CHECKS_AT_ONCE = 16
+CHECKS_BURST = 16
 CHECKS_PER_S = 2.0
 _KEY = re.compile(f"[0-9a-f]{{{2 * KEY_BYTES}}}")
 STOPPED = "stopped by the owner"
@@ -245,9 +245,9 @@ class Commands:
         return "known already" if command == current else f"older than command {current.sequence}, which holds"
 
     def _send_commands_after(self, sequence: int, peer: bytes) -> list[Effect]:
-        """Send `peer` up to CHECKS_AT_ONCE commands with a sequence number above `sequence`, lowest first."""
+        """Send `peer` up to CHECKS_BURST commands with a sequence number above `sequence`, lowest first."""
         later = sorted((c for c in self._registers.values() if c.sequence > sequence), key=_sort_key)
-        return [Send(peer, command) for command in later[:CHECKS_AT_ONCE]]
+        return [Send(peer, command) for command in later[:CHECKS_BURST]]
 
     def _name_in(self, register: str) -> str:
         return self._registers[register].name if register in self._registers else ""
@@ -276,15 +276,15 @@ class _ResendState:
 
 
 class SignatureCheckLimiter:
-    """A token bucket that limits each peer's signature checks to CHECKS_PER_S, with bursts of CHECKS_AT_ONCE."""
+    """A token bucket that limits each peer's signature checks to CHECKS_PER_S, with bursts of CHECKS_BURST."""
 
     def __init__(self) -> None:
         self._by_peer: dict[bytes, tuple[float, float]] = {}  # peer -> (remaining tokens, time of the last update)
 
     def take(self, peer: bytes, now: float) -> bool:
         """Take one token from the bucket of `peer`. Return False if the bucket is empty."""
-        tokens, since = self._by_peer.get(peer, (CHECKS_AT_ONCE, now))
-        tokens = min(CHECKS_AT_ONCE, tokens + (now - since) * CHECKS_PER_S)
+        tokens, since = self._by_peer.get(peer, (CHECKS_BURST, now))
+        tokens = min(CHECKS_BURST, tokens + (now - since) * CHECKS_PER_S)
         self._by_peer[peer] = (tokens - 1 if tokens >= 1 else tokens), now
         return tokens >= 1
 

@@ -96,7 +96,7 @@ class Contributions:
         # Recount every member at the next update.
         self._membership.members.changed = dict.fromkeys(self._membership.members)
 
-    def begin_anew(self, now: float) -> None:
+    def reset_baselines(self, now: float) -> None:
         """Resets all contributions to zero, and counts only samples beyond each member's current total.
 
         The current totals are already included in the value from which the clock starts.

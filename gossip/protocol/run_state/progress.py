@@ -47,7 +47,7 @@ class RunProgress:
         self._evaluations = 0
         self._end_reason = ""
         self._has_stopped = False
-        self._follows_others = False
+        self._ends_with_peers = False
 
     @property
     def samples(self) -> int:
@@ -130,27 +130,27 @@ class RunProgress:
     def on_steps(self, own_samples: int, now: float, step_samples: float = 0.0) -> None:
         """Records our trainer's total sample count, and the number of samples per step."""
         self.clock.on_steps(own_samples, now, step_samples)
-        estimated_fraction = self.share((self.clock.samples_by(now), self.clock.run_s))
+        estimated_fraction = self.share((self.clock.extrapolated_samples(now), self.clock.run_s))
         # Update the clock immediately after a long step, or if an evaluation or the end of the run is due. Waiting for
         # the regular update would make a very short run, such as one second, end noticeably late.
         is_due = int(estimated_fraction * EVALUATIONS) > self._evaluations or (
             estimated_fraction >= 1.0 and not self._end_reason
         )
-        self.advance(now, at_once=self.clock.speed.has_long_steps or is_due)
+        self.advance(now, force=self.clock.speed.has_long_steps or is_due)
 
     def on_evaluation(self, accuracy: float, now: float, balanced: float | None = None) -> None:
         """Records the accuracy of an evaluation on held-out samples, which may end the run."""
         self._stopping.on_evaluation(accuracy, balanced)
         self._check_end(now)
 
-    def advance(self, now: float, at_once: bool = False) -> None:
-        """Advances the clock and updates our status, at most a few times a second unless `at_once`."""
-        if self.clock.advance(now, at_once):
+    def advance(self, now: float, force: bool = False) -> None:
+        """Advances the clock and updates our status, at most a few times a second unless `force`."""
+        if self.clock.advance(now, force):
             self._check_end(now)
 
-    def follow_others(self, now: float) -> None:
+    def end_with_peers(self, now: float) -> None:
         """Ends the run without a majority vote, because our peers have ended it and we cannot continue alone."""
-        self._follows_others = True
+        self._ends_with_peers = True
         self._check_end(now)
 
     def stop(self, now: float) -> None:
@@ -214,7 +214,7 @@ class RunProgress:
             self.early.count(self._share_of_limit(self.reading), self.run_s, now)
         # Once training has started, an end reason is final. Before that, it is recomputed at every call, because a
         # joining node's information may still change.
-        if self._follows_others:
+        if self._ends_with_peers:
             self._end_reason = self._end_reason or ENDED_BY_MAJORITY
         elif self.clock.is_provisional and not self._have_others_ended():
             self._end_reason = ""
@@ -226,5 +226,5 @@ class RunProgress:
             elif self.is_cooling_down and self.fraction >= 1.0:
                 self._end_reason = CONVERGED
             else:
-                self._end_reason = self._stopping.end_reason(votes_itself=self.clock.has_begun, now=now)
+                self._end_reason = self._stopping.end_reason(include_own_vote=self.clock.has_begun, now=now)
         self.publish(now)

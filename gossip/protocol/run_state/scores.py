@@ -22,7 +22,7 @@ from gossip.protocol.members.membership import Membership
 Counts = dict[int, tuple[int, int]]
 """Maps each class to (correct predictions, held-out samples)."""
 
-STATUSES_AT_ONCE = QUEUE_MESSAGES // 2  # maximum number of statuses per burst; they must fit in the send queue
+STATUSES_PER_BURST = QUEUE_MESSAGES // 2  # maximum number of statuses per burst; they must fit in the send queue
 
 
 class Scores:
@@ -59,7 +59,7 @@ class Scores:
     def send_remaining(self, linked: Iterable[bytes]) -> list[Effect]:
         """Send our counts to linked peers now, in as many statuses as that takes. Call it until `has_sent_all`."""
         effects: list[Effect] = []
-        for _ in range(min(STATUSES_AT_ONCE, -(-self._unsent_rows // SCORES_MAX))):
+        for _ in range(min(STATUSES_PER_BURST, -(-self._unsent_rows // SCORES_MAX))):
             self.publish()
             self._unsent_rows = max(0, self._unsent_rows - SCORES_MAX)
             effects += self._membership.broadcast_updates(linked)

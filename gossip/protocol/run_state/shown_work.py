@@ -13,10 +13,12 @@ from dataclasses import dataclass
 from gossip.protocol.interface.events import AuditEvidenceReady, Effect, Emit, PrepareAuditEvidence, Send, SendPayload
 from gossip.protocol.interface.messages import PIECE_BYTES, Header, PayloadKind, Refusal, WorkRequest
 
-EVERY_S = 5.0  # minimum time between two audits
-EVERY_STEPS = 50  # minimum number of steps between two audits, which limits their cost to 2 % of the training time
-SAME_PEER_S = 20.0  # minimum time between two audits by the same peer
-SILENT_S = 5.0  # an auditor that sends no request for this long may be replaced by another
+AUDIT_INTERVAL_S = 5.0  # minimum time between two audits
+AUDIT_INTERVAL_STEPS = (
+    50  # minimum number of steps between two audits, which limits their cost to 2 % of the training time
+)
+SAME_AUDITOR_INTERVAL_S = 20.0  # minimum time between two audits by the same peer
+AUDITOR_TIMEOUT_S = 5.0  # an auditor that sends no request for this long may be replaced by another
 
 
 @dataclass(slots=True)
@@ -74,11 +76,11 @@ class AuditResponder:
     def _begin(self, peer: bytes, request: WorkRequest, step_s: float, now: float) -> list[Effect]:
         if request.offset:
             return [_refusal(peer, request.offset, "GONE")]
-        self._asked_at = {key: at for key, at in self._asked_at.items() if now < at + SAME_PEER_S}
-        is_occupied = self._audit is not None and now < self._audit.asked_at + SILENT_S
+        self._asked_at = {key: at for key, at in self._asked_at.items() if now < at + SAME_AUDITOR_INTERVAL_S}
+        is_occupied = self._audit is not None and now < self._audit.asked_at + AUDITOR_TIMEOUT_S
         if is_occupied or now < self._next_audit_at or peer in self._asked_at:
             return [_refusal(peer, 0, "BUSY")]
-        self._next_audit_at = now + max(EVERY_S, EVERY_STEPS * step_s)
+        self._next_audit_at = now + max(AUDIT_INTERVAL_S, AUDIT_INTERVAL_STEPS * step_s)
         self._asked_at[peer] = now
         self._audit = _Audit(peer, request.number, now)
         return [PrepareAuditEvidence(peer, request.number)]

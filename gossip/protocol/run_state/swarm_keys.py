@@ -22,7 +22,7 @@ from gossip.protocol.run_state.commands import Commands
 
 # Maximum number of members whose first contact is remembered. The oldest entry is dropped first, and a forgotten member
 # needs a new ticket after a ban.
-MET_MAX = 1_024
+MET_MEMBERS_MAX = 1_024
 EARLIER_MAX = 16  # maximum number of old keys that are kept. A member that has missed more bans needs a new ticket
 # Tolerated difference between the owner's clock, which timestamps the ban, and this node's clock, which timestamps the
 # first contact with a member. A larger value would admit nodes that join shortly after the ban.
@@ -120,7 +120,7 @@ class SwarmKeys:
     def on_heard(self, peer: bytes, now: float) -> None:
         """Record when we first received a message from `peer` while it was a member."""
         if peer not in self.met and peer in self._membership.members:
-            put_newest(self.met, peer, round(self._unix_s + now, 3), MET_MAX)
+            put_newest(self.met, peer, round(self._unix_s + now, 3), MET_MEMBERS_MAX)
 
     def on_link_up(self, peer: bytes) -> list[Effect]:
         """Send the latest key to a newly admitted peer.

@@ -23,7 +23,7 @@ from gossip.protocol.interface.messages import COUNT_MAX, HELPERS_MAX, Helper, T
 ASK_AFTER = 4  # a peer's records are first requested after this many exchanges, to skip peers that stay only briefly
 # The request is repeated whenever the exchange count has grown by this factor. Our copy of a peer's records thus misses
 # at most the last fifth of the run, while a million exchanges cause only 60 requests.
-ASK_AGAIN = 1.25
+REQUEST_GROWTH_FACTOR = 1.25
 # Stop asking a peer after this many unanswered requests. Versions before 0.3.0 do not support the request, and log an
 # error each time.
 UNANSWERED_MAX = 2
@@ -65,14 +65,14 @@ class Vouching:
         return Thanks(self._name, tuple(helpers))
 
     def on_exchanged(
-        self, peer: bytes, claimed: int, possible_per_s: float, now: float, is_last: bool = False
+        self, peer: bytes, claimed: int, max_plausible_per_s: float, now: float, is_last: bool = False
     ) -> list[Effect]:
         """Credit a peer for a successful exchange that we began, and request its records if due.
 
         Args:
             peer: The partner.
             claimed: The total number of samples that it reports.
-            possible_per_s: The highest plausible samples per second of a node, or 0 if not known yet.
+            max_plausible_per_s: The highest plausible samples per second of a node, or 0 if not known yet.
             now: The current time in seconds.
             is_last: Whether training has ended, so that this is one of the last exchanges of the run.
         """
@@ -81,9 +81,9 @@ class Vouching:
         if record.claimed is None:
             record.claimed = claimed
             record.claimed_at = now
-        elif possible_per_s > 0:  # otherwise the increase is counted at a later exchange
+        elif max_plausible_per_s > 0:  # otherwise the increase is counted at a later exchange
             elapsed_s = now - record.claimed_at
-            increase = min(claimed - record.claimed, possible_per_s * elapsed_s)
+            increase = min(claimed - record.claimed, max_plausible_per_s * elapsed_s)
             record.samples = min(COUNT_MAX, record.samples + max(0, int(increase)))
             record.seconds += elapsed_s if elapsed_s <= AWAY_S else 0.0
             record.claimed = claimed
@@ -91,7 +91,7 @@ class Vouching:
         is_due = (is_last or record.exchanges >= record.next_request_exchanges) and now >= record.asked_at + ASK_EVERY_S
         if not is_due or record.unanswered >= UNANSWERED_MAX:
             return []
-        record.next_request_exchanges = ASK_AGAIN * record.exchanges
+        record.next_request_exchanges = REQUEST_GROWTH_FACTOR * record.exchanges
         record.asked_at = now
         record.unanswered += 1
         return [Send(peer, ThanksRequest())]
