@@ -100,7 +100,7 @@ def test_a_joiner_dials_its_seeds_and_trains_later() -> None:
 def test_malformed_message_is_logged_as_refused() -> None:
     """The engine catches the PeerError, so a bad message cannot crash the node."""
     harness = EngineHarness()
-    harness.engine.on_transport(LinkUp(PEER, False, "p:1"))
+    harness.engine.on_transport(LinkUp(PEER, dialed=False, address="p:1"))
     for frames in ((b"\xff",), (b"", b""), (b"a", b"b", b"c"), ()):
         harness.engine.on_transport(FramesReceived(PEER, frames))
     assert harness.event_names().count("message_refused") == 4
@@ -109,25 +109,25 @@ def test_malformed_message_is_logged_as_refused() -> None:
 def test_forged_commands_are_refused_with_limited_signature_checks() -> None:
     """Any member can send forged commands, so commands beyond the rate limit are refused without a signature check."""
     harness = EngineHarness()
-    harness.engine.on_transport(LinkUp(PEER, False, "p:1"))
+    harness.engine.on_transport(LinkUp(PEER, dialed=False, address="p:1"))
     for sequence in range(1, 101):
         harness.receive(msg.Command(sequence, "stop", "", bytes(64)))
     codes = [fields["code"] for name, fields in harness.events if name == "message_refused"]
     assert codes == ["BAD_SIGNATURE"] * CHECKS_BURST + ["TOO_MANY_COMMANDS"] * (100 - CHECKS_BURST)
-    harness.receive(msg.Command(1, "stop", "", bytes(64)), peer=OTHER)
+    harness.receive(msg.Command(sequence=1, name="stop", value="", signature=bytes(64)), peer=OTHER)
     assert harness.events[-1][1]["code"] == "BAD_SIGNATURE", "each peer has its own limit"
-    harness.receive(msg.Command(1, "set lr", "-1", bytes(64)), peer=OTHER)
+    harness.receive(msg.Command(sequence=1, name="set lr", value="-1", signature=bytes(64)), peer=OTHER)
     assert harness.events[-1][0] == "command_ignored", "an invalid command is dropped without a signature check"
 
 
 def test_unused_messages_are_counted_against_sender() -> None:
     """Unreadable messages and unrequested payloads are reported as unused. A valid offer to average is not."""
     harness = EngineHarness()
-    harness.engine.on_transport(LinkUp(PEER, False, "p:1"))
+    harness.engine.on_transport(LinkUp(PEER, dialed=False, address="p:1"))
     harness.engine.on_transport(FramesReceived(PEER, (b"\xff",)))
 
     def send(kind: msg.PayloadKind) -> None:
-        header = wire.encode_header(msg.Header(kind, 0, 1, 1), SPEC_HASH)
+        header = wire.encode_header(msg.Header(kind, incarnation=0, number=1, step=1), SPEC_HASH)
         harness.engine.on_transport(FramesReceived(PEER, (header, bytes(1_000))))
 
     send(msg.PayloadKind.OFFER)
@@ -142,14 +142,14 @@ def test_unused_messages_are_counted_against_sender() -> None:
 def test_frames_dropped_by_transport_are_logged() -> None:
     """Dropped frames are logged even if their sender is not authenticated."""
     harness = EngineHarness()
-    harness.engine.on_transport(FramesDropped(None, "TOO_LARGE", 3))
+    harness.engine.on_transport(FramesDropped(None, "TOO_LARGE", count=3))
     assert harness.events[-1] == ("frames_dropped", {"peer": "a stranger", "code": "TOO_LARGE", "count": 3})
 
 
 def test_failed_send_is_logged() -> None:
     """A control message that is lost without a trace would be hard to debug."""
     harness = EngineHarness(can_send=False)
-    harness.engine.on_transport(LinkUp(PEER, False, "p:1"))
+    harness.engine.on_transport(LinkUp(PEER, dialed=False, address="p:1"))
     assert ("send_dropped", {"peer": PEER.hex()[:8], "message": "News"}) in harness.events
 
 
@@ -236,16 +236,16 @@ def _worker_results(effect: ev.Effect) -> list[ev.Input]:
     """Return the events with which a stub trainer answers `effect`. Payloads with an odd step fail to decode."""
     match effect:
         case ev.Respond(peer, header):
-            return [ev.AnswerReady(peer, header.number, b"a", 1, 0)]
+            return [ev.AnswerReady(peer, header.number, b"a", blocks=1, failed=0)]
         case ev.Apply(peer, header) | ev.LoadFragment(peer, header) if header.step % 2:
             return [ev.PayloadUnreadable(peer, header, "DECODE_FAILED", "fuzz")]
         case ev.Apply(peer, header):
-            return [ev.Mixed(header.number, 1, 0)]
+            return [ev.Mixed(header.number, blocks=1, failed=0)]
         case ev.LoadFragment(peer, header):
             return [ev.FragmentLoaded(peer, header.number)]
         case ev.CompareDonors(donors):
             loss = 0.4 if len(donors) > 1 else math.nan
-            return [ev.DonorsCompared(tuple(ev.DonorLoss(peer, loss, 0.5) for peer in donors), 2.3)]
+            return [ev.DonorsCompared(tuple(ev.DonorLoss(peer, loss, 0.5) for peer in donors), untrained=2.3)]
         case ev.PickBlocks(exchange_id):
             return [ev.OfferReady(exchange_id, b"o")]
         case ev.ReadFragment(peer, index):
@@ -260,13 +260,13 @@ def test_no_peer_can_stop_a_node(is_joiner: bool, inputs: list[Any]) -> None:
     """No sequence of messages from admitted peers raises an exception or breaks an invariant."""
     harness = EngineHarness(seeds=((PEER, "p:1"),) if is_joiner else ())
     harness.engine.node.exchanges._next_id = 1  # so that generated messages can match our exchange ids
-    harness.engine.on_transport(LinkUp(PEER, False, "p:1"))
-    trained = msg.Status(1, msg.Phase.TRAINING)
-    harness.receive(msg.News((msg.Update(PEER, "p:1", 0, msg.State.ALIVE, trained),)))
+    harness.engine.on_transport(LinkUp(PEER, dialed=False, address="p:1"))
+    trained = msg.Status(sequence=1, phase=msg.Phase.TRAINING)
+    harness.receive(msg.News((msg.Update(PEER, "p:1", incarnation=0, state=msg.State.ALIVE, status=trained),)))
     for number, next_input in enumerate(inputs):
         if isinstance(next_input, float):
             harness.tick(next_input)
-            harness.engine.handle(ev.StepsDone(8 * number, 256 * number, 1.0, 0.01, 0.02))
+            harness.engine.handle(ev.StepsDone(8 * number, 256 * number, loss=1.0, step_s=0.01, longest_gap_s=0.02))
         else:
             harness.engine.on_transport(next_input)
         while harness.work:

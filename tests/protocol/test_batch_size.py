@@ -21,9 +21,9 @@ def chosen_batch_sizes(rates: list[float]) -> list[int]:
     membership.set_status(samples_per_s=1_000.0)
     for number, rate in enumerate(rates):
         key = bytes([number]) * 32
-        status = Status(1, Phase.TRAINING, samples_per_s=rate)
-        membership.on_updates(key, (Update(key, "x:1", 0, State.ALIVE, status),), 0.0)
-    batching = BatchSize(membership, 32)
+        status = Status(sequence=1, phase=Phase.TRAINING, samples_per_s=rate)
+        membership.on_updates(key, (Update(key, "x:1", incarnation=0, state=State.ALIVE, status=status),), now=0.0)
+    batching = BatchSize(membership, batch=32)
     effects = batching.on_steps(0.0) + batching.on_steps(CONFIG.reassess_s)
     return [effect.batch for effect in effects if isinstance(effect, ev.SetBatch)]
 

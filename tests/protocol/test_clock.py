@@ -66,8 +66,8 @@ def harness() -> ClockHarness:
 def test_clock_sums_samples_of_all_members(harness: ClockHarness) -> None:
     """The sum consists of this node's exact count (3 s at RATE) and each peer's last reported count."""
     harness.begin()
-    harness.receive_status(A, 150, 0.0)
-    harness.receive_status(B, 80, 0.0)
+    harness.receive_status(A, samples=150, rate=0.0)
+    harness.receive_status(B, samples=80, rate=0.0)
     harness.train_for(1)
     assert harness.clock.samples == 300 + 150 + 80
 
@@ -75,7 +75,7 @@ def test_clock_sums_samples_of_all_members(harness: ClockHarness) -> None:
 def test_reports_are_extrapolated_for_a_limited_time(harness: ClockHarness) -> None:
     """In a large swarm a status may be many seconds old, so a living member is assumed to keep training."""
     harness.begin()
-    harness.receive_status(A, 200, 150.0)
+    harness.receive_status(A, samples=200, rate=150.0)
     harness.train_for(4)
     assert harness.clock.samples == pytest.approx(600 + 200 + 4 * 150)
     before = harness.train_for(EXTRAPOLATE_MAX_S).clock.samples
@@ -85,7 +85,7 @@ def test_reports_are_extrapolated_for_a_limited_time(harness: ClockHarness) -> N
 def test_dead_members_samples_stay_counted(harness: ClockHarness) -> None:
     """A dead member's last count stays in the sum, but is no longer extrapolated."""
     harness.begin()
-    harness.receive_status(A, 100)
+    harness.receive_status(A, samples=100)
     harness.membership.on_link_broken(A, harness.now, "reset")
     # Tick often: a node whose ticks are late assumes that it was suspended, and extends its timeouts.
     for tenth in range(int(10 * SUSPICION_S) + 1):
@@ -96,10 +96,10 @@ def test_dead_members_samples_stay_counted(harness: ClockHarness) -> None:
 def test_the_clock_never_goes_back(harness: ClockHarness) -> None:
     """If the clock went back to correct an overestimate, a decaying learning rate would rise again."""
     harness.begin()
-    harness.receive_status(A, 200)
+    harness.receive_status(A, samples=200)
     harness.train_for(2)
     before = harness.clock.samples
-    harness.receive_status(A, 210, 1.0)
+    harness.receive_status(A, samples=210, rate=1.0)
     after = harness.train_for(0.5).clock.samples
     assert before <= after < before + RATE
 
@@ -122,12 +122,12 @@ def test_own_speed_is_steady_between_reports(harness: ClockHarness) -> None:
 def test_newcomer_starts_at_median_and_counts_nothing_twice(harness: ClockHarness) -> None:
     """One false clock among three does not affect the start."""
     for key, reading in ((A, 50_000), (B, 50_200), (C, 10**15)):
-        harness.receive_status(key, 20_000, swarm_samples=reading, run_s=1e9 if key == C else 70.0)
+        harness.receive_status(key, samples=20_000, swarm_samples=reading, run_s=1e9 if key == C else 70.0)
     harness.clock.begin(0, harness.now)
     assert (harness.clock.samples, harness.clock.run_s) == (50_200, 70.0)
     harness.now += 1.0
     for key in (A, B, C):
-        harness.receive_status(key, 20_100, swarm_samples=50_600)
+        harness.receive_status(key, samples=20_100, swarm_samples=50_600)
     harness.train_for(0.5)
     assert 50_500 <= harness.clock.samples <= 50_700
 
@@ -135,8 +135,8 @@ def test_newcomer_starts_at_median_and_counts_nothing_twice(harness: ClockHarnes
 def test_new_member_is_counted_from_its_first_sample(harness: ClockHarness) -> None:
     """A's samples are new. B has trained since before our clock began, so its total is not added again."""
     harness.begin(10)
-    harness.receive_status(A, 250, 0.0)
-    harness.receive_status(B, 10**5, 0.0)
+    harness.receive_status(A, samples=250, rate=0.0)
+    harness.receive_status(B, 10**5, rate=0.0)
     assert harness.train_for(1).clock.samples == pytest.approx(1_100 + 250)
 
 
@@ -148,7 +148,7 @@ def test_implausible_claim_is_credited_at_median_speed(harness: ClockHarness, cl
     """Both the claimed total and the claimed speed are implausible."""
     harness.begin()
     for _ in range(40):
-        harness.receive_status(A, claim, 9e11)
+        harness.receive_status(A, claim, rate=9e11)
         harness.train_for(0.5)
     assert harness.clock.samples == pytest.approx(200 + 2 * 20 * RATE, rel=0.02)
 
@@ -156,7 +156,7 @@ def test_implausible_claim_is_credited_at_median_speed(harness: ClockHarness, cl
 def test_implausible_claim_does_not_change_earlier_credit(harness: ClockHarness) -> None:
     """A slow peer is credited at the median speed only for the time after its false claim."""
     harness.begin()
-    harness.receive_status(A, 0, RATE / 10)
+    harness.receive_status(A, samples=0, rate=RATE / 10)
     for second in range(1, 101):
         harness.receive_status(A, second * RATE / 10, RATE / 10)
         harness.train_for(1)
@@ -169,7 +169,7 @@ def test_implausible_claim_does_not_change_earlier_credit(harness: ClockHarness)
 def test_fast_member_is_credited_in_full(harness: ClockHarness) -> None:
     """A peer may be ten times as fast as this node, and its count may jump because its reports are delayed."""
     harness.begin()
-    harness.receive_status(A, 0, 10 * RATE)
+    harness.receive_status(A, samples=0, rate=10 * RATE)
     for second in range(8, 65, 8):
         harness.train_for(8)
         harness.receive_status(A, second * 10 * RATE, 10 * RATE)
@@ -179,10 +179,10 @@ def test_fast_member_is_credited_in_full(harness: ClockHarness) -> None:
 def test_false_claims_are_bounded_by_plausibility_limit(harness: ClockHarness) -> None:
     """A peer can claim PLAUSIBLE_SPEED_FACTOR times a median node's samples, plus SLACK_S seconds at median speed."""
     harness.begin()
-    harness.receive_status(A, 0)
+    harness.receive_status(A, samples=0)
     for _ in range(20):
         harness.train_for(0.5)
-        harness.receive_status(A, PLAUSIBLE_SPEED_FACTOR * RATE * (harness.now - 2), 9e11)
+        harness.receive_status(A, PLAUSIBLE_SPEED_FACTOR * RATE * (harness.now - 2), rate=9e11)
     assert harness.clock.samples <= 200 + 10 * RATE * (1 + PLAUSIBLE_SPEED_FACTOR) + SLACK_S * RATE
 
 
@@ -193,7 +193,7 @@ def test_lagging_clock_catches_up_at_double_speed_at_most(harness: ClockHarness)
     """The clock approaches the peers' median gradually, so that the learning rate does not jump."""
     harness.begin()
     for key in (A, B):
-        harness.receive_status(key, 0)
+        harness.receive_status(key, samples=0)
     for _ in range(20):
         for key in (A, B):
             harness.receive_status(key, harness.own_samples - 200, swarm_samples=50_000)
@@ -269,7 +269,7 @@ def test_run_time_converges_to_median(harness: ClockHarness) -> None:
 def test_clock_resumes_from_checkpoint(harness: ClockHarness) -> None:
     """The state survives a JSON round trip, and samples trained on meanwhile are counted once."""
     harness.begin()
-    harness.receive_status(A, 200)
+    harness.receive_status(A, samples=200)
     harness.train_for(2)
     before = harness.clock.samples
     state = json.loads(json.dumps(harness.clock.state_dict()))
@@ -279,7 +279,7 @@ def test_clock_resumes_from_checkpoint(harness: ClockHarness) -> None:
     restarted.clock.begin(harness.own_samples, restarted.now)
     assert restarted.clock.samples == before and restarted.clock.run_s == harness.clock.run_s
     restarted.train_for(1)
-    restarted.receive_status(A, 700)
+    restarted.receive_status(A, samples=700)
     assert restarted.train_for(0.5).clock.samples == pytest.approx(550 + 700 + 50)
 
 
@@ -288,7 +288,7 @@ def test_entries_of_dropped_members_are_merged_into_one_total(harness: ClockHarn
     harness.begin()
     for number in range(MEMBERS_KNOWN_MAX + 100):
         key = number.to_bytes(32, "big")
-        harness.receive_status(key, 10, 0.0, swarm_samples=0)
+        harness.receive_status(key, samples=10, rate=0.0, swarm_samples=0)
         if number % 1_000 == 999:
             harness.clock.advance(harness.now, force=True)
             for member_key in list(harness.membership.members):

@@ -47,7 +47,7 @@ def event_names(effects: list[Effect]) -> list[str]:
 
 def test_new_command_is_stored_logged_and_forwarded_to_other_peers() -> None:
     commands, membership = make_commands()
-    effects = commands.on_command(A, command(3, "pause"), 0.0, (A, B, C))
+    effects = commands.on_command(A, command(sequence=3, name="pause"), now=0.0, linked=(A, B, C))
     assert sent_commands(effects) == [(B, 3), (C, 3)]
     assert event_names(effects) == ["command"]
     assert commands.is_paused
@@ -57,11 +57,11 @@ def test_new_command_is_stored_logged_and_forwarded_to_other_peers() -> None:
 def test_replayed_command_is_ignored() -> None:
     """A duplicate or outdated command is logged, but neither applied nor forwarded."""
     commands, _ = make_commands()
-    commands.on_command(A, command(3, "pause"), 0.0, (A, B))
-    commands.on_command(A, command(4, "resume"), 0.0, (A, B))
-    for old in (command(4, "resume"), command(3, "pause"), command(2, "stop")):
+    commands.on_command(A, command(sequence=3, name="pause"), now=0.0, linked=(A, B))
+    commands.on_command(A, command(sequence=4, name="resume"), now=0.0, linked=(A, B))
+    for old in (command(sequence=4, name="resume"), command(sequence=3, name="pause"), command(2, "stop")):
         assert not commands.is_new(old)
-        effects = commands.on_command(B, old, 1.0, (A, B))
+        effects = commands.on_command(B, old, now=1.0, linked=(A, B))
         assert event_names(effects) == ["command_ignored"] and not sent_commands(effects)
     assert not commands.is_paused and not commands.is_stopped
 
@@ -97,7 +97,7 @@ def test_registers_do_not_depend_on_arrival_order(issued_commands: list[Command]
     for order in itertools.permutations(issued_commands):
         commands, _ = make_commands()
         for next_command in order:
-            commands.on_command(A, next_command, 0.0, ())
+            commands.on_command(A, next_command, now=0.0, linked=())
         final_states.append(dict(sorted(commands.state_dict().items())))
         assert len(commands.all) <= len(REGISTER_OF)
     assert all(state == final_states[0] for state in final_states)
@@ -105,28 +105,28 @@ def test_registers_do_not_depend_on_arrival_order(issued_commands: list[Command]
 
 def test_new_link_gets_all_commands_in_sequence_order() -> None:
     commands, _ = make_commands()
-    commands.on_command(A, command(5, "set lr", "0.5"), 0.0, ())
-    commands.on_command(A, command(2, "pause"), 0.0, ())
+    commands.on_command(A, command(sequence=5, name="set lr", value="0.5"), now=0.0, linked=())
+    commands.on_command(A, command(sequence=2, name="pause"), now=0.0, linked=())
     assert sent_commands(commands.on_link_up(B, 0.0)) == [(B, 2), (B, 5)]
 
 
 def test_missing_commands_are_resent_at_limited_rate() -> None:
     """A peer's report of its latest command may be out of date, so resending immediately would often be wasted."""
     commands, membership = make_commands()
-    commands.on_command(A, command(2, "pause"), 0.0, ())
-    commands.on_command(A, command(5, "set lr", "0.5"), 0.0, ())
-    membership.on_updates(B, (Update(B, "b:1", 0, 0, Status(1, command=2)),), 0.0)
-    assert sent_commands(commands.on_contact(B, 10.0)) == [(B, 5)]
+    commands.on_command(A, command(sequence=2, name="pause"), now=0.0, linked=())
+    commands.on_command(A, command(sequence=5, name="set lr", value="0.5"), now=0.0, linked=())
+    membership.on_updates(B, (Update(B, "b:1", incarnation=0, state=0, status=Status(1, command=2)),), now=0.0)
+    assert sent_commands(commands.on_contact(B, now=10.0)) == [(B, 5)]
     assert not sent_commands(commands.on_contact(B, 10.0 + RESEND_S - 0.1))
     assert sent_commands(commands.on_contact(B, 10.0 + RESEND_S)) == [(B, 5)]
-    membership.on_updates(B, (Update(B, "b:1", 0, 0, Status(2, command=5)),), 12.0)
-    assert not sent_commands(commands.on_contact(B, 20.0))
+    membership.on_updates(B, (Update(B, "b:1", incarnation=0, state=0, status=Status(2, command=5)),), now=12.0)
+    assert not sent_commands(commands.on_contact(B, now=20.0))
 
 
 def test_registers_survive_a_restart() -> None:
     before, _ = make_commands()
-    before.on_command(A, command(2, "pause"), 0.0, ())
-    before.on_command(A, command(5, "set lr", "0.5"), 0.0, ())
+    before.on_command(A, command(sequence=2, name="pause"), now=0.0, linked=())
+    before.on_command(A, command(sequence=5, name="set lr", value="0.5"), now=0.0, linked=())
     after, membership = make_commands()
     after.restore(before.state_dict())
     assert after.is_paused and after.learning_rate == 0.5 and membership.status.command == 5
@@ -136,7 +136,7 @@ def test_registers_survive_a_restart() -> None:
 def test_signature_checks_are_rate_limited_per_peer() -> None:
     """After a burst of 16 checks, a peer gets 2 checks per second, which cost 0.1 ms of CPU time."""
     checks = SignatureCheckLimiter()
-    assert sum(checks.take(A, 0.0) for _ in range(1000)) == CHECKS_BURST
-    assert checks.take(B, 0.0)
-    assert sum(checks.take(A, 10.0) for _ in range(1000)) == min(CHECKS_BURST, 10 * CHECKS_PER_S)
-    assert sum(checks.take(A, 11.0) for _ in range(1000)) == CHECKS_PER_S
+    assert sum(checks.take(A, now=0.0) for _ in range(1000)) == CHECKS_BURST
+    assert checks.take(B, now=0.0)
+    assert sum(checks.take(A, now=10.0) for _ in range(1000)) == min(CHECKS_BURST, 10 * CHECKS_PER_S)
+    assert sum(checks.take(A, now=11.0) for _ in range(1000)) == CHECKS_PER_S

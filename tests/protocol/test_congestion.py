@@ -72,7 +72,7 @@ def test_only_the_window_of_the_congested_end_shrinks() -> None:
     """One-way delays show which end has the queue, which round-trip times cannot."""
     for outbound_s, inbound_s in ((1.0, 0.0), (0.0, 1.0)):
         windows = CongestionWindows()
-        record_round_trips(windows, A, 0.05, 0.05, 4)
+        record_round_trips(windows, A, outbound_s=0.05, inbound_s=0.05, count=4)
         record_round_trips(windows, A, 0.05 + outbound_s, 0.05 + inbound_s, at=2.0)
         assert (windows.local_window.bytes < 20_000) == bool(outbound_s)
         assert (windows.with_peer(A).bytes < 20_000) == bool(inbound_s)
@@ -82,9 +82,9 @@ def test_congested_peer_does_not_limit_other_peers() -> None:
     """One peer with a slow connection must not slow down the traffic to fast peers."""
     windows = CongestionWindows()
     for peer in (A, B):
-        record_round_trips(windows, peer, 0.01, 0.01, 4)
-    record_round_trips(windows, B, 0.01, 3 * CONFIG.theirs_target_s, at=2.0)
-    record_round_trips(windows, A, 0.01, 0.01, at=2.0)
+        record_round_trips(windows, peer, outbound_s=0.01, inbound_s=0.01, count=4)
+    record_round_trips(windows, B, outbound_s=0.01, inbound_s=3 * CONFIG.theirs_target_s, at=2.0)
+    record_round_trips(windows, A, outbound_s=0.01, inbound_s=0.01, at=2.0)
     assert windows.with_peer(B).bytes == CONFIG.window_min_bytes and not windows.is_congested
     assert windows.total_bytes > 400_000
 
@@ -94,7 +94,7 @@ def test_impossible_time_stamps_shrink_only_their_senders_window() -> None:
     windows = CongestionWindows()
     for index in range(40):
         windows.on_trip(A, (index * 7_919_000 % STAMPS, 5), 0.1, 10_000, SATURATED, index * 0.5)
-        windows.on_trip(B, lags(0.02, 0.02), 0.1, 10_000, SATURATED, index * 0.5)
+        windows.on_trip(B, lags(0.02, 0.02), round_trip_s=0.1, size=10_000, in_flight=SATURATED, now=index * 0.5)
     assert windows.with_peer(A).bytes == CONFIG.window_min_bytes
     assert windows.with_peer(B).bytes > 400_000 and windows.local_window.bytes > 400_000
 
@@ -102,10 +102,10 @@ def test_impossible_time_stamps_shrink_only_their_senders_window() -> None:
 def test_reopened_link_starts_with_fresh_measurements() -> None:
     """A new connection may take another route, or lead to a restarted process with another clock offset."""
     windows = CongestionWindows()
-    record_round_trips(windows, A, 0.05, 0.05, 4)
+    record_round_trips(windows, A, outbound_s=0.05, inbound_s=0.05, count=4)
     windows.forget(A)
     assert windows.peers == 0
-    windows.on_trip(A, lags(0.5, 0.5, clock_offset_s=-77.0), 1.1, 10_000, SATURATED, 9.0)
+    windows.on_trip(A, lags(outbound_s=0.5, inbound_s=0.5, clock_offset_s=-77.0), 1.1, 10_000, SATURATED, 9.0)
     assert windows.queues.remote_delay_s(A) == 0.0
 
 

@@ -36,12 +36,12 @@ def donor() -> Donor:
     membership = Membership(b"m" * 32, "m:1", random.Random(1))
     for number in range(1, 7):
         add_member(membership, number)
-    return Donor(FRAGMENTS, 0, membership, random.Random(2))
+    return Donor(FRAGMENTS, incarnation=0, membership=membership, rng=random.Random(2))
 
 
 def add_member(membership: Membership, number: int, phase: Phase = Phase.TRAINING) -> None:
-    update = Update(key(number), f"n{number}:1", 0, State.ALIVE, Status(1, phase))
-    membership.on_updates(update.key, (update,), 0.0)
+    update = Update(key(number), f"n{number}:1", incarnation=0, state=State.ALIVE, status=Status(1, phase))
+    membership.on_updates(update.key, (update,), now=0.0)
 
 
 def refusal(effects: list[ev.Effect]) -> Refusal:
@@ -57,7 +57,7 @@ def serve(donor: Donor, count: int, now: float = 0.0) -> list[bytes]:
     """Let `count` newcomers each request their first fragment, and return their keys."""
     joiners = [key(100 + number) for number in range(count)]
     for joiner in joiners:
-        assert donor.on_request(joiner, FragmentRequest(0), True, now) == [ev.ReadFragment(joiner, 0)]
+        assert donor.on_request(joiner, FragmentRequest(0), True, now) == [ev.ReadFragment(joiner, index=0)]
     return joiners
 
 
@@ -70,7 +70,7 @@ def test_donor_limits_concurrent_newcomers_and_requests(donor: Donor) -> None:
             assert donor.on_request(joiner, FragmentRequest(index), True, 0.0) == [ev.ReadFragment(joiner, index)]
         assert refusal(donor.on_request(joiner, FragmentRequest(9), True, 0.0)).code == "BUSY"
     assert len(donor.serving) == SERVING_MAX
-    assert isinstance(donor.on_ready(joiners[0], 0, b"x", step=3)[0], ev.SendPayload)
+    assert isinstance(donor.on_ready(joiners[0], index=0, body=b"x", step=3)[0], ev.SendPayload)
     assert len(donor.serving) == SERVING_MAX - 1
 
 
@@ -78,11 +78,11 @@ def test_slot_is_freed_when_newcomer_disconnects_trains_or_idles(donor: Donor) -
     """No message announces the end of a download, so the donor has to infer it."""
     gone, trained, idle, busy = serve(donor, JOINERS_MAX)
     for joiner in (gone, trained, idle):
-        donor.on_ready(joiner, 0, b"x", step=3)
+        donor.on_ready(joiner, index=0, body=b"x", step=3)
     donor.on_link_down(gone)
-    assert donor.on_request(key(201), FragmentRequest(0), True, 0.1) == [ev.ReadFragment(key(201), 0)]
+    assert donor.on_request(key(201), FragmentRequest(0), True, 0.1) == [ev.ReadFragment(key(201), index=0)]
     add_member(donor._membership, trained[0])
-    assert donor.on_request(key(202), FragmentRequest(0), True, 0.1) == [ev.ReadFragment(key(202), 0)]
+    assert donor.on_request(key(202), FragmentRequest(0), True, 0.1) == [ev.ReadFragment(key(202), index=0)]
     assert refusal(donor.on_request(key(203), FragmentRequest(0), True, 0.1)).code == "BUSY"
     assert donor.on_request(key(203), FragmentRequest(0), True, SLOT_IDLE_S + 0.1) == [ev.ReadFragment(key(203), 0)]
     assert idle not in donor.joiners and busy in donor.joiners
@@ -106,8 +106,8 @@ def test_donor_refuses_when_not_ready_or_index_is_invalid(donor: Donor) -> None:
 
 def test_donor_refuses_to_serve_non_finite_model(donor: Donor) -> None:
     """A diverged model must not spread."""
-    serve(donor, 1)
-    message = refusal(donor.on_ready(key(100), 0, None, step=3))
+    serve(donor, count=1)
+    message = refusal(donor.on_ready(key(100), index=0, body=None, step=3))
     assert (message.kind, message.number, message.code) == (PayloadKind.FRAGMENT, 0, "NOT_FINITE")
 
 
@@ -127,8 +127,8 @@ def test_new_donor_is_suggested_first(donor: Donor) -> None:
     serve(donor, JOINERS_MAX)
     for _ in range(3):
         donor.on_request(key(200), FragmentRequest(0), True, 0.0)
-    add_member(donor._membership, 50)
-    add_member(donor._membership, 51, Phase.JOINING)
+    add_member(donor._membership, number=50)
+    add_member(donor._membership, number=51, phase=Phase.JOINING)
     assert 50 not in suggested_donors(donor.on_request(key(50), FragmentRequest(0), True, 0.0))
     numbers = suggested_donors(donor.on_request(key(200), FragmentRequest(0), True, 0.0))
     assert 50 in numbers and 51 not in numbers

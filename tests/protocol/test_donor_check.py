@@ -53,7 +53,7 @@ def test_donor_is_distrusted_only_if_its_part_is_clearly_harmful(
 
 def test_donor_is_trusted_despite_high_loss_on_unseen_class() -> None:
     """If a newcomer holds only a class that is new to the swarm, every honest model is confidently wrong on it."""
-    honest = (DonorLoss(A, 19.0, 1.2), DonorLoss(B, 24.0, 0.9))
+    honest = (DonorLoss(A, loss=19.0, loss_without=1.2), DonorLoss(B, loss=24.0, loss_without=0.9))
     assert distrusted_donors(DonorsCompared(honest, UNTRAINED, uses_local_data=True)) == []
     assert distrusted_donors(DonorsCompared((DonorLoss(A, 1_900.0, 1.2),), UNTRAINED, uses_local_data=True)) == [A]
     assert distrusted_donors(DonorsCompared((DonorLoss(A, float("nan"), 1.2),), UNTRAINED, uses_local_data=True)) == [A]
@@ -74,6 +74,6 @@ def test_donor_is_trusted_despite_high_loss_on_unseen_class() -> None:
 def test_donor_is_suspected_if_accuracy_is_far_below_members_median(
     accuracy: float, reported: list[float], is_suspicious: bool
 ) -> None:
-    losses = DonorLoss(A, 12.4, 7.8), DonorLoss(B, 12.4, 6.8)
+    losses = DonorLoss(A, loss=12.4, loss_without=7.8), DonorLoss(B, loss=12.4, loss_without=6.8)
     comparison = DonorsCompared(losses, UNTRAINED, accuracy=accuracy)
     assert find_suspicious_donor(comparison, reported) == (B if is_suspicious else None)

@@ -20,5 +20,5 @@ def test_duplicate_key_is_reported_once_per_interval() -> None:
 def test_restarts_are_not_reported_as_duplicate_keys() -> None:
     """Covers many nodes that restart once each, and one node that restarts every half hour."""
     detector = DuplicateKeys()
-    assert not any(detector.on_replaced(bytes([n]) * 32, 1.0) for n in range(50))
+    assert not any(detector.on_replaced(bytes([n]) * 32, now=1.0) for n in range(50))
     assert not any(detector.on_replaced(B, 30 * WITHIN_S * n) for n in range(50))

@@ -41,7 +41,7 @@ def membership() -> Membership:
 def receive_status(
     membership: Membership, key: bytes, phase: Phase, sequence: int = 1, state: State = State.ALIVE
 ) -> None:
-    membership.on_updates(key, (Update(key, "x:1", 0, state, Status(sequence, phase)),), 0.0)
+    membership.on_updates(key, (Update(key, "x:1", 0, state, Status(sequence, phase)),), now=0.0)
 
 
 def start_averaging(membership: Membership) -> FinalAveraging:
@@ -52,8 +52,8 @@ def start_averaging(membership: Membership) -> FinalAveraging:
 
 def test_node_without_peers_finishes_immediately(membership: Membership) -> None:
     """There is nobody to agree with."""
-    assert start_averaging(membership).is_over([A, B], 0.0)
-    assert not FinalAveraging(membership).is_over([A, B], 0.0), "averaging cannot end before it has started"
+    assert start_averaging(membership).is_over([A, B], now=0.0)
+    assert not FinalAveraging(membership).is_over([A, B], now=0.0), "averaging cannot end before it has started"
 
 
 @pytest.mark.parametrize(("is_slow", "all_support"), [(True, True), (True, False), (False, True)])
@@ -69,7 +69,7 @@ def test_all_members_average_in_pieces_if_one_link_is_slow(
 
 def test_pieces_are_counted_before_plan_exists_and_extend_time_limit(membership: Membership) -> None:
     averaging = start_averaging(membership)
-    piece = AnswerReady(A, 1, b"", blocks=10, failed=0, offered=0.1)
+    piece = AnswerReady(A, exchange_id=1, body=b"", blocks=10, failed=0, offered=0.1)
     membership.set_status(has_slow_link=True)
     averaging.decide_on_pieces(all_support_pieces=True)
     receive_status(membership, A, Phase.TRAINING)
@@ -89,7 +89,7 @@ def test_averaging_in_pieces_starts_after_timeout_if_a_member_keeps_training(mem
     averaging.decide_on_pieces(all_support_pieces=True)
     receive_status(membership, A, Phase.SETTLING)
     receive_status(membership, B, Phase.TRAINING)
-    assert not averaging.is_over([A, B], 1.0) and not averaging.should_exchange(0.1, 0.5, 1.0)
+    assert not averaging.is_over([A, B], now=1.0) and not averaging.should_exchange(0.1, 0.5, 1.0)
     for number in range(2 * EXCHANGES):
         assert not averaging.is_over([A, B], after_timeout) and averaging.should_exchange(0.1, 0.5, after_timeout)
         averaging.on_exchanged(A, Mixed(number, blocks=10, failed=0, offered=0.5), after_timeout)
@@ -100,7 +100,7 @@ def complete_exchanges(
     averaging: FinalAveraging, times: int, distance: float = 0.02, blocks: int = MODEL_BLOCKS
 ) -> None:
     for _ in range(times):
-        averaging.on_mixed(distance, blocks, 0)
+        averaging.on_mixed(distance, blocks, failed=0)
 
 
 def test_exchanges_count_only_after_all_partners_stop_training(membership: Membership) -> None:
@@ -110,15 +110,15 @@ def test_exchanges_count_only_after_all_partners_stop_training(membership: Membe
     receive_status(membership, B, Phase.SETTLING)
     receive_status(membership, C, Phase.SETTLING)  # not linked, so partners are random instead of planned
     complete_exchanges(averaging, EXCHANGES)
-    assert not averaging.is_over([A, B], 1.0)
+    assert not averaging.is_over([A, B], now=1.0)
     receive_status(membership, A, Phase.SETTLING, sequence=2)
-    assert not averaging.is_over([A, B], 2.0)
+    assert not averaging.is_over([A, B], now=2.0)
     complete_exchanges(averaging, EXCHANGES, blocks=84)
-    assert not averaging.is_over([A, B], 3.0), "exchanges of a few leftover blocks do not count"
+    assert not averaging.is_over([A, B], now=3.0), "exchanges of a few leftover blocks do not count"
     complete_exchanges(averaging, EXCHANGES - 1)
-    assert not averaging.is_over([A, B], 3.0)
-    complete_exchanges(averaging, 1)
-    assert averaging.is_over([A, B], 3.0)
+    assert not averaging.is_over([A, B], now=3.0)
+    complete_exchanges(averaging, times=1)
+    assert averaging.is_over([A, B], now=3.0)
 
 
 def test_large_model_needs_proportionally_more_exchanges(membership: Membership) -> None:
@@ -127,11 +127,11 @@ def test_large_model_needs_proportionally_more_exchanges(membership: Membership)
     averaging.begin(0.0)
     for peer in (A, B):
         receive_status(membership, peer, Phase.SETTLING)
-    assert not averaging.is_over([A], 0.0)  # without a link to everybody there is no plan
+    assert not averaging.is_over([A], now=0.0)  # without a link to everybody there is no plan
     complete_exchanges(averaging, 70 * EXCHANGES - 1)
-    assert not averaging.is_over([A], 1.0)
-    complete_exchanges(averaging, 1)
-    assert averaging.is_over([A], 1.0)
+    assert not averaging.is_over([A], now=1.0)
+    complete_exchanges(averaging, times=1)
+    assert averaging.is_over([A], now=1.0)
 
 
 def test_averaging_continues_while_models_are_far_apart(membership: Membership) -> None:
@@ -139,16 +139,16 @@ def test_averaging_continues_while_models_are_far_apart(membership: Membership) 
     averaging = start_averaging(membership)
     receive_status(membership, A, Phase.SETTLING)
     receive_status(membership, C, Phase.SETTLING)  # not linked
-    assert not averaging.is_over([A], 0.1)
+    assert not averaging.is_over([A], now=0.1)
     complete_exchanges(averaging, EXCHANGES, distance=0.3)
-    assert not averaging.is_over([A], 0.2)
+    assert not averaging.is_over([A], now=0.2)
     for _ in range(EXCHANGES_MAX):
-        averaging.on_mixed(0.0, MODEL_BLOCKS, MODEL_BLOCKS)
-    assert not averaging.is_over([A], 0.3), "the distance is unknown if all blocks failed"
-    complete_exchanges(averaging, 1)
-    assert averaging.is_over([A], 0.4)
+        averaging.on_mixed(distance=0.0, blocks=MODEL_BLOCKS, failed=MODEL_BLOCKS)
+    assert not averaging.is_over([A], now=0.3), "the distance is unknown if all blocks failed"
+    complete_exchanges(averaging, times=1)
+    assert averaging.is_over([A], now=0.4)
     complete_exchanges(averaging, EXCHANGES_MAX, distance=0.3)
-    assert averaging.is_over([A], 0.5), "the number of exchanges is limited"
+    assert averaging.is_over([A], now=0.5), "the number of exchanges is limited"
 
 
 def test_averaging_continues_while_a_block_fails(membership: Membership) -> None:
@@ -156,12 +156,12 @@ def test_averaging_continues_while_a_block_fails(membership: Membership) -> None
     averaging = start_averaging(membership)
     receive_status(membership, A, Phase.SETTLING)
     receive_status(membership, C, Phase.SETTLING)  # not linked
-    assert not averaging.is_over([A], 0.1)
+    assert not averaging.is_over([A], now=0.1)
     for _ in range(EXCHANGES):
-        averaging.on_mixed(0.001, MODEL_BLOCKS, 1)
-    assert not averaging.is_over([A], 0.2)
-    complete_exchanges(averaging, 1)
-    assert averaging.is_over([A], 0.3)
+        averaging.on_mixed(distance=0.001, blocks=MODEL_BLOCKS, failed=1)
+    assert not averaging.is_over([A], now=0.2)
+    complete_exchanges(averaging, times=1)
+    assert averaging.is_over([A], now=0.3)
 
 
 def test_waiting_for_training_member_times_out(membership: Membership) -> None:
@@ -176,24 +176,24 @@ def test_departed_and_finished_members_are_not_awaited(membership: Membership) -
     """A linked newcomer is awaited, but only until the timeout."""
     averaging = start_averaging(membership)
     receive_status(membership, A, Phase.DONE)
-    assert averaging.is_over([A, B], 0.1)
+    assert averaging.is_over([A, B], now=0.1)
     receive_status(membership, A, Phase.TRAINING, sequence=2)
     averaging = start_averaging(membership)
-    assert not averaging.is_over([A, B], 0.1)
+    assert not averaging.is_over([A, B], now=0.1)
     receive_status(membership, A, Phase.TRAINING, sequence=3, state=State.LEFT)
-    assert averaging.is_over([A, B], 0.2)
+    assert averaging.is_over([A, B], now=0.2)
     receive_status(membership, B, Phase.JOINING)
-    assert not averaging.is_over([A, B], 0.3)
-    assert averaging.is_over([A], 0.3) and averaging.is_over([A, B], 0.3 + AVERAGING_TIMEOUT_S)
+    assert not averaging.is_over([A, B], now=0.3)
+    assert averaging.is_over([A], now=0.3) and averaging.is_over([A, B], 0.3 + AVERAGING_TIMEOUT_S)
 
 
 def test_node_without_linked_partner_finishes_after_timeout(membership: Membership) -> None:
     """In a large swarm, departures are reported late, so unlinked members may only seem to be present."""
     averaging = start_averaging(membership)
     receive_status(membership, A, Phase.SETTLING)
-    assert not averaging.is_over([A], 0.5) and not averaging.is_over([B], 1.0)
-    assert not averaging.is_over([A], 1.5), "a brief gap without a partner does not end the averaging"
-    assert not averaging.is_over([], 2.0)
+    assert not averaging.is_over([A], now=0.5) and not averaging.is_over([B], now=1.0)
+    assert not averaging.is_over([A], now=1.5), "a brief gap without a partner does not end the averaging"
+    assert not averaging.is_over([], now=2.0)
     assert averaging.is_over([], 2.0 + NO_PARTNER_TIMEOUT_S)
 
 
@@ -258,7 +258,7 @@ def test_a_round_lasts_until_the_whole_model_is_averaged() -> None:
         assert plan.partner == B and plan.round == number // 71
         plan.on_averaged(A)
         plan.on_averaged(B)
-    assert plan.is_over and exchanges_for(0, 4) == exchanges_for(100_000, 8) == 1
+    assert plan.is_over and exchanges_for(parameters=0, bits=4) == exchanges_for(parameters=100_000, bits=8) == 1
 
 
 def test_fully_linked_node_follows_dimension_exchange(membership: Membership) -> None:
@@ -268,15 +268,15 @@ def test_fully_linked_node_follows_dimension_exchange(membership: Membership) ->
     """
     averaging = start_averaging(membership)
     receive_status(membership, A, Phase.SETTLING)
-    assert not averaging.is_over([A], 0.1)
+    assert not averaging.is_over([A], now=0.1)
     assert averaging.partner == A and not averaging.should_exchange(0.01, 0.5, 0.1), "A has the lower key, so A starts"
-    assert averaging.should_exchange(0.01, 0.5, 0.2 + OVERDUE_S)
+    assert averaging.should_exchange(round_trip_s=0.01, jitter=0.5, now=0.2 + OVERDUE_S)
     for _ in range(ROUNDS_MIN):
-        assert not averaging.is_over([A], 0.3)
-        averaging.on_averaged(C, 0.3, has_answered=True)
-        averaging.on_averaged(A, 0.3, has_answered=True)
-    assert not averaging.is_over([A], 0.4) and not averaging.should_exchange(0.01, 0.5, 9.0)
-    averaging.on_averaged(A, 0.6, has_answered=True)
+        assert not averaging.is_over([A], now=0.3)
+        averaging.on_averaged(C, now=0.3, has_answered=True)
+        averaging.on_averaged(A, now=0.3, has_answered=True)
+    assert not averaging.is_over([A], now=0.4) and not averaging.should_exchange(round_trip_s=0.01, jitter=0.5, now=9.0)
+    averaging.on_averaged(A, now=0.6, has_answered=True)
     assert averaging.is_over([A], 0.4 + LINGER_S), "exchanges after the plan do not extend the wait"
 
 
@@ -285,12 +285,12 @@ def test_partners_become_random_when_planned_partner_is_lost(membership: Members
     averaging = start_averaging(membership)
     for key in (A, B, C):
         receive_status(membership, key, Phase.SETTLING)
-    assert not averaging.is_over([A, B, C], 0.1)
+    assert not averaging.is_over([A, B, C], now=0.1)
     assert averaging.partner == C
-    assert not averaging.is_over([A, B], 0.2)
+    assert not averaging.is_over([A, B], now=0.2)
     assert averaging.partner is None
     complete_exchanges(averaging, EXCHANGES)
-    assert averaging.is_over([A, B], 0.3)
+    assert averaging.is_over([A, B], now=0.3)
 
 
 def answering_pieces(membership: Membership, share: float) -> FinalAveraging:
@@ -299,25 +299,25 @@ def answering_pieces(membership: Membership, share: float) -> FinalAveraging:
     membership.set_status(has_slow_link=True)
     averaging.decide_on_pieces(all_support_pieces=True)
     receive_status(membership, A, Phase.SETTLING)
-    assert not averaging.is_over([A], 0.0)
-    averaging.on_exchanged(A, AnswerReady(A, 1, b"", blocks=10, failed=0, offered=share), 0.0)
+    assert not averaging.is_over([A], now=0.0)
+    averaging.on_exchanged(A, AnswerReady(A, exchange_id=1, body=b"", blocks=10, failed=0, offered=share), 0.0)
     return averaging
 
 
 def test_round_ends_although_the_partner_has_counted_one_more_piece(membership: Membership) -> None:
-    averaging = answering_pieces(membership, 0.97)
-    assert not averaging.is_over([A], 0.1), "the node waits briefly, because a last piece may still arrive"
-    assert averaging.is_over([A], 1.0) and not averaging.is_cut_short
+    averaging = answering_pieces(membership, share=0.97)
+    assert not averaging.is_over([A], now=0.1), "the node waits briefly, because a last piece may still arrive"
+    assert averaging.is_over([A], now=1.0) and not averaging.is_cut_short
 
 
 def test_node_sends_offers_itself_before_time_limit_if_partner_is_silent(membership: Membership) -> None:
-    averaging = answering_pieces(membership, 0.5)
+    averaging = answering_pieces(membership, share=0.5)
     round_trip_s = AVERAGING_TIMEOUT_S / 2
-    assert not averaging.should_exchange(round_trip_s, 0.5, 1.0)
+    assert not averaging.should_exchange(round_trip_s, jitter=0.5, now=1.0)
     overdue_at = OVERDUE_S + 3 * round_trip_s
     assert not averaging.is_over([A], overdue_at) and averaging.should_exchange(round_trip_s, 0.5, overdue_at)
 
 
 def test_only_first_pieces_of_a_round_get_more_bits(membership: Membership) -> None:
-    averaging = answering_pieces(membership, 0.01)
+    averaging = answering_pieces(membership, share=0.01)
     assert averaging.piece_needs_more_bits(in_flight=0.0) and not averaging.piece_needs_more_bits(in_flight=0.1)

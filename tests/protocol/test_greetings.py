@@ -27,7 +27,7 @@ NEW, OLD, CLIENT = b"n" * 32, b"o" * 32, b"c" * 32
 def make_greetings(*members: bytes) -> PeerGreetings:
     membership = Membership(b"m" * 32, "", random.Random(1))
     for key in members:
-        membership.on_updates(key, [Update(key, "", 0, State.ALIVE, Status())], 0.0)
+        membership.on_updates(key, [Update(key, "", incarnation=0, state=State.ALIVE, status=Status())], now=0.0)
     return PeerGreetings(membership)
 
 

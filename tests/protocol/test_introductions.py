@@ -27,7 +27,7 @@ def make_links(address: str = "") -> Links:
 
 
 def add_member(links: Links, peer: bytes, address: str = "") -> None:
-    links._membership.on_updates(peer, [msg.Update(peer, address, 0, msg.State.ALIVE, msg.Status(links=8))], 0.0)
+    links._membership.on_updates(peer, [msg.Update(peer, address, 0, msg.State.ALIVE, msg.Status(links=8))], now=0.0)
 
 
 def add_neighbour(links: Links, peer: bytes, observed_address: str, features: int = msg.FEATURES) -> None:
@@ -45,11 +45,11 @@ def test_introduction_gives_each_end_the_others_observed_address() -> None:
     add_neighbour(links, A, "192.0.2.1:5")
     add_neighbour(links, B, "192.0.2.2:6")
     expected = {
-        ev.Send(A, msg.Introduction(B, "192.0.2.2:6", True)),
-        ev.Send(B, msg.Introduction(A, "192.0.2.1:5", False)),
+        ev.Send(A, msg.Introduction(B, "192.0.2.2:6", dials=True)),
+        ev.Send(B, msg.Introduction(A, "192.0.2.1:5", dials=False)),
     }
-    assert set(links.on_introduction(A, msg.IntroductionRequest(B), 1.0)) == expected
-    assert set(links.on_introduction(B, msg.IntroductionRequest(A), 1.0)) == expected
+    assert set(links.on_introduction(A, msg.IntroductionRequest(B), now=1.0)) == expected
+    assert set(links.on_introduction(B, msg.IntroductionRequest(A), now=1.0)) == expected
     answers = [links.on_introduction(A, msg.IntroductionRequest(B), 2.0) for _ in range(intro.MADE_PER_REQUESTER_MAX)]
     assert answers[-1] == [ev.Send(A, msg.Neighbours())] and len(answers[-2]) == 2
 
@@ -60,9 +60,9 @@ def test_lan_neighbour_is_introduced_with_our_public_ip_and_its_source_port(aske
     links = make_links(f"192.168.1.10:7700,{MEETING_POINT},[2001:db8::1]:7700,198.51.100.7:7700")
     add_neighbour(links, A, "192.0.2.1:5")
     add_neighbour(links, B, "192.168.1.11:6")
-    assert set(links.on_introduction(asker, msg.IntroductionRequest(B if asker == A else A), 1.0)) == {
-        ev.Send(A, msg.Introduction(B, "198.51.100.7:6", True)),
-        ev.Send(B, msg.Introduction(A, "192.0.2.1:5", False)),
+    assert set(links.on_introduction(asker, msg.IntroductionRequest(B if asker == A else A), now=1.0)) == {
+        ev.Send(A, msg.Introduction(B, "198.51.100.7:6", dials=True)),
+        ev.Send(B, msg.Introduction(A, "192.0.2.1:5", dials=False)),
     }
 
 
@@ -75,22 +75,22 @@ def test_a_member_is_out_of_reach_only_once_the_neighbours_have_answered() -> No
     add_neighbour(links, C, "192.0.2.3:7")
     add_member(links, A)
     add_member(links, B)
-    assert not links.is_out_of_reach(A, 0.0)
-    links.seek([A], 0.0)
-    assert not links.is_out_of_reach(A, 0.1)
-    links.on_introduction(C, msg.Neighbours((B,)), 0.2)
-    assert links.is_out_of_reach(A, 0.2) and not links.is_out_of_reach(B, 0.2)
+    assert not links.is_out_of_reach(A, now=0.0)
+    links.seek([A], now=0.0)
+    assert not links.is_out_of_reach(A, now=0.1)
+    links.on_introduction(C, msg.Neighbours((B,)), now=0.2)
+    assert links.is_out_of_reach(A, now=0.2) and not links.is_out_of_reach(B, now=0.2)
 
 
 def test_a_client_is_introduced_and_dials() -> None:
     """A client, such as an auditing tool, is not a member and accepts no links, but must reach members behind NAT."""
     links = make_links()
     add_neighbour(links, A, "192.0.2.1:5")
-    links.on_link_up(LinkUp(C, False, "", observed_address="192.0.2.3:7"), 0.0)
-    assert ev.Send(C, msg.Introduction(A, "192.0.2.1:5", True)) in links.on_introduction(
-        C, msg.IntroductionRequest(A), 0
+    links.on_link_up(LinkUp(C, dialed=False, address="", observed_address="192.0.2.3:7"), 0.0)
+    assert ev.Send(C, msg.Introduction(A, "192.0.2.1:5", dials=True)) in links.on_introduction(
+        C, msg.IntroductionRequest(A), now=0
     )
-    assert not links.on_introduction(C, msg.Introduction(B, "192.0.2.2:6", True), 0.0), "a client cannot introduce"
+    assert not links.on_introduction(C, msg.Introduction(B, "192.0.2.2:6", True), now=0.0), "a client cannot introduce"
 
 
 @pytest.mark.parametrize(
@@ -104,7 +104,7 @@ def test_a_pair_that_cannot_punch_is_not_introduced(observed_address: str, featu
     links = make_links()
     add_neighbour(links, A, "192.0.2.1:5")
     add_neighbour(links, B, observed_address, features)
-    assert links.on_introduction(A, msg.IntroductionRequest(B), 1.0) == [ev.Send(A, msg.Neighbours())]
+    assert links.on_introduction(A, msg.IntroductionRequest(B), now=1.0) == [ev.Send(A, msg.Neighbours())]
 
 
 @pytest.mark.parametrize(
@@ -116,7 +116,7 @@ def test_an_introduction_to_a_forbidden_address_is_refused(address: str) -> None
     """Only a numeric address of another machine may reach the transport."""
     links = make_links("192.168.1.10:7700")
     add_neighbour(links, C, "192.0.2.3:7")
-    (event,) = links.on_introduction(C, msg.Introduction(A, address, True), 0.0)
+    (event,) = links.on_introduction(C, msg.Introduction(A, address, dials=True), now=0.0)
     assert isinstance(event, ev.Emit) and event.fields["code"] == "CANNOT_DIAL"
 
 
@@ -132,7 +132,7 @@ def test_accepted_introductions_are_rate_limited(introducers: int, limit: int) -
     for number in range(200):
         now = number / 4
         links.introductions.on_tick(now)
-        message = msg.Introduction(number.to_bytes(32, "big")[::-1][:31] + b"x", "198.51.100.1:80", True)
+        message = msg.Introduction(number.to_bytes(32, "big")[::-1][:31] + b"x", "198.51.100.1:80", dials=True)
         punches += len(without_log_events(links.on_introduction(bytes([number % introducers]) * 32, message, now)))
         assert links.introductions.under_way <= intro.PUNCHES_MAX
     assert punches == limit
@@ -143,14 +143,14 @@ def test_a_meeting_point_is_dialed_only_after_the_punch_has_failed() -> None:
     links = make_links()
     add_neighbour(links, C, "192.0.2.3:7")
     add_member(links, A, MEETING_POINT)
-    assert links.seek([A], 0.0) == [ev.Send(C, msg.NeighboursRequest())]
-    links.on_introduction(C, msg.Neighbours((A,)), 0.1)
-    assert links.seek([A], 0.1) == [ev.Send(C, msg.IntroductionRequest(A))]
-    assert without_log_events(links.on_introduction(C, msg.Introduction(A, "192.0.2.1:5", True), 0.2)) == [
-        ev.Punch(A, "192.0.2.1:5", True)
+    assert links.seek([A], now=0.0) == [ev.Send(C, msg.NeighboursRequest())]
+    links.on_introduction(C, msg.Neighbours((A,)), now=0.1)
+    assert links.seek([A], now=0.1) == [ev.Send(C, msg.IntroductionRequest(A))]
+    assert without_log_events(links.on_introduction(C, msg.Introduction(A, "192.0.2.1:5", dials=True), now=0.2)) == [
+        ev.Punch(A, "192.0.2.1:5", dials=True)
     ]
-    links.on_link_refused(A, "192.0.2.1:5", "UNREACHABLE", "", 0.5)
-    assert links.seek([A], 0.5) == [ev.Dial(A, MEETING_POINT)]
+    links.on_link_refused(A, "192.0.2.1:5", "UNREACHABLE", "", now=0.5)
+    assert links.seek([A], now=0.5) == [ev.Dial(A, MEETING_POINT)]
 
 
 @pytest.mark.parametrize("route", [Route.PUNCHED, Route.RELAYED])
@@ -158,7 +158,7 @@ def test_punched_or_relayed_link_does_not_prove_reachability(route: Route) -> No
     """Only the listening address is tested. The meeting point stays advertised, so the user needs no advice."""
     links = make_links(f"home:7700,{MEETING_POINT}")
     add_member(links, A)
-    links.on_link_up(LinkUp(A, False, "", route=route), 0.0)
+    links.on_link_up(LinkUp(A, dialed=False, address="", route=route), 0.0)
     for now in (5.0, 10.0):
         assert links.reachability.on_tick(now) == [ev.Send(A, msg.DialBackRequest("home:7700"))]
         events = links.reachability.on_message(A, msg.DialBack("home:7700", "UNREACHABLE"), now)
@@ -170,4 +170,4 @@ def test_tailscale_member_is_introduced_only_to_other_tailscale_members(observed
     links = make_links("198.51.100.7:7700")
     add_neighbour(links, A, observed_address)
     add_neighbour(links, B, "100.64.0.2:6")
-    assert len(links.on_introduction(A, msg.IntroductionRequest(B), 1.0)) == (2 if can_punch else 1)
+    assert len(links.on_introduction(A, msg.IntroductionRequest(B), now=1.0)) == (2 if can_punch else 1)

@@ -64,17 +64,17 @@ def event_names(effects: list[ev.Effect]) -> list[str]:
 
 
 def fragment(index: int) -> Header:
-    return Header(PayloadKind.FRAGMENT, 0, index, 5)
+    return Header(PayloadKind.FRAGMENT, incarnation=0, number=index, step=5)
 
 
 def member_update(key: bytes, phase: Phase = Phase.TRAINING, state: State = State.ALIVE, sequence: int = 1) -> Update:
-    return Update(key, "x:1", 0, state, Status(sequence, phase))
+    return Update(key, "x:1", incarnation=0, state=state, status=Status(sequence, phase))
 
 
 def make_joiner(*members: Update, fragments: int = FRAGMENTS) -> Joiner:
     membership = Membership(b"m" * 32, "m:1", random.Random(1))
     for update in members:
-        membership.on_updates(update.key, (update,), 0.0)
+        membership.on_updates(update.key, (update,), now=0.0)
     return Joiner(fragments, membership, random.Random(2))
 
 
@@ -100,7 +100,7 @@ def deliver_all(
 
 def good_comparison(*peers: bytes) -> ev.DonorsCompared:
     """Return a comparison in which every donor's fragments lower the loss."""
-    return ev.DonorsCompared(tuple(ev.DonorLoss(peer, 0.4, 0.5) for peer in peers), 2.3)
+    return ev.DonorsCompared(tuple(ev.DonorLoss(peer, loss=0.4, loss_without=0.5) for peer in peers), untrained=2.3)
 
 
 # -- Fragments -----------------------------------------------------------------------------------------
@@ -115,7 +115,7 @@ def test_two_donors_get_full_request_window_after_first_fragment(joiner: Joiner)
     """Two donors halve the time and the load. Another newcomer is never asked."""
     first = fragment_requests(joiner.on_tick(0.0, [A, B, C]))
     assert sorted(peer for peer, _ in first) == [A, B]
-    requests = [request for peer, index in first for request in deliver_one(joiner, peer, index, [A, B, C], 0.1)]
+    requests = [request for peer, index in first for request in deliver_one(joiner, peer, index, [A, B, C], now=0.1)]
     assert [sum(peer == donor for peer, _ in requests) for donor in (A, B, C)] == [WINDOW, WINDOW, 0]
     assert len(set(requests)) == 2 * WINDOW
 
@@ -135,11 +135,11 @@ def test_audited_fragments_come_from_two_donors_and_others_from_one(joiner: Join
     todo = list(requests)
     while todo:
         peer, index = todo.pop(0)
-        (load,) = joiner.on_fragment(peer, fragment(index), b"x", 0.1)
+        (load,) = joiner.on_fragment(peer, fragment(index), b"x", now=0.1)
         assert isinstance(load, ev.LoadFragment)
         if load.keep:
             audited_copies.append((index, peer))
-        effects = joiner.on_loaded(peer, index, 0.1, [A, B])
+        effects = joiner.on_loaded(peer, index, now=0.1, linked=[A, B])
         todo += fragment_requests(effects)
         requests += fragment_requests(effects)
     assert len(requests) == len(set(requests)) == FRAGMENTS + AUDITED
@@ -161,7 +161,7 @@ def test_outstanding_fragments_of_lost_donor_come_from_another(joiner: Joiner) -
     """The outstanding fragments are requested again as soon as the connection closes."""
     requests = fragment_requests(joiner.on_tick(0.0, [A, B]))
     outstanding = [index for peer, index in requests if peer == A]
-    joiner._membership.on_updates(A, (member_update(A, state=State.LEFT, sequence=2),), 0.0)
+    joiner._membership.on_updates(A, (member_update(A, state=State.LEFT, sequence=2),), now=0.0)
     effects = joiner.on_link_down(A, 0.1, [B])
     todo = [(peer, index) for peer, index in requests if peer == B] + fragment_requests(effects)
     assert outstanding and compared_donors(deliver_all(joiner, todo, [B])) == [B]
@@ -173,8 +173,8 @@ def test_received_fragments_survive_loss_of_all_links(joiner: Joiner) -> None:
     requests = fragment_requests(joiner.on_tick(0.0, [A, B]))
     done = requests[:3]
     for peer, index in done:
-        joiner.on_fragment(peer, fragment(index), b"x", 0.1)
-        joiner.on_loaded(peer, index, 0.1, [])
+        joiner.on_fragment(peer, fragment(index), b"x", now=0.1)
+        joiner.on_loaded(peer, index, now=0.1, linked=[])
     joiner.on_link_down(A, 0.2, [])
     joiner.on_link_down(B, 0.2, [])
     new_requests = fragment_requests(joiner.on_tick(30.0, [A, B]))
@@ -213,8 +213,8 @@ def test_fragment_is_accepted_after_timeout(joiner: Joiner) -> None:
     requests = fragment_requests(joiner.on_tick(0.0, [A]))
     joiner.on_tick(TIMEOUT_FIRST_S, [A])
     peer, index = requests[-1]
-    assert isinstance(joiner.on_fragment(peer, fragment(index), b"x", 6.0)[-1], ev.LoadFragment)
-    joiner.on_loaded(peer, index, 6.0, [])
+    assert isinstance(joiner.on_fragment(peer, fragment(index), b"x", now=6.0)[-1], ev.LoadFragment)
+    joiner.on_loaded(peer, index, now=6.0, linked=[])
     new_requests = fragment_requests(joiner.on_tick(8.0, [B]))
     assert (B, index) not in new_requests or index in joiner._audited
 
@@ -222,29 +222,29 @@ def test_fragment_is_accepted_after_timeout(joiner: Joiner) -> None:
 def test_skipped_fragment_is_requested_again_without_timeout(joiner: Joiner) -> None:
     """Links preserve order, so a later fragment shows that an earlier one was dropped."""
     ((_, initial_index),) = fragment_requests(joiner.on_tick(0.0, [A]))
-    (_, first), (_, second), *_ = deliver_one(joiner, A, initial_index, [A], 0.1)
-    effects = joiner.on_fragment(A, fragment(second), b"x", 0.2)
+    (_, first), (_, second), *_ = deliver_one(joiner, A, initial_index, [A], now=0.1)
+    effects = joiner.on_fragment(A, fragment(second), b"x", now=0.2)
     assert event_names(effects) == ["fragment_lost"] and isinstance(effects[-1], ev.LoadFragment)
-    assert first in [index for _, index in fragment_requests(joiner.on_loaded(A, second, 0.1, [A]))]
+    assert first in [index for _, index in fragment_requests(joiner.on_loaded(A, second, now=0.1, linked=[A]))]
 
 
 def test_unrequested_fragments_are_dropped(joiner: Joiner) -> None:
     """Covers a wrong peer, a wrong index and a duplicate."""
     ((peer, index), *_) = fragment_requests(joiner.on_tick(0.0, [A]))
-    assert event_names(joiner.on_fragment(C, fragment(index), b"x", 0.1)) == ["fragment_dropped"]
-    assert event_names(joiner.on_fragment(A, fragment(60_000), b"x", 0.1)) == ["fragment_dropped"]
-    joiner.on_fragment(peer, fragment(index), b"x", 0.1)
-    assert event_names(joiner.on_fragment(peer, fragment(index), b"x", 0.1)) == ["fragment_dropped"]
+    assert event_names(joiner.on_fragment(C, fragment(index), b"x", now=0.1)) == ["fragment_dropped"]
+    assert event_names(joiner.on_fragment(A, fragment(60_000), b"x", now=0.1)) == ["fragment_dropped"]
+    joiner.on_fragment(peer, fragment(index), b"x", now=0.1)
+    assert event_names(joiner.on_fragment(peer, fragment(index), b"x", now=0.1)) == ["fragment_dropped"]
 
 
 def test_an_unreadable_fragment_is_asked_for_again(joiner: Joiner) -> None:
     """Another donor is asked first."""
     ((peer, index), *_) = fragment_requests(joiner.on_tick(0.0, [A]))
-    joiner.on_fragment(peer, fragment(index), b"?", 0.1)
-    assert event_names(joiner.on_unreadable(peer, index, "DECODE_FAILED", 0.1)) == ["fragment_lost"]
+    joiner.on_fragment(peer, fragment(index), b"?", now=0.1)
+    assert event_names(joiner.on_unreadable(peer, index, "DECODE_FAILED", now=0.1)) == ["fragment_lost"]
     todo = fragment_requests(joiner.on_tick(0.2, [A, B]))
     assert {peer for peer, _ in todo} == {B}
-    deliver_all(joiner, todo, [A, B], 0.2)
+    deliver_all(joiner, todo, [A, B], now=0.2)
     assert index in [i for i, copies in enumerate(joiner._copies) if B in copies]
 
 
@@ -278,11 +278,11 @@ def test_joiner_dials_suggested_donors_first() -> None:
     joiner = make_joiner(
         member_update(A), member_update(B), member_update(C), member_update(D), member_update(b"e" * 32, Phase.JOINING)
     )
-    assert len(joiner.peers_to_dial(0.0, [])) == 2 and len(joiner.peers_to_dial(0.0, [A])) == 1
-    assert joiner.peers_to_dial(0.0, [A, B]) == []
-    joiner.on_refusal(A, 0, "BUSY", (member_update(D),), 0.0, [A])
-    assert joiner.peers_to_dial(0.0, [A])[0] == D
-    assert b"e" * 32 not in joiner.peers_to_dial(0.0, [A])
+    assert len(joiner.peers_to_dial(now=0.0, linked=[])) == 2 and len(joiner.peers_to_dial(now=0.0, linked=[A])) == 1
+    assert joiner.peers_to_dial(now=0.0, linked=[A, B]) == []
+    joiner.on_refusal(A, index=0, code="BUSY", others=(member_update(D),), now=0.0, linked=[A])
+    assert joiner.peers_to_dial(now=0.0, linked=[A])[0] == D
+    assert b"e" * 32 not in joiner.peers_to_dial(now=0.0, linked=[A])
 
 
 def test_member_list_is_requested_only_while_donors_are_lacking() -> None:
@@ -311,8 +311,8 @@ def test_distrusted_donors_fragments_are_fetched_from_others(joiner: Joiner) -> 
     """The distrusted donor is not asked again, and the model is evaluated once more before it is accepted."""
     download_all(joiner, [A, B])
     fragment_count = joiner.donors[A]
-    comparison = ev.DonorsCompared((ev.DonorLoss(A, math.inf, 3.0), ev.DonorLoss(B, 900.0, math.nan)), 2.3)
-    effects = joiner.on_compared(comparison, 0.2, [A, B])
+    comparison = ev.DonorsCompared((ev.DonorLoss(A, math.inf, 3.0), ev.DonorLoss(B, 900.0, math.nan)), untrained=2.3)
+    effects = joiner.on_compared(comparison, now=0.2, linked=[A, B])
     (event,) = [e for e in effects if isinstance(e, ev.Emit) and e.name == "donor_distrusted"]
     assert event.fields == {
         "peer": A.hex()[:8],
@@ -322,8 +322,8 @@ def test_distrusted_donors_fragments_are_fetched_from_others(joiner: Joiner) -> 
         "loss_untrained": 2.3,
     }
     assert not joiner.is_done and {peer for peer, _ in fragment_requests(effects)} == {B}
-    assert compared_donors(deliver_all(joiner, fragment_requests(effects), [A, B], 0.3)) == [B]
-    joiner.on_compared(good_comparison(B), 0.4, [A, B])
+    assert compared_donors(deliver_all(joiner, fragment_requests(effects), [A, B], now=0.3)) == [B]
+    joiner.on_compared(good_comparison(B), now=0.4, linked=[A, B])
     assert joiner.is_done and joiner.donors == {B: FRAGMENTS}
 
 
@@ -334,22 +334,22 @@ def joiner_with_accurate_members(*keys: bytes) -> Joiner:
 
 def bad_comparison(*peers: bytes) -> ev.DonorsCompared:
     """Return a comparison as for two bad donors: all losses are high, and lowest without the first donor."""
-    losses = (ev.DonorLoss(peer, 12.0, 7.0 + place) for place, peer in enumerate(peers))
-    return ev.DonorsCompared(tuple(losses), 2.3, accuracy=0.1)
+    losses = (ev.DonorLoss(peer, loss=12.0, loss_without=7.0 + place) for place, peer in enumerate(peers))
+    return ev.DonorsCompared(tuple(losses), untrained=2.3, accuracy=0.1)
 
 
 def test_two_bad_donors_that_mask_each_other_are_replaced_in_turn() -> None:
     joiner = joiner_with_accurate_members(A, B, C, D)
     members = [A, B, C, D]
     download_all(joiner, [A, B])
-    effects = joiner.on_compared(bad_comparison(A, B), 0.2, members)
+    effects = joiner.on_compared(bad_comparison(A, B), now=0.2, linked=members)
     assert event_names(effects) == ["donors_compared", "donor_doubted"]
-    donors = compared_donors(deliver_all(joiner, fragment_requests(effects), members, 0.3))
-    effects = joiner.on_compared(bad_comparison(*sorted(donors)), 0.4, members)
-    donors = compared_donors(deliver_all(joiner, fragment_requests(effects), members, 0.5))
+    donors = compared_donors(deliver_all(joiner, fragment_requests(effects), members, now=0.3))
+    effects = joiner.on_compared(bad_comparison(*sorted(donors)), now=0.4, linked=members)
+    donors = compared_donors(deliver_all(joiner, fragment_requests(effects), members, now=0.5))
     assert sorted(donors) == [C, D] and not joiner.is_done
     assert "state_received" in event_names(
-        joiner.on_compared(replace(good_comparison(C, D), accuracy=0.93), 0.6, members)
+        joiner.on_compared(replace(good_comparison(C, D), accuracy=0.93), now=0.6, linked=members)
     )
 
 
@@ -384,23 +384,23 @@ def test_swarm_progress_during_download_does_not_make_donors_suspicious() -> Non
     def report_accuracy(sequence: int, accuracy: float) -> None:
         for key in (A, B, C):
             status = Status(sequence, Phase.TRAINING, accuracy=accuracy)
-            membership.on_updates(key, (replace(member_update(key), status=status),), 0.0)
+            membership.on_updates(key, (replace(member_update(key), status=status),), now=0.0)
 
-    report_accuracy(1, 0.8)
+    report_accuracy(sequence=1, accuracy=0.8)
     joiner = Joiner(FRAGMENTS, membership, random.Random(2))
     first, *others = fragment_requests(joiner.on_tick(0.0, [A, B]))
     others += deliver_one(joiner, *first, [A, B], 0.1)
-    report_accuracy(2, 0.97)
+    report_accuracy(sequence=2, accuracy=0.97)
     assert compared_donors(deliver_all(joiner, others, [A, B]))
     assert "state_received" in event_names(
-        joiner.on_compared(replace(good_comparison(A, B), accuracy=0.82), 0.2, [A, B, C])
+        joiner.on_compared(replace(good_comparison(A, B), accuracy=0.82), now=0.2, linked=[A, B, C])
     )
 
 
 def test_suspicious_donor_is_asked_again_if_others_are_lost() -> None:
     joiner = joiner_with_accurate_members(A, B, C)
     download_all(joiner, [A, B])
-    joiner.on_compared(bad_comparison(A, B), 0.2, [A, B])
+    joiner.on_compared(bad_comparison(A, B), now=0.2, linked=[A, B])
     joiner.on_link_down(B, 0.3, [A])
     assert not fragment_requests(joiner.on_tick(SUSPECT_BACKOFF_S, [A]))
     assert fragment_requests(joiner.on_tick(SUSPECT_BACKOFF_S + 1.0, [A]))
@@ -418,8 +418,8 @@ def test_sole_donor_is_checked_without_waiting() -> None:
     """No second donor exists, so the joiner does not wait for second copies."""
     joiner = make_joiner(member_update(A))
     download_all(joiner, [A])
-    comparison = ev.DonorsCompared((ev.DonorLoss(A, 40.0, 2.3),), 2.3)
-    assert "donor_distrusted" in event_names(joiner.on_compared(comparison, 0.2, [A]))
+    comparison = ev.DonorsCompared((ev.DonorLoss(A, loss=40.0, loss_without=2.3),), untrained=2.3)
+    assert "donor_distrusted" in event_names(joiner.on_compared(comparison, now=0.2, linked=[A]))
     assert fragment_requests(joiner.on_tick(1.0, [A])) == []
 
 
@@ -441,7 +441,7 @@ def run_until_give_up(joiner: Joiner, until_s: float) -> tuple[float, str, list[
 
 def test_joiner_without_donors_gives_up_after_timeout() -> None:
     """While it waits, the joiner periodically logs that it has no donor."""
-    at, why, report_times = run_until_give_up(make_joiner(member_update(C, Phase.JOINING)), 200)
+    at, why, report_times = run_until_give_up(make_joiner(member_update(C, Phase.JOINING)), until_s=200)
     assert at == ALONE_MAX_S and "no live member" in why
     assert report_times == [REPORT_FIRST_S, REPORT_FIRST_S + REPORT_EVERY_S, REPORT_FIRST_S + 2 * REPORT_EVERY_S]
 
@@ -449,11 +449,11 @@ def test_joiner_without_donors_gives_up_after_timeout() -> None:
 def test_joiner_with_partial_download_waits_longer(joiner: Joiner) -> None:
     """A one-minute partition must not waste hours of downloading."""
     peer, index = fragment_requests(joiner.on_tick(0.0, [A]))[0]
-    joiner.on_fragment(peer, fragment(index), b"x", 0.1)
-    joiner.on_loaded(peer, index, 0.1, [])
+    joiner.on_fragment(peer, fragment(index), b"x", now=0.1)
+    joiner.on_loaded(peer, index, now=0.1, linked=[])
     for key in (A, B):
-        joiner._membership.on_updates(key, (member_update(key, state=State.LEFT, sequence=9),), 0.0)
-    assert run_until_give_up(joiner, 1_000)[0] == ALONE_WITH_PART_MAX_S
+        joiner._membership.on_updates(key, (member_update(key, state=State.LEFT, sequence=9),), now=0.0)
+    assert run_until_give_up(joiner, until_s=1_000)[0] == ALONE_WITH_PART_MAX_S
 
 
 def test_download_starts_when_a_member_regains_its_model() -> None:
@@ -470,7 +470,7 @@ def test_joiner_gives_up_if_all_donors_are_distrusted() -> None:
     """A newcomer never trains from a model that is worse than an untrained model."""
     joiner = make_joiner(member_update(A), member_update(B))
     download_all(joiner, [A, B])
-    comparison = ev.DonorsCompared((ev.DonorLoss(A, 90.0, 80.0), ev.DonorLoss(B, 80.0, 90.0)), 2.3)
-    assert event_names(joiner.on_compared(comparison, 0.2, [A, B])).count("donor_distrusted") == 2
-    _, why, _ = run_until_give_up(joiner, 100)
+    comparison = ev.DonorsCompared((ev.DonorLoss(A, 90.0, 80.0), ev.DonorLoss(B, 80.0, 90.0)), untrained=2.3)
+    assert event_names(joiner.on_compared(comparison, now=0.2, linked=[A, B])).count("donor_distrusted") == 2
+    _, why, _ = run_until_give_up(joiner, until_s=100)
     assert why.startswith("no member gave a state better than an untrained one (2 tried")

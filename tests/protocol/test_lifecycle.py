@@ -76,7 +76,7 @@ class LifecycleHarness:
         self.commands = Commands(self.membership)
         self.checkpoint_timing = CheckpointTiming(60.0)
         checkpoint = self.resumed or Resumed()
-        done = ev.StepsDone(checkpoint.steps, checkpoint.samples, 0.0, 0.0, 0.0)
+        done = ev.StepsDone(checkpoint.steps, checkpoint.samples, loss=0.0, step_s=0.0, longest_gap_s=0.0)
         self.lifecycle = Lifecycle(
             settings, done, self.membership, self.links, self.progress, self.commands, self.checkpoint_timing, rng
         )
@@ -113,7 +113,7 @@ class LifecycleHarness:
     def step(self, samples: int) -> list[ev.Effect]:
         done = self.lifecycle.last_report
         self.now += 0.1
-        report = ev.StepsDone(done.steps + 8, done.samples + samples, 0.5, 0.01, 0.02)
+        report = ev.StepsDone(done.steps + 8, done.samples + samples, loss=0.5, step_s=0.01, longest_gap_s=0.02)
         return self.record(self.lifecycle.on_steps_done(report, self.now))
 
     def serve_download(self, loss: float = 0.4, asked_from: int = 0) -> None:
@@ -128,8 +128,8 @@ class LifecycleHarness:
                 case ev.LoadFragment(peer, header):
                     pending += joiner.on_loaded(peer, header.number, now, self.links.up)
                 case ev.CompareDonors(donors):
-                    losses = tuple(ev.DonorLoss(peer, loss, 2.3) for peer in donors)
-                    self.record(self.lifecycle.on_donors_compared(ev.DonorsCompared(losses, 2.3), now))
+                    losses = tuple(ev.DonorLoss(peer, loss, loss_without=2.3) for peer in donors)
+                    self.record(self.lifecycle.on_donors_compared(ev.DonorsCompared(losses, untrained=2.3), now))
 
     def event_names(self) -> list[str]:
         return [effect.name for effect in self.effects if isinstance(effect, ev.Emit)]
@@ -247,8 +247,8 @@ def test_newcomer_trains_once_false_end_of_run_is_corrected() -> None:
     harness.receive_status(A, Phase.TRAINING, samples=TOTAL)
     harness.serve_download()
     assert harness.lifecycle.phase == Phase.PAUSED
-    early = Status(1, Phase.TRAINING, swarm_samples=9)
-    others = tuple(Update(key * 32, "x:1", 0, State.ALIVE, early) for key in (b"c", b"d"))
+    early = Status(sequence=1, phase=Phase.TRAINING, swarm_samples=9)
+    others = tuple(Update(key * 32, "x:1", incarnation=0, state=State.ALIVE, status=early) for key in (b"c", b"d"))
     harness.receive_status(B, Phase.TRAINING, samples=9, others=others)
     harness.wait(0.5)
     assert harness.lifecycle.phase == Phase.TRAINING and ev.StartTraining(ramp_steps=16) in harness.effects
@@ -359,7 +359,7 @@ def test_member_with_own_data_never_trains_alone() -> None:
     harness.receive_status(A, Phase.JOINING)
     harness.record(harness.lifecycle.on_tick(harness.now))
     assert harness.lifecycle.phase == Phase.TRAINING
-    departure = Update(A, "a:1", 0, State.LEFT, Status(sequence=99, phase=Phase.DONE))
+    departure = Update(A, "a:1", incarnation=0, state=State.LEFT, status=Status(sequence=99, phase=Phase.DONE))
     harness.membership.on_updates(A, (departure,), harness.now)
     harness.record(harness.lifecycle.on_tick(harness.now))
     assert harness.lifecycle.phase == Phase.PAUSED

@@ -36,7 +36,7 @@ def add_members(
     links: Links, *keys: bytes, state: State = State.ALIVE, address: str = "x:1", link_count: int = 8
 ) -> None:
     status = Status(links=link_count)
-    links._membership.on_updates(b"?" * 32, [Update(k, address, 0, state, status) for k in keys], 0.0)
+    links._membership.on_updates(b"?" * 32, [Update(k, address, 0, state, status) for k in keys], now=0.0)
 
 
 def mark_dead(links: Links, *keys: bytes, now: float, address: str = "x:1") -> None:
@@ -78,7 +78,7 @@ def test_lower_key_dials_first(links: Links) -> None:
     The node with the higher key dials only after a grace period, or immediately if it has too few links.
     """
     for number in (1, 2):
-        links.on_link_up(LinkUp(key(number), True, ""), 0.0)
+        links.on_link_up(LinkUp(key(number), dialed=True, address=""), 0.0)
     lower = b"a" * 32
     add_members(links, lower)
     assert dialed_peers(links.on_tick(0.0)) == []
@@ -91,14 +91,14 @@ def test_lower_key_dials_first(links: Links) -> None:
 def test_node_dials_neither_itself_nor_members_without_address(links: Links) -> None:
     """A node that only dials out has no address."""
     add_members(links, key(1), address="")
-    assert refuse_all_dials(links, 10) == [] and links.dial_seed(ME, "m:1") == []
+    assert refuse_all_dials(links, seconds=10) == [] and links.dial_seed(ME, "m:1") == []
 
 
 def test_a_seed_that_refused_is_dialed_again(links: Links) -> None:
     """The seed is not in the member table yet, so its address must be remembered separately."""
     assert dialed_peers(links.dial_seed(key(1), "x:1")) == [key(1)]
-    links.on_link_refused(key(1), "x:1", "UNREACHABLE", "not up yet", 0.0)
-    dials = [now for now, _ in refuse_all_dials(links, 300)]
+    links.on_link_refused(key(1), "x:1", "UNREACHABLE", "not up yet", now=0.0)
+    dials = [now for now, _ in refuse_all_dials(links, seconds=300)]
     assert 10 < len(dials) < 30
     assert dials[0] < 2 and max(b - a for a, b in itertools.pairwise(dials)) < 2 * RETRY_MAX_S
 
@@ -107,7 +107,7 @@ def test_dead_members_are_redialed_and_departed_ones_are_not(links: Links) -> No
     """After a partition each side considers the other dead. Without a dial they would stay two swarms."""
     add_members(links, key(1), state=State.DEAD)
     add_members(links, key(2), state=State.LEFT)
-    assert {peer for _, peer in refuse_all_dials(links, 60)} == {key(1)}
+    assert {peer for _, peer in refuse_all_dials(links, seconds=60)} == {key(1)}
 
 
 def test_dials_to_dead_members_are_rate_limited(links: Links) -> None:
@@ -115,15 +115,15 @@ def test_dials_to_dead_members_are_rate_limited(links: Links) -> None:
     for number in range(100):
         mark_dead(links, key(number), now=20.0 * number)
     assert not links._membership.alive()
-    assert len(refuse_all_dials(links, 60, start=3_000.0)) <= 31
+    assert len(refuse_all_dials(links, seconds=60, start=3_000.0)) <= 31
 
 
 def test_closing_a_link_is_announced(links: Links) -> None:
     """Without the announcement, the peer would suspect that we have crashed."""
     add_members(links, *map(key, range(100)))
     for number in range(LINKS_MAX):
-        links.on_link_up(LinkUp(key(number), False, ""), float(number))
-    effects = links.on_link_up(LinkUp(key(99), False, ""), 50.0)
+        links.on_link_up(LinkUp(key(number), dialed=False, address=""), float(number))
+    effects = links.on_link_up(LinkUp(key(99), dialed=False, address=""), 50.0)
     assert effects[-2:] == [ev.Send(key(0), Parting()), ev.HangUp(key(0))], "the oldest link is closed"
     assert len(links.up) == LINKS_MAX
     assert not links.is_disconnect_unexpected(key(0)) and links.on_link_down(key(0), 50.1, "hung up") == []
@@ -131,12 +131,12 @@ def test_closing_a_link_is_announced(links: Links) -> None:
 
 def test_announced_disconnect_is_not_unexpected(links: Links) -> None:
     """The announcement applies only to the current link, not to a later one."""
-    links.on_link_up(LinkUp(key(1), True, ""), 0.0)
+    links.on_link_up(LinkUp(key(1), dialed=True, address=""), 0.0)
     assert links.is_disconnect_unexpected(key(1))
     links.on_parting(key(1))
     assert not links.is_disconnect_unexpected(key(1))
     assert links.on_link_down(key(1), 1.0, "lost")
-    links.on_link_up(LinkUp(key(1), True, ""), 2.0)
+    links.on_link_up(LinkUp(key(1), dialed=True, address=""), 2.0)
     assert links.is_disconnect_unexpected(key(1))
 
 
@@ -149,7 +149,7 @@ def test_links_are_rotated_in_large_swarm(links: Links) -> None:
         effects = links.on_tick(now)
         assert not disconnected_peers(effects), "no link is closed before its replacement is open"
         for peer in dialed_peers(effects):
-            for old in disconnected_peers(links.on_link_up(LinkUp(peer, True, ""), now)):
+            for old in disconnected_peers(links.on_link_up(LinkUp(peer, dialed=True, address=""), now)):
                 rotations += 1
                 links.on_link_down(old, now, "hung up")
         assert len(links.up) == LINKS_WANTED
@@ -163,32 +163,32 @@ def test_a_small_swarm_rotates_nothing(links: Links) -> None:
         effects = links.on_tick(check * CHECK_EVERY_S)
         assert not any(isinstance(effect, ev.HangUp) for effect in effects)
         for peer in dialed_peers(effects):
-            links.on_link_up(LinkUp(peer, True, ""), check * CHECK_EVERY_S)
+            links.on_link_up(LinkUp(peer, dialed=True, address=""), check * CHECK_EVERY_S)
 
 
 def test_burst_of_newcomers_does_not_evict_links_in_use(links: Links) -> None:
     """Links to trained members and to downloading nodes are kept. Other joining nodes are disconnected."""
     trained = key(0)
     served = key(1)
-    status = Status(1, Phase.TRAINING, links=8)
-    links._membership.on_updates(trained, [Update(trained, "x:1", 0, State.ALIVE, status)], 0.0)
+    status = Status(sequence=1, phase=Phase.TRAINING, links=8)
+    links._membership.on_updates(trained, [Update(trained, "x:1", 0, State.ALIVE, status)], now=0.0)
     add_members(links, *map(key, range(1, 60)))
     links.protected_peers = lambda: [served]
     for number in range(60):
-        links.on_link_up(LinkUp(key(number), False, ""), float(number))
+        links.on_link_up(LinkUp(key(number), dialed=False, address=""), float(number))
     assert len(links.up) == LINKS_MAX and trained in links.up and served in links.up
 
 
 def test_seek_dials_beyond_wanted_number_of_links(links: Links) -> None:
     """`seek` dials a needed member immediately, without waiting for a rotation. After a failure it backs off."""
     for number in range(LINKS_WANTED):
-        links.on_link_up(LinkUp(key(number), True, ""), 0.0)
+        links.on_link_up(LinkUp(key(number), dialed=True, address=""), 0.0)
     needed = b"a" * 32
     add_members(links, needed)
     assert dialed_peers(links.on_tick(0.0)) == []
-    assert dialed_peers(links.seek([needed], 0.0)) == [needed] and links.seek([needed], 0.0) == []
-    links.on_link_refused(needed, "x:1", "UNREACHABLE", "", 1.0)
-    assert links.seek([needed], 1.1) == [] and dialed_peers(links.seek([needed], 60.0)) == [needed]
+    assert dialed_peers(links.seek([needed], now=0.0)) == [needed] and links.seek([needed], now=0.0) == []
+    links.on_link_refused(needed, "x:1", "UNREACHABLE", "", now=1.0)
+    assert links.seek([needed], now=1.1) == [] and dialed_peers(links.seek([needed], now=60.0)) == [needed]
 
 
 def test_a_peers_addresses_are_dialed_in_turn(links: Links) -> None:
@@ -213,25 +213,25 @@ def test_repeated_refusal_is_logged_once(links: Links) -> None:
     def refuse(now: float, code: str) -> list[ev.Effect]:
         return links.on_link_refused(key(1), "x:1", code, "why", now)
 
-    assert len(refuse(0.0, "UNREACHABLE")) == 1
+    assert len(refuse(now=0.0, code="UNREACHABLE")) == 1
     assert not any(refuse(float(now), "UNREACHABLE") for now in range(1, 500))
-    (new_refusal,) = refuse(500.0, "BAD_TICKET")
+    (new_refusal,) = refuse(now=500.0, code="BAD_TICKET")
     # "untold" counts the refusals that were not logged, and "is_known" marks a repeat of the last logged reason.
     assert new_refusal.fields["untold"] == 499 and not new_refusal.fields["is_known"]  # type: ignore[union-attr]
-    (repeated_refusal,) = refuse(1_200.0, "BAD_TICKET")
+    (repeated_refusal,) = refuse(now=1_200.0, code="BAD_TICKET")
     assert repeated_refusal.fields["is_known"]  # type: ignore[union-attr]
     for number in range(5_000):
-        links.on_link_refused(number.to_bytes(32, "big"), "", "BAD_TICKET", "a stranger", 1.0)
+        links.on_link_refused(number.to_bytes(32, "big"), "", "BAD_TICKET", "a stranger", now=1.0)
     assert len(links._logged_refusals) <= 1_024
 
 
 def test_departed_seed_is_redialed_every_few_minutes(links: Links) -> None:
     """The seed may be restarted, and we may be the only member that knows its address."""
     links.dial_seed(key(1), "x:1")
-    links.on_link_up(LinkUp(key(1), True, ""), 0.0)
+    links.on_link_up(LinkUp(key(1), dialed=True, address=""), 0.0)
     add_members(links, key(1), state=State.LEFT)
     links.on_link_down(key(1), 1.0, "it left")
-    times = [now for now, _ in refuse_all_dials(links, 1_200, start=1.0)]
+    times = [now for now, _ in refuse_all_dials(links, seconds=1_200, start=1.0)]
     assert 3 <= len(times) <= 14
 
 
@@ -239,7 +239,7 @@ def test_a_peers_only_link_is_not_closed_to_make_room(links: Links) -> None:
     """Without its only link, a peer could be declared dead. The link may close once the peer has more links."""
     add_members(links, *map(key, range(40)), address="", link_count=1)
     for number in range(40):
-        assert not disconnected_peers(links.on_link_up(LinkUp(key(number), False, ""), float(number)))
+        assert not disconnected_peers(links.on_link_up(LinkUp(key(number), dialed=False, address=""), float(number)))
     assert not disconnected_peers(links.on_tick(100.0))
     for number in range(10, 40):
         links._membership.members[key(number)].status = Status(links=8)
@@ -252,16 +252,16 @@ def test_links_have_a_hard_limit(links: Links) -> None:
     add_members(links, *well_linked)
     add_members(links, *map(key, range(LINKS_WANTED, 200)), address="", link_count=1)
     for number in range(200):
-        links.on_link_up(LinkUp(key(number), False, ""), float(number))
+        links.on_link_up(LinkUp(key(number), dialed=False, address=""), float(number))
     assert len(links.up) == LINKS_HARD_MAX and {*well_linked, key(199)} <= links.up.keys()
 
 
 def test_meeting_point_is_dialed_with_full_timeout(links: Links) -> None:
     """Rendezvous, hole punching and relaying take longer than a direct connection."""
     add_members(links, key(1), address=f"a:1,{meeting_point_address('point:7701')}")
-    assert links.seek([key(1)], 0.0) == [ev.Dial(key(1), "a:1", 1.0)]
-    links.on_link_refused(key(1), "a:1", "UNREACHABLE", "", 1.0)
-    assert links.seek([key(1)], 1.0) == [ev.Dial(key(1), meeting_point_address("point:7701"), DIAL_TIMEOUT_S)]
+    assert links.seek([key(1)], now=0.0) == [ev.Dial(key(1), "a:1", connect_s=1.0)]
+    links.on_link_refused(key(1), "a:1", "UNREACHABLE", "", now=1.0)
+    assert links.seek([key(1)], now=1.0) == [ev.Dial(key(1), meeting_point_address("point:7701"), DIAL_TIMEOUT_S)]
 
 
 @pytest.mark.parametrize(
@@ -277,5 +277,5 @@ def test_failed_dial_to_private_address_is_expected_if_peer_has_other_addresses(
     links: Links, addresses: str, code: str, is_expected: bool
 ) -> None:
     add_members(links, key(1), address=addresses)
-    (event,) = links.on_link_refused(key(1), "192.168.1.10:7700", code, "why", 0.0)
+    (event,) = links.on_link_refused(key(1), "192.168.1.10:7700", code, "why", now=0.0)
     assert event.fields.get("is_expected", False) == is_expected

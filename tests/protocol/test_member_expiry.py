@@ -36,7 +36,7 @@ def test_full_member_table_evicts_departed_members() -> None:
     progress.begin(0, 0.0)
     for number in range(MEMBERS_KNOWN_MAX + 500):
         peer = number.to_bytes(32, "big")
-        update = Update(peer, "x:1", 0, State.ALIVE, Status(sequence=1, samples=10))
+        update = Update(peer, "x:1", incarnation=0, state=State.ALIVE, status=Status(sequence=1, samples=10))
         effects = membership.on_updates(peer, [update], float(number))
         assert [effect.name for effect in effects] == ["member_alive"]  # type: ignore[union-attr]
         progress.on_steps(10 * number, float(number))
@@ -59,7 +59,7 @@ def test_reports_do_not_restore_expired_members() -> None:
         member = make_member(number)
         membership.members[member.key] = member
     updates = [Update(b"l" * 32, "", 0, State.DEAD, Status()), Update(b"n" * 32, "", 0, State.ALIVE, Status())]
-    membership.on_updates(b"?" * 32, updates, 1.0)
+    membership.on_updates(b"?" * 32, updates, now=1.0)
     assert b"l" * 32 not in membership.members and b"n" * 32 in membership.members
 
 

@@ -49,7 +49,7 @@ def membership() -> Membership:
     """A member table with first-hand records of A, B and C."""
     table = Membership(ME, "m:1", random.Random(1))
     for key in (A, B, C):
-        table.on_updates(key, (make_update(key),), 0.0)
+        table.on_updates(key, (make_update(key),), now=0.0)
     return table
 
 
@@ -82,16 +82,16 @@ def wait_for_probe(membership: Membership, target: bytes, now: float) -> int:
 
 def test_reported_death_only_causes_suspicion(membership: Membership) -> None:
     """Reports may be false, so a member is declared dead only after our own suspicion times out."""
-    assert event_names(membership.on_updates(A, (make_update(B, State.DEAD),), 1.0)) == ["member_suspect"]
+    assert event_names(membership.on_updates(A, (make_update(B, State.DEAD),), now=1.0)) == ["member_suspect"]
     assert membership.is_alive(B)
-    wait(membership, 1.0, SUSPICION_S)
+    wait(membership, since=1.0, seconds=SUSPICION_S)
     assert state_of(membership, B) == State.DEAD
 
 
 def test_direct_contact_clears_suspicion_and_notifies_suspect(membership: Membership) -> None:
     """The suspect must learn of the suspicion, because other members accept only the suspect's own refutation."""
-    membership.on_updates(A, (make_update(B, State.SUSPECT),), 1.0)
-    effects = membership.on_ping(B, msg.Ping(1, (make_update(B),)), 2.0)
+    membership.on_updates(A, (make_update(B, State.SUSPECT),), now=1.0)
+    effects = membership.on_ping(B, msg.Ping(number=1, updates=(make_update(B),)), now=2.0)
     assert state_of(membership, B) == State.ALIVE
     ((peer, news),) = sent_messages(effects, msg.News)
     assert peer == B and news.updates[0].state == State.SUSPECT  # type: ignore[union-attr]
@@ -99,36 +99,36 @@ def test_direct_contact_clears_suspicion_and_notifies_suspect(membership: Member
 
 def test_node_refutes_report_of_its_own_death(membership: Membership) -> None:
     """Only the node itself can correct the report, by raising its incarnation."""
-    assert event_names(membership.on_updates(A, (make_update(ME, State.DEAD),), 1.0)) == ["refuted"]
+    assert event_names(membership.on_updates(A, (make_update(ME, State.DEAD),), now=1.0)) == ["refuted"]
     assert (membership.own_update().incarnation, membership.own_update().state) == (1, State.ALIVE)
 
 
 def test_a_suspicion_of_us_is_refuted_by_a_higher_incarnation(membership: Membership) -> None:
     """The higher incarnation overrides the suspicion on every node."""
-    assert event_names(membership.on_updates(A, (make_update(ME, State.SUSPECT),), 1.0)) == ["refuted"]
+    assert event_names(membership.on_updates(A, (make_update(ME, State.SUSPECT),), now=1.0)) == ["refuted"]
     assert membership.incarnation == 1
     other = Membership(A, "a:1", random.Random(2))
-    other.on_updates(B, (make_update(ME), make_update(ME, State.SUSPECT)), 1.0)
-    other.on_updates(B, (membership.own_update(),), 1.1)
+    other.on_updates(B, (make_update(ME), make_update(ME, State.SUSPECT)), now=1.0)
+    other.on_updates(B, (membership.own_update(),), now=1.1)
     assert state_of(other, ME) == State.ALIVE
 
 
 def test_dead_member_is_revived_only_by_higher_incarnation(membership: Membership) -> None:
     """Otherwise stale reports could keep reviving a dead member forever."""
-    membership.on_updates(A, (make_update(B, State.DEAD),), 0.0)
-    wait(membership, 0.0, SUSPICION_S)
-    membership.on_updates(A, (make_update(B, sequence=9),), 4.0)
+    membership.on_updates(A, (make_update(B, State.DEAD),), now=0.0)
+    wait(membership, since=0.0, seconds=SUSPICION_S)
+    membership.on_updates(A, (make_update(B, sequence=9),), now=4.0)
     assert state_of(membership, B) == State.DEAD
-    assert sent_messages(membership.on_updates(B, (make_update(B, sequence=10),), 5.0), msg.News), (
+    assert sent_messages(membership.on_updates(B, (make_update(B, sequence=10),), now=5.0), msg.News), (
         "B is told that we consider it dead"
     )
-    membership.on_updates(A, (make_update(B, incarnation=1),), 6.0)
+    membership.on_updates(A, (make_update(B, incarnation=1),), now=6.0)
     assert state_of(membership, B) == State.ALIVE
 
 
 def test_departure_is_accepted_and_forwarded(membership: Membership) -> None:
     """A departed member is no longer probed."""
-    assert event_names(membership.on_updates(A, (make_update(A, State.LEFT),), 1.0)) == ["member_left"]
+    assert event_names(membership.on_updates(A, (make_update(A, State.LEFT),), now=1.0)) == ["member_left"]
     assert not membership.is_alive(A)
     (_, news), *_ = sent_messages(membership.broadcast_updates([B]), msg.News)
     assert (A, State.LEFT) in [(update.key, update.state) for update in news.updates]  # type: ignore[union-attr]
@@ -137,9 +137,9 @@ def test_departure_is_accepted_and_forwarded(membership: Membership) -> None:
 
 def test_false_report_of_departure_is_refuted(membership: Membership) -> None:
     """A false report that a member has left is refuted in the same way as a false report of its death."""
-    membership.on_updates(A, (make_update(B, State.LEFT),), 1.0)
-    assert sent_messages(membership.on_ping(B, msg.Ping(1, (make_update(B),)), 2.0), msg.News)
-    assert event_names(membership.on_updates(A, (make_update(ME, State.LEFT),), 1.0)) == ["refuted"]
+    membership.on_updates(A, (make_update(B, State.LEFT),), now=1.0)
+    assert sent_messages(membership.on_ping(B, msg.Ping(number=1, updates=(make_update(B),)), now=2.0), msg.News)
+    assert event_names(membership.on_updates(A, (make_update(ME, State.LEFT),), now=1.0)) == ["refuted"]
 
 
 def test_false_reports_cannot_raise_our_incarnation_quickly(membership: Membership) -> None:
@@ -148,7 +148,7 @@ def test_false_reports_cannot_raise_our_incarnation_quickly(membership: Membersh
     for start in range(0, 5_000, 250):
         membership.on_updates(A, lies[start : start + 250], 1.0 + start / 1e6)
     assert membership.incarnation == 1
-    effects = membership.on_updates(A, (make_update(ME, State.SUSPECT, incarnation=2**31),), 9.0)
+    effects = membership.on_updates(A, (make_update(ME, State.SUSPECT, incarnation=2**31),), now=9.0)
     assert event_names(effects) == ["incarnation_ignored"]
     membership.on_updates(A, (make_update(ME, State.SUSPECT, incarnation=1),), 9.0 + REFUTE_EVERY_S)
     assert membership.incarnation == 2
@@ -156,28 +156,28 @@ def test_false_reports_cannot_raise_our_incarnation_quickly(membership: Membersh
 
 def test_first_hand_record_overrides_higher_reported_incarnation(membership: Membership) -> None:
     """Otherwise a forged high incarnation could never be corrected, nor could B restart with a low one."""
-    membership.on_updates(A, (make_update(B, incarnation=900, sequence=msg.COUNT_MAX, samples=10**15),), 1.0)
-    membership.on_updates(B, (make_update(B, incarnation=0, sequence=3, samples=32),), 2.0)
+    membership.on_updates(A, (make_update(B, incarnation=900, sequence=msg.COUNT_MAX, samples=10**15),), now=1.0)
+    membership.on_updates(B, (make_update(B, incarnation=0, sequence=3, samples=32),), now=2.0)
     assert membership.members[B].incarnation == 0 and membership.members[B].status.samples == 32
     assert state_of(membership, B) == State.ALIVE
-    assert event_names(membership.on_updates(A, (make_update(B, incarnation=INCARNATION_JUMP_MAX + 1),), 3.0)) == [
+    assert event_names(membership.on_updates(A, (make_update(B, incarnation=INCARNATION_JUMP_MAX + 1),), now=3.0)) == [
         "incarnation_ignored"
     ]
-    membership.on_updates(b"n" * 32, (make_update(b"n" * 32, incarnation=5_000),), 3.0)
+    membership.on_updates(b"n" * 32, (make_update(b"n" * 32, incarnation=5_000),), now=3.0)
     assert membership.is_alive(b"n" * 32), "an unknown member may start with any incarnation"
 
 
 def test_the_later_status_wins(membership: Membership) -> None:
     """Statuses take different paths, so an older one may arrive later."""
-    membership.on_updates(A, (make_update(B, sequence=5, samples=500),), 1.0)
-    membership.on_updates(C, (make_update(B, sequence=4, samples=400),), 2.0)
+    membership.on_updates(A, (make_update(B, sequence=5, samples=500),), now=1.0)
+    membership.on_updates(C, (make_update(B, sequence=4, samples=400),), now=2.0)
     assert membership.members[B].status.samples == 500
 
 
 def test_message_carries_own_record_and_pending_changes(membership: Membership) -> None:
     """Each change is sent several times. Without pending changes a message stays small."""
     for number in range(20):
-        membership.on_updates(A, (make_update(bytes([number]) * 32),), 1.0)
+        membership.on_updates(A, (make_update(bytes([number]) * 32),), now=1.0)
     ((_, full),) = sent_messages(membership.broadcast_updates([A]), msg.News)
     assert full.updates[0].key == ME and len(full.updates) == msg.UPDATES_MAX  # type: ignore[union-attr]
     assert A not in [update.key for update in full.updates], "the recipient is omitted"  # type: ignore[union-attr]
@@ -197,16 +197,16 @@ def test_status_omits_other_members_in_fully_linked_swarm(membership: Membership
     assert record_counts(A, B) == {3}
     assert record_counts(A, B, b"stranger" * 4) == {3, 4}
     for key in (A, B):  # behind NAT, so that they have no link with each other
-        membership.on_updates(key, (Update(key, "", 1, State.ALIVE, Status(sequence=2)),), 1.0)
+        membership.on_updates(key, (Update(key, "", 1, State.ALIVE, Status(sequence=2)),), now=1.0)
     assert record_counts(A, B, C) == {3}
 
 
 def test_member_list_puts_living_members_first(membership: Membership) -> None:
     """A newcomer needs living members to connect to. In a large swarm it gets a random sample."""
-    membership.on_updates(A, (make_update(A, State.LEFT),), 1.0)
+    membership.on_updates(A, (make_update(A, State.LEFT),), now=1.0)
     assert [update.key for update in membership.sample(2).updates] == [ME, B, C]
     for number in range(50):
-        membership.on_updates(B, (make_update(bytes([number]) * 32),), 1.0)
+        membership.on_updates(B, (make_update(bytes([number]) * 32),), now=1.0)
     assert len(membership.sample(10).updates) == 11
 
 
@@ -214,7 +214,7 @@ def test_departed_node_does_not_refute(membership: Membership) -> None:
     """A refutation would make the other members consider the departed node alive again."""
     effects = membership.leave([A, B])
     assert [news.updates[0].state for _, news in sent_messages(effects, msg.News)] == [State.LEFT] * 2  # type: ignore[union-attr]
-    assert membership.on_updates(A, (make_update(ME, State.DEAD),), 1.0) == []
+    assert membership.on_updates(A, (make_update(ME, State.DEAD),), now=1.0) == []
 
 
 # -- Probes -----------------------------------------------------------------------------------------
@@ -222,7 +222,7 @@ def test_departed_node_does_not_refute(membership: Membership) -> None:
 
 def test_unanswered_probe_leads_to_suspicion_then_death(membership: Membership) -> None:
     """The stages are a direct probe, indirect probes, suspicion and death, each with its own timeout."""
-    number = wait_for_probe(membership, A, 0.0)
+    number = wait_for_probe(membership, A, now=0.0)
     assert membership.next_deadline() > 2.0
     requests = sent_messages(membership.on_tick(2.0 + PROBE_TIMEOUT_S, [A, B, C]), msg.PingRequest)
     assert sorted(peer for peer, _ in requests) == [B, C]
@@ -248,14 +248,14 @@ def test_probe_timeout_adapts_to_round_trip_time() -> None:
         probes.measure(peer, number, after_s)
 
     assert probes.timeout_s(A) == PROBE_TIMEOUT_S
-    answer(A, 1.5)
-    answer(A, 1.2)
+    answer(A, after_s=1.5)
+    answer(A, after_s=1.2)
     assert probes.timeout_s(A) == TIMEOUT_ROUND_TRIPS * 1.2
     assert probes.timeout_s(B) == TIMEOUT_ROUND_TRIPS * 1.2, "an unmeasured peer gets the fastest peer's timeout"
-    answer(A, 3600.0)
+    answer(A, after_s=3600.0)
     assert probes.timeout_s(A) == TIMEOUT_ROUND_TRIPS * 1.5, "the median ignores one outlier"
-    answer(B, 0.01)
-    answer(C, 4.8)
+    answer(B, after_s=0.01)
+    answer(C, after_s=4.8)
     assert probes.timeout_s(B) == probes.timeout_s(C) == PROBE_TIMEOUT_S
 
 
@@ -264,9 +264,9 @@ def test_slow_answers_during_startup_do_not_extend_timeout(membership: Membershi
     newcomer = b"d" * 32  # not in the member table yet
     for at in (0.0, 10.0, 20.0):
         membership.on_ack(newcomer, msg.Ack(wait_for_probe(membership, newcomer, at), ()), at + 6.0)
-    membership.on_updates(newcomer, (make_update(newcomer, State.ALIVE),), 30.0)
+    membership.on_updates(newcomer, (make_update(newcomer, State.ALIVE),), now=30.0)
     membership.on_tick(31.0, [])
-    membership.on_link_broken(newcomer, 31.0, "reset")
+    membership.on_link_broken(newcomer, now=31.0, reason="reset")
     for tenths in range(int(10 * SUSPICION_S) + 2):
         membership.on_tick(31.0 + tenths / 10, [])
     assert state_of(membership, newcomer) == State.DEAD
@@ -280,35 +280,35 @@ def test_departed_members_do_not_slow_failure_detection(membership: Membership) 
     before = membership.silence_s, membership._suspicion_s()
     for number in range(500):
         key = number.to_bytes(32, "big")
-        membership.on_updates(key, (make_update(key, State.LEFT),), 1.0)
+        membership.on_updates(key, (make_update(key, State.LEFT),), now=1.0)
     assert len(membership.members) > 400
     assert membership.silence_s <= 2 * before[0] and membership._suspicion_s() == before[1]
 
 
 def test_suspicion_is_ignored_right_after_direct_contact(membership: Membership) -> None:
     """Otherwise, with a one-second delay, nodes would keep passing a cleared suspicion back to each other."""
-    membership.on_updates(A, (make_update(B, State.SUSPECT),), 1.0)
-    membership.on_heard(B, 1.5)
-    assert event_names(membership.on_updates(C, (make_update(B, State.SUSPECT),), 2.0)) == []
+    membership.on_updates(A, (make_update(B, State.SUSPECT),), now=1.0)
+    membership.on_heard(B, now=1.5)
+    assert event_names(membership.on_updates(C, (make_update(B, State.SUSPECT),), now=2.0)) == []
     assert event_names(membership.on_updates(C, (make_update(B, State.SUSPECT),), 1.5 + SUSPICION_S)) == [
         "member_suspect"
     ]
-    membership.on_heard(B, 4.0)
+    membership.on_heard(B, now=4.0)
     membership.on_link_closed(B)
-    assert event_names(membership.on_updates(C, (make_update(B, State.SUSPECT),), 4.1)) == ["member_suspect"], (
+    assert event_names(membership.on_updates(C, (make_update(B, State.SUSPECT),), now=4.1)) == ["member_suspect"], (
         "without a link to B, the suspicion is accepted immediately"
     )
 
 
 def test_indirect_ack_counts_only_from_peer_that_was_asked(membership: Membership) -> None:
     """A peer that was not asked cannot keep a dead member alive."""
-    number = wait_for_probe(membership, A, 0.0)
-    membership.on_ack(B, msg.Ack(number), 2.1)
+    number = wait_for_probe(membership, A, now=0.0)
+    membership.on_ack(B, msg.Ack(number), now=2.1)
     assert membership.probes == 1
     membership.on_tick(2.0 + PROBE_TIMEOUT_S, [A, B])
-    membership.on_ack(C, msg.Ack(number), 2.7)
+    membership.on_ack(C, msg.Ack(number), now=2.7)
     assert membership.probes == 1
-    membership.on_ack(B, msg.Ack(number), 2.7)
+    membership.on_ack(B, msg.Ack(number), now=2.7)
     assert membership.probes == 0
 
 
@@ -316,22 +316,22 @@ def test_ping_request_is_served_only_for_linked_target(membership: Membership) -
     """The answer is forwarded with the requester's probe number."""
     ((target, ping),) = sent_messages(membership.on_ping_request(A, msg.PingRequest(77, B), 1.0, [A, B]), msg.Ping)
     assert target == B
-    acks = sent_messages(membership.on_ack(B, msg.Ack(ping.number), 1.1), msg.Ack)  # type: ignore[union-attr]
+    acks = sent_messages(membership.on_ack(B, msg.Ack(ping.number), now=1.1), msg.Ack)  # type: ignore[union-attr]
     assert [(peer, ack.number) for peer, ack in acks] == [(A, 77)]  # type: ignore[union-attr]
-    assert not sent_messages(membership.on_ping_request(A, msg.PingRequest(78, C), 1.0, [A, B]), msg.Ping)
+    assert not sent_messages(membership.on_ping_request(A, msg.PingRequest(78, C), now=1.0, linked=[A, B]), msg.Ping)
 
 
 def test_probes_for_others_are_bounded(membership: Membership) -> None:
     """Excess requests are logged and dropped, so that a flood cannot exhaust memory."""
     for number in range(200):
-        effects = membership.on_ping_request(A, msg.PingRequest(number, B), 1.0, [A, B])
+        effects = membership.on_ping_request(A, msg.PingRequest(number, B), now=1.0, linked=[A, B])
     assert membership.probes == PROBES_MAX and "probe_skipped" in event_names(effects)
 
 
 def test_broken_link_causes_suspicion_but_closed_link_does_not(membership: Membership) -> None:
     """A crash resets connections. A link that is closed on purpose, even during a probe, does not indicate a crash."""
-    assert event_names(membership.on_link_broken(A, 1.0, "reset")) == ["member_suspect"]
-    wait_for_probe(membership, B, 1.0)
+    assert event_names(membership.on_link_broken(A, now=1.0, reason="reset")) == ["member_suspect"]
+    wait_for_probe(membership, B, now=1.0)
     membership.on_link_closed(B)
     assert membership.probes == 0
     membership.on_tick(9.0, [])
@@ -340,10 +340,10 @@ def test_broken_link_causes_suspicion_but_closed_link_does_not(membership: Membe
 
 def test_dead_member_is_probed_if_linked(membership: Membership) -> None:
     """After a partition, two linked nodes may consider each other dead. Without a probe, neither would ever send."""
-    membership.on_updates(B, (make_update(A, State.DEAD),), 0.0)
-    wait(membership, 0.0, SUSPICION_S)
+    membership.on_updates(B, (make_update(A, State.DEAD),), now=0.0)
+    wait(membership, since=0.0, seconds=SUSPICION_S)
     assert state_of(membership, A) == State.DEAD
-    assert wait_for_probe(membership, A, 9.0)
+    assert wait_for_probe(membership, A, now=9.0)
 
 
 def test_member_without_new_status_is_suspected(membership: Membership) -> None:
@@ -359,9 +359,9 @@ def test_member_without_new_status_is_suspected(membership: Membership) -> None:
 def test_larger_swarms_leave_more_time_to_refute(membership: Membership) -> None:
     """A refutation needs more hops in a larger swarm. With a fixed 3 s, 64 nodes kept declaring live members dead."""
     for number in range(60):
-        membership.on_updates(A, (make_update(bytes([number]) * 32),), 0.0)
-    membership.on_updates(A, (make_update(B, State.SUSPECT),), 1.0)
-    wait(membership, 1.0, 1.5 * SUSPICION_S)
+        membership.on_updates(A, (make_update(bytes([number]) * 32),), now=0.0)
+    membership.on_updates(A, (make_update(B, State.SUSPECT),), now=1.0)
+    wait(membership, since=1.0, seconds=1.5 * SUSPICION_S)
     assert state_of(membership, B) == State.SUSPECT
     wait(membership, 1.0 + 1.5 * SUSPICION_S, 0.6 * SUSPICION_S)
     assert state_of(membership, B) == State.DEAD
@@ -369,14 +369,14 @@ def test_larger_swarms_leave_more_time_to_refute(membership: Membership) -> None
 
 def test_joining_member_does_not_count_as_trained(membership: Membership) -> None:
     """A joining member has no model to average yet."""
-    membership.on_updates(A, (make_update(A, sequence=2, phase=Phase.TRAINING),), 1.0)
+    membership.on_updates(A, (make_update(A, sequence=2, phase=Phase.TRAINING),), now=1.0)
     assert is_trained(membership.members[A]) and not is_trained(membership.members[B])
 
 
 def test_unknown_member_is_accepted_with_high_incarnation(membership: Membership) -> None:
     """Incarnations grow with restarts and refutations, so the first one that we see can have any value."""
     new_key = b"l" * 32
-    effects = membership.on_updates(A, (make_update(new_key, incarnation=INCARNATION_JUMP_MAX + 1),), 1.0)
+    effects = membership.on_updates(A, (make_update(new_key, incarnation=INCARNATION_JUMP_MAX + 1),), now=1.0)
     assert event_names(effects) == ["member_alive"] and membership.is_alive(new_key)
 
 
@@ -397,12 +397,12 @@ def test_neighbour_supplies_missed_refutation_in_large_swarm() -> None:
     membership = Membership(ME, "m:1", random.Random(1))
     neighbour = Membership(A, "a:1", random.Random(2))
     other_members = [make_update(bytes([number]) * 32) for number in range(msg.UPDATES_MAX)]
-    membership.on_updates(A, (make_update(A), *other_members, make_update(B, State.SUSPECT)), 0.0)
-    neighbour.on_updates(ME, (make_update(ME), *other_members, make_update(B, incarnation=1)), 0.0)
-    questions = [news for _, news in sent_messages(wait(membership, 0.0, 1.5, linked=(A,)), msg.News)]
+    membership.on_updates(A, (make_update(A), *other_members, make_update(B, State.SUSPECT)), now=0.0)
+    neighbour.on_updates(ME, (make_update(ME), *other_members, make_update(B, incarnation=1)), now=0.0)
+    questions = [news for _, news in sent_messages(wait(membership, since=0.0, seconds=1.5, linked=(A,)), msg.News)]
     assert questions and state_of(membership, B) == State.SUSPECT
     for _, answer in sent_messages(neighbour.on_updates(ME, questions[0].updates, 1.5), msg.News):  # type: ignore[union-attr]
-        membership.on_updates(A, answer.updates, 1.5)  # type: ignore[union-attr]
+        membership.on_updates(A, answer.updates, now=1.5)  # type: ignore[union-attr]
     assert state_of(membership, B) == State.ALIVE
 
 
@@ -417,10 +417,10 @@ def test_repeated_member_request_gets_only_donors_and_changes(membership: Member
         return {update.key for update in reply.updates}
 
     new_key = b"d" * 32
-    membership.on_updates(B, (make_update(B, sequence=2, phase=Phase.TRAINING),), 0.5)
-    assert listed_keys(A, 1.0) == listed_keys(B, 1.0) == {ME, A, B, C}
-    membership.on_updates(new_key, (make_update(new_key),), 1.5)
-    assert listed_keys(A, 2.0) == {ME, B, new_key}
-    assert listed_keys(B, 2.0) == {ME, A, B, C, new_key}, "a member that has a model always gets the full list"
+    membership.on_updates(B, (make_update(B, sequence=2, phase=Phase.TRAINING),), now=0.5)
+    assert listed_keys(A, now=1.0) == listed_keys(B, now=1.0) == {ME, A, B, C}
+    membership.on_updates(new_key, (make_update(new_key),), now=1.5)
+    assert listed_keys(A, now=2.0) == {ME, B, new_key}
+    assert listed_keys(B, now=2.0) == {ME, A, B, C, new_key}, "a member that has a model always gets the full list"
     membership.on_link_closed(A)
     assert listed_keys(A, 3.0) == {ME, A, B, C, new_key}, "after a disconnect, A may have restarted and lost its list"

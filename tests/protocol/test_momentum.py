@@ -36,12 +36,12 @@ def test_momentum_averaging_depends_on_setting_and_interval(
 
 
 def test_auto_averages_no_momentum_without_scaled_rate() -> None:
-    assert momentum_steps_max("auto", 0.9) == 0 < momentum_steps_max("on", 0.9)
+    assert momentum_steps_max("auto", momentum=0.9) == 0 < momentum_steps_max("on", momentum=0.9)
 
 
 def test_setting_on_is_refused_for_optimizer_without_momentum() -> None:
-    assert "train.momentum = 0" in momentum_refusal("on", 0.0)
-    assert "adamw keeps moments" in momentum_refusal("on", 0.0, "adamw")
+    assert "train.momentum = 0" in momentum_refusal("on", momentum=0.0)
+    assert "adamw keeps moments" in momentum_refusal("on", momentum=0.0, optimizer="adamw")
     assert not any(momentum_refusal(*args) for args in (("auto", 0.0), ("off", 0.0), ("on", 0.9)))
 
 
@@ -63,10 +63,13 @@ def test_momentum_is_not_sent_in_final_averaging(every_steps: int, expected: boo
     node = Node(settings, random.Random(1))
     node.start(0.0)
     connect_peer(node, A)
-    (pick,) = effects_of_type(node.handle(ev.StepsDone(every_steps, 256, 0.5, 0.01, 0.02), 1.0), ev.PickBlocks)
+    (pick,) = effects_of_type(
+        node.handle(ev.StepsDone(every_steps, samples=256, loss=0.5, step_s=0.01, longest_gap_s=0.02), 1.0),
+        ev.PickBlocks,
+    )
     assert pick.with_momentum is expected
-    node.handle(ev.OfferReady(pick.exchange_id, None), 1.0)
-    node.handle(ev.StepsDone(2 * every_steps, 1_000, 0.5, 0.01, 0.02), 2.0)
+    node.handle(ev.OfferReady(pick.exchange_id, None), now=1.0)
+    node.handle(ev.StepsDone(2 * every_steps, samples=1_000, loss=0.5, step_s=0.01, longest_gap_s=0.02), now=2.0)
     assert node.phase == Phase.SETTLING
     picks: list[ev.PickBlocks] = []
     while not picks:
@@ -99,18 +102,21 @@ def test_optimizer_state_is_averaged_only_between_matching_optimizers(
     connect_peer(node, A, has_second_moments=peer_has_second_moments)
     assert node.membership.status.has_second_moments is has_second_moments, "published in its status"
     (pick,) = effects_of_type(
-        node.handle(ev.StepsDone(4, 256, 0.5, 0.01, 0.02, second_moments=1.0), 1.0), ev.PickBlocks
+        node.handle(
+            ev.StepsDone(steps=4, samples=256, loss=0.5, step_s=0.01, longest_gap_s=0.02, second_moments=1.0), 1.0
+        ),
+        ev.PickBlocks,
     )
-    offer = ev.PayloadReceived(A, Header(PayloadKind.OFFER, 0, 7, 4), b"blocks")
-    (respond,) = effects_of_type(node.handle(offer, 1.0), ev.Respond)
+    offer = ev.PayloadReceived(A, Header(PayloadKind.OFFER, incarnation=0, number=7, step=4), b"blocks")
+    (respond,) = effects_of_type(node.handle(offer, now=1.0), ev.Respond)
     assert pick.with_momentum is respond.with_momentum is (has_second_moments == peer_has_second_moments)
 
 
 def test_exchange_event_counts_blocks_with_averaged_momentum() -> None:
     exchanges = Exchanges()
     (pick,) = exchanges.begin(A, 0.5, 1.0, 0.0, with_momentum=True)
-    assert pick == ev.PickBlocks(pick.exchange_id, 0.5, False, with_momentum=True, peer=A)
-    exchanges.on_offer_ready(pick.exchange_id, b"body", 4, 0.0)
+    assert pick == ev.PickBlocks(pick.exchange_id, fraction=0.5, skip_in_flight=False, with_momentum=True, peer=A)
+    exchanges.on_offer_ready(pick.exchange_id, b"body", step=4, now=0.0)
     (mixed,) = exchanges.on_mixed(ev.Mixed(pick.exchange_id, blocks=9, failed=2, momentum_mixed=6), now=1.0)
     assert (mixed.name, mixed.fields["momentum_mixed"]) == ("exchange_mixed", 6)
 
@@ -124,7 +130,9 @@ def test_nodes_of_version_0_4_get_no_projections(peer_has_feature: bool) -> None
     connect_peer(node, A)
     features_without_projections = FEATURES ^ (1 << Feature.PROJECTIONS)
     node.greetings.on_link_up(A, Greeting(features=FEATURES if peer_has_feature else features_without_projections))
-    (pick,) = effects_of_type(node.handle(ev.StepsDone(4, 256, 0.5, 0.01, 0.02), 1.0), ev.PickBlocks)
+    (pick,) = effects_of_type(
+        node.handle(ev.StepsDone(steps=4, samples=256, loss=0.5, step_s=0.01, longest_gap_s=0.02), 1.0), ev.PickBlocks
+    )
     assert pick.with_projections is peer_has_feature
 
 
@@ -137,5 +145,7 @@ def test_compact_offers_and_second_moment_means_require_peer_support(peer_has_fe
     connect_peer(node, A, has_second_moments=True)
     old_features = (1 << Feature.ENDS_IN_PIECES) - 1  # only the features that predate ENDS_IN_PIECES
     node.greetings.on_link_up(A, Greeting(FEATURES if peer_has_feature else old_features))
-    (pick,) = effects_of_type(node.handle(ev.StepsDone(4, 256, 0.5, 0.01, 0.02), 1.0), ev.PickBlocks)
+    (pick,) = effects_of_type(
+        node.handle(ev.StepsDone(steps=4, samples=256, loss=0.5, step_s=0.01, longest_gap_s=0.02), 1.0), ev.PickBlocks
+    )
     assert pick.is_compact is pick.with_square_means is peer_has_feature

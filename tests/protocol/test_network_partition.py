@@ -83,7 +83,7 @@ def test_reconnected_member_is_no_longer_dialed(links: Links) -> None:
     add_members(links, key(4), address="")
     mark_dead(links, key(1), key(2), now=1.0)
     refuse_all_dials(links, 5, start=1.0)
-    effects = links.on_link_up(LinkUp(key(1), True, ""), 6.0)
+    effects = links.on_link_up(LinkUp(key(1), dialed=True, address=""), 6.0)
     assert any(isinstance(effect, ev.Send) for effect in effects)
     links._membership.members[key(1)].state = State.ALIVE
     assert {peer for _, peer in refuse_all_dials(links, 5, start=6.0)} == {key(2)}

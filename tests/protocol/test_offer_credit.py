@@ -77,7 +77,7 @@ def test_large_offers_are_limited_before_anybody_has_made_many_steps() -> None:
     membership = Membership(ME, "m:1", random.Random(1))
     credit = OfferCredit(membership)
     for peer in PEERS:
-        membership.on_updates(peer, (Update(peer, "", 0, State.ALIVE, Status(1, phase=Phase.TRAINING)),), 1.0)
+        membership.on_updates(peer, (Update(peer, "", 0, State.ALIVE, Status(1, phase=Phase.TRAINING)),), now=1.0)
     counts = Counter[bytes]()
     for peer in PEERS[::-1] * 30:
         if credit.admit_offer(peer):

@@ -145,7 +145,12 @@ def report_steps(
     while now < begin_s + seconds:
         steps = steps + 10
         now = now + 10 * step_s
-        effects = pacing.on_steps(StepsDone(steps, 32 * steps, 1.0, step_s, step_s, step_s, **report_fields), now)
+        effects = pacing.on_steps(
+            StepsDone(
+                steps, 32 * steps, loss=1.0, step_s=step_s, longest_gap_s=step_s, step_cpu_s=step_s, **report_fields
+            ),
+            now,
+        )
         events += [effect for effect in effects if isinstance(effect, Emit)]
     return events
 
@@ -153,16 +158,16 @@ def report_steps(
 def test_pace_change_is_logged_and_ignores_noise() -> None:
     """Measurements constantly vary by a fifth, which must not change the pace."""
     pacing = make_pacing(Exchanges())
-    (event,) = report_steps(pacing, 0.03, 20)
+    (event,) = report_steps(pacing, step_s=0.03, seconds=20)
     assert event.name == "pacing" and event.fields["every_steps"] == pacing.decision.every_steps == 2
     assert event.fields["step_s"] == 0.03 and "step" in event.fields["why"]
-    assert report_steps(pacing, 0.036, 20, 20) == []
+    assert report_steps(pacing, step_s=0.036, seconds=20, begin_s=20) == []
 
 
 def test_slow_steps_are_reported_between_exchanges() -> None:
     """Progress is computed from the trainer's reports, so it reports every second even if exchanges are 8 s apart."""
     pacing = make_pacing(Exchanges(), is_interval_auto=False, are_blocks_auto=False)
-    effects = pacing.on_steps(StepsDone(8, 256, 1.0, 1.0, 1.0), 8.0)
+    effects = pacing.on_steps(StepsDone(steps=8, samples=256, loss=1.0, step_s=1.0, longest_gap_s=1.0), 8.0)
     assert SetPeriod(1) in effects and pacing.decision.every_steps == 8
 
 
@@ -170,7 +175,9 @@ def test_trainer_reports_despite_very_long_exchange_interval() -> None:
     """Without reports the node would show 0 samples/s, and the run would never end."""
     settings = {"every_steps": 100_000, "is_interval_auto": False}
     assert first_period(100_000) * 0.5 < 10
-    assert SetPeriod(500) in make_pacing(Exchanges(), **settings).on_steps(StepsDone(16, 512, 1.0, 1e-3, 1e-3), 0.016)
+    assert SetPeriod(500) in make_pacing(Exchanges(), **settings).on_steps(
+        StepsDone(steps=16, samples=512, loss=1.0, step_s=1e-3, longest_gap_s=1e-3), 0.016
+    )
 
 
 def test_report_interval_divides_exchange_interval() -> None:
@@ -186,10 +193,10 @@ def test_pace_adapts_immediately_to_cpu_cost_of_first_exchanges() -> None:
     """The regular update comes after a second, by which time a fast model would have made 500 costly exchanges."""
     exchanges = Exchanges()
     pacing = make_pacing(exchanges)
-    report_steps(pacing, 0.001, 0.02)
+    report_steps(pacing, step_s=0.001, seconds=0.02)
     assert pacing.decision.every_steps == 2
     exchanges.answered = PACE.memory
-    report_steps(pacing, 0.001, 0.02, 0.03, exchange_cpu_s=0.002 * PACE.memory)
+    report_steps(pacing, step_s=0.001, seconds=0.02, begin_s=0.03, exchange_cpu_s=0.002 * PACE.memory)
     assert pacing.decision.every_steps == 80
 
 
@@ -205,7 +212,7 @@ def test_shrunk_exchanges_send_no_more_per_step_than_requested(limit: dict[str, 
 
 def test_long_steps_with_upload_cap_exchange_little_more_than_requested_share() -> None:
     pacing = make_pacing(Exchanges(), upload_bytes_per_s=12_500.0)
-    report_steps(pacing, 0.25, 10, share=0.002)
+    report_steps(pacing, step_s=0.25, seconds=10, share=0.002)
     pace = pacing.decision
     assert pace.is_bandwidth_limited
     assert max(1, pacing._max_exchanges_per_period()) * pace.blocks / pace.every_steps < 1 / 400
@@ -213,9 +220,9 @@ def test_long_steps_with_upload_cap_exchange_little_more_than_requested_share() 
 
 def test_pace_adapts_immediately_to_requested_share() -> None:
     pacing = make_pacing(Exchanges())
-    report_steps(pacing, 0.03, 5, distance=0.2)
+    report_steps(pacing, step_s=0.03, seconds=5, distance=0.2)
     initial_blocks = pacing.decision.blocks
-    report_steps(pacing, 0.03, 0.1, 4.8, share=0.15)
+    report_steps(pacing, step_s=0.03, seconds=0.1, begin_s=4.8, share=0.15)
     assert pacing.decision.blocks == pytest.approx(3 * initial_blocks)
 
 
@@ -225,7 +232,7 @@ def test_members_with_non_iid_data_spend_more_on_exchanges() -> None:
     for heterogeneity in (0.0, 1.0):
         pacing = make_pacing(Exchanges())
         pacing._cpu_per_exchange_s = 4e-3
-        report_steps(pacing, 0.005, 5, heterogeneity=heterogeneity)
+        report_steps(pacing, step_s=0.005, seconds=5, heterogeneity=heterogeneity)
         periods.append(pacing.decision.every_steps)
     assert periods[1] < periods[0] / 2
 
@@ -238,18 +245,21 @@ def test_oversized_answers_do_not_shrink_offers() -> None:
     for number in range(1, 2_000):
         share = pacing.share_with(PEER)
         pacing._on_answer(
-            PayloadReceived(PEER, Header(PayloadKind.ANSWER, 0, number, 1), b"x" * 2**20), 0.0, share, 1.0
+            PayloadReceived(PEER, Header(PayloadKind.ANSWER, 0, number, 1), b"x" * 2**20),
+            sent_at=0.0,
+            share=share,
+            now=1.0,
         )
-        report_steps(pacing, 0.03, 0.6, number)
+        report_steps(pacing, step_s=0.03, seconds=0.6, begin_s=number)
     assert pacing.share_with(PEER) > 0.05 and pacing._answer_bytes <= full_offer_bytes == pacing._offer_bytes
 
 
 def test_exchange_waits_until_token_bucket_refills() -> None:
     """Answers use up the upload cap too. The next deadline is when the bucket's debt is repaid."""
     pacing = make_pacing(Exchanges(), upload_bytes_per_s=10_000.0)
-    report_steps(pacing, 0.03, 1)
+    report_steps(pacing, step_s=0.03, seconds=1)
     assert pacing.is_due(1.1)
-    pacing.on_effects([SendPayload(PEER, Header(PayloadKind.ANSWER, 0, 1, 1), b"x" * 4_000)], 1.1)
+    pacing.on_effects([SendPayload(PEER, Header(PayloadKind.ANSWER, 0, 1, 1), b"x" * 4_000)], now=1.1)
     assert not pacing.is_due(1.1) and 1.3 < pacing.next_deadline() < 1.6 and pacing.bucket.is_in_debt(1.1)
     assert pacing.is_due(pacing.next_deadline() + 0.001)
 
@@ -259,15 +269,15 @@ def test_long_steps_leave_time_for_many_small_exchanges() -> None:
     pacing = make_pacing(Exchanges())
     pacing.measurements = replace(pacing.measurements, step_s=1.0, step_cpu_s=1.0)
     pacing.decision = replace(pacing.decision, every_steps=2, blocks=0.01, is_bandwidth_limited=True)
-    pacing.on_steps(StepsDone(2, 64, 1.0, 0.0, 0.0), 0.0)
+    pacing.on_steps(StepsDone(steps=2, samples=64, loss=1.0, step_s=0.0, longest_gap_s=0.0), 0.0)
     started_count = 0
     while pacing.is_wanted:
-        pacing.on_tried([PickBlocks(started_count, fraction=0.01, skip_in_flight=False, peer=PEER)], 2)
+        pacing.on_tried([PickBlocks(started_count, fraction=0.01, skip_in_flight=False, peer=PEER)], steps=2)
         started_count += 1
     assert started_count * 0.01 == pytest.approx(2 * MLP.share, abs=0.01), "the small exchanges add up to the request"
     pacing.measurements = replace(pacing.measurements, step_s=0.01)
     pacing.is_wanted = True
-    pacing.on_tried([PickBlocks(started_count, fraction=0.01, skip_in_flight=False, peer=PEER)], 2)
+    pacing.on_tried([PickBlocks(started_count, fraction=0.01, skip_in_flight=False, peer=PEER)], steps=2)
     assert not pacing.is_wanted, "with fast steps, only one exchange begins per period"
 
 
@@ -276,8 +286,10 @@ def test_second_moments_are_sent_with_requested_fraction_of_offers(setting: str,
     pacing = make_pacing(Exchanges(), has_second_moments=True, average_momentum=setting)
     offers_with_moments = []
     for number in range(9):
-        with_moments = pacing.sends_optimizer_state(StepsDone(number, number, 1.0, 0.1, 0.1, second_moments=0.34))
-        pacing.on_tried([PickBlocks(number, 0.1, False, with_moments)], number)
+        with_moments = pacing.sends_optimizer_state(
+            StepsDone(number, number, loss=1.0, step_s=0.1, longest_gap_s=0.1, second_moments=0.34)
+        )
+        pacing.on_tried([PickBlocks(number, fraction=0.1, skip_in_flight=False, with_momentum=with_moments)], number)
         if with_moments:
             offers_with_moments.append(number)
     assert offers_with_moments == expected
@@ -296,8 +308,8 @@ def test_cpu_budget_is_ignored_while_congestion_window_grows() -> None:
 def test_bandwidth_budget_discards_slow_first_step() -> None:
     """The budget (bits per parameter and step) must reflect the normal 0.04 s step, not the 30 s start-up."""
     pacing = make_pacing(Exchanges(), upload_bytes_per_s=12_500.0)
-    pacing.on_steps(StepsDone(1, 1, 1.0, 30.0, 30.0), 30.0)
-    pacing.on_steps(StepsDone(2, 2, 1.0, 0.04, 0.04), 30.04)
+    pacing.on_steps(StepsDone(steps=1, samples=1, loss=1.0, step_s=30.0, longest_gap_s=30.0), 30.0)
+    pacing.on_steps(StepsDone(steps=2, samples=2, loss=1.0, step_s=0.04, longest_gap_s=0.04), 30.04)
     assert pacing.budget == pytest.approx(0.04)
 
 
@@ -306,9 +318,9 @@ def test_projections_larger_than_an_exchange_do_not_shrink_offers_to_nothing() -
     exchanges = Exchanges()
     pacing = make_pacing(exchanges, upload_bytes_per_s=12_500.0)
     for second in range(0, 100, 2):
-        report_steps(pacing, 0.03, 1.5, second)
+        report_steps(pacing, step_s=0.03, seconds=1.5, begin_s=second)
         (pick,) = exchanges.begin(PEER, pacing.share_with(PEER), 1.0, second)
-        pacing.on_effects(exchanges.on_offer_ready(pick.exchange_id, bytes(8_000), 1, second), second)
+        pacing.on_effects(exchanges.on_offer_ready(pick.exchange_id, bytes(8_000), step=1, now=second), second)
         exchanges.on_unreadable(pick.exchange_id, "DECODE_FAILED")
     assert pacing.share_with(PEER) > 0.01
 
@@ -316,10 +328,10 @@ def test_projections_larger_than_an_exchange_do_not_shrink_offers_to_nothing() -
 def test_packet_train_is_three_small_concurrent_offers() -> None:
     pacing = make_pacing(Exchanges(), has_measured_link=False, parameters=10**7)
     shares = []
-    report_steps(pacing, 0.03, 0.1)
+    report_steps(pacing, step_s=0.03, seconds=0.1)
     while pacing.is_wanted:
         shares.append(pacing.share_with(PEER))
-        pacing.on_tried([PickBlocks(len(shares), shares[-1], True)], 10)
+        pacing.on_tried([PickBlocks(len(shares), shares[-1], skip_in_flight=True)], steps=10)
     offer_bytes = max(shares) * 10**7 / 2  # 4 bits per parameter
     assert len(shares) == pacing.slots == 3 and offer_bytes < 4_096
 
@@ -330,7 +342,7 @@ def test_streamed_model_with_long_steps_uses_most_of_its_cap_and_no_more(step_s:
     cap = 100_000.0
     send_times = []
     pacing = make_pacing(Exchanges(), upload_bytes_per_s=cap, is_streamed=True, parameters=10**8)
-    report_steps(pacing, step_s, 1)
+    report_steps(pacing, step_s, seconds=1)
     size = int(pacing.decision.blocks * pacing._full_exchange_bytes)
     for step in range(round(100 / step_s)):
         now = 100 + step * step_s
@@ -347,9 +359,9 @@ def test_lost_packet_train_message_delays_offers_only_briefly() -> None:
     pacing = make_pacing(exchanges, has_measured_link=False)
     for number in (1, 2, 3):
         exchanges.begin(PEER, 0.01, 1.0, 0.0)
-        exchanges.on_offer_ready(number, b"offer", 1, 0.0)
+        exchanges.on_offer_ready(number, b"offer", step=1, now=0.0)
     exchanges.on_mixed(Mixed(1, blocks=4, failed=0), 0.05)
-    report_steps(pacing, 0.01, 0.1)
+    report_steps(pacing, step_s=0.01, seconds=0.1)
     assert not pacing.is_due(0.1)
-    report_steps(pacing, 0.01, 0.2, 0.1)
+    report_steps(pacing, step_s=0.01, seconds=0.2, begin_s=0.1)
     assert pacing.is_due(0.3) and not pacing.is_measuring_link

@@ -23,7 +23,7 @@ def make_membership(own_key: bytes = ME, others: list[bytes] = OTHERS) -> Member
     """Return a member table in which all `others` are training."""
     table = Membership(own_key, "m:1", random.Random(1))
     for key in others:
-        table.on_updates(key, (Update(key, "", 0, State.ALIVE, Status(1, phase=Phase.TRAINING)),), 0.0)
+        table.on_updates(key, (Update(key, "", 0, State.ALIVE, Status(1, phase=Phase.TRAINING)),), now=0.0)
     return table
 
 
@@ -80,5 +80,5 @@ def test_partner_cycle_survives_lost_partner_and_is_relaxed_for_large_offers() -
         turn = partners.turn_of(peer, OTHERS)
         return Candidates.of(slice(0, 12), np.zeros(12), departed_tags, share, peer, turn).weights()
 
-    assert sum((weights(0.01, peer) == 1).sum() for peer in OTHERS) == 6, "the peers offer the other half"
+    assert sum((weights(share=0.01, peer=peer) == 1).sum() for peer in OTHERS) == 6, "the peers offer the other half"
     assert [weights(share, OTHERS[0]).min() for share in (0.01, 0.1, 0.5)] == pytest.approx([0.03, 0.18, 1])

@@ -48,13 +48,13 @@ def test_run_ends_at_sample_limit_or_time_limit(
     """With either limit, the progress never exceeds 1, and forty evaluations become due."""
     progress = start_progress(membership, samples_total, time_s)
     assert train(progress, 50) == EVALUATIONS // 2 and progress.fraction == pytest.approx(0.5) and not progress.is_over
-    assert train(progress, 100, since=50) == EVALUATIONS // 2
+    assert train(progress, seconds=100, since=50) == EVALUATIONS // 2
     assert progress.fraction == 1.0 and progress.end == why and membership.status.wants_end
 
 
 def test_extrapolated_samples_do_not_end_the_run(membership: Membership) -> None:
     """A trainer that stalls just before the end, to save or to evaluate, still makes its last steps."""
-    progress = start_progress(membership, 1_050)
+    progress = start_progress(membership, samples_total=1_050)
     for half_seconds in range(1, 21):
         progress.on_steps(50 * half_seconds, half_seconds / 2)
     progress.advance(11.0)
@@ -67,7 +67,7 @@ def test_extrapolated_samples_do_not_end_the_run(membership: Membership) -> None
 
 def test_progress_is_published_in_status(membership: Membership) -> None:
     """The status that a node gossips holds its own samples and speed, the swarm's total samples and the run time."""
-    train(start_progress(membership), 10)
+    train(start_progress(membership), seconds=10)
     status = membership.status
     assert (status.samples, status.samples_per_s, status.swarm_samples, status.run_s) == (1_000, 100, 1_000, 10)
     assert not status.wants_end
@@ -78,8 +78,8 @@ def test_vote_to_end_is_withdrawn_when_node_leaves(membership: Membership) -> No
     progress = RunProgress(membership, 10**9, target_accuracy=0.9)
     progress.begin(0, 0.0)
     for key in (A, B):
-        update = Update(key, "x:1", 0, State.ALIVE, Status(1, Phase.TRAINING))
-        membership.on_updates(key, (update,), 0.0)
+        update = Update(key, "x:1", incarnation=0, state=State.ALIVE, status=Status(sequence=1, phase=Phase.TRAINING))
+        membership.on_updates(key, (update,), now=0.0)
     progress.on_evaluation(0.95, 1.0)
     assert membership.status.wants_end and not progress.is_over
     progress.stop(2.0)
@@ -88,10 +88,10 @@ def test_vote_to_end_is_withdrawn_when_node_leaves(membership: Membership) -> No
 
 def test_newcomers_view_of_run_end_is_revised_by_later_reports(membership: Membership) -> None:
     """The first report may be false, and more reports correct the median."""
-    progress = RunProgress(membership, 10_000)
+    progress = RunProgress(membership, samples_total=10_000)
     for key, reading in ((A, 10**15), (B, 100)):
-        status = Status(1, Phase.TRAINING, swarm_samples=reading)
-        membership.on_updates(key, (Update(key, "x:1", 0, State.ALIVE, status),), 0.0)
+        status = Status(sequence=1, phase=Phase.TRAINING, swarm_samples=reading)
+        membership.on_updates(key, (Update(key, "x:1", incarnation=0, state=State.ALIVE, status=status),), now=0.0)
         progress.advance(1.0 if key == A else 2.0)
         assert progress.is_over == (key == A)
     progress.begin(0, 3.0)
@@ -100,17 +100,17 @@ def test_newcomers_view_of_run_end_is_revised_by_later_reports(membership: Membe
 
 def test_a_joiner_skips_the_evaluations_that_are_past(membership: Membership) -> None:
     """A joining node starts at the swarm's progress, and evaluates only at the next scheduled point."""
-    update = Update(A, "x:1", 0, State.ALIVE, Status(1, Phase.TRAINING, swarm_samples=5_000))
-    membership.on_updates(A, (update,), 0.0)
-    progress = start_progress(membership, 10_000)
+    update = Update(A, "x:1", incarnation=0, state=State.ALIVE, status=Status(1, Phase.TRAINING, swarm_samples=5_000))
+    membership.on_updates(A, (update,), now=0.0)
+    progress = start_progress(membership, samples_total=10_000)
     assert progress.fraction == 0.5 and not progress.evaluation_is_due()
 
 
 def test_progress_resumes_from_checkpoint(membership: Membership) -> None:
     """The samples, the run time and the evaluation count are all restored."""
-    before = start_progress(membership, 10_000)
-    train(before, 50)
-    after = RunProgress(membership, 10_000)
+    before = start_progress(membership, samples_total=10_000)
+    train(before, seconds=50)
+    after = RunProgress(membership, samples_total=10_000)
     after.restore(json.loads(json.dumps(before.state_dict())))
     after.begin(5_000, 1_000.0)
     assert (after.samples, after.run_s, after.evaluation_is_due()) == (5_000, 50.0, False)
@@ -121,10 +121,10 @@ def test_resumed_progress_uses_actual_instead_of_extrapolated_samples(
     membership: Membership, saved_samples: int
 ) -> None:
     """The saved total includes extrapolated samples, which are wrong if the trainer stalled to write the checkpoint."""
-    before = start_progress(membership, 1_050)
-    train(before, 10)
+    before = start_progress(membership, samples_total=1_050)
+    train(before, seconds=10)
     before.advance(11.0)
-    after = RunProgress(membership, 1_050)
+    after = RunProgress(membership, samples_total=1_050)
     after.restore(json.loads(json.dumps(before.state_dict())))
     after.begin(saved_samples, 1_000.0)
     assert before.samples == 1_100 and after.samples == saved_samples and not after.is_over

@@ -49,7 +49,7 @@ def test_processing_time_does_not_count_as_queue() -> None:
     queues = QueueingDelay()
     peer = Peer(PEERS[0])
     for index in range(6):
-        peer.exchange(queues, 10.0 + 5 * index, 0.01, 0.01, processing_s=3.0 * (index % 2))
+        peer.exchange(queues, 10.0 + 5 * index, outbound_s=0.01, inbound_s=0.01, processing_s=3.0 * (index % 2))
         assert max(queues.local_delay_s(10.0 + 5 * index), queues.remote_delay_s(PEERS[0])) < 1e-3
 
 
@@ -58,7 +58,7 @@ def test_drifting_clocks_do_not_look_like_a_queue(drift: float) -> None:
     """The clocks drift for two hours, ten times as fast as a typical quartz clock, while both queues vary."""
     rng = random.Random(3)
     queues = QueueingDelay()
-    peer = Peer(PEERS[0], 50.0, drift)
+    peer = Peer(PEERS[0], ahead_s=50.0, drift=drift)
     max_error_s = 0.0
     for index in range(14_400):
         now = 10.0 + 0.5 * index
@@ -81,9 +81,9 @@ def test_standing_queue_is_not_mistaken_for_base_delay() -> None:
     """
     queues = QueueingDelay()
     peer = Peer(PEERS[0])
-    peer.exchange(queues, 0.0, 0.02, 0.02)
+    peer.exchange(queues, now=0.0, outbound_s=0.02, inbound_s=0.02)
     for index in range(3_600):
-        peer.exchange(queues, 1.0 + index, 0.52, 0.02)
+        peer.exchange(queues, 1.0 + index, outbound_s=0.52, inbound_s=0.02)
     assert queues.local_delay_s(3_600.0) == pytest.approx(0.25, abs=1e-2)
 
 
@@ -92,9 +92,9 @@ def test_clock_jump_resets_measurements() -> None:
     for ahead_s in (5_000.0, -5_000.0):
         queues = QueueingDelay()
         for index in range(3):
-            Peer(PEERS[0]).exchange(queues, 10.0 + index, 0.02, 0.02)
+            Peer(PEERS[0]).exchange(queues, 10.0 + index, outbound_s=0.02, inbound_s=0.02)
         for index in range(3):
-            Peer(PEERS[0], ahead_s).exchange(queues, 20.0 + index, 0.02, 0.02)
+            Peer(PEERS[0], ahead_s).exchange(queues, 20.0 + index, outbound_s=0.02, inbound_s=0.02)
         assert queues.local_delay_s(23.0) == pytest.approx(0, abs=1e-3)
         assert queues.remote_delay_s(PEERS[0]) == pytest.approx(0, abs=1e-3)
 
@@ -106,10 +106,10 @@ def test_one_dishonest_peer_cannot_skew_estimate_of_our_queue(lie_s: float) -> N
     for index in range(4):
         for key in PEERS[:4]:
             own_queue_s = 0.5 if index > 1 else 0.0
-            Peer(key).exchange(queues, 10.0 + index, 0.02 + own_queue_s, 0.02)
+            Peer(key).exchange(queues, 10.0 + index, 0.02 + own_queue_s, inbound_s=0.02)
         for _ in range(20):
             liar = Peer(PEERS[4], lie_s if index > 1 else 0.0)
-            liar.exchange(queues, 10.0 + index, 0.52, 0.02, processing_s=3.5)
+            liar.exchange(queues, 10.0 + index, outbound_s=0.52, inbound_s=0.02, processing_s=3.5)
     assert queues.local_delay_s(13.0) == pytest.approx(0.5, abs=1e-3)
 
 

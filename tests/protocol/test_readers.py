@@ -42,7 +42,7 @@ def test_assignment_is_independent_of_membership_history(seed: int) -> None:
     rng = random.Random(seed)
     all_keys = keys(12, seed)
     weights = {key: 2.0 ** rng.randint(1, 6) for key in all_keys[:7]}
-    late = make_readers(weights, 300)
+    late = make_readers(weights, chunks=300)
     early = Readers(300)
     for _ in range(10):  # simulate members that join, leave and change speed
         early.set_weights({key: 2.0 ** rng.randint(1, 6) for key in rng.sample(all_keys, rng.randint(1, 12))})
@@ -67,13 +67,13 @@ def test_a_join_and_a_death_move_the_fewest_chunks() -> None:
 
 def test_every_member_gets_at_least_one_chunk() -> None:
     weights = dict.fromkeys(keys(50), 1.0)
-    readers = make_readers(weights, 10)
+    readers = make_readers(weights, chunks=10)
     assert all(len(readers.read_by(key, range(10))) >= 1 for key in weights)
 
 
 def test_reported_speed_ignores_small_changes() -> None:
     """The reported speed is a rounded log2. It must ignore noise, because every change reassigns chunks."""
-    assert speed_to_report(0, 1_000.0) == 10
-    assert speed_to_report(10, 1_600.0) == speed_to_report(10, 640.0) == 10
-    assert speed_to_report(10, 2_000.0) == 11
-    assert speed_to_report(0, 0.1) == 1
+    assert speed_to_report(reported=0, samples_per_s=1_000.0) == 10
+    assert speed_to_report(reported=10, samples_per_s=1_600.0) == speed_to_report(10, 640.0) == 10
+    assert speed_to_report(reported=10, samples_per_s=2_000.0) == 11
+    assert speed_to_report(reported=0, samples_per_s=0.1) == 1

@@ -39,7 +39,7 @@ class RestartedNode:
     def receive_status(self, peer: bytes, phase: Phase, samples: int = 0, run_s: float = 0.0) -> None:
         self.sequence += 1
         status = Status(self.sequence, phase=phase, samples=samples, swarm_samples=samples, run_s=run_s)
-        self.membership.on_updates(peer, (Update(peer, "x:1", 0, State.ALIVE, status),), 0.0)
+        self.membership.on_updates(peer, (Update(peer, "x:1", 0, State.ALIVE, status),), now=0.0)
         self.resuming.on_members(peer)
 
     def is_far_behind_peer(self, peer: bytes, samples: int) -> bool:

@@ -23,7 +23,7 @@ def receive_scores(
     """Deliver a status of `peer` with these per-class results."""
     status = Status(sequence=sequence, phase=Phase.SETTLING, scores=scores, **fields)  # type: ignore[arg-type]
     state = State.LEFT if status.phase == Phase.DONE else State.ALIVE
-    membership.on_updates(peer, (Update(peer, "h:1", 0, state, status),), 0.0)
+    membership.on_updates(peer, (Update(peer, "h:1", incarnation=0, state=state, status=status),), now=0.0)
 
 
 def test_accuracy_weights_all_members_samples_equally() -> None:
@@ -66,7 +66,7 @@ def test_scores_of_member_that_left_early_are_excluded() -> None:
     assert scores.accuracy() == 9 / 18
     for peer, is_last in ((B, False), (C, True)):
         status = Status(sequence=5, phase=Phase.DONE, scores=((1, 8, 9),), has_last_scores=is_last)
-        membership.on_updates(peer, (Update(peer, "h:1", 0, State.LEFT, status),), 1.0)
+        membership.on_updates(peer, (Update(peer, "h:1", incarnation=0, state=State.LEFT, status=status),), now=1.0)
     assert scores.by_class() == {1: (8, 9)}
 
 
@@ -107,13 +107,13 @@ def test_the_final_evaluation_waits_for_all_classes_of_a_member_that_has_many() 
     labels = range(2 * SCORES_MAX + 1)
     sender_scores.on_evaluated([(label, 3, 3) for label in labels], is_last=False)
     for send in sender_scores.send_remaining([B]):
-        receiver.on_updates(A, send.message.updates, 0.0)
+        receiver.on_updates(A, send.message.updates, now=0.0)
     sender_scores.on_evaluated([(label, 1, 3) for label in labels], is_last=True)
     receiver_scores.on_evaluated((), is_last=True)
     evaluation.begin(0.0)
     for send in sender_scores.send_remaining([B]):
         assert not evaluation.is_over(0.1) and receiver_scores.missing()
-        receiver.on_updates(A, send.message.updates, 0.1)
+        receiver.on_updates(A, send.message.updates, now=0.1)
     assert evaluation.is_over(0.2) and sender_scores.has_sent_all
     assert receiver_scores.final() == dict.fromkeys(labels, (1, 3)) and not receiver_scores.missing()
 

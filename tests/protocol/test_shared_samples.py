@@ -19,7 +19,7 @@ class Chain:
     """Three members connected as A - B - C, with instant message delivery. Only A has a parcel at first."""
 
     def __init__(self) -> None:
-        self.nodes = {A: SharedSamples([PARCEL], 0), B: SharedSamples((), 0), C: SharedSamples((), 0)}
+        self.nodes = {A: SharedSamples([PARCEL], incarnation=0), B: SharedSamples((), 0), C: SharedSamples((), 0)}
         self.links = {A: [B], B: [A, C], C: [B]}
         self.received: dict[bytes, list[bytes]] = {A: [], B: [], C: []}
 
@@ -32,7 +32,7 @@ class Chain:
                 linked = self.links[effect.peer]
                 self.deliver(effect.peer, node.on_data(sender, effect.header.number, effect.body, 0.0, linked))
             elif isinstance(effect, Send) and isinstance(effect.message, SharedList):
-                self.deliver(effect.peer, self.nodes[effect.peer].on_list(sender, effect.message, 0.0))
+                self.deliver(effect.peer, self.nodes[effect.peer].on_list(sender, effect.message, now=0.0))
             elif isinstance(effect, Send) and isinstance(effect.message, SharedRequest):
                 self.deliver(effect.peer, self.nodes[effect.peer].on_request(sender, effect.message, False))
 
@@ -48,9 +48,9 @@ def test_a_parcel_reaches_members_without_a_link_to_its_owner() -> None:
 
 def test_request_to_busy_member_is_repeated() -> None:
     """Model averaging has priority, so a member with a busy connection does not answer requests for parcels."""
-    node = SharedSamples((), 0)
-    owner = SharedSamples([PARCEL], 0)
-    (request,) = node.on_list(A, SharedList(((parcel_digest(PARCEL), len(PARCEL)),)), 0.0)
+    node = SharedSamples((), incarnation=0)
+    owner = SharedSamples([PARCEL], incarnation=0)
+    (request,) = node.on_list(A, SharedList(((parcel_digest(PARCEL), len(PARCEL)),)), now=0.0)
     assert isinstance(request, Send) and isinstance(request.message, SharedRequest)
     assert owner.on_request(B, request.message, is_busy=True) == []
     assert node.on_tick(REQUEST_TIMEOUT_S / 2) == []
@@ -60,20 +60,20 @@ def test_request_to_busy_member_is_repeated() -> None:
 
 def test_download_switches_source_and_rejects_wrong_digest() -> None:
     """A disconnects, and B sends data that does not match the announced digest."""
-    node = SharedSamples((), 0)
+    node = SharedSamples((), incarnation=0)
     announcement = SharedList(((parcel_digest(PARCEL), 10),))
-    node.on_list(A, announcement, 0.0)
-    node.on_list(B, announcement, 0.0)
-    assert node.on_link_down(A, 1.0) == [Send(B, SharedRequest(parcel_digest(PARCEL), 0))]
-    effects = node.on_data(B, 0, parcel_digest(PARCEL) + b"0123456789", 2.0, [B])
+    node.on_list(A, announcement, now=0.0)
+    node.on_list(B, announcement, now=0.0)
+    assert node.on_link_down(A, now=1.0) == [Send(B, SharedRequest(parcel_digest(PARCEL), offset=0))]
+    effects = node.on_data(B, offset=0, body=parcel_digest(PARCEL) + b"0123456789", now=2.0, linked=[B])
     assert not any(isinstance(effect, TakeShared | Send) for effect in effects)
 
 
 def test_memory_is_bounded_despite_many_announced_parcels() -> None:
     """A member may list any number of parcels."""
-    node = SharedSamples((), 0)
+    node = SharedSamples((), incarnation=0)
     for number in range(20):
-        node.on_list(A, SharedList(((bytes([number]) * 16, SHARED_BYTES_MAX),)), 0.0)
+        node.on_list(A, SharedList(((bytes([number]) * 16, SHARED_BYTES_MAX),)), now=0.0)
     requests = [node.on_tick((number + 1) * REQUEST_TIMEOUT_S) for number in range(20)]
     digests = {effect.message.digest for (effect,) in requests if isinstance(effect.message, SharedRequest)}
     assert len(digests) * SHARED_BYTES_MAX <= TOTAL_PARCEL_BYTES_MAX
@@ -81,24 +81,24 @@ def test_memory_is_bounded_despite_many_announced_parcels() -> None:
 
 
 def test_reannouncing_parcels_with_larger_sizes_does_not_bypass_memory_limit() -> None:
-    node = SharedSamples((), 0)
+    node = SharedSamples((), incarnation=0)
     digests = [bytes([number]) * 16 for number in range(20)]
     for size in (1, SHARED_BYTES_MAX):
-        node.on_list(A, SharedList(tuple((digest, size) for digest in digests)), 0.0)
+        node.on_list(A, SharedList(tuple((digest, size) for digest in digests)), now=0.0)
     assert sum(node._sizes.values()) <= TOTAL_PARCEL_BYTES_MAX
 
 
 def test_long_parcel_list_is_split_into_several_messages() -> None:
     """Parcels outlive their owners, so their number can exceed one message's limit, which must not crash the node."""
     parcels = [b"%d" % number for number in range(SHARED_MAX + 1)]
-    lists = [effect.message for effect in SharedSamples(parcels, 0).on_link_up(B)]
+    lists = [effect.message for effect in SharedSamples(parcels, incarnation=0).on_link_up(B)]
     assert [digest for message in lists for digest, _ in message.parcels] == list(map(parcel_digest, parcels))
 
 
 def test_a_parcel_that_is_larger_than_listed_is_refused() -> None:
     """The memory limit uses the announced sizes, so a peer could bypass it by announcing one byte per parcel."""
-    node = SharedSamples((), 0)
+    node = SharedSamples((), incarnation=0)
     parcel = PARCEL[:PIECE_BYTES]
-    node.on_list(A, SharedList(((parcel_digest(parcel), 1),)), 0.0)
-    assert TakeShared(parcel) not in node.on_data(A, 0, parcel_digest(parcel) + parcel, 0.0, [A])
+    node.on_list(A, SharedList(((parcel_digest(parcel), 1),)), now=0.0)
+    assert TakeShared(parcel) not in node.on_data(A, offset=0, body=parcel_digest(parcel) + parcel, now=0.0, linked=[A])
     assert node.on_link_up(B) == []

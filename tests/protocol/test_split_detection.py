@@ -16,9 +16,9 @@ ME, A, B, C = (letter * 32 for letter in (b"m", b"a", b"b", b"c"))
 def make_membership(peer_count: int, others: int = 0) -> Membership:
     """Return a table with the member A, which reports `peer_count` members, and with `others` further members."""
     membership = Membership(ME, "m:1", random.Random(1))
-    membership.on_updates(A, [Update(A, "a:1", 0, State.ALIVE, Status(sequence=1, members=peer_count))], 0.0)
-    updates = [Update(bytes([n]) * 32, "x:1", 0, State.ALIVE, Status()) for n in range(others)]
-    membership.on_updates(A, updates, 0.0)
+    membership.on_updates(A, [Update(A, "a:1", 0, State.ALIVE, Status(sequence=1, members=peer_count))], now=0.0)
+    updates = [Update(bytes([n]) * 32, "x:1", incarnation=0, state=State.ALIVE, status=Status()) for n in range(others)]
+    membership.on_updates(A, updates, now=0.0)
     return membership
 
 
@@ -34,7 +34,7 @@ def test_lasting_mismatch_is_logged_and_member_list_requested() -> None:
     assert event == ev.Emit("views_differ", {"peer": A.hex()[:8], "mine": 2, "theirs": 6})
     assert request == ev.Send(A, msg.MembersRequest())
     assert tick_for(detector, REQUEST_INTERVAL_S - 1, start=MISMATCH_TIMEOUT_S + 1) == []
-    assert len(tick_for(detector, 2, start=MISMATCH_TIMEOUT_S + REQUEST_INTERVAL_S)) == 2
+    assert len(tick_for(detector, seconds=2, start=MISMATCH_TIMEOUT_S + REQUEST_INTERVAL_S)) == 2
 
 
 def test_small_or_brief_mismatch_is_ignored() -> None:
@@ -44,20 +44,20 @@ def test_small_or_brief_mismatch_is_ignored() -> None:
         make_membership(peer_count=0),
         make_membership(peer_count=110, others=97),
     ):
-        assert tick_for(SplitDetection(membership), 60) == []
+        assert tick_for(SplitDetection(membership), seconds=60) == []
     membership = make_membership(peer_count=6)
     detector = SplitDetection(membership)
-    tick_for(detector, 8)
+    tick_for(detector, seconds=8)
     membership.set_status(members=2)
-    membership.on_updates(A, [Update(A, "a:1", 0, State.ALIVE, Status(sequence=2, members=2))], 8.0)
-    assert tick_for(detector, 60, start=8) == []
+    membership.on_updates(A, [Update(A, "a:1", 0, State.ALIVE, Status(sequence=2, members=2))], now=8.0)
+    assert tick_for(detector, seconds=60, start=8) == []
 
 
 def test_members_that_only_the_peer_considers_alive_are_dialed() -> None:
     """We consider B gone and do not know C. A member list that was not requested is ignored."""
     membership = make_membership(peer_count=6)
-    membership.on_updates(A, [Update(B, "b:1", 0, State.LEFT, Status())], 0.0)
-    updates = [Update(key, "x:1", 0, State.ALIVE, Status()) for key in (ME, A, B, C)]
+    membership.on_updates(A, [Update(B, "b:1", incarnation=0, state=State.LEFT, status=Status())], now=0.0)
+    updates = [Update(key, "x:1", incarnation=0, state=State.ALIVE, status=Status()) for key in (ME, A, B, C)]
     detector = SplitDetection(membership)
     assert detector.on_members(A, updates) == []
     tick_for(detector, MISMATCH_TIMEOUT_S + 2)

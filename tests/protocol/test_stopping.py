@@ -25,7 +25,7 @@ def receive_vote(
 ) -> None:
     key = bytes([member_id]) * 32
     sequence = membership.members[key].status.sequence + 1 if key in membership.members else 1
-    membership.on_updates(key, (Update(key, "x:1", 0, state, Status(sequence, phase, wants_end=wants_end)),), 0.0)
+    membership.on_updates(key, (Update(key, "x:1", 0, state, Status(sequence, phase, wants_end=wants_end)),), now=0.0)
 
 
 def test_a_node_alone_ends_when_its_own_criterion_holds(membership: Membership) -> None:
@@ -42,11 +42,11 @@ def test_ending_requires_strict_majority(membership: Membership) -> None:
     stopping = Stopping(membership)
     for member_id in range(1, 4):
         receive_vote(membership, member_id, wants_end=False)
-    receive_vote(membership, 4, wants_end=True, phase=Phase.JOINING)
-    receive_vote(membership, 1, wants_end=True)
-    receive_vote(membership, 2, wants_end=False, phase=Phase.SETTLING)
+    receive_vote(membership, member_id=4, wants_end=True, phase=Phase.JOINING)
+    receive_vote(membership, member_id=1, wants_end=True)
+    receive_vote(membership, member_id=2, wants_end=False, phase=Phase.SETTLING)
     assert stopping.end_reason(include_own_vote=True, now=0.0) == "", "two votes out of four are not a majority"
-    receive_vote(membership, 3, wants_end=True)
+    receive_vote(membership, member_id=3, wants_end=True)
     assert stopping.end_reason(include_own_vote=True, now=0.0) == "most members have ended the run"
 
 
@@ -65,13 +65,13 @@ def test_vote_of_member_that_finished_and_left_still_counts(membership: Membersh
 def test_vote_cannot_be_withdrawn_after_a_peer_has_ended(membership: Membership) -> None:
     """Our accuracy reaches the target and then drops. If the peer has already ended on our vote, we must end too."""
     stopping = Stopping(membership, target_accuracy=0.9)
-    receive_vote(membership, 1, wants_end=False)
+    receive_vote(membership, member_id=1, wants_end=False)
     stopping.on_evaluation(0.91)
     assert stopping.end_reason(include_own_vote=True, now=0.0) == ""
     stopping.on_evaluation(0.85)
-    receive_vote(membership, 1, wants_end=True)
+    receive_vote(membership, member_id=1, wants_end=True)
     assert stopping.end_reason(include_own_vote=True, now=0.0) == "", "we can withdraw our vote while the peer trains"
-    receive_vote(membership, 1, wants_end=True, phase=Phase.SETTLING)
+    receive_vote(membership, member_id=1, wants_end=True, phase=Phase.SETTLING)
     assert stopping.end_reason(include_own_vote=True, now=0.0) == "an accuracy of 0.9 is reached"
 
 
@@ -80,13 +80,13 @@ MEMBER_KEYS = [bytes([member_id]) * 32 for member_id in range(1, 21)]
 
 def relay_statuses(membership: Membership, keys: list[bytes], state: State, status: Status) -> None:
     """Deliver second-hand statuses of `keys`, relayed by the first member."""
-    membership.on_updates(MEMBER_KEYS[0], [Update(key, "x:1", 0, state, status) for key in keys], 0.0)
+    membership.on_updates(MEMBER_KEYS[0], [Update(key, "x:1", 0, state, status) for key in keys], now=0.0)
 
 
 FAKE_KEYS = [hashlib.sha256(bytes([member_id])).digest() for member_id in range(40)]
 # Each forgery is (the keys that it is about, their claimed state, their claimed status).
 FORGERIES = {
-    "members that have left": (FAKE_KEYS, State.LEFT, Status(1, Phase.DONE, wants_end=True)),
+    "members that have left": (FAKE_KEYS, State.LEFT, Status(sequence=1, phase=Phase.DONE, wants_end=True)),
     "members in the final averaging": (FAKE_KEYS, State.ALIVE, Status(1, Phase.SETTLING, wants_end=True)),
     "the others are averaging": (MEMBER_KEYS[1:], State.ALIVE, Status(10**9, Phase.SETTLING, wants_end=True)),
     "the others have left": (MEMBER_KEYS[1:], State.LEFT, Status(10**9, Phase.DONE, wants_end=True)),
@@ -107,7 +107,7 @@ def test_forged_second_hand_votes_do_not_change_outcome(membership: Membership, 
 def test_member_that_never_trained_has_no_vote(membership: Membership) -> None:
     """An attacker could otherwise join and leave under a hundred keys."""
     stopping = Stopping(membership)
-    receive_vote(membership, 1, wants_end=False)
+    receive_vote(membership, member_id=1, wants_end=False)
     for member_id in range(2, 22):
         receive_vote(membership, member_id, wants_end=True, phase=Phase.DONE, state=State.LEFT)
     assert stopping.end_reason(include_own_vote=True, now=0.0) == ""
@@ -118,10 +118,10 @@ def test_direct_votes_expire(membership: Membership) -> None:
     stopping = Stopping(membership)
     for member_id in range(1, 12):
         receive_vote(membership, member_id, wants_end=False)
-    relay_statuses(membership, MEMBER_KEYS[1:11], State.ALIVE, Status(5, Phase.SETTLING, wants_end=True))
+    relay_statuses(membership, MEMBER_KEYS[1:11], State.ALIVE, Status(sequence=5, phase=Phase.SETTLING, wants_end=True))
     now = VOTE_TTL_S + 1
     for key in MEMBER_KEYS[:5]:
-        membership.on_updates(key, (Update(key, "x:1", 0, State.ALIVE, Status(9, Phase.SETTLING)),), now)
+        membership.on_updates(key, (Update(key, "x:1", 0, State.ALIVE, Status(sequence=9, phase=Phase.SETTLING)),), now)
     assert stopping.end_reason(include_own_vote=True, now=VOTE_TTL_S) == ""
     assert stopping.end_reason(include_own_vote=True, now=now)
 

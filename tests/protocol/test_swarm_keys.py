@@ -47,8 +47,8 @@ def start_node(settings: NodeSettings = SETTINGS) -> Node:
 def connect_peers(node: Node, *peers: bytes, now: float) -> list[ev.Effect]:
     effects = []
     for peer in peers:
-        effects += node.handle(LinkUp(peer, False, "x:1"), now)
-        update = Update(peer, "x:1", 0, State.ALIVE, Status(1, phase=Phase.TRAINING))
+        effects += node.handle(LinkUp(peer, dialed=False, address="x:1"), now)
+        update = Update(peer, "x:1", incarnation=0, state=State.ALIVE, status=Status(1, phase=Phase.TRAINING))
         effects += node.handle(ev.MessageReceived(peer, msg.News((update,))), now)
     return effects
 
@@ -71,7 +71,7 @@ def test_new_key_is_sent_to_all_members_except_the_banned() -> None:
     connect_peers(node, A, B, BANNED_PEER, now=10.0)
     receive(node, BAN, BAN_S)
     assert key_recipients(receive(node, KEY_MESSAGE, BAN_S)) == [A, B]
-    assert node.keys.key == NEW_KEY and node.keys.earlier == (EarlierKey(OLD_KEY, 0),)
+    assert node.keys.key == NEW_KEY and node.keys.earlier == (EarlierKey(OLD_KEY, began=0),)
 
 
 def test_new_key_is_ignored_until_its_ban_arrives() -> None:
@@ -117,17 +117,17 @@ def test_keys_survive_restart() -> None:
     restarted = start_node(replace(SETTINGS, keys=replace(node.keys.saved_keys(), unix_s=BAN_S + 60)))
     assert BANNED_PEER in restarted.membership.banned and restarted.keys.keys_for(A) == [NEW_KEY, OLD_KEY]
     assert restarted.keys.keys_for(NEWCOMER) == [NEW_KEY]
-    assert key_recipients(restarted.handle(LinkUp(A, False, "x:1"), 1.0)) == [A]
+    assert key_recipients(restarted.handle(LinkUp(A, dialed=False, address="x:1"), now=1.0)) == [A]
 
 
 def test_tables_of_met_members_and_old_keys_are_bounded() -> None:
     node = start_node()
     for number in range(MET_MEMBERS_MAX + 5):
         peer = number.to_bytes(32, "big")
-        node.membership.on_updates(peer, (Update(peer, "", 0, State.ALIVE, Status(1)),), 1.0)
-        node.keys.on_heard(peer, 1.0)
+        node.membership.on_updates(peer, (Update(peer, "", 0, State.ALIVE, Status(1)),), now=1.0)
+        node.keys.on_heard(peer, now=1.0)
     assert len(node.keys.met) == MET_MEMBERS_MAX
     for number in range(1, EARLIER_MAX + 5):
-        receive(node, Command(number, "ban", number.to_bytes(32, "big").hex(), bytes(64)), 2.0)
-        receive(node, SwarmKey(number, number.to_bytes(32, "big"), bytes(64)), 2.0)
+        receive(node, Command(number, "ban", number.to_bytes(32, "big").hex(), bytes(64)), now=2.0)
+        receive(node, SwarmKey(number, number.to_bytes(32, "big"), bytes(64)), now=2.0)
     assert len(node.keys.earlier) == EARLIER_MAX
