@@ -205,7 +205,7 @@ class Exchanges:
             for exchange in self._initiated.values()
         )
         if slots_in_use >= slots or len(self.open_partners()) >= OPEN_MAX:
-            return [Emit("exchange_skipped", {"why": "as many are open as are useful", "open": slots})]
+            return [Emit("exchange_skipped", {"why": "enough exchanges are open already", "open": slots})]
         exchange_id = self._next_id
         self._next_id += 1
         # Blocks whose answer is awaited are not offered again once a round trip takes longer than the time between two

@@ -152,7 +152,7 @@ def _explain_interval(measurements: Measurements, interval: int, delay_limit: fl
     if math.ceil(cpu_limit) >= interval:
         return f"every {interval} steps: exchanging the whole model costs each side {cost} of CPU, {step}"
     round_trip = _format_ms(measurements.round_trip_s)
-    return f"every {interval} steps, as the update rule asks: a round trip of {round_trip} is no limit"
+    return f"every {interval} steps, as the update rule asks: a round trip of {round_trip} is not a limiting factor"
 
 
 def _limit_to_upload_cap(
@@ -178,7 +178,7 @@ def _limit_to_upload_cap(
     interval = fixed_every_steps or _steps_between(
         pace, blocks, int(every_s / measurements.step_s / 2), measurements, config
     )
-    why = f"as often as {cap:,.0f} bytes a second allow: one exchange takes {every_s:.2f} s of them"
+    why = f"as often as {cap:,.0f} bytes a second allow: one exchange takes {every_s:.2f} s at that rate"
     if fixed_blocks is not None and blocks < fixed_blocks:
         why += f"; {fixed_blocks:g} of the model, as the experiment says, would take {size / cap:.1f} s"
     return replace(
@@ -207,7 +207,7 @@ def _limit_to_window(
     interval = fixed_every_steps or _steps_between(
         pace, blocks, pace.every_steps if measurements.is_link_slow else 0, measurements, config
     )
-    why = f"{measurements.window_bytes:,.0f} bytes may be under way: more would only wait in a full queue"
+    why = f"{measurements.window_bytes:,.0f} bytes may be in flight: more would only wait in a full queue"
     return replace(
         pace, every_steps=interval, blocks=blocks, slots=measurements.slots_max, is_bandwidth_limited=True, why=why
     )

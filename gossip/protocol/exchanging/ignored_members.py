@@ -117,7 +117,7 @@ def _ignored_finding(own_key: bytes) -> Emit:
     return Emit.finding(
         "ignored by the others",
         f"the other members ignore this one ({_short_name(own_key)}), because its model is far from theirs",
-        "its data do not reach the common model, which replaces its own from time to time",
+        "this member's training does not affect the common model, and its model is periodically replaced by that model",
         f"check for {CAUSES}. Once that is fixed, it is accepted again",
     )
 

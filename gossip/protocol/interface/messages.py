@@ -154,7 +154,7 @@ class Greeting:
     codec: str = DEFAULT_CODEC
 
     def __post_init__(self) -> None:
-        _require((not self.rule or is_rule_name(self.rule)) and is_rule_name(self.codec), "not a rule and a codec")
+        _require((not self.rule or is_rule_name(self.rule)) and is_rule_name(self.codec), "invalid rule or codec name")
         _require(0 <= self.features < 2**64, "features are out of range")
         _require_version_and_name(self.version, self.name)
 
@@ -357,7 +357,7 @@ class FragmentRequest:
 
     def __post_init__(self) -> None:
         _require(0 <= self.index < 2**20, "a fragment index is out of range")
-        _require(len(self.start) <= START_DIGEST_BYTES and 0 <= self.purpose < 256, "not a digest and a purpose")
+        _require(len(self.start) <= START_DIGEST_BYTES and 0 <= self.purpose < 256, "invalid digest or purpose")
 
 
 @dataclass(frozen=True, slots=True)
@@ -453,10 +453,10 @@ class SharedList:
     class_sums: bytes = b""  # digest of the parcel with the sender's differentially private per-class sums
 
     def __post_init__(self) -> None:
-        _require(len(self.class_sums) in (0, DIGEST_BYTES), "no such parcel")
+        _require(len(self.class_sums) in (0, DIGEST_BYTES), "invalid digest or size of a parcel")
         _require(len(self.parcels) <= SHARED_MAX, "too many parcels")
         for digest, size in self.parcels:
-            _require(len(digest) == DIGEST_BYTES and 0 < size <= SHARED_BYTES_MAX, "no such parcel")
+            _require(len(digest) == DIGEST_BYTES and 0 < size <= SHARED_BYTES_MAX, "invalid digest or size of a parcel")
 
 
 @dataclass(frozen=True, slots=True)
@@ -467,7 +467,7 @@ class SharedRequest:
     offset: int
 
     def __post_init__(self) -> None:
-        _require(len(self.digest) == DIGEST_BYTES, "a digest has another length")
+        _require(len(self.digest) == DIGEST_BYTES, "a digest has the wrong length")
         _require(0 <= self.offset < SHARED_BYTES_MAX, "an offset is out of range")
 
 

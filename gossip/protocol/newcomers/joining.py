@@ -213,7 +213,7 @@ class Joiner:
         if record is not None and was_asked:
             # Messages arrive in order, so the replies to older pending requests must have been dropped.
             older = list(takewhile(lambda requested_index: requested_index != index, record.requests))
-            effects += self._give_up(peer, older, "overtaken by a later one")
+            effects += self._give_up(peer, older, "a later fragment arrived first")
             record.on_fragment(record.requests.pop(index), now)
             if self._digests:
                 window_limit = min(WINDOW_BYTES / max(1, len(body)), SLOW_S / max(1e-6, record.interval.mean_s))

@@ -63,7 +63,7 @@ class CheckpointTiming:
         if self._is_saving:
             if self._is_urgent:
                 self._due_at = now + min(URGENT_RETRY_S, self._every_s)
-            return [Emit("checkpoint_skipped", {"why": "the one before is still being written"})]
+            return [Emit("checkpoint_skipped", {"why": "the previous checkpoint is still being written"})]
         self._is_saving = True
         self._is_urgent = False
         self._due_at = now + self._every_s - self._lead_s
