@@ -126,7 +126,7 @@ def _still_ignored_finding() -> Emit:
     return Emit.finding(
         "ignored by the others",
         "the other members still ignore this one, as before its restart",
-        "if its fault is fixed, they accept it after some exchanges, and it says so",
+        "if the cause is fixed, they accept this member again after some exchanges, and a message confirms it",
         f"wait, and otherwise check for {CAUSES}",
     )
 

@@ -64,9 +64,8 @@ class SwarmClock:
         self.speed = Speed()
         self._contributions = Contributions(membership)
         self.samples = 0.0  # total samples trained on by all members
-        self._confirmed_samples = (
-            0.0  # like `samples`, but without our own estimated samples since our trainer's last report
-        )
+        # Like `samples`, but without our own estimated samples since our trainer's last report.
+        self._confirmed_samples = 0.0
         self._own_samples_at_update = 0  # this node's sample count when `_confirmed_samples` was computed
         self.run_s = 0.0  # elapsed run time, excluding pauses
         self.queued_s = 0.0  # how long peers' readings may have been delayed by congestion; widens the tolerances
@@ -80,9 +79,8 @@ class SwarmClock:
         self.has_begun = False
         self._begun_at = 0.0
         self._initial_report_count = 0  # number of peer readings from which the clock was initialised
-        self.is_provisional = (
-            False  # whether the clock is based on too few readings to be trusted; see REPORTS_FOR_MEDIAN_MIN
-        )
+        # Whether the clock is based on too few readings to be trusted; see REPORTS_FOR_MEDIAN_MIN.
+        self.is_provisional = False
         self._is_stepping = False
         self._paused_at: float | None = None
         self._resumed_at = -math.inf

@@ -14,9 +14,8 @@ from gossip.protocol.interface.events import AuditEvidenceReady, Effect, Emit, P
 from gossip.protocol.interface.messages import PIECE_BYTES, Header, PayloadKind, Refusal, WorkRequest
 
 AUDIT_INTERVAL_S = 5.0  # minimum time between two audits
-AUDIT_INTERVAL_STEPS = (
-    50  # minimum number of steps between two audits, which limits their cost to 2 % of the training time
-)
+# Minimum number of steps between two audits, which limits their cost to 2 % of the training time.
+AUDIT_INTERVAL_STEPS = 50
 SAME_AUDITOR_INTERVAL_S = 20.0  # minimum time between two audits by the same peer
 AUDITOR_TIMEOUT_S = 5.0  # an auditor that sends no request for this long may be replaced by another
 
