@@ -28,7 +28,7 @@ CUT_OFF_S = 1.0
 
 
 class SoloTrainingGuard:
-    """Decides whether this member must wait for others, and tracks how long it has waited."""
+    """Decides whether this member must wait for peers, and tracks how long it has waited."""
 
     def __init__(self, settings: NodeSettings, membership: Membership) -> None:
         self._membership = membership

@@ -63,7 +63,7 @@ class NodeSettings(RunSettings):
     """Settings of one node, from the experiment and the command line."""
 
     key: bytes  # public key, 32 bytes
-    address: str  # the address that others dial; "" for a node that only dials out
+    address: str  # the address that peers dial; "" for a node that only dials out
     seeds: tuple[tuple[bytes, str], ...]  # (key, address) of members to join through; empty for the first node
     display_name: str = ""  # the user's display name, under which other members credit this node
     incarnation: int = 0  # version number of this node's membership; must be higher after each restart

@@ -147,7 +147,7 @@ def test_unacknowledged_ban_is_resent_with_backoff() -> None:
 
 
 def test_many_bans_are_sent_to_newcomer_in_batches() -> None:
-    """A node checks at most 16 signatures from a peer at once, and refuses the rest."""
+    """A node checks at most 16 signatures from a peer in one burst, and refuses the rest."""
     node = start_node()
     bans = [ban(bytes([number]) * 32, number) for number in range(1, 41)]
     for command in bans:

@@ -110,7 +110,7 @@ def test_reopened_link_starts_with_fresh_measurements() -> None:
 
 
 def window_after_packet_train(delays_s: tuple[float, ...], peers: tuple[bytes, ...] = (A, A, A)) -> CongestionWindow:
-    """Return our window after three offers that were sent at once and arrived with these delays."""
+    """Return our window after three offers that were sent together and arrived with these delays."""
     windows = CongestionWindows()
     for peer, outbound_s in zip(peers, delays_s, strict=True):
         windows.on_trip(peer, lags(outbound_s, 0.01), outbound_s + 0.01, 4_000, (12_000, 12_000), outbound_s + 0.01)

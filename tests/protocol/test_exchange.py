@@ -244,7 +244,7 @@ def test_answer_echoes_incarnation_of_offer() -> None:
 
 
 def test_offer_is_refused_when_not_ready_or_busy() -> None:
-    """The refusal lets the sender free its slot at once instead of waiting."""
+    """The refusal lets the sender free its slot immediately instead of waiting."""
     exchanges = Exchanges()
     assert exchanges.on_offer(B, offer(1), b"", now=0.0, is_ready=False)[0] == ev.Send(
         B, Refusal(PayloadKind.OFFER, number=1, code="NOT_READY")

@@ -165,7 +165,7 @@ def test_averaging_continues_while_a_block_fails(membership: Membership) -> None
 
 
 def test_waiting_for_training_member_times_out(membership: Membership) -> None:
-    """A member that hangs in its last step delays the others by eight seconds at most."""
+    """A member that hangs in its last step delays its peers by eight seconds at most."""
     averaging = start_averaging(membership)
     receive_status(membership, A, Phase.TRAINING)
     assert not averaging.is_over([A, B], AVERAGING_TIMEOUT_S)

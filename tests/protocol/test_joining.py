@@ -252,7 +252,7 @@ def test_an_unreadable_fragment_is_asked_for_again(joiner: Joiner) -> None:
 
 
 def test_a_refusal_sends_us_to_another_donor(joiner: Joiner) -> None:
-    """A refusal is acted on at once, without waiting for a timeout."""
+    """A refusal is acted on immediately, without waiting for a timeout."""
     ((_, index), *_) = fragment_requests(joiner.on_tick(0.0, [A]))
     assert {peer for peer, _ in fragment_requests(joiner.on_refusal(A, index, "BUSY", (), 0.1, [A, B]))} == {B}
 

@@ -26,7 +26,7 @@ _MASK = 2**64 - 1
 
 
 def speed_to_report(reported: int, samples_per_s: float) -> int:
-    """Return the speed to report to others: the rounded log2 of the samples per second, at least 1.
+    """Return the speed to report to peers: the rounded log2 of the samples per second, at least 1.
 
     Args:
         reported: The speed reported so far, or 0 for none. It is kept while it is within SPEED_TOLERANCE.

@@ -1,4 +1,4 @@
-"""Downloads the chunks of the data set that this node needs, from members and web servers, and serves them to others.
+"""Downloads the chunks of the data set that this node needs, from members and web servers, and serves them to peers.
 
 A *chunk* is a file of samples, and is sent in *pieces* of one message each. A node needs the chunks that it trains on
 (readers.py) and all held-out chunks. Several chunks download in parallel, each from one source at a time. A chunk is

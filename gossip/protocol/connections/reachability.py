@@ -52,7 +52,7 @@ class _AddressTest:
 
 
 class Reachability:
-    """Asks neighbours to test our addresses, and tests theirs."""
+    """Asks neighbours to test our addresses, and tests their addresses in return."""
 
     def __init__(self, membership: Membership, rng: random.Random) -> None:
         self._membership = membership
@@ -66,7 +66,7 @@ class Reachability:
 
     @property
     def addresses(self) -> str:
-        """All addresses of this machine, comma-separated, whether or not others can reach them."""
+        """All addresses of this machine, comma-separated, whether or not peers can reach them."""
         return ",".join(self._tests)
 
     def on_link_up(self, link: LinkUp, now: float) -> list[Effect]:
@@ -154,10 +154,10 @@ class Reachability:
         return [Emit("reachability", {"address": address, "code": code, "advertised": advertised, "advice": advice})]
 
     def _reachable_addresses(self) -> str:
-        """Return our addresses, except those that others could not reach."""
+        """Return our addresses, except the addresses that peers could not reach."""
         return ",".join(address for address, test in self._tests.items() if not test.code)
 
-    # -- Addresses of others -------------------------------------------------------------------------
+    # -- Addresses of peers --------------------------------------------------------------------------
 
     def _on_request(self, peer: bytes, address: str, now: float) -> list[Effect]:
         self._pending_dial_backs = {trial: until for trial, until in self._pending_dial_backs.items() if now < until}

@@ -50,7 +50,7 @@ class CommonEvaluation(NamedTuple):
 
 
 def is_plateau(history: Sequence[CommonEvaluation]) -> bool:
-    """Returns whether the latest evaluations in `history` (oldest first) are no better than those before them.
+    """Returns whether the latest evaluations in `history` (oldest first) are no better than earlier evaluations.
 
     Both the mean and the best value are compared: with non-IID data, one bad evaluation can hide the gain of several.
     """

@@ -34,7 +34,7 @@ class Stopping:
         """Sets the stopping criteria.
 
         Args:
-            membership: The member table, which holds the others' votes.
+            membership: The member table, which holds the peers' votes.
             target_accuracy: Vote to end at this accuracy; 0 disables it.
             plateau: Vote to end after this many evaluations in a row without progress; 0 disables it.
         """

@@ -195,7 +195,7 @@ class Exchanges:
             every_s: The time between two exchanges.
             now: The current time in seconds.
             with_momentum: Whether to average the momentum too.
-            slots: How many exchanges may be open at once.
+            slots: How many exchanges may be open concurrently.
             bits: Bits per parameter, or None for this node's default.
             **offer_options: Other fields of `PickBlocks`.
         """

@@ -39,7 +39,7 @@ class Measurements:
     share: float = DEFAULT_EXCHANGE_SHARE  # fraction of the model to offer per step, as the update rule asks
     share_wanted: float = 0.0  # a higher `share`, used only as far as CPU time and delay allow
     cpu_share: float = DEFAULTS.pace.cpu_share  # fraction of a core that exchanges may use
-    slots_max: int = OPEN_MAX  # exchanges that may be open at once; they share the congestion window
+    slots_max: int = OPEN_MAX  # exchanges that may be open concurrently; they share the congestion window
     momentum_steps_max: int = 0  # momentum is averaged too if exchanges are at most this many steps apart
 
 
@@ -49,7 +49,7 @@ class Decision:
 
     every_steps: int
     blocks: float  # share of the model in one exchange
-    slots: int  # exchanges that may be open at once
+    slots: int  # exchanges that may be open concurrently
     with_momentum: bool = False
     # If True, an exchange starts as soon as the upload cap and the congestion window allow it.
     is_bandwidth_limited: bool = False

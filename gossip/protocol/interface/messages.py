@@ -213,7 +213,7 @@ class Status:
     is_spent: bool = False  # its training loop has used up its step budget, and waits for the final model
     # The member's connection is too slow for whole-model offers (ending/final_averaging.py).
     has_slow_link: bool = False
-    # Outliers, that is members whose models are far from the others' (exchanging/ignored_members.py):
+    # Outliers, that is members whose models are far from the majority (exchanging/ignored_members.py):
     ignores: bytes = b""  # concatenated key prefixes of the outliers that this member ignores
     # If the member has a single peer and that peer is an outlier: the peer's key prefix. The two members still
     # exchange.

@@ -60,7 +60,7 @@ class MemberTable(dict[bytes, Member]):
     # -- Changes -------------------------------------------------------------------------------------
 
     def record_status(self, member: Member, update: Update, now: float, first_hand: bool) -> None:
-        """Record a status of `member`, received directly (`first_hand`) or through others, and update the indices."""
+        """Record a status of `member`, received directly (`first_hand`) or through a peer, and update the indices."""
         if member.record_status(update, now, first_hand):
             self._mark_changed(member)
             if member.is_alive:

@@ -414,7 +414,7 @@ class Membership:
     def _suspect(self, member: Member, now: float, why: str) -> list[Effect]:
         """Suspect a member on our own evidence.
 
-        Neighbours are notified at once, so that their timeouts start together and the suspect can refute early.
+        Neighbours are notified immediately, so that their timeouts start together and the suspect can refute early.
         """
         self._has_new_suspicion = True
         return self._change_state(member, State.SUSPECT, now, why)

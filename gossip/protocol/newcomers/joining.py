@@ -260,7 +260,7 @@ class Joiner:
         return self._on_fragment_lost(peer, index, code)
 
     def on_link_down(self, peer: bytes, now: float, linked: Iterable[bytes]) -> list[Effect]:
-        """Request the outstanding fragments of `peer` from other donors at once."""
+        """Request the outstanding fragments of `peer` from other donors immediately."""
         record = self._donor_records.get(peer)
         if self.is_done or record is None:
             return []

@@ -140,7 +140,7 @@ class SwarmKeys:
         return [Send(peer, self.announcement)] if self.announcement is not None and peer in self._authorised else []
 
     def is_new(self, message: SwarmKey) -> bool:
-        """Return whether this key is newer than ours. If not, its signature need not be checked."""
+        """Return whether this key is newer than our current key. If not, its signature need not be checked."""
         return message.sequence > self.began
 
     def on_key(self, peer: bytes, message: SwarmKey, now: float, linked: Iterable[bytes]) -> list[Effect]:
