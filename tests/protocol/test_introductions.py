@@ -94,7 +94,7 @@ def test_a_client_is_introduced_and_dials() -> None:
 
 
 @pytest.mark.parametrize(
-    ("seen", "features"),
+    ("observed_address", "features"),
     # The feature mask 3 lacks Feature.INTRODUCES.
     [("", msg.FEATURES), ("[2001:db8::1]:6", msg.FEATURES), ("192.168.1.2:6", msg.FEATURES), ("192.0.2.2:6", 3)],
     ids=["relayed", "other IP version", "on our LAN", "older version"],
@@ -165,7 +165,9 @@ def test_punched_or_relayed_link_does_not_prove_reachability(route: Route) -> No
     assert links._membership.address == MEETING_POINT and [event.fields["advice"] for event in events] == [""]  # type: ignore[union-attr]
 
 
-@pytest.mark.parametrize(("seen", "can_punch"), [("192.0.2.1:5", False), ("10.0.0.2:5", False), ("100.99.0.1:5", True)])
+@pytest.mark.parametrize(
+    ("observed_address", "can_punch"), [("192.0.2.1:5", False), ("10.0.0.2:5", False), ("100.99.0.1:5", True)]
+)
 def test_tailscale_member_is_introduced_only_to_other_tailscale_members(observed_address: str, can_punch: bool) -> None:
     links = make_links("198.51.100.7:7700")
     add_neighbour(links, A, observed_address)
