@@ -1,4 +1,8 @@
-"""Tests of the engine, which must handle malformed, hostile and late messages without stopping its node."""
+"""Tests of the engine, which must handle malformed, hostile and late messages without stopping its node.
+
+The engine parses incoming messages for a node, and executes the *effects* (requests for I/O) that the node returns.
+*Seeds* are the members that a joining node dials at startup.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ from gossip.protocol.interface.wire_events import FramesDropped, FramesReceived,
 from gossip.protocol.invariants import check
 from gossip.protocol.members.member import Member
 from gossip.protocol.node import Node, NodeSettings
-from gossip.protocol.run_state.commands import CHECKS_AT_ONCE
+from gossip.protocol.run_state.commands import CHECKS_BURST
 
 SPEC_HASH = b"the-spec"
 ME, PEER, OTHER = b"m" * 32, b"p" * 32, b"o" * 32
@@ -81,84 +85,84 @@ class EngineHarness:
         self.engine.tick_if_due()
 
 
-def test_the_first_node_trains_at_once() -> None:
-    """No seeds: there is nobody to wait for."""
+def test_first_node_starts_training_immediately() -> None:
+    """A node without seeds starts a new swarm, so it has no model to download."""
     harness = EngineHarness()
     assert [type(effect) for effect in harness.work] == [ev.SetProgress, ev.StartTraining]
 
 
 def test_a_joiner_dials_its_seeds_and_trains_later() -> None:
-    """It needs the swarm's model before it can train."""
+    """A joining node must download the swarm's model before it can train."""
     harness = EngineHarness(seeds=((PEER, "p:1"), (OTHER, "o:1")))
     assert harness.calls == [("dial", PEER, "p:1"), ("dial", OTHER, "o:1")] and not harness.work
 
 
 def test_malformed_message_is_logged_as_refused() -> None:
-    """A peer's error never raises past the engine."""
+    """The engine catches the PeerError, so a bad message cannot crash the node."""
     harness = EngineHarness()
-    harness.engine.on_transport(LinkUp(PEER, False, "p:1"))
+    harness.engine.on_transport(LinkUp(PEER, dialed=False, address="p:1"))
     for frames in ((b"\xff",), (b"", b""), (b"a", b"b", b"c"), ()):
         harness.engine.on_transport(FramesReceived(PEER, frames))
     assert harness.event_names().count("message_refused") == 4
 
 
 def test_forged_commands_are_refused_with_limited_signature_checks() -> None:
-    """Any member can send one, so commands beyond the limit are refused without a check."""
+    """Any member can send forged commands, so commands beyond the rate limit are refused without a signature check."""
     harness = EngineHarness()
-    harness.engine.on_transport(LinkUp(PEER, False, "p:1"))
+    harness.engine.on_transport(LinkUp(PEER, dialed=False, address="p:1"))
     for sequence in range(1, 101):
         harness.receive(msg.Command(sequence, "stop", "", bytes(64)))
     codes = [fields["code"] for name, fields in harness.events if name == "message_refused"]
-    assert codes == ["BAD_SIGNATURE"] * CHECKS_AT_ONCE + ["TOO_MANY_COMMANDS"] * (100 - CHECKS_AT_ONCE)
-    harness.receive(msg.Command(1, "stop", "", bytes(64)), peer=OTHER)
+    assert codes == ["BAD_SIGNATURE"] * CHECKS_BURST + ["TOO_MANY_COMMANDS"] * (100 - CHECKS_BURST)
+    harness.receive(msg.Command(sequence=1, name="stop", value="", signature=bytes(64)), peer=OTHER)
     assert harness.events[-1][1]["code"] == "BAD_SIGNATURE", "each peer has its own limit"
-    harness.receive(msg.Command(1, "set lr", "-1", bytes(64)), peer=OTHER)
-    assert harness.events[-1][0] == "command_ignored", "what would change nothing is not even verified"
+    harness.receive(msg.Command(sequence=1, name="set lr", value="-1", signature=bytes(64)), peer=OTHER)
+    assert harness.events[-1][0] == "command_ignored", "an invalid command is dropped without a signature check"
 
 
 def test_unused_messages_are_counted_against_sender() -> None:
-    """Unreadable messages and unrequested payloads count. An offer that is answered does not."""
+    """Unreadable messages and unrequested payloads are reported as unused. A valid offer to average is not."""
     harness = EngineHarness()
-    harness.engine.on_transport(LinkUp(PEER, False, "p:1"))
+    harness.engine.on_transport(LinkUp(PEER, dialed=False, address="p:1"))
     harness.engine.on_transport(FramesReceived(PEER, (b"\xff",)))
 
     def send(kind: msg.PayloadKind) -> None:
-        header = wire.encode_header(msg.Header(kind, 0, 1, 1), SPEC_HASH)
+        header = wire.encode_header(msg.Header(kind, incarnation=0, number=1, step=1), SPEC_HASH)
         harness.engine.on_transport(FramesReceived(PEER, (header, bytes(1_000))))
 
     send(msg.PayloadKind.OFFER)
     assert [(peer, code) for peer, code, _ in harness.unused_messages] == [(PEER, "DECODE_FAILED")]
     known_kinds = [kind for kind in msg.PayloadKind if kind != msg.PayloadKind.UNKNOWN]
-    for kind in known_kinds:  # the same offer again, too
+    for kind in known_kinds:  # the offer is now a duplicate, so it is unwanted too
         send(kind)
     assert [code for _, code, _ in harness.unused_messages[1:]] == ["UNWANTED"] * len(known_kinds)
     assert all(wire_bytes > 1_000 for _, _, wire_bytes in harness.unused_messages[1:])
 
 
 def test_frames_dropped_by_transport_are_logged() -> None:
-    """Every drop is an event, whoever it came from."""
+    """Dropped frames are logged even if their sender is not authenticated."""
     harness = EngineHarness()
-    harness.engine.on_transport(FramesDropped(None, "TOO_LARGE", 3))
+    harness.engine.on_transport(FramesDropped(None, "TOO_LARGE", count=3))
     assert harness.events[-1] == ("frames_dropped", {"peer": "a stranger", "code": "TOO_LARGE", "count": 3})
 
 
 def test_failed_send_is_logged() -> None:
     """A control message that is lost without a trace would be hard to debug."""
     harness = EngineHarness(can_send=False)
-    harness.engine.on_transport(LinkUp(PEER, False, "p:1"))
+    harness.engine.on_transport(LinkUp(PEER, dialed=False, address="p:1"))
     assert ("send_dropped", {"peer": PEER.hex()[:8], "message": "News"}) in harness.events
 
 
-def test_a_tick_leaves_nothing_due() -> None:
+def test_next_deadline_is_in_the_future_after_tick() -> None:
     """A deadline left in the past would have the live loop spin at 100 % of a core."""
     harness = EngineHarness(seeds=((PEER, "p:1"),))
-    while harness.time < 150.0:  # a minute without a donor, and it leaves
+    while harness.time < 150.0:  # stop after 50 s, because a node that cannot get a model leaves after 60 s
         harness.tick(harness.engine.seconds_to_deadline())
         assert harness.engine.seconds_to_deadline() > 0
 
 
 def test_finished_node_ignores_input_and_has_no_deadline() -> None:
-    """It does not even answer a probe."""
+    """A finished node does not even answer a ping."""
     harness = EngineHarness()
     harness.engine.handle(ev.StopRequested("enough"))
     assert harness.engine.finished == "enough"
@@ -168,14 +172,14 @@ def test_finished_node_ignores_input_and_has_no_deadline() -> None:
 
 
 def test_broken_invariant_raises() -> None:
-    """A bug of our own stops the node, unlike a peer's error."""
+    """A broken invariant is a bug in this program, so it raises, unlike an error caused by a peer."""
     harness = EngineHarness()
     harness.engine.node.membership.members[ME] = Member(ME, "", 0, State.ALIVE, Status(), 0.0)
     with pytest.raises(InvariantError, match="not in its own member table"):
         check(harness.engine.node)
 
 
-# -- Hostile but admitted ---------------------------------------------------------------------------------
+# -- Fuzzing with authenticated but hostile peers ---------------------------------------------------------
 
 _known_keys = st.sampled_from([ME, PEER, OTHER, b"x" * 32])
 _plausible_update = st.builds(
@@ -229,18 +233,19 @@ engine_inputs = st.one_of(
 
 
 def _worker_results(effect: ev.Effect) -> list[ev.Input]:
+    """Return the events with which a stub trainer answers `effect`. Payloads with an odd step fail to decode."""
     match effect:
         case ev.Respond(peer, header):
-            return [ev.AnswerReady(peer, header.number, b"a", 1, 0)]
+            return [ev.AnswerReady(peer, header.number, b"a", blocks=1, failed=0)]
         case ev.Apply(peer, header) | ev.LoadFragment(peer, header) if header.step % 2:
             return [ev.PayloadUnreadable(peer, header, "DECODE_FAILED", "fuzz")]
         case ev.Apply(peer, header):
-            return [ev.Mixed(header.number, 1, 0)]
+            return [ev.Mixed(header.number, blocks=1, failed=0)]
         case ev.LoadFragment(peer, header):
             return [ev.FragmentLoaded(peer, header.number)]
         case ev.CompareDonors(donors):
             loss = 0.4 if len(donors) > 1 else math.nan
-            return [ev.DonorsCompared(tuple(ev.DonorLoss(peer, loss, 0.5) for peer in donors), 2.3)]
+            return [ev.DonorsCompared(tuple(ev.DonorLoss(peer, loss, 0.5) for peer in donors), untrained=2.3)]
         case ev.PickBlocks(exchange_id):
             return [ev.OfferReady(exchange_id, b"o")]
         case ev.ReadFragment(peer, index):
@@ -255,13 +260,13 @@ def test_no_peer_can_stop_a_node(is_joiner: bool, inputs: list[Any]) -> None:
     """No sequence of messages from admitted peers raises an exception or breaks an invariant."""
     harness = EngineHarness(seeds=((PEER, "p:1"),) if is_joiner else ())
     harness.engine.node.exchanges._next_id = 1  # so that generated messages can match our exchange ids
-    harness.engine.on_transport(LinkUp(PEER, False, "p:1"))
-    trained = msg.Status(1, msg.Phase.TRAINING)
-    harness.receive(msg.News((msg.Update(PEER, "p:1", 0, msg.State.ALIVE, trained),)))
+    harness.engine.on_transport(LinkUp(PEER, dialed=False, address="p:1"))
+    trained = msg.Status(sequence=1, phase=msg.Phase.TRAINING)
+    harness.receive(msg.News((msg.Update(PEER, "p:1", incarnation=0, state=msg.State.ALIVE, status=trained),)))
     for number, next_input in enumerate(inputs):
         if isinstance(next_input, float):
             harness.tick(next_input)
-            harness.engine.handle(ev.StepsDone(8 * number, 256 * number, 1.0, 0.01, 0.02))
+            harness.engine.handle(ev.StepsDone(8 * number, 256 * number, loss=1.0, step_s=0.01, longest_gap_s=0.02))
         else:
             harness.engine.on_transport(next_input)
         while harness.work:

@@ -12,7 +12,7 @@ from gossip.protocol.interface import events as ev
 from gossip.protocol.run_state.checkpoint_timing import CheckpointTiming
 
 SAVED = ev.CheckpointSaved(step=8, bytes=100, copy_s=0.0, seconds=0.1)
-FULL = ev.CheckpointFailed("ENOSPC", "no space left on device")
+DISK_FULL = ev.CheckpointFailed("ENOSPC", "no space left on device")
 READ_ONLY = ev.CheckpointFailed("EROFS", "read-only file system")
 
 
@@ -21,14 +21,14 @@ def get_state() -> dict[str, Any]:
 
 
 def test_nothing_is_saved_before_training() -> None:
-    """A newcomer has no state to save."""
+    """A node that is still joining has no model to save."""
     timing = CheckpointTiming(60.0)
     assert timing.next_deadline() == math.inf
     assert timing.on_tick(1000.0, get_state) == []
 
 
 def test_urgent_checkpoint_is_saved_immediately() -> None:
-    """If another save is in progress, the urgent one follows it."""
+    """If another save is in progress, the urgent save starts after that save has finished."""
     timing = CheckpointTiming(60.0)
     timing.soon(0.0)
     assert timing.next_deadline() == math.inf, "there is no state yet"
@@ -46,7 +46,7 @@ def test_checkpoints_are_periodic_and_do_not_overlap() -> None:
     timing = CheckpointTiming(60.0)
     timing.begin(100.0)
     first = timing.next_deadline()
-    assert 140.0 < first < 160.0, "how long the disk takes is not known yet"
+    assert 140.0 < first < 160.0, "the first save starts early, because the write time is not known yet"
     assert timing.on_tick(first - 1.0, get_state) == []
     assert timing.on_tick(first, get_state) == [ev.SaveCheckpoint({"a": 1})]
     skipped = timing.on_tick(first + 60.0, get_state)
@@ -56,22 +56,22 @@ def test_checkpoints_are_periodic_and_do_not_overlap() -> None:
     assert timing.on_tick(first + 120.0, get_state) == [ev.SaveCheckpoint({"a": 1})]
 
 
-@pytest.mark.parametrize(("disk_s", "oldest_s"), [(0.1, 60.0), (10.0, 60.0), (30.0, 75.0)])
-def test_work_lost_by_kill_is_about_one_interval_including_write_time(disk_s: float, oldest_s: float) -> None:
-    """A checkpoint holds the state at the start of its save, and is the latest until the next save completes."""
+@pytest.mark.parametrize(("write_s", "max_lost_s"), [(0.1, 60.0), (10.0, 60.0), (30.0, 75.0)])
+def test_work_lost_by_kill_is_about_one_interval_including_write_time(write_s: float, max_lost_s: float) -> None:
+    """In the worst case, a kill just before a save completes loses all work since the previous save started."""
     timing = CheckpointTiming(60.0)
     timing.begin(0.0)
     start_times = [0.0]
     for _ in range(6):
         start_times.append(timing.next_deadline())
         assert timing.on_tick(start_times[-1], get_state)
-        timing.on_saved(ev.CheckpointSaved(step=8, bytes=100, copy_s=0.0, seconds=disk_s))
-    lost_s = [after + disk_s - before for before, after in itertools.pairwise(start_times)]
-    assert max(lost_s) == pytest.approx(oldest_s), "a slow disk makes the loss exceed the interval"
+        timing.on_saved(ev.CheckpointSaved(step=8, bytes=100, copy_s=0.0, seconds=write_s))
+    lost_s = [after + write_s - before for before, after in itertools.pairwise(start_times)]
+    assert max(lost_s) == pytest.approx(max_lost_s), "a slow disk makes the loss exceed the interval"
 
 
 def test_saved_event_reports_late_start() -> None:
-    """The log then explains why a kill lost more than one interval."""
+    """With `late_s` in the log, a user can see why a killed node lost more than one interval of work."""
     timing = CheckpointTiming(60.0)
     timing.begin(0.0)
     timing.on_tick(timing.next_deadline() + 0.5, get_state)
@@ -82,14 +82,14 @@ def test_saved_event_reports_late_start() -> None:
 def test_each_failure_kind_is_reported_once_until_a_save_succeeds() -> None:
     """A full disk must not flood the log."""
     timing = CheckpointTiming(60.0)
-    assert [len(timing.on_failed(event)) for event in (FULL, FULL, READ_ONLY, FULL)] == [1, 0, 1, 0]
+    assert [len(timing.on_failed(event)) for event in (DISK_FULL, DISK_FULL, READ_ONLY, DISK_FULL)] == [1, 0, 1, 0]
     timing.on_saved(SAVED)
-    assert len(timing.on_failed(FULL)) == 1
+    assert len(timing.on_failed(DISK_FULL)) == 1
 
 
 def test_saving_continues_after_a_failure() -> None:
     timing = CheckpointTiming(60.0)
     timing.begin(0.0)
     assert timing.on_tick(60.0, get_state)
-    timing.on_failed(FULL)
+    timing.on_failed(DISK_FULL)
     assert timing.on_tick(120.0, get_state) == [ev.SaveCheckpoint({"a": 1})]

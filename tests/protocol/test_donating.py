@@ -1,4 +1,8 @@
-"""Tests of the donor, which serves a few newcomers at a time and refers the rest to other members."""
+"""Tests of the donor, which serves a few newcomers at a time and refers the rest to other members.
+
+A *newcomer* is a node that downloads the swarm's model before it trains, and a *donor* is a member that serves the
+model to it, in *fragments* of one message each. Each newcomer being served occupies a *slot*.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,14 @@ import pytest
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import FragmentRequest, PayloadKind, Phase, Refusal, State, Status, Update
 from gossip.protocol.members.membership import Membership
-from gossip.protocol.newcomers.donating import FOR_ONE_MAX, JOINERS_MAX, NAMES_MAX, SERVING_MAX, SLOT_IDLE_S, Donor
+from gossip.protocol.newcomers.donating import (
+    FOR_ONE_MAX,
+    JOINERS_MAX,
+    SERVING_MAX,
+    SLOT_IDLE_S,
+    SUGGESTED_DONORS_MAX,
+    Donor,
+)
 
 FRAGMENTS = 10
 
@@ -25,12 +36,12 @@ def donor() -> Donor:
     membership = Membership(b"m" * 32, "m:1", random.Random(1))
     for number in range(1, 7):
         add_member(membership, number)
-    return Donor(FRAGMENTS, 0, membership, random.Random(2))
+    return Donor(FRAGMENTS, incarnation=0, membership=membership, rng=random.Random(2))
 
 
 def add_member(membership: Membership, number: int, phase: Phase = Phase.TRAINING) -> None:
-    update = Update(key(number), f"n{number}:1", 0, State.ALIVE, Status(1, phase))
-    membership.on_updates(update.key, (update,), 0.0)
+    update = Update(key(number), f"n{number}:1", incarnation=0, state=State.ALIVE, status=Status(1, phase))
+    membership.on_updates(update.key, (update,), now=0.0)
 
 
 def refusal(effects: list[ev.Effect]) -> Refusal:
@@ -43,9 +54,10 @@ def suggested_donors(effects: list[ev.Effect]) -> list[int]:
 
 
 def serve(donor: Donor, count: int, now: float = 0.0) -> list[bytes]:
+    """Let `count` newcomers each request their first fragment, and return their keys."""
     joiners = [key(100 + number) for number in range(count)]
     for joiner in joiners:
-        assert donor.on_request(joiner, FragmentRequest(0), True, now) == [ev.ReadFragment(joiner, 0)]
+        assert donor.on_request(joiner, FragmentRequest(0), True, now) == [ev.ReadFragment(joiner, index=0)]
     return joiners
 
 
@@ -58,19 +70,19 @@ def test_donor_limits_concurrent_newcomers_and_requests(donor: Donor) -> None:
             assert donor.on_request(joiner, FragmentRequest(index), True, 0.0) == [ev.ReadFragment(joiner, index)]
         assert refusal(donor.on_request(joiner, FragmentRequest(9), True, 0.0)).code == "BUSY"
     assert len(donor.serving) == SERVING_MAX
-    assert isinstance(donor.on_ready(joiners[0], 0, b"x", step=3)[0], ev.SendPayload)
+    assert isinstance(donor.on_ready(joiners[0], index=0, body=b"x", step=3)[0], ev.SendPayload)
     assert len(donor.serving) == SERVING_MAX - 1
 
 
 def test_slot_is_freed_when_newcomer_disconnects_trains_or_idles(donor: Donor) -> None:
-    """No message announces the end of a download."""
+    """No message announces the end of a download, so the donor has to infer it."""
     gone, trained, idle, busy = serve(donor, JOINERS_MAX)
     for joiner in (gone, trained, idle):
-        donor.on_ready(joiner, 0, b"x", step=3)
+        donor.on_ready(joiner, index=0, body=b"x", step=3)
     donor.on_link_down(gone)
-    assert donor.on_request(key(201), FragmentRequest(0), True, 0.1) == [ev.ReadFragment(key(201), 0)]
+    assert donor.on_request(key(201), FragmentRequest(0), True, 0.1) == [ev.ReadFragment(key(201), index=0)]
     add_member(donor._membership, trained[0])
-    assert donor.on_request(key(202), FragmentRequest(0), True, 0.1) == [ev.ReadFragment(key(202), 0)]
+    assert donor.on_request(key(202), FragmentRequest(0), True, 0.1) == [ev.ReadFragment(key(202), index=0)]
     assert refusal(donor.on_request(key(203), FragmentRequest(0), True, 0.1)).code == "BUSY"
     assert donor.on_request(key(203), FragmentRequest(0), True, SLOT_IDLE_S + 0.1) == [ev.ReadFragment(key(203), 0)]
     assert idle not in donor.joiners and busy in donor.joiners
@@ -79,25 +91,28 @@ def test_slot_is_freed_when_newcomer_disconnects_trains_or_idles(donor: Donor) -
 def test_donor_refuses_when_upload_cap_is_used_up(donor: Donor) -> None:
     """The refusal suggests other donors."""
     assert refusal(donor.on_request(key(100), FragmentRequest(0), True, 0.0, in_debt=True)).code == "BUSY"
-    assert len(suggested_donors(donor.on_request(key(100), FragmentRequest(0), True, 0.0, in_debt=True))) == NAMES_MAX
+    assert (
+        len(suggested_donors(donor.on_request(key(100), FragmentRequest(0), True, 0.0, in_debt=True)))
+        == SUGGESTED_DONORS_MAX
+    )
 
 
 def test_donor_refuses_when_not_ready_or_index_is_invalid(donor: Donor) -> None:
     """A node without a model still suggests members that have one."""
     assert refusal(donor.on_request(key(100), FragmentRequest(0), False, 0.0)).code == "NOT_READY"
-    assert len(suggested_donors(donor.on_request(key(100), FragmentRequest(0), False, 0.0))) == NAMES_MAX
+    assert len(suggested_donors(donor.on_request(key(100), FragmentRequest(0), False, 0.0))) == SUGGESTED_DONORS_MAX
     assert refusal(donor.on_request(key(100), FragmentRequest(99), True, 0.0)).code == "NO_SUCH_FRAGMENT"
 
 
 def test_donor_refuses_to_serve_non_finite_model(donor: Donor) -> None:
     """A diverged model must not spread."""
-    serve(donor, 1)
-    message = refusal(donor.on_ready(key(100), 0, None, step=3))
+    serve(donor, count=1)
+    message = refusal(donor.on_ready(key(100), index=0, body=None, step=3))
     assert (message.kind, message.number, message.code) == (PayloadKind.FRAGMENT, 0, "NOT_FINITE")
 
 
 def test_refusals_suggest_donors_evenly(donor: Donor) -> None:
-    """The first place must vary too, because newcomers try that donor first."""
+    """The first entry of the list must vary too, because newcomers try that donor first."""
     serve(donor, JOINERS_MAX)
     refusals = [suggested_donors(donor.on_request(key(200), FragmentRequest(0), True, 0.0)) for _ in range(120)]
     suggestion_counts = Counter(number for numbers in refusals for number in numbers)
@@ -108,18 +123,21 @@ def test_refusals_suggest_donors_evenly(donor: Donor) -> None:
 
 
 def test_new_donor_is_suggested_first(donor: Donor) -> None:
-    """This spreads a burst of newcomers over a tree. The requester is never suggested to itself."""
+    """Nodes that have just joined then serve later newcomers. A requester is never suggested to itself."""
     serve(donor, JOINERS_MAX)
     for _ in range(3):
         donor.on_request(key(200), FragmentRequest(0), True, 0.0)
-    add_member(donor._membership, 50)
-    add_member(donor._membership, 51, Phase.JOINING)
+    add_member(donor._membership, number=50)
+    add_member(donor._membership, number=51, phase=Phase.JOINING)
     assert 50 not in suggested_donors(donor.on_request(key(50), FragmentRequest(0), True, 0.0))
     numbers = suggested_donors(donor.on_request(key(200), FragmentRequest(0), True, 0.0))
     assert 50 in numbers and 51 not in numbers
 
 
 def test_newcomer_refused_for_upload_cap_is_awaited(donor: Donor) -> None:
-    """Offers arrive ten times as often as its requests, and would use up the cap unless they were refused."""
+    """While `is_awaited` is true, the node reserves its upload for the newcomer by refusing requests to average.
+
+    Such requests are ten times as frequent as the newcomer's requests, and would otherwise use up the upload cap.
+    """
     assert refusal(donor.on_request(key(100), FragmentRequest(0), True, 0.0, in_debt=True)).code == "BUSY"
     assert donor.is_awaited(1.0) and not donor.is_awaited(SLOT_IDLE_S)

@@ -1,4 +1,9 @@
-"""Tests of a newcomer's model download, and of the check of its donors."""
+"""Tests of a newcomer's model download, and of the check of its donors.
+
+A *newcomer* is a node that downloads the swarm's model before it trains, and a *donor* is a member that serves the
+model to it, in *fragments* of one message each. The *state* is the model with its momentum. A few *audited* fragments
+are fetched from two donors, and a final *comparison* evaluates the loss with and without each donor's fragments.
+"""
 
 from __future__ import annotations
 
@@ -59,23 +64,23 @@ def event_names(effects: list[ev.Effect]) -> list[str]:
 
 
 def fragment(index: int) -> Header:
-    return Header(PayloadKind.FRAGMENT, 0, index, 5)
+    return Header(PayloadKind.FRAGMENT, incarnation=0, number=index, step=5)
 
 
 def member_update(key: bytes, phase: Phase = Phase.TRAINING, state: State = State.ALIVE, sequence: int = 1) -> Update:
-    return Update(key, "x:1", 0, state, Status(sequence, phase))
+    return Update(key, "x:1", incarnation=0, state=state, status=Status(sequence, phase))
 
 
 def make_joiner(*members: Update, fragments: int = FRAGMENTS) -> Joiner:
     membership = Membership(b"m" * 32, "m:1", random.Random(1))
     for update in members:
-        membership.on_updates(update.key, (update,), 0.0)
+        membership.on_updates(update.key, (update,), now=0.0)
     return Joiner(fragments, membership, random.Random(2))
 
 
 @pytest.fixture
 def joiner() -> Joiner:
-    """A and B hold a state; C is a newcomer as well."""
+    """A joiner with three peers: A and B have the model, and C is another newcomer."""
     return make_joiner(member_update(A), member_update(B, Phase.SETTLING), member_update(C, Phase.JOINING))
 
 
@@ -94,7 +99,8 @@ def deliver_all(
 
 
 def good_comparison(*peers: bytes) -> ev.DonorsCompared:
-    return ev.DonorsCompared(tuple(ev.DonorLoss(peer, 0.4, 0.5) for peer in peers), 2.3)
+    """Return a comparison in which every donor's fragments lower the loss."""
+    return ev.DonorsCompared(tuple(ev.DonorLoss(peer, loss=0.4, loss_without=0.5) for peer in peers), untrained=2.3)
 
 
 # -- Fragments -----------------------------------------------------------------------------------------
@@ -109,13 +115,13 @@ def test_two_donors_get_full_request_window_after_first_fragment(joiner: Joiner)
     """Two donors halve the time and the load. Another newcomer is never asked."""
     first = fragment_requests(joiner.on_tick(0.0, [A, B, C]))
     assert sorted(peer for peer, _ in first) == [A, B]
-    requests = [request for peer, index in first for request in deliver_one(joiner, peer, index, [A, B, C], 0.1)]
+    requests = [request for peer, index in first for request in deliver_one(joiner, peer, index, [A, B, C], now=0.1)]
     assert [sum(peer == donor for peer, _ in requests) for donor in (A, B, C)] == [WINDOW, WINDOW, 0]
     assert len(set(requests)) == 2 * WINDOW
 
 
 def test_unmeasured_donor_gets_timeout_of_measured_donors(joiner: Joiner) -> None:
-    """A has sent the whole state, which grows old while B's lost copy is awaited."""
+    """A delivers everything, while B's first fragment is lost. A long wait for B would make A's fragments stale."""
     deliver_all(joiner, [(A, dict(fragment_requests(joiner.on_tick(0.0, [A, B])))[A])], [A, B])
     assert "fragment_lost" not in event_names(joiner.on_tick(TIMEOUT_MIN_S / 2, [A, B]))
     assert joiner.next_deadline() == TIMEOUT_MIN_S
@@ -129,11 +135,11 @@ def test_audited_fragments_come_from_two_donors_and_others_from_one(joiner: Join
     todo = list(requests)
     while todo:
         peer, index = todo.pop(0)
-        (load,) = joiner.on_fragment(peer, fragment(index), b"x", 0.1)
+        (load,) = joiner.on_fragment(peer, fragment(index), b"x", now=0.1)
         assert isinstance(load, ev.LoadFragment)
         if load.keep:
             audited_copies.append((index, peer))
-        effects = joiner.on_loaded(peer, index, 0.1, [A, B])
+        effects = joiner.on_loaded(peer, index, now=0.1, linked=[A, B])
         todo += fragment_requests(effects)
         requests += fragment_requests(effects)
     assert len(requests) == len(set(requests)) == FRAGMENTS + AUDITED
@@ -145,17 +151,17 @@ def test_audited_fragments_come_from_two_donors_and_others_from_one(joiner: Join
 
 
 def test_a_small_model_is_audited_as_a_whole() -> None:
-    """One fragment: both donors give all of it."""
+    """If the model fits in one fragment, both donors send the whole model."""
     joiner = make_joiner(member_update(A), member_update(B), fragments=1)
     effects = deliver_all(joiner, fragment_requests(joiner.on_tick(0.0, [A, B])), [A, B])
     assert sorted(compared_donors(effects)) == [A, B] and joiner.donors == {A: 1, B: 1}
 
 
 def test_outstanding_fragments_of_lost_donor_come_from_another(joiner: Joiner) -> None:
-    """They are requested as soon as the link closes."""
+    """The outstanding fragments are requested again as soon as the connection closes."""
     requests = fragment_requests(joiner.on_tick(0.0, [A, B]))
     outstanding = [index for peer, index in requests if peer == A]
-    joiner._membership.on_updates(A, (member_update(A, state=State.LEFT, sequence=2),), 0.0)
+    joiner._membership.on_updates(A, (member_update(A, state=State.LEFT, sequence=2),), now=0.0)
     effects = joiner.on_link_down(A, 0.1, [B])
     todo = [(peer, index) for peer, index in requests if peer == B] + fragment_requests(effects)
     assert outstanding and compared_donors(deliver_all(joiner, todo, [B])) == [B]
@@ -167,8 +173,8 @@ def test_received_fragments_survive_loss_of_all_links(joiner: Joiner) -> None:
     requests = fragment_requests(joiner.on_tick(0.0, [A, B]))
     done = requests[:3]
     for peer, index in done:
-        joiner.on_fragment(peer, fragment(index), b"x", 0.1)
-        joiner.on_loaded(peer, index, 0.1, [])
+        joiner.on_fragment(peer, fragment(index), b"x", now=0.1)
+        joiner.on_loaded(peer, index, now=0.1, linked=[])
     joiner.on_link_down(A, 0.2, [])
     joiner.on_link_down(B, 0.2, [])
     new_requests = fragment_requests(joiner.on_tick(30.0, [A, B]))
@@ -178,7 +184,7 @@ def test_received_fragments_survive_loss_of_all_links(joiner: Joiner) -> None:
 
 
 def test_donor_is_backed_off_after_timeout(joiner: Joiner) -> None:
-    """Another donor is used meanwhile, and the first is asked again after its back-off."""
+    """B is used in the meantime, and A is asked again after its back-off."""
     joiner.on_tick(0.0, [A])
     late = joiner.on_tick(TIMEOUT_FIRST_S, [A, B])
     assert {peer for peer, _ in fragment_requests(late)} == {B}
@@ -207,8 +213,8 @@ def test_fragment_is_accepted_after_timeout(joiner: Joiner) -> None:
     requests = fragment_requests(joiner.on_tick(0.0, [A]))
     joiner.on_tick(TIMEOUT_FIRST_S, [A])
     peer, index = requests[-1]
-    assert isinstance(joiner.on_fragment(peer, fragment(index), b"x", 6.0)[-1], ev.LoadFragment)
-    joiner.on_loaded(peer, index, 6.0, [])
+    assert isinstance(joiner.on_fragment(peer, fragment(index), b"x", now=6.0)[-1], ev.LoadFragment)
+    joiner.on_loaded(peer, index, now=6.0, linked=[])
     new_requests = fragment_requests(joiner.on_tick(8.0, [B]))
     assert (B, index) not in new_requests or index in joiner._audited
 
@@ -216,29 +222,29 @@ def test_fragment_is_accepted_after_timeout(joiner: Joiner) -> None:
 def test_skipped_fragment_is_requested_again_without_timeout(joiner: Joiner) -> None:
     """Links preserve order, so a later fragment shows that an earlier one was dropped."""
     ((_, initial_index),) = fragment_requests(joiner.on_tick(0.0, [A]))
-    (_, first), (_, second), *_ = deliver_one(joiner, A, initial_index, [A], 0.1)
-    effects = joiner.on_fragment(A, fragment(second), b"x", 0.2)
+    (_, first), (_, second), *_ = deliver_one(joiner, A, initial_index, [A], now=0.1)
+    effects = joiner.on_fragment(A, fragment(second), b"x", now=0.2)
     assert event_names(effects) == ["fragment_lost"] and isinstance(effects[-1], ev.LoadFragment)
-    assert first in [index for _, index in fragment_requests(joiner.on_loaded(A, second, 0.1, [A]))]
+    assert first in [index for _, index in fragment_requests(joiner.on_loaded(A, second, now=0.1, linked=[A]))]
 
 
 def test_unrequested_fragments_are_dropped(joiner: Joiner) -> None:
     """Covers a wrong peer, a wrong index and a duplicate."""
     ((peer, index), *_) = fragment_requests(joiner.on_tick(0.0, [A]))
-    assert event_names(joiner.on_fragment(C, fragment(index), b"x", 0.1)) == ["fragment_dropped"]
-    assert event_names(joiner.on_fragment(A, fragment(60_000), b"x", 0.1)) == ["fragment_dropped"]
-    joiner.on_fragment(peer, fragment(index), b"x", 0.1)
-    assert event_names(joiner.on_fragment(peer, fragment(index), b"x", 0.1)) == ["fragment_dropped"]
+    assert event_names(joiner.on_fragment(C, fragment(index), b"x", now=0.1)) == ["fragment_dropped"]
+    assert event_names(joiner.on_fragment(A, fragment(60_000), b"x", now=0.1)) == ["fragment_dropped"]
+    joiner.on_fragment(peer, fragment(index), b"x", now=0.1)
+    assert event_names(joiner.on_fragment(peer, fragment(index), b"x", now=0.1)) == ["fragment_dropped"]
 
 
 def test_an_unreadable_fragment_is_asked_for_again(joiner: Joiner) -> None:
     """Another donor is asked first."""
     ((peer, index), *_) = fragment_requests(joiner.on_tick(0.0, [A]))
-    joiner.on_fragment(peer, fragment(index), b"?", 0.1)
-    assert event_names(joiner.on_unreadable(peer, index, "DECODE_FAILED", 0.1)) == ["fragment_lost"]
+    joiner.on_fragment(peer, fragment(index), b"?", now=0.1)
+    assert event_names(joiner.on_unreadable(peer, index, "DECODE_FAILED", now=0.1)) == ["fragment_lost"]
     todo = fragment_requests(joiner.on_tick(0.2, [A, B]))
     assert {peer for peer, _ in todo} == {B}
-    deliver_all(joiner, todo, [A, B], 0.2)
+    deliver_all(joiner, todo, [A, B], now=0.2)
     assert index in [i for i, copies in enumerate(joiner._copies) if B in copies]
 
 
@@ -246,7 +252,7 @@ def test_an_unreadable_fragment_is_asked_for_again(joiner: Joiner) -> None:
 
 
 def test_a_refusal_sends_us_to_another_donor(joiner: Joiner) -> None:
-    """A refusal is acted on at once, without waiting for a timeout."""
+    """A refusal is acted on immediately, without waiting for a timeout."""
     ((_, index), *_) = fragment_requests(joiner.on_tick(0.0, [A]))
     assert {peer for peer, _ in fragment_requests(joiner.on_refusal(A, index, "BUSY", (), 0.1, [A, B]))} == {B}
 
@@ -268,19 +274,19 @@ def test_backoff_from_busy_donor_doubles_with_jitter(joiner: Joiner) -> None:
 
 
 def test_joiner_dials_suggested_donors_first() -> None:
-    """It dials only members that have a model, and not the one that has just refused."""
+    """The joiner dials only members that have a model, and skips the member that has just refused."""
     joiner = make_joiner(
         member_update(A), member_update(B), member_update(C), member_update(D), member_update(b"e" * 32, Phase.JOINING)
     )
-    assert len(joiner.peers_to_dial(0.0, [])) == 2 and len(joiner.peers_to_dial(0.0, [A])) == 1
-    assert joiner.peers_to_dial(0.0, [A, B]) == []
-    joiner.on_refusal(A, 0, "BUSY", (member_update(D),), 0.0, [A])
-    assert joiner.peers_to_dial(0.0, [A])[0] == D
-    assert b"e" * 32 not in joiner.peers_to_dial(0.0, [A])
+    assert len(joiner.peers_to_dial(now=0.0, linked=[])) == 2 and len(joiner.peers_to_dial(now=0.0, linked=[A])) == 1
+    assert joiner.peers_to_dial(now=0.0, linked=[A, B]) == []
+    joiner.on_refusal(A, index=0, code="BUSY", others=(member_update(D),), now=0.0, linked=[A])
+    assert joiner.peers_to_dial(now=0.0, linked=[A])[0] == D
+    assert b"e" * 32 not in joiner.peers_to_dial(now=0.0, linked=[A])
 
 
 def test_member_list_is_requested_only_while_donors_are_lacking() -> None:
-    """A list of members has tens of kilobytes: a hundred newcomers that ask every second would be a flood."""
+    """A member list has tens of kilobytes, so a hundred newcomers must not each request it every second."""
     with_two_donors = make_joiner(member_update(A), member_update(B))
     with_one_donor = make_joiner(member_update(A))
 
@@ -297,17 +303,16 @@ def test_member_list_is_requested_only_while_donors_are_lacking() -> None:
 
 def download_all(joiner: Joiner, linked: list[bytes]) -> None:
     """Deliver all fragments, and check that the comparison of donors is requested."""
-    assert sorted(
-        compared_donors(deliver_all(joiner, fragment_requests(joiner.on_tick(0.0, linked)), linked))
-    ) == sorted(linked)
+    requests = fragment_requests(joiner.on_tick(0.0, linked))
+    assert sorted(compared_donors(deliver_all(joiner, requests, linked))) == sorted(linked)
 
 
 def test_distrusted_donors_fragments_are_fetched_from_others(joiner: Joiner) -> None:
-    """That donor is not asked again, and the model is evaluated once more before it is accepted."""
+    """The distrusted donor is not asked again, and the model is evaluated once more before it is accepted."""
     download_all(joiner, [A, B])
     fragment_count = joiner.donors[A]
-    comparison = ev.DonorsCompared((ev.DonorLoss(A, math.inf, 3.0), ev.DonorLoss(B, 900.0, math.nan)), 2.3)
-    effects = joiner.on_compared(comparison, 0.2, [A, B])
+    comparison = ev.DonorsCompared((ev.DonorLoss(A, math.inf, 3.0), ev.DonorLoss(B, 900.0, math.nan)), untrained=2.3)
+    effects = joiner.on_compared(comparison, now=0.2, linked=[A, B])
     (event,) = [e for e in effects if isinstance(e, ev.Emit) and e.name == "donor_distrusted"]
     assert event.fields == {
         "peer": A.hex()[:8],
@@ -317,8 +322,8 @@ def test_distrusted_donors_fragments_are_fetched_from_others(joiner: Joiner) -> 
         "loss_untrained": 2.3,
     }
     assert not joiner.is_done and {peer for peer, _ in fragment_requests(effects)} == {B}
-    assert compared_donors(deliver_all(joiner, fragment_requests(effects), [A, B], 0.3)) == [B]
-    joiner.on_compared(good_comparison(B), 0.4, [A, B])
+    assert compared_donors(deliver_all(joiner, fragment_requests(effects), [A, B], now=0.3)) == [B]
+    joiner.on_compared(good_comparison(B), now=0.4, linked=[A, B])
     assert joiner.is_done and joiner.donors == {B: FRAGMENTS}
 
 
@@ -329,28 +334,28 @@ def joiner_with_accurate_members(*keys: bytes) -> Joiner:
 
 def bad_comparison(*peers: bytes) -> ev.DonorsCompared:
     """Return a comparison as for two bad donors: all losses are high, and lowest without the first donor."""
-    losses = (ev.DonorLoss(peer, 12.0, 7.0 + place) for place, peer in enumerate(peers))
-    return ev.DonorsCompared(tuple(losses), 2.3, accuracy=0.1)
+    losses = (ev.DonorLoss(peer, loss=12.0, loss_without=7.0 + place) for place, peer in enumerate(peers))
+    return ev.DonorsCompared(tuple(losses), untrained=2.3, accuracy=0.1)
 
 
 def test_two_bad_donors_that_mask_each_other_are_replaced_in_turn() -> None:
     joiner = joiner_with_accurate_members(A, B, C, D)
     members = [A, B, C, D]
     download_all(joiner, [A, B])
-    effects = joiner.on_compared(bad_comparison(A, B), 0.2, members)
+    effects = joiner.on_compared(bad_comparison(A, B), now=0.2, linked=members)
     assert event_names(effects) == ["donors_compared", "donor_doubted"]
-    donors = compared_donors(deliver_all(joiner, fragment_requests(effects), members, 0.3))
-    effects = joiner.on_compared(bad_comparison(*sorted(donors)), 0.4, members)
-    donors = compared_donors(deliver_all(joiner, fragment_requests(effects), members, 0.5))
+    donors = compared_donors(deliver_all(joiner, fragment_requests(effects), members, now=0.3))
+    effects = joiner.on_compared(bad_comparison(*sorted(donors)), now=0.4, linked=members)
+    donors = compared_donors(deliver_all(joiner, fragment_requests(effects), members, now=0.5))
     assert sorted(donors) == [C, D] and not joiner.is_done
     assert "state_received" in event_names(
-        joiner.on_compared(replace(good_comparison(C, D), accuracy=0.93), 0.6, members)
+        joiner.on_compared(replace(good_comparison(C, D), accuracy=0.93), now=0.6, linked=members)
     )
 
 
-@pytest.mark.parametrize(("reachable", "doubts"), [(1, 0), (2, 1), (8, REFETCHES_MAX)])
-def test_refetching_from_suspicious_donors_is_bounded(reachable: int, doubts: int) -> None:
-    """All donors may be honest but lag behind. A part is discarded only if another member can serve it at once."""
+@pytest.mark.parametrize(("reachable", "refetches"), [(1, 0), (2, 1), (8, REFETCHES_MAX)])
+def test_refetching_from_suspicious_donors_is_bounded(reachable: int, refetches: int) -> None:
+    """Honest donors may lag behind, so refetching is limited, and happens only if another donor is available."""
     members = [bytes([number]) * 32 for number in range(8)]
     joiner = joiner_with_accurate_members(*members)
     linked = members[:reachable]
@@ -369,53 +374,52 @@ def test_refetching_from_suspicious_donors_is_bounded(reachable: int, doubts: in
             logged += event_names(effects)
         assert now <= SECOND_COPY_TIMEOUT_S
         now += 1.0
-    assert logged.count("donor_doubted") == doubts
+    assert logged.count("donor_doubted") == refetches
 
 
 def test_swarm_progress_during_download_does_not_make_donors_suspicious() -> None:
-    """Otherwise a newcomer on a bad connection would fetch parts again and again, and never train."""
+    """The download is compared with the accuracy at its start. Otherwise a slow download would never be accepted."""
     membership = Membership(b"m" * 32, "m:1", random.Random(1))
 
     def report_accuracy(sequence: int, accuracy: float) -> None:
         for key in (A, B, C):
             status = Status(sequence, Phase.TRAINING, accuracy=accuracy)
-            membership.on_updates(key, (replace(member_update(key), status=status),), 0.0)
+            membership.on_updates(key, (replace(member_update(key), status=status),), now=0.0)
 
-    report_accuracy(1, 0.8)
+    report_accuracy(sequence=1, accuracy=0.8)
     joiner = Joiner(FRAGMENTS, membership, random.Random(2))
     first, *others = fragment_requests(joiner.on_tick(0.0, [A, B]))
     others += deliver_one(joiner, *first, [A, B], 0.1)
-    report_accuracy(2, 0.97)
+    report_accuracy(sequence=2, accuracy=0.97)
     assert compared_donors(deliver_all(joiner, others, [A, B]))
     assert "state_received" in event_names(
-        joiner.on_compared(replace(good_comparison(A, B), accuracy=0.82), 0.2, [A, B, C])
+        joiner.on_compared(replace(good_comparison(A, B), accuracy=0.82), now=0.2, linked=[A, B, C])
     )
 
 
 def test_suspicious_donor_is_asked_again_if_others_are_lost() -> None:
     joiner = joiner_with_accurate_members(A, B, C)
     download_all(joiner, [A, B])
-    joiner.on_compared(bad_comparison(A, B), 0.2, [A, B])
+    joiner.on_compared(bad_comparison(A, B), now=0.2, linked=[A, B])
     joiner.on_link_down(B, 0.3, [A])
-    assert not fragment_requests(joiner.on_tick(SUSPECT_BACKOFF_S, [A])) and fragment_requests(
-        joiner.on_tick(SUSPECT_BACKOFF_S + 1.0, [A])
-    )
+    assert not fragment_requests(joiner.on_tick(SUSPECT_BACKOFF_S, [A]))
+    assert fragment_requests(joiner.on_tick(SUSPECT_BACKOFF_S + 1.0, [A]))
 
 
-def test_a_second_donor_that_stays_busy_is_not_waited_for_long(joiner: Joiner) -> None:
-    """Then the state is compared with the untrained model alone."""
+def test_wait_for_busy_second_donor_times_out(joiner: Joiner) -> None:
+    """After the timeout, the first donor's state is compared only with the untrained model."""
     todo = fragment_requests(joiner.on_tick(0.0, [A]))
     assert not compared_donors(deliver_all(joiner, todo, [A]))
     assert not compared_donors(joiner.on_tick(SECOND_COPY_TIMEOUT_S, [A]))
     assert compared_donors(joiner.on_tick(SECOND_COPY_TIMEOUT_S + 0.2, [A])) == [A]
 
 
-def test_one_donor_in_the_whole_swarm_is_compared_at_once() -> None:
-    """There is nobody to wait for."""
+def test_sole_donor_is_checked_without_waiting() -> None:
+    """No second donor exists, so the joiner does not wait for second copies."""
     joiner = make_joiner(member_update(A))
     download_all(joiner, [A])
-    comparison = ev.DonorsCompared((ev.DonorLoss(A, 40.0, 2.3),), 2.3)
-    assert "donor_distrusted" in event_names(joiner.on_compared(comparison, 0.2, [A]))
+    comparison = ev.DonorsCompared((ev.DonorLoss(A, loss=40.0, loss_without=2.3),), untrained=2.3)
+    assert "donor_distrusted" in event_names(joiner.on_compared(comparison, now=0.2, linked=[A]))
     assert fragment_requests(joiner.on_tick(1.0, [A])) == []
 
 
@@ -436,8 +440,8 @@ def run_until_give_up(joiner: Joiner, until_s: float) -> tuple[float, str, list[
 
 
 def test_joiner_without_donors_gives_up_after_timeout() -> None:
-    """It reports the lack of donors periodically while it waits."""
-    at, why, report_times = run_until_give_up(make_joiner(member_update(C, Phase.JOINING)), 200)
+    """While it waits, the joiner periodically logs that it has no donor."""
+    at, why, report_times = run_until_give_up(make_joiner(member_update(C, Phase.JOINING)), until_s=200)
     assert at == ALONE_MAX_S and "no live member" in why
     assert report_times == [REPORT_FIRST_S, REPORT_FIRST_S + REPORT_EVERY_S, REPORT_FIRST_S + 2 * REPORT_EVERY_S]
 
@@ -445,11 +449,11 @@ def test_joiner_without_donors_gives_up_after_timeout() -> None:
 def test_joiner_with_partial_download_waits_longer(joiner: Joiner) -> None:
     """A one-minute partition must not waste hours of downloading."""
     peer, index = fragment_requests(joiner.on_tick(0.0, [A]))[0]
-    joiner.on_fragment(peer, fragment(index), b"x", 0.1)
-    joiner.on_loaded(peer, index, 0.1, [])
+    joiner.on_fragment(peer, fragment(index), b"x", now=0.1)
+    joiner.on_loaded(peer, index, now=0.1, linked=[])
     for key in (A, B):
-        joiner._membership.on_updates(key, (member_update(key, state=State.LEFT, sequence=9),), 0.0)
-    assert run_until_give_up(joiner, 1_000)[0] == ALONE_WITH_PART_MAX_S
+        joiner._membership.on_updates(key, (member_update(key, state=State.LEFT, sequence=9),), now=0.0)
+    assert run_until_give_up(joiner, until_s=1_000)[0] == ALONE_WITH_PART_MAX_S
 
 
 def test_download_starts_when_a_member_regains_its_model() -> None:
@@ -463,10 +467,10 @@ def test_download_starts_when_a_member_regains_its_model() -> None:
 
 
 def test_joiner_gives_up_if_all_donors_are_distrusted() -> None:
-    """It never trains from a model that is worse than an untrained one."""
+    """A newcomer never trains from a model that is worse than an untrained model."""
     joiner = make_joiner(member_update(A), member_update(B))
     download_all(joiner, [A, B])
-    comparison = ev.DonorsCompared((ev.DonorLoss(A, 90.0, 80.0), ev.DonorLoss(B, 80.0, 90.0)), 2.3)
-    assert event_names(joiner.on_compared(comparison, 0.2, [A, B])).count("donor_distrusted") == 2
-    _, why, _ = run_until_give_up(joiner, 100)
+    comparison = ev.DonorsCompared((ev.DonorLoss(A, 90.0, 80.0), ev.DonorLoss(B, 80.0, 90.0)), untrained=2.3)
+    assert event_names(joiner.on_compared(comparison, now=0.2, linked=[A, B])).count("donor_distrusted") == 2
+    _, why, _ = run_until_give_up(joiner, until_s=100)
     assert why.startswith("no member gave a state better than an untrained one (2 tried")

@@ -20,7 +20,7 @@ def make_member(number: int, since: float = 0.0, state: State = State.DEAD) -> M
 
 
 def test_only_old_entries_beyond_the_limit_expire() -> None:
-    """Living members never expire, nor do those that have been gone for less than an hour."""
+    """A member expires only if it has been gone for KEPT_S and is not among the GONE_KEPT most recently gone."""
     members = [make_member(n, since=float(n)) for n in range(GONE_KEPT + 10)]
     members.append(make_member(9_999, since=-1.0, state=State.ALIVE))
     assert expired_keys(members, KEPT_S) == []
@@ -30,13 +30,13 @@ def test_only_old_entries_beyond_the_limit_expire() -> None:
 
 @pytest.mark.slow
 def test_full_member_table_evicts_departed_members() -> None:
-    """Newcomers are still admitted, and the swarm's clock keeps the evicted members' samples."""
+    """New members are still admitted, and the evicted members' samples still count towards the run's progress."""
     membership = Membership(ME, "m:1", random.Random(1))
     progress = RunProgress(membership, 10**9)
     progress.begin(0, 0.0)
     for number in range(MEMBERS_KNOWN_MAX + 500):
         peer = number.to_bytes(32, "big")
-        update = Update(peer, "x:1", 0, State.ALIVE, Status(sequence=1, samples=10))
+        update = Update(peer, "x:1", incarnation=0, state=State.ALIVE, status=Status(sequence=1, samples=10))
         effects = membership.on_updates(peer, [update], float(number))
         assert [effect.name for effect in effects] == ["member_alive"]  # type: ignore[union-attr]
         progress.on_steps(10 * number, float(number))
@@ -45,23 +45,26 @@ def test_full_member_table_evicts_departed_members() -> None:
     before = progress.samples
     membership.on_tick(10 * KEPT_S, [])
     assert len(membership.members) == GONE_KEPT
-    progress.advance(float(number), at_once=True)
+    progress.advance(float(number), force=True)
     assert progress.samples >= before
 
 
 def test_reports_do_not_restore_expired_members() -> None:
-    """Nodes expire entries at different times, so dead members would circulate forever. Living ones are added."""
+    """Nodes expire entries at different times. If gossip restored expired entries, they would circulate forever.
+
+    Unknown members that are reported as alive are still added.
+    """
     membership = Membership(ME, "m:1", random.Random(1))
     for number in range(GONE_KEPT):
         member = make_member(number)
         membership.members[member.key] = member
     updates = [Update(b"l" * 32, "", 0, State.DEAD, Status()), Update(b"n" * 32, "", 0, State.ALIVE, Status())]
-    membership.on_updates(b"?" * 32, updates, 1.0)
+    membership.on_updates(b"?" * 32, updates, now=1.0)
     assert b"l" * 32 not in membership.members and b"n" * 32 in membership.members
 
 
 def test_dead_members_do_not_crowd_living_ones_out_of_messages() -> None:
-    """The table holds six living members and almost a thousand dead ones."""
+    """The table holds six live members and almost a thousand dead members."""
     membership = Membership(ME, "m:1", random.Random(1))
     for number in range(1_000):
         membership.members[make_member(number).key] = make_member(

@@ -1,4 +1,8 @@
-"""Tests of when exchanges include optimizer state, and of the validation of the momentum setting."""
+"""Tests of when exchanges include optimizer state, and of the validation of the momentum setting.
+
+In an *exchange*, two nodes average a part of their models: one node sends an *offer* with its values, and the other
+sends back an *answer*. `PickBlocks` is a node's request to its trainer to encode an offer.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ from tests.protocol.test_node import ME, A, connect_peer, effects_of_type
         ("auto", 0.9, 5, False),  # momentum has mostly decayed by then, so bytes are better spent on parameters
         ("auto", 0.0, 1, False),
         ("on", 0.9, 100, True),
-        ("on", 0.0, 1, False),  # the spec refuses it; a node that gets it all the same sends nothing
+        ("on", 0.0, 1, False),  # config validation rejects this combination, but the node must handle it too
         ("off", 0.9, 1, False),
     ],
 )
@@ -32,18 +36,18 @@ def test_momentum_averaging_depends_on_setting_and_interval(
 
 
 def test_auto_averages_no_momentum_without_scaled_rate() -> None:
-    assert momentum_steps_max("auto", 0.9) == 0 < momentum_steps_max("on", 0.9)
+    assert momentum_steps_max("auto", momentum=0.9) == 0 < momentum_steps_max("on", momentum=0.9)
 
 
 def test_setting_on_is_refused_for_optimizer_without_momentum() -> None:
-    assert "train.momentum = 0" in momentum_refusal("on", 0.0)
-    assert "adamw keeps moments" in momentum_refusal("on", 0.0, "adamw")
+    assert "train.momentum = 0" in momentum_refusal("on", momentum=0.0)
+    assert "adamw keeps moments" in momentum_refusal("on", momentum=0.0, optimizer="adamw")
     assert not any(momentum_refusal(*args) for args in (("auto", 0.0), ("off", 0.0), ("on", 0.9)))
 
 
 @pytest.mark.parametrize(("every_steps", "expected"), [(4, True), (8, False)])
 def test_momentum_is_not_sent_in_final_averaging(every_steps: int, expected: bool) -> None:
-    """It has no use after the last step."""
+    """Momentum is useless after the last training step, when the members only average their models."""
     settings = NodeSettings(
         key=ME,
         address="m:1",
@@ -59,10 +63,13 @@ def test_momentum_is_not_sent_in_final_averaging(every_steps: int, expected: boo
     node = Node(settings, random.Random(1))
     node.start(0.0)
     connect_peer(node, A)
-    (pick,) = effects_of_type(node.handle(ev.StepsDone(every_steps, 256, 0.5, 0.01, 0.02), 1.0), ev.PickBlocks)
+    (pick,) = effects_of_type(
+        node.handle(ev.StepsDone(every_steps, samples=256, loss=0.5, step_s=0.01, longest_gap_s=0.02), 1.0),
+        ev.PickBlocks,
+    )
     assert pick.with_momentum is expected
-    node.handle(ev.OfferReady(pick.exchange_id, None), 1.0)
-    node.handle(ev.StepsDone(2 * every_steps, 1_000, 0.5, 0.01, 0.02), 2.0)
+    node.handle(ev.OfferReady(pick.exchange_id, None), now=1.0)
+    node.handle(ev.StepsDone(2 * every_steps, samples=1_000, loss=0.5, step_s=0.01, longest_gap_s=0.02), now=2.0)
     assert node.phase == Phase.SETTLING
     picks: list[ev.PickBlocks] = []
     while not picks:
@@ -75,7 +82,7 @@ def test_momentum_is_not_sent_in_final_averaging(every_steps: int, expected: boo
 def test_optimizer_state_is_averaged_only_between_matching_optimizers(
     has_second_moments: bool, peer_has_second_moments: bool
 ) -> None:
-    """Members with loops of their own may have any optimizer, and those of earlier versions know momentum only."""
+    """Users' own PyTorch loops may use different optimizers, and older versions can average only momentum."""
     settings = NodeSettings(
         key=ME,
         address="m:1",
@@ -95,40 +102,50 @@ def test_optimizer_state_is_averaged_only_between_matching_optimizers(
     connect_peer(node, A, has_second_moments=peer_has_second_moments)
     assert node.membership.status.has_second_moments is has_second_moments, "published in its status"
     (pick,) = effects_of_type(
-        node.handle(ev.StepsDone(4, 256, 0.5, 0.01, 0.02, second_moments=1.0), 1.0), ev.PickBlocks
+        node.handle(
+            ev.StepsDone(steps=4, samples=256, loss=0.5, step_s=0.01, longest_gap_s=0.02, second_moments=1.0), 1.0
+        ),
+        ev.PickBlocks,
     )
-    offer = ev.PayloadReceived(A, Header(PayloadKind.OFFER, 0, 7, 4), b"blocks")
-    (respond,) = effects_of_type(node.handle(offer, 1.0), ev.Respond)
+    offer = ev.PayloadReceived(A, Header(PayloadKind.OFFER, incarnation=0, number=7, step=4), b"blocks")
+    (respond,) = effects_of_type(node.handle(offer, now=1.0), ev.Respond)
     assert pick.with_momentum is respond.with_momentum is (has_second_moments == peer_has_second_moments)
 
 
 def test_exchange_event_counts_blocks_with_averaged_momentum() -> None:
     exchanges = Exchanges()
     (pick,) = exchanges.begin(A, 0.5, 1.0, 0.0, with_momentum=True)
-    assert pick == ev.PickBlocks(pick.exchange_id, 0.5, False, with_momentum=True, peer=A)
-    exchanges.on_offer_ready(pick.exchange_id, b"body", 4, 0.0)
+    assert pick == ev.PickBlocks(pick.exchange_id, fraction=0.5, skip_in_flight=False, with_momentum=True, peer=A)
+    exchanges.on_offer_ready(pick.exchange_id, b"body", step=4, now=0.0)
     (mixed,) = exchanges.on_mixed(ev.Mixed(pick.exchange_id, blocks=9, failed=2, momentum_mixed=6), now=1.0)
     assert (mixed.name, mixed.fields["momentum_mixed"]) == ("exchange_mixed", 6)
 
 
-@pytest.mark.parametrize("is_new", [False, True])
-def test_nodes_of_version_0_4_get_no_projections(is_new: bool) -> None:
+@pytest.mark.parametrize("peer_has_feature", [False, True])
+def test_nodes_of_version_0_4_get_no_projections(peer_has_feature: bool) -> None:
+    """Low-rank projections of the model are added to an offer only if the peer announces support for them."""
     settings = NodeSettings(key=ME, address="m:1", seeds=(), fragments=2, samples_total=999, every_steps=4, blocks=0.1)
     node = Node(settings, random.Random(1))
     node.start(0.0)
     connect_peer(node, A)
-    node.greetings.on_link_up(A, Greeting(features=FEATURES if is_new else FEATURES ^ 1 << Feature.PROJECTIONS))
-    (pick,) = effects_of_type(node.handle(ev.StepsDone(4, 256, 0.5, 0.01, 0.02), 1.0), ev.PickBlocks)
-    assert pick.with_projections is is_new
+    features_without_projections = FEATURES ^ (1 << Feature.PROJECTIONS)
+    node.greetings.on_link_up(A, Greeting(features=FEATURES if peer_has_feature else features_without_projections))
+    (pick,) = effects_of_type(
+        node.handle(ev.StepsDone(steps=4, samples=256, loss=0.5, step_s=0.01, longest_gap_s=0.02), 1.0), ev.PickBlocks
+    )
+    assert pick.with_projections is peer_has_feature
 
 
-@pytest.mark.parametrize("is_new", [True, False])
-def test_compact_offers_and_second_moment_means_require_peer_support(is_new: bool) -> None:
+@pytest.mark.parametrize("peer_has_feature", [True, False])
+def test_compact_offers_and_second_moment_means_require_peer_support(peer_has_feature: bool) -> None:
     sizes = {"fragments": 2, "samples_total": 1_000, "parameters": 10_000, "every_steps": 4, "blocks": 0.1}
     adam = {"has_second_moments": True, "has_own_optimizer": True, "average_momentum": "auto"}
     node = Node(NodeSettings(key=ME, address="m:1", seeds=(), **sizes, **adam), random.Random(1))
     node.start(0.0)
     connect_peer(node, A, has_second_moments=True)
-    node.greetings.on_link_up(A, Greeting(FEATURES if is_new else (1 << Feature.ENDS_IN_PIECES) - 1))
-    (pick,) = effects_of_type(node.handle(ev.StepsDone(4, 256, 0.5, 0.01, 0.02), 1.0), ev.PickBlocks)
-    assert pick.is_compact is pick.with_square_means is is_new
+    old_features = (1 << Feature.ENDS_IN_PIECES) - 1  # only the features that predate ENDS_IN_PIECES
+    node.greetings.on_link_up(A, Greeting(FEATURES if peer_has_feature else old_features))
+    (pick,) = effects_of_type(
+        node.handle(ev.StepsDone(steps=4, samples=256, loss=0.5, step_s=0.01, longest_gap_s=0.02), 1.0), ev.PickBlocks
+    )
+    assert pick.is_compact is pick.with_square_means is peer_has_feature

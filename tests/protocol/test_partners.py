@@ -1,4 +1,7 @@
-"""Tests of the choice of exchange partners, and of the cycle in which each block visits them."""
+"""Tests of how a node chooses the partner for an *exchange*, in which two nodes average parts of their models.
+
+The partner is random, but each *block* of parameters is averaged with a node's partners in a fixed cyclic order.
+"""
 
 from __future__ import annotations
 
@@ -20,12 +23,12 @@ def make_membership(own_key: bytes = ME, others: list[bytes] = OTHERS) -> Member
     """Return a member table in which all `others` are training."""
     table = Membership(own_key, "m:1", random.Random(1))
     for key in others:
-        table.on_updates(key, (Update(key, "", 0, State.ALIVE, Status(1, phase=Phase.TRAINING)),), 0.0)
+        table.on_updates(key, (Update(key, "", 0, State.ALIVE, Status(1, phase=Phase.TRAINING)),), now=0.0)
     return table
 
 
 def test_peer_with_open_exchange_is_chosen_only_as_last_resort() -> None:
-    """Its answer is on the way, and a second exchange would halve a difference that is gone by then."""
+    """A second exchange with the same peer would use stale values, and correct the same difference twice."""
     partners = Partners(make_membership(), random.Random(1))
     a, b, c = OTHERS
     assert {partners.choose(OTHERS, busy=[a, b]) for _ in range(50)} == {c}
@@ -41,6 +44,7 @@ def test_partners_are_chosen_uniformly() -> None:
 
 @pytest.mark.parametrize("count", [2, 4, 8])
 def test_partner_cycle_averages_each_block_in_perfect_matchings(count: int) -> None:
+    """In each round, every node averages every block exactly once, and each round uses a different partner."""
     keys = [bytes([number]) * 32 for number in range(count)]
     blocks = 30
     peers = {key: [other for other in keys if other != key] for key in keys}
@@ -63,7 +67,12 @@ def test_partner_cycle_averages_each_block_in_perfect_matchings(count: int) -> N
     assert all(len(set(tags)) == count - 1 for tags in np.transpose(history))
 
 
-def test_partner_cycle_survives_lost_partner_and_weighs_less_in_large_offers() -> None:
+def test_partner_cycle_survives_lost_partner_and_is_relaxed_for_large_offers() -> None:
+    """Blocks whose last partner has left rejoin the cycle.
+
+    A block has the selection weight 1 if it is this peer's turn. Other blocks have a lower weight, which rises with the
+    offered share of the model.
+    """
     partners = Partners(make_membership(), random.Random(1))
     departed_tags = np.full(12, peer_tag(b"gone"), np.int32)
 
@@ -71,5 +80,5 @@ def test_partner_cycle_survives_lost_partner_and_weighs_less_in_large_offers() -
         turn = partners.turn_of(peer, OTHERS)
         return Candidates.of(slice(0, 12), np.zeros(12), departed_tags, share, peer, turn).weights()
 
-    assert sum((weights(0.01, peer) == 1).sum() for peer in OTHERS) == 6, "the peers offer the other half"
+    assert sum((weights(share=0.01, peer=peer) == 1).sum() for peer in OTHERS) == 6, "the peers offer the other half"
     assert [weights(share, OTHERS[0]).min() for share in (0.01, 0.1, 0.5)] == pytest.approx([0.03, 0.18, 1])

@@ -25,7 +25,7 @@ class Peer:
     def exchange(
         self, queues: QueueingDelay, now: float, outbound_s: float, inbound_s: float, processing_s: float = 0.05
     ) -> bool:
-        """Record an exchange whose answer arrives at `now`."""
+        """Record a request and its answer, which arrives at `now`. Return whether the timestamps were accepted."""
         sent_at = now - outbound_s - processing_s - inbound_s
         outbound = lag(stamp(sent_at), self.clock(sent_at + outbound_s))
         inbound = lag(stamp(self.clock(now - inbound_s)), now)
@@ -37,10 +37,10 @@ def test_queue_is_attributed_to_correct_end(ahead_s: float) -> None:
     """This holds for any clock offset, including one near the point where stamps wrap around."""
     queues = QueueingDelay()
     peer = Peer(PEERS[0], ahead_s)
-    for index, (ours_s, remote_delay_s) in enumerate([(0.0, 0.0), (0.4, 0.0), (0.4, 0.0), (0.0, 0.7), (0.0, 0.7)]):
-        assert peer.exchange(queues, 100.0 + index, 0.03 + ours_s, 0.02 + remote_delay_s)
+    for index, (own_delay_s, remote_delay_s) in enumerate([(0.0, 0.0), (0.4, 0.0), (0.4, 0.0), (0.0, 0.7), (0.0, 0.7)]):
+        assert peer.exchange(queues, 100.0 + index, 0.03 + own_delay_s, 0.02 + remote_delay_s)
         if index in (2, 4):
-            assert queues.local_delay_s(100.0 + index) == pytest.approx(ours_s, abs=1e-3)
+            assert queues.local_delay_s(100.0 + index) == pytest.approx(own_delay_s, abs=1e-3)
             assert queues.remote_delay_s(PEERS[0]) == pytest.approx(remote_delay_s, abs=1e-3)
 
 
@@ -49,38 +49,41 @@ def test_processing_time_does_not_count_as_queue() -> None:
     queues = QueueingDelay()
     peer = Peer(PEERS[0])
     for index in range(6):
-        peer.exchange(queues, 10.0 + 5 * index, 0.01, 0.01, processing_s=3.0 * (index % 2))
+        peer.exchange(queues, 10.0 + 5 * index, outbound_s=0.01, inbound_s=0.01, processing_s=3.0 * (index % 2))
         assert max(queues.local_delay_s(10.0 + 5 * index), queues.remote_delay_s(PEERS[0])) < 1e-3
 
 
 @pytest.mark.parametrize("drift", [1e-4, -1e-4])
 def test_drifting_clocks_do_not_look_like_a_queue(drift: float) -> None:
-    """Clocks drift ten times as much as a quartz does, for two hours, while queues vary at both ends."""
+    """The clocks drift for two hours, ten times as fast as a typical quartz clock, while both queues vary."""
     rng = random.Random(3)
     queues = QueueingDelay()
-    peer = Peer(PEERS[0], 50.0, drift)
+    peer = Peer(PEERS[0], ahead_s=50.0, drift=drift)
     max_error_s = 0.0
     for index in range(14_400):
         now = 10.0 + 0.5 * index
-        ours_s, remote_delay_s = (rng.choice([0.0, 0.1, 0.2]) for _ in range(2))
+        own_delay_s, remote_delay_s = (rng.choice([0.0, 0.1, 0.2]) for _ in range(2))
         for _ in range(2):
-            peer.exchange(queues, now, 0.02 + ours_s, 0.02 + remote_delay_s)
+            peer.exchange(queues, now, 0.02 + own_delay_s, 0.02 + remote_delay_s)
         if index > 100:  # by now an empty queue has been seen
             max_error_s = max(
                 max_error_s,
-                abs(queues.local_delay_s(now) - ours_s),
+                abs(queues.local_delay_s(now) - own_delay_s),
                 abs(queues.remote_delay_s(PEERS[0]) - remote_delay_s),
             )
     assert max_error_s < 0.015
 
 
 def test_standing_queue_is_not_mistaken_for_base_delay() -> None:
-    """One-way minima expire because clocks drift. The round-trip minimum does not, and still reveals the queue."""
+    """The minimum one-way delays expire, but the minimum round trip does not, so it still reveals the queue.
+
+    A round trip cannot show which side has the queue, so half of the 0.5 s is attributed to each side.
+    """
     queues = QueueingDelay()
     peer = Peer(PEERS[0])
-    peer.exchange(queues, 0.0, 0.02, 0.02)
+    peer.exchange(queues, now=0.0, outbound_s=0.02, inbound_s=0.02)
     for index in range(3_600):
-        peer.exchange(queues, 1.0 + index, 0.52, 0.02)
+        peer.exchange(queues, 1.0 + index, outbound_s=0.52, inbound_s=0.02)
     assert queues.local_delay_s(3_600.0) == pytest.approx(0.25, abs=1e-2)
 
 
@@ -89,9 +92,9 @@ def test_clock_jump_resets_measurements() -> None:
     for ahead_s in (5_000.0, -5_000.0):
         queues = QueueingDelay()
         for index in range(3):
-            Peer(PEERS[0]).exchange(queues, 10.0 + index, 0.02, 0.02)
+            Peer(PEERS[0]).exchange(queues, 10.0 + index, outbound_s=0.02, inbound_s=0.02)
         for index in range(3):
-            Peer(PEERS[0], ahead_s).exchange(queues, 20.0 + index, 0.02, 0.02)
+            Peer(PEERS[0], ahead_s).exchange(queues, 20.0 + index, outbound_s=0.02, inbound_s=0.02)
         assert queues.local_delay_s(23.0) == pytest.approx(0, abs=1e-3)
         assert queues.remote_delay_s(PEERS[0]) == pytest.approx(0, abs=1e-3)
 
@@ -102,10 +105,11 @@ def test_one_dishonest_peer_cannot_skew_estimate_of_our_queue(lie_s: float) -> N
     queues = QueueingDelay()
     for index in range(4):
         for key in PEERS[:4]:
-            Peer(key).exchange(queues, 10.0 + index, 0.02 + 0.5 * (index > 1), 0.02)
+            own_queue_s = 0.5 if index > 1 else 0.0
+            Peer(key).exchange(queues, 10.0 + index, 0.02 + own_queue_s, inbound_s=0.02)
         for _ in range(20):
             liar = Peer(PEERS[4], lie_s if index > 1 else 0.0)
-            liar.exchange(queues, 10.0 + index, 0.52, 0.02, processing_s=3.5)
+            liar.exchange(queues, 10.0 + index, outbound_s=0.52, inbound_s=0.02, processing_s=3.5)
     assert queues.local_delay_s(13.0) == pytest.approx(0.5, abs=1e-3)
 
 

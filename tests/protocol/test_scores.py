@@ -1,4 +1,8 @@
-"""Tests of the swarm's accuracy, combined from each member's results on its own held-out samples."""
+"""Tests of the swarm's accuracy, combined from each member's results on its own held-out samples.
+
+A *score* is a tuple (class, correct predictions, samples), and is gossiped in a member's *status*. During training,
+each member evaluates its local model. The *final evaluation* (`is_last`) uses the average of all models.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ def receive_scores(
     """Deliver a status of `peer` with these per-class results."""
     status = Status(sequence=sequence, phase=Phase.SETTLING, scores=scores, **fields)  # type: ignore[arg-type]
     state = State.LEFT if status.phase == Phase.DONE else State.ALIVE
-    membership.on_updates(peer, (Update(peer, "h:1", 0, state, status),), 0.0)
+    membership.on_updates(peer, (Update(peer, "h:1", incarnation=0, state=state, status=status),), now=0.0)
 
 
 def test_accuracy_weights_all_members_samples_equally() -> None:
@@ -54,7 +58,7 @@ def test_many_classes_are_reported_in_rotation() -> None:
 
 
 def test_scores_of_member_that_left_early_are_excluded() -> None:
-    """They belong to an early model. A member that left after the final evaluation still counts."""
+    """Such scores belong to an outdated model. A member that left after the final evaluation still counts."""
     membership = Membership(A, "h:1", random.Random(1))
     scores = Scores(membership)
     receive_scores(membership, B, ((0, 1, 9),))
@@ -62,12 +66,12 @@ def test_scores_of_member_that_left_early_are_excluded() -> None:
     assert scores.accuracy() == 9 / 18
     for peer, is_last in ((B, False), (C, True)):
         status = Status(sequence=5, phase=Phase.DONE, scores=((1, 8, 9),), has_last_scores=is_last)
-        membership.on_updates(peer, (Update(peer, "h:1", 0, State.LEFT, status),), 1.0)
+        membership.on_updates(peer, (Update(peer, "h:1", incarnation=0, state=State.LEFT, status=status),), now=1.0)
     assert scores.by_class() == {1: (8, 9)}
 
 
 def test_final_evaluation_waits_for_all_scores_until_timeout() -> None:
-    """All members then report the same accuracy. One that hangs delays the others by ten seconds."""
+    """Waiting lets all members report the same accuracy. A member that hangs delays its peers by at most WAIT_S."""
     membership = Membership(A, "h:1", random.Random(1))
     evaluation = FinalEvaluation(membership)
     scores = Scores(membership)
@@ -93,7 +97,7 @@ def test_final_result_excludes_scores_of_local_models() -> None:
 
 
 def test_the_final_evaluation_waits_for_all_classes_of_a_member_that_has_many() -> None:
-    """Its first status after the final averaging has only some of them; the other rows are still of its own copy."""
+    """The first final status holds only some classes. The stored scores of the rest still refer to the local model."""
     sender = Membership(A, "h:1", random.Random(1))
     receiver = Membership(B, "h:2", random.Random(2))
     sender_scores = Scores(sender)
@@ -103,18 +107,18 @@ def test_the_final_evaluation_waits_for_all_classes_of_a_member_that_has_many() 
     labels = range(2 * SCORES_MAX + 1)
     sender_scores.on_evaluated([(label, 3, 3) for label in labels], is_last=False)
     for send in sender_scores.send_remaining([B]):
-        receiver.on_updates(A, send.message.updates, 0.0)
+        receiver.on_updates(A, send.message.updates, now=0.0)
     sender_scores.on_evaluated([(label, 1, 3) for label in labels], is_last=True)
     receiver_scores.on_evaluated((), is_last=True)
     evaluation.begin(0.0)
     for send in sender_scores.send_remaining([B]):
         assert not evaluation.is_over(0.1) and receiver_scores.missing()
-        receiver.on_updates(A, send.message.updates, 0.1)
+        receiver.on_updates(A, send.message.updates, now=0.1)
     assert evaluation.is_over(0.2) and sender_scores.has_sent_all
     assert receiver_scores.final() == dict.fromkeys(labels, (1, 3)) and not receiver_scores.missing()
 
 
-def test_a_restart_remembers_the_samples_of_members_that_have_gone() -> None:
+def test_scores_of_departed_members_survive_restart() -> None:
     before, after = (Membership(A, "h:1", random.Random(1)) for _ in range(2))
     receive_scores(before, B, ((1, 8, 9),))
     receive_scores(before, C, ((2, 3, 4),))

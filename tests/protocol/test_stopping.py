@@ -1,4 +1,7 @@
-"""Tests of ending a run by a majority vote of the trained members."""
+"""Tests of ending a run by a majority vote of the trained members.
+
+A member in the phase SETTLING has finished training, and takes part in the *final averaging* of all models.
+"""
 
 from __future__ import annotations
 
@@ -22,29 +25,29 @@ def receive_vote(
 ) -> None:
     key = bytes([member_id]) * 32
     sequence = membership.members[key].status.sequence + 1 if key in membership.members else 1
-    membership.on_updates(key, (Update(key, "x:1", 0, state, Status(sequence, phase, wants_end=wants_end)),), 0.0)
+    membership.on_updates(key, (Update(key, "x:1", 0, state, Status(sequence, phase, wants_end=wants_end)),), now=0.0)
 
 
 def test_a_node_alone_ends_when_its_own_criterion_holds(membership: Membership) -> None:
     """The returned reason names the criterion."""
     stopping = Stopping(membership, target_accuracy=0.9)
     stopping.on_evaluation(0.89)
-    assert stopping.end_reason(votes_itself=True, now=0.0) == ""
+    assert stopping.end_reason(include_own_vote=True, now=0.0) == ""
     stopping.on_evaluation(0.9)
-    assert stopping.end_reason(votes_itself=True, now=0.0) == "an accuracy of 0.9 is reached"
+    assert stopping.end_reason(include_own_vote=True, now=0.0) == "an accuracy of 0.9 is reached"
 
 
 def test_ending_requires_strict_majority(membership: Membership) -> None:
-    """Half is not enough, a newcomer has no vote, and a member in the final averaging wants the end."""
+    """Half of the votes is not enough. A joining node has no vote, and a SETTLING member counts as a vote to end."""
     stopping = Stopping(membership)
     for member_id in range(1, 4):
         receive_vote(membership, member_id, wants_end=False)
-    receive_vote(membership, 4, wants_end=True, phase=Phase.JOINING)
-    receive_vote(membership, 1, wants_end=True)
-    receive_vote(membership, 2, wants_end=False, phase=Phase.SETTLING)
-    assert stopping.end_reason(votes_itself=True, now=0.0) == "", "two of four"
-    receive_vote(membership, 3, wants_end=True)
-    assert stopping.end_reason(votes_itself=True, now=0.0) == "most members have ended the run"
+    receive_vote(membership, member_id=4, wants_end=True, phase=Phase.JOINING)
+    receive_vote(membership, member_id=1, wants_end=True)
+    receive_vote(membership, member_id=2, wants_end=False, phase=Phase.SETTLING)
+    assert stopping.end_reason(include_own_vote=True, now=0.0) == "", "two votes out of four are not a majority"
+    receive_vote(membership, member_id=3, wants_end=True)
+    assert stopping.end_reason(include_own_vote=True, now=0.0) == "most members have ended the run"
 
 
 def test_vote_of_member_that_finished_and_left_still_counts(membership: Membership) -> None:
@@ -52,24 +55,24 @@ def test_vote_of_member_that_finished_and_left_still_counts(membership: Membersh
     stopping = Stopping(membership)
     for member_id in (1, 2):
         receive_vote(membership, member_id, wants_end=False, phase=Phase.DONE, state=State.LEFT)
-    assert stopping.end_reason(votes_itself=True, now=0.0) == ""
+    assert stopping.end_reason(include_own_vote=True, now=0.0) == ""
     for member_id in (3, 4):
         receive_vote(membership, member_id, wants_end=False)
         receive_vote(membership, member_id, wants_end=True, phase=Phase.DONE, state=State.LEFT)
-    assert stopping.end_reason(votes_itself=True, now=0.0)
+    assert stopping.end_reason(include_own_vote=True, now=0.0)
 
 
 def test_vote_cannot_be_withdrawn_after_a_peer_has_ended(membership: Membership) -> None:
-    """Two members hold non-IID data, and reach the target a moment apart. One counts the other's vote and ends."""
+    """Our accuracy reaches the target and then drops. If the peer has already ended on our vote, we must end too."""
     stopping = Stopping(membership, target_accuracy=0.9)
-    receive_vote(membership, 1, wants_end=False)
+    receive_vote(membership, member_id=1, wants_end=False)
     stopping.on_evaluation(0.91)
-    assert stopping.end_reason(votes_itself=True, now=0.0) == ""
+    assert stopping.end_reason(include_own_vote=True, now=0.0) == ""
     stopping.on_evaluation(0.85)
-    receive_vote(membership, 1, wants_end=True)
-    assert stopping.end_reason(votes_itself=True, now=0.0) == "", "it may still be taken back"
-    receive_vote(membership, 1, wants_end=True, phase=Phase.SETTLING)
-    assert stopping.end_reason(votes_itself=True, now=0.0) == "an accuracy of 0.9 is reached"
+    receive_vote(membership, member_id=1, wants_end=True)
+    assert stopping.end_reason(include_own_vote=True, now=0.0) == "", "we can withdraw our vote while the peer trains"
+    receive_vote(membership, member_id=1, wants_end=True, phase=Phase.SETTLING)
+    assert stopping.end_reason(include_own_vote=True, now=0.0) == "an accuracy of 0.9 is reached"
 
 
 MEMBER_KEYS = [bytes([member_id]) * 32 for member_id in range(1, 21)]
@@ -77,49 +80,50 @@ MEMBER_KEYS = [bytes([member_id]) * 32 for member_id in range(1, 21)]
 
 def relay_statuses(membership: Membership, keys: list[bytes], state: State, status: Status) -> None:
     """Deliver second-hand statuses of `keys`, relayed by the first member."""
-    membership.on_updates(MEMBER_KEYS[0], [Update(key, "x:1", 0, state, status) for key in keys], 0.0)
+    membership.on_updates(MEMBER_KEYS[0], [Update(key, "x:1", 0, state, status) for key in keys], now=0.0)
 
 
 FAKE_KEYS = [hashlib.sha256(bytes([member_id])).digest() for member_id in range(40)]
-LIES = {
-    "members that have left": (FAKE_KEYS, State.LEFT, Status(1, Phase.DONE, wants_end=True)),
+# Each forgery is (the keys that it is about, their claimed state, their claimed status).
+FORGERIES = {
+    "members that have left": (FAKE_KEYS, State.LEFT, Status(sequence=1, phase=Phase.DONE, wants_end=True)),
     "members in the final averaging": (FAKE_KEYS, State.ALIVE, Status(1, Phase.SETTLING, wants_end=True)),
     "the others are averaging": (MEMBER_KEYS[1:], State.ALIVE, Status(10**9, Phase.SETTLING, wants_end=True)),
     "the others have left": (MEMBER_KEYS[1:], State.LEFT, Status(10**9, Phase.DONE, wants_end=True)),
 }
 
 
-@pytest.mark.parametrize("lie", LIES)
+@pytest.mark.parametrize("lie", FORGERIES)
 @pytest.mark.parametrize("votes_to_end", [2, 12])
 def test_forged_second_hand_votes_do_not_change_outcome(membership: Membership, lie: str, votes_to_end: int) -> None:
     """One member can neither end the run with invented votes nor cancel real ones."""
     stopping = Stopping(membership)
     for member_id in range(1, 21):
         receive_vote(membership, member_id, wants_end=member_id <= votes_to_end)
-    relay_statuses(membership, *LIES[lie])
-    assert bool(stopping.end_reason(votes_itself=True, now=1.0)) == (votes_to_end > 10)
+    relay_statuses(membership, *FORGERIES[lie])
+    assert bool(stopping.end_reason(include_own_vote=True, now=1.0)) == (votes_to_end > 10)
 
 
 def test_member_that_never_trained_has_no_vote(membership: Membership) -> None:
     """An attacker could otherwise join and leave under a hundred keys."""
     stopping = Stopping(membership)
-    receive_vote(membership, 1, wants_end=False)
+    receive_vote(membership, member_id=1, wants_end=False)
     for member_id in range(2, 22):
         receive_vote(membership, member_id, wants_end=True, phase=Phase.DONE, state=State.LEFT)
-    assert stopping.end_reason(votes_itself=True, now=0.0) == ""
+    assert stopping.end_reason(include_own_vote=True, now=0.0) == ""
 
 
 def test_direct_votes_expire(membership: Membership) -> None:
-    """Links change, and the stale votes of former neighbours must not outweigh those of current ones."""
+    """Connections change, and the stale votes of former peers must not outweigh the votes of current peers."""
     stopping = Stopping(membership)
     for member_id in range(1, 12):
         receive_vote(membership, member_id, wants_end=False)
-    relay_statuses(membership, MEMBER_KEYS[1:11], State.ALIVE, Status(5, Phase.SETTLING, wants_end=True))
+    relay_statuses(membership, MEMBER_KEYS[1:11], State.ALIVE, Status(sequence=5, phase=Phase.SETTLING, wants_end=True))
     now = VOTE_TTL_S + 1
     for key in MEMBER_KEYS[:5]:
-        membership.on_updates(key, (Update(key, "x:1", 0, State.ALIVE, Status(9, Phase.SETTLING)),), now)
-    assert stopping.end_reason(votes_itself=True, now=VOTE_TTL_S) == ""
-    assert stopping.end_reason(votes_itself=True, now=now)
+        membership.on_updates(key, (Update(key, "x:1", 0, State.ALIVE, Status(sequence=9, phase=Phase.SETTLING)),), now)
+    assert stopping.end_reason(include_own_vote=True, now=VOTE_TTL_S) == ""
+    assert stopping.end_reason(include_own_vote=True, now=now)
 
 
 def test_balanced_accuracy_measures_progress_when_given(membership: Membership) -> None:

@@ -10,12 +10,20 @@ from gossip.protocol.interface import messages as msg
 from gossip.protocol.interface.messages import Command, Phase, State, Status, SwarmKey, Update
 from gossip.protocol.interface.wire_events import HangUp, LinkUp
 from gossip.protocol.node import Node
-from gossip.protocol.run_state.swarm_keys import CLOCK_SKEW_S, EARLIER_MAX, MET_MAX, PROOF_S, EarlierKey, SavedSwarmKeys
+from gossip.protocol.run_state.swarm_keys import (
+    CLOCK_SKEW_S,
+    EARLIER_MAX,
+    MET_MEMBERS_MAX,
+    PROOF_S,
+    EarlierKey,
+    SavedSwarmKeys,
+)
 from gossip.protocol.settings import NodeSettings
 
 ME, A, B, BANNED_PEER, NEWCOMER, OWNER = (letter * 32 for letter in (b"m", b"a", b"b", b"x", b"n", b"o"))
 OLD_KEY, NEW_KEY = b"1" * 32, b"2" * 32
-BAN_S = 1_000.0  # Unix time, which these nodes' clocks show
+# Time of the ban. In these tests `now` is Unix time, and a ban's sequence number is its time in milliseconds.
+BAN_S = 1_000.0
 SETTINGS = NodeSettings(
     key=ME,
     address="m:1",
@@ -39,8 +47,8 @@ def start_node(settings: NodeSettings = SETTINGS) -> Node:
 def connect_peers(node: Node, *peers: bytes, now: float) -> list[ev.Effect]:
     effects = []
     for peer in peers:
-        effects += node.handle(LinkUp(peer, False, "x:1"), now)
-        update = Update(peer, "x:1", 0, State.ALIVE, Status(1, phase=Phase.TRAINING))
+        effects += node.handle(LinkUp(peer, dialed=False, address="x:1"), now)
+        update = Update(peer, "x:1", incarnation=0, state=State.ALIVE, status=Status(1, phase=Phase.TRAINING))
         effects += node.handle(ev.MessageReceived(peer, msg.News((update,))), now)
     return effects
 
@@ -63,11 +71,11 @@ def test_new_key_is_sent_to_all_members_except_the_banned() -> None:
     connect_peers(node, A, B, BANNED_PEER, now=10.0)
     receive(node, BAN, BAN_S)
     assert key_recipients(receive(node, KEY_MESSAGE, BAN_S)) == [A, B]
-    assert node.keys.key == NEW_KEY and node.keys.earlier == (EarlierKey(OLD_KEY, 0),)
+    assert node.keys.key == NEW_KEY and node.keys.earlier == (EarlierKey(OLD_KEY, began=0),)
 
 
 def test_new_key_is_ignored_until_its_ban_arrives() -> None:
-    """A node that does not know who is banned might pass it on to them."""
+    """A node that does not know of the ban might forward the new key to the banned member."""
     node = start_node()
     connect_peers(node, A, BANNED_PEER, now=10.0)
     assert not key_recipients(receive(node, KEY_MESSAGE, BAN_S)) and node.keys.key == OLD_KEY
@@ -76,7 +84,7 @@ def test_new_key_is_ignored_until_its_ban_arrives() -> None:
 
 
 def test_unknown_peer_linked_during_key_change_is_disconnected() -> None:
-    """The transport may have admitted it with the old key, just before the node got the new one."""
+    """The peer may have been admitted with the old key, just before this node received the new key."""
     node = start_node()
     connect_peers(node, A, now=10.0)
     receive(node, BAN, BAN_S)
@@ -84,7 +92,7 @@ def test_unknown_peer_linked_during_key_change_is_disconnected() -> None:
     assert not key_recipients(connect_peers(node, NEWCOMER, now=BAN_S))
     assert disconnected_peers(node, BAN_S + PROOF_S) == [NEWCOMER]
     assert key_recipients(connect_peers(node, NEWCOMER, now=BAN_S + 2 * PROOF_S)) == [NEWCOMER], (
-        "now it has come with the new key"
+        "a peer that connects this late must have used the new key"
     )
 
 
@@ -109,17 +117,17 @@ def test_keys_survive_restart() -> None:
     restarted = start_node(replace(SETTINGS, keys=replace(node.keys.saved_keys(), unix_s=BAN_S + 60)))
     assert BANNED_PEER in restarted.membership.banned and restarted.keys.keys_for(A) == [NEW_KEY, OLD_KEY]
     assert restarted.keys.keys_for(NEWCOMER) == [NEW_KEY]
-    assert key_recipients(restarted.handle(LinkUp(A, False, "x:1"), 1.0)) == [A]
+    assert key_recipients(restarted.handle(LinkUp(A, dialed=False, address="x:1"), now=1.0)) == [A]
 
 
 def test_tables_of_met_members_and_old_keys_are_bounded() -> None:
     node = start_node()
-    for number in range(MET_MAX + 5):
+    for number in range(MET_MEMBERS_MAX + 5):
         peer = number.to_bytes(32, "big")
-        node.membership.on_updates(peer, (Update(peer, "", 0, State.ALIVE, Status(1)),), 1.0)
-        node.keys.on_heard(peer, 1.0)
-    assert len(node.keys.met) == MET_MAX
+        node.membership.on_updates(peer, (Update(peer, "", 0, State.ALIVE, Status(1)),), now=1.0)
+        node.keys.on_heard(peer, now=1.0)
+    assert len(node.keys.met) == MET_MEMBERS_MAX
     for number in range(1, EARLIER_MAX + 5):
-        receive(node, Command(number, "ban", number.to_bytes(32, "big").hex(), bytes(64)), 2.0)
-        receive(node, SwarmKey(number, number.to_bytes(32, "big"), bytes(64)), 2.0)
+        receive(node, Command(number, "ban", number.to_bytes(32, "big").hex(), bytes(64)), now=2.0)
+        receive(node, SwarmKey(number, number.to_bytes(32, "big"), bytes(64)), now=2.0)
     assert len(node.keys.earlier) == EARLIER_MAX
