@@ -166,3 +166,23 @@ def test_code_for_a_missing_date_applies_to_new_rows() -> None:
     )
     rows, _ = new_rows([["seen", "age"], ["1900-01-01", "3"], ["", "3"]], source.columns, "new", formats=source.formats)
     np.testing.assert_array_equal(rows[0], rows[1])
+
+
+@pytest.mark.parametrize("codes", [["-999 g"], ["-999 kg"], ["9999g"], ["-999", "-999 g"]])
+def test_missing_value_code_with_a_unit_is_detected(codes: list[str]) -> None:
+    values = parse_column([f"{number} kg" for number in NUMBERS] + codes * 6)
+    np.testing.assert_array_equal(values[:100], NUMBERS)
+    assert np.isnan(values[100:]).all()
+
+
+def test_plausible_value_in_another_unit_is_not_a_code() -> None:
+    values = parse_column([f"{number / 100} kg" for number in NUMBERS] + ["999 g"] * 6)
+    assert values[-1] == pytest.approx(0.999)
+
+
+def test_code_in_a_unit_that_the_schema_does_not_list_is_reported() -> None:
+    path = write_columns(mass=[f"{number} kg" for number in NUMBERS] + ["-999 g"] * 6)
+    source = open_with_schema(path, open_source(path).schema.to_toml().replace('"-999 g"', '"-999"'))
+    (line,) = source.diagnostics.lines()
+    assert "code in another unit, read as values" in line
+    assert "6 (-999 g)" in line

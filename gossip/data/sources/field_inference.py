@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from gossip.data.sources.column import TableColumn
-from gossip.data.sources.numerals import PARSED_SHARE_MIN, split_quantity
+from gossip.data.sources.numerals import PARSED_SHARE_MIN, number_in_other_unit, parse_numbers, split_quantity
 from gossip.data.sources.schema import Field
 from gossip.data.sources.units import conversion_factor
 
@@ -20,6 +20,7 @@ FEW_VALUES = 12  # columns with at most this many distinct cells, such as "36 mo
 MISSING_WORDS_MAX = 5
 SAMPLED_CELLS = 500
 CONVENTIONAL_CODE = re.compile(r"-[1789]|-?(9+[6-9]|88+|77+|9+\.9+)|-32768|32767|65535")
+LONG_CODE_DIGITS = re.compile(r"99|88|77")  # a quick filter for cells that may hold a code such as -999 or 888
 CODES_MAX = 4  # at each end of a column's range
 GAP_OF_ANY_CODE = 3.0  # in widths of the other values' range; 1 is enough for a CONVENTIONAL_CODE
 NUMBER = Field(type="number")
@@ -104,12 +105,43 @@ def with_missing_codes(column: TableColumn, field: Field) -> Field:
     """Add codes such as -999 to a field of numbers: repeated values that lie far outside the range of all others."""
     if field.type != "number":
         return field
+    if field.unit:
+        field = replace(field, missing=(*field.missing, *_missing_codes_in_other_units(column, field)))
     codes = _missing_codes(column.numbers(field))
     return replace(field, missing=(*field.missing, *(f"{code:.15g}" for code in codes)))
 
 
+def _missing_codes_in_other_units(column: TableColumn, field: Field) -> list[str]:
+    """Find codes such as "-999 g" in a column of kilograms. Converted to -0.999, they no longer look like codes.
+
+    The unit stays part of the code, because 999 g may be a real weight in a column whose code is 999.
+    """
+    row_counts = Counter[str]()
+    for cell in filter(LONG_CODE_DIGITS.search, column.counts):
+        number, unit = number_in_other_unit(cell, field.decimal, field.unit)
+        if unit and CONVENTIONAL_CODE.fullmatch(f"{number:.15g}"):
+            row_counts[f"{number:.15g} {unit}"] += column.counts[cell]
+    repeats_min = _code_repeats_min(len(column.cells))
+    candidates = [code for code, count in row_counts.most_common(CODES_MAX) if count >= repeats_min]
+    if not candidates:
+        return []
+    values = column.numbers(replace(field, missing=tuple(candidates)))
+    real_values = values[np.isfinite(values) & ~np.isin(values, _missing_codes(values))]
+    if not len(real_values):
+        return []
+    # A candidate counts as a real value unless it lies clearly outside the range of the remaining values.
+    low = real_values.min() - abs(real_values.min()) / 2
+    high = real_values.max() + abs(real_values.max()) / 2
+    return sorted(code for code in candidates if not low <= parse_numbers([code], unit=field.unit)[0] <= high)
+
+
+def _code_repeats_min(row_count: int) -> int:
+    """Return how often a value must occur to be a code. Rarer outliers do not move the 1st or 99th percentile."""
+    return min(EVIDENCE_ROWS, max(2, row_count // 100))
+
+
 def _missing_codes(values: NDArray[np.float64]) -> list[float]:
-    repeats_min = min(EVIDENCE_ROWS, max(2, len(values) // 100))  # rarer outliers do not stretch the usual range
+    repeats_min = _code_repeats_min(len(values))
     sample = values[:: 1 + len(values) // 20_000]  # a code that this misses is too rare to matter
     numbers, counts = np.unique(sample[np.isfinite(sample)], return_counts=True)
     if len(numbers) < 3:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Sequence
+from itertools import compress
 
 import numpy as np
 from msgspec.structs import replace
@@ -11,7 +12,7 @@ from msgspec.structs import replace
 from gossip.data.sources.column import TableColumn, are_missing_codes, as_text, normalise_category, select_rows
 from gossip.data.sources.dates import Dates, parse_dates
 from gossip.data.sources.features import Feature
-from gossip.data.sources.numerals import MISSING, SYMBOLS, unreadable_cells
+from gossip.data.sources.numerals import MISSING, SYMBOLS, number_in_other_unit, parse_numbers, unreadable_cells
 from gossip.data.sources.scaling import percentiles
 from gossip.data.sources.schema import Field
 from gossip.data.sources.source import DataDiagnostics
@@ -33,6 +34,8 @@ def report_numbers(title: str, column: TableColumn, field: Field, diagnostics: D
     diagnostics.add_loss(f"cells of {title} taken as codes for a missing value", codes, rows)
     in_unit = f" in {field.unit}" if field.unit else ""
     diagnostics.add_loss(f"cells of {title} that are not numbers{in_unit}, treated as missing", unreadable, rows)
+    if field.unit and field.missing:
+        _report_codes_in_other_units(title, column, field, diagnostics)
     if field.marks:
         is_marked = np.isfinite(column.numbers(field)) & np.isnan(column.numbers(replace(field, marks=False)))
         marked = unreadable_cells(column.text, is_marked)
@@ -46,6 +49,21 @@ def report_numbers(title: str, column: TableColumn, field: Field, diagnostics: D
         diagnostics.add_loss(
             f"cells of {title} with another currency or symbol than the rest, not converted", others, rows
         )
+
+
+def _report_codes_in_other_units(title: str, column: TableColumn, field: Field, diagnostics: DataDiagnostics) -> None:
+    """Report cells such as "-999 g" that are read as values, although -999 without that unit means "missing"."""
+    codes = set(parse_numbers([code.replace(field.decimal, ".") for code in field.missing]).tolist())
+    suspects = {cell for cell in column.counts if number_in_other_unit(cell, field.decimal, field.unit)[0] in codes}
+    if not suspects:
+        return
+    is_value = np.isfinite(column.numbers(field))
+    cells = [cell for cell in compress(column.text, is_value) if cell in suspects]
+    heading = (
+        f"cells of {title} that look like a missing-value code in another unit, read as values "
+        "(if they are codes, list them with their unit in a schema)"
+    )
+    diagnostics.add_share(heading, cells, len(column.cells))
 
 
 def report_outliers(title: str, features: Sequence[Feature], diagnostics: DataDiagnostics) -> None:

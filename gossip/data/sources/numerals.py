@@ -134,6 +134,14 @@ def split_quantity(cell: str, marks: bool) -> list[tuple[str, str]]:
     return [(text, "")]
 
 
+def number_in_other_unit(cell: str, decimal: DecimalMark, unit: str) -> tuple[float, str]:
+    """Return a cell's unconverted number and its unit if it needs converting to `unit`, and otherwise (NaN, "")."""
+    (number, cell_unit), *further_terms = split_quantity(cell, marks=False)
+    if further_terms or not cell_unit or conversion_factor(cell_unit, unit) in (None, 1.0):
+        return math.nan, ""
+    return _parse_number(number, decimal), cell_unit
+
+
 def _parse_cell(cell: str, decimal: DecimalMark, unit: str, marks: bool) -> float:
     if decimal == ".":
         with suppress(ValueError):

@@ -45,7 +45,7 @@ PICTURE_NAME = re.compile(rb"\.(" + "|".join(sorted(end[1:] for end in PICTURE_S
 NEARBY_FILES_MAX = 20_000  # files to scan near a table that has no picture suffix such as ".jpg" in its cells
 FIGURES_MAX = 10  # unreadable pictures beside a table; with more, it probably holds their labels
 EXAMPLES_SHOWN = 3
-READER_VERSION = b"6"  # increase when the same data are read differently, to invalidate cached data sets
+READER_VERSION = b"7"  # increase when the same data are read differently, to invalidate cached data sets
 
 
 def open_source(path: Path, label: str = "", classes: Sequence[str] = (), options: ReadOptions = INFER) -> Source:
