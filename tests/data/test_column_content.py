@@ -186,3 +186,21 @@ def test_code_in_a_unit_that_the_schema_does_not_list_is_reported() -> None:
     (line,) = source.diagnostics.lines()
     assert "code in another unit, read as values" in line
     assert "6 (-999 g)" in line
+
+
+@pytest.mark.parametrize("template", ["{}", "₹{}", "Rs. {}", "{}.00"])
+def test_indian_digit_grouping_is_parsed(template: str) -> None:
+    cells = ["45,000", "12,34,56,789", *(f"{lakhs},20,000" for lakhs in range(1, 40))]
+    values = parse_column([template.format(cell) for cell in cells])
+    assert values[:3].tolist() == [45_000, 123_456_789, 120_000]
+
+
+@pytest.mark.parametrize(("setting", "equivalent_cell"), [(', grouping = "indian"', "120000"), ("", "")])
+def test_new_rows_read_indian_grouping_as_the_training_schema_did(setting: str, equivalent_cell: str) -> None:
+    """Without the setting, the model learns 1,20,000 as a missing value, so prediction must read it as missing too."""
+    path = write_columns(pay=[f"{number},000" for number in range(10, 90)] + ["1,20,000"] * 20, age=NUMBERS)
+    schema = open_source(path).schema.to_toml().replace(', grouping = "indian"', setting)
+    source = open_with_schema(path, schema)
+    table = [["pay", "age"], ["1,20,000", "150"], [equivalent_cell, "150"], ["45,000", "150"]]
+    rows, _ = new_rows(table, source.columns, "new", formats=source.formats)
+    np.testing.assert_array_equal(rows[0], rows[1])

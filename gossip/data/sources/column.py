@@ -12,7 +12,13 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from gossip.data.sources.dates import DateColumn, Dates
-from gossip.data.sources.numerals import MISSING, guess_decimal_mark, parse_numbers, parse_plain_floats
+from gossip.data.sources.numerals import (
+    MISSING,
+    guess_decimal_mark,
+    parse_numbers,
+    parse_plain_floats,
+    remove_indian_grouping,
+)
 from gossip.data.sources.schema import Field
 from gossip.util.column_format import DecimalMark
 
@@ -54,7 +60,7 @@ class TableColumn:
 
     def __init__(self, cells: Cells) -> None:
         self.cells = cells
-        self._numbers: dict[tuple[DecimalMark, str, bool], NDArray[np.float64]] = {}
+        self._numbers: dict[tuple[DecimalMark, str, bool, str | None], NDArray[np.float64]] = {}
 
     @cached_property
     def text(self) -> Sequence[str]:
@@ -94,18 +100,20 @@ class TableColumn:
 
     def numbers(self, field: Field) -> NDArray[np.float64]:
         """Return float64[n] in the field's unit, with NaN for missing and unreadable cells. Do not modify it."""
-        notation = field.decimal, field.unit, field.marks
+        notation = field.decimal, field.unit, field.marks, field.grouping
         if isinstance(self.cells, np.ndarray):
             values = self.cells
         elif field.decimal == "." and self.plain_floats is not None:
             values = self.plain_floats
         else:
             if notation not in self._numbers:
-                self._numbers[notation] = parse_numbers(self.cells, *notation)
+                cells = list(map(remove_indian_grouping, self.cells)) if field.grouping else self.cells
+                self._numbers[notation] = parse_numbers(cells, field.decimal, field.unit, field.marks)
             values = self._numbers[notation]
         if not field.missing:
             return values
-        codes = parse_numbers([code.replace(field.decimal, ".") for code in field.missing], ".", *notation[1:])
+        code_texts = map(remove_indian_grouping, field.missing) if field.grouping else field.missing
+        codes = parse_numbers([code.replace(field.decimal, ".") for code in code_texts], ".", field.unit, field.marks)
         return np.where(np.isin(values, codes), np.nan, values)
 
     def dates(self, field: Field) -> Dates:

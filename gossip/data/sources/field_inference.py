@@ -11,7 +11,13 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from gossip.data.sources.column import TableColumn
-from gossip.data.sources.numerals import PARSED_SHARE_MIN, number_in_other_unit, parse_numbers, split_quantity
+from gossip.data.sources.numerals import (
+    INDIAN_GROUPING,
+    PARSED_SHARE_MIN,
+    number_in_other_unit,
+    parse_numbers,
+    split_quantity,
+)
 from gossip.data.sources.schema import Field
 from gossip.data.sources.units import conversion_factor
 
@@ -33,7 +39,7 @@ def infer_fields(columns: Mapping[str, TableColumn]) -> dict[str, Field]:
     if not any(field.decimal == "," for field in fields.values()):
         return fields
     numeric = [title for title, field in fields.items() if field.type == "number"]
-    if all(columns[title].decimal_mark != "." for title in numeric):
+    if all(columns[title].decimal_mark != "." and not fields[title].grouping for title in numeric):
         fields |= {title: replace(fields[title], decimal=",") for title in numeric}
     return fields
 
@@ -52,6 +58,8 @@ def infer_field(column: TableColumn) -> Field:
         if sampled_type == "category":
             return CATEGORY
     field = replace(NUMBER, decimal=column.decimal_mark or ".")
+    if field.decimal == "." and _has_indian_grouping(column):
+        field = replace(field, grouping="indian")
     is_numeric = _count_readable(column, field) >= PARSED_SHARE_MIN * filled
     if not is_numeric and column.date_column.has_dates(PARSED_SHARE_MIN):
         return Field(type="date", order=column.date_column.guess_order())
@@ -72,6 +80,12 @@ def infer_field(column: TableColumn) -> Field:
     ):
         return CATEGORY
     return replace(field, missing=tuple(sorted(words)))
+
+
+def _has_indian_grouping(column: TableColumn) -> bool:
+    """Return whether enough rows hold a number such as 1,20,000."""
+    counts = (count for cell, count in column.counts.items() if cell.count(",") > 1 and INDIAN_GROUPING.search(cell))
+    return sum(counts) >= EVIDENCE_ROWS
 
 
 def _count_readable(column: TableColumn, field: Field) -> int:

@@ -17,6 +17,7 @@ from gossip.data.sources.differences import Difference, differences
 from gossip.data.sources.features import compute_named_features, source_titles
 from gossip.data.sources.field_inference import NUMBER, infer_fields
 from gossip.data.sources.labels import normalise_title
+from gossip.data.sources.numerals import INDIAN_GROUPING_MIN
 from gossip.data.sources.scaling import Column, scale_rows
 from gossip.data.sources.schema import Field
 from gossip.data.sources.spreadsheets import HEADER_SEARCH_ROWS
@@ -128,6 +129,10 @@ def number_fields(
         column = table[title]
         model_format = by_column.get(feature, ColumnFormat(feature))
         field = replace(NUMBER, unit=model_format.unit, marks=model_format.marks, missing=model_format.missing)
+        # A model with a smaller range may have been trained with cells such as 1,20,000 read as missing values.
+        # Its inputs must not change, so such cells stay missing, and are reported.
+        if has_commas and max(abs(low), abs(high)) > INDIAN_GROUPING_MIN:
+            field = replace(field, grouping="indian")
         with_comma = replace(field, decimal=",")
         if has_commas and column.decimal_mark == ",":
             field = with_comma

@@ -28,6 +28,9 @@ QUANTITY_CHARS_MAX = 48  # a longer cell is not a number with a unit
 EXPONENT = r"(e[+-]?\d+)?"
 WITH_POINT = re.compile(rf"[+-]?(\d+|[1-9]\d{{0,2}}(,\d{{3}})+|(?=\.\d))(\.\d*)?{EXPONENT}", re.IGNORECASE)
 WITH_COMMA = re.compile(rf"[+-]?(\d+|[1-9]\d{{0,2}}(\.\d{{3}})+|(?=,\d))(,\d*)?{EXPONENT}", re.IGNORECASE)
+# In India, the digits above the thousands are grouped in pairs: 1,20,000 is 120,000.
+INDIAN_GROUPING = re.compile(r"(?<![\d,])(?<!\d\.)[1-9]\d?(?:,\d\d){1,8},\d{3}(?!,?\d)")
+INDIAN_GROUPING_MIN = 100_000  # smaller numbers are written as in English
 DIGIT_GROUPS = re.compile(r"(?<=\d)[ '’](?=\d{3}(?!\d))")  # 1 234 567 and 1'234'567
 # Before a number: a bound, an estimate, or Excel's marks for text. After it: a footnote, a tolerance or a remark.
 MARKS = re.compile(
@@ -67,6 +70,11 @@ def parse_numbers(
         values = np.fromiter(map(by_cell.__getitem__, cells), np.float64, len(cells))
         values[np.isinf(values)] = np.nan
     return values
+
+
+def remove_indian_grouping(cell: str) -> str:
+    """Remove the commas from a number with Indian digit grouping: "Rs 1,20,000" becomes "Rs 120000"."""
+    return INDIAN_GROUPING.sub(lambda match: match[0].replace(",", ""), cell)
 
 
 def parse_plain_floats(cells: Sequence[str]) -> NDArray[np.float64] | None:

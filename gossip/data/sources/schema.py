@@ -34,7 +34,7 @@ _Section = TypeVar("_Section", bound=msgspec.Struct)
 _COLUMNS_HELP = """\
 # role: "feature" (the default), "label", "group", "split", "file" or "ignore"
 # type: "number", "category" or "date"
-# numbers: decimal = ",", unit = "kg", marks = true (reads <5 and 90+ as 5 and 90)
+# numbers: decimal = ",", grouping = "indian", unit = "kg", marks = true (reads <5 and 90+ as 5 and 90)
 # dates: order = "day/month" or "month/day"
 # missing = ["-999"]: codes for missing values, besides empty cells, NA, ? and the like"""
 
@@ -45,6 +45,7 @@ class Field(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     role: Role = "feature"
     type: Literal["number", "category", "date"] | None = None  # required for a feature
     decimal: DecimalMark = "."
+    grouping: Literal["indian"] | None = None  # with "indian", 1,20,000 is read as well as 120,000
     unit: Annotated[str, Meta(max_length=32)] = ""  # of bare numbers; cells in a related unit are converted to it
     marks: bool = False  # whether <5, ~5 and 5* are read as 5
     order: DateOrder | None = None  # without one, a date such as 03/04/2026 counts as missing
