@@ -105,3 +105,16 @@ def test_date_columns_yield_features_and_warnings(tmp_path: Path) -> None:
     assert describe_columns(source.columns)["when"] == "times of the day, most from 7:30 to 15:30"
     encoded, _ = new_rows([row.split(",") for row in rows], source.columns, "new.csv")
     assert (encoded[7] == source.reader.pixels(7, (1, len(names), 1), "pad")).all()
+
+
+@pytest.mark.parametrize(
+    ("years", "is_reported"),
+    [(("55", "85"), True), (("55", "1985"), True), (("2055", "1985"), False), (("05", "85"), False)],
+)
+def test_two_digit_year_in_the_future_is_reported(tmp_path: Path, years: tuple[str, str], is_reported: bool) -> None:
+    """A birth date of 15/03/55 is read as 2055, which makes the oldest patients look like the youngest."""
+    rows = [f"15/03/{years[0]},ill", f"15/03/{years[1]},well"] * 10
+    (tmp_path / "t.csv").write_text("\n".join(["born,label", *rows]))
+    report = "\n".join(open_source(tmp_path / "t.csv").diagnostics.lines())
+    assert ("cells of born whose two-digit year" in report) == is_reported
+    assert ("10 (15/03/55), 50 % of the rows" in report) == is_reported

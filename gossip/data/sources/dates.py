@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Sequence
-from datetime import date
+from datetime import date, timedelta
 from typing import NamedTuple
 
 import numpy as np
@@ -112,6 +112,19 @@ def parse_dates(cells: Sequence[str], order: Order | None = None, min_share: flo
     """
     column = DateColumn(cells)
     return column.read(column.guess_order(order)) if column.has_dates(min_share) else None
+
+
+def cells_with_doubtful_century(cells: Sequence[str], dates: Dates, today: date) -> list[str]:
+    """Return the cells whose two-digit year is read as a future date, if the column also has dates before 2000.
+
+    The years 00 to 68 are read as 2000 to 2068. In a column of birth dates, that puts 15/03/55 after 15/03/85.
+    """
+    epoch = date.fromisoformat(EPOCH)
+    if not (dates.days < (date(2000, 1, 1) - epoch).days).any():
+        return []
+    future_rows = np.flatnonzero(dates.days > (today - epoch).days).tolist()
+    years = ((epoch + timedelta(days=dates.days[row])).year for row in future_rows)
+    return [cells[row] for row, year in zip(future_rows, years, strict=True) if str(year) not in cells[row]]
 
 
 def _parts(cell: str) -> Parts | None:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Sequence
+from datetime import date
 from itertools import compress
 
 import numpy as np
 from msgspec.structs import replace
 
 from gossip.data.sources.column import TableColumn, are_missing_codes, as_text, normalise_category, select_rows
-from gossip.data.sources.dates import Dates, parse_dates
+from gossip.data.sources.dates import Dates, cells_with_doubtful_century, parse_dates
 from gossip.data.sources.features import Feature
 from gossip.data.sources.numerals import MISSING, SYMBOLS, number_in_other_unit, parse_numbers, unreadable_cells
 from gossip.data.sources.scaling import percentiles
@@ -83,7 +84,7 @@ def report_outliers(title: str, features: Sequence[Feature], diagnostics: DataDi
 
 
 def report_dates(title: str, cells: Sequence[str], dates: Dates, table: str, diagnostics: DataDiagnostics) -> None:
-    """Report unreadable dates, and a mixture of notations."""
+    """Report unreadable dates, two-digit years that may be in the wrong century, and a mixture of notations."""
     unreadable = unreadable_cells(cells, np.isnan(dates.days) & np.isnan(dates.hours))
     advice = (
         " (a schema must give the order of day and month)"
@@ -91,6 +92,12 @@ def report_dates(title: str, cells: Sequence[str], dates: Dates, table: str, dia
         else ""
     )
     diagnostics.add_loss(f"cells of {title} that are not dates, treated as missing{advice}", unreadable, len(cells))
+    diagnostics.add_share(
+        f"cells of {title} whose two-digit year is read as 20xx, in the future "
+        "(if 19xx is meant, write the years with four digits)",
+        cells_with_doubtful_century(cells, dates, date.today()),
+        len(cells),
+    )
     if len(dates.notations) > 1:
         diagnostics.add(
             f"columns of {table} that mix dates written in several ways", f"{title}: {', '.join(dates.notations)}"
