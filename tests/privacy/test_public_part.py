@@ -15,7 +15,7 @@ from gossip.apps.directory.publishing import curve_of
 from gossip.data.sources.opening import open_source
 from gossip.data.sources.schema import ReadOptions
 from gossip.data.sources.stability import UnstableGuessError
-from gossip.errors import DataError
+from gossip.errors import DataError, SpecError
 from gossip.privacy import ledger
 from gossip.privacy.gaussian import Budget
 from gossip.privacy.synthesis import one_per_group
@@ -232,3 +232,37 @@ def test_schema_mistake_is_reported_before_the_release() -> None:
         )
     )
     assert [releases for line, releases in releases_at_line.items() if "(well)" in line] == [[]]
+
+
+SCHEMA_WITHOUT_WARD = 'classes = ["ill", "well"]\n[columns]\nfever.type = "number"\nlabel.role = "label"\n'
+
+
+@pytest.mark.parametrize(
+    ("schema_line", "message"),
+    [
+        ('ward.typ = "category"', "unknown key"),
+        ('wart.type = "category"', "the schema names wart"),
+        ('wart.role = "ignore"', "the schema names wart"),
+        ('Fever.role = "ignore"', "one column twice"),
+        ('seen = { type = "category", order = "day/month" }', "order needs"),
+        ('age = { type = "category", decimal = "," }', "decimal and grouping need"),
+        ("[photos]\nsplit = true", "needs a column with role"),
+        ('[dialect]\nsheet = "May"', "sheet needs"),
+    ],
+)
+def test_typo_in_schema_is_refused_before_budget_is_spent(schema_line: str, message: str) -> None:
+    options = schema_options(SCHEMA_WITHOUT_WARD + schema_line)
+    with pytest.raises((DataError, SpecError), match=message):
+        begin_with(Own(data=write_patients("t.csv"), budget=BUDGET, reading=options))
+    assert not list(ledger.releases())
+
+
+def test_unlisted_column_is_reported_before_budget_is_spent() -> None:
+    def cancel_on_warning(line: str) -> None:
+        if "the schema does not list" in line:
+            raise KeyboardInterrupt
+
+    options = schema_options(SCHEMA_WITHOUT_WARD)
+    with pytest.raises(KeyboardInterrupt):
+        begin_with(Own(data=write_patients("t.csv"), budget=BUDGET, reading=options, say=cancel_on_warning))
+    assert not list(ledger.releases())

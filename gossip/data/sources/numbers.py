@@ -5,7 +5,7 @@ A table whose numbers are pixels, as MNIST and CIFAR are often distributed, beco
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import repeat
 
 import numpy as np
@@ -21,7 +21,7 @@ from gossip.data.sources.labels import UNLABELLED, check_labels, declared_labels
 from gossip.data.sources.numerals import MISSING
 from gossip.data.sources.parts import HELD_OUT_BY_SPLIT
 from gossip.data.sources.scaling import fills_image, fit_and_scale
-from gossip.data.sources.schema import INFER, Field, ReadOptions, Schema
+from gossip.data.sources.schema import CORRECT_SCHEMA_ADVICE, INFER, Field, ReadOptions, Schema
 from gossip.data.sources.schema_inference import infer_schema, is_free_text, with_options
 from gossip.data.sources.source import DataDiagnostics, Item, Pixels, Source, natural_sorted
 from gossip.data.sources.table import Table, columns_in_schema, find_title
@@ -58,11 +58,39 @@ def table_source(
     schema = with_options(options.schema, name, label, options.group)
     columns = {title: TableColumn(cells) for title, cells in columns_in_schema(table, schema, name).items()}
     unlisted = [title for title in table.by_title() if not find_title(title, columns) and f"{title} 1" not in columns]
-    diagnostics.add(f"columns of {name} that the schema does not list, left out", *unlisted)
+    if options.is_private:
+        _refuse_misspelt_columns(schema, table, columns, unlisted, name)
+    # This affects 100 % of the rows. Warnings with a large share are shown before any privacy budget is spent.
+    diagnostics.add_share(f"columns of {name} that the schema does not list, left out", unlisted, len(unlisted))
     # The privacy ledger recognises a table by these columns too.
     columns |= {title: TableColumn(cells) for title, cells in table.by_title().items() if title in unlisted}
     schema = replace(schema, columns=schema.columns | dict.fromkeys(unlisted, Field(role="ignore")))
     return _TableReader(columns, schema, name, options, diagnostics).source()
+
+
+def _refuse_misspelt_columns(
+    schema: Schema, table: Table, matched: Collection[str], unlisted: Sequence[str], name: str
+) -> None:
+    """Raise DataError if the header suggests a typo in the schema's column names. No row is examined.
+
+    `matched` holds the schema's names that the table has, and `unlisted` the table's names that the schema lacks.
+    """
+    absent = [title for title in schema.columns if title not in matched]
+    if absent and unlisted:
+        raise DataError(
+            f"{name}: the schema names {join_first_names(absent, 5)}, but the table has "
+            f"{join_first_names(unlisted, 5)} instead; {CORRECT_SCHEMA_ADVICE}"
+        )
+    headers = table.by_title()
+    title_by_header: dict[str, str] = {}
+    for title in matched:
+        header = find_title(title, headers) or title
+        if header in title_by_header:
+            raise DataError(
+                f"{name}: the schema lists one column twice, as {title_by_header[header]} and {title}; "
+                f"{CORRECT_SCHEMA_ADVICE}"
+            )
+        title_by_header[header] = title
 
 
 class _TableReader:

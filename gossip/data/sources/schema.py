@@ -8,7 +8,7 @@ missing values). Their JSON format is not used, because it has no roles, units o
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -24,6 +24,9 @@ from gossip.util.text import TEXT_BYTES_MAX, decode, normalised, parse_toml
 from gossip.util.toml_writing import toml_key, toml_value
 
 NO_GROUP = "none"  # the value of --group that switches grouping off
+CORRECT_SCHEMA_ADVICE = (
+    "correct the schema first, because --epsilon spends the privacy budget (this attempt spent none)"
+)
 MIXED_ENCODING = "utf-8 or cp1252"  # decided line by line; Excel writes cp1252 in Western Europe and America
 
 Role = Literal["feature", "label", "group", "split", "file", "ignore"]
@@ -130,7 +133,12 @@ class ReadOptions:
     @cached_property
     def schema(self) -> Schema | None:
         """The user's schema, or None to infer one. Raises SpecError."""
-        return load_schema(Path(self.schema_file)) if self.schema_file else None
+        if not self.schema_file:
+            return None
+        schema = load_schema(Path(self.schema_file))
+        if self.is_private and (mistake := next(_likely_mistakes(schema), "")):
+            raise SpecError(f"--schema {self.schema_file}: {mistake}; {CORRECT_SCHEMA_ADVICE}")
+        return schema
 
     @property
     def has_explicit_group(self) -> bool:
@@ -203,6 +211,23 @@ def _check_columns(schema: Schema) -> None:
             raise ValueError(f'columns.{name}: a feature needs type = "number", "category" or "date"')
         if column.type != "number" and (column.unit or column.marks):
             raise ValueError(f'columns.{name}: unit and marks need type = "number", not "{column.type}"')
+
+
+def _likely_mistakes(schema: Schema) -> Iterator[str]:
+    """Describe the settings that are valid by themselves, but do not apply to the data that the schema describes."""
+    for name, column in schema.columns.items():
+        if column.role != "feature":
+            continue
+        if column.order and column.type != "date":
+            yield f'columns.{name}: order needs type = "date", not "{column.type}"'
+        if (column.decimal != "." or column.grouping) and column.type != "number":
+            yield f'columns.{name}: decimal and grouping need type = "number", not "{column.type}"'
+    if schema.columns and schema.photos and not schema.column_with("file"):
+        yield '[photos] needs a column with role = "file"'
+    if not schema.columns and schema.dialect != Dialect():
+        yield "[dialect] needs [columns]"
+    if schema.dialect.sheet and schema.dialect.format != "spreadsheet":
+        yield 'dialect.sheet needs format = "spreadsheet"'
 
 
 def _convert(keys: Any, section: type[_Section], where: str) -> _Section:
