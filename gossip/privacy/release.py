@@ -17,9 +17,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from gossip.data.sources.preparing import HELD_OUT
 from gossip.data.sources.schema import ReadOptions
-from gossip.data.sources.source import Source
+from gossip.data.sources.source import HELD_OUT_SHARE, Source
 from gossip.errors import DataError
 from gossip.privacy import class_sums, ledger, rows
 from gossip.privacy.gaussian import Budget, Mechanism
@@ -214,7 +213,7 @@ def _warn_before_release(request: Request, notify: Callable[[str], object]) -> N
         share = len(source.items) / len(request.source.items)
         notify(f"one sample stands for each {request.group} in the release, which is {100 * share:.0f} % of them")
     count = len(source.items)
-    mu = (1 - HELD_OUT) * budget.mu
+    mu = (1 - HELD_OUT_SHARE) * budget.mu
     counts = [*Counter(item.label for item in source.items).values()]
     if source.photos:
         cost = class_sums.expected_accuracy_loss(counts, mu)

@@ -16,9 +16,8 @@ import numpy as np
 
 from gossip.data.sources.features import compute_named_features
 from gossip.data.sources.groups import is_held_out
-from gossip.data.sources.preparing import HELD_OUT
 from gossip.data.sources.scaling import Column, scale_rows
-from gossip.data.sources.source import Pixels, Selection, Source
+from gossip.data.sources.source import HELD_OUT_SHARE, Pixels, Selection, Source
 from gossip.errors import DataError
 from gossip.privacy import class_sums, rows
 from gossip.privacy.columns import private_columns
@@ -108,7 +107,7 @@ def with_split(source: Source) -> Source:
     reader = source.reader
     for index, item in enumerate(source.items):
         if item.group:
-            items.append(item._replace(is_held_out=is_held_out(item.group, HELD_OUT)))
+            items.append(item._replace(is_held_out=is_held_out(item.group, HELD_OUT_SHARE)))
             continue
         content = b""
         with contextlib.suppress(DataError):
@@ -118,7 +117,7 @@ def with_split(source: Source) -> Source:
         occurrences[digest, item.label] += 1
         if copies:  # a frequent row must occur in both splits
             digest = hashlib.sha256(digest + copies.to_bytes(8)).digest()
-        items.append(item._replace(is_held_out=int.from_bytes(digest[:4]) < HELD_OUT * 2**32))
+        items.append(item._replace(is_held_out=int.from_bytes(digest[:4]) < HELD_OUT_SHARE * 2**32))
     return replace(source, items=items)
 
 

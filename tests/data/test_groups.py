@@ -105,3 +105,11 @@ def test_photos_listed_in_a_table_are_grouped() -> None:
     trained, held_out = groups_by_side(source)
     assert (len(trained), len(held_out), len(trained | held_out)) == (9, 3, 12)
     assert open_with_schema(path, source.schema.to_toml()).items == source.items
+
+
+def test_group_moved_to_one_split_lands_where_other_members_put_it() -> None:
+    """Two members may share a patient, while only one member's table has a split column."""
+    options = ReadOptions(group="id")
+    with_split = open_source(write_visits("id", split=["train", "train", "test"] * 100), options=options)
+    without_split = open_source(write_visits("id"), options=options)
+    assert groups_by_side(with_split) == groups_by_side(without_split, ("ill", "well"))

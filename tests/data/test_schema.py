@@ -122,3 +122,12 @@ def test_photo_schema_reproduces_classes_and_split() -> None:
     inferred = open_source(Path("photos"))
     assert inferred.schema.photos.label == "folder:2"
     assert open_with_schema(Path("photos"), inferred.schema.to_toml()).items == inferred.items
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-32"])
+@pytest.mark.parametrize("byte_order", ["le", "be"])
+def test_encoding_is_inferred_from_the_byte_order_mark(encoding: str, byte_order: str) -> None:
+    Path("t.csv").write_bytes(f"\ufeff{CSV}".encode(f"{encoding}-{byte_order}"))
+    schema = open_source(Path("t.csv")).schema
+    assert schema.dialect.encoding == encoding
+    assert list(schema.columns) == ["dose", "ward", "label"]

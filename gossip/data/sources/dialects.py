@@ -13,7 +13,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from gossip.data.sources.schema import MIXED_ENCODING, Dialect
-from gossip.util.text import normalised
+from gossip.util.text import _BYTE_ORDER_MARKS, normalised
 
 SEPARATORS = "\t;|,"  # the comma is last: beside another delimiter, it may be a decimal mark
 SNIFFED_ROWS = 200
@@ -27,10 +27,10 @@ ATTRIBUTE = re.compile(r"""^[ \t]*@attribute[ \t]+(?:'(.*?)'|"(.*?)"|(\S+))""", 
 
 def guess_encoding(data: bytes) -> str:
     """Return the encoding that a byte-order mark or the first character shows, or else UTF-8 if that is valid."""
-    if data.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
-        return "utf-32"
-    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return "utf-16"
+    for mark, encoding in _BYTE_ORDER_MARKS:
+        # A UTF-8 mark is not conclusive, because lines in another encoding may have been appended to the file.
+        if data.startswith(mark) and encoding != "utf-8":
+            return encoding.removesuffix("-le").removesuffix("-be")  # the decoder takes the byte order from the mark
     if b"\0" in data[:2]:
         return "utf-16-be" if data[:1] == b"\0" else "utf-16-le"
     with suppress(UnicodeDecodeError):

@@ -15,7 +15,7 @@ import numpy as np
 
 from gossip.data.sources.column import TableColumn, normalise_category
 from gossip.data.sources.schema import NO_GROUP, ReadOptions
-from gossip.data.sources.source import DataDiagnostics, Item
+from gossip.data.sources.source import HELD_OUT_SHARE, DataDiagnostics, Item
 from gossip.data.sources.table import title_words
 from gossip.errors import DataError
 
@@ -182,7 +182,7 @@ def resolve_group_splits(
     return [item._replace(is_held_out=is_held_out(item.group)) if item.group in divided else item for item in items]
 
 
-def is_held_out(group: str, share: float = 0.2) -> bool:
+def is_held_out(group: str, share: float = HELD_OUT_SHARE) -> bool:
     """Return whether a group is held out, by a hash of its identifier, so that all members and later exports agree."""
     return _uniform(group) < share
 

@@ -45,7 +45,7 @@ from gossip.data.sources.copies import PAIRWISE_SAMPLES_MAX, DuplicateFinder, fi
 from gossip.data.sources.equal_rows import held_out_by_content
 from gossip.data.sources.groups import held_out_by_group
 from gossip.data.sources.picture_files import signature_skip_reason
-from gossip.data.sources.source import HELD_OUT_CLASS_SIZE_MIN, Photos, Reader, Source, natural_sorted
+from gossip.data.sources.source import HELD_OUT_CLASS_SIZE_MIN, HELD_OUT_SHARE, Photos, Reader, Source, natural_sorted
 from gossip.errors import DataError, cause
 from gossip.platforms.limits import available_cores
 from gossip.util.atomic_files import write_atomically
@@ -59,7 +59,6 @@ SAMPLED_ITEMS = 200  # items whose size is looked up before one is chosen for al
 SIDE = 64  # default image height and width in pixels
 LARGE_SET_SIDE = 32
 LARGE_SET_ITEMS = 20_000  # items from which a data set counts as large
-HELD_OUT = 0.2
 LARGE_SET_HELD_OUT = 0.1
 HELD_OUT_MAX = 10_000
 PHOTO_SIDE_MIN = 32  # pixels; smaller images, such as digits, are often nearly equal without being copies
@@ -282,7 +281,9 @@ def _are_grey(source: Source, indices: Sequence[int]) -> bool:
 def _held_out(source: Source, options: ImageOptions) -> set[int]:
     """Choose the test indices at random, stratified by class."""
     count = len(source.items)
-    share = options.held_out or min(HELD_OUT if count < LARGE_SET_ITEMS else LARGE_SET_HELD_OUT, HELD_OUT_MAX / count)
+    share = options.held_out or min(
+        HELD_OUT_SHARE if count < LARGE_SET_ITEMS else LARGE_SET_HELD_OUT, HELD_OUT_MAX / count
+    )
     if any(item.group for item in source.items):
         return held_out_by_group(source.items, share, options.seed)
     by_class = source.by_class(np.random.RandomState([options.seed, 1]).permutation(count).tolist())
@@ -297,17 +298,17 @@ def _held_out(source: Source, options: ImageOptions) -> set[int]:
 def _held_out_of_member(source: Source, dtype: Dtype) -> set[int]:
     """Choose a member's test indices so that adding data later does not move training items into the test set.
 
-    Each item is assigned by a hash of its name, so a class's share only approximates HELD_OUT. For float32 features
+    Each item is assigned by a hash of its name, so a class's share only approximates HELD_OUT_SHARE. For float32 features
     the content is hashed where possible, which keeps duplicates in one split across all members. Swarms of earlier
     versions have no such features, so their members keep their split.
     """
     if any(item.group for item in source.items):
-        return held_out_by_group(source.items, HELD_OUT, None)
+        return held_out_by_group(source.items, HELD_OUT_SHARE, None)
     is_table = dtype == "float32" and not source.photos
-    if is_table and (by_content := held_out_by_content(source, HELD_OUT, HELD_OUT_CLASS_SIZE_MIN)):
+    if is_table and (by_content := held_out_by_content(source, HELD_OUT_SHARE, HELD_OUT_CLASS_SIZE_MIN)):
         return by_content
     hashes = [_item_hash(source, index) for index in range(len(source.items))]
-    held_out = {index for index, item_hash in enumerate(hashes) if item_hash < HELD_OUT * 2**32}
+    held_out = {index for index, item_hash in enumerate(hashes) if item_hash < HELD_OUT_SHARE * 2**32}
     by_class = source.by_class(sorted(range(len(hashes)), key=hashes.__getitem__))
     held_out |= {indices[0] for indices in by_class.values() if len(indices) >= HELD_OUT_CLASS_SIZE_MIN}
     if len(hashes) > 1 and not held_out:

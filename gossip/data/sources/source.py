@@ -28,6 +28,7 @@ from gossip.data.sources.schema import Field, Schema
 from gossip.errors import DataError
 from gossip.util.column_format import ColumnFormat
 
+HELD_OUT_SHARE = 0.2  # the default fraction of the samples that is held out for testing
 HELD_OUT_CLASS_SIZE_MIN = 5  # smaller classes are used entirely for training
 CELL_CHARS_SHOWN = 40
 DIGITS_MAX = 100  # longest digit string that is parsed; Python's own limit is 4,300
