@@ -199,30 +199,43 @@ def locked() -> Iterator[None]:
     try:
         folder.mkdir(0o700, parents=True, exist_ok=True)
         lock = Lock(open_descriptor(folder / "lock", os.O_RDWR | os.O_CREAT, 0o600), wait=True)
-        try:
-            yield
-        finally:
-            lock.release()
     except OSError as error:
-        raise DataError(
-            f"{folder}: the privacy budget cannot be recorded ({cause(error)}), so nothing is released; make the "
-            "folder writable"
-        ) from error
+        raise _unwritable_error(error) from error
+    try:
+        yield
+    finally:
+        lock.release()
+
+
+def _unwritable_error(error: OSError) -> DataError:
+    return DataError(
+        f"{ledger_folder()}: the privacy budget cannot be recorded ({cause(error)}), so nothing is released; make the "
+        "folder writable"
+    )
 
 
 def releases() -> Iterator[Release]:
     """Yield all recorded releases, the newest first. Raises DataError."""
-    for path in sorted(ledger_folder().glob("*.release"), key=lambda path: (-path.stat().st_mtime_ns, path)):
-        try:
+    try:
+        for path in sorted(ledger_folder().glob("*.release"), key=lambda path: (-path.stat().st_mtime_ns, path)):
             yield msgspec.msgpack.decode(path.read_bytes(), type=Release)
-        except msgspec.DecodeError as error:
-            raise DataError(
-                f"{path}: damaged or of a later version, so the spent privacy budget is unknown; restore it, or "
-                "delete it and count its epsilon yourself"
-            ) from error
+    except msgspec.DecodeError as error:
+        raise DataError(
+            f"{path}: damaged or of a later version, so the spent privacy budget is unknown; restore it, or "
+            "delete it and count its epsilon yourself"
+        ) from error
+    except OSError as error:
+        raise DataError(
+            f"{error.filename or ledger_folder()}: cannot be read ({cause(error)}), so the spent privacy budget is "
+            "unknown; make it readable"
+        ) from error
 
 
 def record(release: Release) -> None:
-    """Write a release into the ledger, readable only by this user."""
+    """Write a release into the ledger, readable only by this user. Raises DataError if it cannot be written."""
     content = msgspec.msgpack.encode(release)
-    write_atomically(ledger_folder() / f"{hashlib.sha256(content).hexdigest()[:16]}.release", content, mode=0o600)
+    path = ledger_folder() / f"{hashlib.sha256(content).hexdigest()[:16]}.release"
+    try:
+        write_atomically(path, content, mode=0o600)
+    except OSError as error:
+        raise _unwritable_error(error) from error

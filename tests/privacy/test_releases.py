@@ -169,3 +169,21 @@ def test_class_sums_count_once_per_member() -> None:
     for peer, payload in ((b"a", b"first"), (b"a", b"second"), (b"b", b"ours"), (b"banned", b"first")):
         shared.on_list(peer, SharedList((), parcel_digest(payload)), 0.0)
     assert sorted(shared.class_sums([b"a", b"b"])) == [b"ours", b"second"]
+
+
+def test_ledger_lock_does_not_translate_unrelated_os_errors() -> None:
+    """Printing a warning to a closed pipe must not be reported as an unwritable ledger."""
+    with pytest.raises(BrokenPipeError), ledger.locked():
+        raise BrokenPipeError
+
+
+def test_failures_to_write_and_to_read_the_ledger_have_different_errors(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail_to_write(*args: object, **kwargs: object) -> None:
+        raise OSError("disk full")
+
+    monkeypatch.setattr(ledger, "write_atomically", fail_to_write)
+    with pytest.raises(DataError, match="cannot be recorded"):
+        epsilon_after_release(write_patients("t.csv"))
+    (ledger.ledger_folder() / "folder.release").mkdir()
+    with pytest.raises(DataError, match=r"folder\.release: cannot be read"):
+        epsilon_after_release(Path("t.csv"))
