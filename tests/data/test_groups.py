@@ -113,3 +113,12 @@ def test_group_moved_to_one_split_lands_where_other_members_put_it() -> None:
     with_split = open_source(write_visits("id", split=["train", "train", "test"] * 100), options=options)
     without_split = open_source(write_visits("id"), options=options)
     assert groups_by_side(with_split) == groups_by_side(without_split, ("ill", "well"))
+
+
+@pytest.mark.parametrize("title", ["subject", "family", "device_name"])
+def test_words_under_an_ambiguous_title_stay_a_feature_with_a_warning(title: str) -> None:
+    """A subject such as "History" may determine the label without identifying anybody."""
+    words = [f"topic {letter}" for letter in "abcdefghijklmnopqrstuvwx"]
+    source = open_source(write_columns(**{title: words * 5}, price=range(120)))
+    assert source.fields[title].role == "feature"
+    assert "may identify a patient or object" in source.diagnostics.lines()[0]

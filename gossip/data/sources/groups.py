@@ -140,10 +140,11 @@ def _is_repeated_identifier(title: str, column: TableColumn, labels: Sequence[st
         return False
     if has_id_word and words[-1] != "name":
         return True
-    # A bare "subject" may be maths or history, and an "object" a kind of thing.
+    # A "subject" may be a person or a field of study. Under such an ambiguous title, words such as "History" are
+    # category names. Having one label per value proves nothing then, because a predictive category has that too.
     are_numbered = 2 * sum(any(map(str.isdecimal, cell)) for cell in column.counts) > groups
     if words[0] in ALSO_CATEGORIES and not (are_numbered and words[0] == "subject"):
-        return may_be_group(column, labels)
+        return are_numbered and may_be_group(column, labels)
     return groups >= (10 if are_numbered else GROUPS_MIN_WITHOUT_TITLE)
 
 
