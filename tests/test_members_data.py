@@ -140,7 +140,7 @@ def test_founding_a_swarm_with_one_class_raises() -> None:
         begin_with(images("cat"), ["cats"])
 
 
-def test_only_a_run_without_a_given_time_ends_early(swarm: Experiment, tmp_path: Path) -> None:
+def test_early_stopping_is_enabled_only_without_an_explicit_duration(swarm: Experiment, tmp_path: Path) -> None:
     """An experiment that an earlier version has stored keeps its hash, and so can be resumed by the same command."""
     timed_experiment = begin_with(images("cat", "dog"), ["fox", "Dogs"], "10 min")
     assert from_canonical(swarm.canonical()).train.early_stop_after_s == 120

@@ -77,18 +77,18 @@ def chunk_name(number: int) -> str:
     return f"chunks/{number:05}.bin"
 
 
-def parse_manifest(content: bytes, where: object) -> Manifest:
-    """Decode and validate a manifest. Raises DataError, with `where` as the file's name, if it is invalid."""
+def parse_manifest(content: bytes, file_name: object) -> Manifest:
+    """Decode and validate a manifest. Raises DataError, with `file_name` as the file's name, if it is invalid."""
     try:
         manifest = msgspec.json.decode(content, type=Manifest)
     except (msgspec.DecodeError, RecursionError) as error:
-        raise DataError(f"{where}: not a manifest of prepared data ({error})") from error
+        raise DataError(f"{file_name}: not a manifest of prepared data ({error})") from error
     size = sample_bytes(manifest.shape, manifest.dtype)
     if any(chunk.bytes != chunk.samples * size for chunk in manifest.chunks):
-        raise DataError(f"{where}: a chunk's size does not match its number of samples")
+        raise DataError(f"{file_name}: a chunk's size does not match its number of samples")
     parts = [chunk.part for chunk in manifest.chunks]
     if parts != sorted(parts, key=PARTS.index):
-        raise DataError(f"{where}: expected the chunks to train on before the held-out ones")
+        raise DataError(f"{file_name}: expected the chunks to train on before the held-out ones")
     return manifest
 
 
@@ -106,7 +106,7 @@ def encoded_names(names: Sequence[str], manifest_content: bytes) -> bytes:
     return json.dumps({"manifest": hashlib.sha256(manifest_content).hexdigest(), "names": names}, indent=0).encode()
 
 
-def names_beside(path: Path, manifest_content: bytes) -> tuple[str, ...]:
+def read_held_out_names(path: Path, manifest_content: bytes) -> tuple[str, ...]:
     """Read the held-out samples' names from a manifest's folder. Return () if they are missing or outdated."""
     try:
         document = parse_json((path.parent / NAMES).read_text(encoding="utf-8"))

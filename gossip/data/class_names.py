@@ -26,17 +26,17 @@ NAME_CACHE_SIZE = 1 << 17  # twice the maximum number of classes
 
 # Combining accents of Latin, Greek and Cyrillic. Other scripts' marks are significant, as is the stroke of "not equal".
 ACCENTS = re.compile("[\u0300-\u0337\u0339-\u036f]")
-SAME_SIGNS = str.maketrans(
+EQUIVALENT_SYMBOLS = str.maketrans(
     dict.fromkeys("\u2010\u2011\u2012\u2013\u2014\u2212", "-")
     | dict.fromkeys("\u00ad\u200b\u200e\u200f\u2060\ufe0f\ufeff", "")
     | {"≤": "<=", "≥": ">=", "\u2019": "'", "\u2018": "'", "\u2032": "'", "_": " "}
 )
 PUNCTUATION = re.compile(r"""[\s.,;:"“”„«»()\[\]{}/\\、。・]""")  # ignored, except next to numbers
-POWER = re.compile(r"(?<=\d)(?=[⁰¹²³⁴-⁹])")
+SUPERSCRIPT_START = re.compile(r"(?<=\d)(?=[⁰¹²³⁴-⁹])")
 INTERVAL = re.compile(r"[][(]\s*[-+]?(\d|inf).*[][)]")  # (0, 10] and [0, 10) are different
 NUMBER = re.compile(r"[-+]?\d+(\.\d*)?")
 ROMAN = re.compile(r"[ivx]+[abc]?")
-# Negating prefixes and suffixes, normalised as by `_plain`. A name with an unlisted negation is never matched without
+# Negating prefixes and suffixes, normalised as by `_simplified`. A name with an unlisted negation is never matched without
 # asking the user.
 NEGATING_PREFIXES = (
     "a", "ab", "an", "anti", "de", "dis", "dys", "il", "im", "in", "ir", "mal", "mis", "no", "non", "not", "un",
@@ -98,13 +98,13 @@ def match_labels(labels: Collection[str], classes: Sequence[str], answers: Mappi
     spellings: dict[str, set[str]] = {}  # of our labels, by the swarm's class
     for label, name in matches.items():
         if name:
-            spellings.setdefault(name, set()).add(_spelling(label))
+            spellings.setdefault(name, set()).add(_normalise_case_and_spaces(label))
     names = dict(confirmed)
     unsure = {}
     for label, name in matches.items():
         if not name:
             suggestion = _suggest_class(label, classes, taken=spellings)
-        elif len(spellings[name]) > 1 and _spelling(label) != _spelling(name):
+        elif len(spellings[name]) > 1 and _normalise_case_and_spaces(label) != _normalise_case_and_spaces(name):
             suggestion = ""
         else:
             suggestion = name if are_codes else None
@@ -119,42 +119,50 @@ def same_class(label: str, classes: Sequence[str]) -> str:
     """Return the class that matches `label` up to spelling, or "" if there is no unique match."""
     if label in classes:
         return label
-    plain_label = _plain(label)
+    plain_label = _simplified(label)
     candidates = [name for name in classes if _letters(name) == _letters(label)]
     if len(candidates) > 1:  # if classes differ only in symbols (x1, x+1), these must match too
-        matches = [name for name in candidates if _spelling(name) == _spelling(label)]
+        matches = [name for name in candidates if _normalise_case_and_spaces(name) == _normalise_case_and_spaces(label)]
         matches = matches or [
-            name for name in candidates if _plain(name) == plain_label and name.count("-") == label.count("-")
+            name for name in candidates if _simplified(name) == plain_label and name.count("-") == label.count("-")
         ]
     else:
-        matches = [name for name in candidates if _plain(name) == plain_label] or [
-            name for name in classes if _plain(name) in _plurals(label) or plain_label in _plurals(name)
+        matches = [name for name in candidates if _simplified(name) == plain_label] or [
+            name for name in classes if _simplified(name) in _plurals(label) or plain_label in _plurals(name)
         ]
     return matches[0] if len(matches) == 1 else ""
 
 
-def further_classes(named: Sequence[str], present: Sequence[str]) -> list[str]:
-    """Return the names in `named` that match no class in `present`. If both are named, glass and glasses differ."""
-    matches = {name: same_class(name, present) for name in named}
-    exact = {match for name, match in matches.items() if _spelling(name) == _spelling(match)}
+def further_classes(declared: Sequence[str], existing: Sequence[str]) -> list[str]:
+    """Return the names in `declared` that match no class in `existing`. If both are named, glass and glasses differ."""
+    matches = {name: same_class(name, existing) for name in declared}
+    exact = {
+        match
+        for name, match in matches.items()
+        if _normalise_case_and_spaces(name) == _normalise_case_and_spaces(match)
+    }
     return [
-        name for name, match in matches.items() if not match or (match in exact and _spelling(name) != _spelling(match))
+        name
+        for name, match in matches.items()
+        if not match or (match in exact and _normalise_case_and_spaces(name) != _normalise_case_and_spaces(match))
     ]
 
 
-def canonical_spellings(parts: Iterable[Collection[str]]) -> dict[str, str]:
-    """Map each label to the first spelling of its class. `parts` has the labels of each split, such as train.
+def canonical_spellings(labels_by_split: Iterable[Collection[str]]) -> dict[str, str]:
+    """Map each label to the first spelling of its class. `labels_by_split` has the labels of each split, such as train.
 
     Labels of one part are the same class only if they differ in case or spaces: glass and glasses may be two.
     """
     canonical: dict[str, str] = {}
     by_spelling: dict[str, str] = {}
-    for labels in parts:
-        present = {by_spelling.get(_spelling(label)) for label in labels}
-        absent = [*{*by_spelling.values()} - present] if len(by_spelling) <= COMPARED_CLASSES_MAX else []
+    for labels in labels_by_split:
+        classes_in_split = {by_spelling.get(_normalise_case_and_spaces(label)) for label in labels}
+        unmatched_classes = (
+            [*{*by_spelling.values()} - classes_in_split] if len(by_spelling) <= COMPARED_CLASSES_MAX else []
+        )
         for label in labels:
-            if (spelling := _spelling(label)) not in by_spelling:
-                by_spelling[spelling] = (len(spelling) > 1 and same_class(label, absent)) or label
+            if (spelling := _normalise_case_and_spaces(label)) not in by_spelling:
+                by_spelling[spelling] = (len(spelling) > 1 and same_class(label, unmatched_classes)) or label
             canonical[label] = by_spelling[spelling]
     return canonical
 
@@ -177,9 +185,13 @@ def _suggest_class(label: str, classes: Sequence[str], taken: Collection[str]) -
     matcher = SequenceMatcher(b=_letters(label), autojunk=False)
     similar = []
     for name in classes:
-        if _are_one_number(label, name):
+        if _are_same_number(label, name):
             similar.append(name)
-        elif _signs(name) == _signs(label) and not _negates(label, name) and not _negates(name, label):
+        elif (
+            _numbers_and_symbols(name) == _numbers_and_symbols(label)
+            and not _negates(label, name)
+            and not _negates(name, label)
+        ):
             matcher.set_seq1(_letters(name))
             if (
                 matcher.real_quick_ratio() >= SIMILARITY_MIN
@@ -187,13 +199,13 @@ def _suggest_class(label: str, classes: Sequence[str], taken: Collection[str]) -
                 and matcher.ratio() >= SIMILARITY_MIN
             ):
                 similar += [] if _differ_in_a_code(label, name) else [name]
-    probable = [name for name in similar if _are_one_number(label, name) or _is_mistyped(label, name)]
+    probable = [name for name in similar if _are_same_number(label, name) or _is_mistyped(label, name)]
     if len(probable) == 1 and probable[0] not in taken:
         return probable[0]
     return "" if probable or any(name not in taken for name in similar) else None
 
 
-def _are_one_number(label: str, name: str) -> bool:
+def _are_same_number(label: str, name: str) -> bool:
     """Return whether both names spell the same number, such as 1, 01 and 1.0."""
     return bool(NUMBER.fullmatch(label) and NUMBER.fullmatch(name)) and float(label) == float(name)
 
@@ -258,15 +270,15 @@ def _is_mistyped(label: str, name: str) -> bool:
 # -- Forms of a name, from the most exact to the least ---------------------------------------------------------------
 
 
-def _normal(name: str) -> str:
+def _normalise_unicode(name: str) -> str:
     """Normalise Unicode variants of the same character."""
-    return normalised("NFKC", POWER.sub("^", name)).translate(SAME_SIGNS).strip()
+    return normalised("NFKC", SUPERSCRIPT_START.sub("^", name)).translate(EQUIVALENT_SYMBOLS).strip()
 
 
 @lru_cache(NAME_CACHE_SIZE)
-def _spelling(name: str) -> str:
+def _normalise_case_and_spaces(name: str) -> str:
     """Normalise case and spaces. Names made of one distinct letter, such as Aa and AA, keep their case."""
-    text = re.sub(r"(?<!\d) | (?!\d)", "", " ".join(_normal(name).split())).rstrip(".")
+    text = re.sub(r"(?<!\d) | (?!\d)", "", " ".join(_normalise_unicode(name).split())).rstrip(".")
     return text.casefold() if len({*text.casefold()}) > 1 else text
 
 
@@ -280,9 +292,9 @@ def _is_alphanumeric(char: str) -> bool:
 
 
 @lru_cache(NAME_CACHE_SIZE)
-def _plain(name: str) -> str:
+def _simplified(name: str) -> str:
     """Return the name in lower case, without accents, spaces and insignificant punctuation."""
-    text = _without_accents(_normal(name))
+    text = _without_accents(_normalise_unicode(name))
     if not any(map(_is_alphanumeric, text)) or INTERVAL.fullmatch(text):
         return "".join(text.split())
     text = text[1:-1] if text[0] == text[-1] == "'" else text
@@ -304,16 +316,16 @@ def _significant_marks(before: str, marks: str, after: str) -> str:
 
 
 @lru_cache(NAME_CACHE_SIZE)
-def _signs(name: str) -> tuple[str, ...]:
+def _numbers_and_symbols(name: str) -> tuple[str, ...]:
     """Return a name's numbers and symbols. Separators between numbers are dropped, so 18-25 equals 18_25."""
-    text = re.sub(r"(?<=\d)[-.,/: ](?=\d)", " ", _plain(name))
+    text = re.sub(r"(?<=\d)[-.,/: ](?=\d)", " ", _simplified(name))
     return tuple(sign for sign in re.findall(r"\d+|\S", text) if sign.isdecimal() or not _is_alphanumeric(sign))
 
 
 @lru_cache(NAME_CACHE_SIZE)
 def _words(name: str) -> tuple[str, ...]:
     """Return the words and numbers in small letters, without accents: type, a, 1 for typeA1."""
-    text = re.sub(r"(?<=[a-z])(?=[A-Z])|(?<=\d)(?=\D)|(?<=\D)(?=\d)", " ", _normal(name))
+    text = re.sub(r"(?<=[a-z])(?=[A-Z])|(?<=\d)(?=\D)|(?<=\D)(?=\d)", " ", _normalise_unicode(name))
     return tuple("".join(run) for is_word, run in groupby(_without_accents(text), _is_alphanumeric) if is_word)
 
 
@@ -324,8 +336,8 @@ def _letters(name: str) -> str:
 
 @lru_cache(NAME_CACHE_SIZE)
 def _plurals(name: str) -> tuple[str, ...]:
-    """Return the possible English plurals of a name, normalised as by `_plain`."""
-    plain = _plain(name)
+    """Return the possible English plurals of a name, normalised as by `_simplified`."""
+    plain = _simplified(name)
     last = "".join(_words(name)[-1:])
     if len(last) < WORD_LENGTH_MIN or not last.isalpha() or not plain.endswith(last):
         return ()

@@ -16,7 +16,7 @@ from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
-from gossip.data.zips import DAMAGE
+from gossip.data.zips import ARCHIVE_READ_ERRORS
 
 # The search stops after this many entries. A home folder has far more, but data sets are usually near its top.
 ENTRIES_MAX = 5_000
@@ -30,7 +30,7 @@ def recognise(data: bytes | bytearray, contents: Mapping[int, str]) -> bytes | N
     try:
         with gzip.GzipFile(fileobj=io.BytesIO(data)) as file:
             data = file.read(max(contents) + 1)
-    except DAMAGE:
+    except ARCHIVE_READ_ERRORS:
         return None
     return data if _is_known(data, contents) else None
 
@@ -42,7 +42,7 @@ def search(folder: Path, contents: Mapping[int, str]) -> tuple[bytes, Path] | No
         The content and path of the first match, or None.
     """
     for path in islice(_entries(folder), ENTRIES_MAX):
-        with suppress(*DAMAGE):  # a damaged archive, which need not have anything to do with the data set
+        with suppress(*ARCHIVE_READ_ERRORS):  # a damaged archive, which need not have anything to do with the data set
             for data, location in _candidates(path, contents):
                 if content := recognise(data, contents):
                     return content, location

@@ -2,7 +2,7 @@
 
 Every image shows one digit: stretched, slanted, turned and bent, with parts of other digits, strokes and dots at its
 border, and with noise. A small convnet learns them easily, a linear model cannot. The images depend on the recipe, on
-GENERATOR and on Pillow's font rasteriser. The labels are the same on every machine.
+GENERATOR_VERSION and on Pillow's font rasteriser. The labels are the same on every machine.
 """
 
 from __future__ import annotations
@@ -13,13 +13,15 @@ from PIL import Image, ImageDraw, ImageFilter, ImageFont
 
 from gossip.data.recipes import Recipe
 
-GENERATOR = 1  # version of this drawing code; increase it with every change, because it is part of the cache's key
+GENERATOR_VERSION = (
+    1  # version of this drawing code; increase it with every change, because it is part of the cache's key
+)
 SIDE = 28
 # Masters are the templates of all shapes: drawn once, at about twice the size of an image, then distorted and sampled.
-MASTER_SIDE = 64
-STROKE_WIDTHS = (0, 1, 2, 3)  # in master pixels; each digit has one master per width
-WAVES = 1.5  # sine waves of a bend across a master
-CHUNK = 500  # images drawn at a time, so that temporary arrays fit the CPU's caches
+TEMPLATE_SIDE = 64
+STROKE_WIDTHS = (0, 1, 2, 3)  # in template pixels; each digit has one template per width
+WAVES = 1.5  # sine waves of a bend across a template
+BATCH_IMAGES = 500  # images drawn at a time, so that temporary arrays fit the CPU's caches
 
 
 def draw_glyphs(recipe: Recipe) -> tuple[NDArray[np.uint8], NDArray[np.uint8]]:
@@ -33,21 +35,21 @@ def draw_glyphs(recipe: Recipe) -> tuple[NDArray[np.uint8], NDArray[np.uint8]]:
     samples = recipe.train_samples + recipe.test_samples
     labels = (np.arange(samples) % 10).astype(np.uint8)
     rng.shuffle(labels)
-    masters = _masters()
+    templates = _templates()
     images = np.empty((samples, SIDE, SIDE, 1), dtype=np.uint8)
-    for start in range(0, samples, CHUNK):
-        images[start : start + CHUNK, :, :, 0] = _draw(masters, labels[start : start + CHUNK], rng)
+    for start in range(0, samples, BATCH_IMAGES):
+        images[start : start + BATCH_IMAGES, :, :, 0] = _draw(templates, labels[start : start + BATCH_IMAGES], rng)
     return images, labels
 
 
-def _draw(masters: NDArray[np.float32], labels: NDArray[np.uint8], rng: np.random.RandomState) -> NDArray[np.uint8]:
+def _draw(templates: NDArray[np.float32], labels: NDArray[np.uint8], rng: np.random.RandomState) -> NDArray[np.uint8]:
     """Draw one image per label, uint8[n, 28, 28]."""
     n = len(labels)
     widths = len(STROKE_WIDTHS)
-    image = _warp_masters(
-        masters,
+    image = _warp_templates(
+        templates,
         labels * widths + rng.randint(widths, size=n),
-        _matrices(rng, n, size=(0.9, 1.25), turn=0.25, slant=0.25),
+        _matrices(rng, n, size=(0.9, 1.25), max_angle=0.25, max_shear=0.25),
         rng.uniform(-2.5, 2.5, (n, 2)),
         rng.uniform((-1.5, -1.5, -np.pi, -np.pi), (1.5, 1.5, np.pi, np.pi), (n, 4)),
     )
@@ -55,10 +57,10 @@ def _draw(masters: NDArray[np.float32], labels: NDArray[np.uint8], rng: np.rando
     for _ in range(2):
         # The centre of a distractor lies just outside the image, so that only its edge is visible.
         angle, radius = rng.uniform(0, 2 * np.pi, n), rng.uniform(16, 20, n)
-        distractor = _warp_masters(
-            masters,
-            rng.randint(len(masters), size=n),
-            _matrices(rng, n, size=(0.6, 1.1), turn=np.pi, slant=0.3),
+        distractor = _warp_templates(
+            templates,
+            rng.randint(len(templates), size=n),
+            _matrices(rng, n, size=(0.6, 1.1), max_angle=np.pi, max_shear=0.3),
             radius[:, None] * np.stack([np.cos(angle), np.sin(angle)], axis=1),
             np.zeros((n, 4)),
         )
@@ -71,47 +73,47 @@ def _draw(masters: NDArray[np.float32], labels: NDArray[np.uint8], rng: np.rando
     return (np.clip(image, 0.0, 1.0) * 255 + 0.5).astype(np.uint8)
 
 
-def _masters() -> NDArray[np.float32]:
+def _templates() -> NDArray[np.float32]:
     """Render the templates, float32[42, 64, 64] in 0..1: each digit in each stroke width, a stroke and a dot."""
     font = ImageFont.load_default(46)
-    centre = MASTER_SIDE / 2
-    masters = []
+    centre = TEMPLATE_SIDE / 2
+    templates = []
     for digit in "0123456789":
         for width in STROKE_WIDTHS:
-            image = Image.new("L", (MASTER_SIDE, MASTER_SIDE))
+            image = Image.new("L", (TEMPLATE_SIDE, TEMPLATE_SIDE))
             ImageDraw.Draw(image).text((centre, centre), digit, fill=255, font=font, anchor="mm", stroke_width=width)
-            masters.append(image)
+            templates.append(image)
     for width, height in ((5, 44), (10, 10)):
-        image = Image.new("L", (MASTER_SIDE, MASTER_SIDE))
+        image = Image.new("L", (TEMPLATE_SIDE, TEMPLATE_SIDE))
         box = (centre - width / 2, centre - height / 2, centre + width / 2, centre + height / 2)
         ImageDraw.Draw(image).ellipse(box, fill=255)
-        masters.append(image)
+        templates.append(image)
     # The blur removes details too fine for an image of half the size, which would cause aliasing.
-    smooth = [np.asarray(image.filter(ImageFilter.GaussianBlur(0.8))) for image in masters]
+    smooth = [np.asarray(image.filter(ImageFilter.GaussianBlur(0.8))) for image in templates]
     return (np.stack(smooth) / 255).astype(np.float32)
 
 
 def _matrices(
-    rng: np.random.RandomState, n: int, size: tuple[float, float], turn: float, slant: float
+    rng: np.random.RandomState, n: int, size: tuple[float, float], max_angle: float, max_shear: float
 ) -> NDArray[np.float64]:
     """Draw linear maps from image to template, float64[n, 2, 2], that scale each axis, shear and rotate.
 
-    `size` is the range of the scale, `turn` the maximum angle in radians, and `slant` the maximum shear.
+    `size` is the range of the scale, `max_angle` the maximum angle in radians, and `max_shear` the maximum shear.
     """
-    angle, shear = rng.uniform(-turn, turn, n), rng.uniform(-slant, slant, n)
+    angle, shear = rng.uniform(-max_angle, max_angle, n), rng.uniform(-max_shear, max_shear, n)
     cos = np.cos(angle)
     sin = np.sin(angle)
     rotation = np.stack([np.stack([cos, -sin], axis=-1), np.stack([sin, cos], axis=-1)], axis=-2)
     shear_matrix = np.zeros((n, 2, 2))
     shear_matrix[:, 0, 0] = shear_matrix[:, 1, 1] = 1
     shear_matrix[:, 1, 0] = shear
-    scale = 2 / rng.uniform(*size, (n, 2, 1))  # master pixels per picture pixel
+    scale = 2 / rng.uniform(*size, (n, 2, 1))  # template pixels per picture pixel
     return (scale * shear_matrix) @ rotation
 
 
-def _warp_masters(
-    masters: NDArray[np.float32],
-    master_indices: NDArray[np.int64],
+def _warp_templates(
+    templates: NDArray[np.float32],
+    template_indices: NDArray[np.int64],
     matrices: NDArray[np.float64],
     shifts: NDArray[np.float64],
     bends: NDArray[np.float64],
@@ -119,8 +121,8 @@ def _warp_masters(
     """Sample templates bilinearly into images, float32[n, 28, 28]. The area outside a template is black.
 
     Args:
-        masters: All templates.
-        master_indices: int[n], the template of each image.
+        templates: All templates.
+        template_indices: int[n], the template of each image.
         matrices: [n, 2, 2], from image to template (row, column), relative to their centres.
         shifts: [n, 2], in image pixels.
         bends: [n, 4], sine waves that displace rows and columns: two amplitudes in template pixels, then two phases.
@@ -129,20 +131,20 @@ def _warp_masters(
     grid = np.stack(np.meshgrid(axis, axis, indexing="ij")).reshape(2, -1)
     coordinates = (matrices @ (grid - shifts[:, :, None])).astype(np.float32)
     rows, columns = coordinates[:, 0], coordinates[:, 1]
-    wave = np.float32(WAVES * 2 * np.pi / MASTER_SIDE)
-    by_row, by_column, row_phase, column_phase = bends.astype(np.float32).T[:, :, None]
+    wave = np.float32(WAVES * 2 * np.pi / TEMPLATE_SIDE)
+    row_amplitude, column_amplitude, row_phase, column_phase = bends.astype(np.float32).T[:, :, None]
     rows, columns = (
-        rows + by_row * np.sin(wave * columns + row_phase),
-        columns + by_column * np.sin(wave * rows + column_phase),
+        rows + row_amplitude * np.sin(wave * columns + row_phase),
+        columns + column_amplitude * np.sin(wave * rows + column_phase),
     )
-    last = np.float32(MASTER_SIDE - 1.001)
-    rows = np.clip(rows + (MASTER_SIDE - 1) / 2, 0, last)
-    columns = np.clip(columns + (MASTER_SIDE - 1) / 2, 0, last)
+    max_coordinate = np.float32(TEMPLATE_SIDE - 1.001)
+    rows = np.clip(rows + (TEMPLATE_SIDE - 1) / 2, 0, max_coordinate)
+    columns = np.clip(columns + (TEMPLATE_SIDE - 1) / 2, 0, max_coordinate)
     top = rows.astype(np.int32)
     left = columns.astype(np.int32)
     down, right = rows - top, columns - left
-    corner = np.asarray(master_indices, dtype=np.int32)[:, None] * MASTER_SIDE**2 + top * MASTER_SIDE + left
-    flat = masters.ravel()
+    corner = np.asarray(template_indices, dtype=np.int32)[:, None] * TEMPLATE_SIDE**2 + top * TEMPLATE_SIDE + left
+    flat = templates.ravel()
     upper = flat[corner] * (1 - right) + flat[corner + 1] * right
-    lower = flat[corner + MASTER_SIDE] * (1 - right) + flat[corner + MASTER_SIDE + 1] * right
+    lower = flat[corner + TEMPLATE_SIDE] * (1 - right) + flat[corner + TEMPLATE_SIDE + 1] * right
     return (upper * (1 - down) + lower * down).reshape(-1, SIDE, SIDE)

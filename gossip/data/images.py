@@ -40,7 +40,9 @@ DECODE_ERRORS = (
     struct.error,
 )
 PIXELS_MAX = 90_000_000  # 360 MB once decoded
-DECODED_SIZES = 2  # a JPEG is decoded at least this many times as large as the image, so that reducing it loses nothing
+JPEG_OVERSAMPLING = (
+    2  # a JPEG is decoded at least this many times as large as the image, so that reducing it loses nothing
+)
 DIGIT_SHARE = 20 / 28  # size of a digit relative to the image, as in MNIST
 DIGIT_CONTRAST = 16  # in grey levels; a picture with less contrast counts as blank
 CONTRAST_RATIO = 4  # transparent drawings get a black background where it gives this many times the contrast of white
@@ -59,8 +61,8 @@ UPRIGHT = {
 # Bits that a grey pixel may use, whatever the file has room for: cameras, scanners and microscopes store 12 bits in 16,
 # other programs 8. The smallest number that holds the brightest pixel is taken; otherwise the picture would be nearly
 # black.
-BITS = (8, 12, 16, 20, 24, 28, 31, 32)
-WHITES = (1, 255, 2**12 - 1, 2**16 - 1)  # values that may stand for white in pictures of floating-point numbers
+BIT_DEPTHS = (8, 12, 16, 20, 24, 28, 31, 32)
+WHITE_LEVELS = (1, 255, 2**12 - 1, 2**16 - 1)  # values that may stand for white in pictures of floating-point numbers
 TIFF_PHOTOMETRIC, TIFF_SAMPLE_FORMAT = 262, 339  # tags: PhotometricInterpretation, SampleFormat
 
 
@@ -93,12 +95,12 @@ def read_image(
         # The warnings are about odd metadata, and about sizes, which are checked here.
         with warnings.catch_warnings(action="ignore"), Image.open(io.BytesIO(content), formats=_formats()) as file:
             if fit == "photo":
-                file.draft(None, (DECODED_SIZES * width, DECODED_SIZES * height))
+                file.draft(None, (JPEG_OVERSAMPLING * width, JPEG_OVERSAMPLING * height))
             if file.width * file.height > PIXELS_MAX:
                 raise Image.DecompressionBombError
             if exact and sorted(file.size) != sorted((width, height)):  # sorted: it may still be turned upright
                 raise _wrong_size(name, file, shape)
-            picture = _upright(_with_8_bits(file, name), file)
+            picture = _upright(_to_8_bits(file, name), file)
             picture = _flatten_transparency(
                 picture.convert(INTERMEDIATE_MODES.get(picture.mode, picture.mode)), MODES[channels]
             )
@@ -182,7 +184,7 @@ def _wrong_size(name: str, picture: Image.Image, shape: Shape) -> DataError:
 # -- Colours ---------------------------------------------------------------------------------------------------
 
 
-def _with_8_bits(picture: Image.Image, name: str) -> Image.Image:
+def _to_8_bits(picture: Image.Image, name: str) -> Image.Image:
     """Scale grey pictures of 12 to 32 bits, or of floating-point numbers, to 8 bits. Others are returned as they are.
 
     Pillow's own conversion turns every value above 255 into white. Raises DataError for an implausible value range.
@@ -205,12 +207,12 @@ def _with_8_bits(picture: Image.Image, name: str) -> Image.Image:
     if picture.mode == "F":
         # Filters overshoot at edges, so values slightly above white or below black are accepted. Numbers from 0 to 3
         # are rejected: they may be distances, or images that were normalised for a model.
-        white = next((white for white in WHITES if max_value < 1.5 * white), 0)
+        white = next((white for white in WHITE_LEVELS if max_value < 1.5 * white), 0)
         is_picture = min_value >= -0.25 * max_value and (white == 1 or max_value > white / 16 > 0)
         grey = np.clip(np.rint(values * (255 / white)), 0, 255) if is_picture else values
     else:
         is_picture = min_value >= 0
-        grey = values >> (next(bits for bits in BITS if max_value < 2**bits) - 8)
+        grey = values >> (next(bits for bits in BIT_DEPTHS if max_value < 2**bits) - 8)
     if not is_picture:
         raise DataError(
             f"{name}: its pixels are numbers from {min_value:g} to {max_value:g}; expected a picture, 0 for black and "
@@ -228,10 +230,10 @@ def _upright(picture: Image.Image, file: Image.Image) -> Image.Image:
     """Return the picture turned as the file's EXIF data say; unchanged where these are damaged."""
     file.load()  # Pillow turns TIFF files itself when it loads them, and then removes the tag
     try:
-        turn = UPRIGHT.get(file.getexif().get(ORIENTATION, 1))
+        transpose = UPRIGHT.get(file.getexif().get(ORIENTATION, 1))
     except DECODE_ERRORS:
         return picture
-    return picture if turn is None else picture.transpose(turn)
+    return picture if transpose is None else picture.transpose(transpose)
 
 
 def _flatten_transparency(picture: Image.Image, mode: str) -> Image.Image:
@@ -266,7 +268,7 @@ def _resized(picture: Image.Image, size: tuple[int, int], fit: Fit) -> Image.Ima
         return picture
     if fit in ("crop", "photo"):
         return ImageOps.fit(picture, size, Image.Resampling.LANCZOS if fit == "crop" else Image.Resampling.BICUBIC)
-    if fit == "digit" and picture.mode == "L" and (digit := _centred(picture, size)):
+    if fit == "digit" and picture.mode == "L" and (digit := _centre_digit(picture, size)):
         return digit
     background = background_colour(np.atleast_3d(np.asarray(picture)))
     scale = min(size[0] / picture.width, size[1] / picture.height)
@@ -276,7 +278,7 @@ def _resized(picture: Image.Image, size: tuple[int, int], fit: Fit) -> Image.Ima
     return ImageOps.pad(picture, size, Image.Resampling.LANCZOS, color=background)
 
 
-def _centred(picture: Image.Image, size: tuple[int, int]) -> Image.Image | None:
+def _centre_digit(picture: Image.Image, size: tuple[int, int]) -> Image.Image | None:
     """Return a grey drawing with its centre of mass in the middle, DIGIT_SHARE as large as the image.
 
     None where the picture shows no single drawing: nothing, or something that goes on beyond its border.

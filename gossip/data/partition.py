@@ -151,12 +151,12 @@ def _split_classes(
     """
     import numpy as np
 
-    holders: list[list[int]] = [[] for _ in range(class_count)]
+    shards_by_class: list[list[int]] = [[] for _ in range(class_count)]
     for shard, classes in enumerate(class_sets(class_count, shards, classes_max, rng.permutation(class_count))):
         for c in classes:
-            holders[c].append(shard)
+            shards_by_class[c].append(shard)
     assignment = np.empty(len(labels), dtype=np.int64)
-    for c, shards_of_class in enumerate(holders):
+    for c, shards_of_class in enumerate(shards_by_class):
         class_indices = rng.permutation(np.flatnonzero(labels == c))
         assignment[class_indices] = np.array(shards_of_class)[np.arange(class_indices.size) % len(shards_of_class)]
     sizes = np.bincount(assignment, minlength=shards)
@@ -177,12 +177,12 @@ def class_sets(class_count: int, shards: int, classes_max: int, order: NDArray[n
     order: a permutation of the classes, drawn from the seed. Example: ten classes and 4 shards of 3, in the order 0..9,
     give 0-2, 3-5, 6-8, and 9 with 0 and 3.
     """
-    holders, last_position = [0] * class_count, [0] * class_count
+    shard_counts, last_position = [0] * class_count, [0] * class_count
     sets = []
     for _ in range(shards):
-        chosen = sorted(order.tolist(), key=lambda c: (holders[c], last_position[c]))[:classes_max]
+        chosen = sorted(order.tolist(), key=lambda c: (shard_counts[c], last_position[c]))[:classes_max]
         for position, c in enumerate(chosen):
-            holders[c] += 1
+            shard_counts[c] += 1
             last_position[c] = position
         sets.append(chosen)
     return sets

@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image
 
-from gossip.data.zips import DAMAGE
+from gossip.data.zips import ARCHIVE_READ_ERRORS
 from gossip.util.atomic_files import write_atomically
 
 PREVIEWS = "previews.zip"  # an entry NUMBER.jpg for each held-out photo, numbered in their order
@@ -39,13 +39,13 @@ def previews_beside(folder: Path) -> Callable[[int], bytes | None]:
     """Return a function that gives the JPEG of a held-out photo by its number, or None where the folder has none."""
     try:
         archive = zipfile.ZipFile(io.BytesIO((folder / PREVIEWS).read_bytes()))
-    except DAMAGE:
+    except ARCHIVE_READ_ERRORS:
         return lambda number: None
 
     def preview(number: int) -> bytes | None:
         try:
             return archive.read(f"{number}.jpg")
-        except (KeyError, *DAMAGE):
+        except (KeyError, *ARCHIVE_READ_ERRORS):
             return None
 
     return preview

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 SAMPLE_EXPECTED = 'a share above 0 %, at most 100 %, such as "10%", or a number of samples, such as 2000'
-_SAMPLING = 0x73616D70  # added to the seed, so that other uses of the same seed draw other numbers
+_SEED_SALT = 0x73616D70  # added to the seed, so that other uses of the same seed draw other numbers
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +62,7 @@ class Sample:
             return np.arange(len(labels), dtype=np.int64)
         sizes = np.bincount(labels, minlength=class_count)
         # RandomState, as for shards: its stream is the same in every version of numpy.
-        rng = np.random.RandomState([seed, _SAMPLING])
+        rng = np.random.RandomState([seed, _SEED_SALT])
         indices_by_class = [rng.permutation(np.flatnonzero(labels == c)) for c in range(class_count)]
         counts = _apportion(sizes, self.size(len(labels), class_count))
         return np.sort(

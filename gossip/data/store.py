@@ -34,12 +34,12 @@ from gossip.data.chunks import (
     Manifest,
     chunk_files,
     concatenate_chunks,
-    names_beside,
     parse_manifest,
+    read_held_out_names,
 )
 from gossip.data.download import Progress, download, progress_bar
 from gossip.data.finding import recognise, search
-from gossip.data.glyphs import GENERATOR, draw_glyphs
+from gossip.data.glyphs import GENERATOR_VERSION, draw_glyphs
 from gossip.data.idx import parse_idx
 from gossip.data.recipes import Recipe, RecipeFile, read_recipe
 from gossip.data.zips import read_zip
@@ -50,7 +50,9 @@ from gossip.platforms.folders import user_cache, user_temporary
 from gossip.util.atomic_files import write_atomically
 
 CHOOSE_CACHE = shell.set_variable("GOSSIP_CACHE", "FOLDER")
-DECODER = 2  # version of the code that reads zipped pictures; increase it when zips.py changes the resulting pixels
+DECODER_VERSION = (
+    2  # version of the code that reads zipped pictures; increase it when zips.py changes the resulting pixels
+)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -109,7 +111,7 @@ def load_dataset(
         DataError: If a file is missing or does not match the recipe.
     """
     if recipe.is_own:
-        return _load_own(recipe, data_dir, parts)
+        return _load_member_data(recipe, data_dir, parts)
     if recipe.is_chunked:
         return _load_chunks(recipe, data_dir, progress, parts, only_here=only_here)
     if recipe.format != "idx":
@@ -131,9 +133,9 @@ def load_dataset(
     return Dataset(**arrays, mean=recipe.mean)
 
 
-def _load_own(recipe: Recipe, data_dir: str, parts: Collection[str]) -> Dataset:
+def _load_member_data(recipe: Recipe, data_dir: str, parts: Collection[str]) -> Dataset:
     """Load this member's own data, which `spec/members_data.py` has converted to the swarm's format."""
-    folder = _expanded(data_dir) if data_dir else NOWHERE
+    folder = _expand_home(data_dir) if data_dir else NOWHERE
     if not (folder / RECIPE).is_file():
         raise DataError(
             f"{recipe.name}: each member of this swarm trains on data of its own, and "
@@ -167,7 +169,7 @@ def _load_chunks(
     (train, labels), (test, test_labels) = (
         concatenate_chunks(manifest, part, read if part in parts else None) for part in PARTS
     )
-    names = names_beside(path, content) if len(test) else ()
+    names = read_held_out_names(path, content) if len(test) else ()
     return Dataset(train, labels, test, test_labels, recipe.mean, names if len(names) == len(test) else ())
 
 
@@ -186,7 +188,7 @@ def cache_folder() -> Path:
         return NOWHERE
 
 
-def _expanded(text: str) -> Path:
+def _expand_home(text: str) -> Path:
     try:
         return Path(text).expanduser()
     except RuntimeError:  # the user has no home folder, as in many containers
@@ -221,11 +223,11 @@ def find_local_manifest(recipe: Recipe, data_dir: str = "") -> Manifest | None:
 
 def obtain(recipe: Recipe, file: RecipeFile, data_dir: str, progress: Progress | None = None) -> tuple[bytes, Path]:
     """Return a file's verified content and path, downloading it if necessary. Raises DataError on failure."""
-    if data_dir and not _expanded(data_dir).exists():
+    if data_dir and not _expand_home(data_dir).exists():
         _warn_once(f"{data_dir}: no such folder, so data files are looked for elsewhere")
     local_file = find_local_file(recipe, file, data_dir)
-    is_from_elsewhere = not local_file[1].is_relative_to(_expanded(data_dir)) if local_file else bool(file.urls)
-    if data_dir and is_from_elsewhere and any(_rejection_reasons(_expanded(data_dir), recipe, file)):
+    is_from_elsewhere = not local_file[1].is_relative_to(_expand_home(data_dir)) if local_file else bool(file.urls)
+    if data_dir and is_from_elsewhere and any(_rejection_reasons(_expand_home(data_dir), recipe, file)):
         _warn_once(
             f"{recipe.name}: ignored the files in {data_dir} that have the right names, but the wrong "
             "content: they are damaged, or another data set; for images of your own write a recipe: "
@@ -253,7 +255,7 @@ def obtain(recipe: Recipe, file: RecipeFile, data_dir: str, progress: Progress |
 
 
 def _folders(data_dir: str) -> list[Path]:
-    configured = [_expanded(text) for text in (data_dir, os.environ.get("GOSSIP_DATA")) if text]
+    configured = [_expand_home(text) for text in (data_dir, os.environ.get("GOSSIP_DATA")) if text]
     fallback = fallback_cache_folder()
     return [*configured, cache_folder(), *([fallback] if fallback.is_dir() else [])]
 
@@ -325,7 +327,7 @@ def _load_cached(recipe: Recipe, data_dir: str, progress: Progress | None) -> Da
     samples = recipe.train_samples + recipe.test_samples
     train = recipe.train_samples
     size = samples * (math.prod(recipe.shape) + 1)
-    path = cache_folder() / f"{recipe.name}-{_key(recipe)}.bin"
+    path = cache_folder() / f"{recipe.name}-{_cache_key(recipe)}.bin"
     content = _read_verified(path, size)
     if content is None:
         if recipe.format == "glyphs":
@@ -389,10 +391,14 @@ def _read_verified(path: Path, size: int) -> bytes | None:
     return body if hashlib.sha256(body).digest() == checksum else None
 
 
-def _key(recipe: Recipe) -> str:
+def _cache_key(recipe: Recipe) -> str:
     """Return the cache's key. It covers everything on which the pixels depend.
 
     These are the recipe, the version of the code that makes the images, and Pillow's, whose font or decoders it uses.
     """
-    versions = (GENERATOR, PIL.__version__) if recipe.format == "glyphs" else (GENERATOR, PIL.__version__, DECODER)
+    versions = (
+        (GENERATOR_VERSION, PIL.__version__)
+        if recipe.format == "glyphs"
+        else (GENERATOR_VERSION, PIL.__version__, DECODER_VERSION)
+    )
     return hashlib.sha256(msgspec.json.encode((recipe, *versions))).hexdigest()[:16]

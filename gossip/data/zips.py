@@ -21,7 +21,16 @@ from gossip.errors import DataError
 from gossip.util.text import normalised
 
 PICTURE_BYTES_MAX = 1 << 24
-DAMAGE = (zipfile.BadZipFile, zlib.error, lzma.LZMAError, struct.error, EOFError, OSError, RuntimeError, ValueError)
+ARCHIVE_READ_ERRORS = (
+    zipfile.BadZipFile,
+    zlib.error,
+    lzma.LZMAError,
+    struct.error,
+    EOFError,
+    OSError,
+    RuntimeError,
+    ValueError,
+)
 
 # Files and folders that are not pictures, but often lie beside them, in small letters. Hidden ones are skipped as well.
 IGNORED_NAMES = {
@@ -29,7 +38,7 @@ IGNORED_NAMES = {
     "@eadir", "#recycle", "#snapshot", "@recycle", "@recently-snapshot", "@__thumb",  # of Synology's and QNAP's servers
 }  # fmt: skip
 METADATA_NAMES = {"readme", "license", "licence", "copying"}
-NOTES_SUFFIXES = {
+METADATA_SUFFIXES = {
     ".db", ".ini", ".txt", ".md", ".csv", ".tsv", ".json", ".xml", ".yaml", ".yml", ".toml",
     ".html", ".htm", ".pdf", ".url", ".lnk",
 }  # fmt: skip
@@ -68,7 +77,7 @@ def read_zip(
                 image[:] = read_image(_read(archive, member, name), shape, exact=True, name=name)
     except NotImplementedError as error:
         raise DataError("is compressed in a way that cannot be read here; expected an ordinary zip file") from error
-    except DAMAGE as error:
+    except ARCHIVE_READ_ERRORS as error:
         raise DataError(f"is a damaged zip file ({error})") from error
     return images, np.array([label for label, _, _ in entries], np.uint16)
 
@@ -128,7 +137,7 @@ def _labelled(members: list[zipfile.ZipInfo], encoding: str, labels: dict[str, i
 
 def _is_ignored(path: PurePosixPath, labels: dict[str, int]) -> bool:
     """Return whether the name alone shows that a file is no picture."""
-    is_metadata = path.suffix.lower() in NOTES_SUFFIXES or path.name.lower() in METADATA_NAMES
+    is_metadata = path.suffix.lower() in METADATA_SUFFIXES or path.name.lower() in METADATA_NAMES
     return is_metadata or any(is_hidden(part) for part in path.parts if part not in labels)
 
 

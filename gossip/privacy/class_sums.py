@@ -20,7 +20,7 @@ COUNTS_SHARE = 0.2  # share of the budget spent on class counts
 PHOTOS_PER_PAIR = 3
 PAIRS_MAX = 8
 NORM_MAX = 3.0  # noised means are clipped to this norm; real features have norm 1, so any excess is noise
-SPREAD = 0.7  # the usual distance of a photo's features from the mean of its class, and that mean's norm
+CLASS_SPREAD = 0.7  # the usual distance of a photo's features from the mean of its class, and that mean's norm
 # Pairs of (photos per class times mu, accuracy points that a lone member with ten classes loses).
 ACCURACY_LOSSES = ((0, 90), (2, 72), (4, 44), (8, 12), (16, 3), (32, 1))
 
@@ -47,7 +47,7 @@ def synthetic_features(real: Samples, classes: int, mechanism: Mechanism) -> Sam
     pair_counts = np.maximum(1, np.rint(counts / PHOTOS_PER_PAIR)).astype(np.intp)
     synthetic_labels = np.repeat(np.arange(classes), 2 * np.minimum(pair_counts, PAIRS_MAX) * (counts > 0))
     scales = 1 + np.resize([-1, 1], len(synthetic_labels)) * noise_squared_norm / (
-        noise_squared_norm + (SPREAD * counts[synthetic_labels]) ** 2
+        noise_squared_norm + (CLASS_SPREAD * counts[synthetic_labels]) ** 2
     )
     return scales[:, None] * clip_rows(sums / (PHOTOS_PER_PAIR * pair_counts[:, None]), NORM_MAX)[
         synthetic_labels
@@ -58,7 +58,7 @@ def sample_around(samples: Samples, count: int, random: np.random.Generator) -> 
     """Draw at least `count` Gaussian points around the samples, with the typical spread of photos within a class."""
     repeats = math.ceil(count / len(samples[1]))
     means, labels = np.repeat(samples[0], repeats, axis=0), np.repeat(samples[1], repeats)
-    return means + random.normal(0, SPREAD / math.sqrt(means.shape[1]), means.shape), labels
+    return means + random.normal(0, CLASS_SPREAD / math.sqrt(means.shape[1]), means.shape), labels
 
 
 def pool_class_means(releases: Sequence[Samples], classes: int) -> Samples:

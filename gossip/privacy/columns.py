@@ -66,8 +66,8 @@ def private_columns(source: Source, mechanism: Mechanism, delta: float) -> tuple
 def _categorical_features(title: str, cells: Sequence[str], mechanism: Mechanism, delta: float) -> list[Column]:
     """Return one-hot features for the frequent words, in lower case because a spelling could identify a row."""
     counts = mechanism.frequent_counts(Counter(normalise_category(cell) or "nothing" for cell in cells), delta)
-    words = sorted(sorted(counts, key=lambda word: (-counts[word], word))[:CATEGORIES_MAX])
-    return [] if words == ["nothing"] else [(f"{title} = {word}", 0.0, 1.0) for word in words]
+    categories = sorted(sorted(counts, key=lambda category: (-counts[category], category))[:CATEGORIES_MAX])
+    return [] if categories == ["nothing"] else [(f"{title} = {category}", 0.0, 1.0) for category in categories]
 
 
 def _numeric_features(title: str, values: Floats, mechanism: Mechanism) -> list[Column]:

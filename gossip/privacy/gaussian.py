@@ -20,7 +20,7 @@ from gossip.errors import InvariantError, SpecError
 DELTA = 1e-6
 EPSILON_MIN, EPSILON_MAX = 0.001, 500.0
 DELTA_MIN, DELTA_MAX = 1e-20, 0.01
-WORDS_DELTA_SHARE = 0.1  # share of delta reserved for `Budget.words_delta`
+CATEGORY_DELTA_SHARE = 0.1  # share of delta reserved for `Budget.category_delta`
 GRID = 1024  # results are rounded to 1 / GRID of the deviation: low bits can reveal the input (Mironov 2012)
 
 Floats = NDArray[np.float64]
@@ -55,14 +55,16 @@ class Budget:
             raise SpecError(f"--total-epsilon {self.total:g}: expected a number from --epsilon {self.epsilon:g} up")
 
     @property
-    def words_delta(self) -> float:
+    def category_delta(self) -> float:
         """The allowed probability that a category value of a single row passes `Mechanism.threshold`."""
-        return WORDS_DELTA_SHARE * self.delta
+        return CATEGORY_DELTA_SHARE * self.delta
 
     @property
     def mu(self) -> float:
         """The GDP parameter: 1 / the noise's deviation, if one query of sensitivity 1 takes the whole budget."""
-        return 1 / _bisect_smallest(lambda sigma: gdp_delta(1 / sigma, self.epsilon) <= self.delta - self.words_delta)
+        return 1 / _bisect_smallest(
+            lambda sigma: gdp_delta(1 / sigma, self.epsilon) <= self.delta - self.category_delta
+        )
 
 
 def gdp_delta(mu: float, epsilon: float) -> float:

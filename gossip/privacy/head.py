@@ -16,7 +16,7 @@ from gossip.data.chunks import are_bounded, samples_in
 from gossip.data.recipes import Recipe
 from gossip.models.interface import parameter_slots
 from gossip.models.model import Model
-from gossip.privacy.class_sums import SPREAD, Samples, pool_class_means
+from gossip.privacy.class_sums import CLASS_SPREAD, Samples, pool_class_means
 from gossip.privacy.gaussian import Floats
 
 LOGIT_SCALE = 16.0  # logits per unit of cosine
@@ -61,7 +61,7 @@ def head_from_sums(
     parameters[bias_slot.start : bias_slot.end] = biases + recipe.mean[0] * weights.sum(axis=1)
     if len(releases) >= member_count:
         return parameters
-    inputs = (SPREAD * directions - recipe.mean[0]) / recipe.std[0]
+    inputs = (CLASS_SPREAD * directions - recipe.mean[0]) / recipe.std[0]
     computed_margins = _margins(model, parameters, (inputs, present_classes))
     trained_margins = _margins(model, trained_parameters, (inputs, present_classes))
     return None if trained_margins.mean() >= MARGIN_MIN * computed_margins.mean() else parameters

@@ -18,7 +18,7 @@ from typing import Literal
 import msgspec
 
 from gossip.data.sources.column import normalise_category
-from gossip.data.sources.groups import ID_WORDS, INDIVIDUALS, group_ids
+from gossip.data.sources.groups import ID_WORDS, INDIVIDUAL_WORDS, group_ids
 from gossip.data.sources.numerals import parse_numeric_column
 from gossip.data.sources.scaling import Column
 from gossip.data.sources.source import Source
@@ -142,7 +142,7 @@ def _identifiers(source: Source) -> set[str]:
     identifiers = {item.group for item in source.items}
     for title, texts in source.cells().items() if source.cells else ():
         words = title_words(title)
-        if source.fields[title].role == "ignore" or (words and words[-1] in ID_WORDS | INDIVIDUALS):
+        if source.fields[title].role == "ignore" or (words and words[-1] in ID_WORDS | INDIVIDUAL_WORDS):
             identifiers.update(group_ids(texts))
     return identifiers - {""}
 
@@ -181,9 +181,9 @@ def compose_budgets(budgets: Sequence[Budget]) -> tuple[float, float]:
     """Return the (epsilon, delta) for a sample that is in all these releases. Epsilon is rounded up to three digits."""
     if len(budgets) == 1:
         return budgets[0].epsilon, budgets[0].delta
-    words_delta = sum(budget.words_delta for budget in budgets)
-    delta = max(2 * words_delta, *(budget.delta for budget in budgets))
-    epsilon = gdp_epsilon(math.hypot(*(budget.mu for budget in budgets)), delta - words_delta)
+    category_delta = sum(budget.category_delta for budget in budgets)
+    delta = max(2 * category_delta, *(budget.delta for budget in budgets))
+    epsilon = gdp_epsilon(math.hypot(*(budget.mu for budget in budgets)), delta - category_delta)
     scale = 10.0 ** (2 - math.floor(math.log10(epsilon)))
     return math.ceil(epsilon * scale) / scale, delta
 

@@ -103,13 +103,13 @@ def make_or_reuse_release(request: Request, notify: Callable[[str], object]) -> 
     fingerprint = ledger.compute_fingerprint(request.source, request.path)
     with ledger.locked():
         earlier_releases: list[Release] = []
-        equal_by_chance = 0
+        coincidental_matches = 0
         for release in ledger.releases():
             has_same_groups = (request.group or release.group) and fingerprint.groups & release.data.groups
             if has_same_groups or fingerprint.overlaps(release.data):
                 earlier_releases.append(release)
             else:
-                equal_by_chance += fingerprint.equal_samples(release.data)
+                coincidental_matches += fingerprint.equal_samples(release.data)
         reusable_release = next(
             (release for release in earlier_releases if _is_reusable(release, request, fingerprint)), None
         )
@@ -126,9 +126,9 @@ def make_or_reuse_release(request: Request, notify: Callable[[str], object]) -> 
                 f"total to {total.epsilon:g}; to allow it, add --epsilon {budget.epsilon:g} --total-epsilon "
                 f"{total.epsilon:g}"
             )
-        if equal_by_chance:
+        if coincidental_matches:
             notify(
-                f"rows that also occur in another released table: {equal_by_chance:,}. They count as different "
+                f"rows that also occur in another released table: {coincidental_matches:,}. They count as different "
                 "individuals; if they are the same, the epsilons of both releases add up for them"
             )
         if request.detected_group and not total.group:
@@ -189,10 +189,10 @@ def _make_release(request: Request, fingerprint: ledger.Fingerprint) -> Release:
         same_as=dict(request.same_as),
         group=request.group,
     )
-    words_delta = request.budget.words_delta if release.has_own_columns else 0.0
+    category_delta = request.budget.category_delta if release.has_own_columns else 0.0
     source = one_per_group(request.source) if request.group else request.source
     try:
-        columns, (features, labels) = synthesize(source, request.classes, mechanism, words_delta)
+        columns, (features, labels) = synthesize(source, request.classes, mechanism, category_delta)
     except DataError as error:
         if mechanism.remaining_share == 1:
             raise
@@ -216,19 +216,19 @@ def _warn_before_release(request: Request, notify: Callable[[str], object]) -> N
     mu = (1 - HELD_OUT_SHARE) * budget.mu
     counts = [*Counter(item.label for item in source.items).values()]
     if source.photos:
-        cost = class_sums.expected_accuracy_loss(counts, mu)
+        accuracy_loss = class_sums.expected_accuracy_loss(counts, mu)
     else:
-        cost = rows.expected_accuracy_loss(counts, len(source.columns), len(request.classes), mu)
-    if cost >= ACCURACY_LOSS_WARNING:
+        accuracy_loss = rows.expected_accuracy_loss(counts, len(source.columns), len(request.classes), mu)
+    if accuracy_loss >= ACCURACY_LOSS_WARNING:
         notify(
             f"warning: {count:,} {unit} are few for --epsilon {budget.epsilon:g}: on these alone, expect to lose "
-            f"roughly {cost:.0f} points of accuracy. More {unit}, other members with the same classes, or a larger "
+            f"roughly {accuracy_loss:.0f} points of accuracy. More {unit}, other members with the same classes, or a larger "
             "epsilon lower the cost"
         )
-    losses = source.diagnostics.large_losses(UNREADABLE_SHARE_WARNING)
-    for line in losses:
+    data_warnings = source.diagnostics.warnings_affecting_more_than(UNREADABLE_SHARE_WARNING)
+    for line in data_warnings:
         notify(f"warning: {line}")
-    if (losses or cost >= ACCURACY_LOSS_WARNING) and sys.stdout.isatty():
+    if (data_warnings or accuracy_loss >= ACCURACY_LOSS_WARNING) and sys.stdout.isatty():
         notify(f"the release follows in {CANCEL_WINDOW_S} s; until then, Ctrl-C spends nothing")
         time.sleep(CANCEL_WINDOW_S)
     if budget.delta * count >= 1:

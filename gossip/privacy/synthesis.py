@@ -53,7 +53,7 @@ def one_per_group(source: Source) -> Source:
 
 
 def synthesize(
-    source: Source, classes: Sequence[str], mechanism: Mechanism, words_delta: float = 0.0
+    source: Source, classes: Sequence[str], mechanism: Mechanism, category_delta: float = 0.0
 ) -> tuple[tuple[Column, ...], class_sums.Samples]:
     """Make synthetic samples from the training split of a source.
 
@@ -61,7 +61,7 @@ def synthesize(
         source: Photos with a backbone, or a table with its cells.
         classes: The swarm's classes.
         mechanism: Adds the noise. Its whole budget is spent.
-        words_delta: If positive, a table's ranges and category values are estimated privately too, with this delta.
+        category_delta: If positive, a table's ranges and category values are estimated privately too, with this delta.
 
     Returns:
         The table's features (none for photos), and the synthetic samples.
@@ -71,8 +71,10 @@ def synthesize(
     """
     if source.photos:
         return (), class_sums.synthetic_features(_training_samples(source, classes), len(classes), mechanism)
-    if words_delta:
-        source = encode_with_columns(source, private_columns(source, mechanism.split_off(COLUMNS_SHARE), words_delta))
+    if category_delta:
+        source = encode_with_columns(
+            source, private_columns(source, mechanism.split_off(COLUMNS_SHARE), category_delta)
+        )
     features_max = min(FEATURES_MAX, math.isqrt(COVARIANCES_MAX // len(classes)))
     if len(source.columns) > features_max:
         raise DataError(f"--epsilon: the table has {len(source.columns):,} features; expected at most {features_max:,}")

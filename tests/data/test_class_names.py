@@ -14,7 +14,7 @@ from gossip.data.sources.schema import INFER
 from gossip.errors import DataError
 from gossip.spec.members_data import Own, begin_with, count_samples_by_class, in_form
 
-SWARM = ["cat", "fox", "Küken", "butterfly", "bus", "red panda", "कि", "क"]
+SWARM_CLASSES = ["cat", "fox", "Küken", "butterfly", "bus", "red panda", "कि", "क"]
 
 
 @pytest.mark.parametrize(
@@ -35,7 +35,7 @@ SWARM = ["cat", "fox", "Küken", "butterfly", "bus", "red panda", "कि", "क
 )
 def test_same_class_ignores_case_accents_and_plurals(label: str, name: str) -> None:
     """Members name their folders independently, on different systems."""
-    assert same_class(label, SWARM) == name
+    assert same_class(label, SWARM_CLASSES) == name
 
 
 def test_possible_typo_needs_confirmation() -> None:
@@ -67,50 +67,50 @@ def test_answer_with_an_unknown_name_is_rejected(answers: dict[str, str]) -> Non
         match_labels(["cats"], ["cat", "fox"], answers)
 
 
-DIFFERENT = (
+DIFFERENT_CLASS_PAIRS = (
     "CD4+|CD4-; CD4|CD4-; CD4+ T cells|CD4- T cells; ER+/PR-|ER-/PR+; A|A+; C|C++; C|C#; -1|1; class_-1|class_1; "
     "1.5|15; .5|5; 1.0|10; 1-10|11-0; 10²|102; <=50K|>50K; <5|≤5; x=0|x≠0; (0, 10]|[0, 10); 5%|5; cat|!cat; +|-; "
     "A|A'; stage II|stage III; vitamin A|vitamin B; typeA|typeB; typical|atypical; normal|abnormal; legal|illegal; "
     "cell infected|cell not infected; symptom|symptomless; giftig|ungiftig; essbar|nicht essbar; zdrowy|niezdrowy; "
     "здоровый|нездоровый; 合格产品|不合格产品; conocido|desconocido; gluten|gluten-free"
 )
-DOUBTFUL = (
+AMBIGUOUS_PAIRS = (
     "hypertension|hypotension; microcytic|macrocytic; abduction|adduction; with face mask|without face mask; "
     "afferent|efferent; can swim|can't swim; 検査結果陽性|検査結果陰性; "
     "18-25|18_25; 1.5|1-5; test positive|test negative; "
     "tehlikeli madde|tehlikesiz madde; male patient|female patient; type A|type AS; seropositive|seronegative"
 )
-SAME = (
+SAME_CLASS_PAIRS = (
     "CD4-|cd4 \u2212; CD4+|CD4⁺; <=50K|<=50K.; <=50K|≤ 50k; COVID-19|covid19; 18-25|18 \u2013 25; No. 5|no 5; "
     "cat|'cat'; cat (wild)|Cat_wild; men's|mens; Ａ１|a1; CD4+ cell|cd4+_cells; "
     "한글|\u1112\u1161\u11ab\u1100\u1173\u11af"
 )
 
 
-def both_ways(pairs: str) -> list[list[str]]:
+def pairs_in_both_orders(pairs: str) -> list[list[str]]:
     return [pair.split("|")[::step] for pair in pairs.split("; ") for step in (1, -1)]
 
 
 def test_signs_numbers_and_negations_distinguish_classes() -> None:
-    for label, name in both_ways(DIFFERENT):
+    for label, name in pairs_in_both_orders(DIFFERENT_CLASS_PAIRS):
         matches = match_labels([label], [name, "other"], {})
         assert (matches.names, matches.unsure) == ({label: ""}, {}), (label, name)
 
 
 def test_possible_antonym_is_not_suggested() -> None:
     """People accept what is proposed, and no list has the opposites of all languages."""
-    for label, name in both_ways(DOUBTFUL):
+    for label, name in pairs_in_both_orders(AMBIGUOUS_PAIRS):
         matches = match_labels([label], [name, "other"], {})
         assert {**matches.names, **matches.unsure} == {label: ""}, (label, name)
 
 
 def test_equivalent_symbols_match() -> None:
-    for label, name in both_ways(SAME):
+    for label, name in pairs_in_both_orders(SAME_CLASS_PAIRS):
         assert match_labels([label], [name, "other"], {}).names == {label: name}
 
 
 def test_typing_errors_and_equal_numbers_are_proposed() -> None:
-    for label, name in both_ways("giraffe|girafe; tumour|tumor; red panda|red pnada; 7|07; 2|2.0"):
+    for label, name in pairs_in_both_orders("giraffe|girafe; tumour|tumor; red panda|red pnada; 7|07; 2|2.0"):
         assert match_labels([label], [name, "other"], {}).unsure == {label: name}
 
 

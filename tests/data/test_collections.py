@@ -47,10 +47,10 @@ def count_classes(path: Path, label: str = "", known: tuple[str, ...] = ()) -> d
     return Counter(item.label for item in source.items)
 
 
-def skip_counts(account: FileSummary) -> dict[str, int]:
+def skip_counts(summary: FileSummary) -> dict[str, int]:
     """Check that the summary's counts add up, and return the number of skipped files per reason."""
-    assert account.found == account.read + sum(entry.count for entry in account.left_out) and account.classes_from
-    return {entry.reason: entry.count for entry in account.left_out}
+    assert summary.found == summary.read + sum(entry.count for entry in summary.left_out) and summary.classes_from
+    return {entry.reason: entry.count for entry in summary.left_out}
 
 
 def prepare_and_summarise(path: Path) -> FileSummary:
@@ -96,7 +96,7 @@ def test_data_look_reports_files_by_detected_type(tmp_path: Path, monkeypatch: p
 
 
 @pytest.mark.parametrize(
-    ("folders", "times", "held_out"),
+    ("folders", "folders_per_class", "test_folders_per_class"),
     [
         ("phone/*, camera/*", 2, 0),
         ("Anna's iPhone/*, ben/*", 2, 0),
@@ -129,14 +129,16 @@ def test_data_look_reports_files_by_detected_type(tmp_path: Path, monkeypatch: p
         ("*-samples", 1, 0),
     ],
 )
-def test_split_date_and_device_folders_are_not_classes(tmp_path: Path, folders: str, times: int, held_out: int) -> None:
+def test_split_date_and_device_folders_are_not_classes(
+    tmp_path: Path, folders: str, folders_per_class: int, test_folders_per_class: int
+) -> None:
     root = write(tmp_path, photos_in(folders))
     assert (
         count_classes(root)
         == count_classes(root, known=(*CLASS_COUNTS,))
-        == dict.fromkeys(CLASS_COUNTS, times * PER_CLASS)
+        == dict.fromkeys(CLASS_COUNTS, folders_per_class * PER_CLASS)
     )
-    assert sum(bool(item.is_held_out) for item in open_source(root).items) == 2 * PER_CLASS * held_out
+    assert sum(bool(item.is_held_out) for item in open_source(root).items) == 2 * PER_CLASS * test_folders_per_class
 
 
 @pytest.mark.parametrize(
@@ -375,7 +377,7 @@ def test_file_summary_counts_every_file_once(tmp_path: Path, seed: int) -> None:
         )
         files["metadata.csv"] = f"file_name,label\n{''.join(rows)}".encode()
     write(tmp_path, {"in.zip": zipped(files)})
-    account = prepare_and_summarise(
+    summary = prepare_and_summarise(
         [write(tmp_path / "in", files), tmp_path / "in.zip", tarred(tmp_path / "t", "w", files)][seed % 3]
     )
-    assert skip_counts(account) and account.found == len(files)
+    assert skip_counts(summary) and summary.found == len(files)

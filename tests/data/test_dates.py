@@ -14,8 +14,8 @@ from gossip.data.sources.new_rows import new_rows
 from gossip.data.sources.opening import open_source
 from gossip.errors import DataError
 
-DAYS = (date(2026, 12, 24) - date(1970, 1, 1)).days
-MOMENTS = [datetime(2026, 1, 3, 7, 30) + timedelta(days=11 * n, hours=n % 9) for n in range(60)]
+CHRISTMAS_EVE_DAYS = (date(2026, 12, 24) - date(1970, 1, 1)).days
+TIMESTAMPS = [datetime(2026, 1, 3, 7, 30) + timedelta(days=11 * n, hours=n % 9) for n in range(60)]
 
 
 @pytest.mark.parametrize(
@@ -37,7 +37,9 @@ MOMENTS = [datetime(2026, 1, 3, 7, 30) + timedelta(days=11 * n, hours=n % 9) for
 )
 def test_common_date_formats_are_parsed(cell: str, hours: float) -> None:
     dates = parse_dates([cell, ""])
-    assert dates is not None and dates.is_order_certain and dates.days[0] == DAYS and np.isnan(dates.days[1])
+    assert (
+        dates is not None and dates.is_order_certain and dates.days[0] == CHRISTMAS_EVE_DAYS and np.isnan(dates.days[1])
+    )
     assert dates.hours[0] == hours or (np.isnan(dates.hours[0]) and np.isnan(hours))
 
 
@@ -64,17 +66,17 @@ def test_day_month_order_is_inferred_from_the_column() -> None:
 @pytest.mark.parametrize("date_format", ["%d/%m/%Y %H:%M", "%m/%d/%Y %I:%M %p", "%Y-%m-%dT%H:%M"])
 def test_new_rows_use_the_training_date_order(date_format: str) -> None:
     """A single new date may be ambiguous, so the feature names record the order of day and month."""
-    dates = parse_dates([moment.strftime(date_format) for moment in MOMENTS])
+    dates = parse_dates([timestamp.strftime(date_format) for timestamp in TIMESTAMPS])
     assert dates is not None
     features = date_features("sold", dates)
     names = [name for name, _ in features]
     assert [name.partition("(")[0] for name in names] == ["days", "month", "weekday", "hour"]
     assert {source_title(name, names) for name in names} == {"sold"}
     for number in (0, 9, 22):
-        moment = MOMENTS[number]
-        encoded = compute_named_features(names, {"Sold": [moment.strftime(date_format), ""]}, "new.csv")
+        timestamp = TIMESTAMPS[number]
+        encoded = compute_named_features(names, {"Sold": [timestamp.strftime(date_format), ""]}, "new.csv")
         assert encoded[0].tolist() == [values[number] for _, values in features]
-        assert encoded[0, 1:].tolist() == [moment.month, moment.isoweekday(), moment.hour + 0.5]
+        assert encoded[0, 1:].tolist() == [timestamp.month, timestamp.isoweekday(), timestamp.hour + 0.5]
         assert np.isnan(encoded[1]).all()
     with pytest.raises(DataError, match="'sold' holds no dates"):
         compute_named_features(names, {"sold": ["red"]}, "new.csv")
@@ -85,10 +87,10 @@ def test_new_rows_use_the_training_date_order(date_format: str) -> None:
 def test_date_columns_yield_features_and_warnings(tmp_path: Path) -> None:
     """Covers missing dates, mixed formats, and a column whose title looks like a derived date feature."""
     rows = ["sold,closed,month(sold),when,label"]
-    for number, moment in enumerate(MOMENTS):
-        sold = moment.date().isoformat() if number % 2 else moment.strftime("%d.%m.%Y")
+    for number, timestamp in enumerate(TIMESTAMPS):
+        sold = timestamp.date().isoformat() if number % 2 else timestamp.strftime("%d.%m.%Y")
         closed = "" if number % 5 == 0 else f"0{1 + number % 9}/0{1 + number % 8}/2025"
-        rows.append(f"{sold},{closed},{number % 7},{moment:%H:%M},{'ab'[number % 2]}")
+        rows.append(f"{sold},{closed},{number % 7},{timestamp:%H:%M},{'ab'[number % 2]}")
     (tmp_path / "t.csv").write_text("\n".join(rows))
     source = open_source(tmp_path / "t.csv")
     names = [name for name, _, _ in source.columns]

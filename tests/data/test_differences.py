@@ -79,7 +79,7 @@ def test_another_unit_is_reported_for_the_whole_column(name: str, factor: float,
     assert count_differences(draw(rng, 500), draw(rng, 100) * factor + offset) == {"another unit": 100}
 
 
-def test_single_cells_are_reported_among_good_ones() -> None:
+def test_individual_bad_cells_are_reported() -> None:
     grams = POPULATIONS["grams"](np.random.default_rng(3), 200)
     assert count_differences(grams, [1400, 1.5, 1_600_000, "about 2400", "", 2300]) == {
         "not a number": 1,

@@ -19,20 +19,20 @@ from tests.data.csv_tables import (
 )
 
 
-def write_visits(title: str, template: str = "{}", patients: int = 60, **more: list[str]) -> Path:
+def write_visits(title: str, template: str = "{}", patients: int = 60, **extra_columns: list[str]) -> Path:
     """Write five visits of each patient, whose label never changes."""
     patient_of_row = [row // 5 for row in range(5 * patients)]
     ids = {title: [template.format(patient) for patient in patient_of_row]}
     labels = [("ill", "well")[patient % 2] for patient in patient_of_row]
-    return write_columns(**ids, pulse=[row / 7 for row in range(5 * patients)], label=labels, **more)
+    return write_columns(**ids, pulse=[row / 7 for row in range(5 * patients)], label=labels, **extra_columns)
 
 
-def groups_by_side(source: Source, classes: tuple[str, ...] = ()) -> tuple[set[str], set[str]]:
+def groups_by_split(source: Source, classes: tuple[str, ...] = ()) -> tuple[set[str], set[str]]:
     """Return the groups that are trained on, and those that are held out."""
-    sides = {"train": set(), "test": set()}
-    for side, indices in plan(source, DEFAULTS, classes).batches:
-        sides[side].update(source.items[index].group for index in indices)
-    return sides["train"], sides["test"]
+    groups = {"train": set(), "test": set()}
+    for split, indices in plan(source, DEFAULTS, classes).batches:
+        groups[split].update(source.items[index].group for index in indices)
+    return groups["train"], groups["test"]
 
 
 @pytest.mark.parametrize(
@@ -49,7 +49,7 @@ def groups_by_side(source: Source, classes: tuple[str, ...] = ()) -> tuple[set[s
 )
 def test_repeated_identifier_becomes_the_group(title: str, template: str) -> None:
     source = open_source(write_visits(title, template))
-    trained, held_out = groups_by_side(source)
+    trained, held_out = groups_by_split(source)
     assert (len(trained), len(held_out), len(trained | held_out)) == (48, 12, 60)
     assert [name for name, _, _ in source.columns] == ["pulse"]
     assert f"groups by {title}" in source.diagnostics.lines()[0]
@@ -76,8 +76,8 @@ def test_group_none_disables_detection() -> None:
     assert not any(item.group for item in source.items)
 
 
-def test_members_group_keeps_its_side_when_rows_are_added() -> None:
-    before, after = (groups_by_side(open_source(write_visits("id", patients=n)), ("ill", "well")) for n in (60, 90))
+def test_group_stays_in_its_split_when_rows_are_added() -> None:
+    before, after = (groups_by_split(open_source(write_visits("id", patients=n)), ("ill", "well")) for n in (60, 90))
     assert before[0] < after[0]
     assert before[1] < after[1]
     assert after[0].isdisjoint(after[1])
@@ -86,7 +86,7 @@ def test_members_group_keeps_its_side_when_rows_are_added() -> None:
 def test_split_column_that_divides_groups_is_reported_or_corrected() -> None:
     path = write_visits("patient_id", split=["train", "train", "test"] * 100)
     assert "inflates the accuracy" in open_source(path).diagnostics.lines()[0]
-    trained, held_out = groups_by_side(open_source(path, options=ReadOptions(group="patient_id")))
+    trained, held_out = groups_by_split(open_source(path, options=ReadOptions(group="patient_id")))
     assert trained.isdisjoint(held_out)
 
 
@@ -102,7 +102,7 @@ def test_photos_listed_in_a_table_are_grouped() -> None:
         open_source(Path("photos"), options=ReadOptions(group="plant"))
     path = write_columns(file=files, plant=[row // 3 for row in range(36)], label=[file.parent.name for file in files])
     source = open_source(path, options=ReadOptions(group="plant"))
-    trained, held_out = groups_by_side(source)
+    trained, held_out = groups_by_split(source)
     assert (len(trained), len(held_out), len(trained | held_out)) == (9, 3, 12)
     assert open_with_schema(path, source.schema.to_toml()).items == source.items
 
@@ -112,7 +112,7 @@ def test_group_moved_to_one_split_lands_where_other_members_put_it() -> None:
     options = ReadOptions(group="id")
     with_split = open_source(write_visits("id", split=["train", "train", "test"] * 100), options=options)
     without_split = open_source(write_visits("id"), options=options)
-    assert groups_by_side(with_split) == groups_by_side(without_split, ("ill", "well"))
+    assert groups_by_split(with_split) == groups_by_split(without_split, ("ill", "well"))
 
 
 @pytest.mark.parametrize("title", ["subject", "family", "device_name"])

@@ -38,7 +38,7 @@ COCO: dict[str, Any] = {
     "annotations": [{"image_id": n, "category_id": len(label * n) % 2} for n, label in enumerate(CLASSES)],
     "categories": [{"id": 0, "name": "even"}, {"id": 1, "name": "odd"}],
 }
-FORMS = {
+JSON_LAYOUTS = {
     "one object": LABELS,
     "pairs": list(LABELS.items()),
     "an object for each name": {name: {"label": label, "seen": True} for name, label in LABELS.items()},
@@ -49,10 +49,10 @@ FORMS = {
 }
 
 
-@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("form", JSON_LAYOUTS)
 @pytest.mark.parametrize("indent", [None, 1])
 def test_labels_are_read_from_common_json_layouts(tmp_path: Path, form: str, indent: int | None) -> None:
-    root = write(tmp_path, pictures() | {"a.json": json.dumps(FORMS[form], indent=indent)})
+    root = write(tmp_path, pictures() | {"a.json": json.dumps(JSON_LAYOUTS[form], indent=indent)})
     assert labels(root) == labels(root / "a.json") == LABELS
 
 

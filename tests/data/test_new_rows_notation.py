@@ -21,11 +21,11 @@ from gossip.spec.own_data import plan_preparation
 from gossip.training.building import build_experiment_model
 from gossip.training.trainer import Trainer
 
-VISITS: list[Column] = [("days(visit as day/month - 1970-01-01)", 20_089, 20_453)]
-GERMAN = [["income", "x"], ["4.300", "0,406"], ["950", "0,5"]]
+DATE_FEATURES: list[Column] = [("days(visit as day/month - 1970-01-01)", 20_089, 20_453)]
+DECIMAL_COMMA_ROWS = [["income", "x"], ["4.300", "0,406"], ["950", "0,5"]]
 
 
-def report(rows: list[list[str]], columns: list[Column]) -> tuple[list[str], list[list[str]]]:
+def prediction_warnings(rows: list[list[str]], columns: list[Column]) -> tuple[list[str], list[list[str]]]:
     prediction = Prediction((["a"] * (len(rows) - 1), np.ones((len(rows) - 1, 1), np.float32)))
     prediction.differences = new_rows(rows, columns, "new.csv")[1]
     return prediction.report(), prediction.problems
@@ -34,19 +34,19 @@ def report(rows: list[list[str]], columns: list[Column]) -> tuple[list[str], lis
 def test_unambiguous_dates_override_the_training_order() -> None:
     american = [["visit"], ["01/24/2025"], ["10/05/2025"]]
     european = [["visit"], ["24/01/2025"], ["05/10/2025"]]
-    assert np.array_equal(new_rows(american, VISITS, "t")[0], new_rows(european, VISITS, "t")[0])
-    (line,), problems = report(american, VISITS)
+    assert np.array_equal(new_rows(american, DATE_FEATURES, "t")[0], new_rows(european, DATE_FEATURES, "t")[0])
+    (line,), problems = prediction_warnings(american, DATE_FEATURES)
     assert "cannot be day/month" in line and problems == [[], []]
-    assert report(european, VISITS)[0] == []
-    ambiguous = new_rows([["visit"], ["05/10/2025"]], VISITS, "t")
-    assert ambiguous[0][0] == new_rows(european, VISITS, "t")[0][1] and not ambiguous[1]
+    assert prediction_warnings(european, DATE_FEATURES)[0] == []
+    ambiguous = new_rows([["visit"], ["05/10/2025"]], DATE_FEATURES, "t")
+    assert ambiguous[0][0] == new_rows(european, DATE_FEATURES, "t")[0][1] and not ambiguous[1]
 
 
 @pytest.mark.parametrize(
     ("low", "high", "expected"), [(300, 5300, 0.8), (0.3, 5.3, 0.8)], ids=["thousands", "a model that learnt 4.3"]
 )
 def test_decimal_mark_is_inferred_from_other_columns_and_model_range(low: float, high: float, expected: float) -> None:
-    rows = [*GERMAN, ["2.100", "0,7"]]
+    rows = [*DECIMAL_COMMA_ROWS, ["2.100", "0,7"]]
     assert new_rows(rows, [("income", low, high), ("x", 0, 1)], "t")[0].flat[0] == pytest.approx(expected)
 
 
@@ -101,10 +101,12 @@ def test_constant_training_column_is_reported_when_it_varies() -> None:
     rows = [["age", "dose", "label"], *([str(20 + n), "0", "ab"[n % 2]] for n in range(40))]
     source = table_source(guess_header(rows), "t", DataDiagnostics())
     assert describe_columns(source.columns)["dose"] == "always 0"
-    (line,), problems = report([["age", "dose"], ["30", "0.004"]], [*source.columns])
+    (line,), problems = prediction_warnings([["age", "dose"], ["30", "0.004"]], [*source.columns])
     assert "always 0" in line and problems == [[]]
-    assert report([["age", "dose"], ["30", "0"]], [*source.columns])[0] == []
-    assert report([["age", "dose"], ["30", "90"]], [*source.columns])[1] == [["dose: far from its constant"]]
+    assert prediction_warnings([["age", "dose"], ["30", "0"]], [*source.columns])[0] == []
+    assert prediction_warnings([["age", "dose"], ["30", "90"]], [*source.columns])[1] == [
+        ["dose: far from its constant"]
+    ]
 
 
 @pytest.mark.parametrize(

@@ -23,7 +23,7 @@ from gossip.errors import DataError
 IMAGE = pa.struct([("bytes", pa.binary()), ("path", pa.string())])
 ROWS = 6
 LABELS = [number % 2 for number in range(ROWS)]
-WORDS = ["cat" if label else "dog" for label in LABELS]
+LABEL_NAMES = ["cat" if label else "dog" for label in LABELS]
 
 
 def picture(number: int) -> bytes:
@@ -33,7 +33,7 @@ def picture(number: int) -> bytes:
 
 
 CONTENTS = [picture(number) for number in range(ROWS)]
-STRUCTS = pa.array([{"bytes": content, "path": "a.png"} for content in CONTENTS], IMAGE)
+IMAGE_STRUCTS = pa.array([{"bytes": content, "path": "a.png"} for content in CONTENTS], IMAGE)
 
 
 def write(path: Path, names: Sequence[str] = (), label_column: str = "label", **columns: Any) -> Path:
@@ -54,16 +54,16 @@ def assert_pictures_read(path: Path, label: str = "") -> None:
         (int(source.reader.pixels(number, (8, 8, 3), "pad")[0, 0, 0]), item.label)
         for number, item in enumerate(source.items)
     ]
-    assert actual == list(enumerate(WORDS))
+    assert actual == list(enumerate(LABEL_NAMES))
 
 
 def test_splits_and_class_names_are_read_from_hugging_face_files(tmp_path: Path) -> None:
     """Labels are integers whose names are in the file metadata. Withheld labels are -1."""
     for name in ("data/train-00000-of-00002", "data/train-00001-of-00002", "default/validation/0000"):
-        write(tmp_path / f"{name}.parquet", ["dog", "cat"], image=STRUCTS, label=LABELS)
-    write(tmp_path / "data/test-00000-of-00001.parquet", ["dog", "cat"], image=STRUCTS, label=[-1] * ROWS)
+        write(tmp_path / f"{name}.parquet", ["dog", "cat"], image=IMAGE_STRUCTS, label=LABELS)
+    write(tmp_path / "data/test-00000-of-00001.parquet", ["dog", "cat"], image=IMAGE_STRUCTS, label=[-1] * ROWS)
     source = open_source(tmp_path)
-    assert [item.label for item in source.items] == WORDS * 3
+    assert [item.label for item in source.items] == LABEL_NAMES * 3
     assert [item.is_held_out for item in source.items] == [False] * 2 * ROWS + [True] * ROWS
     assert source.diagnostics.counts() == {"rows without a label, left out": ROWS}
     assert source.reader.pixels(2 * ROWS - 1, (8, 8, 3), "pad")[0, 0].tolist() == [ROWS - 1, 200, 9]
@@ -72,11 +72,11 @@ def test_splits_and_class_names_are_read_from_hugging_face_files(tmp_path: Path)
 @pytest.mark.parametrize(
     "columns",
     [
-        {"image": STRUCTS, "label": WORDS},
-        {"image": pa.array(CONTENTS), "label": [word.encode() for word in WORDS]},
-        {"hash": pa.array([bytes(8)] * ROWS), "img": pa.array(CONTENTS, pa.large_binary()), "Class": WORDS},
-        {"image": STRUCTS, "label": pa.array(WORDS).dictionary_encode()},
-        {"image": STRUCTS, "label": [[word] for word in WORDS]},
+        {"image": IMAGE_STRUCTS, "label": LABEL_NAMES},
+        {"image": pa.array(CONTENTS), "label": [word.encode() for word in LABEL_NAMES]},
+        {"hash": pa.array([bytes(8)] * ROWS), "img": pa.array(CONTENTS, pa.large_binary()), "Class": LABEL_NAMES},
+        {"image": IMAGE_STRUCTS, "label": pa.array(LABEL_NAMES).dictionary_encode()},
+        {"image": IMAGE_STRUCTS, "label": [[word] for word in LABEL_NAMES]},
     ],
     ids=["a struct", "plain bytes", "other names", "a dictionary", "lists"],
 )
@@ -86,24 +86,24 @@ def test_common_image_and_label_column_types_are_read(tmp_path: Path, columns: d
 
 def test_label_column_is_found_by_metadata_or_option(tmp_path: Path) -> None:
     """The label column need not be called "label"."""
-    assert_pictures_read(write(tmp_path / "a.parquet", ["dog", "cat"], "animal", image=STRUCTS, animal=LABELS))
-    path = write(tmp_path / "b.parquet", image=STRUCTS, animal=WORDS, label=LABELS)
+    assert_pictures_read(write(tmp_path / "a.parquet", ["dog", "cat"], "animal", image=IMAGE_STRUCTS, animal=LABELS))
+    path = write(tmp_path / "b.parquet", image=IMAGE_STRUCTS, animal=LABEL_NAMES, label=LABELS)
     assert_pictures_read(path, "animal")
     with pytest.raises(DataError, match="no column 'mood'; expected one of image, animal, label"):
         open_source(path, "mood")
 
 
 def test_rows_without_a_picture_or_a_label_are_counted(tmp_path: Path) -> None:
-    pictures = pa.array([None, {"bytes": None, "path": "far.png"}, *STRUCTS.to_pylist()[2:]], IMAGE)
-    source = open_source(write(tmp_path / "a.parquet", image=pictures, label=[*WORDS[:-1], None]))
+    pictures = pa.array([None, {"bytes": None, "path": "far.png"}, *IMAGE_STRUCTS.to_pylist()[2:]], IMAGE)
+    source = open_source(write(tmp_path / "a.parquet", image=pictures, label=[*LABEL_NAMES[:-1], None]))
     assert [item.name for item in source.items] == [f"a.parquet row {row}" for row in (3, 4, 5)]
     assert list(source.diagnostics.counts().values()) == [2, 1]
 
 
 def test_numeric_table_is_read_as_features(tmp_path: Path) -> None:
-    path = write(tmp_path / "a.parquet", width=[n * 1.5 for n in range(ROWS)], label=WORDS)
+    path = write(tmp_path / "a.parquet", width=[n * 1.5 for n in range(ROWS)], label=LABEL_NAMES)
     source = open_source(path)
-    assert [name for name, _, _ in source.columns] == ["width"] and [item.label for item in source.items] == WORDS
+    assert [name for name, _, _ in source.columns] == ["width"] and [item.label for item in source.items] == LABEL_NAMES
     assert np.ravel(source.reader.pixels(ROWS - 1, (1, 1, 1), "pad")).tolist() == [pytest.approx(1, abs=0.02)]
 
 
@@ -126,9 +126,9 @@ def test_damaged_single_class_and_unlabelled_files_are_refused(tmp_path: Path) -
     with pytest.raises(DataError, match="cannot be read as Parquet"):
         open_source(tmp_path / "torn.parquet")
     with pytest.raises(DataError, match="found one, cat"):
-        open_source(write(tmp_path / "a.parquet", image=STRUCTS, label=["cat"] * ROWS))
+        open_source(write(tmp_path / "a.parquet", image=IMAGE_STRUCTS, label=["cat"] * ROWS))
     with pytest.raises(DataError, match="without a column of labels"):
-        open_source(write(tmp_path / "a.parquet", image=STRUCTS, number=LABELS))
+        open_source(write(tmp_path / "a.parquet", image=IMAGE_STRUCTS, number=LABELS))
 
 
 def features(path: Path, label: str = "") -> list[str]:
@@ -138,7 +138,7 @@ def features(path: Path, label: str = "") -> list[str]:
 @pytest.mark.parametrize("index", [["__index_level_0__"], ["taken"], ["taken", "label"]])
 def test_pandas_index_is_not_a_feature(tmp_path: Path, index: list[str]) -> None:
     """In a table that was sorted by class and then shuffled, the index leaks the label."""
-    table = pa.table({"a": [0.5, 3, 1, 2, 9, 4], "label": WORDS, index[0]: [0, 50, 1, 51, 2, 52]})
+    table = pa.table({"a": [0.5, 3, 1, 2, 9, 4], "label": LABEL_NAMES, index[0]: [0, 50, 1, 51, 2, 52]})
     parquet.write_table(table.replace_schema_metadata({"pandas": json.dumps({"index_columns": index})}), tmp_path / "t")
     assert features(tmp_path / "t") == ["a"] and open_source(tmp_path / "t").classes == ("cat", "dog")
     assert f"1 ({index[0]})" in open_source(tmp_path / "t").diagnostics.lines()[0]
@@ -159,7 +159,7 @@ def test_partition_columns_are_read(tmp_path: Path, file: str) -> None:
 def test_label_partition_does_not_set_the_split(tmp_path: Path) -> None:
     """A class named "test" must not be mistaken for the test split."""
     for label in ("test", "exam"):
-        write(tmp_path / f"label={label}" / "0.parquet", image=STRUCTS)
+        write(tmp_path / f"label={label}" / "0.parquet", image=IMAGE_STRUCTS)
     assert {(item.label, item.is_held_out) for item in open_source(tmp_path).items} == {("test", None), ("exam", None)}
 
 
@@ -172,6 +172,6 @@ def test_nanosecond_times_are_truncated(tmp_path: Path) -> None:
         "clock": pa.array(range(1, ROWS + 1), pa.time64("ns")),
         "visits": pa.array([[count] for count in counts], pa.list_(pa.timestamp("ns"))),
     }
-    path = write(tmp_path / "t.parquet", at=pa.array(counts, pa.timestamp("ns")), label=WORDS, **others)
+    path = write(tmp_path / "t.parquet", at=pa.array(counts, pa.timestamp("ns")), label=LABEL_NAMES, **others)
     assert read_table_rows(path, DataDiagnostics())[1][0] == "2023-11-14 22:13:20.123456"
     assert {"weekday(at)", "weekday(zoned)"} <= {*features(path)}

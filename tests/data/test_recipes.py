@@ -13,7 +13,7 @@ from gossip.data.recipes import ROLES, Recipe, find_recipe
 from gossip.errors import SpecError
 from gossip.util.shipped import recipe_folder
 
-GOOD = """
+VALID_RECIPE = """
 seed = 0
 name = "tiny"
 format = "idx"
@@ -37,7 +37,7 @@ def test_built_in_recipes_survive_a_json_round_trip(name: str) -> None:
 
 def test_a_path_is_relative_to_the_experiment_file(tmp_path: Path) -> None:
     """An experiment and its recipe move together."""
-    (tmp_path / "tiny.toml").write_text(GOOD)
+    (tmp_path / "tiny.toml").write_text(VALID_RECIPE)
     assert find_recipe("tiny.toml", beside=tmp_path).shape == (2, 2, 1)
     assert find_recipe(str(tmp_path / "tiny.toml")).classes == ("dark", "light")
 
@@ -74,8 +74,8 @@ def test_unknown_name_error_suggests_known_recipes() -> None:
 )
 def test_invalid_recipe_error_names_the_file_and_key(tmp_path: Path, good: str, bad: str, message: str) -> None:
     """One line the author of a recipe can act on, whatever the mistake."""
-    assert good in GOOD
-    (tmp_path / "tiny.toml").write_text(GOOD.replace(good, bad, 1))
+    assert good in VALID_RECIPE
+    (tmp_path / "tiny.toml").write_text(VALID_RECIPE.replace(good, bad, 1))
     with pytest.raises(SpecError, match=message) as caught:
         find_recipe("tiny.toml", tmp_path)
     assert "\n" not in str(caught.value)
@@ -85,7 +85,7 @@ def test_invalid_recipe_error_names_the_file_and_key(tmp_path: Path, good: str, 
 @pytest.mark.parametrize("form", ["NFC", "NFD"])
 def test_recipe_is_read_in_common_text_encodings(tmp_path: Path, encoding: str, form: Literal["NFC", "NFD"]) -> None:
     """This covers byte order marks, CRLF, decomposed accents, upper-case hashes and non-breaking spaces."""
-    text = GOOD.replace("0" * 64, "AB" * 32).replace("train_labels.gz", "Zeichen für alle (1).gz")
+    text = VALID_RECIPE.replace("0" * 64, "AB" * 32).replace("train_labels.gz", "Zeichen für alle (1).gz")
     text = unicodedata.normalize(form, text).replace("\n", "\r\n").replace("seed =", "seed\u00a0=")
     (tmp_path / "Tiny.TOML").write_bytes(text.encode(encoding))
     files = find_recipe("Tiny.TOML", tmp_path).files

@@ -11,19 +11,21 @@ from gossip.errors import DataError
 
 @settings(max_examples=60)
 @given(st.integers(1, 40), st.integers(1, 50), st.integers(0, 2**32 - 1))
-def test_each_epoch_draws_every_sample_once(m: int, batch: int, seed: int) -> None:
+def test_each_epoch_draws_every_sample_once(shard_size: int, batch: int, seed: int) -> None:
     """This holds for any batch size, even one larger than the shard."""
-    sampler = Sampler(np.arange(100, 100 + m), batch, seed)
-    drawn = np.concatenate([sampler.next_batch().copy() for _ in range(3 * m // batch + 3)])
-    for epoch in range(len(drawn) // m):
-        assert sorted(drawn[epoch * m : (epoch + 1) * m].tolist()) == list(range(100, 100 + m))
+    sampler = Sampler(np.arange(100, 100 + shard_size), batch, seed)
+    drawn = np.concatenate([sampler.next_batch().copy() for _ in range(3 * shard_size // batch + 3)])
+    for epoch in range(len(drawn) // shard_size):
+        assert sorted(drawn[epoch * shard_size : (epoch + 1) * shard_size].tolist()) == list(
+            range(100, 100 + shard_size)
+        )
 
 
 @settings(max_examples=60)
 @given(st.integers(1, 40), st.integers(1, 50), st.integers(0, 20))
-def test_restored_sampler_continues_with_the_next_sample(m: int, batch: int, steps: int) -> None:
+def test_restored_sampler_continues_with_the_next_sample(shard_size: int, batch: int, steps: int) -> None:
     """A resumed run sees what the uninterrupted one would have seen."""
-    first, second = Sampler(np.arange(m), batch, 5), Sampler(np.arange(m), batch, 5)
+    first, second = Sampler(np.arange(shard_size), batch, 5), Sampler(np.arange(shard_size), batch, 5)
     for _ in range(steps):
         first.next_batch()
     second.restore(first.state())

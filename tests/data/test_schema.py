@@ -47,7 +47,7 @@ FILES = {
 
 
 @pytest.mark.parametrize("name", FILES)
-def test_saved_schema_reproduces_inferred_reading(name: str) -> None:
+def test_saved_schema_gives_the_same_samples_as_inference(name: str) -> None:
     Path(name).write_bytes(FILES[name])
     inferred = open_source(Path(name))
     explicit = open_with_schema(Path(name), inferred.schema.to_toml())
@@ -108,7 +108,7 @@ def test_data_look_saves_schema_and_keeps_an_edited_one() -> None:
     assert Path("t-2.schema.toml").read_text() == original
 
 
-def test_saved_experiment_follows_an_edited_schema() -> None:
+def test_existing_experiment_uses_the_edited_schema() -> None:
     path = write_columns(dose=[row % 3 for row in range(30)])
     experiment = gossip.experiment(path, schema=schema_options(SCHEMA).schema_file)
     assert experiment.recipe.shape == (1, 1, 1)

@@ -194,8 +194,8 @@ def test_decompression_bomb_is_refused(tmp_path: Path) -> None:
 
 # -- Tables ----------------------------------------------------------------------------------------------------------
 
-FLAT = {f"images/IMG_{index:03}.PNG": content for index, content in enumerate(PICTURES.values())}
-LABEL_ROWS = [(name, label) for name, (label, _) in zip(FLAT, PICTURES, strict=True)]
+UNSORTED_PICTURES = {f"images/IMG_{index:03}.PNG": content for index, content in enumerate(PICTURES.values())}
+LABEL_ROWS = [(name, label) for name, (label, _) in zip(UNSORTED_PICTURES, PICTURES, strict=True)]
 
 
 def table(rows: list[tuple[str, ...]], separator: str = ",", end: str = "\n") -> str:
@@ -224,7 +224,7 @@ TABLES = {
 def test_label_table_is_read_in_common_formats(tmp_path: Path, kind: str) -> None:
     """The user may pass either the table or the folder that contains it."""
     name = "metadata.jsonl" if kind == "JSON lines" else "labels.csv"
-    root = write(tmp_path, FLAT | {name: TABLES[kind]})
+    root = write(tmp_path, UNSORTED_PICTURES | {name: TABLES[kind]})
     assert_pictures_read(root / name)
     assert_pictures_read(root)
 
@@ -239,7 +239,7 @@ def test_label_table_may_have_extra_rows_and_shortened_names(tmp_path: Path) -> 
         *((name[7:-4], label) for name, label in LABEL_ROWS),
         *((f"S{n}", "cat") for n in range(50)),
     ]
-    assert_pictures_read(write(tmp_path / "part", FLAT | {"labels.csv": table(extended_rows).encode()}))
+    assert_pictures_read(write(tmp_path / "part", UNSORTED_PICTURES | {"labels.csv": table(extended_rows).encode()}))
     parts = {f"scans_part_{n % 2 + 1}/S{n}.png": content for n, content in enumerate(PICTURES.values())}
     rows = [("image_id", "age", "dx"), *((f"S{n}", str(20 + n), label) for n, (label, _) in enumerate(PICTURES))]
     root = write(tmp_path / "scans", parts | {"scans.csv": table(rows).encode()})
@@ -255,7 +255,7 @@ def test_captions_are_not_classes(tmp_path: Path) -> None:
 
 def test_listed_but_missing_files_are_reported(tmp_path: Path) -> None:
     rows = [("file", "label"), *LABEL_ROWS, ("images/lost.png", "cat"), ("images/IMG_000.png", "")]
-    root = write(tmp_path, FLAT | {"labels.csv": table(rows).encode()})
+    root = write(tmp_path, UNSORTED_PICTURES | {"labels.csv": table(rows).encode()})
     source = open_source(root / "labels.csv")
     assert len(source.items) == len(LABEL_ROWS)
     assert list(source.diagnostics.counts().values()) == [1] and "images/lost.png" in source.diagnostics.lines()[0]
@@ -263,7 +263,7 @@ def test_listed_but_missing_files_are_reported(tmp_path: Path) -> None:
 
 def test_ambiguous_label_column_requires_label_option(tmp_path: Path) -> None:
     rows = [("file", "animal", "mood"), *((a, b, "happy") for a, b in LABEL_ROWS)]
-    root = write(tmp_path, FLAT | {"labels.csv": table(rows).encode()})
+    root = write(tmp_path, UNSORTED_PICTURES | {"labels.csv": table(rows).encode()})
     with pytest.raises(DataError, match=r"which column is the label\? Say it with --label; it has animal, mood"):
         open_source(root / "labels.csv")
     assert_pictures_read(root / "labels.csv", "Animal")
@@ -492,7 +492,7 @@ def test_all_of_cifars_batches_are_read_and_no_other_file(
     assert sorted(item.is_held_out for item in source.items) == [False] * 2 * len(train) + [True]
 
 
-def test_cifars_own_files_are_read_and_not_unpickled(tmp_path: Path) -> None:
+def test_cifar_pickles_are_read_without_executing_code(tmp_path: Path) -> None:
     meta = b"\x80\x02}U\x0blabel_names](U\x03catU\x03dogU\x05" + "élan".encode() + b"es."
     files = {"data_batch_1": cifar_batch([*range(11)]), "test_batch": cifar_batch([11]), "batches.meta": meta}
     assert pickle.loads(files["data_batch_1"], encoding="latin-1")["labels"] == [0] * 4 + [1] * 4 + [2] * 3
@@ -557,7 +557,7 @@ def test_recursive_and_oversized_pickles_are_refused(tmp_path: Path, labels: byt
         open_source(write(tmp_path, pickled(labels)))
 
 
-def test_a_long_label_does_not_lengthen_the_others(tmp_path: Path) -> None:
+def test_long_label_does_not_pad_other_labels(tmp_path: Path) -> None:
     """NumPy pads every string in an array to the longest, which would take 3 GB for this file."""
     labels = b"](U\x03catU\x03catT\x40\x42\x0f\x00" + b"x" * 1_000_000 + b"e"
     batch = cifar_batch([0, 1, 4]).replace(b"](K\x00K\x00K\x01e", labels)
@@ -573,7 +573,7 @@ def test_a_long_label_does_not_lengthen_the_others(tmp_path: Path) -> None:
         ("t.json", json.dumps({f"key {n}": {str(n): 1} for n in range(4_000)})),
     ],
 )
-def test_a_table_of_empty_cells_is_refused_at_once(tmp_path: Path, name: str, content: str) -> None:
+def test_extremely_sparse_table_is_refused(tmp_path: Path, name: str, content: str) -> None:
     with pytest.raises(DataError, match=r"cells in a row; expected the same columns in all rows"):
         open_source(write(tmp_path, {name: content.encode()}) / name)
 

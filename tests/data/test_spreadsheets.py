@@ -64,7 +64,7 @@ def test_label_option_selects_the_sheet(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("address", "message"), [("XFD1048576", "save it as CSV"), ("XFD200", "far outside the table")]
 )
-def test_a_far_cell_does_not_fill_the_memory(tmp_path: Path, address: str, message: str) -> None:
+def test_cell_far_outside_the_table_is_refused(tmp_path: Path, address: str, message: str) -> None:
     """With a cell at XFD1048576, python-calamine before 0.11 aborts the process."""
     (tmp_path / "t.xlsx").write_bytes(xlsx({"Data": TABLE}, last_cell=address))
     with pytest.raises(DataError, match=message):

@@ -20,7 +20,7 @@ import PIL
 import pytest
 from PIL import Image
 
-from gossip.data.glyphs import GENERATOR
+from gossip.data.glyphs import GENERATOR_VERSION
 from gossip.data.recipes import ROLES, UNZIPPED, Recipe, RecipeFile, find_recipe
 from gossip.data.store import load_dataset
 from gossip.errors import DataError
@@ -216,26 +216,26 @@ def test_second_url_is_used_if_the_first_fails(tmp_path: Path, server: str, refu
     assert load_dataset(recipe, progress=lambda *_: None).test_labels.tolist() == [1]
 
 
-def as_renamed(folder: Path) -> None:
+def write_renamed(folder: Path) -> None:
     """Write the files in upper case, with the suffix that browsers add to a repeated download."""
     for role, content in CONTENT.items():
         (folder / f"{role.upper()} (1).gz").write_bytes(content)
 
 
-def as_unzipped(folder: Path) -> None:
+def write_unzipped(folder: Path) -> None:
     """Write the files decompressed, two folders down, as in Kaggle's copy."""
     (folder / "MNIST" / "raw").mkdir(parents=True)
     for role, content in CONTENT.items():
         (folder / "MNIST" / "raw" / f"{role}.idx").write_bytes(gzip.decompress(content))
 
 
-def as_gzipped_again(folder: Path) -> None:
+def write_recompressed(folder: Path) -> None:
     """Write the files with different gzip settings."""
     for role, content in CONTENT.items():
         (folder / f"{role}.gz").write_bytes(gzip.compress(gzip.decompress(content), 1, mtime=7))
 
 
-def as_zip(folder: Path) -> None:
+def write_zip(folder: Path) -> None:
     """Write the decompressed files into one zip archive."""
     with zipfile.ZipFile(folder / "archive.ZIP", "w", zipfile.ZIP_DEFLATED) as archive:
         for role, content in CONTENT.items():
@@ -252,7 +252,7 @@ def damaged_zip(size: int) -> bytes:
     return bytes(data)
 
 
-@pytest.mark.parametrize("write_variant", [as_renamed, as_unzipped, as_gzipped_again, as_zip])
+@pytest.mark.parametrize("write_variant", [write_renamed, write_unzipped, write_recompressed, write_zip])
 def test_files_are_recognised_by_content(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, write_variant: Callable[[Path], None]
 ) -> None:
@@ -404,7 +404,7 @@ def test_sample_count_that_includes_folders_only_warns(tmp_path: Path, capsys: p
 def test_cache_from_0_1_0_is_ignored(tmp_path: Path, cache: Path) -> None:
     """That version decoded 16-bit and transparent pictures incorrectly."""
     recipe = zip_recipe(tmp_path / "data", train_samples=3)
-    key = hashlib.sha256(msgspec.json.encode((recipe, GENERATOR, PIL.__version__))).hexdigest()[:16]
+    key = hashlib.sha256(msgspec.json.encode((recipe, GENERATOR_VERSION, PIL.__version__))).hexdigest()[:16]
     old = bytes([1] * 16 + [0, 0, 1, 0])
     cache.mkdir()
     (cache / f"shades-{key}.bin").write_bytes(old + hashlib.sha256(old).digest())

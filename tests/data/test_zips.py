@@ -97,13 +97,13 @@ def test_system_and_metadata_files_are_skipped() -> None:
     assert labels.tolist() == [0, 1] and images[:, 0, 0, 0].tolist() == [5, 6]
 
 
-def zipped_as(names: dict[str, bytes], encoding: str) -> bytes:
+def zipped_with_encoding(names: dict[str, bytes], encoding: str) -> bytes:
     """Return a zip whose names are in `encoding` without the UTF-8 flag, as old tools and macOS write them."""
     raw = {name.encode(encoding): data for name, data in names.items()}
-    stand_ins = {f"{n:03}".ljust(len(name), "~"): name for n, name in enumerate(raw)}
-    content = zipped(dict(zip(stand_ins, raw.values(), strict=True)))
-    for stand_in, name in stand_ins.items():
-        content = content.replace(stand_in.encode(), name)
+    placeholders = {f"{n:03}".ljust(len(name), "~"): name for n, name in enumerate(raw)}
+    content = zipped(dict(zip(placeholders, raw.values(), strict=True)))
+    for placeholder, name in placeholders.items():
+        content = content.replace(placeholder.encode(), name)
     return content
 
 
@@ -116,7 +116,7 @@ def test_accented_class_names_match_in_any_encoding(encoding: str, form: Literal
     if encoding.startswith("utf-8"):
         other = "NFD" if form == "NFC" else "NFC"
         pictures = {unicodedata.normalize(other, name): data for name, data in pictures.items()}
-    content = zipped(pictures) if "flag" in encoding else zipped_as(pictures, encoding)
+    content = zipped(pictures) if "flag" in encoding else zipped_with_encoding(pictures, encoding)
     images, labels = read_zip(content, classes, SHAPE, 2)
     assert labels.tolist() == images[:, 0, 0, 0].tolist() == [0, 1]
 
@@ -125,13 +125,16 @@ def test_accented_class_names_match_in_any_encoding(encoding: str, form: Literal
 def test_encoding_is_inferred_from_all_names(encoding: str) -> None:
     """Byte E0 is a different Cyrillic letter in cp866 and cp1251, so a single name is ambiguous."""
     letters = tuple("абвгдежзийклмнопрстуфхцчшщъыьэюя")
-    content = zipped_as({f"{letter}/1.png": picture(n) for n, letter in enumerate(letters)}, encoding)
+    content = zipped_with_encoding({f"{letter}/1.png": picture(n) for n, letter in enumerate(letters)}, encoding)
     images, labels = read_zip(content, letters, SHAPE, len(letters))
     assert labels.tolist() == images[:, 0, 0, 0].tolist() == list(range(len(letters)))
     if encoding != "utf-8":
         with pytest.raises(DataError, match="does not say how its folders' names are encoded"):
             read_zip(
-                zipped_as({"а/1.png" if encoding == "cp1251" else "р/1.png": picture(1)}, encoding), letters, SHAPE, 1
+                zipped_with_encoding({"а/1.png" if encoding == "cp1251" else "р/1.png": picture(1)}, encoding),
+                letters,
+                SHAPE,
+                1,
             )
 
 
@@ -144,10 +147,10 @@ def test_backslashes_separate_folders() -> None:
 GREY = np.linspace(0, 250, 24).astype(np.uint8).reshape(4, 6)
 
 
-def rotated_exif(turned: bool = True) -> Image.Exif:
+def rotated_exif(is_rotated: bool = True) -> Image.Exif:
     """Return the EXIF data of a photo that was taken sideways."""
     exif = Image.Exif()
-    exif[0x0112] = 6 if turned else 1
+    exif[0x0112] = 6 if is_rotated else 1
     return exif
 
 

@@ -60,7 +60,7 @@ class QueryReplayer:
         self._monkeypatch = monkeypatch
         self._queries: list[tuple[Any, Any, float]] = []
         self._encodings: list[Counter[bytes]] = []
-        self._is_second = False
+        self._is_replaying = False
         original_noised = Mechanism.noised
         original_frequent_counts = Mechanism.frequent_counts
         original_training_samples = synthesis._training_samples
@@ -72,13 +72,13 @@ class QueryReplayer:
             assert np.linalg.norm(exact - first_exact) <= sensitivity * (1 + 1e-6)
             return answer.copy()
 
-        def fixed_words(mechanism: Mechanism, counts: Counter[str], delta: float) -> dict[str, float]:
+        def fixed_category_counts(mechanism: Mechanism, counts: Counter[str], delta: float) -> dict[str, float]:
             with monkeypatch.context() as patch:
                 patch.setattr(Mechanism, "noised", original_noised)
                 first_exact, answer = self._record_or_replay(
                     counts, original_frequent_counts(mechanism, counts, delta), mechanism.threshold(delta)
                 )
-            assert distance(counts, first_exact) <= 1
+            assert l1_distance(counts, first_exact) <= 1
             return answer
 
         def recorded_samples(*arguments: Any) -> Any:
@@ -87,13 +87,13 @@ class QueryReplayer:
             return features, labels
 
         monkeypatch.setattr(Mechanism, "noised", fixed_noise)
-        monkeypatch.setattr(Mechanism, "frequent_counts", fixed_words)
+        monkeypatch.setattr(Mechanism, "frequent_counts", fixed_category_counts)
         monkeypatch.setattr(synthesis, "_training_samples", recorded_samples)
         monkeypatch.setattr("gossip.privacy.rows.PRETRAINING_STEPS", 5)
 
     def _record_or_replay(self, exact: Any, answer: Any, noise_scale: float) -> tuple[Any, Any]:
         """Return this query's exact and noised answers from the first release, recording them during that release."""
-        if not self._is_second:
+        if not self._is_replaying:
             self._queries.append((exact, answer, noise_scale))
             return exact, answer
         exact, answer, first_scale = self._queries.pop(0)
@@ -113,13 +113,13 @@ class QueryReplayer:
             manifest = (folder / "manifest.json").read_bytes()
             outputs.append((experiment.canonical(), manifest, read_guarantee(experiment.recipe, folder).for_model()))
             shutil.rmtree(folder)
-            self._is_second = True
+            self._is_replaying = True
         assert not self._queries
-        assert distance(*self._encodings) <= 1
+        assert l1_distance(*self._encodings) <= 1
         assert outputs[0] == outputs[1]
 
 
-def distance(first: Counter[Any], second: Counter[Any]) -> int:
+def l1_distance(first: Counter[Any], second: Counter[Any]) -> int:
     return (first - second).total() + (second - first).total()
 
 

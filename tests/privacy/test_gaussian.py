@@ -23,7 +23,7 @@ def test_composed_epsilon_matches_dp_accounting(epsilon: float, delta: float) ->
     for releases in (1, 2):
         for share in (0.2, 0.8):
             accountant.compose(accounting.GaussianDpEvent(Mechanism(budget.mu).deviation(1.0, share)))
-        reference_epsilon = accountant.get_epsilon(delta - releases * budget.words_delta)
+        reference_epsilon = accountant.get_epsilon(delta - releases * budget.category_delta)
         assert 0.999 * reference_epsilon <= compose_budgets([budget] * releases)[0] <= 1.01 * reference_epsilon
 
 

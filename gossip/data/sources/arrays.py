@@ -19,10 +19,10 @@ from gossip.data.sources.features import numeric_features
 from gossip.data.sources.labels import normalise_integer_labels
 from gossip.data.sources.parts import HELD_OUT_BY_SPLIT
 from gossip.data.sources.plain_pickle import read_plain_pickle
-from gossip.data.sources.scaling import fills_image, fit_and_scale
+from gossip.data.sources.scaling import fit_and_scale, is_square_image_size
 from gossip.data.sources.source import Item, Pixels, Source
 from gossip.data.sources.trees import RATIO_MAX, Tree, read_at_most
-from gossip.data.zips import DAMAGE
+from gossip.data.zips import ARCHIVE_READ_ERRORS
 from gossip.errors import DataError
 
 IMAGE_WORDS = {"x", "image", "images", "img", "imgs", "data", "pixels", "pictures", "features", "inputs"}
@@ -54,7 +54,7 @@ def from_arrays(parts: Sequence[Part], name: str, classes: Sequence[str] = ()) -
         label_texts = labels_to_strings(labels, name)
         if not values.size:
             raise DataError(f"{name}: no images: an array of the shape {list(values.shape)}")
-        if values.ndim == 2 and values.dtype.kind in "buif" and not _are_flat_images(values):
+        if values.ndim == 2 and values.dtype.kind in "buif" and not _are_flattened_images(values):
             titles = [str(title) for title in getattr(samples, "columns", [])]
             titles = titles or [f"column {number + 1}" for number in range(values.shape[1])]
             images.append(values.astype(np.float64))
@@ -82,12 +82,12 @@ def from_arrays(parts: Sequence[Part], name: str, classes: Sequence[str] = ()) -
     return Source(items, Pixels(rows), columns=columns, cells=cells, dtype="float32")
 
 
-def _are_flat_images(rows: NDArray[Any]) -> bool:
+def _are_flattened_images(rows: NDArray[Any]) -> bool:
     """Return whether rows of numbers are the pixels of square images, and not measurements or an encoder's output.
 
     Pixels have no negative values, or few different ones, even after they were normalised.
     """
-    if not fills_image(rows.shape[1]):
+    if not is_square_image_size(rows.shape[1]):
         return False
     sample = rows[:: max(1, len(rows) // SAMPLED_ROWS)]
     return bool(sample.min(initial=0) >= 0) or len(np.unique(sample)) <= LEVELS_MAX
@@ -185,7 +185,7 @@ def from_npz(content: bytes, name: str) -> Source:
             if sum(member.file_size for member in archive.zip.infolist()) > PIXEL_BYTES_MAX:
                 raise ValueError(f"more than {PIXEL_BYTES_MAX >> 30} GiB")
             arrays = {key: archive[key] for key in archive.files}
-    except (*DAMAGE, KeyError, TypeError, AttributeError, SyntaxError, TokenError, MemoryError) as error:
+    except (*ARCHIVE_READ_ERRORS, KeyError, TypeError, AttributeError, SyntaxError, TokenError, MemoryError) as error:
         raise DataError(
             f"{name}: cannot be read ({error}); expected arrays of numbers, saved by numpy.savez"
         ) from error
@@ -223,7 +223,7 @@ def _idx_array(content: bytes, name: str) -> NDArray[Any]:
         if zero or kind not in IDX_TYPES:
             raise DataError(f"{name}: not an idx file")
         return np.frombuffer(content, IDX_TYPES[kind], offset=4 + 4 * dimensions).reshape(sizes)
-    except DAMAGE as error:
+    except ARCHIVE_READ_ERRORS as error:
         raise DataError(f"{name}: a damaged idx file; copy or download it again") from error
 
 

@@ -22,7 +22,7 @@ from gossip.errors import DataError
 
 PAIRWISE_SAMPLES_MAX = 10_000  # pairwise comparison limit; larger sets are only checked for exact duplicates
 SKETCH_SIDE = 8  # images are pooled to this height and width for the pairwise comparison
-BURST_SAMPLES = 16
+VIDEO_CHECK_SAMPLES = 16
 DISTANCE_BATCH_ROWS = 256  # rows of the distance matrix that are computed at a time
 NEIGHBOUR_RANK = 6  # rank of the reference neighbour; up to this many versions of a picture are found
 # A duplicate must be this many times closer than the reference neighbour. The threshold is relative, because all
@@ -56,30 +56,44 @@ def deduplicate_pictures(
     Returns:
         The sorted indices of the items to keep.
     """
-    groups = _group_identical(sizes, content)
+    duplicate_sets = _group_identical(sizes, content)
     if options.is_private and options.has_explicit_group:
-        groups = [
-            [index for index in copies if items[index].group == owner]
-            for copies in groups
-            for owner in sorted({items[index].group for index in copies})
+        duplicate_sets = [
+            [index for index in copies if items[index].group == group_id]
+            for copies in duplicate_sets
+            for group_id in sorted({items[index].group for index in copies})
         ]
-    if not options.is_private and len(groups) < HELD_OUT_CLASS_SIZE_MIN <= len(items) / max(1, len(groups)):
+    if not options.is_private and len(duplicate_sets) < HELD_OUT_CLASS_SIZE_MIN <= len(items) / max(
+        1, len(duplicate_sets)
+    ):
         return [*range(len(items))]  # too few would remain to hold any out; `prepare` reports the copies
     while not options.is_private and (
-        album := _find_album_label([{items[n].label for n in group} for group in groups])
+        album := _find_album_label([{items[n].label for n in duplicates} for duplicates in duplicate_sets])
     ):
         names = (item.name for item in items if item.label == album)
         diagnostics.leave_out(f"pictures in {album}, which is not a class but repeats other classes", *names)
-        groups = [rest for group in groups if (rest := [index for index in group if items[index].label != album])]
-    trained = {items[group[0]].label for group in groups if not any(items[index].is_held_out for index in group)}
+        duplicate_sets = [
+            rest
+            for duplicates in duplicate_sets
+            if (rest := [index for index in duplicates if items[index].label != album])
+        ]
+    training_labels = {
+        items[duplicates[0]].label
+        for duplicates in duplicate_sets
+        if not any(items[index].is_held_out for index in duplicates)
+    }
     kept_indices = []
-    for group in groups:
-        if len({items[index].label for index in group}) > 1:
-            diagnostics.leave_out("identical pictures in different classes", *(items[index].name for index in group))
+    for duplicates in duplicate_sets:
+        if len({items[index].label for index in duplicates}) > 1:
+            diagnostics.leave_out(
+                "identical pictures in different classes", *(items[index].name for index in duplicates)
+            )
             continue
         # The test part stays as it was given, unless nothing of the class would be left to train on.
-        keep_test_copy = not options.is_private and items[group[0]].label in trained
-        first, *rest = sorted(group, key=lambda n: (bool(items[n].is_held_out) != keep_test_copy, len(items[n].name)))
+        keep_test_copy = not options.is_private and items[duplicates[0]].label in training_labels
+        first, *rest = sorted(
+            duplicates, key=lambda n: (bool(items[n].is_held_out) != keep_test_copy, len(items[n].name))
+        )
         kept_indices.append(first)
         for index in rest:
             crosses_split = bool(items[index].is_held_out) != bool(items[first].is_held_out)
@@ -192,7 +206,7 @@ def find_leaked_frames(
         return items[index].label, items[index].name
 
     ordered = sorted(trained, key=sort_key)
-    sample = held_out[:BURST_SAMPLES]
+    sample = held_out[:VIDEO_CHECK_SAMPLES]
     pairs = [
         (index, ordered[max(0, bisect(ordered, sort_key(index), key=sort_key) - 1)]) for index in sample if ordered
     ]

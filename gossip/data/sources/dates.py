@@ -97,11 +97,11 @@ class DateColumn:
         numbers = {cell: _to_days_and_hours(parts, order) for cell, parts in self._parts.items()}
         missing = np.nan, np.nan
         days, hours = np.array([numbers.get(cell, missing) for cell in self._cells], np.float64).reshape(-1, 2).T
-        is_evident = any(self._notations[candidate] for candidate in ORDERS) or list(self._separators) == ["."]
+        is_order_known = any(self._notations[candidate] for candidate in ORDERS) or list(self._separators) == ["."]
         notations = self._notations + Counter({order: self._separators.total()} if order else {})
         by_frequency = tuple(notation for notation, _ in notations.most_common())
         return Dates(
-            days, hours, order if self._order_matters else None, is_evident or not self._order_matters, by_frequency
+            days, hours, order if self._order_matters else None, is_order_known or not self._order_matters, by_frequency
         )
 
 

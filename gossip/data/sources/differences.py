@@ -123,11 +123,11 @@ def _check_categories(source: str, texts: Sequence[str], features: Features) -> 
     is_unknown = ~np.any([values == 1 for _, values in features], axis=0)
     is_missing = _missing_among(texts, is_unknown)
     (_, low, high), _ = features[0]
-    others = {texts[row].strip().casefold() for row in np.flatnonzero(is_unknown & ~is_missing).tolist()}
-    if constant_from_range(low, high) is not None and len(others) == 1:  # the feature tells two words apart
+    unknown_categories = {texts[row].strip().casefold() for row in np.flatnonzero(is_unknown & ~is_missing).tolist()}
+    if constant_from_range(low, high) is not None and len(unknown_categories) == 1:  # the feature tells two words apart
         is_unknown = is_missing
-    words = ", ".join(name.removeprefix(f"{source} = ") for (name, _, _), _ in features)
-    yield "unknown word", is_unknown & ~is_missing, words
+    known_categories = ", ".join(name.removeprefix(f"{source} = ") for (name, _, _), _ in features)
+    yield "unknown word", is_unknown & ~is_missing, known_categories
     yield "missing", is_missing, ""
 
 
@@ -226,12 +226,12 @@ def _is_shifted(values: NDArray[np.float64], low: float, high: float, is_log: bo
     if len(usable_values) < ROWS_MIN:
         return False
     median = np.median(usable_values, keepdims=True)
-    beyond = float(_widths_outside(median, low, high)[0])
-    if is_log and len(usable_values) >= LOG_ROWS_MIN and beyond > 1e-6:
+    median_distance = float(_widths_outside(median, low, high)[0])
+    if is_log and len(usable_values) >= LOG_ROWS_MIN and median_distance > 1e-6:
         return True
     return bool(
         max(np.mean(usable_values < low), np.mean(usable_values > high)) > SHIFTED_SHARE
-        and (beyond > SHIFTED_MEDIAN_WIDTHS or 0 < median[0] < low / 2)
+        and (median_distance > SHIFTED_MEDIAN_WIDTHS or 0 < median[0] < low / 2)
     )
 
 

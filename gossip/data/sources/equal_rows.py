@@ -34,7 +34,7 @@ def held_out_by_content(source: Source, share: float, min_class_size: int) -> se
         The held-out indices, or None if there are so few distinct rows that the model would miss common cases.
     """
     count = len(source.items)
-    if count < 2 or _equal_by_chance(source) >= CHANCE_DUPLICATES_MAX:
+    if count < 2 or _expected_coincidental_duplicates(source) >= CHANCE_DUPLICATES_MAX:
         return None
     hashes = [int.from_bytes(hashlib.sha256(_row(source, index).tobytes()).digest()[:8]) for index in range(count)]
     copies = Counter(hashes)
@@ -56,7 +56,7 @@ def held_out_by_content(source: Source, share: float, min_class_size: int) -> se
     return {index for index, row_hash in enumerate(hashes) if row_hash in held_out}
 
 
-def _equal_by_chance(source: Source) -> float:
+def _expected_coincidental_duplicates(source: Source) -> float:
     """Estimate how many duplicates a row would have on average if the columns were independent."""
     count = len(source.items)
     indices = np.random.RandomState(0).permutation(count)[:SAMPLED_ROWS].tolist()

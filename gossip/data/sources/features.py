@@ -86,20 +86,24 @@ def category_features(title: str, cells: Sequence[str]) -> list[Feature]:
     if len(counts) < 2 or 2 * len(counts) > len(cells):
         return []
     frequent = [
-        word for word, count in counts.most_common(CATEGORIES_MAX) if count >= max(2, CATEGORY_SHARE_MIN * len(cells))
+        category
+        for category, count in counts.most_common(CATEGORIES_MAX)
+        if count >= max(2, CATEGORY_SHARE_MIN * len(cells))
     ]
-    codes, code_by_word = _word_codes(cells)
+    indices, index_by_category = _category_indices(cells)
     return [
-        (f"{title} = {spellings[word] or 'nothing'}", (codes == code_by_word[word]).astype(np.float64))
-        for word in frequent
+        (f"{title} = {spellings[category] or 'nothing'}", (indices == index_by_category[category]).astype(np.float64))
+        for category in frequent
     ]
 
 
-def _word_codes(cells: Sequence[str]) -> tuple[NDArray[np.int32], dict[str, int]]:
+def _category_indices(cells: Sequence[str]) -> tuple[NDArray[np.int32], dict[str, int]]:
     """Number the distinct words. Returns each row's number, and the numbers by `normalise_category`."""
-    code_by_word: dict[str, int] = {}
-    by_cell = {cell: code_by_word.setdefault(normalise_category(cell), len(code_by_word)) for cell in set(cells)}
-    return np.fromiter(map(by_cell.__getitem__, cells), np.int32, len(cells)), code_by_word
+    index_by_category: dict[str, int] = {}
+    by_cell = {
+        cell: index_by_category.setdefault(normalise_category(cell), len(index_by_category)) for cell in set(cells)
+    }
+    return np.fromiter(map(by_cell.__getitem__, cells), np.int32, len(cells)), index_by_category
 
 
 def constant_column_features(title: str, cells: Sequence[str], number: float | None) -> list[Column]:
@@ -187,8 +191,8 @@ def compute_named_features(
         return values
 
     @cache
-    def words(title: str) -> tuple[NDArray[np.int32], dict[str, int]]:
-        return _word_codes(column(title).words(fields.get(title, Field())))
+    def categories(title: str) -> tuple[NDArray[np.int32], dict[str, int]]:
+        return _category_indices(column(title).words(fields.get(title, Field())))
 
     features = []
     for name in names:
@@ -201,10 +205,12 @@ def compute_named_features(
         if name != source and (date_match := DATE_FEATURE_NAME.fullmatch(name)):
             features.append(_compute_date_feature(name, dates(title, date_match[3])))
         elif name.startswith(f"{source} = "):
-            word = normalise_category(name.removeprefix(f"{source} = "))
-            synonyms = (word, "") if word == "nothing" else (word,)
-            codes, code_by_word = words(title)
-            features.append(np.isin(codes, [code_by_word.get(synonym, -1) for synonym in synonyms]).astype(np.float64))
+            category = normalise_category(name.removeprefix(f"{source} = "))
+            synonyms = (category, "") if category == "nothing" else (category,)
+            indices, index_by_category = categories(title)
+            features.append(
+                np.isin(indices, [index_by_category.get(synonym, -1) for synonym in synonyms]).astype(np.float64)
+            )
         else:
             features.append(_compute(name, source, numbers(title)))
     return np.stack(features, axis=1)

@@ -22,13 +22,13 @@ from gossip.data.sources.schema import Field
 from gossip.data.sources.units import conversion_factor
 
 EVIDENCE_ROWS = 5  # rows needed to infer a unit, mark or missing-value code, since other members see these
-FEW_VALUES = 12  # columns with at most this many distinct cells, such as "36 months", can stay categorical
+CATEGORY_VALUES_MAX = 12  # columns with at most this many distinct cells, such as "36 months", can stay categorical
 MISSING_WORDS_MAX = 5
 SAMPLED_CELLS = 500
 CONVENTIONAL_CODE = re.compile(r"-[1789]|-?(9+[6-9]|88+|77+|9+\.9+)|-32768|32767|65535")
 LONG_CODE_DIGITS = re.compile(r"99|88|77")  # a quick filter for cells that may hold a code such as -999 or 888
 CODES_MAX = 4  # at each end of a column's range
-GAP_OF_ANY_CODE = 3.0  # in widths of the other values' range; 1 is enough for a CONVENTIONAL_CODE
+UNCONVENTIONAL_CODE_GAP = 3.0  # in widths of the other values' range; 1 is enough for a CONVENTIONAL_CODE
 NUMBER = Field(type="number")
 CATEGORY = Field(type="category")
 
@@ -63,7 +63,7 @@ def infer_field(column: TableColumn) -> Field:
     is_numeric = _count_readable(column, field) >= PARSED_SHARE_MIN * filled
     if not is_numeric and column.date_column.has_dates(PARSED_SHARE_MIN):
         return Field(type="date", order=column.date_column.guess_order())
-    if not is_numeric and len(column.counts) <= FEW_VALUES:
+    if not is_numeric and len(column.counts) <= CATEGORY_VALUES_MAX:
         return CATEGORY
     field = _with_unit_and_marks(column, field)
     if is_numeric:
@@ -75,7 +75,7 @@ def infer_field(column: TableColumn) -> Field:
         if count >= EVIDENCE_ROWS and len(cell) <= 64 and not re.search(r"\d", cell)
     ]
     distinct_numbers = len(column.counts) - len(unreadable)
-    if distinct_numbers <= FEW_VALUES or _count_readable(column, field) < 2 / 3 * (
+    if distinct_numbers <= CATEGORY_VALUES_MAX or _count_readable(column, field) < 2 / 3 * (
         filled - sum(unreadable[w] for w in words)
     ):
         return CATEGORY
@@ -162,25 +162,32 @@ def _missing_codes(values: NDArray[np.float64]) -> list[float]:
         return []
     count_of = dict(zip(numbers[counts > 1].tolist(), counts[counts > 1].tolist(), strict=True))
 
-    def are_codes(candidates: list[float], nearest: float, rest: NDArray[np.float64]) -> bool:
+    def are_codes(candidates: list[float], nearest: float, real_values: NDArray[np.float64]) -> bool:
         if not candidates:
             return True
         if max(count_of.get(number, 1) for number in candidates) < repeats_min:
             return False
-        gap = min(abs(number - nearest) for number in candidates) / (float(rest[-1]) - float(rest[0]))
+        gap = min(abs(number - nearest) for number in candidates) / (float(real_values[-1]) - float(real_values[0]))
         if all(CONVENTIONAL_CODE.fullmatch(f"{number:.15g}") for number in candidates):
             is_apart = gap > 1 and min(map(abs, candidates)) > 1.5 * abs(nearest)  # not the year 99 after 92 and 95
-            is_impossible = gap > 1 or max(candidates) <= -99 or (gap > 0.1 and len(rest) > FEW_VALUES)
+            is_impossible = gap > 1 or max(candidates) <= -99 or (gap > 0.1 and len(real_values) > CATEGORY_VALUES_MAX)
             return is_apart or (max(candidates) < 0 <= nearest and is_impossible)
         # Any other code, such as 0 or -200, is a whole number that is frequent enough to stretch the usual range.
         is_plausible = candidates[0].is_integer() and count_of.get(candidates[0], 1) > len(sample) / 100
-        return is_plausible and len(candidates) == 1 and len(rest) > FEW_VALUES and gap > GAP_OF_ANY_CODE
+        return (
+            is_plausible
+            and len(candidates) == 1
+            and len(real_values) > CATEGORY_VALUES_MAX
+            and gap > UNCONVENTIONAL_CODE_GAP
+        )
 
     codes: list[float] = []
-    for low in range(CODES_MAX + 1):
-        for high in range(min(CODES_MAX + 1, len(numbers) - low - 1)):
-            below, rest, above = np.split(numbers, [low, len(numbers) - high])
-            is_better = low + high > len(codes) and are_codes(below.tolist(), float(rest[0]), rest)
-            if is_better and are_codes(above.tolist(), float(rest[-1]), rest):
+    for low_count in range(CODES_MAX + 1):
+        for high_count in range(min(CODES_MAX + 1, len(numbers) - low_count - 1)):
+            below, real_values, above = np.split(numbers, [low_count, len(numbers) - high_count])
+            is_better = low_count + high_count > len(codes) and are_codes(
+                below.tolist(), float(real_values[0]), real_values
+            )
+            if is_better and are_codes(above.tolist(), float(real_values[-1]), real_values):
                 codes = below.tolist() + above.tolist()
     return codes

@@ -14,13 +14,13 @@ from gossip.data.class_names import canonical_spellings, same_class
 from gossip.data.sources.account import format_examples
 from gossip.data.sources.parts import (
     MONTH_OR_DAY,
+    have_common_subfolders,
     in_both_splits,
     is_discard_folder,
     is_generic_name,
     is_held_out_name,
     is_held_out_path,
     partition_roles,
-    share_subfolders,
     suspicious_classes,
     unsorted_folders,
 )
@@ -92,16 +92,16 @@ class Folders:
             raise DataError(
                 f"the folders {format_examples(subfolders)} look like dates, devices or single items, not classes; "
                 "sort the pictures into a folder per class, or add a table of labels; "
-                f"if they are classes: {self._option(0)}"
+                f"if they are classes: {self._label_option(0)}"
             )
         if inner := self._subfolders(1):
-            option = self._option(1) if self._is_nested() else "--label folder:-1"
+            option = self._label_option(1) if self._is_nested() else "--label folder:-1"
             explanation = f"each with all its subfolders ({format_examples(inner)}); for those as classes: {option}"
             if not any(map(self._is_known, subfolders)) and self._is_nested() and not self._are_generic(1):
-                if share_subfolders(subfolders.values()):
+                if have_common_subfolders(subfolders.values()):
                     return self._label_ambiguous_levels(diagnostics)
                 if min(map(len, subfolders.values())) > 1:
-                    explanation = f"; for the outer ones as classes: {self._option(0)}"
+                    explanation = f"; for the outer ones as classes: {self._label_option(0)}"
                     self._skip(subfolders)
                     items = self.label(diagnostics)
                     diagnostics.classes_from += explanation
@@ -124,7 +124,7 @@ class Folders:
             "classes named like a date, a device, a copy or a bin; move them away if they are not classes", *doubtful
         )
         diagnostics.leave_out(
-            f"pictures in bins and other folders that are not classes; {self._option(0)} reads them",
+            f"pictures in bins and other folders that are not classes; {self._label_option(0)} reads them",
             *(name for name, folder in self._folder_by_picture.items() if folder in self._dropped),
         )
         return self._items(labels, diagnostics)
@@ -150,8 +150,8 @@ class Folders:
                 f"--label {option}: no picture lies so deep; they are in {format_examples(self._sizes) or 'no folder'}"
             )
         classes = {label for folder, label in labels.items() if folder not in self._dropped}
-        bins = (folder for folder in labels if folder in self._dropped and labels[folder] in classes)
-        diagnostics.add("bins and the like, read because of --label; move them away to leave them out", *bins)
+        trash_folders = (folder for folder in labels if folder in self._dropped and labels[folder] in classes)
+        diagnostics.add("bins and the like, read because of --label; move them away to leave them out", *trash_folders)
         diagnostics.classes_from = f"the folders that --label {option} names ({format_examples(labels.values())})"
         return self._items(labels, diagnostics)
 
@@ -168,8 +168,8 @@ class Folders:
 
     def _label_ambiguous_levels(self, diagnostics: DataDiagnostics) -> list[Item]:
         """Handle two ambiguous levels: anna/cat and ben/cat have the same structure as cat/indoors and dog/indoors."""
-        outer = self._option(0)
-        inner = self._option(1)
+        outer = self._label_option(0)
+        inner = self._label_option(1)
         combined_option = f"{outer}+{inner.partition(':')[2]}"
         if any(
             self._is_known(f"{components[0][1]} {components[1][1]}")
@@ -201,12 +201,12 @@ class Folders:
 
     def _drop_trash_folders(self) -> None:
         all_names = {name for components in self._components.values() for _, name in components}
-        bins = {
+        trash_folders = {
             name
             for name in all_names - self._in_both_splits
             if is_discard_folder(name, all_names) and not self._is_known(name)
         }
-        self._drop(lambda components: any(name in bins for _, name in components))
+        self._drop(lambda components: any(name in trash_folders for _, name in components))
 
     def _drop(self, should_drop: Callable[[list[PathComponent]], bool]) -> bool:
         """Leave these folders out, unless too few would remain. Returns whether any were."""
@@ -248,19 +248,25 @@ class Folders:
     def _skip_containers(self) -> bool:
         """Remove outermost folders that hold classes or unsorted pictures. Returns whether there were any."""
         subfolders = self._subfolders()
-        others = {name: inner for name, inner in subfolders.items() if not self._is_known(name)}
-        unsorted = (unsorted_folders(subfolders) & others.keys()) - self._in_both_splits
-        generic_names = {name for name in others if is_generic_name(name) or is_held_out_name(name) is not None}
-        flat = {components[0][1].casefold() for components in self._components.values() if len(components) == 1}
-        deeper = [(components[0][1], name) for components in self._components.values() for _, name in components[1:]]
-        with_named_subfolders = {outer for outer, name in deeper if not is_generic_name(name)}
-        containers = {outer for outer, name in deeper if outer in others and self._is_known(name)}
+        unknown_folders = {name: inner for name, inner in subfolders.items() if not self._is_known(name)}
+        unsorted = (unsorted_folders(subfolders) & unknown_folders.keys()) - self._in_both_splits
+        generic_names = {
+            name for name in unknown_folders if is_generic_name(name) or is_held_out_name(name) is not None
+        }
+        leaf_names = {components[0][1].casefold() for components in self._components.values() if len(components) == 1}
+        nested_pairs = [
+            (components[0][1], name) for components in self._components.values() for _, name in components[1:]
+        ]
+        with_named_subfolders = {outer for outer, name in nested_pairs if not is_generic_name(name)}
+        containers = {outer for outer, name in nested_pairs if outer in unknown_folders and self._is_known(name)}
         is_generic = len(generic_names) == len(subfolders) or (
-            2 * len(generic_names) >= len(subfolders) and share_subfolders(subfolders.values())
+            2 * len(generic_names) >= len(subfolders) and have_common_subfolders(subfolders.values())
         )
-        for name in with_named_subfolders & others.keys():
-            like_classes = ({subfolder.casefold() for subfolder in subfolders[name]} & flat) - {name.casefold()}
-            if is_generic or name in unsorted or 2 * len(like_classes) >= len(subfolders[name]):
+        for name in with_named_subfolders & unknown_folders.keys():
+            class_like_subfolders = ({subfolder.casefold() for subfolder in subfolders[name]} & leaf_names) - {
+                name.casefold()
+            }
+            if is_generic or name in unsorted or 2 * len(class_like_subfolders) >= len(subfolders[name]):
                 containers.add(name)
         if containers:
             self._skip(containers)
@@ -336,7 +342,7 @@ class Folders:
             return 2 * sum(is_generic_name(name) or any(map(str.isdecimal, name)) for name in sizes) > len(sizes)
         return all(map(is_generic_name, sizes))
 
-    def _option(self, depth: int) -> str:
+    def _label_option(self, depth: int) -> str:
         ((level, _),) = Counter(
             components[depth][0] for components in self._components.values() if components[depth:]
         ).most_common(1)

@@ -22,7 +22,7 @@ from gossip.data.sources.from_names import label_by_file_name, label_teachable_m
 from gossip.data.sources.from_table import label_by_schema, label_by_table, label_by_tables
 from gossip.data.sources.groups import resolve_group_splits
 from gossip.data.sources.labels import normalise_integer_labels
-from gossip.data.sources.parts import share_subfolders
+from gossip.data.sources.parts import have_common_subfolders
 from gossip.data.sources.photo_schema import infer_photo_schema, is_in_test_folder, label_by_layout
 from gossip.data.sources.picture_files import UNREADABLE_PHOTO_REASONS
 from gossip.data.sources.recognising import tables_by_content
@@ -320,7 +320,11 @@ def _file_name_hint(items: list[Item]) -> str:
         labels_by_folder.setdefault(folders[item.name], set()).add(item.label)
     examples = format_examples([item.label for item in named_items])
     hint = f"; for those in the files' names ({examples}): --label {FILE_NAME}"
-    return hint if share_subfolders(labels_by_folder.values()) and min(map(len, labels_by_folder.values())) > 1 else ""
+    return (
+        hint
+        if have_common_subfolders(labels_by_folder.values()) and min(map(len, labels_by_folder.values())) > 1
+        else ""
+    )
 
 
 def _refuse_misspelt_classes(items: list[Item], path: Path) -> None:

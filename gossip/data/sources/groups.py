@@ -38,15 +38,15 @@ ID_WORDS = {
     "pseudonym",
 }
 # Titles of columns that name an individual, alone or with one of the ID_WORDS.
-INDIVIDUALS = {
+INDIVIDUAL_WORDS = {
     "patient", "pat", "pt", "subject", "subj", "participant", "respondent", "person", "individual", "customer", "cust",
     "client", "user", "account", "member", "student", "pupil", "employee", "child", "donor", "household", "speaker",
     "player", "driver", "animal", "specimen", "lesion", "object", "case", "serial", "mrn", "pid", "patienten", "kunde",
     "kunden", "proband", "paciente", "cliente", "family", "device", "machine", "mouse", "recording", "usubj",
 }  # fmt: skip
-ALSO_CATEGORIES = {"subject", "object", "animal", "family", "device", "machine", "lesion", "specimen", "pt"}
+AMBIGUOUS_WORDS = {"subject", "object", "animal", "family", "device", "machine", "lesion", "specimen", "pt"}
 # An ID with one of these words in its title is the code of a category, such as admission_type_id.
-CATEGORIES = {
+CATEGORY_WORDS = {
     "type", "category", "cat", "class", "kind", "status", "level", "grade", "group", "region", "country", "state",
     "city", "district", "area", "zip", "postal", "ward", "department", "dept", "brand", "model", "colour", "color",
     "source", "channel", "diagnosis", "treatment", "drug", "year", "month", "week", "day", "species", "genre", "job",
@@ -55,7 +55,7 @@ SERIAL_CODE = re.compile(r"[a-z]{1,8}[-_ ]?0\d{2,}|[0-9a-f-]{16,}")  # P007, or 
 GROUPS_MIN = 5
 GROUPS_MIN_WITHOUT_TITLE = 20
 REPEATED_SHARE_MIN = 0.02  # share of the rows that must repeat an earlier row's group
-ONE_LABEL_SHARE_MIN = 0.9  # Cohen's kappa, for the labels of consecutive rows of one group
+LABEL_AGREEMENT_MIN = 0.9  # Cohen's kappa, for the labels of consecutive rows of one group
 
 
 def group_ids(cells: Sequence[str]) -> list[str]:
@@ -91,35 +91,35 @@ def may_be_group(column: TableColumn, labels: Sequence[str]) -> bool:
             if last_label.get(cell) == label:
                 agreements += 1
             last_label[cell] = label
-    by_chance = sum((count / len(labels)) ** 2 for count in Counter(labels).values())
-    return agreements / (rows - groups) - by_chance > ONE_LABEL_SHARE_MIN * (1 - by_chance)
+    chance_agreement = sum((count / len(labels)) ** 2 for count in Counter(labels).values())
+    return agreements / (rows - groups) - chance_agreement > LABEL_AGREEMENT_MIN * (1 - chance_agreement)
 
 
 def needs_group_warning(title: str, column: TableColumn, labels: Sequence[str]) -> bool:
     """Return whether a column that `guess_group` has not chosen deserves a warning."""
     words = title_words(title)
-    if not CATEGORIES.isdisjoint(words):
+    if not CATEGORY_WORDS.isdisjoint(words):
         return False
     if words[-1:] == ["id"]:
         return GROUPS_MIN_WITHOUT_TITLE <= len(column.counts) <= column.counts.total() / 2
-    is_candidate = column.plain_floats is None or not INDIVIDUALS.isdisjoint(words)
+    is_candidate = column.plain_floats is None or not INDIVIDUAL_WORDS.isdisjoint(words)
     return is_candidate and may_be_group(column, labels)
 
 
 def _is_repeated_identifier(title: str, column: TableColumn, labels: Sequence[str]) -> bool:
     words = title_words(title)
     if len(words) == 1:  # split a fused title such as "patientid"
-        suffix = next((end for end in ID_WORDS if words[0].removesuffix(end) in INDIVIDUALS - {words[0]}), "")
+        suffix = next((end for end in ID_WORDS if words[0].removesuffix(end) in INDIVIDUAL_WORDS - {words[0]}), "")
         words = [words[0].removesuffix(suffix), suffix] if suffix else words
     nouns = [word for word in words if word not in ID_WORDS]
     has_id_word = bool(words) and (words[-1] in ID_WORDS or words[0] == "id")
     is_individual = words == ["id"] or (
-        bool(nouns) and nouns[-1] in INDIVIDUALS and (has_id_word or words == nouns[:1])
+        bool(nouns) and nouns[-1] in INDIVIDUAL_WORDS and (has_id_word or words == nouns[:1])
     )
     has_codes = not isinstance(column.cells, np.ndarray) and any(
         SERIAL_CODE.fullmatch(cell.casefold()) for cell in column.cells[:100]
     )
-    if not CATEGORIES.isdisjoint(words) or not (
+    if not CATEGORY_WORDS.isdisjoint(words) or not (
         is_individual or has_codes or (has_id_word and words[-1] not in ("code", "name"))
     ):
         return False
@@ -143,7 +143,7 @@ def _is_repeated_identifier(title: str, column: TableColumn, labels: Sequence[st
     # A "subject" may be a person or a field of study. Under such an ambiguous title, words such as "History" are
     # category names. Having one label per value proves nothing then, because a predictive category has that too.
     are_numbered = 2 * sum(any(map(str.isdecimal, cell)) for cell in column.counts) > groups
-    if words[0] in ALSO_CATEGORIES and not (are_numbered and words[0] == "subject"):
+    if words[0] in AMBIGUOUS_WORDS and not (are_numbered and words[0] == "subject"):
         return are_numbered and may_be_group(column, labels)
     return groups >= (10 if are_numbered else GROUPS_MIN_WITHOUT_TITLE)
 
@@ -159,20 +159,22 @@ def resolve_group_splits(
     if not title:
         return items
     hint = "" if options.has_explicit_group else f" (it looks like an identifier; --group {NO_GROUP} switches this off)"
-    sides: defaultdict[str, set[bool]] = defaultdict(set)
+    splits_by_group: defaultdict[str, set[bool]] = defaultdict(set)
     for item in items:
-        sides[item.group].add(bool(item.is_held_out))
-    sides.pop("", None)
-    divided = {group for group, group_sides in sides.items() if len(group_sides) > 1}
-    if divided and not options.has_explicit_group:
+        splits_by_group[item.group].add(bool(item.is_held_out))
+    splits_by_group.pop("", None)
+    leaking_groups = {group for group, splits in splits_by_group.items() if len(splits) > 1}
+    if leaking_groups and not options.has_explicit_group:
         diagnostics.add(
             f"values of {title} that the given split both trains on and holds out, which inflates the accuracy "
             f"(--group {title} keeps each on one side)",
-            *sorted(divided),
+            *sorted(leaking_groups),
         )
         return items
-    diagnostics.add(f"groups by {title}, which is not a feature; each is either trained on or held out{hint}", *sides)
-    diagnostics.add(f"groups by {title} that the given split had on both sides, moved to one", *sorted(divided))
+    diagnostics.add(
+        f"groups by {title}, which is not a feature; each is either trained on or held out{hint}", *splits_by_group
+    )
+    diagnostics.add(f"groups by {title} that the given split had on both sides, moved to one", *sorted(leaking_groups))
     ungrouped = [item.name for item in items if not item.group]
     if options.is_private and options.has_explicit_group:
         diagnostics.add(
@@ -180,12 +182,14 @@ def resolve_group_splits(
         )
     else:
         diagnostics.add(f"samples without a {title}, each taken as a group of its own", *ungrouped)
-    return [item._replace(is_held_out=is_held_out(item.group)) if item.group in divided else item for item in items]
+    return [
+        item._replace(is_held_out=is_held_out(item.group)) if item.group in leaking_groups else item for item in items
+    ]
 
 
 def is_held_out(group: str, share: float = HELD_OUT_SHARE) -> bool:
     """Return whether a group is held out, by a hash of its identifier, so that all members and later exports agree."""
-    return _uniform(group) < share
+    return _hash_to_unit_interval(group) < share
 
 
 def held_out_by_group(items: Sequence[Item], share: float, seed: int | None) -> set[int]:
@@ -202,13 +206,13 @@ def held_out_by_group(items: Sequence[Item], share: float, seed: int | None) -> 
     Raises:
         DataError: If no class has two groups.
     """
-    members: defaultdict[str, list[int]] = defaultdict(list)
+    indices_by_group: defaultdict[str, list[int]] = defaultdict(list)
     for index, item in enumerate(items):
-        members[item.group or item.name].append(index)
+        indices_by_group[item.group or item.name].append(index)
     salt = "" if seed is None else f"{seed}:"
     by_label: defaultdict[str, list[str]] = defaultdict(list)
-    for group in sorted(members, key=lambda group: _uniform(salt + group)):
-        ((label, _),) = Counter(items[index].label for index in members[group]).most_common(1)
+    for group in sorted(indices_by_group, key=lambda group: _hash_to_unit_interval(salt + group)):
+        ((label, _),) = Counter(items[index].label for index in indices_by_group[group]).most_common(1)
         by_label[label].append(group)
     held_out = []
     for groups in by_label.values():
@@ -216,12 +220,12 @@ def held_out_by_group(items: Sequence[Item], share: float, seed: int | None) -> 
         held_out += groups[: min(max(count, 1), len(groups) - 1)]
     if not held_out:
         raise DataError(
-            f"--group: no class has two of the {len(members):,} groups, so none can be held out; choose a column with "
+            f"--group: no class has two of the {len(indices_by_group):,} groups, so none can be held out; choose a column with "
             f"more values, or --group {NO_GROUP}"
         )
-    return {index for group in held_out for index in members[group]}
+    return {index for group in held_out for index in indices_by_group[group]}
 
 
-def _uniform(text: str) -> float:
+def _hash_to_unit_interval(text: str) -> float:
     """Hash text to a number in [0, 1)."""
     return int.from_bytes(hashlib.sha256(text.encode(errors="replace")).digest()[:6]) / 2**48

@@ -27,28 +27,30 @@ def report_numbers(title: str, column: TableColumn, field: Field, diagnostics: D
     rows = len(column.cells)
     nan_cells = as_text(select_rows(column.cells, np.flatnonzero(np.isnan(column.numbers(field)))))
     empty = ["empty" for cell in nan_cells if cell.casefold() in MISSING]
-    diagnostics.add_loss(f"missing cells of {title}, taken as the middle of its range", empty, rows)
+    diagnostics.add_encoding_warning(f"missing cells of {title}, taken as the middle of its range", empty, rows)
     filled = [cell for cell in nan_cells if cell.casefold() not in MISSING]
     is_code = are_missing_codes(filled, field)
     codes = [cell for cell, flag in zip(filled, is_code, strict=True) if flag]
     unreadable = [cell for cell, flag in zip(filled, is_code, strict=True) if not flag]
-    diagnostics.add_loss(f"cells of {title} taken as codes for a missing value", codes, rows)
+    diagnostics.add_encoding_warning(f"cells of {title} taken as codes for a missing value", codes, rows)
     in_unit = f" in {field.unit}" if field.unit else ""
-    diagnostics.add_loss(f"cells of {title} that are not numbers{in_unit}, treated as missing", unreadable, rows)
+    diagnostics.add_encoding_warning(
+        f"cells of {title} that are not numbers{in_unit}, treated as missing", unreadable, rows
+    )
     if field.unit and field.missing:
         _report_codes_in_other_units(title, column, field, diagnostics)
     if field.marks:
         is_marked = np.isfinite(column.numbers(field)) & np.isnan(column.numbers(replace(field, marks=False)))
         marked = unreadable_cells(column.text, is_marked)
-        diagnostics.add_loss(f"cells of {title} with a mark or suffix, read as plain numbers", marked, rows)
+        diagnostics.add_encoding_warning(f"cells of {title} with a mark or suffix, read as plain numbers", marked, rows)
     if column.plain_floats is None:
         text = "".join(column.counts)
         symbols = sorted((symbol for symbol in SYMBOLS if symbol in text), key=text.count)
-        others = [cell for symbol in symbols[:-1] for cell in column.text if symbol in cell]
+        other_symbol_cells = [cell for symbol in symbols[:-1] for cell in column.text if symbol in cell]
         if symbols == ["%"]:  # 0.45 among percentages may mean 45 %
-            others = [cell for cell in column.text if "%" not in cell and cell.startswith(("0.", "0,"))]
-        diagnostics.add_loss(
-            f"cells of {title} with another currency or symbol than the rest, not converted", others, rows
+            other_symbol_cells = [cell for cell in column.text if "%" not in cell and cell.startswith(("0.", "0,"))]
+        diagnostics.add_encoding_warning(
+            f"cells of {title} with another currency or symbol than the rest, not converted", other_symbol_cells, rows
         )
 
 
@@ -80,7 +82,7 @@ def report_outliers(title: str, features: Sequence[Feature], diagnostics: DataDi
             return
         is_far = np.abs(values - q1) > 20 * (q3 - q1)
     kind = f"cells of {title} so far from the rest that these look alike; if they are codes, list them in a schema"
-    diagnostics.add_loss(kind, as_text(features[0][1][is_far]), len(is_far))
+    diagnostics.add_encoding_warning(kind, as_text(features[0][1][is_far]), len(is_far))
 
 
 def report_dates(title: str, cells: Sequence[str], dates: Dates, table: str, diagnostics: DataDiagnostics) -> None:
@@ -91,7 +93,9 @@ def report_dates(title: str, cells: Sequence[str], dates: Dates, table: str, dia
         if parse_dates(unreadable, min_share=0) and not dates.order
         else ""
     )
-    diagnostics.add_loss(f"cells of {title} that are not dates, treated as missing{advice}", unreadable, len(cells))
+    diagnostics.add_encoding_warning(
+        f"cells of {title} that are not dates, treated as missing{advice}", unreadable, len(cells)
+    )
     diagnostics.add_share(
         f"cells of {title} whose two-digit year is read as 20xx, in the future "
         "(if 19xx is meant, write the years with four digits)",
@@ -106,8 +110,8 @@ def report_dates(title: str, cells: Sequence[str], dates: Dates, table: str, dia
 
 def ambiguous_dates_heading(table: str, dates: Dates) -> str:
     """Return the heading under which columns are reported whose order of day and month is a guess."""
-    reading = f"read as {dates.order} (if that is wrong, write them as 2026-12-24)"
-    return f"columns of {table} whose dates may be day/month or month/day, {reading}"
+    explanation = f"read as {dates.order} (if that is wrong, write them as 2026-12-24)"
+    return f"columns of {table} whose dates may be day/month or month/day, {explanation}"
 
 
 def report_words(
@@ -121,17 +125,19 @@ def report_words(
     if not encoded:
         return
     counts = Counter(cells)
-    words = {cell: normalise_category(cell) or "nothing" for cell in counts}
-    rare = {cell for cell, word in words.items() if word not in encoded}
-    if len({words[cell] for cell in rare}) > 1:  # a single rare category is still identified by all features being 0
-        kind = f"cells of {title} with a word too rare for a feature, all treated alike"
-        diagnostics.add_loss(kind, [cell or "empty" for cell in cells if cell in rare], len(cells))
-    spellings = Counter(words.values())
+    category_by_cell = {cell: normalise_category(cell) or "nothing" for cell in counts}
+    rare = {cell for cell, category in category_by_cell.items() if category not in encoded}
+    if (
+        len({category_by_cell[cell] for cell in rare}) > 1
+    ):  # a single rare category is still identified by all features being 0
+        heading = f"cells of {title} with a word too rare for a feature, all treated alike"
+        diagnostics.add_encoding_warning(heading, [cell or "empty" for cell in cells if cell in rare], len(cells))
+    spellings = Counter(category_by_cell.values())
     merged = {
         cell
-        for cell, word in words.items()
-        if spellings[word] > 1 and (len(set(word)) == 1 or cell.casefold() in ("none", "-", "--"))
+        for cell, category in category_by_cell.items()
+        if spellings[category] > 1 and (len(set(category)) == 1 or cell.casefold() in ("none", "-", "--"))
     }
     if merged:  # a and A, or None and an empty cell, may mean different things
-        kind = f"cells of {title} that are not told apart from another case or from empty cells"
-        diagnostics.add_loss(kind, [cell for cell in cells if cell in merged], len(cells))
+        heading = f"cells of {title} that are not told apart from another case or from empty cells"
+        diagnostics.add_encoding_warning(heading, [cell for cell in cells if cell in merged], len(cells))

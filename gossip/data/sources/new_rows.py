@@ -21,7 +21,7 @@ from gossip.data.sources.numerals import INDIAN_GROUPING_MIN
 from gossip.data.sources.scaling import Column, scale_rows
 from gossip.data.sources.schema import Field
 from gossip.data.sources.spreadsheets import HEADER_SEARCH_ROWS
-from gossip.data.sources.table import find_title, split_wanted, unique_titles
+from gossip.data.sources.table import find_title, split_named_compounds, unique_titles
 from gossip.data.sources.text_table import Rows
 from gossip.errors import DataError
 from gossip.util.column_format import ColumnFormat
@@ -51,7 +51,7 @@ def new_rows(
     expected = {normalise_title(title) for title in titles} | {normalise_title(feature) for feature, _, _ in columns}
     expected |= {normalise_title(title.rstrip(" 0123456789")) for title in titles} - {
         ""
-    }  # "bp" for "bp 1": see split_wanted
+    }  # "bp" for "bp 1": see split_named_compounds
     matches = [set(map(normalise_title, row)) & expected for row in rows[:HEADER_SEARCH_ROWS]]
     header_index = max(range(len(matches)), key=lambda index: len(matches[index]))
     # A purely numeric row is a header only if it matches every title: some tables name their columns 0, 1, 2 ...
@@ -78,7 +78,7 @@ def new_columns(
     """Encode a table that is given as titles and columns. The other arguments are those of `new_rows`."""
     if not table or not len(table[0]):
         raise DataError(f"{name}: a table without rows")
-    by_title = split_wanted(dict(zip(titles, table, strict=False)), source_titles(columns))
+    by_title = split_named_compounds(dict(zip(titles, table, strict=False)), source_titles(columns))
     cells = without_word_codes({title: as_text(column) for title, column in by_title.items()}, columns, formats)
     fields = number_fields(columns, cells, formats)
     features = compute_named_features([feature for feature, _, _ in columns], cells, name, fields)
@@ -140,13 +140,15 @@ def number_fields(
             by_point = column.numbers(field)
             by_comma = column.numbers(with_comma)
             differs = by_point != by_comma
-            if _decades_outside(by_comma[differs], low, high) <= _decades_outside(by_point[differs], low, high):
+            if _orders_of_magnitude_outside(by_comma[differs], low, high) <= _orders_of_magnitude_outside(
+                by_point[differs], low, high
+            ):
                 field = with_comma
         fields[title] = field
     return fields
 
 
-def _decades_outside(values: NDArray[np.float64], low: float, high: float) -> float:
+def _orders_of_magnitude_outside(values: NDArray[np.float64], low: float, high: float) -> float:
     """Return by how many powers of ten the median magnitude lies outside a range."""
     magnitudes = np.abs(values[np.isfinite(values) & (values != 0)])
     if not len(magnitudes):

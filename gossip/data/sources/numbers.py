@@ -20,7 +20,7 @@ from gossip.data.sources.groups import group_ids, resolve_group_splits
 from gossip.data.sources.labels import UNLABELLED, check_labels, declared_labels, unify_label_spellings
 from gossip.data.sources.numerals import MISSING
 from gossip.data.sources.parts import HELD_OUT_BY_SPLIT
-from gossip.data.sources.scaling import fills_image, fit_and_scale
+from gossip.data.sources.scaling import fit_and_scale, is_square_image_size
 from gossip.data.sources.schema import CORRECT_SCHEMA_ADVICE, INFER, Field, ReadOptions, Schema
 from gossip.data.sources.schema_inference import infer_schema, is_free_text, with_options
 from gossip.data.sources.source import DataDiagnostics, Item, Pixels, Source, natural_sorted
@@ -115,7 +115,7 @@ class _TableReader:
 
     def source(self) -> Source:
         if not self._fields:
-            raise self._no_features()
+            raise self._no_features_error()
         rows, items = self._items()
         if not self._options.schema:
             labels = [item.label for item in items]
@@ -126,16 +126,18 @@ class _TableReader:
         with np.errstate(over="ignore", invalid="ignore"):  # the range of numbers near 1e308
             features, images = fit_and_scale(self._features(rows))
         if not features:
-            raise self._no_features()
+            raise self._no_features_error()
         inputs = {
             title: column.cells
             for title, column in self._columns.items()
             if self._schema.columns[title].role not in ("label", "split")
         }
-        marks = {title: self._schema.columns[title].decimal for title in inputs}
+        decimal_marks = {title: self._schema.columns[title].decimal for title in inputs}
 
         def cells() -> dict[str, Sequence[str]]:
-            return {title: _as_written(select_rows(column, rows), marks[title]) for title, column in inputs.items()}
+            return {
+                title: _as_written(select_rows(column, rows), decimal_marks[title]) for title, column in inputs.items()
+            }
 
         reader = Pixels(images)
         formats = self._formats()
@@ -152,7 +154,7 @@ class _TableReader:
             self._diagnostics.add_share(f"rows of {self._name} {reason}, left out", names, self._row_count)
             is_used[is_bad] = False
 
-        cells = self._words(self._label)
+        cells = self._text_cells(self._label)
         leave_out(~self._has_values(), "without numbers")
         unlabelled = {cell for cell in set(cells) if cell.strip().casefold() in UNLABELLED} - set(self._schema.classes)
         leave_out(_is_among(cells, unlabelled), "without a label")
@@ -163,12 +165,12 @@ class _TableReader:
             labels = unify_label_spellings(cells, self._name, self._diagnostics)
         held_out_flags: Iterator[bool | None] = repeat(None)
         if split := self._schema.column_with("split"):
-            parts = self._words(split)
-            unknown = {cell for cell in set(parts) if cell.casefold() not in HELD_OUT_BY_SPLIT.keys() | MISSING}
-            leave_out(_is_among(parts, unknown), f"whose {split} is neither train nor test", parts)
-            held_out_flags = (HELD_OUT_BY_SPLIT.get(cell.casefold()) for cell in parts)
+            split_names = self._text_cells(split)
+            unknown = {cell for cell in set(split_names) if cell.casefold() not in HELD_OUT_BY_SPLIT.keys() | MISSING}
+            leave_out(_is_among(split_names, unknown), f"whose {split} is neither train nor test", split_names)
+            held_out_flags = (HELD_OUT_BY_SPLIT.get(cell.casefold()) for cell in split_names)
         group = self._schema.column_with("group")
-        groups = group_ids(self._words(group)) if group else repeat("")
+        groups = group_ids(self._text_cells(group)) if group else repeat("")
         items = [
             Item(f"{self._name} row {row}", label, is_held_out, group_id)
             for row, (used, label, is_held_out, group_id) in enumerate(
@@ -180,7 +182,7 @@ class _TableReader:
             raise DataError("; ".join([f"{self._name}: no row can be used", *self._diagnostics.lines()]))
         return np.flatnonzero(is_used), resolve_group_splits(items, group, self._options, self._diagnostics)
 
-    def _words(self, title: str) -> Sequence[str]:
+    def _text_cells(self, title: str) -> Sequence[str]:
         return self._columns[title].words(self._schema.columns[title])
 
     def _has_values(self) -> Mask:
@@ -246,7 +248,9 @@ class _TableReader:
 
     def _pixels(self, rows: NDArray[np.intp]) -> NDArray[np.uint8] | None:
         """Return uint8[n, columns] if the features are integers up to 255 that fill a square image."""
-        if not fills_image(len(self._fields)) or any(field.type != "number" for field in self._fields.values()):
+        if not is_square_image_size(len(self._fields)) or any(
+            field.type != "number" for field in self._fields.values()
+        ):
             return None
         pixels = []
         for title, field in self._fields.items():
@@ -256,7 +260,7 @@ class _TableReader:
             pixels.append(values.astype(np.uint8))
         return np.stack(pixels, axis=1) if max(column.max() for column in pixels) > 16 else None
 
-    def _no_features(self) -> DataError:
+    def _no_features_error(self) -> DataError:
         others = [title for title in self._columns if title != self._label]
         if texts := [title for title in others if is_free_text(self._columns[title])]:
             return DataError(

@@ -43,7 +43,7 @@ PICTURE_SEARCH_ROWS = 20  # leading rows of a table that are searched for pictur
 HEAD_BYTES = 1 << 16  # leading bytes of a table that are searched for picture names
 PICTURE_NAME = re.compile(rb"\.(" + "|".join(sorted(end[1:] for end in PICTURE_SUFFIXES)).encode() + rb")\b", re.I)
 NEARBY_FILES_MAX = 20_000  # files to scan near a table that has no picture suffix such as ".jpg" in its cells
-FIGURES_MAX = 10  # unreadable pictures beside a table; with more, it probably holds their labels
+UNREADABLE_PICTURES_MAX = 10  # unreadable pictures beside a table; with more, it probably holds their labels
 EXAMPLES_SHOWN = 3
 READER_VERSION = b"7"  # increase when the same data are read differently, to invalidate cached data sets
 
@@ -144,9 +144,9 @@ def _from_table(path: Path, label: str, options: ReadOptions) -> Source:
     # Whether the quick reader applies depends on all rows, and it may round differently.
     if len(data) >= FAST_READER_BYTES_MIN and not options.is_private and (table := read_columns(data, schema)):
         pairs = zip(table.headers, table.columns, strict=True)
-        words = [[header, *cells[:SAMPLED_ROWS]] for header, cells in pairs if isinstance(cells, list)]
-        if schema or not _lists_pictures([*zip(*words, strict=True)], pictures):
-            del data, words  # frees their memory
+        text_columns = [[header, *cells[:SAMPLED_ROWS]] for header, cells in pairs if isinstance(cells, list)]
+        if schema or not _lists_pictures([*zip(*text_columns, strict=True)], pictures):
+            del data, text_columns  # frees their memory
             return table_source(table, path.name, diagnostics, label, options)
     if schema:
         return _from_content(data, path.name, label, options)
@@ -203,7 +203,7 @@ def _open_without_pictures(tree: Tree, path: Path, label: str, options: ReadOpti
     unreadable = {
         reason: names for reason, names in tree.survey().left_out.items() if reason in UNREADABLE_PHOTO_REASONS
     }
-    if sum(map(len, unreadable.values())) > (FIGURES_MAX if data_files else 0):
+    if sum(map(len, unreadable.values())) > (UNREADABLE_PICTURES_MAX if data_files else 0):
         details = "; ".join(format_count_line(reason, len(names), names) for reason, names in unreadable.items())
         raise DataError(f"{path}: no pictures there that can be read, but {details}")
     if len(data_files) == 1 and data_files[0].lower().endswith(".npz"):

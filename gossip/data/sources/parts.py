@@ -120,7 +120,7 @@ def partition_roles(subfolders: Mapping[str, Collection[str]]) -> dict[str, Role
         return {name: Role(split) for name, split in splits.items()}  # train, test and examples
     is_class = any({"class", "grade", "stage", "type", "label"} & {*tokens} for tokens in words.values())
     has_words = not all(is_generic_name(name) for names in subfolders.values() for name in names)
-    if are_numbered(subfolders) and has_words and not is_class and share_subfolders(subfolders.values()):
+    if are_numbered(subfolders) and has_words and not is_class and have_common_subfolders(subfolders.values()):
         return dict.fromkeys(subfolders, Role(None))
     return {}
 
@@ -208,7 +208,7 @@ def _strip_split_name(name: str) -> str:
     return re.sub(rf"^({word})[ _.-]?|[ _.-]?({word})$|[ _.-]({word})(?=[ _.-])", "", name.casefold(), count=1)
 
 
-def share_subfolders(subfolders: Collection[Collection[str]]) -> bool:
+def have_common_subfolders(subfolders: Collection[Collection[str]]) -> bool:
     """Return whether at least half of the subfolder names occur in more than one parent folder."""
     counts = Counter(name.casefold() for names in subfolders for name in set(names))
     return len(counts) > 1 and 2 * sum(count > 1 for count in counts.values()) >= len(counts)

@@ -196,9 +196,11 @@ def prepare(planned: Plan, folder: Path, name: str, report: Report = lambda done
         (folder / "chunks").mkdir(parents=True, exist_ok=True)
         _refuse_full_disk(planned, folder)
         manifest, names = _write_chunks(planned, folder, pool, report)
-        account = planned.source.diagnostics.file_summary(sum(chunk.samples for chunk in manifest.chunks))
+        file_summary = planned.source.diagnostics.file_summary(sum(chunk.samples for chunk in manifest.chunks))
         content = msgspec.json.format(msgspec.json.encode(manifest, order="sorted"), indent=1)
-        write_atomically(folder / FILE_SUMMARY_NAME, json.dumps(msgspec.to_builtins(account)).encode(), durable=False)
+        write_atomically(
+            folder / FILE_SUMMARY_NAME, json.dumps(msgspec.to_builtins(file_summary)).encode(), durable=False
+        )
         write_atomically(folder / NAMES, encoded_names(names, content), durable=False)
         write_atomically(folder / MANIFEST, content, durable=False)
         (folder / JOURNAL).unlink(missing_ok=True)
@@ -446,9 +448,9 @@ def _find_leaked(
     changed.
     """
     indices = [index for part in PARTS for index in indices_by_split[part]]
-    trained = len(indices_by_split["train"])
+    train_count = len(indices_by_split["train"])
     items = [source.items[index] for index in indices]
-    pairs = [(a, b) for a, b in pairs if a < trained <= b or items[a].label != items[b].label]
+    pairs = [(a, b) for a, b in pairs if a < train_count <= b or items[a].label != items[b].label]
     if source.diagnostics.file_count:
         confirm = partial(is_duplicate_pair, (source.photos or source).reader)
         pairs = [*compress(pairs, pool.map(confirm, [(indices[a], indices[b]) for a, b in pairs]))]
@@ -460,7 +462,7 @@ def _find_leaked(
         source.diagnostics.add("images that are both trained on and held out, which inflates the accuracy", *names)
         return set()
     source.diagnostics.leave_out("held-out pictures that look the same as one that is trained on", *names)
-    return {position - trained for position in positions}
+    return {position - train_count for position in positions}
 
 
 def _remove_leaked(leaked: set[int], chunks: list[Chunk], folder: Path, planned: Plan) -> list[Chunk]:

@@ -14,7 +14,7 @@ from gossip.data.sources.picture_files import ARCHIVE_SUFFIXES, is_picture
 from gossip.data.sources.spreadsheets import SPREADSHEET_MAGIC
 from gossip.data.sources.text_table import SUFFIXES, first_rows
 from gossip.data.sources.trees import FolderTree, Tree, find_decompressor, read_at_most
-from gossip.data.zips import DAMAGE
+from gossip.data.zips import ARCHIVE_READ_ERRORS
 from gossip.errors import DataError
 
 PARQUET_MAGIC = b"PAR1"  # magic bytes
@@ -37,7 +37,7 @@ def is_table(path: Path) -> bool:
         return True
     if not _may_be_table(path.name):
         return False
-    with suppress(*DAMAGE):
+    with suppress(*ARCHIVE_READ_ERRORS):
         head = _head(path)
         if zipfile.is_zipfile(path):
             with zipfile.ZipFile(path) as archive:
@@ -48,7 +48,7 @@ def is_table(path: Path) -> bool:
 
 def is_parquet(path: Path) -> bool:
     """Return whether a file has Parquet's magic bytes, or has the suffix .parquet and is not a text table."""
-    with suppress(*DAMAGE):
+    with suppress(*ARCHIVE_READ_ERRORS):
         with path.open("rb") as file:
             magic = file.read(len(PARQUET_MAGIC) + 1)
         if magic.startswith(PARQUET_MAGIC) and CONTROL.match(
@@ -72,7 +72,7 @@ def tables_by_content(tree: Tree) -> list[str]:
     """Return the files in a folder or archive whose content looks like a text table."""
     tables = []
     for name in [*filter(_may_be_table, tree.names)][:INSPECTED_FILES_MAX]:
-        with suppress(DataError, *DAMAGE):
+        with suppress(DataError, *ARCHIVE_READ_ERRORS):
             head = _head(tree.paths[name] if isinstance(tree, FolderTree) else tree.read(name))
             tables += [name] if _is_text_table(head, FOLDER_TABLE_ROWS_MIN) else []
     return tables

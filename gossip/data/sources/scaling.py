@@ -29,7 +29,7 @@ CONSTANT_HALF_WIDTH = 0.5 + 2**-21
 Column = tuple[str, float, float]  # name, and the usual range: the numbers that become 0 and 1
 
 
-def fills_image(columns: int) -> bool:
+def is_square_image_size(columns: int) -> bool:
     """Return whether this number of columns could be a flattened square image, in grey or colour."""
     return columns >= PIXELS_MIN and (isqrt(columns) ** 2 == columns or isqrt(columns // 3) ** 2 * 3 == columns)
 

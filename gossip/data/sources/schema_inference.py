@@ -23,7 +23,7 @@ from gossip.data.sources.parts import HELD_OUT_BY_SPLIT
 from gossip.data.sources.schema import NO_GROUP, Field, ReadOptions, Role, Schema
 from gossip.data.sources.source import DataDiagnostics
 from gossip.data.sources.stability import refuse_unstable
-from gossip.data.sources.table import Table, find_title, split_compounds, split_wanted, title_words
+from gossip.data.sources.table import Table, find_title, split_compounds, split_named_compounds, title_words
 from gossip.errors import DataError
 
 CODES_MAX = 10  # without a header, a first column with this few distinct values may be the label
@@ -116,7 +116,7 @@ class _Guesser:
         unsplit = [*options.known_columns, options.group, *identifiers]
         if (label_index := label_column(table.headers, label, name)) is not None:
             unsplit.append(list(by_title)[label_index])
-        cells = split_compounds(split_wanted(by_title, options.known_columns), unsplit)
+        cells = split_compounds(split_named_compounds(by_title, options.known_columns), unsplit)
         self.columns = {title: TableColumn(column_cells) for title, column_cells in cells.items()}
         self.fields = infer_fields(self.columns)
         self._reasons: dict[str, str] = {}  # why a column is ignored
@@ -202,16 +202,18 @@ class _Guesser:
         if index is not None:
             return list(self._headers)[index]
         group = find_title(self._options.group, titles)
-        with_words = [title for title in titles if self._has_few_words(title) and title != group]
-        with_codes = [title for title in (titles[-1], titles[0]) if self._has_few_integers(title) and title != group]
-        candidates = with_words or with_codes
+        text_candidates = [title for title in titles if self._has_few_categories(title) and title != group]
+        integer_candidates = [
+            title for title in (titles[-1], titles[0]) if self._has_few_integers(title) and title != group
+        ]
+        candidates = text_candidates or integer_candidates
         if len(candidates) == 1:
             if header := self._headers.get(candidates[0]):
                 self._diagnostics.add(
                     "taken for the label, though its name does not say so (--label chooses another)", header
                 )
             return candidates[0]
-        is_last = titles[-1] in with_words and titles[0] not in with_words
+        is_last = titles[-1] in text_candidates and titles[0] not in text_candidates
         if not any(headers) and is_last and len(set(self.columns[titles[0]].text)) > CODES_MAX:
             self._diagnostics.add("taken for the label, since it is the last (--label chooses another)", titles[-1])
             return titles[-1]
@@ -219,7 +221,7 @@ class _Guesser:
             f"{self._name}: which column is the label? Say it with --label NAME; it has {', '.join(titles[:20])}"
         )
 
-    def _has_few_words(self, title: str) -> bool:
+    def _has_few_categories(self, title: str) -> bool:
         column = self.columns[title]
         return self.fields[title].type == "category" and 2 <= len(set(column.text)) <= len(column.cells) / 2
 
@@ -270,10 +272,10 @@ def _refuse_unstable_guesses(table: Table, name: str, label: str, options: ReadO
 
 
 def _describe_fields(fields: Mapping[str, Field]) -> str:
-    titles_by_reading: dict[str, list[str]] = {}
+    titles_by_description: dict[str, list[str]] = {}
     for title, field in fields.items():
         settings = msgspec.to_builtins(field) if field.role == "feature" else {"type": field.role}
         words = [settings.pop("type")]
         words += [f"{key} {msgspec.json.encode(value).decode()}" for key, value in settings.items()]
-        titles_by_reading.setdefault(", ".join(words), []).append(title)
-    return "the columns " + "; ".join(f"{', '.join(titles)} ({how})" for how, titles in titles_by_reading.items())
+        titles_by_description.setdefault(", ".join(words), []).append(title)
+    return "the columns " + "; ".join(f"{', '.join(titles)} ({how})" for how, titles in titles_by_description.items())

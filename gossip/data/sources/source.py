@@ -101,7 +101,7 @@ class DataDiagnostics:
             self._names[kind] = list(names)
             self._row_counts[kind] = rows
 
-    def add_loss(self, kind: str, cells: Sequence[str], rows: int) -> None:
+    def add_encoding_warning(self, kind: str, cells: Sequence[str], rows: int) -> None:
         """Record cells that lose information when encoded. `forget_features` removes these warnings too."""
         self._feature_warning_kinds.add(kind)
         self.add_share(kind, cells, rows)
@@ -129,7 +129,7 @@ class DataDiagnostics:
         """Format one line per kind of warning, with a count and a few example names."""
         return [self._line(kind, names) for kind, names in self._names.items()]
 
-    def large_losses(self, share: float) -> list[str]:
+    def warnings_affecting_more_than(self, share: float) -> list[str]:
         """Return the lines that concern more than this share of the rows."""
         return [
             self._line(kind, names)

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from gossip.data.sources.source import DataDiagnostics
-from gossip.data.zips import DAMAGE
+from gossip.data.zips import ARCHIVE_READ_ERRORS
 from gossip.errors import DataError
 from gossip.platforms.shell import install_extra
 
@@ -103,7 +103,7 @@ def _has_column(rows: Sequence[Sequence[object]], column: str) -> bool:
 def _unpacked_bytes(data: bytes) -> int:
     try:
         return sum(member.file_size for member in zipfile.ZipFile(io.BytesIO(data)).infolist())
-    except DAMAGE:  # an uncompressed .xls file, or a damaged file that python-calamine will report
+    except ARCHIVE_READ_ERRORS:  # an uncompressed .xls file, or a damaged file that python-calamine will report
         return len(data)
 
 

@@ -79,7 +79,7 @@ def title_words(title: str) -> list[str]:
 
 def columns_in_schema(table: Table, schema: Schema, name: str) -> dict[str, Cells]:
     """Return the columns that a schema lists, under its names. Raises DataError if one that it uses is absent."""
-    columns = split_wanted(table.by_title(), schema.columns)
+    columns = split_named_compounds(table.by_title(), schema.columns)
     titles = {wanted: find_title(wanted, columns) for wanted in schema.columns}
     absent = [wanted for wanted, title in titles.items() if not title and schema.columns[wanted].role != "ignore"]
     if absent:
@@ -91,7 +91,7 @@ def columns_in_schema(table: Table, schema: Schema, name: str) -> dict[str, Cell
     return {wanted: columns[title] for wanted, title in titles.items() if title}
 
 
-def split_wanted(columns: Mapping[str, Cells], wanted: Collection[str]) -> dict[str, Cells]:
+def split_named_compounds(columns: Mapping[str, Cells], wanted: Collection[str]) -> dict[str, Cells]:
     """Split the compound columns whose components are named in `wanted`: "bp" becomes "bp 1" and "bp 2"."""
     lengths: dict[str, int] = {}
     for name in wanted:

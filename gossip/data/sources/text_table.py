@@ -29,7 +29,7 @@ from gossip.data.sources.spreadsheets import SUFFIXES as SPREADSHEETS
 from gossip.data.sources.stability import UnstableGuessError, refuse_unstable
 from gossip.data.sources.table import Table, unique_titles
 from gossip.data.sources.trees import find_decompressor, read_at_most
-from gossip.data.zips import DAMAGE
+from gossip.data.zips import ARCHIVE_READ_ERRORS
 from gossip.errors import DataError, cause
 
 SUFFIXES = (".csv", ".tsv", ".txt", ".jsonl", ".ndjson", ".json", *SPREADSHEETS)
@@ -221,7 +221,7 @@ def decompress_table(data: bytes, name: str) -> bytes:
         return data
     try:
         content = read_at_most(unpacker(io.BytesIO(data)), UNPACKED_MAX + 1)
-    except DAMAGE as error:
+    except ARCHIVE_READ_ERRORS as error:
         raise DataError(f"{name}: a damaged compressed file ({cause(error)}); copy or download it again") from error
     if len(content) > UNPACKED_MAX:
         raise DataError(f"{name}: more than {UNPACKED_MAX >> 20} MB when unpacked; unpack it first")

@@ -26,7 +26,7 @@ from gossip.data.sources.account import HIDDEN
 from gossip.data.sources.parts import is_held_out_path
 from gossip.data.sources.picture_files import ARCHIVE_SUFFIXES, CANNOT_OPEN, hidden_file_reason, skip_reason
 from gossip.data.sources.source import DataDiagnostics
-from gossip.data.zips import DAMAGE, ENCRYPTED, has_unknown_encoding, is_hidden
+from gossip.data.zips import ARCHIVE_READ_ERRORS, ENCRYPTED, has_unknown_encoding, is_hidden
 from gossip.errors import DataError, cause
 from gossip.platforms.files import long_path, read_at
 from gossip.util.text import normalised
@@ -157,7 +157,7 @@ def _open_archive(path: Path, file: BinaryIO | None = None) -> Tree:
         file.seek(0)
         if tarfile.is_tarfile(file):
             return TarTree(path, file)
-    except (tarfile.TarError, *DAMAGE) as error:
+    except (tarfile.TarError, *ARCHIVE_READ_ERRORS) as error:
         raise DataError(f"{path}: a damaged archive ({cause(error)}); copy or download it again") from error
     raise DataError(
         f"{path}: neither a table, a folder, nor a zip or tar file; expected a table with equally many cells in each "
@@ -197,7 +197,7 @@ class FolderTree(Tree):
                 with contextlib.suppress(OSError):
                     size = entry.stat().st_size if entry.is_file() else None
                     is_folder = entry.is_dir()
-                if is_folder and (is_hidden(entry.name) or _holds_runs(Path(entry.path))):
+                if is_folder and (is_hidden(entry.name) or _is_run_output_folder(Path(entry.path))):
                     self._hidden.append(path)
                 elif is_folder:
                     queue.insert(len(queue) if entry.is_symlink() else 0, path)
@@ -251,7 +251,7 @@ class ZipTree(Tree):
                 return file.read(size) if size else _read_with_limit(file, name)
         except NotImplementedError as error:
             raise DataError(f"{name}: compressed in a way that cannot be read here") from error
-        except DAMAGE as error:
+        except ARCHIVE_READ_ERRORS as error:
             raise DataError(f"{name}: damaged in its zip file") from error
 
 
@@ -339,7 +339,7 @@ def _with_stem(name: str, stem: str) -> PurePosixPath:
 # -- Names and limits --------------------------------------------------------------------------------------------
 
 
-def _holds_runs(folder: Path) -> bool:
+def _is_run_output_folder(folder: Path) -> bool:
     """Return whether this is gossip's own output folder, created by a run inside the picture folder."""
     return folder.name == "runs" and any(folder.glob("*/run.json"))
 
