@@ -1,4 +1,9 @@
-"""Tests of converting a member's own data to the classes and input format of its swarm."""
+"""Tests of converting a member's own data to the classes and input format of its swarm.
+
+A swarm is a set of machines, called members, that train one model together. `Own` describes one member's local data.
+`begin_with` starts a swarm from the first member's data, and `in_form` converts a joining member's data to that swarm's
+input format. The swarm's recipe describes that format, and all members see it.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +51,8 @@ def test_other_sizes_and_colours_are_converted(swarm: Experiment) -> None:
     """Larger, grey images are converted to the size and colours of the first member's images."""
     prepared = in_form(images("Foxes", "wolf", side=20, channels=1), swarm.recipe)
     dataset = load_dataset(swarm.recipe, str(prepared.folder))
-    assert dataset.train_images.shape[1:] == (8, 8, 3) and dataset.is_own
+    assert dataset.train_images.shape[1:] == (8, 8, 3)
+    assert dataset.is_own
     assert len(dataset.train_labels) + len(dataset.test_labels) == 10
     assert {*dataset.train_labels.tolist(), *dataset.test_labels.tolist()} == {2}
     assert prepared.warning_lines == ("left out, since the swarm does not have their class: 10 (wolf)",)
@@ -84,7 +90,9 @@ def test_table_columns_are_matched_by_name(tmp_path: Path) -> None:
     names = [name for name, _, _ in swarm.recipe.columns or ()]
     dataset = load_dataset(swarm.recipe, str(in_form(Own(data=tmp_path / "b.csv"), swarm.recipe).folder))
     row = dict(zip(names, dataset.train_images[0].ravel().tolist(), strict=True))
-    assert row["size"] > 0.5 and row["colour = r"] == 1 and row["colour = g"] == 0
+    assert row["size"] > 0.5
+    assert row["colour = r"] == 1
+    assert row["colour = g"] == 0
     with pytest.raises(DataError, match="pictures, but this swarm trains on tables"):
         in_form(images("a"), swarm.recipe)
 
@@ -131,7 +139,9 @@ def test_shared_samples_include_every_class(swarm: Experiment) -> None:
     """The count is rounded up, since 1 % of ten pictures would be none."""
     dataset = load_dataset(swarm.recipe, swarm.node.data_dir)
     payload, count = serialise_shared_samples(dataset, 0.01)
-    assert count == 2 and len(payload) == 2 * (8 * 8 * 3 + 2)
+    # One sample per class, each with 8 x 8 x 3 pixel values and a two-byte label.
+    assert count == 2
+    assert len(payload) == 2 * (8 * 8 * 3 + 2)
     assert serialise_shared_samples(dataset, 0.0) == (b"", 0)
 
 
@@ -141,7 +151,7 @@ def test_founding_a_swarm_with_one_class_raises() -> None:
 
 
 def test_early_stopping_is_enabled_only_without_an_explicit_duration(swarm: Experiment, tmp_path: Path) -> None:
-    """An experiment that an earlier version has stored keeps its hash, and so can be resumed by the same command."""
+    """Experiments saved by earlier versions have no early stopping, and must keep their hash to be resumable."""
     timed_experiment = begin_with(images("cat", "dog"), ["fox", "Dogs"], "10 min")
     assert from_canonical(swarm.canonical()).train.early_stop_after_s == 120
     assert b"early_stop" not in timed_experiment.canonical()

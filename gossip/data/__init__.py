@@ -1,1 +1,1 @@
-"""Finds, downloads and reads data sets, and decides which node trains on which part of one."""
+"""Finds, downloads and reads data sets, and divides their training samples among the nodes."""

@@ -1,8 +1,10 @@
 """Serves training batches from a data set whose chunks are still being downloaded, within a memory limit.
 
 The trainer never waits for the disk or the network. It trains on a *round*, a few chunks that are shuffled together,
-while the chunks of the next round are prefetched. If these are late, it repeats the current round (data echoing, Choi
-et al. 2019, arXiv:1907.05550).
+while the chunks of the next round are prefetched. If the prefetch is late, the trainer repeats the current round (data
+echoing, Choi et al. 2019, arXiv:1907.05550).
+
+A chunk is one file of preprocessed samples, and the manifest lists all chunks of a data set.
 """
 
 from __future__ import annotations
@@ -29,16 +31,18 @@ class ArrivingData:
     """A data set with the interface of `Dataset` that is filled as chunks arrive.
 
     Attributes:
-        train_images, train_labels: Buffers of `slots` slots, each for one chunk. `ChunkSampler` fills them.
+        train_images, train_labels: Buffers with room for `slot_count` chunks. `ChunkSampler` fills them.
         test_images, test_labels: The held-out samples received so far, in order of arrival.
     """
 
+    # As in `Dataset`: these samples are not one node's local data, and are not synthetic or shared by a peer.
     is_own = is_given = False
 
     def __init__(self, manifest: Manifest, mean: tuple[float, ...], memory_bytes: float) -> None:
         """Allocate `memory_bytes` for the training samples, but at least enough for two rounds."""
         chunks = [chunk.samples for chunk in manifest.chunks if chunk.part == "train"]
-        self.manifest, self.mean = manifest, mean
+        self.manifest = manifest
+        self.mean = mean
         self.rows = max(chunks)  # samples per slot
         self.round = max(ROUND, -(-ROUND_SAMPLES // self.rows))
         size = self.rows * sample_bytes(manifest.shape, manifest.dtype)
@@ -62,14 +66,16 @@ class ArrivingData:
         """Copy a training chunk into a slot, and return its number of samples. Raises DataError if it is invalid."""
         images, labels = checked_samples(content, self.manifest, number)
         rows = slice(slot * self.rows, slot * self.rows + len(labels))
-        self.train_images[rows], self.train_labels[rows] = images, labels
+        self.train_images[rows] = images
+        self.train_labels[rows] = labels
         return len(labels)
 
     def add_tests(self, number: int, content: bytes) -> None:
         """Append a chunk of held-out samples. Raises DataError if it is invalid."""
         images, labels = checked_samples(content, self.manifest, number)
         rows = slice(self._test_count, self._test_count + len(labels))
-        self._test_images[rows], self._test_labels[rows] = images, labels
+        self._test_images[rows] = images
+        self._test_labels[rows] = labels
         self._test_count += len(labels)
 
 
@@ -98,19 +104,22 @@ class ChunkSampler(BatchSampler):
         super().__init__(batch)
         self.rounds = 0
         self.on_planned: Callable[[], object] = lambda: None  # called when `load` has something to do
-        self._data, self._read, self._seed = data, read, seed
+        self._data = data
+        self._read = read
+        self._seed = seed
         self._draw: Draw = shuffled
         self._lock = threading.Lock()
         self._available = set(available)
         self._assigned = sorted(self._available)
-        self._done: set[int] = set()  # chunks of this epoch that were trained on, are now, or are planned
+        # The chunks of this epoch's past, current and planned rounds.
+        self._done: set[int] = set()
         self._slots: dict[int, tuple[int, int]] = {}  # chunk in memory -> its slot, and number of samples
         self._round: list[int] = []
         self._planned = self._plan()
         while self._planned and not self._slots:
             self.load()
         if not self._slots:
-            raise DataError("none of the data that is here can be read")
+            raise DataError("none of the downloaded data can be read")
         self._next_order()
 
     def __len__(self) -> int:
@@ -218,11 +227,19 @@ class ChunkSampler(BatchSampler):
             self._planned = []
 
     def arrived(self, chunk: int) -> None:
+        """Mark a chunk as downloaded, so that later rounds can use it."""
         with self._lock:
             self._available.add(chunk)
 
     def load(self) -> list[int]:
-        """Read the planned chunks into memory. Returns those that are no longer on the disk. Raises DataError."""
+        """Read the chunks of the next round into memory.
+
+        Returns:
+            The numbers of the chunks that are no longer on disk.
+
+        Raises:
+            DataError: If a chunk holds an invalid label or feature.
+        """
         lost: list[int] = []
         while True:
             with self._lock:
@@ -241,6 +258,7 @@ class ChunkSampler(BatchSampler):
                 self._planned = [other for other in self._planned if other != chunk]
 
     def _free_slot(self) -> int | None:
+        """Return an empty slot, evicting an unneeded chunk if necessary. Return None if all slots are needed."""
         occupied = {slot for slot, _ in self._slots.values()}
         free = next((slot for slot in range(self._data.slot_count) if slot not in occupied), None)
         if free is not None:

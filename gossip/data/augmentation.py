@@ -19,11 +19,12 @@ AUGMENT_EXPECTED = 'a list of "flip" and "crop N", such as ["flip", "crop 4"]'
 class Augmentation:
     """The augmentation of training images. Made by `parse_augment`."""
 
-    is_flipped: bool = False  # every second image is mirrored, left to right
-    margin: int = 0  # greatest random shift in pixels; the area that becomes free gets the mean colour
+    is_flipped: bool = False  # whether half of the images are mirrored horizontally
+    margin: int = 0  # the maximum random shift in pixels; the uncovered area is filled with the mean colour
 
     @property
     def is_none(self) -> bool:
+        """Whether images are left unchanged."""
         return not self.is_flipped and self.margin == 0
 
     def check(self, shape: tuple[int, int, int]) -> None:
@@ -31,14 +32,15 @@ class Augmentation:
         shorter = min(shape[:2])
         if self.margin > shorter // 2:
             raise SpecError(
-                f'"crop {self.margin}" would move images of {shape[0]}x{shape[1]} by more than half of them; '
+                f'"crop {self.margin}" would move images of {shape[0]}x{shape[1]} by more than half their size; '
                 f'expected at most "crop {shorter // 2}"'
             )
 
 
 def parse_augment(words: Sequence[str]) -> Augmentation:
     """Parse entries such as "flip" and "crop 4". Raises SpecError for an unknown or repeated entry."""
-    is_flipped, margin = False, 0
+    is_flipped = False
+    margin = 0
     for word in words:
         crop = re.fullmatch(r"crop ([1-9][0-9]{0,2})", word)
         if word == "flip" and not is_flipped:

@@ -1,8 +1,10 @@
-"""The chunks of one prepared data set on this machine: finds, reads, receives and deletes them.
+"""Finds, reads, receives and deletes the local chunk files of one data set.
 
-They are looked for beside the manifest and in the cache; new ones go into the cache. A chunk is checked when it is
-first read, and after it was received, so nothing damaged is ever returned. Each method may be called on any thread, but
-not for one chunk on two at the same time.
+A chunk is one file of preprocessed samples, and the manifest lists all chunks of a data set. Chunks are searched for in
+the manifest's folder and in the cache, and new chunks are written to the cache. A chunk's SHA-256 is verified when it
+is received or first read, so damaged content is never returned.
+
+Methods may be called from any thread, but two threads must not work on the same chunk at the same time.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from gossip.util.atomic_files import write_atomically
 
 
 class DamagedError(DataError):
-    """A chunk that has arrived is not the one that the manifest names."""
+    """Raised when a received chunk does not have the SHA-256 that the manifest lists."""
 
 
 class ChunkFiles:
@@ -34,10 +36,12 @@ class ChunkFiles:
         self._folders = list(dict.fromkeys(folders))
         self._paths: dict[int, Path] = {}
         self._checked: set[int] = set()
+        # The unfinished downloads, by chunk number.
         self._parts: dict[int, Part] = {}
 
     @property
     def have_urls(self) -> bool:
+        """Whether the chunks can be downloaded from a web server."""
         return bool(self._files[0].urls)
 
     def available_chunks(self) -> list[int]:
@@ -54,7 +58,7 @@ class ChunkFiles:
         return {number: size for number, size in sizes.items() if 0 < size < self._files[number].bytes}
 
     def read(self, number: int) -> bytes | None:
-        """Return a chunk's content; None where it is not here, or damaged."""
+        """Return a chunk's content, or None if its file is missing or damaged."""
         if number not in self._paths:
             self._add(number, self._cache_path(number))  # another process of this machine may have received it
         try:

@@ -1,11 +1,12 @@
-"""Reads prepared data sets: a manifest, and chunks of samples that are each a random sample of the whole.
+"""Reads prepared data sets, whose shuffled samples are stored in files called chunks and listed in a manifest.
 
     manifest.json       shape, classes, mean, and for each chunk its size and SHA-256
     chunks/00000.bin    uint8[n, height, width, channels], then n labels as little-endian uint16;
                         in format 2 little-endian float32 features take the place of the pixels
-    held-out.json       the names of the held-out samples; only where the data were prepared, and sent to nobody
+    held-out.json       the names of the held-out samples; this file stays on the machine that prepared the data
 
-The recipe has the manifest's SHA-256, so whoever has the recipe can check every byte, wherever it comes from.
+The data set's description (`Recipe`) holds the manifest's SHA-256, and the manifest holds each chunk's SHA-256. So
+chunks can be verified even if they come from an untrusted machine.
 """
 
 from __future__ import annotations
@@ -28,17 +29,20 @@ from gossip.errors import DataError, cause
 from gossip.util.column_format import ColumnFormats
 from gossip.util.text import parse_json
 
-MANIFEST, RECIPE, NAMES = "manifest.json", "recipe.toml", "held-out.json"
+MANIFEST = "manifest.json"
+RECIPE = "recipe.toml"
+NAMES = "held-out.json"
 CHUNKS_MAX = 100_000
 LABEL_BYTES = 2
-FEATURE_MAX = 64.0  # no feature is further from 0: a sample from another machine must not make a run diverge
+# The largest allowed magnitude of a feature, so that a sample from another machine cannot make training diverge.
+FEATURE_MAX = 64.0
 Inputs = NDArray[Any]  # [n, height, width, channels]: uint8 pixels, or float32 features
 Part = Literal["train", "test"]
 PARTS: tuple[Part, ...] = ("train", "test")
 
 
 class Chunk(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """One file of samples, all to train on or all held out."""
+    """The manifest's entry for one chunk file. All its samples belong to the split `part`."""
 
     part: Part
     samples: Annotated[int, Meta(ge=1, le=10_000_000)]
@@ -56,7 +60,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     mean: tuple[float, ...]
     std: tuple[float, ...]
     columns: tuple[tuple[str, float, float], ...] = ()
-    formats: ColumnFormats | msgspec.UnsetType = msgspec.UNSET  # only if there are any: 0.5.0 refuses the key
+    # The units and missing-value codes of a table's columns. Omitted if empty, because version 0.5.0 rejects this key.
+    formats: ColumnFormats | msgspec.UnsetType = msgspec.UNSET
     chunks: Annotated[tuple[Chunk, ...], Meta(min_length=1, max_length=CHUNKS_MAX)]
 
     @property
@@ -73,7 +78,7 @@ def sample_bytes(shape: Shape, dtype: Dtype) -> int:
 
 
 def chunk_name(number: int) -> str:
-    """Return a chunk's path beside the manifest."""
+    """Return a chunk's path, relative to the manifest's folder."""
     return f"chunks/{number:05}.bin"
 
 
@@ -159,7 +164,8 @@ def concatenate_chunks(
         DataError: If a label or feature is out of range.
     """
     capacity = manifest.samples(part) if read is not None else 0
-    images, labels = np.empty((capacity, *manifest.shape), manifest.dtype), np.empty(capacity, np.uint16)
+    images = np.empty((capacity, *manifest.shape), manifest.dtype)
+    labels = np.empty(capacity, np.uint16)
     filled = 0
     for number, chunk in enumerate(manifest.chunks):
         content = read(number) if read is not None and chunk.part == part else None

@@ -1,8 +1,9 @@
-"""Matches a user's labels to a swarm's classes: Cat, cats and "cat " are one class, CD4+ and CD4- are two.
+"""Matches a user's labels to existing class names: Cat, cats and "cat " are one class, but CD4+ and CD4- are two.
 
-Members name their folders and labels themselves. Names that differ in case, spaces or accents are matched. Names that
-differ in a sign, a number or a negation are different classes. The user is asked about other similar names, and an
-answer is proposed only for what looks like a typing error: opposites often share most of their letters.
+A swarm is a set of machines, called members, that train one model together. Each member names its own folders and
+labels, so these names must be matched to the swarm's classes. Names that differ in case, spaces or accents match. Names
+that differ in a symbol, a number or a negation are different classes. The user is asked about any other similar names.
+A class is suggested only if the difference looks like a typo, because opposites often share most of their letters.
 """
 
 from __future__ import annotations
@@ -20,7 +21,9 @@ from gossip.util.text import join_first_names, normalised
 
 SIMILARITY_MIN = 0.8  # minimum difflib ratio for names to count as similar, such as cow and crow
 WORD_LENGTH_MIN = 3  # shorter words are not checked for plurals or typos: "type A" is not "type AS"
-CODE_CLASSES_MAX = 3  # up to this many numeric classes are arbitrary codes; more are digits, grades or years
+# With at most this many numeric classes, the numbers are treated as arbitrary codes, such as 0 for healthy. With more
+# classes, they are assumed to mean the same to everyone, as digits, grades and years do.
+CODE_CLASSES_MAX = 3
 COMPARED_CLASSES_MAX = 1_000  # with more classes, a data set's splits are not matched by plurals or accents
 NAME_CACHE_SIZE = 1 << 17  # twice the maximum number of classes
 
@@ -36,8 +39,8 @@ SUPERSCRIPT_START = re.compile(r"(?<=\d)(?=[⁰¹²³⁴-⁹])")
 INTERVAL = re.compile(r"[][(]\s*[-+]?(\d|inf).*[][)]")  # (0, 10] and [0, 10) are different
 NUMBER = re.compile(r"[-+]?\d+(\.\d*)?")
 ROMAN = re.compile(r"[ivx]+[abc]?")
-# Negating prefixes and suffixes, normalised as by `_simplified`. A name with an unlisted negation is never matched without
-# asking the user.
+# Negating prefixes and suffixes, normalised as by `_simplified`. A name with an unlisted negation is never matched
+# without asking the user.
 NEGATING_PREFIXES = (
     "a", "ab", "an", "anti", "de", "dis", "dys", "il", "im", "in", "ir", "mal", "mis", "no", "non", "not", "un",
     "without", "kein", "keine", "nicht", "ohne", "des", "pas", "sans", "sin", "nao", "sem", "senza", "on", "niet",
@@ -88,14 +91,13 @@ def match_labels(labels: Collection[str], classes: Sequence[str], answers: Mappi
     Raises:
         DataError: If an answer names an unknown label or class.
     """
-    confirmed = {
-        _require_class(label, labels, "your data have"): name
-        and _require_class(name, classes, f"{label!r} can be one of")
-        for label, name in answers.items()
-    }
+    confirmed = {}
+    for label, name in answers.items():
+        local_label = _require_class(label, labels, "your data have")
+        confirmed[local_label] = _require_class(name, classes, f"{label!r} can be one of") if name else ""
     are_codes = len(classes) <= CODE_CLASSES_MAX and all(name.strip().isdecimal() for name in classes)
     matches = {label: same_class(label, classes) for label in labels if label not in confirmed}
-    spellings: dict[str, set[str]] = {}  # of our labels, by the swarm's class
+    spellings: dict[str, set[str]] = {}  # swarm's class -> the spellings of the local labels that match it
     for label, name in matches.items():
         if name:
             spellings.setdefault(name, set()).add(_normalise_case_and_spaces(label))
@@ -134,7 +136,10 @@ def same_class(label: str, classes: Sequence[str]) -> str:
 
 
 def further_classes(declared: Sequence[str], existing: Sequence[str]) -> list[str]:
-    """Return the names in `declared` that match no class in `existing`. If both are named, glass and glasses differ."""
+    """Return the `declared` class names that match no `existing` class.
+
+    A plural normally matches its singular. But if the user declares both "glass" and "glasses", they are two classes.
+    """
     matches = {name: same_class(name, existing) for name in declared}
     exact = {
         match
@@ -149,9 +154,10 @@ def further_classes(declared: Sequence[str], existing: Sequence[str]) -> list[st
 
 
 def canonical_spellings(labels_by_split: Iterable[Collection[str]]) -> dict[str, str]:
-    """Map each label to the first spelling of its class. `labels_by_split` has the labels of each split, such as train.
+    """Map each label to the first spelling of its class, given the labels of each split, such as train and test.
 
-    Labels of one part are the same class only if they differ in case or spaces: glass and glasses may be two.
+    Within one split, labels are merged only if they differ in case or spaces, because "glass" and "glasses" may be
+    different classes.
     """
     canonical: dict[str, str] = {}
     by_spelling: dict[str, str] = {}
@@ -198,7 +204,9 @@ def _suggest_class(label: str, classes: Sequence[str], taken: Collection[str]) -
                 and matcher.quick_ratio() >= SIMILARITY_MIN
                 and matcher.ratio() >= SIMILARITY_MIN
             ):
-                similar += [] if _differ_in_a_code(label, name) else [name]
+                if _differ_in_a_code(label, name):
+                    continue
+                similar.append(name)
     probable = [name for name in similar if _are_same_number(label, name) or _is_mistyped(label, name)]
     if len(probable) == 1 and probable[0] not in taken:
         return probable[0]
@@ -212,7 +220,8 @@ def _are_same_number(label: str, name: str) -> bool:
 
 def _negates(label: str, name: str) -> bool:
     """Return whether the label is the name with a negation: unhealthy, "cell, not infected", nicht reif, sugar-free."""
-    longer, shorter = _letters(label), _letters(name)
+    longer = _letters(label)
+    shorter = _letters(name)
     if len(longer) <= len(shorter):
         return False
     starts = [len("".join(_words(name)[:count])) for count in range(len(_words(name)) + 1)]
@@ -229,7 +238,8 @@ def _negates(label: str, name: str) -> bool:
 
 def _differing_words(label: str, name: str) -> tuple[str, str] | None:
     """Return the pair of differing words if the names differ in exactly one word, else None."""
-    label_words, name_words = _words(label), _words(name)
+    label_words = _words(label)
+    name_words = _words(name)
     pairs = (
         [(a, b) for a, b in zip(label_words, name_words, strict=True) if a != b]
         if len(label_words) == len(name_words)
@@ -247,7 +257,8 @@ def _differ_in_a_code(label: str, name: str) -> bool:
 def _is_mistyped(label: str, name: str) -> bool:
     """Return whether one letter inside a word is missing, added, wrong, or swapped with the next.
 
-    A last letter may be missing. But other first, second or last letters often make another word: micro and macro.
+    A missing last letter also counts as a typo. A changed first, second or last letter does not, because it often gives
+    another real word, as in micro and macro.
     """
     pair = _differing_words(label, name)
     if pair is None or min(map(len, pair)) < WORD_LENGTH_MIN or not all(word.islower() for word in pair):
@@ -255,7 +266,7 @@ def _is_mistyped(label: str, name: str) -> bool:
     short, long = sorted(pair, key=len)
     position = next((index for index, letter in enumerate(short) if letter != long[index]), len(short))
     if long[:-1] == short:
-        return not long.endswith("nt")  # can and cant
+        return not long.endswith("nt")  # "cant" is the negation of "can", not a typo
     if not 0 < position < len(long) - 1:
         return False
     if len(short) < len(long):
@@ -324,7 +335,7 @@ def _numbers_and_symbols(name: str) -> tuple[str, ...]:
 
 @lru_cache(NAME_CACHE_SIZE)
 def _words(name: str) -> tuple[str, ...]:
-    """Return the words and numbers in small letters, without accents: type, a, 1 for typeA1."""
+    """Return the words and numbers in lower case, without accents: type, a, 1 for typeA1."""
     text = re.sub(r"(?<=[a-z])(?=[A-Z])|(?<=\d)(?=\D)|(?<=\D)(?=\d)", " ", _normalise_unicode(name))
     return tuple("".join(run) for is_word, run in groupby(_without_accents(text), _is_alphanumeric) if is_word)
 

@@ -20,7 +20,8 @@ from gossip.data.zips import ARCHIVE_READ_ERRORS
 
 # The search stops after this many entries. A home folder has far more, but data sets are usually near its top.
 ENTRIES_MAX = 5_000
-LEVELS_MAX = 4  # folder levels searched: those of DATA/MNIST/raw/FILE, and one more
+# The search depth. It covers torchvision's layout, DATA/MNIST/raw/FILE, with one level to spare.
+LEVELS_MAX = 4
 
 
 def recognise(data: bytes | bytearray, contents: Mapping[int, str]) -> bytes | None:
@@ -42,7 +43,7 @@ def search(folder: Path, contents: Mapping[int, str]) -> tuple[bytes, Path] | No
         The content and path of the first match, or None.
     """
     for path in islice(_entries(folder), ENTRIES_MAX):
-        with suppress(*ARCHIVE_READ_ERRORS):  # a damaged archive, which need not have anything to do with the data set
+        with suppress(*ARCHIVE_READ_ERRORS):  # skip damaged archives, which may be unrelated to the data set
             for data, location in _candidates(path, contents):
                 if content := recognise(data, contents):
                     return content, location
@@ -55,7 +56,7 @@ def _is_known(data: bytes | bytearray, contents: Mapping[int, str]) -> bool:
 
 def _entries(folder: Path) -> Iterator[Path]:
     """Yield all non-hidden paths below `folder`, breadth first. If `folder` is a file, yield only that."""
-    if os.path.isfile(folder):  # noqa: PTH113 - Path.is_file raises without permission, and for a name too long
+    if os.path.isfile(folder):  # noqa: PTH113 - Path.is_file raises for forbidden paths and overlong names
         yield folder
     level = [folder]
     for _ in range(LEVELS_MAX):

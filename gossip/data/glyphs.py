@@ -1,8 +1,9 @@
 """Draws the data set `glyphs`: digits from Pillow's built-in font, for a first run without a download.
 
-Every image shows one digit: stretched, slanted, turned and bent, with parts of other digits, strokes and dots at its
-border, and with noise. A small convnet learns them easily, a linear model cannot. The images depend on the recipe, on
-GENERATOR_VERSION and on Pillow's font rasteriser. The labels are the same on every machine.
+Each image shows one digit that is randomly scaled, sheared, rotated and warped. Noise is added, and fragments of other
+digits, strokes and dots appear at the border. A small convnet learns the task easily, but a linear model does not. The
+pixels depend on the data set's description (`Recipe`), on GENERATOR_VERSION and on Pillow's font rasteriser. The labels
+are the same on every machine.
 """
 
 from __future__ import annotations
@@ -17,10 +18,11 @@ GENERATOR_VERSION = (
     1  # version of this drawing code; increase it with every change, because it is part of the cache's key
 )
 SIDE = 28
-# Masters are the templates of all shapes: drawn once, at about twice the size of an image, then distorted and sampled.
+# Each shape is rendered once as a template of about twice the image size. Images are warped copies of the templates.
 TEMPLATE_SIDE = 64
 STROKE_WIDTHS = (0, 1, 2, 3)  # in template pixels; each digit has one template per width
-WAVES = 1.5  # sine waves of a bend across a template
+# The warp is a sine wave with this many periods across a template.
+WAVES = 1.5
 BATCH_IMAGES = 500  # images drawn at a time, so that temporary arrays fit the CPU's caches
 
 
@@ -51,12 +53,14 @@ def _draw(templates: NDArray[np.float32], labels: NDArray[np.uint8], rng: np.ran
         labels * widths + rng.randint(widths, size=n),
         _matrices(rng, n, size=(0.9, 1.25), max_angle=0.25, max_shear=0.25),
         rng.uniform(-2.5, 2.5, (n, 2)),
+        # The two amplitudes and two phases of the warp.
         rng.uniform((-1.5, -1.5, -np.pi, -np.pi), (1.5, 1.5, np.pi, np.pi), (n, 4)),
     )
     image *= rng.uniform(0.5, 1.0, (n, 1, 1)).astype(np.float32)
     for _ in range(2):
         # The centre of a distractor lies just outside the image, so that only its edge is visible.
-        angle, radius = rng.uniform(0, 2 * np.pi, n), rng.uniform(16, 20, n)
+        angle = rng.uniform(0, 2 * np.pi, n)
+        radius = rng.uniform(16, 20, n)
         distractor = _warp_templates(
             templates,
             rng.randint(len(templates), size=n),
@@ -100,7 +104,8 @@ def _matrices(
 
     `size` is the range of the scale, `max_angle` the maximum angle in radians, and `max_shear` the maximum shear.
     """
-    angle, shear = rng.uniform(-max_angle, max_angle, n), rng.uniform(-max_shear, max_shear, n)
+    angle = rng.uniform(-max_angle, max_angle, n)
+    shear = rng.uniform(-max_shear, max_shear, n)
     cos = np.cos(angle)
     sin = np.sin(angle)
     rotation = np.stack([np.stack([cos, -sin], axis=-1), np.stack([sin, cos], axis=-1)], axis=-2)
@@ -130,7 +135,8 @@ def _warp_templates(
     axis = np.arange(SIDE) - (SIDE - 1) / 2
     grid = np.stack(np.meshgrid(axis, axis, indexing="ij")).reshape(2, -1)
     coordinates = (matrices @ (grid - shifts[:, :, None])).astype(np.float32)
-    rows, columns = coordinates[:, 0], coordinates[:, 1]
+    rows = coordinates[:, 0]
+    columns = coordinates[:, 1]
     wave = np.float32(WAVES * 2 * np.pi / TEMPLATE_SIDE)
     row_amplitude, column_amplitude, row_phase, column_phase = bends.astype(np.float32).T[:, :, None]
     rows, columns = (
@@ -142,7 +148,8 @@ def _warp_templates(
     columns = np.clip(columns + (TEMPLATE_SIDE - 1) / 2, 0, max_coordinate)
     top = rows.astype(np.int32)
     left = columns.astype(np.int32)
-    down, right = rows - top, columns - left
+    down = rows - top
+    right = columns - left
     corner = np.asarray(template_indices, dtype=np.int32)[:, None] * TEMPLATE_SIDE**2 + top * TEMPLATE_SIDE + left
     flat = templates.ravel()
     upper = flat[corner] * (1 - right) + flat[corner + 1] * right

@@ -1,7 +1,7 @@
 """Reads the idx format of the MNIST family: a magic number, the sizes, then one byte per value.
 
 The header is big-endian: 0, 0, 8 (for unsigned bytes), the number of dimensions, and each dimension as uint32. It is
-compared with the shape that the recipe gives before memory of that size is allocated.
+compared with the expected shape, from the data set's description (its recipe), before any memory is allocated.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def _describe_header(data: bytes) -> str:
         return "nothing"
     kind, count = data[2:4] if len(data) > 3 else (0, 0)
     if data[:2] != b"\0\0" or kind not in KINDS or not 0 < count <= SIZES_MAX or len(data) < 4 + 4 * count:
-        return "not an idx file"
+        return "no idx header"
     return f"{_format_shape(struct.unpack_from(f'>{count}I', data, 4))} {KINDS[kind]}"
 
 

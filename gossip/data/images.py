@@ -21,9 +21,10 @@ from PIL import Image, ImageOps, ImageStat, UnidentifiedImageError
 from gossip.errors import DataError
 
 Shape = tuple[int, int, int]  # height, width, channels
-Fit = Literal["pad", "crop", "digit", "photo"]  # how a picture gets another shape: `read_image`
-FORMATS = ("PNG", "JPEG", "GIF", "BMP", "WEBP", "TIFF", "PPM", "AVIF")  # pictures, not documents or fonts
-MODES = {1: "L", 3: "RGB"}  # by channels
+# How a picture is resized to another aspect ratio. See `read_image`.
+Fit = Literal["pad", "crop", "digit", "photo"]
+FORMATS = ("PNG", "JPEG", "GIF", "BMP", "WEBP", "TIFF", "PPM", "AVIF")  # the Pillow formats that are accepted
+MODES = {1: "L", 3: "RGB"}  # number of channels -> Pillow mode
 GREY_MODES = {"1", "L", "LA", "La", "I", "F"}
 # Modes that Pillow cannot convert to L and RGBA directly -> a mode in between.
 INTERMEDIATE_MODES = {"LAB": "RGB", "La": "LA"}
@@ -40,12 +41,14 @@ DECODE_ERRORS = (
     struct.error,
 )
 PIXELS_MAX = 90_000_000  # 360 MB once decoded
+# A large JPEG is decoded at a reduced size, but at least this many times the target size, so that no detail is lost.
 JPEG_OVERSAMPLING = (
     2  # a JPEG is decoded at least this many times as large as the image, so that reducing it loses nothing
 )
 DIGIT_SHARE = 20 / 28  # size of a digit relative to the image, as in MNIST
 DIGIT_CONTRAST = 16  # in grey levels; a picture with less contrast counts as blank
-CONTRAST_RATIO = 4  # transparent drawings get a black background where it gives this many times the contrast of white
+# A transparent drawing gets a black background if that gives this many times the contrast of a white background.
+CONTRAST_RATIO = 4
 ORIENTATION = 274  # the EXIF tag
 # Orientation -> how to turn the picture upright.
 UPRIGHT = {
@@ -58,9 +61,8 @@ UPRIGHT = {
     8: Image.Transpose.ROTATE_90,
 }
 
-# Bits that a grey pixel may use, whatever the file has room for: cameras, scanners and microscopes store 12 bits in 16,
-# other programs 8. The smallest number that holds the brightest pixel is taken; otherwise the picture would be nearly
-# black.
+# The possible bit depths of a grey picture. A 16-bit file may use only 12 bits (cameras, scanners, microscopes) or 8.
+# The smallest depth that fits the brightest pixel is assumed, because the picture would otherwise be nearly black.
 BIT_DEPTHS = (8, 12, 16, 20, 24, 28, 31, 32)
 WHITE_LEVELS = (1, 255, 2**12 - 1, 2**16 - 1)  # values that may stand for white in pictures of floating-point numbers
 TIFF_PHOTOMETRIC, TIFF_SAMPLE_FORMAT = 262, 339  # tags: PhotometricInterpretation, SampleFormat
@@ -98,7 +100,7 @@ def read_image(
                 file.draft(None, (JPEG_OVERSAMPLING * width, JPEG_OVERSAMPLING * height))
             if file.width * file.height > PIXELS_MAX:
                 raise Image.DecompressionBombError
-            if exact and sorted(file.size) != sorted((width, height)):  # sorted: it may still be turned upright
+            if exact and sorted(file.size) != sorted((width, height)):  # EXIF rotation may swap the sides
                 raise _wrong_size(name, file, shape)
             picture = _upright(_to_8_bits(file, name), file)
             picture = _flatten_transparency(
@@ -119,7 +121,7 @@ def read_image(
 
 
 def picture_shape(content: bytes, name: str) -> Shape:
-    """Height, width and channels (1 or 3) of a picture, upright, from its first bytes. Raises DataError."""
+    """Read a picture's height, width and channels (1 or 3) after EXIF rotation from its header. Raises DataError."""
     try:
         with warnings.catch_warnings(action="ignore"), Image.open(io.BytesIO(content), formats=_formats()) as file:
             is_grey = file.mode in GREY_MODES or file.mode.startswith("I;")
@@ -185,12 +187,13 @@ def _wrong_size(name: str, picture: Image.Image, shape: Shape) -> DataError:
 
 
 def _to_8_bits(picture: Image.Image, name: str) -> Image.Image:
-    """Scale grey pictures of 12 to 32 bits, or of floating-point numbers, to 8 bits. Others are returned as they are.
+    """Scale a grey picture of 12 to 32 bits, or of floats, to 8 bits. Any other picture is returned unchanged.
 
     Pillow's own conversion turns every value above 255 into white. Raises DataError for an implausible value range.
     """
     if picture.mode not in ("I", "F") and not picture.mode.startswith("I;"):
-        has_16_bits = picture.mode == "RGB" and ";16" in str(getattr(picture, "tile", ""))  # Pillow keeps the upper 8
+        # Pillow keeps only the upper 8 bits of a 16-bit colour channel.
+        has_16_bits = picture.mode == "RGB" and ";16" in str(getattr(picture, "tile", ""))
         if has_16_bits and np.asarray(picture).max() < 16:
             raise DataError(
                 f"{name}: nearly black, because it uses only some of its 16 bits per channel; expected 65,535 for "
@@ -201,7 +204,7 @@ def _to_8_bits(picture: Image.Image, name: str) -> Image.Image:
     tags = getattr(picture, "tag_v2", {})
     if picture.mode == "I" and tags.get(TIFF_SAMPLE_FORMAT, (1,))[0] == 1:
         values = values.view(np.uint32)
-    min_value, max_value = float(values.min()), float(values.max())  # NaN if there is one
+    min_value, max_value = float(values.min()), float(values.max())  # both are NaN if any pixel is NaN
     if not math.isfinite(max_value):
         raise DataError(f"{name}: has pixels that are not numbers (NaN or infinity); expected a picture without them")
     if picture.mode == "F":
@@ -227,8 +230,8 @@ def _to_8_bits(picture: Image.Image, name: str) -> Image.Image:
 
 
 def _upright(picture: Image.Image, file: Image.Image) -> Image.Image:
-    """Return the picture turned as the file's EXIF data say; unchanged where these are damaged."""
-    file.load()  # Pillow turns TIFF files itself when it loads them, and then removes the tag
+    """Apply the file's EXIF orientation to the picture. Damaged EXIF data are ignored."""
+    file.load()  # Pillow rotates TIFF files itself when it loads them, and then removes the tag
     try:
         transpose = UPRIGHT.get(file.getexif().get(ORIENTATION, 1))
     except DECODE_ERRORS:
@@ -239,7 +242,7 @@ def _upright(picture: Image.Image, file: Image.Image) -> Image.Image:
 def _flatten_transparency(picture: Image.Image, mode: str) -> Image.Image:
     """Convert to `mode`, with a background in place of transparency: white, as viewers show it, or black.
 
-    Black is used where the drawing would hardly be visible on white. This depends on the picture alone, so the result
+    Black is used if the drawing would hardly be visible on white. This depends on the picture alone, so the result
     is the same in training and in prediction.
     """
     if not picture.has_transparency_data:
@@ -263,7 +266,7 @@ def _contrast(picture: Image.Image) -> float:
 
 
 def _resized(picture: Image.Image, size: tuple[int, int], fit: Fit) -> Image.Image:
-    """Return the picture resized to (width, height), its proportions kept; unchanged where it has that size already."""
+    """Resize the picture to (width, height), preserving its aspect ratio."""
     if picture.size == size:
         return picture
     if fit in ("crop", "photo"):
@@ -279,9 +282,9 @@ def _resized(picture: Image.Image, size: tuple[int, int], fit: Fit) -> Image.Ima
 
 
 def _centre_digit(picture: Image.Image, size: tuple[int, int]) -> Image.Image | None:
-    """Return a grey drawing with its centre of mass in the middle, DIGIT_SHARE as large as the image.
+    """Centre a grey drawing by its centre of mass, and scale it to DIGIT_SHARE of the image size.
 
-    None where the picture shows no single drawing: nothing, or something that goes on beyond its border.
+    Returns None if the picture is blank, or if the drawing touches the border.
     """
     values = np.asarray(picture)
     background = background_colour(values[..., np.newaxis])[0]

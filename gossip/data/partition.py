@@ -1,4 +1,6 @@
-"""Divides the training samples into shards. Every node computes the same division, so nobody has to assign them.
+"""Divides the training samples into shards, one for each node to train on.
+
+Every node computes the same division, so no coordinator is needed.
 
 The division depends only on the labels, the number of shards and a seed. numpy is imported lazily, so an experiment
 with an error is refused before anything heavy is imported.
@@ -19,7 +21,9 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 EXPECTED = 'expected "iid", "dirichlet(alpha)" with alpha from 0.001 to 1000, or "classes(k)" with k from 1'
-ALPHA_MIN, ALPHA_MAX = 0.001, 1000.0  # below, shards have one class each; above, they are iid
+# The range of the Dirichlet alpha. At the minimum each shard has one class, and at the maximum the shards are IID.
+ALPHA_MIN = 0.001
+ALPHA_MAX = 1000.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,8 +33,8 @@ class Partition:
     iid: at random, all shards of equal size.
     dirichlet: all shards of equal size; the class mix of each is drawn from Dirichlet(alpha, ..., alpha). The smaller
         alpha, the fewer classes dominate a shard. Hsu, Qi and Brown, "Measuring the Effects of Non-Identical
-        Data Distribution for Federated Visual Classification", 2019, arXiv:1909.06335; their alpha is the
-        sum over the classes, ours is per class, as in most later work.
+        Data Distribution for Federated Visual Classification", 2019, arXiv:1909.06335; that paper's alpha is the
+        sum over the classes. Here alpha is per class, as in most later work.
     classes: at most k classes per shard, and every class in some shard. Shards with the same class split it equally.
     """
 
@@ -39,7 +43,7 @@ class Partition:
     classes_max: int = 0
 
     def check(self, class_count: int, shards: int) -> None:
-        """Raises SpecError for an impossible partition: more classes than there are, or a class in no shard."""
+        """Raise SpecError if k exceeds the number of classes, or is too small for every class to be in a shard."""
         if self.kind != "classes":
             return
         k = self.classes_max
@@ -57,9 +61,15 @@ class Partition:
     ) -> NDArray[np.int64]:
         """Return the sorted indices of the samples in one shard: int64[m], m >= 1.
 
-        labels: uint16[n], each below class_count. The shards 0 .. shards - 1 of one seed are disjoint and
-        cover every sample. With more nodes than shards the caller takes the node's number modulo `shards`.
-        Raises SpecError for an impossible partition, a shard out of range, or fewer samples than shards.
+        Args:
+            labels: uint16[n], each below `class_count`.
+            class_count: The number of classes.
+            shards: The number of shards. For one seed, the shards are disjoint and cover every sample.
+            shard: The index of the shard. With more nodes than shards, pass the node's number modulo `shards`.
+            seed: The random seed, which must be the same on all nodes.
+
+        Raises:
+            SpecError: If the partition is impossible, `shard` is out of range, or there are fewer samples than shards.
         """
         import numpy as np
 
@@ -94,10 +104,10 @@ def parse_partition(text: str) -> Partition:
 
 
 def shard_of_key(public_key: bytes, seed: int, shards: int) -> int:
-    """Return a node's shard, computed from its public key and the experiment alone.
+    """Choose a node's shard by hashing its public key with the seed.
 
-    The choice is random: with as many nodes as shards, some shards belong to no node and others to two. Nodes that are
-    numbered can do better.
+    Hashes can collide, so some shards may get two nodes and other shards none. Nodes that have consecutive numbers
+    avoid this by using their number instead.
     """
     digest = hashlib.sha256(b"gossip shard" + seed.to_bytes(8, "big") + public_key).digest()
     return int.from_bytes(digest[:8], "big") % shards
@@ -147,7 +157,7 @@ def _split_classes(
 ) -> NDArray[np.int64]:
     """Return the shard of every sample, int64[n]. The shards that hold a class split it equally.
 
-    A shard may end up empty, where its classes have fewer samples than shards. It gets one sample of the largest shard.
+    A shard can end up empty if its classes have very few samples. It then gets one sample from the largest shard.
     """
     import numpy as np
 
@@ -169,15 +179,23 @@ def _split_classes(
 
 
 def class_sets(class_count: int, shards: int, classes_max: int, order: NDArray[np.int64]) -> list[list[int]]:
-    """Return the classes of each shard. One shard after the other takes the classes that the fewest shards have so far.
+    """Assign classes to shards, so that the numbers of shards per class differ by at most one.
 
-    Among classes with equally many shards, those that another shard took first are preferred, so that the last shards
-    share classes with many others. The numbers of shards per class differ by one at most.
+    Each shard in turn takes the classes that are in the fewest shards so far. Ties go to the classes that came first in
+    an earlier shard's list, so that the last shards overlap with many different shards. For example, ten classes in 4
+    shards of 3 give [0, 1, 2], [3, 4, 5], [6, 7, 8] and [9, 0, 3].
 
-    order: a permutation of the classes, drawn from the seed. Example: ten classes and 4 shards of 3, in the order 0..9,
-    give 0-2, 3-5, 6-8, and 9 with 0 and 3.
+    Args:
+        class_count: The number of classes.
+        shards: The number of shards.
+        classes_max: The number of classes in each shard.
+        order: A random permutation of the classes, which breaks the remaining ties.
+
+    Returns:
+        The classes of each shard.
     """
-    shard_counts, last_position = [0] * class_count, [0] * class_count
+    shard_counts = [0] * class_count
+    last_position = [0] * class_count
     sets = []
     for _ in range(shards):
         chosen = sorted(order.tolist(), key=lambda c: (shard_counts[c], last_position[c]))[:classes_max]

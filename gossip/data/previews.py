@@ -14,7 +14,8 @@ from PIL import Image
 from gossip.data.zips import ARCHIVE_READ_ERRORS
 from gossip.util.atomic_files import write_atomically
 
-PREVIEWS = "previews.zip"  # an entry NUMBER.jpg for each held-out photo, numbered in their order
+# The archive holds one entry, INDEX.jpg, for each held-out photo.
+PREVIEWS = "previews.zip"
 SHAPE = (96, 96, 3)
 
 
@@ -36,7 +37,7 @@ def write_previews(folder: Path, previews: Iterable[bytes]) -> None:
 
 
 def previews_beside(folder: Path) -> Callable[[int], bytes | None]:
-    """Return a function that gives the JPEG of a held-out photo by its number, or None where the folder has none."""
+    """Return a function that loads a held-out photo's JPEG thumbnail by index, or returns None if it is missing."""
     try:
         archive = zipfile.ZipFile(io.BytesIO((folder / PREVIEWS).read_bytes()))
     except ARCHIVE_READ_ERRORS:

@@ -1,8 +1,11 @@
 """Reads and checks recipes. A recipe is a small TOML file that describes a data set and says where its files come from.
 
-A recipe has only metadata: names, shapes, classes, hashes and URLs. This module avoids numpy, because every `gossip`
-command reads the recipe. Joining nodes receive the recipe as JSON, inside the spec. So all limits are part of the
-types: they hold for a peer's recipe as for a local file.
+A recipe has only metadata: names, shapes, classes, hashes and URLs. This module avoids importing numpy, because every
+`gossip` command reads a recipe. A node that joins a run receives the recipe from a peer as JSON, within the
+experiment's settings. All limits are therefore declared in the types, so that a received recipe is validated like a
+local file.
+
+A member is one participant in a run. A backbone is a frozen pretrained network that turns photos into features.
 """
 
 from __future__ import annotations
@@ -55,17 +58,17 @@ Role = Literal["train_images", "train_labels", "test_images", "test_labels", "ma
 # "own": there are no files. Each member trains on its own data, in the shape that the recipe describes.
 # "float-": samples are float32 features instead of pixels. Versions before 0.4.0 reject these formats.
 Format = Literal["glyphs", "idx", "zips", "chunks", "cropped-chunks", "own", "cropped-own", "float-chunks", "float-own"]
-Dtype = Literal["uint8", "float32"]  # of a sample's values: pixels, or features
+Dtype = Literal["uint8", "float32"]  # uint8 for pixels, float32 for features
 VALUE_BYTES: dict[Dtype, int] = {"uint8": 1, "float32": 4}
 
-ROLES: tuple[Role, ...] = get_args(Role)[:4]  # of idx files
+ROLES: tuple[Role, ...] = get_args(Role)[:4]  # the four files of an MNIST-style (idx) data set
 FORMATS: tuple[Format, ...] = get_args(Format)
-FILES_MAX = 48  # limited because the whole list is sent with the spec
+FILES_MAX = 48  # limited because the whole list is sent to joining nodes
 ZIP_ROLES = {"train_images", "test_images"}
 RECIPE_BYTES_MAX = 1 << 20
 PIXEL_BYTES_MAX = 1 << 34  # 16 GiB: more is probably an error in the recipe, and too much for this loader
 # SHA-256 of each gzipped MNIST file -> size and SHA-256 of its decompressed content. This is not a key of the recipe,
-# because nodes compare their recipes, and those of version 0.1.0 would refuse one with an additional key.
+# because nodes compare their recipes, and version 0.1.0 would reject a recipe with an additional key.
 UNZIPPED = {
     "440fcabf73cc546fa21475e81ea370265605f56be210a4024d2ca8f203523609": (
         47_040_016,
@@ -108,8 +111,9 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     format: Format
     shape: tuple[Side, Width, Channels]
     classes: Annotated[tuple[ClassName, ...], Meta(min_length=2, max_length=65_536)]  # a label is one uint16
-    # Per channel, for pixels scaled to 0..1. The recipes of grey digits have std = 1: divided by their measured
-    # deviation, pixels are too large for the presets at learning rates from 0.05 on (datasets/README.md).
+    # The normalisation per channel, for pixels scaled to 0..1. The recipes of grey digits set std = 1. Dividing by the
+    # measured std would make the inputs too large for the built-in models at learning rates of 0.05 and above
+    # (datasets/README.md).
     mean: Annotated[tuple[Share, ...], Meta(min_length=1, max_length=4)]
     std: Annotated[tuple[Annotated[float, Meta(gt=0, le=1)], ...], Meta(min_length=1, max_length=4)]
     train_samples: Samples
@@ -121,13 +125,13 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     columns: Columns | UnsetType = UNSET
     label: Annotated[str, Meta(max_length=COLUMN_CHARS_MAX)] | UnsetType = UNSET
     formats: ColumnFormats | UnsetType = UNSET  # units and codes of those columns, if any; 0.5.0 refuses this key
-    # Where the samples are features of photos: the backbone that computed them, and the checksum of its weights.
+    # Set if the samples are features of photos: the backbone that computed them, and the checksum of its weights.
     backbone: RecipeName | UnsetType = UNSET
     backbone_sha256: Sha256 | UnsetType = UNSET
 
     @property
     def is_own(self) -> bool:
-        """Whether each member trains on its own local data, so that the recipe only describes their form."""
+        """Whether each member trains on its own local data. The recipe then gives shape and classes, but no files."""
         return self.format.endswith("own")
 
     @property
@@ -147,7 +151,7 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
     @property
     def is_chunked(self) -> bool:
-        """Whether it is a prepared data set: gossip.data.chunks."""
+        """Whether the samples are stored in the chunk files that `gossip.data.chunks` reads."""
         return self.format.endswith("chunks")
 
     @property
@@ -195,9 +199,14 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 
 def find_recipe(name_or_path: str, beside: Path | None = None) -> Recipe:
-    """Return the recipe of that name, or in that .toml file (relative to `beside`, else to the working folder).
+    """Load a built-in recipe or a recipe file.
 
-    Raises SpecError: no such recipe, or one that cannot be read.
+    Args:
+        name_or_path: The name of a built-in recipe, or the path of a .toml file.
+        beside: The folder against which a relative path is resolved. Default: the working directory.
+
+    Raises:
+        SpecError: If the recipe does not exist or cannot be read.
     """
     if name_or_path.lower().endswith(".toml"):
         return read_recipe((beside or Path()) / name_or_path)
@@ -228,7 +237,7 @@ def read_recipe(path: Path) -> Recipe:
 
 
 def _normalise_files(table: dict[str, Any]) -> dict[str, Any]:
-    """Return the table with hashes in small letters and file names in Unicode's composed form (NFC).
+    """Return the table with hashes in lower case and file names in Unicode's composed form (NFC).
 
     PowerShell prints a SHA-256 in capitals. Macs store an accent as a character of its own, after its letter.
     """

@@ -1,4 +1,4 @@
-"""Selects a part of the training data for quick trials: a stratified sample, in which every class keeps its share.
+"""Selects a stratified subset of the training data for quick trials. The class proportions are preserved.
 
 The selection depends only on the labels and a seed. numpy is imported lazily, so that an experiment with an
 error is refused before anything heavy is imported.
@@ -22,17 +22,17 @@ _SEED_SALT = 0x73616D70  # added to the seed, so that other uses of the same see
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """How much of the training data to use, by default all. Made by `parse_sample`."""
+    """The size of the training subset, as a fraction or a count. The default is all data. See `parse_sample`."""
 
     share: float = 1.0  # above 0, at most 1
-    count: int = 0  # number of samples; where it is not 0, `share` is ignored
+    count: int = 0  # number of samples; if it is not 0, `share` is ignored
 
     @property
     def is_all(self) -> bool:
         return self.count == 0 and self.share == 1.0
 
     def size(self, available: int, class_count: int) -> int:
-        """Return the sample's size. Raises SpecError where it is above `available`, or below the number of classes."""
+        """Return the subset's size. Raises SpecError if it is above `available` or below the number of classes."""
         size = self.count or round(self.share * available)
         if size > available:
             raise SpecError(f"expected at most {available:,}: the data set has no more training samples")
@@ -44,24 +44,32 @@ class Sample:
         return size
 
     def check(self, available: int, class_count: int, shards: int) -> None:
-        """Raises SpecError as `size` does, and where some shards would be empty."""
+        """Raise SpecError if the size is invalid, or too small to divide the subset into `shards` parts."""
         if (size := self.size(available, class_count)) < shards:
             raise SpecError(
                 f"{size:,} samples leave some of {shards:,} shards empty; expected fewer shards, or more samples"
             )
 
     def take(self, labels: NDArray[np.uint16], class_count: int, seed: int) -> NDArray[np.int64]:
-        """Return the indices of the sample, int64[size], sorted. Raises SpecError as `size` does.
+        """Choose the subset. Each class keeps its proportion, and a non-empty class keeps at least one sample.
 
-        labels: uint16[n], each below class_count. Every class keeps its share, rounded, and at least one sample where
-        it has any. With the same seed, a larger sample contains nearly all of a smaller one.
+        Args:
+            labels: uint16[n], each below `class_count`.
+            class_count: The number of classes.
+            seed: The random seed. With the same seed, a larger subset contains nearly all of a smaller subset.
+
+        Returns:
+            The sorted indices of the chosen samples, int64[size].
+
+        Raises:
+            SpecError: If the size is above n or below the number of classes.
         """
         import numpy as np
 
         if self.is_all:
             return np.arange(len(labels), dtype=np.int64)
         sizes = np.bincount(labels, minlength=class_count)
-        # RandomState, as for shards: its stream is the same in every version of numpy.
+        # RandomState is used because its stream is the same in every version of numpy.
         rng = np.random.RandomState([seed, _SEED_SALT])
         indices_by_class = [rng.permutation(np.flatnonzero(labels == c)) for c in range(class_count)]
         counts = _apportion(sizes, self.size(len(labels), class_count))

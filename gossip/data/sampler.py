@@ -29,7 +29,8 @@ class BatchSampler(ABC):
 
     def __init__(self, batch: int) -> None:
         self.epoch = self.position = 0
-        self._batch, self._order = np.empty(batch, np.int64), np.empty(0, np.int64)
+        self._batch = np.empty(batch, np.int64)
+        self._order = np.empty(0, np.int64)
 
     def next_batch(self, batch: int | None = None) -> NDArray[np.int64]:
         """Return the indices of the next batch, int64[batch]. The next call overwrites them.
@@ -49,13 +50,15 @@ class BatchSampler(ABC):
 
     @abstractmethod
     def _next_order(self) -> None:
-        """Replace the order, and go to its beginning."""
+        """Set `_order` to the next sequence of sample indices, and reset `position` to 0."""
 
 
 class Sampler(BatchSampler):
-    """Endless batches over one shard. A batch may span the end of an epoch, or several epochs.
+    """Yields batches endlessly from a shard, the samples of one node. A batch may span several epochs.
 
-    epoch: number of completed epochs. position: samples served in the current one.
+    Attributes:
+        epoch: The number of completed epochs.
+        position: The number of samples served in the current epoch.
     """
 
     def __init__(self, indices: NDArray[np.int64], batch: int, seed: int, draw: Draw = shuffled) -> None:
@@ -63,7 +66,9 @@ class Sampler(BatchSampler):
         if not len(indices):
             raise DataError("a shard without samples cannot be trained on; expected fewer shards")
         super().__init__(batch)
-        self._indices, self._seed, self._draw = indices, seed, draw
+        self._indices = indices
+        self._seed = seed
+        self._draw = draw
         self._seek(0, 0)
 
     def extend(self, indices: NDArray[np.int64]) -> None:
@@ -75,20 +80,24 @@ class Sampler(BatchSampler):
         return {"epoch": self.epoch, "position": self.position}
 
     def restore(self, state: Mapping[str, int]) -> None:
-        """Continue where `state` was taken, from a sampler of the same shard and seed.
+        """Resume from the `state` of a sampler with the same shard and seed.
 
-        Where the shard has fewer samples by now, because somebody's own pictures have changed, a position beyond its
-        end begins the next epoch. Raises DataError, and changes nothing, if the state is invalid.
+        The shard may have shrunk because the user deleted samples. A position beyond its end starts the next epoch.
+
+        Raises:
+            DataError: If the state is invalid. The sampler is then unchanged.
         """
-        epoch, position = state.get("epoch", -1), state.get("position", -1)
+        epoch = state.get("epoch", -1)
+        position = state.get("position", -1)
         if not (0 <= epoch < 2**32 and 0 <= position <= DATASET_SAMPLES_MAX):
-            raise DataError(f"{dict(state)} is no position in a shard's samples")
+            raise DataError(f"{dict(state)} is not a valid sampler position")
         self._seek(epoch, min(position, len(self._indices)))
 
     def _next_order(self) -> None:
         self._seek(self.epoch + 1, 0)
 
     def _seek(self, epoch: int, position: int) -> None:
-        self.epoch, self.position = epoch, position
+        self.epoch = epoch
+        self.position = position
         # RandomState's stream is frozen (NEP 19): a run resumed with another version of numpy keeps its order.
         self._order = self._draw(self._indices, np.random.RandomState([self._seed, self.epoch]))

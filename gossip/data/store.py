@@ -1,9 +1,14 @@
-"""Loads the data set that a recipe describes: finds its files, downloads missing ones, or draws the images.
+"""Loads a data set: finds its files, downloads missing files, or generates the images.
 
-All data from disk or the network is checked against the recipe's sizes and hashes before it is used. Nothing is ever
-unpickled. Files are searched in these folders, in this order: the one given, $GOSSIP_DATA, the cache, and the temporary
-folder that is used where the cache cannot be written; in each also in the subfolder with the recipe's name. Only then
-are files with other names examined.
+A recipe is the description of a data set: its shape, classes and files. All data from disk or the network is checked
+against the recipe's sizes and hashes before it is used. Nothing is ever unpickled.
+
+The search order is `data_dir`, $GOSSIP_DATA, the cache, and the temporary folder that replaces an unwritable cache. In
+each of these folders, the subfolder with the recipe's name is searched too. If no file has the expected name, files
+with other names are compared by size and hash.
+
+A swarm is a set of machines, called members, that train one model together. A chunk is one file of preprocessed
+samples, and the manifest lists all chunks of a data set.
 """
 
 from __future__ import annotations
@@ -76,7 +81,7 @@ class Dataset:
     is_given: bool = False
 
     def __post_init__(self) -> None:
-        """Labels may be given as whole numbers of any type."""
+        """Convert labels of any integer type to uint16."""
         for name in ("train_labels", "test_labels"):
             object.__setattr__(self, name, getattr(self, name).astype(np.uint16, copy=False))
 
@@ -261,7 +266,7 @@ def _folders(data_dir: str) -> list[Path]:
 
 
 def fallback_cache_folder() -> Path:
-    """Return the folder for downloads where the cache cannot be written.
+    """Return the folder for downloads if the cache cannot be written.
 
     Other users may be able to write there too; this is safe, because every file is verified by its hash.
     """
@@ -276,7 +281,7 @@ def _standard_paths(folder: Path, recipe: Recipe, file: RecipeFile) -> tuple[Pat
 
 
 def _rejection_reasons(folder: Path, recipe: Recipe, file: RecipeFile) -> Iterator[str]:
-    """Explains, for an error, why files that look like the wanted one were not used."""
+    """Yield, for an error message, the reason why each file with the expected name was not used."""
     *_, unzipped_bytes = file.contents
     for path in _standard_paths(folder, recipe, file):
         for candidate, expected in {path.with_suffix(""): unzipped_bytes, path: file.bytes}.items():
@@ -294,10 +299,7 @@ def _rejection_reasons(folder: Path, recipe: Recipe, file: RecipeFile) -> Iterat
 
 
 def _save_download(content: bytes, recipe: Recipe, file: RecipeFile) -> Path:
-    """Write a download to the cache, or where that fails to the temporary folder, so that later processes find it.
-
-    Returns its path.
-    """
+    """Save a download in the cache, or in the temporary folder if that fails. Return the file's path."""
     name = file.name if len(content) == file.bytes else file.name.removesuffix(".gz")
     path, fallback = (folder / local_name(recipe.name) / name for folder in (cache_folder(), fallback_cache_folder()))
     try:
@@ -319,7 +321,7 @@ def _warn_once(text: str) -> None:
     print(text, file=sys.stderr)
 
 
-# -- Images that take long to make -------------------------------------------------------------------------
+# -- Cached images that are slow to generate or decode -------------------------------------------------------------
 
 
 def _load_cached(recipe: Recipe, data_dir: str, progress: Progress | None) -> Dataset:
@@ -336,8 +338,9 @@ def _load_cached(recipe: Recipe, data_dir: str, progress: Progress | None) -> Da
             images, labels, train = _unzip(recipe, data_dir, progress)
         content = images.tobytes() + labels.astype(np.uint8).tobytes()
         samples = len(labels)
-        if len(content) == size:  # else the recipe's counts are wrong: not cached, so that every start reports it
-            with suppress(OSError):  # without a cache every start takes some seconds longer, no more
+        # If the recipe's sample counts are wrong, skip the cache, so that the warning is repeated at every start.
+        if len(content) == size:
+            with suppress(OSError):  # the cache only saves a few seconds per start
                 write_atomically(path, content + hashlib.sha256(content).digest(), durable=False)
     values = np.frombuffer(content, dtype=np.uint8)
     images = values[:-samples].reshape(-1, *recipe.shape)
@@ -350,7 +353,8 @@ def _unzip(recipe: Recipe, data_dir: str, progress: Progress | None) -> tuple[In
 
     Training and test samples are shuffled separately, because zip files hold one class after the other.
     """
-    images, labels = [], []
+    images = []
+    labels = []
     for role, expected in (("train_images", recipe.train_samples), ("test_images", recipe.test_samples)):
         parts = []
         image_count = 0
@@ -387,15 +391,13 @@ def _read_verified(path: Path, size: int) -> bytes | None:
         content = path.read_bytes() if path.stat().st_size == size + 32 else b""
     except OSError:
         return None
-    body, checksum = content[:size], content[size:]
+    body = content[:size]
+    checksum = content[size:]
     return body if hashlib.sha256(body).digest() == checksum else None
 
 
 def _cache_key(recipe: Recipe) -> str:
-    """Return the cache's key. It covers everything on which the pixels depend.
-
-    These are the recipe, the version of the code that makes the images, and Pillow's, whose font or decoders it uses.
-    """
+    """Hash everything that determines the pixels: the recipe, and the versions of this code and of Pillow."""
     versions = (
         (GENERATOR_VERSION, PIL.__version__)
         if recipe.format == "glyphs"

@@ -1,7 +1,7 @@
 """Reads labelled pictures from zip files with one folder per class: .../CLASS/ANYTHING.jpg.
 
-It accepts the zip files of Windows, Macs and old tools. Their extra files are skipped, and folder names are matched in
-whatever encoding they have. The sizes that a zip file states are trusted up to limits only.
+Archives from Windows, macOS and old tools are accepted. System files such as .DS_Store are skipped, and the encoding of
+folder names is detected. The sizes that an archive declares are not trusted: reading stops at a fixed limit.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from gossip.errors import DataError
 from gossip.util.text import normalised
 
 PICTURE_BYTES_MAX = 1 << 24
+# The exceptions that the standard library raises for damaged archives and compressed files.
 ARCHIVE_READ_ERRORS = (
     zipfile.BadZipFile,
     zlib.error,
@@ -32,17 +33,17 @@ ARCHIVE_READ_ERRORS = (
     ValueError,
 )
 
-# Files and folders that are not pictures, but often lie beside them, in small letters. Hidden ones are skipped as well.
+# The lower-case names of system files and folders to skip. Names that start with a dot are skipped as well.
 IGNORED_NAMES = {
     "__macosx", "icon\r", "$recycle.bin", "system volume information", "lost+found",
-    "@eadir", "#recycle", "#snapshot", "@recycle", "@recently-snapshot", "@__thumb",  # of Synology's and QNAP's servers
+    "@eadir", "#recycle", "#snapshot", "@recycle", "@recently-snapshot", "@__thumb",  # Synology and QNAP NAS
 }  # fmt: skip
 METADATA_NAMES = {"readme", "license", "licence", "copying"}
 METADATA_SUFFIXES = {
     ".db", ".ini", ".txt", ".md", ".csv", ".tsv", ".json", ".xml", ".yaml", ".yml", ".toml",
     ".html", ".htm", ".pdf", ".url", ".lnk",
 }  # fmt: skip
-CLASSES_SHOWN = 10  # in an error
+CLASSES_SHOWN = 10  # the number of class names that an error message lists
 
 UTF_8, ENCRYPTED = 0x800, 0x1  # in ZipInfo.flag_bits
 FOLDER = 0x10  # in ZipInfo.external_attr
@@ -93,7 +94,8 @@ def _pictures(archive: zipfile.ZipFile, classes: tuple[str, ...]) -> list[tuple[
         name = min(unknown_names, key=lambda name: "\ufffd" in name)  # preferably one that could be decoded
         class_list = ", ".join(classes[:CLASSES_SHOWN]) + (", ..." if len(classes) > CLASSES_SHOWN else "")
         raise DataError(f"holds {name!r}, expected a folder for each of {class_list}")
-    # One encoding must fit all names: a single letter can be decoded by several, each time as another letter.
+    # The same byte is a different letter in different encodings, so keep only the encodings under which every folder
+    # matches a class.
     first, *others = (
         entries for entries, unknown_name in zip(decodings, unknown_names, strict=True) if not unknown_name
     )
@@ -117,12 +119,12 @@ def _read(archive: zipfile.ZipFile, member: zipfile.ZipInfo, name: str) -> bytes
 
 
 def has_unknown_encoding(member: zipfile.ZipInfo) -> bool:
-    """Return whether the zip file leaves the name's encoding open. zipfile then decodes it as cp437."""
+    """Return whether an entry's name has no declared encoding. zipfile then decodes the name as cp437."""
     return not (member.flag_bits & UTF_8 or member.filename.isascii()) and member.filename == member.orig_filename
 
 
 def _labelled(members: list[zipfile.ZipInfo], encoding: str, labels: dict[str, int]) -> LabelledEntries:
-    """Return the pictures among the members, with names decoded. The label is None where the folder is no class."""
+    """Decode the names of the picture entries and label them. The label is None if the folder matches no class."""
     entries: LabelledEntries = []
     for member in members:
         name = member.filename
@@ -136,7 +138,7 @@ def _labelled(members: list[zipfile.ZipInfo], encoding: str, labels: dict[str, i
 
 
 def _is_ignored(path: PurePosixPath, labels: dict[str, int]) -> bool:
-    """Return whether the name alone shows that a file is no picture."""
+    """Return whether the name alone shows that a file is not a picture."""
     is_metadata = path.suffix.lower() in METADATA_SUFFIXES or path.name.lower() in METADATA_NAMES
     return is_metadata or any(is_hidden(part) for part in path.parts if part not in labels)
 

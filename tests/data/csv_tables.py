@@ -1,4 +1,4 @@
-"""Writes small CSV files and schemas into the working folder, and opens them."""
+"""Test helpers that write small CSV files and schemas (TOML files that describe the columns), and open them."""
 
 from __future__ import annotations
 
@@ -41,6 +41,7 @@ def encoded_rows(source: Source) -> np.ndarray:
 
 @pytest.fixture(autouse=True)
 def working_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run each test in a temporary folder with an empty cache, and write as few data files as possible."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / ".cache"))
     monkeypatch.setattr("gossip.data.sources.preparing.CHUNKS", 1)

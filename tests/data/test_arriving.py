@@ -1,4 +1,8 @@
-"""Training on chunks while others arrive: every sample once per epoch, from a memory smaller than the data."""
+"""Tests training on a data set that is still being downloaded, and that may not fit into memory.
+
+A chunk is one file of preprocessed samples, and the manifest lists all chunks of a data set. The sampler shuffles eight
+chunks together, which is called a round. A slot is the memory for one chunk.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ from gossip.data.recipes import Recipe, RecipeFile
 from gossip.errors import DataError
 
 SHAPE = (2, 2, 1)
-ROWS = 700  # samples in a chunk: three chunks make a round
+ROWS = 700  # samples per chunk
 
 
 def chunk_content(number: int, samples: int = ROWS) -> bytes:
@@ -27,6 +31,7 @@ def chunk_content(number: int, samples: int = ROWS) -> bytes:
 
 
 def make_manifest(train: int, test: int) -> Manifest:
+    """Return a manifest with `train` training chunks and `test` held-out chunks."""
     contents = [chunk_content(number) for number in range(train + test)]
     return Manifest(
         shape=SHAPE,
@@ -134,7 +139,9 @@ def test_load_reports_deleted_chunks() -> None:
     reported: list[int] = []
     sampler.on_planned = lambda: reported.extend(sampler.load())
     count_draws(data, sampler, 800)
-    assert len(reported) == len(set(reported)) and set(reported) <= deleted and len(reported) > 8
+    assert len(reported) == len(set(reported))
+    assert set(reported) <= deleted
+    assert len(reported) > 8
     assert set(count_draws(data, sampler, 400)) & set(range(1, 30, 2))
 
 
@@ -156,15 +163,18 @@ def open_chunk_files(cache: Path, *urls: str) -> ChunkFiles:
 def test_partial_chunk_is_completed_after_a_restart(tmp_path: Path) -> None:
     content = chunk_content(3)
     files = open_chunk_files(tmp_path)
-    assert files.available_chunks() == [] and files.read(3) is None
+    assert files.available_chunks() == []
+    assert files.read(3) is None
     assert not files.receive(3, 0, content[:1000])
-    assert not files.receive(3, 2000, content[2000:]), "not the next one"
+    assert not files.receive(3, 2000, content[2000:]), "data at the wrong offset must be ignored"
     restarted = open_chunk_files(tmp_path)  # `files` still has the partial file open
     assert restarted.partial_downloads() == {3: 1000}
     del files
     assert restarted.receive(3, 1000, content[1000:])
-    assert restarted.read(3) == content and restarted.read_range(3, 4000, 100) == content[4000:4100]
-    assert open_chunk_files(tmp_path).available_chunks() == [3] and open_chunk_files(tmp_path).partial_downloads() == {}
+    assert restarted.read(3) == content
+    assert restarted.read_range(3, 4000, 100) == content[4000:4100]
+    assert open_chunk_files(tmp_path).available_chunks() == [3]
+    assert open_chunk_files(tmp_path).partial_downloads() == {}
 
 
 def test_damaged_chunk_is_neither_stored_nor_served(tmp_path: Path) -> None:
@@ -172,12 +182,15 @@ def test_damaged_chunk_is_neither_stored_nor_served(tmp_path: Path) -> None:
     files = open_chunk_files(tmp_path)
     with pytest.raises(DamagedError):
         files.receive(2, 0, bytes(len(content)))
-    assert files.available_chunks() == [] and files.partial_downloads() == {}
+    assert files.available_chunks() == []
+    assert files.partial_downloads() == {}
     assert files.receive(2, 0, content)
     path = tmp_path / chunk_name(2)
     path.write_bytes(bytes(len(content)))
     fresh = open_chunk_files(tmp_path)
-    assert fresh.available_chunks() == [2] and fresh.read_range(2, 0, 10) is None and fresh.read(2) is None
+    assert fresh.available_chunks() == [2]
+    assert fresh.read_range(2, 0, 10) is None
+    assert fresh.read(2) is None
 
 
 def test_a_data_set_may_be_larger_than_memory() -> None:

@@ -1,4 +1,9 @@
-"""Tests for matching a member's labels to the swarm's classes."""
+"""Tests for matching a member's labels to the swarm's classes.
+
+A swarm is a set of machines, called members, that train one model together. `Own` describes one member's local data.
+`begin_with` starts a swarm from the first member's data, and `in_form` converts a joining member's data to that swarm's
+input format.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +57,7 @@ def test_negated_name_is_another_class(label: str) -> None:
 
 
 def test_numeric_codes_need_confirmation() -> None:
-    """1 may mean sick for one member and healthy for another. Ten digits mean the same everywhere."""
+    """The label 1 may mean sick for one member and healthy for another. The classes 0 to 9 are assumed to be digits."""
     matches = match_labels(["0", "1"], ["0", "1"], {})
     assert (matches.names, matches.unsure) == ({}, {"0": "0", "1": "1"})
     assert match_labels(["0", "1"], ["0", "1"], {"0": "1", "1": "0"}).names == {"0": "1", "1": "0"}
@@ -62,11 +67,12 @@ def test_numeric_codes_need_confirmation() -> None:
 
 @pytest.mark.parametrize("answers", [{"dog": "cat"}, {"cats": "dog"}])
 def test_answer_with_an_unknown_name_is_rejected(answers: dict[str, str]) -> None:
-    """Otherwise a typo in --as would silently drop pictures."""
+    """The option --as maps a label to a class. A typo in it must not silently drop pictures."""
     with pytest.raises(DataError, match="no class 'dog'"):
         match_labels(["cats"], ["cat", "fox"], answers)
 
 
+# Each of these strings lists pairs of names, in the format "a|b; c|d".
 DIFFERENT_CLASS_PAIRS = (
     "CD4+|CD4-; CD4|CD4-; CD4+ T cells|CD4- T cells; ER+/PR-|ER-/PR+; A|A+; C|C++; C|C#; -1|1; class_-1|class_1; "
     "1.5|15; .5|5; 1.0|10; 1-10|11-0; 10²|102; <=50K|>50K; <5|≤5; x=0|x≠0; (0, 10]|[0, 10); 5%|5; cat|!cat; +|-; "
@@ -98,7 +104,7 @@ def test_signs_numbers_and_negations_distinguish_classes() -> None:
 
 
 def test_possible_antonym_is_not_suggested() -> None:
-    """People accept what is proposed, and no list has the opposites of all languages."""
+    """Users tend to accept a suggestion, and a similar name may be an opposite that no word list covers."""
     for label, name in pairs_in_both_orders(AMBIGUOUS_PAIRS):
         matches = match_labels([label], [name, "other"], {})
         assert {**matches.names, **matches.unsure} == {label: ""}, (label, name)

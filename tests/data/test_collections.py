@@ -42,6 +42,7 @@ def photos_in(folders: str, count: int = PER_CLASS) -> dict[str, bytes]:
 
 
 def count_classes(path: Path, label: str = "", known: tuple[str, ...] = ()) -> dict[str, int]:
+    """Return the number of photos per class. `label` is the --label option, and `known` lists existing classes."""
     source = open_source(path, label, known)
     skip_counts(source.diagnostics.file_summary(len(source.items)))
     return Counter(item.label for item in source.items)
@@ -49,7 +50,8 @@ def count_classes(path: Path, label: str = "", known: tuple[str, ...] = ()) -> d
 
 def skip_counts(summary: FileSummary) -> dict[str, int]:
     """Check that the summary's counts add up, and return the number of skipped files per reason."""
-    assert summary.found == summary.read + sum(entry.count for entry in summary.left_out) and summary.classes_from
+    assert summary.found == summary.read + sum(entry.count for entry in summary.left_out)
+    assert summary.classes_from
     return {entry.reason: entry.count for entry in summary.left_out}
 
 
@@ -59,6 +61,7 @@ def prepare_and_summarise(path: Path) -> FileSummary:
     return load_file_summary(out)
 
 
+# Files whose suffix is missing or misleading, unsupported formats, cloud placeholders and system files.
 MIXED_FILES = {
     "lotus/saved": photo("a", kind="JPEG"),
     "lotus/b.jpg_large": photo("b", kind="JPEG"),
@@ -86,7 +89,8 @@ def test_data_look_reports_files_by_detected_type(tmp_path: Path, monkeypatch: p
         summary = json.loads(output.splitlines()[-1])["files"]
         left_out = {entry["reason"]: entry["count"] for entry in summary["left_out"]}
         assert left_out == {RAW: 2, OTHER_FORMATS: 2, PLACEHOLDERS: 2, VIDEOS: 1, NO_PICTURES: 1, HIDDEN: 2}
-        assert "25 files found, 15 read, 10 left out" in output and "not classes: 2 (bee, tulip)" in output
+        assert "25 files found, 15 read, 10 left out" in output
+        assert "not classes: 2 (bee, tulip)" in output
     before = source_fingerprint(root)
     assert (
         source_fingerprint(write(root, {".DS_Store": b""}))
@@ -160,9 +164,8 @@ def test_split_date_and_device_folders_are_not_classes(
 )
 def test_classes_named_like_splits_or_devices_are_kept(tmp_path: Path, folders: str) -> None:
     source = open_source(write(tmp_path, photos_in(folders)))
-    assert {*source.classes} == {
-        folder.rpartition("/")[2] for folder in folders.split(", ")
-    } and not source.diagnostics.lines()
+    assert {*source.classes} == {folder.rpartition("/")[2] for folder in folders.split(", ")}
+    assert not source.diagnostics.lines()
 
 
 def test_suspicious_and_misspelt_class_names_are_reported(tmp_path: Path) -> None:
@@ -225,9 +228,8 @@ def test_ambiguous_folder_level_is_resolved_by_label_option_or_known_classes(tmp
         == count_classes(root, "folder:-1")
         == count_classes(root, known=("lotus", "bee"))
     )
-    assert [*count_classes(root, "folder:1")] == ["anna", "ben"] and count_classes(root, "folder:1+2")[
-        "ben rose"
-    ] == PER_CLASS
+    assert [*count_classes(root, "folder:1")] == ["anna", "ben"]
+    assert count_classes(root, "folder:1+2")["ben rose"] == PER_CLASS
     for wrong in ("folder:3", "species"):
         with pytest.raises(DataError, match=f"--label {wrong}"):
             open_source(root, wrong)
@@ -263,10 +265,15 @@ def test_single_class_is_accepted_with_known_classes(tmp_path: Path, folders: st
 def test_teachable_machine_projects_and_nested_archives_are_read(tmp_path: Path) -> None:
     project = {f"{name}-!-{n}.jpg": photo(f"{name}{n}") for name in ("Class 1", "on/off") for n in range(PER_CLASS)}
     path = write(tmp_path, {"project.tm": zipped(project | {"manifest.json": b"{}"})}) / "project.tm"
-    assert is_own_data(path) and count_classes(path) == count_classes(tmp_path) == {
-        "Class 1": PER_CLASS,
-        "on/off": PER_CLASS,
-    }
+    assert is_own_data(path)
+    assert (
+        count_classes(path)
+        == count_classes(tmp_path)
+        == {
+            "Class 1": PER_CLASS,
+            "on/off": PER_CLASS,
+        }
+    )
     samples = {
         f"{name}-samples.zip": zipped({f"{n}.jpg": photo(f"{name}{n}") for n in range(PER_CLASS)})
         for name in CLASS_COUNTS
@@ -295,7 +302,8 @@ def test_symlinks_are_followed_once_and_pipes_are_skipped(tmp_path: Path) -> Non
     for link, target in {"rose": "../elsewhere", "best": "lotus", "up": "..", "lotus/gone.jpg": "nowhere"}.items():
         (root / link).symlink_to(target)
     os.mkfifo(root / "lotus/pipe.jpg")
-    assert count_classes(root) == CLASS_COUNTS and skip_counts(prepare_and_summarise(root)) == {CANNOT_OPEN: 2}
+    assert count_classes(root) == CLASS_COUNTS
+    assert skip_counts(prepare_and_summarise(root)) == {CANNOT_OPEN: 2}
 
 
 def test_identical_files_are_deduplicated(tmp_path: Path) -> None:
@@ -310,7 +318,8 @@ def test_identical_files_are_deduplicated(tmp_path: Path) -> None:
     assert counts == {"identical pictures in different classes": 2, "copies of other pictures": 1}
     split = photos_in("train/*, test/*")
     source = open_source(write(tmp_path / "split", split | {"train/rose/9.png": split["test/rose/IMG_0.png"]}))
-    assert {item.name for item in source.items} == {*split} and "in both" in source.diagnostics.lines()[0]
+    assert {item.name for item in source.items} == {*split}
+    assert "in both" in source.diagnostics.lines()[0]
 
 
 def test_reencoded_duplicate_is_removed_from_test_set(tmp_path: Path) -> None:
@@ -327,7 +336,8 @@ def test_reencoded_duplicate_is_removed_from_test_set(tmp_path: Path) -> None:
     assert [[*CLASS_COUNTS][label] for label in dataset.test_labels] == [
         name.split("/")[0] for name in dataset.test_names
     ]
-    assert skip_counts(load_file_summary(out)) and not [*damaged_chunks(out)]
+    assert skip_counts(load_file_summary(out))
+    assert not [*damaged_chunks(out)]
     assert source.diagnostics.counts()["pictures that look the same and have different classes"] == 1
 
 
@@ -349,7 +359,8 @@ def test_multi_page_files_are_reported(tmp_path: Path) -> None:
     first.save(stream := io.BytesIO(), "TIFF", save_all=True, append_images=[second])
     files = photos_in("*") | {"rose/scan.tif": stream.getvalue(), "rose/one.tif": photo("c", kind="TIFF")}
     (line,) = open_source(write(tmp_path, files)).diagnostics.lines()
-    assert "several pages" in line and line.endswith("1 (rose/scan.tif)")
+    assert "several pages" in line
+    assert line.endswith("1 (rose/scan.tif)")
 
 
 def test_a_few_drawings_among_photos_are_not_copies_of_each_other(tmp_path: Path) -> None:
@@ -380,4 +391,5 @@ def test_file_summary_counts_every_file_once(tmp_path: Path, seed: int) -> None:
     summary = prepare_and_summarise(
         [write(tmp_path / "in", files), tmp_path / "in.zip", tarred(tmp_path / "t", "w", files)][seed % 3]
     )
-    assert skip_counts(summary) and summary.found == len(files)
+    assert skip_counts(summary)
+    assert summary.found == len(files)

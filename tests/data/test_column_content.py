@@ -1,4 +1,9 @@
-"""Tests parsing of units, annotations and missing-value codes in columns, and the warnings about lost information."""
+"""Tests parsing of units, annotations and missing-value codes in columns, and the warnings about lost information.
+
+A schema states how the data are read: the classes, and each column's role, type and format. A swarm is a set of
+machines, called members, that train one model together. `Own` describes one member's local data. `begin_with` starts a
+swarm from the first member's data, and `in_form` converts a joining member's data to that swarm's input format.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +33,7 @@ NUMBERS = list(range(100, 200))
 
 
 def parse_column(cells: list[object]) -> np.ndarray:
+    """Write the cells as a CSV column, and return the numbers that are read with the inferred settings."""
     source = open_source(write_columns(dose=cells, age=range(len(cells))))
     assert source.fields["dose"].type == "number"
     return TableColumn(source.cells()["dose"]).numbers(source.fields["dose"])
@@ -147,6 +153,7 @@ def test_model_file_reads_units_and_codes_in_new_rows() -> None:
     run.save_model(model, np.random.default_rng(1).normal(0, 0.1, model.dim).astype(np.float32), experiment)
     shutil.rmtree(".cache")
     _, probabilities = gossip.load_model(run.model).predict({"power": ["180 kW", "0.18 MW", 180, -999, ""]})
+    # The first three inputs all mean 180 kW, and the last two are both missing.
     np.testing.assert_allclose(probabilities, probabilities[[0, 0, 0, 4, 4]])
     assert not np.allclose(probabilities[0], probabilities[4])
 

@@ -37,9 +37,10 @@ TIMESTAMPS = [datetime(2026, 1, 3, 7, 30) + timedelta(days=11 * n, hours=n % 9) 
 )
 def test_common_date_formats_are_parsed(cell: str, hours: float) -> None:
     dates = parse_dates([cell, ""])
-    assert (
-        dates is not None and dates.is_order_certain and dates.days[0] == CHRISTMAS_EVE_DAYS and np.isnan(dates.days[1])
-    )
+    assert dates is not None
+    assert dates.is_order_certain
+    assert dates.days[0] == CHRISTMAS_EVE_DAYS
+    assert np.isnan(dates.days[1])
     assert dates.hours[0] == hours or (np.isnan(dates.hours[0]) and np.isnan(hours))
 
 
@@ -60,7 +61,9 @@ def test_day_month_order_is_inferred_from_the_column() -> None:
         (november, "month/day", False),
     ]
     dotted = parse_dates(["11.12.2026"])
-    assert dotted and dotted.is_order_certain and dotted.days[0] == december
+    assert dotted
+    assert dotted.is_order_certain
+    assert dotted.days[0] == december
 
 
 @pytest.mark.parametrize("date_format", ["%d/%m/%Y %H:%M", "%m/%d/%Y %I:%M %p", "%Y-%m-%dT%H:%M"])
@@ -81,7 +84,8 @@ def test_new_rows_use_the_training_date_order(date_format: str) -> None:
     with pytest.raises(DataError, match="'sold' holds no dates"):
         compute_named_features(names, {"sold": ["red"]}, "new.csv")
     report = describe_columns([(name, float(np.min(values)), float(np.max(values))) for name, values in features])
-    assert "most from 2026-01-03 to 2027-10-" in report["sold"] and report["sold"].endswith("their hour")
+    assert "most from 2026-01-03 to 2027-10-" in report["sold"]
+    assert report["sold"].endswith("their hour")
 
 
 def test_date_columns_yield_features_and_warnings(tmp_path: Path) -> None:

@@ -51,7 +51,7 @@ def test_another_sample_of_the_same_population_is_not_reported(name: str) -> Non
         for new_size in (1, 5, 20, 200) * 4
     ]
     assert not [counts for counts in reports if "another unit" in counts]
-    assert sum(counts.get("far out of range", 0) for counts in reports) <= 4, "the outliers among 1,800 rows"
+    assert sum(counts.get("far out of range", 0) for counts in reports) <= 4, "1,800 rows may have a few outliers"
 
 
 @pytest.mark.parametrize(
@@ -115,7 +115,8 @@ def test_unknown_categories_and_invalid_dates_are_reported() -> None:
 def test_scaling_is_monotonic_and_bounds_outliers() -> None:
     ages = np.array([-1e300, 0, 18, 25, 25.01, 40, 59, 61, 90, 999, 1e300])
     features = scale_rows(ages[:, None], [("age", 18, 40)]).ravel()
-    assert (np.diff(features) > 0).all() and np.abs(features).max() <= 4
+    assert (np.diff(features) > 0).all()
+    assert np.abs(features).max() <= 4
     assert [18 + 22 * position_in_range(float(feature)) for feature in features[1:-1]] == pytest.approx(
         ages[1:-1], abs=0.01
     )
@@ -123,6 +124,6 @@ def test_scaling_is_monotonic_and_bounds_outliers() -> None:
 
 
 def test_rare_category_is_scaled_to_zero_and_one() -> None:
-    """The 99th percentile of its feature lies between 0 and 1."""
+    """The 99th percentile of a rare one-hot feature is below 1, so scaling by percentiles would distort it."""
     _, rows = fit_and_scale([("ward = x", (np.arange(200) < 2).astype(float))])
     assert {*rows.ravel().tolist()} == {0, 1}

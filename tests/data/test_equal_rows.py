@@ -1,4 +1,9 @@
-"""Tests that duplicate rows do not leak between training and test sets, within one member or across members."""
+"""Tests that duplicate rows do not leak between training and test sets, within one member or across members.
+
+A swarm is a set of machines, called members, that train one model together. `Own` describes one member's local data.
+`begin_with` starts a swarm from the first member's data, and `in_form` converts a joining member's data to that swarm's
+input format.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +28,7 @@ def _cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def patients(count: int) -> list[str]:
+    """Return random CSV rows with the columns age, dose, smoker and label."""
     rng = random.Random(1)
     return [
         f"{rng.uniform(20, 80):.1f},{rng.lognormvariate(0, 2):.4f},{rng.choice(['yes', 'no'])},"
@@ -55,18 +61,21 @@ def test_rows_shared_by_members_are_in_the_same_split(tmp_path: Path) -> None:
     recipe, first = prepare_first_member(write_table(tmp_path / "a.csv", rows))
     second = prepare_joining_member(write_table(tmp_path / "b.csv", random.Random(2).sample(rows, 140)), recipe)
     assert {row.tobytes() for row in second.test_images} <= {row.tobytes() for row in first.test_images}
-    assert count_leaked_rows(first, second) == 0 and 25 <= len(first.test_labels) <= 55
+    assert count_leaked_rows(first, second) == 0
+    assert 25 <= len(first.test_labels) <= 55
 
 
 def test_duplicate_rows_are_in_the_same_split(tmp_path: Path) -> None:
     _, data = prepare_first_member(write_table(tmp_path / "a.csv", patients(80) * 6))
-    assert count_leaked_rows(data) == 0 and {*data.test_labels} == {*data.train_labels} == {0, 1}
+    assert count_leaked_rows(data) == 0
+    assert {*data.test_labels} == {*data.train_labels} == {0, 1}
 
 
 def test_a_small_class_is_trained_on_and_tested(tmp_path: Path) -> None:
     rare = [f"{30 + number}.5,{dose}.25,no,rare{number}" for number in range(12) for dose in (1, 2)] * 3
     _, data = prepare_first_member(write_table(tmp_path / "a.csv", patients(100) + rare))
-    assert count_leaked_rows(data) == 0 and len({*data.test_labels}) == len({*data.train_labels}) == 14
+    assert count_leaked_rows(data) == 0
+    assert len({*data.test_labels}) == len({*data.train_labels}) == 14
 
 
 def test_table_with_few_distinct_rows_trains_on_all_of_them(tmp_path: Path) -> None:
@@ -78,24 +87,28 @@ def test_table_with_few_distinct_rows_trains_on_all_of_them(tmp_path: Path) -> N
     ]
     member_data = write_table(tmp_path / "a.csv", cases * 20)
     recipe, data = prepare_first_member(member_data)
-    assert len(np.unique(data.train_images, axis=0)) == len(cases) and not in_form(member_data, recipe).warning_lines
+    assert len(np.unique(data.train_images, axis=0)) == len(cases)
+    assert not in_form(member_data, recipe).warning_lines
 
 
 def test_duplicates_too_frequent_for_one_split_are_reported(tmp_path: Path) -> None:
     rows = patients(100)
     recipe, _ = prepare_first_member(write_table(tmp_path / "a.csv", rows))
     (line,) = in_form(write_table(tmp_path / "b.csv", rows + rows[:1] * 19), recipe).warning_lines
-    assert line.startswith("repeated rows that may be both trained on and held out") and ": 20 (" in line
+    assert line.startswith("repeated rows that may be both trained on and held out")
+    assert ": 20 (" in line
 
 
 def test_a_swarm_of_an_earlier_version_still_holds_out_by_name(tmp_path: Path) -> None:
     """Changing the split would move rows that the swarm has already trained on into the test set."""
     rows = patients(100)
     recipe, _ = prepare_first_member(write_table(tmp_path / "a.csv", rows))
+    # Earlier versions used the format "own", with uint8 features, and split the rows by a hash of their row names.
     old_recipe = replace(recipe, format="own")
     names = []
     for folder, ordered_rows in (("b", rows), ("c", rows[::-1])):
         (tmp_path / folder).mkdir()
         prepared = in_form(write_table(tmp_path / folder / "t.csv", ordered_rows), old_recipe)
         names.append(re.findall(r"row \d+", (prepared.folder / NAMES).read_text()))
-    assert names[0] and names[0] == names[1]
+    assert names[0]
+    assert names[0] == names[1]

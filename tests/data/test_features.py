@@ -27,10 +27,10 @@ def test_features_are_recomputed_from_their_names() -> None:
     features = [*numeric_features("price", price), *numeric_features("balance", balance), *numeric_features("age", age)]
     features += category_features("ward", ward)
     names = [name for name, _ in features]
-    assert names[:2] == ["price", "log(price)"] and names[3].startswith("asinh(balance / ")
-    assert names[4:6] == ["age", "age is missing"] and {*names[6:]} == {
-        f"ward = {w}" for w in ("North", "south", "nothing", "East wing")
-    }
+    assert names[:2] == ["price", "log(price)"]
+    assert names[3].startswith("asinh(balance / ")
+    assert names[4:6] == ["age", "age is missing"]
+    assert {*names[6:]} == {f"ward = {w}" for w in ("North", "south", "nothing", "East wing")}
     assert [*dict.fromkeys(source_title(name, names) for name in names)] == ["price", "balance", "age", "ward"]
     columns = {
         "Ward": [cell.upper() for cell in ward],
@@ -42,7 +42,8 @@ def test_features_are_recomputed_from_their_names() -> None:
     recomputed = compute_named_features(names, columns, "new.csv")
     np.testing.assert_allclose(recomputed, np.stack([values for _, values in features], axis=1))
     descriptions = describe_columns([(name, 0.0, 1.0) for name in names])
-    assert descriptions["age"] == "numbers, most from 0 to 1, some are missing" and "logarithm" in descriptions["price"]
+    assert descriptions["age"] == "numbers, most from 0 to 1, some are missing"
+    assert "logarithm" in descriptions["price"]
 
 
 def test_short_tailed_columns_and_formula_like_titles_are_not_transformed() -> None:

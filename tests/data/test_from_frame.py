@@ -40,14 +40,14 @@ def test_from_frame_matches_csv_export(tmp_path: Path) -> None:
     with_separate_labels, other_fingerprint = from_frame(table.drop(columns="kind"), table["kind"])
     assert fingerprint != other_fingerprint == from_frame(table.drop(columns="kind"), table["kind"])[1]
     assert with_label_column.columns == with_separate_labels.columns == expected.columns
-    assert with_separate_labels.label == "kind" and [item.label for item in with_separate_labels.items] == [
-        item.label for item in expected.items
-    ]
+    assert with_separate_labels.label == "kind"
+    assert [item.label for item in with_separate_labels.items] == [item.label for item in expected.items]
     shape = expected.reader.shape(0)
     encoded, _ = new_columns(*extract_columns(table.drop(columns="kind")), expected.columns, "rows", "float32")
     for row in range(len(table)):
         pixels = expected.reader.pixels(row, shape, "pad")
-        assert (with_label_column.reader.pixels(row, shape, "pad") == pixels).all() and (encoded[row] == pixels).all()
+        assert (with_label_column.reader.pixels(row, shape, "pad") == pixels).all()
+        assert (encoded[row] == pixels).all()
 
 
 def test_labels_of_another_length_are_refused() -> None:

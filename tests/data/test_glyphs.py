@@ -14,12 +14,14 @@ SMALL = msgspec.structs.replace(find_recipe("glyphs"), train_samples=60, test_sa
 
 
 def test_glyphs_are_determined_by_the_seed() -> None:
-    """Every node draws its own copy; they must be the same pictures."""
+    """Every node generates the data set locally, so all nodes must get the same images."""
     images, labels = draw_glyphs(SMALL)
-    assert images.shape == (80, 28, 28, 1) and images.dtype == labels.dtype == np.uint8
+    assert images.shape == (80, 28, 28, 1)
+    assert images.dtype == labels.dtype == np.uint8
     assert np.bincount(labels).tolist() == [8] * 10
     images_again, labels_again = draw_glyphs(SMALL)
-    assert np.array_equal(images, images_again) and np.array_equal(labels, labels_again)
+    assert np.array_equal(images, images_again)
+    assert np.array_equal(labels, labels_again)
     other, _ = draw_glyphs(msgspec.structs.replace(SMALL, seed=2))
     assert not np.array_equal(images, other)
 
@@ -50,11 +52,12 @@ def test_cache_is_reused_and_regenerated_if_damaged(cache: Path, monkeypatch: py
     monkeypatch.setattr(store, "draw_glyphs", lambda recipe: pytest.fail("drawn although it was cached"))
     cached = store.load_dataset(SMALL)
     assert np.array_equal(cached.test_images, first.test_images)
-    assert cached.train_images.flags.c_contiguous and not cached.train_images.flags.writeable
+    assert cached.train_images.flags.c_contiguous
+    assert not cached.train_images.flags.writeable
 
 
 def test_another_recipe_has_another_cache_file(cache: Path) -> None:
-    """Changing the seed must not bring back the old pictures."""
+    """A recipe describes a data set. Changing its seed must not load the cached images of the old seed."""
     store.load_dataset(SMALL)
     store.load_dataset(msgspec.structs.replace(SMALL, seed=2))
     assert len(list(cache.iterdir())) == 2

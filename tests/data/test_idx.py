@@ -1,4 +1,4 @@
-"""Tests for parsing valid and malformed idx files."""
+"""Tests parsing of idx files, the format of MNIST. The expected shape comes from the data set's recipe file."""
 
 import gzip
 import struct
@@ -11,6 +11,7 @@ from gossip.data.idx import parse_idx
 from gossip.errors import DataError
 
 VALUES = np.arange(24, dtype=np.uint8).reshape(2, 3, 4)
+# The magic number 0x0803 means unsigned bytes in three dimensions.
 PLAIN = struct.pack(">IIII", 0x0803, 2, 3, 4) + VALUES.tobytes()
 
 
@@ -18,7 +19,9 @@ PLAIN = struct.pack(">IIII", 0x0803, 2, 3, 4) + VALUES.tobytes()
 def test_parse_idx_returns_the_array(data: bytes) -> None:
     """Plain and gzipped files give the same array."""
     array = parse_idx(data, (2, 3, 4))
-    assert np.array_equal(array, VALUES) and array.dtype == np.uint8 and array.flags.c_contiguous
+    assert np.array_equal(array, VALUES)
+    assert array.dtype == np.uint8
+    assert array.flags.c_contiguous
 
 
 @pytest.mark.parametrize("compress", [bytes, gzip.compress], ids=["plain", "gzipped"])
@@ -26,8 +29,8 @@ def test_parse_idx_returns_the_array(data: bytes) -> None:
     ("data", "message"),
     [
         (b"", "holds nothing, expected 2 x 3 x 4 bytes"),
-        (PLAIN[:7], "holds not an idx file, expected 2 x 3 x 4 bytes"),
-        (b"<html>", "holds not an idx file"),
+        (PLAIN[:7], "holds no idx header, expected 2 x 3 x 4 bytes"),
+        (b"<html>", "holds no idx header"),
         (b"\x00\x00\x0d" + PLAIN[3:], "holds 2 x 3 x 4 floats, expected"),
         (struct.pack(">IIII", 0x0803, 3, 3, 4) + VALUES.tobytes(), "holds 3 x 3 x 4 bytes, expected 2 x 3 x 4"),
         (struct.pack(">II", 0x0801, 60_000) + VALUES.tobytes(), "holds 60,000 bytes, expected 2 x 3 x 4"),
@@ -36,7 +39,7 @@ def test_parse_idx_returns_the_array(data: bytes) -> None:
     ],
 )
 def test_file_that_differs_from_the_recipe_is_rejected(compress, data: bytes, message: str) -> None:
-    """The recipe's shape decides, never the file's header."""
+    """The file's header is not trusted: it must match the expected shape."""
     with pytest.raises(DataError, match=message):
         parse_idx(compress(data), (2, 3, 4))
 
@@ -71,5 +74,5 @@ def test_a_header_that_promises_terabytes_allocates_nothing() -> None:
 
 @pytest.mark.parametrize("length", range(1, 16))
 def test_truncated_header_is_rejected(length: int) -> None:
-    with pytest.raises(DataError, match="holds not an idx file"):
+    with pytest.raises(DataError, match="holds no idx header"):
         parse_idx(PLAIN[:length], (2, 3, 4))

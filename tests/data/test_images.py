@@ -24,12 +24,14 @@ def test_dark_on_light_is_not_inverted(tmp_path: Path) -> None:
     page = np.full((56, 56), 230, np.uint8)
     page[20:36, 20:36] = 20
     image = read_image(save(tmp_path / "page.png", page), GREY)
-    assert image.shape == GREY and image.dtype == np.uint8
-    assert image[0, 0, 0] == 230 and image[14, 14, 0] == 20
+    assert image.shape == GREY
+    assert image.dtype == np.uint8
+    assert image[0, 0, 0] == 230
+    assert image[14, 14, 0] == 20
 
 
 def test_light_on_dark_is_unchanged(tmp_path: Path) -> None:
-    """A picture of the data set itself goes through unchanged."""
+    """An MNIST-style image that already has the target shape keeps its exact pixels."""
     pixels = np.zeros((28, 28), np.uint8)
     pixels[5:20, 10:15] = 200
     assert np.array_equal(read_image(save(tmp_path / "digit.png", pixels), GREY)[:, :, 0], pixels)
@@ -40,7 +42,8 @@ def test_aspect_ratio_is_preserved(tmp_path: Path) -> None:
     wide = np.full((20, 80), 40, np.uint8)
     wide[:, 38:42] = 255
     image = read_image(save(tmp_path / "wide.png", wide), GREY)
-    assert (image[:9] == 40).all() and image[14, 14, 0] > 150
+    assert (image[:9] == 40).all()
+    assert image[14, 14, 0] > 150
 
 
 def shades() -> np.ndarray:
@@ -69,8 +72,9 @@ def test_all_bit_depths_give_the_same_pixels(tmp_path: Path, file_name: str, dty
     values = shades() / 255 * white
     pixels = (values if dtype is np.float32 else values.round()).astype(dtype)
     image = read_image(save(tmp_path / file_name, pixels), GREY)[:, :, 0]
-    assert np.abs(image.astype(int) - shades()).max() <= 1  # where a whole number was rounded down
-    assert image.min() == 0 and image.max() == 255
+    assert np.abs(image.astype(int) - shades()).max() <= 1  # integer scaling may round down by one level
+    assert image.min() == 0
+    assert image.max() == 255
 
 
 @pytest.mark.parametrize("values", [(-5.0, 3.0), (-1.0, 1.0), (0.0, 3.0), (0.0, 1e6)])
@@ -110,7 +114,8 @@ def test_transparency_becomes_a_contrasting_background(tmp_path: Path, ink: int,
     Image.fromarray(drawing).convert(kind).save(path)
     for shape in ((28, 28, 1), (28, 28, 3)):
         image = read_image(path, shape)
-        assert (image[0, 0] == background).all() and (image[15, 15] == ink).all()
+        assert (image[0, 0] == background).all()
+        assert (image[15, 15] == ink).all()
 
 
 @pytest.mark.parametrize("suffix", ["png", "jpg", "tif", "webp"])
@@ -118,13 +123,14 @@ def test_transparency_becomes_a_contrasting_background(tmp_path: Path, ink: int,
 def test_exif_orientation_is_applied(tmp_path: Path, suffix: str, orientation: int) -> None:
     """Only the corners are compared, because JPEG and WebP are lossy."""
     marked = np.zeros((28, 28, 3), np.uint8)
-    marked[:8, :8], marked[:8, -8:] = 250, 120
+    marked[:8, :8] = 250
+    marked[:8, -8:] = 120
     stored = {
         1: marked, 2: marked[:, ::-1], 3: marked[::-1, ::-1], 4: marked[::-1], 5: marked.transpose(1, 0, 2),
         6: np.rot90(marked), 7: marked[::-1, ::-1].transpose(1, 0, 2), 8: np.rot90(marked, -1),
     }[orientation]  # fmt: skip
     exif = Image.Exif()
-    exif[274] = orientation
+    exif[274] = orientation  # 274 is the EXIF orientation tag
     path = tmp_path / f"photo.{suffix}"
     Image.fromarray(np.ascontiguousarray(stored)).save(path, exif=exif)
     image = read_image(path, GREY)[:, :, 0].astype(int)
@@ -158,7 +164,7 @@ def test_missing_file_is_reported_as_missing(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("side", [11_000, 30_000])
 def test_an_image_bomb_is_not_unpacked(tmp_path: Path, side: int) -> None:
-    """A hundred bytes that claim 120 or 900 million pixels: Pillow only warns about the smaller one."""
+    """A tiny file declares 120 or 900 million pixels. Pillow itself would only warn about 120 million."""
 
     def chunk(kind: bytes, data: bytes) -> bytes:
         return struct.pack(">I", len(data)) + kind + data + struct.pack(">I", zlib.crc32(kind + data))

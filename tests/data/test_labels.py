@@ -75,7 +75,7 @@ def test_coco_json_requires_one_class_per_picture(tmp_path: Path) -> None:
         "file,label\n" + LINES.replace("0001.jpg,dog", "0001.jpg,DOG").replace("0002.jpg,dog", "0002.jpg,dog. "),
         f"file,label\n{LINES}{LINES}",
     ],
-    ids=["spaces between", "units below the names", "a lost file first", "other spellings", "rows twice"],
+    ids=["space-delimited", "row of units", "first file missing", "inconsistent spellings", "duplicate rows"],
 )
 def test_untidy_label_tables_are_read(tmp_path: Path, text: str) -> None:
     root = write(tmp_path, pictures() | {"list.txt": text})
@@ -94,7 +94,7 @@ def test_single_letter_labels_are_case_sensitive(tmp_path: Path) -> None:
 
 
 def test_sample_submission_is_ignored(tmp_path: Path) -> None:
-    """Test pictures reuse the training file names, and the sample submission gives them all one label."""
+    """A Kaggle-style sample submission gives every picture one label, and its file names also occur in train/."""
     example = "file,label\n" + "".join(f"{name},cat\n" for name in NAMES)
     tables = {"a sample.csv": example, "train.csv": f"file,label\n{LINES}"}
     root = write(tmp_path, pictures("train/") | pictures("test/") | tables)

@@ -20,6 +20,7 @@ pd = pytest.importorskip("pandas")
 
 FRAME = pd.DataFrame({"length": np.arange(20.0), "width": np.arange(20.0) % 7, "soil": ["clay", "sand"] * 10})
 LABELS = ["oat"] * 10 + ["rye"] * 10
+# Functions that convert a DataFrame to each supported kind of row.
 FORMS: dict[str, Callable[[Any], Any]] = {
     "Series": lambda frame: [row for _, row in frame.iterrows()],
     "dicts": lambda frame: frame.to_dict("records"),
@@ -47,6 +48,7 @@ def untrained_model(table: Any) -> gossip.TrainedModel:
 def test_rows_are_read_by_name(form: Callable[[Any], Any]) -> None:
     model = untrained_model(FRAME)
     rows = form(FRAME[["width", "length", "soil"]])
+    # `predict` returns (classes, probabilities).
     expected = model.predict(FRAME.to_numpy().tolist())[1]
     for inputs in (rows, [*rows], iter(rows)):
         assert np.allclose(model.predict(inputs)[1], expected)

@@ -1,4 +1,9 @@
-"""Tests new rows that use another date order or decimal mark, or vary in a column that was constant in training."""
+"""Tests new rows that use another date order or decimal mark, or vary in a column that was constant in training.
+
+A swarm is a set of machines, called members, that train one model together. `Own` describes one member's local data.
+`begin_with` starts a swarm from the first member's data, and `in_form` converts a joining member's data to that swarm's
+input format.
+"""
 
 from __future__ import annotations
 
@@ -21,11 +26,13 @@ from gossip.spec.own_data import plan_preparation
 from gossip.training.building import build_experiment_model
 from gossip.training.trainer import Trainer
 
+# One feature as (name, low, high). Its range is the year 2025, in days since 1970.
 DATE_FEATURES: list[Column] = [("days(visit as day/month - 1970-01-01)", 20_089, 20_453)]
 DECIMAL_COMMA_ROWS = [["income", "x"], ["4.300", "0,406"], ["950", "0,5"]]
 
 
 def prediction_warnings(rows: list[list[str]], columns: list[Column]) -> tuple[list[str], list[list[str]]]:
+    """Encode the rows, and return the warnings about the whole table and the problems of each row."""
     prediction = Prediction((["a"] * (len(rows) - 1), np.ones((len(rows) - 1, 1), np.float32)))
     prediction.differences = new_rows(rows, columns, "new.csv")[1]
     return prediction.report(), prediction.problems
@@ -36,16 +43,19 @@ def test_unambiguous_dates_override_the_training_order() -> None:
     european = [["visit"], ["24/01/2025"], ["05/10/2025"]]
     assert np.array_equal(new_rows(american, DATE_FEATURES, "t")[0], new_rows(european, DATE_FEATURES, "t")[0])
     (line,), problems = prediction_warnings(american, DATE_FEATURES)
-    assert "cannot be day/month" in line and problems == [[], []]
+    assert "cannot be day/month" in line
+    assert problems == [[], []]
     assert prediction_warnings(european, DATE_FEATURES)[0] == []
     ambiguous = new_rows([["visit"], ["05/10/2025"]], DATE_FEATURES, "t")
-    assert ambiguous[0][0] == new_rows(european, DATE_FEATURES, "t")[0][1] and not ambiguous[1]
+    assert ambiguous[0][0] == new_rows(european, DATE_FEATURES, "t")[0][1]
+    assert not ambiguous[1]
 
 
 @pytest.mark.parametrize(
     ("low", "high", "expected"), [(300, 5300, 0.8), (0.3, 5.3, 0.8)], ids=["thousands", "a model that learnt 4.3"]
 )
 def test_decimal_mark_is_inferred_from_other_columns_and_model_range(low: float, high: float, expected: float) -> None:
+    """The cell 4.300 may mean 4300 or 4.3. The interpretation that fits the model's range is scaled to 0.8."""
     rows = [*DECIMAL_COMMA_ROWS, ["2.100", "0,7"]]
     assert new_rows(rows, [("income", low, high), ("x", 0, 1)], "t")[0].flat[0] == pytest.approx(expected)
 
@@ -89,6 +99,7 @@ def test_a_column_that_is_constant_for_the_first_member_is_learnt(
 
 
 def test_joining_member_is_warned_when_no_feature_scale_fits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first member's column is always 0. Features scaled around 0 can barely distinguish 1990 from 2019."""
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
     ages = np.arange(30.0)
     labels = ["a", "b"] * 15
@@ -102,7 +113,8 @@ def test_constant_training_column_is_reported_when_it_varies() -> None:
     source = table_source(guess_header(rows), "t", DataDiagnostics())
     assert describe_columns(source.columns)["dose"] == "always 0"
     (line,), problems = prediction_warnings([["age", "dose"], ["30", "0.004"]], [*source.columns])
-    assert "always 0" in line and problems == [[]]
+    assert "always 0" in line
+    assert problems == [[]]
     assert prediction_warnings([["age", "dose"], ["30", "0"]], [*source.columns])[0] == []
     assert prediction_warnings([["age", "dose"], ["30", "90"]], [*source.columns])[1] == [
         ["dose: far from its constant"]

@@ -103,7 +103,8 @@ def test_rows_without_a_picture_or_a_label_are_counted(tmp_path: Path) -> None:
 def test_numeric_table_is_read_as_features(tmp_path: Path) -> None:
     path = write(tmp_path / "a.parquet", width=[n * 1.5 for n in range(ROWS)], label=LABEL_NAMES)
     source = open_source(path)
-    assert [name for name, _, _ in source.columns] == ["width"] and [item.label for item in source.items] == LABEL_NAMES
+    assert [name for name, _, _ in source.columns] == ["width"]
+    assert [item.label for item in source.items] == LABEL_NAMES
     assert np.ravel(source.reader.pixels(ROWS - 1, (1, 1, 1), "pad")).tolist() == [pytest.approx(1, abs=0.02)]
 
 
@@ -140,7 +141,8 @@ def test_pandas_index_is_not_a_feature(tmp_path: Path, index: list[str]) -> None
     """In a table that was sorted by class and then shuffled, the index leaks the label."""
     table = pa.table({"a": [0.5, 3, 1, 2, 9, 4], "label": LABEL_NAMES, index[0]: [0, 50, 1, 51, 2, 52]})
     parquet.write_table(table.replace_schema_metadata({"pandas": json.dumps({"index_columns": index})}), tmp_path / "t")
-    assert features(tmp_path / "t") == ["a"] and open_source(tmp_path / "t").classes == ("cat", "dog")
+    assert features(tmp_path / "t") == ["a"]
+    assert open_source(tmp_path / "t").classes == ("cat", "dog")
     assert f"1 ({index[0]})" in open_source(tmp_path / "t").diagnostics.lines()[0]
 
 

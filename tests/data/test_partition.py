@@ -1,4 +1,4 @@
-"""Shards are disjoint, cover everything, and hold what their partition promises."""
+"""Tests the division of training samples into shards, the subsets on which the individual nodes train."""
 
 import subprocess
 import sys
@@ -23,7 +23,7 @@ def make_shards(text: str, labels: np.ndarray, class_count: int, shards: int, se
 def test_shards_are_disjoint_cover_everything_and_are_never_empty(
     data: st.DataObject, seed: int, class_count: int, shards: int
 ) -> None:
-    """A sample in two shards counts double, one in none is lost, and an empty shard cannot train."""
+    """Every sample must be in exactly one shard, and every node needs at least one sample to train on."""
     values = st.lists(st.integers(0, class_count - 1), min_size=shards, max_size=80)
     labels = np.array(data.draw(values), np.uint8)
     min_classes = -(-class_count // shards)
@@ -32,24 +32,27 @@ def test_shards_are_disjoint_cover_everything_and_are_never_empty(
     parts = make_shards(text, labels, class_count, shards, seed)
     assert sorted(np.concatenate(parts).tolist()) == list(range(len(labels)))
     for part in parts:
-        assert part.dtype == np.int64 and part.size and (np.diff(part) > 0).all()
+        assert part.dtype == np.int64
+        assert part.size
+        assert (np.diff(part) > 0).all()
         if text.startswith("classes"):
             assert len(set(labels[part].tolist())) <= k
 
 
 @given(st.integers(2, 40), st.integers(1, 40), st.data())
 def test_class_sets_cover_all_classes_evenly(class_count: int, shards: int, data: st.DataObject) -> None:
-    """classes(k) promises k different classes per shard, every class somewhere, as evenly as can be."""
+    """With classes(k), each shard has k distinct classes, and all classes are in about equally many shards."""
     k = data.draw(st.integers(min(class_count, -(-class_count // shards)), class_count))
     order = np.array(data.draw(st.permutations(range(class_count))))
     sets = class_sets(class_count, shards, k, order)
     assert all(len(set(classes)) == len(classes) == k for classes in sets)
     holders = np.bincount(np.concatenate(sets), minlength=class_count)
-    assert holders.min() >= 1 and holders.max() - holders.min() <= 1
+    assert holders.min() >= 1
+    assert holders.max() - holders.min() <= 1
 
 
 def test_four_shards_of_three_hold_all_ten_digits() -> None:
-    """The demo's partition, in the order the docstring shows."""
+    """This is the example in the docstring of `class_sets`, and the partition that `gossip demo` uses."""
     assert class_sets(10, 4, 3, np.arange(10)) == [[0, 1, 2], [3, 4, 5], [6, 7, 8], [9, 0, 3]]
 
 
@@ -81,7 +84,7 @@ def test_dirichlet_shards_are_equal_in_size_and_unequal_in_classes() -> None:
      "dirichlet(0)", "dirichlet(nan)", "dirichlet(1e400)", "dirichlet(1.2.3)"],
 )  # fmt: skip
 def test_an_unknown_partition_lists_the_known_ones(text: str) -> None:
-    """The user sees all three forms at once."""
+    """The error message shows the valid syntax."""
     with pytest.raises(SpecError, match=r'expected "iid", "dirichlet\(alpha\)"'):
         parse_partition(text)
 
@@ -107,12 +110,12 @@ def test_fewer_samples_than_shards_is_refused() -> None:
 
 @given(st.binary(min_size=1, max_size=32), seeds, st.integers(1, 1000))
 def test_shard_of_key_is_deterministic_and_in_range(key: bytes, seed: int, shards: int) -> None:
-    """Any member can compute another member's shard."""
+    """Any node can compute another node's shard from that node's public key."""
     assert 0 <= shard_of_key(key, seed, shards) == shard_of_key(key, seed, shards) < shards
 
 
 def test_checking_a_spec_needs_no_numpy() -> None:
-    """`gossip --help` and a refused spec stay fast."""
+    """Importing numpy would slow down `gossip --help` and the validation of experiment files."""
     code = (
         "import sys; from gossip.data.recipes import find_recipe; from gossip.data.partition import parse_partition;"
         "find_recipe('glyphs'); parse_partition('classes(3)').check(10, 4); sys.exit('numpy' in sys.modules)"

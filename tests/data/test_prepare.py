@@ -1,4 +1,8 @@
-"""Tests that data preparation is deterministic, resumes after interruptions, and reports what it skips."""
+"""Tests that data preparation is deterministic, resumes after interruptions, and reports what it skips.
+
+Preparation decodes, resizes and shuffles the samples. A chunk is one file of preprocessed samples, and the manifest
+lists all chunks of a data set. A journal file records the finished chunks.
+"""
 
 from __future__ import annotations
 
@@ -47,19 +51,22 @@ def prepare_folder(source: Path, out: Path, options: ImageOptions = ImageOptions
 def test_prepare_is_deterministic_and_keeps_all_samples(pictures: Path, tmp_path: Path) -> None:
     recipe = prepare_folder(pictures, tmp_path / "one")
     assert prepare_folder(pictures, tmp_path / "two") == recipe
-    assert files(tmp_path / "one") == files(tmp_path / "two") and not list(damaged_chunks(tmp_path / "one"))
+    assert files(tmp_path / "one") == files(tmp_path / "two")
+    assert not list(damaged_chunks(tmp_path / "one"))
     dataset = load_dataset(recipe, str(tmp_path / "one"))
     assert (
         (recipe.train_samples, recipe.test_samples) == (48, 12) == (len(dataset.train_images), len(dataset.test_images))
     )
     assert np.bincount(dataset.test_labels).tolist() == [4, 4, 4]
     for images, labels in ((dataset.train_images, dataset.train_labels), (dataset.test_images, dataset.test_labels)):
+        # Picture n has the red value 4 * n and the class n % 3.
         assert (images[:, 4, 4, 0] // 4 % 3 == labels).all()
     seen = np.concatenate([dataset.train_images, dataset.test_images])[:, 4, 4, 0]
     assert sorted(seen.tolist()) == [4 * number for number in range(60)]
     assert recipe.mean[0] == pytest.approx(dataset.train_images[..., 0].mean() / 255, abs=1e-3)
+    # A chunk has at most 1000 bytes, and a sample takes 194: 8 x 8 x 3 pixel values and a two-byte label.
     first = dataset.train_labels[: 1000 // 194]
-    assert len(set(first.tolist())) > 1, "each chunk is a fair sample"
+    assert len(set(first.tolist())) > 1, "the samples must be shuffled"
 
 
 @pytest.mark.parametrize("stop_at", [1, 5, 12])
@@ -118,7 +125,9 @@ def test_prepare_supports_more_than_256_classes(tmp_path: Path) -> None:
     source = from_arrays([(images, labels, None)], "many")
     recipe = prepare(plan(source, ImageOptions()), tmp_path / "out", "many")
     dataset = load_dataset(recipe, str(tmp_path / "out"))
-    assert len(recipe.classes) == 300 and recipe.classes[299] == "299" and dataset.train_labels.max() == 299
+    assert len(recipe.classes) == 300
+    assert recipe.classes[299] == "299"
+    assert dataset.train_labels.max() == 299
     assert (dataset.train_images[:, 0, 0, 0] == dataset.train_labels % 256).all()
 
 
@@ -167,7 +176,8 @@ def test_held_out_samples_keep_their_names(pictures: Path, tmp_path: Path) -> No
     recipe = prepare_folder(pictures, out)
     dataset = load_dataset(recipe, str(out), parts=("test",))
     names = [f"{'abc'[value // 4 % 3]}/{value // 4}.png" for value in dataset.test_images[:, 4, 4, 0].tolist()]
-    assert [*dataset.test_names] == names and len(names) > 5
+    assert [*dataset.test_names] == names
+    assert len(names) > 5
     assert names[0].encode() not in (out / MANIFEST).read_bytes(), "the manifest is shared with peers"
 
 

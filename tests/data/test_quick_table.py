@@ -68,11 +68,9 @@ def test_a_large_file_is_read_like_a_small_one(tmp_path: Path, monkeypatch: pyte
     small = open_source(path)
     monkeypatch.setattr(opening, "FAST_READER_BYTES_MIN", 0)
     large = open_source(path)
-    assert (
-        large.items == small.items
-        and large.label == small.label
-        and large.diagnostics.lines() == small.diagnostics.lines()
-    )
+    assert large.items == small.items
+    assert large.label == small.label
+    assert large.diagnostics.lines() == small.diagnostics.lines()
     assert [name for name, _, _ in large.columns] == [name for name, _, _ in small.columns]
     ranges = ([column[1:] for column in source.columns] for source in (large, small))
     np.testing.assert_allclose(*ranges, rtol=1e-14)
@@ -93,7 +91,8 @@ def test_read_columns_drops_blank_lines_and_trailing_empty_columns() -> None:
 
 def test_read_columns_handles_a_missing_header() -> None:
     table = read_columns(b"1,2\n3,4\n")
-    assert table is not None and table[0] == ["", ""]
+    assert table is not None
+    assert table[0] == ["", ""]
     assert [np.asarray(column).tolist() for column in table[1]] == [[1, 3], [2, 4]]
 
 
@@ -102,11 +101,11 @@ def test_read_columns_handles_a_missing_header() -> None:
     [
         "",
         "a\n1\n2\n",
-        "a,b\n1,2,3\n4\n",  # as many numbers as two lines of two have
+        "a,b\n1,2,3\n4\n",  # the total number of cells is right, but the rows differ in length
         "a,b,c\n1,2\n3,4\n",
         "title,\na,b\n1,2\n",
         "title\na,b\n1,2\n",
-        'a,b\n"1,2\n3,4\n',  # a quotation mark that nothing closes
+        'a,b\n"1,2\n3,4\n',  # an unclosed quote
         '[{"a": 1, "b": 2}]',
         "a  b\n1  2\n",
     ],

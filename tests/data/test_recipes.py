@@ -1,4 +1,4 @@
-"""Tests for finding, reading and validating recipes."""
+"""Tests finding, reading and validating recipes, the TOML files that describe a data set and list its files."""
 
 import hashlib
 import json
@@ -28,7 +28,7 @@ test_samples = 2
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in recipe_folder().glob("*.toml")))
 def test_built_in_recipes_survive_a_json_round_trip(name: str) -> None:
-    """The spec carries the recipe as JSON: what arrives must equal what was sent."""
+    """Recipes are sent to joining nodes as JSON, and must arrive unchanged."""
     recipe = find_recipe(name)
     assert recipe.name == name
     sent = json.dumps(msgspec.to_builtins(recipe))
@@ -36,14 +36,14 @@ def test_built_in_recipes_survive_a_json_round_trip(name: str) -> None:
 
 
 def test_a_path_is_relative_to_the_experiment_file(tmp_path: Path) -> None:
-    """An experiment and its recipe move together."""
+    """A folder with an experiment file and its recipe must still work after it is moved."""
     (tmp_path / "tiny.toml").write_text(VALID_RECIPE)
     assert find_recipe("tiny.toml", beside=tmp_path).shape == (2, 2, 1)
     assert find_recipe(str(tmp_path / "tiny.toml")).classes == ("dark", "light")
 
 
 def test_unknown_name_error_suggests_known_recipes() -> None:
-    """The user must not have to look for the names."""
+    """The error lists the built-in recipes, so that the user need not look them up."""
     with pytest.raises(SpecError, match=r"mean mnist\? expected one of cifar10-jpg, glyphs, mnist, or the path"):
         find_recipe("mnits")
 
@@ -73,7 +73,7 @@ def test_unknown_name_error_suggests_known_recipes() -> None:
     ],
 )
 def test_invalid_recipe_error_names_the_file_and_key(tmp_path: Path, good: str, bad: str, message: str) -> None:
-    """One line the author of a recipe can act on, whatever the mistake."""
+    """Each case replaces the text `good` with `bad` in a valid recipe, and must give a one-line error."""
     assert good in VALID_RECIPE
     (tmp_path / "tiny.toml").write_text(VALID_RECIPE.replace(good, bad, 1))
     with pytest.raises(SpecError, match=message) as caught:
@@ -89,7 +89,8 @@ def test_recipe_is_read_in_common_text_encodings(tmp_path: Path, encoding: str, 
     text = unicodedata.normalize(form, text).replace("\n", "\r\n").replace("seed =", "seed\u00a0=")
     (tmp_path / "Tiny.TOML").write_bytes(text.encode(encoding))
     files = find_recipe("Tiny.TOML", tmp_path).files
-    assert files[0].sha256 == "ab" * 32 and files[1].name == "Zeichen für alle (1).gz"
+    assert files[0].sha256 == "ab" * 32
+    assert files[1].name == "Zeichen für alle (1).gz"
 
 
 def test_recipe_name_is_case_insensitive() -> None:
@@ -106,7 +107,7 @@ def test_recipe_name_is_case_insensitive() -> None:
     ],
 )
 def test_built_in_recipes_are_unchanged_since_0_1_0(name: str, digest: str) -> None:
-    """The recipe is part of the experiment's hash, so a new key would make versions reject each other."""
+    """Nodes compare a hash that covers the recipe. A new key would keep old and new versions from training together."""
     text = json.dumps(msgspec.to_builtins(find_recipe(name)), sort_keys=True)
     assert hashlib.sha256(text.encode()).hexdigest()[:16] == digest
 

@@ -1,4 +1,4 @@
-"""Tables are recognised by their content, whatever their files are called."""
+"""Tests that tables are recognised by their content, regardless of their file names."""
 
 from __future__ import annotations
 
@@ -58,7 +58,9 @@ def test_table_is_detected_regardless_of_file_name(tmp_path: Path, name: str) ->
     path.write_bytes(TABLES[name])
     source = open_source(path)
     assert (source.classes, len(source.items), len(source.columns)) == (("oat", "rye"), 30, 2)
-    assert is_own_data(path) and is_batch_input(path) and read_table_rows(path, DataDiagnostics())[-1] == [*ROWS[-1]]
+    assert is_own_data(path)
+    assert is_batch_input(path)
+    assert read_table_rows(path, DataDiagnostics())[-1] == [*ROWS[-1]]
 
 
 def test_header_starting_with_hash_is_not_a_comment(tmp_path: Path) -> None:

@@ -19,7 +19,8 @@ def test_sample_is_stratified_and_includes_every_class(sizes: list[int], seed: i
     labels = np.random.RandomState(seed).permutation(np.repeat(np.arange(len(sizes)), sizes)).astype(np.uint8)
     size = data.draw(st.integers(len(sizes), len(labels)))
     indices = Sample(count=size).take(labels, len(sizes), seed)
-    assert len(indices) == size and (np.diff(indices) > 0).all()
+    assert len(indices) == size
+    assert (np.diff(indices) > 0).all()
     counts = np.bincount(labels[indices], minlength=len(sizes))
     exact = np.array(sizes) * size / len(labels)
     assert (counts >= 1).all()

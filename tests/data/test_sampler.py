@@ -1,4 +1,4 @@
-"""Every sample once per epoch, in an order that (seed, epoch) alone decides."""
+"""Tests the batch sampler, which draws each sample of a node's shard once per epoch, in a reproducible order."""
 
 import numpy as np
 import pytest
@@ -24,8 +24,9 @@ def test_each_epoch_draws_every_sample_once(shard_size: int, batch: int, seed: i
 @settings(max_examples=60)
 @given(st.integers(1, 40), st.integers(1, 50), st.integers(0, 20))
 def test_restored_sampler_continues_with_the_next_sample(shard_size: int, batch: int, steps: int) -> None:
-    """A resumed run sees what the uninterrupted one would have seen."""
-    first, second = Sampler(np.arange(shard_size), batch, 5), Sampler(np.arange(shard_size), batch, 5)
+    """A resumed run gets the same batches as an uninterrupted run."""
+    first = Sampler(np.arange(shard_size), batch, 5)
+    second = Sampler(np.arange(shard_size), batch, 5)
     for _ in range(steps):
         first.next_batch()
     second.restore(first.state())
@@ -36,7 +37,8 @@ def test_restored_sampler_continues_with_the_next_sample(shard_size: int, batch:
 
 def test_order_differs_between_epochs_and_seeds() -> None:
     """A fixed order would make the gradient noise periodic."""
-    seed_1, seed_2 = Sampler(np.arange(50), 50, 1), Sampler(np.arange(50), 50, 2)
+    seed_1 = Sampler(np.arange(50), 50, 1)
+    seed_2 = Sampler(np.arange(50), 50, 2)
     first = seed_1.next_batch().copy()
     second = seed_1.next_batch().copy()
     other_seed_batch = seed_2.next_batch()
@@ -53,7 +55,7 @@ def test_next_batch_reuses_its_buffer() -> None:
 
 
 def test_restore_beyond_a_smaller_shard_starts_the_next_epoch() -> None:
-    """A member may delete pictures between two starts of its node."""
+    """A user may delete pictures before resuming, so the saved position can lie beyond the end of the data."""
     sampler = Sampler(np.arange(10), 4, 1)
     sampler.restore({"epoch": 2, "position": 11})
     assert len(sampler.next_batch()) == 4
@@ -64,6 +66,6 @@ def test_restore_beyond_a_smaller_shard_starts_the_next_epoch() -> None:
 def test_restore_rejects_invalid_state(state: dict[str, int]) -> None:
     """A damaged checkpoint must not be accepted silently."""
     sampler = Sampler(np.arange(10), 4, 1)
-    with pytest.raises(DataError, match="no position"):
+    with pytest.raises(DataError, match="not a valid sampler position"):
         sampler.restore(state)
     assert sampler.state() == {"epoch": 0, "position": 0}

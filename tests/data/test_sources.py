@@ -63,7 +63,7 @@ def assert_pictures_read(path: Path, label: str = "") -> None:
         lambda name: unicodedata.normalize("NFD", name),
         lambda name: f"{name.partition('/')[0]}/2019/holidays/{name.partition('/')[2]}",
     ],
-    ids=["plain", "deeper", "with a folder inside", "from a Mac", "sorted further"],
+    ids=["plain", "nested root", "images subfolder", "decomposed accents", "nested subfolders"],
 )
 def test_class_folders_are_read(tmp_path: Path, make_path: Callable[[str], str]) -> None:
     unrelated_files = {"readme.txt": b"hello", ".DS_Store": b"x", "Thumbs.db": b"x", "cat/notes.md": b"x"}
@@ -166,7 +166,8 @@ def test_pictures_in_test_folders_are_held_out(tmp_path: Path) -> None:
         root = write(tmp_path / template[1:5], files)
         assert_pictures_read(root)
         held_out = [item.name for item in open_source(root).items if item.is_held_out]
-        assert len(held_out) == len(COLOURS) and all(name.endswith("3.png") for name in held_out)
+        assert len(held_out) == len(COLOURS)
+        assert all(name.endswith("3.png") for name in held_out)
 
 
 def test_labels_are_read_from_file_names_and_sidecar_files(tmp_path: Path) -> None:
@@ -258,7 +259,8 @@ def test_listed_but_missing_files_are_reported(tmp_path: Path) -> None:
     root = write(tmp_path, UNSORTED_PICTURES | {"labels.csv": table(rows).encode()})
     source = open_source(root / "labels.csv")
     assert len(source.items) == len(LABEL_ROWS)
-    assert list(source.diagnostics.counts().values()) == [1] and "images/lost.png" in source.diagnostics.lines()[0]
+    assert list(source.diagnostics.counts().values()) == [1]
+    assert "images/lost.png" in source.diagnostics.lines()[0]
 
 
 def test_ambiguous_label_column_requires_label_option(tmp_path: Path) -> None:
@@ -278,7 +280,7 @@ def test_label_table_without_its_pictures_is_refused(tmp_path: Path) -> None:
 
 
 def measurements(decimal: str = ".") -> list[tuple[str, ...]]:
-    """Two species that differ in their second number; the rows are sorted, and numbered."""
+    """Return 60 rows of (id, length, width, species), sorted by species. Only the width depends on the species."""
     return [
         (str(n + 1), f"{n % 7}.5".replace(".", decimal), f"{(n // 30) * 10 + n % 3}", "setosa" if n < 30 else "iris x")
         for n in range(60)
@@ -291,11 +293,13 @@ def test_numeric_table_is_read_without_its_id_column(tmp_path: Path, decimal: st
     rows = [("Id", "length", "width", "species"), *measurements(decimal)]
     path = write(tmp_path, {"flowers.csv": table(rows, separator).encode()}) / "flowers.csv"
     source = open_source(path)
-    assert source.classes == ("iris x", "setosa") and len(source.items) == 60
+    assert source.classes == ("iris x", "setosa")
+    assert len(source.items) == 60
     assert [name for name, _, _ in source.columns] == ["length", "width"]
     assert source.diagnostics.lines() == ["columns of flowers.csv that only number the rows, left out: 1 (Id)"]
     first, last = (source.reader.pixels(number, (1, 2, 1), "pad").ravel().tolist() for number in (0, 59))
-    assert first[1] == 0 and last[1] == 1
+    assert first[1] == 0
+    assert last[1] == 1
 
 
 def test_untidy_numeric_table_is_read(tmp_path: Path) -> None:
@@ -315,7 +319,8 @@ def test_untidy_numeric_table_is_read(tmp_path: Path) -> None:
     }
     aligned = "".join(f"{n / 4:<9} {n % 5}\t{1 + n % 3}\n" for n in range(30))
     source = open_source(write(tmp_path, {"seeds.txt": aligned.encode()}) / "seeds.txt")
-    assert source.classes == ("1", "2", "3") and len(source.columns) == 2
+    assert source.classes == ("1", "2", "3")
+    assert len(source.columns) == 2
 
 
 def test_identifiers_are_dropped_and_coordinates_are_kept(tmp_path: Path) -> None:
@@ -326,7 +331,8 @@ def test_identifiers_are_dropped_and_coordinates_are_kept(tmp_path: Path) -> Non
         (str(900 + 2 * n), str(7000 - n), f"{n % 7}.5", str(n % 3), "sit" if n < 30 else "run") for n in order.tolist()
     ]
     source = open_source(write(tmp_path, {"t.csv": table(rows).encode()}) / "t.csv")
-    assert source.classes == ("run", "sit") and [name for name, _, _ in source.columns] == ["x", "y"]
+    assert source.classes == ("run", "sit")
+    assert [name for name, _, _ in source.columns] == ["x", "y"]
 
 
 def test_duplicate_column_titles_become_separate_features(tmp_path: Path) -> None:
@@ -342,12 +348,14 @@ def test_numbered_header_is_detected(tmp_path: Path) -> None:
     """pandas names an array's columns 0, 1, ... A data row that starts with 0, 1 must not become the header."""
     body = [(f"{n}.5", str(n % 7), "ab"[n % 2]) for n in range(40)]
     source = open_source(write(tmp_path, {"t.csv": table([("0", "1", "label"), *body]).encode()}) / "t.csv")
-    assert [name for name, _, _ in source.columns] == ["0", "1"] and source.label == "label"
+    assert [name for name, _, _ in source.columns] == ["0", "1"]
+    assert source.label == "label"
     expected = source.reader.pixels(5, (1, 2, 1), "pad")
     for rows in ([("0", "1"), body[5][:2]], [body[5][:2]]):
         assert (new_rows([[*row] for row in rows], source.columns, "new.csv")[0][0] == expected).all()
     source = open_source(write(tmp_path, {"t.csv": table([("0", "1", "a"), *body]).encode()}) / "t.csv")
-    assert len(source.items) == 41 and source.label == "column 3"
+    assert len(source.items) == 41
+    assert source.label == "column 3"
 
 
 def test_repeated_header_is_skipped(tmp_path: Path) -> None:
@@ -356,7 +364,8 @@ def test_repeated_header_is_skipped(tmp_path: Path) -> None:
     body = [(f"{n}.5", str(n % 7), "ns"[n % 2], "xy"[n % 2]) for n in range(40)]
     for rows in ([("p", "p", "q", "r"), names, *body], [names, *body[:20], names, *body[20:]]):
         source = open_source(write(tmp_path, {"t.csv": table(rows).encode()}) / "t.csv", rows[0][3])
-        assert len(source.items) == 40 and source.classes == ("x", "y")
+        assert len(source.items) == 40
+        assert source.classes == ("x", "y")
     rows = [("a", "kind"), *((n, kind) for n, _, _, kind in body), ("a", "kind")]
     assert len(open_source(write(tmp_path, {"t.csv": table(rows).encode()}) / "t.csv", "kind").items) == 40
 
@@ -408,7 +417,8 @@ def test_a_table_of_pixels_becomes_pictures(tmp_path: Path) -> None:
     rows = [("label", *(f"pixel{n}" for n in range(81)))]
     rows += [(str(n % 2), *map(str, row)) for n, row in enumerate(pixels.tolist())]
     source = open_source(write(tmp_path, {"train.csv": table(rows).encode()}) / "train.csv")
-    assert source.reader.shape(0) == (9, 9, 1) and not source.columns
+    assert source.reader.shape(0) == (9, 9, 1)
+    assert not source.columns
     assert (source.reader.pixels(3, (9, 9, 1), "pad").ravel() == pixels[3]).all()
 
 
@@ -497,7 +507,8 @@ def test_cifar_pickles_are_read_without_executing_code(tmp_path: Path) -> None:
     files = {"data_batch_1": cifar_batch([*range(11)]), "test_batch": cifar_batch([11]), "batches.meta": meta}
     assert pickle.loads(files["data_batch_1"], encoding="latin-1")["labels"] == [0] * 4 + [1] * 4 + [2] * 3
     source = open_source(write(tmp_path / "cifar", {f"cifar-10-batches-py/{n}": c for n, c in files.items()}))
-    assert source.classes == ("cat", "dog", "élan") and len(source.items) == 12
+    assert source.classes == ("cat", "dog", "élan")
+    assert len(source.items) == 12
     assert source.reader.pixels(5, (32, 32, 3), "pad")[0, 0].tolist() == list(COLOURS["dog"])
     assert [item.label for item in source.items if item.is_held_out] == ["élan"]
 
@@ -531,17 +542,18 @@ def test_classes_are_sorted_in_natural_order() -> None:
     assert natural_sorted(["10", "9", "b2", "B10", "a"]) == ("9", "10", "a", "b2", "B10")
 
 
-# -- Little files that would fill the memory ---------------------------------------------------------------------------
+# -- Small files that could exhaust memory ---------------------------------------------------------------------------
 
 
 def pickled(labels: bytes) -> dict[str, bytes]:
+    """Return a CIFAR batch file whose labels are built by the raw pickle opcodes in `labels`."""
     return {"data_batch_1": b"\x80\x02}(U\x04data" + b"K\x01U\x06labels" + labels + b"u."}
 
 
 @pytest.mark.parametrize(
     "labels",
     [
-        b"N" + b"\x85" * 60_000,  # a tuple within a tuple ...
+        b"N" + b"\x85" * 60_000,  # deeply nested tuples
         b"]" * 60_000 + b"a" * 59_999,
         b"]q\x01h\x01a",  # a list that holds itself
         b"N"
@@ -579,13 +591,16 @@ def test_extremely_sparse_table_is_refused(tmp_path: Path, name: str, content: s
 
 
 def test_rows_of_unequal_length_are_padded(tmp_path: Path) -> None:
-    """Up to a bound, a table may have gaps: keys that few rows have, and empty columns at the end."""
+    """Moderately sparse tables are accepted, such as JSON with rare keys, or CSV with trailing empty cells."""
     rows = [{"label": n % 2, "x": n / 7} | ({f"only {n}": 1} if n % 3 == 0 else {}) for n in range(300)]
     source = open_source(write(tmp_path, {"t.json": json.dumps(rows).encode()}) / "t.json")
-    assert len(source.items) == 300 and len(source.columns) == 201  # a number, and whether it is there
+    # The features are x, and a value and an "is missing" flag for each of the 100 rare keys.
+    assert len(source.items) == 300
+    assert len(source.columns) == 201
     lines = [f"{n % 2},{n / 7}{',' * (n % 5)}" for n in range(300)]
     source = open_source(write(tmp_path, {"t.csv": "\n".join(["label,x", *lines]).encode()}) / "t.csv")
-    assert len(source.items) == 300 and [name for name, _, _ in source.columns] == ["x"]
+    assert len(source.items) == 300
+    assert [name for name, _, _ in source.columns] == ["x"]
 
 
 def test_empty_idx_file_is_refused(tmp_path: Path) -> None:

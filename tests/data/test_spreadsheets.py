@@ -19,7 +19,8 @@ def test_the_largest_sheet_is_read(tmp_path: Path) -> None:
     rows = [("length", "ward", "class"), *((n / 4, "ns"[n % 2], float(n % 3)) for n in range(40))]
     (tmp_path / "t.xlsx").write_bytes(xlsx({"Notes": [("made on Monday",)], "Data": rows}))
     source = open_source(tmp_path / "t.xlsx")
-    assert source.classes == ("0", "1", "2") and len(source.items) == 40
+    assert source.classes == ("0", "1", "2")
+    assert len(source.items) == 40
     assert [name for name, _, _ in source.columns] == ["length", "ward = n", "ward = s"]
     assert source.diagnostics.lines() == [
         "sheets of t.xlsx that are not read, because 'Data' is the largest: 1 (Notes)"
@@ -44,12 +45,11 @@ LOOKUP = [("code", "town"), *((n, f"town {n}") for n in range(500))]
 
 @pytest.mark.parametrize("state", ["hidden", "veryHidden"])
 def test_visible_sheet_is_preferred_to_larger_hidden_sheet(tmp_path: Path, state: str) -> None:
-    """Such sheets hold the lists of drop-down cells, and their owners do not know of them."""
+    """Hidden sheets often hold the options of drop-down lists, and users may not know that they exist."""
     (tmp_path / "t").write_bytes(xlsx({"Lists": LOOKUP, "Data": TABLE}, {"Lists": state}))
     source = open_source(tmp_path / "t")
-    assert source.classes == ("a", "b") and source.diagnostics.lines() == [
-        "hidden sheets of t that are not read: 1 (Lists)"
-    ]
+    assert source.classes == ("a", "b")
+    assert source.diagnostics.lines() == ["hidden sheets of t that are not read: 1 (Lists)"]
     (tmp_path / "t").write_bytes(xlsx({"Front": [], "Data": TABLE}, {"Data": state}))
     assert len(open_source(tmp_path / "t").items) == 40
 

@@ -1,4 +1,7 @@
-"""Tests for finding, verifying, downloading and caching data files."""
+"""Tests for finding, verifying, downloading and caching data files.
+
+A recipe is the description of a data set: its shape, classes and files. It gives each file's size, SHA-256 and URLs.
+"""
 
 import gzip
 import hashlib
@@ -25,6 +28,7 @@ from gossip.data.recipes import ROLES, UNZIPPED, Recipe, RecipeFile, find_recipe
 from gossip.data.store import load_dataset
 from gossip.errors import DataError
 
+# Four gzipped files in MNIST's idx format: a magic number, the dimensions, and then the values.
 CONTENT = {
     "train_images": gzip.compress(struct.pack(">4I", 0x0803, 3, 2, 2) + bytes(range(12)), mtime=0),
     "train_labels": gzip.compress(struct.pack(">2I", 0x0801, 3) + bytes([0, 1, 0]), mtime=0),
@@ -94,13 +98,15 @@ def server(tmp_path: Path) -> Iterator[str]:
 
 @pytest.mark.parametrize("place", ["given", "given/tiny", "environment", "environment/tiny", "cache", "cache/tiny"])
 def test_files_are_found_in_all_documented_folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str) -> None:
-    """These are data_dir, $GOSSIP_DATA and the cache, each with the recipe's subfolder."""
+    """The search covers data_dir, $GOSSIP_DATA and the cache, and in each the subfolder named after the recipe."""
     monkeypatch.setenv("GOSSIP_DATA", str(tmp_path / "environment"))
     write_files(tmp_path / place)
     dataset = load_dataset(tiny_recipe(), str(tmp_path / "given"))
-    assert dataset.train_images.shape == (3, 2, 2, 1) and dataset.train_images.flags.c_contiguous
+    assert dataset.train_images.shape == (3, 2, 2, 1)
+    assert dataset.train_images.flags.c_contiguous
     assert dataset.train_images.ravel().tolist() == list(range(12))
-    assert dataset.train_labels.tolist() == [0, 1, 0] and dataset.test_labels.tolist() == [1]
+    assert dataset.train_labels.tolist() == [0, 1, 0]
+    assert dataset.test_labels.tolist() == [1]
 
 
 @pytest.fixture
@@ -116,8 +122,11 @@ def test_missing_file_error_names_the_folders_and_url(tmp_path: Path, cache: Pat
     with pytest.raises(DataError) as caught:
         load_dataset(tiny_recipe(refusing_url), str(tmp_path / "given"))
     text = str(caught.value)
-    assert "tiny: train_images.gz" in text and str(tmp_path / "given") in text and str(cache) in text
-    assert f"get it from {refusing_url}/train_images.gz" in text and "--data-dir" in text
+    assert "tiny: train_images.gz" in text
+    assert str(tmp_path / "given") in text
+    assert str(cache) in text
+    assert f"get it from {refusing_url}/train_images.gz" in text
+    assert "--data-dir" in text
     assert "\n" not in text
 
 
@@ -151,7 +160,7 @@ def test_valid_copy_is_used_instead_of_a_damaged_one(
 
 
 def test_labels_beyond_the_classes_are_refused(tmp_path: Path) -> None:
-    """They would index past the end of the model's outputs."""
+    """Such labels would index past the end of the model's outputs."""
     write_files(tmp_path)
     labels = gzip.compress(struct.pack(">2I", 0x0801, 3) + bytes([0, 2, 0]), mtime=0)
     (tmp_path / "train_labels.gz").write_bytes(labels)
@@ -180,7 +189,7 @@ def test_missing_files_are_downloaded_once(tmp_path: Path, server: str, cache: P
 
 
 def test_the_default_progress_goes_to_stderr(tmp_path: Path, server: str, capsys: pytest.CaptureFixture) -> None:
-    """stdout belongs to results."""
+    """Standard output is reserved for results, which scripts may parse."""
     write_files(tmp_path / "site")
     load_dataset(tiny_recipe(server))
     assert capsys.readouterr().out == ""
@@ -248,7 +257,7 @@ def damaged_zip(size: int) -> bytes:
     with zipfile.ZipFile(file, "w", zipfile.ZIP_LZMA) as archive:
         archive.writestr("data", bytes(size))
     data = bytearray(file.getvalue())
-    data[43] ^= 0xFF  # the first byte of what is compressed
+    data[43] ^= 0xFF  # the first byte of the compressed data
     return bytes(data)
 
 
@@ -270,7 +279,8 @@ def test_files_are_recognised_by_content(
     (folder / "itself").symlink_to(folder)
     write_variant(folder)
     dataset = load_dataset(tiny_recipe(), str(folder))
-    assert dataset.train_images.ravel().tolist() == list(range(12)) and dataset.test_labels.tolist() == [1]
+    assert dataset.train_images.ravel().tolist() == list(range(12))
+    assert dataset.test_labels.tolist() == [1]
 
 
 def test_a_file_may_be_given_instead_of_its_folder(tmp_path: Path) -> None:
@@ -312,18 +322,17 @@ def test_unverifiable_unzipped_file_is_reported(tmp_path: Path) -> None:
 def test_unwritable_cache_falls_back_to_the_temporary_folder(
     tmp_path: Path, server: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture
 ) -> None:
-    """Otherwise every node of a local swarm would download the files again."""
+    """Otherwise every training process on this machine would download the files again."""
     write_files(tmp_path / "site")
     (tmp_path / "file").touch()
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "file" / "cache"))
     assert load_dataset(tiny_recipe(server)).test_labels.tolist() == [1]
     stderr = capsys.readouterr().err
-    assert f"{tmp_path / 'file/cache'} cannot be written (" in stderr and "), so downloads are kept in" in stderr
+    assert f"{tmp_path / 'file/cache'} cannot be written (" in stderr
+    assert "), so downloads are kept in" in stderr
     assert stderr.count("GOSSIP_CACHE") == 1, "once for all four files"
-    assert (
-        load_dataset(tiny_recipe(), progress=lambda *_: None).test_labels.tolist() == [1]
-        and not capsys.readouterr().err
-    )
+    assert load_dataset(tiny_recipe(), progress=lambda *_: None).test_labels.tolist() == [1]
+    assert not capsys.readouterr().err
 
 
 def test_download_is_used_if_no_folder_is_writable(
@@ -390,8 +399,10 @@ def test_sample_count_that_includes_folders_only_warns(tmp_path: Path, capsys: p
     recipe = zip_recipe(tmp_path / "data", train_samples=5)
     for _ in range(2):
         dataset = load_dataset(recipe, str(tmp_path / "data"))
-        assert sorted(dataset.train_images[:, 0, 0, 0].tolist()) == [10, 20, 30] and len(dataset.train_labels) == 3
-        assert dataset.test_images[0, 0, 0, 0] == 40 and not dataset.train_images.flags.writeable
+        assert sorted(dataset.train_images[:, 0, 0, 0].tolist()) == [10, 20, 30]
+        assert len(dataset.train_labels) == 3
+        assert dataset.test_images[0, 0, 0, 0] == 40
+        assert not dataset.train_images.flags.writeable
     stderr = capsys.readouterr().err
     assert stderr.count("2 of 5 train images are missing: the recipe seems to count other files, too") == 1
     assert "continuing with train_samples = 3" in stderr
@@ -402,7 +413,7 @@ def test_sample_count_that_includes_folders_only_warns(tmp_path: Path, capsys: p
 
 
 def test_cache_from_0_1_0_is_ignored(tmp_path: Path, cache: Path) -> None:
-    """That version decoded 16-bit and transparent pictures incorrectly."""
+    """Version 0.1.0 decoded 16-bit and transparent pictures incorrectly, so its cached pixels must not be used."""
     recipe = zip_recipe(tmp_path / "data", train_samples=3)
     key = hashlib.sha256(msgspec.json.encode((recipe, GENERATOR_VERSION, PIL.__version__))).hexdigest()[:16]
     old = bytes([1] * 16 + [0, 0, 1, 0])
@@ -428,7 +439,7 @@ def test_mnist_has_the_standard_statistics() -> None:
 
 @pytest.mark.skipif(not MNIST_FOLDER, reason="set GOSSIP_DATA to a folder that holds MNIST's four files")
 def test_unzipped_mnist_is_recognised(tmp_path: Path) -> None:
-    """The names are those of the archive most people find first."""
+    """A popular copy of MNIST has decompressed files with names such as train-images.idx3-ubyte."""
     recipe = find_recipe("mnist")
     recipe = msgspec.structs.replace(
         recipe, files=tuple(msgspec.structs.replace(file, urls=()) for file in recipe.files)

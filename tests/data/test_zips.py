@@ -1,4 +1,7 @@
-"""Tests for reading labelled pictures from zip files."""
+"""Tests for reading labelled pictures from zip files.
+
+A recipe is the description of a data set: its shape, classes and files.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,8 @@ from gossip.data.store import load_dataset
 from gossip.data.zips import read_zip
 from gossip.errors import DataError
 
-SHAPE, CLASSES = (4, 6, 3), ("cat", "dog")
+SHAPE = (4, 6, 3)
+CLASSES = ("cat", "dog")
 FOLDER = Path(os.environ.get("GOSSIP_DATA", "")) / "cifar10-jpg"
 
 
@@ -55,7 +59,8 @@ def test_folder_name_determines_the_label() -> None:
     assert images.shape == (4, *SHAPE)
     assert images[:, 2, 3, 1].tolist() == [10, 20, 30, 40]
     grey, _ = read_zip(content, CLASSES, (4, 6, 1), 4)
-    assert grey.shape == (4, 4, 6, 1) and (grey[..., 0] == images[..., 0]).all()
+    assert grey.shape == (4, 4, 6, 1)
+    assert (grey[..., 0] == images[..., 0]).all()
 
 
 @pytest.mark.parametrize(
@@ -94,7 +99,8 @@ def test_system_and_metadata_files_are_skipped() -> None:
         SHAPE,
         2,
     )
-    assert labels.tolist() == [0, 1] and images[:, 0, 0, 0].tolist() == [5, 6]
+    assert labels.tolist() == [0, 1]
+    assert images[:, 0, 0, 0].tolist() == [5, 6]
 
 
 def zipped_with_encoding(names: dict[str, bytes], encoding: str) -> bytes:
@@ -110,7 +116,7 @@ def zipped_with_encoding(names: dict[str, bytes], encoding: str) -> bytes:
 @pytest.mark.parametrize("form", ["NFC", "NFD"])
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8 with its flag", "cp437", "cp850", "cp1252", "mac_roman"])
 def test_accented_class_names_match_in_any_encoding(encoding: str, form: Literal["NFC", "NFD"]) -> None:
-    """A Mac writes e and an accent, Windows one letter, and old tools the letter of their country's code page."""
+    """macOS stores é as two code points, Windows as one, and old tools as one byte of a regional code page."""
     classes = tuple(unicodedata.normalize(form, name) for name in ("thé", "café"))
     pictures = {f"x/{name}/é.png": picture(n) for n, name in enumerate(("thé", "café"))}
     if encoding.startswith("utf-8"):
@@ -139,7 +145,7 @@ def test_encoding_is_inferred_from_all_names(encoding: str) -> None:
 
 
 def test_backslashes_separate_folders() -> None:
-    """Old .NET programs write them."""
+    """Old .NET programs write zip entries with backslashes as path separators."""
     _, labels = read_zip(zipped({"pets\\dog\\1.png": picture(1), "pets\\cat\\": b""}), CLASSES, SHAPE, 1)
     assert labels.tolist() == [1]
 
@@ -150,6 +156,7 @@ GREY = np.linspace(0, 250, 24).astype(np.uint8).reshape(4, 6)
 def rotated_exif(is_rotated: bool = True) -> Image.Exif:
     """Return the EXIF data of a photo that was taken sideways."""
     exif = Image.Exif()
+    # 0x0112 is the orientation tag: 6 means rotated by 90 degrees, and 1 means upright.
     exif[0x0112] = 6 if is_rotated else 1
     return exif
 
@@ -158,7 +165,7 @@ def rotated_exif(is_rotated: bool = True) -> Image.Exif:
     ("name", "saved", "options"),
     [
         ("16 bits.png", GREY.astype(np.uint16) << 8, {}),
-        ("on nothing.png", np.dstack([np.zeros((4, 6, 3), np.uint8), 255 - GREY]), {}),
+        ("transparent.png", np.dstack([np.zeros((4, 6, 3), np.uint8), 255 - GREY]), {}),
         ("sideways.tiff", np.rot90(GREY), {"exif": rotated_exif()}),
         ("web.webp", GREY, {"lossless": True}),
         ("first of two.gif", GREY, {"save_all": True, "append_images": [Image.new("L", (6, 4), 9)]}),
@@ -216,7 +223,8 @@ def test_zip_data_set_is_shuffled_and_cached(tmp_path: Path, monkeypatch: pytest
     assert 0.2 < dataset.train_labels[:20].mean() < 0.8
     assert (dataset.test_labels.tolist(), dataset.mean) == ([1], (0.5, 0.5, 0.5))
     cached = load_dataset(recipe, str(tmp_path / "elsewhere"))
-    assert (cached.train_images == dataset.train_images).all() and (cached.train_labels == dataset.train_labels).all()
+    assert (cached.train_images == dataset.train_images).all()
+    assert (cached.train_labels == dataset.train_labels).all()
 
 
 def test_same_zip_for_train_and_test_is_rejected(tmp_path: Path) -> None:

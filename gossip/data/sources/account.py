@@ -11,6 +11,7 @@ import msgspec
 FILE_SUMMARY_NAME = "files.json"  # stored in the folder of a prepared data set
 NAMES_SHOWN = 3  # example names per reason in the printed summary
 NAMES_KEPT = 100  # example names per reason in JSON
+# The reasons for leaving a file out, as they are shown to the user.
 HIDDEN = "hidden and system files"
 NO_PICTURES = "files that are not pictures"
 ROUTINE_REASONS = (HIDDEN, NO_PICTURES)  # these occur in most collections and need no warning

@@ -1,4 +1,7 @@
-"""Builds a `Source` from arrays of images and labels, either in memory or in .npz, idx or CIFAR files."""
+"""Builds a `Source` from arrays of images and labels, either in memory or in .npz, idx or CIFAR files.
+
+A `Source` is an opened data set: one `Item` (name, label, split) per sample, and a reader for the samples.
+"""
 
 from __future__ import annotations
 
@@ -28,8 +31,10 @@ from gossip.errors import DataError
 IMAGE_WORDS = {"x", "image", "images", "img", "imgs", "data", "pixels", "pictures", "features", "inputs"}
 LABEL_WORDS = {"y", "label", "labels", "target", "targets", "class", "classes", "fine", "outputs"}
 SAMPLED_ROWS = 100  # rows inspected to decide whether they are flattened images
-LEVELS_MAX = 3 * 256  # distinct pixel values when three channels are normalised separately
-DECOMPRESSED_BYTES_ALLOWED = 1 << 26  # allowed at any compression ratio, because sorted labels compress 1000-fold
+# The most distinct values that 8-bit pixels can have after each of three channels is normalised separately.
+LEVELS_MAX = 3 * 256
+# Files up to this size are exempt from the decompression-bomb check, because sorted labels compress 1000-fold.
+DECOMPRESSED_BYTES_ALLOWED = 1 << 26
 IDX_TYPES = {8: ">u1", 9: ">i1", 11: ">i2", 12: ">i4", 13: ">f4", 14: ">f8"}
 
 Part = tuple[Any, Any, bool | None]  # images, labels, whether they are held out
@@ -85,7 +90,7 @@ def from_arrays(parts: Sequence[Part], name: str, classes: Sequence[str] = ()) -
 def _are_flattened_images(rows: NDArray[Any]) -> bool:
     """Return whether rows of numbers are the pixels of square images, and not measurements or an encoder's output.
 
-    Pixels have no negative values, or few different ones, even after they were normalised.
+    Raw pixels are never negative. Normalised pixels may be negative, but take only a few distinct values.
     """
     if not is_square_image_size(rows.shape[1]):
         return False
@@ -121,7 +126,7 @@ def as_pixels(samples: Any, name: str) -> NDArray[np.uint8]:
             "[n, height, width, channels]"
         )
     pixels = _to_uint8(values, name)
-    if pixels.shape[3] == 4:  # transparent parts show white, as everywhere
+    if pixels.shape[3] == 4:  # composite RGBA images onto a white background
         alpha = pixels[..., 3:].astype(np.uint16)
         pixels = ((pixels[..., :3] * alpha + 255 * (255 - alpha) + 127) // 255).astype(np.uint8)
     return np.ascontiguousarray(pixels)
@@ -140,6 +145,7 @@ def _to_uint8(values: NDArray[Any], name: str) -> NDArray[np.uint8]:
     if 0 <= minimum and maximum <= 255:
         return np.rint(values).astype(np.uint8)
     if 0 <= minimum and maximum <= 65_535 and values.dtype.kind in "ui":
+        # Values up to 4095 are treated as 12-bit pixels, and larger values as 16-bit pixels.
         return (values >> 8 if maximum > 4095 else values >> 4).astype(np.uint8)
     raise DataError(
         f"{name}: pixels from {minimum:g} to {maximum:g}; expected 0 to 255, 0 to 1, or -1 to 1: as they were "

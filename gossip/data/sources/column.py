@@ -1,4 +1,7 @@
-"""Reads one column of a table as numbers, dates or words, as its `Field` in the schema says."""
+"""Parses one column of a table as numbers, dates or text.
+
+A `Field` holds the settings for one column, such as its decimal mark, unit and missing-value codes (-999).
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,8 @@ from gossip.data.sources.numerals import (
 from gossip.data.sources.schema import Field
 from gossip.util.column_format import DecimalMark
 
-LONG_INTEGER = 1e15  # readers keep larger integers as text, since float64 would merge identifiers
+# Integers from this size on are kept as text, because rounding to float64 could make different IDs equal.
+LONG_INTEGER = 1e15
 
 Cells = Sequence[str] | NDArray[np.float64]  # a column as text, or already parsed with NaN for missing numbers
 
@@ -122,7 +126,7 @@ class TableColumn:
         return column.read(field.order)
 
     def words(self, field: Field) -> Sequence[str]:
-        """Return the text, with "" in place of the field's codes for missing values."""
+        """Return the cells as text, with "" in place of the field's missing-value codes."""
         if not field.missing:
             return self.text
         codes = set(map(normalise_category, field.missing))

@@ -1,6 +1,9 @@
 """Finds duplicate pictures, to prevent conflicting labels and leakage from the training set into the test set.
 
 Identical files are found before the data are split. Re-encoded copies are found among the prepared samples.
+
+"Private" data are trained on with differential privacy (the option --epsilon). A group is all pictures of one patient
+or object. A sketch is a small vector that stands in for a picture when distances are computed.
 """
 
 from __future__ import annotations
@@ -22,9 +25,12 @@ from gossip.errors import DataError
 
 PAIRWISE_SAMPLES_MAX = 10_000  # pairwise comparison limit; larger sets are only checked for exact duplicates
 SKETCH_SIDE = 8  # images are pooled to this height and width for the pairwise comparison
+# The number of held-out pictures that `find_leaked_frames` examines.
 VIDEO_CHECK_SAMPLES = 16
 DISTANCE_BATCH_ROWS = 256  # rows of the distance matrix that are computed at a time
-NEIGHBOUR_RANK = 6  # rank of the reference neighbour; up to this many versions of a picture are found
+# A picture's reference neighbour is its k-th nearest neighbour, with this k. So up to k versions of a picture are
+# found.
+NEIGHBOUR_RANK = 6
 # A duplicate must be this many times closer than the reference neighbour. The threshold is relative, because all
 # pictures from a fixed camera are similar. Among 3,060 photos of Caltech-101, a ratio of 6 found all 60
 # recompressed copies, and a ratio of 8 found 58.
@@ -43,8 +49,8 @@ def deduplicate_pictures(
 ) -> list[int]:
     """Choose one file from each set of identical pictures, or none if their labels conflict.
 
-    For private data, each set is handled independently, so that adding a picture changes at most one item. If whole
-    groups are protected, pictures are compared only within their group.
+    For private data, each set is handled independently, so that adding a picture changes at most one item. If the
+    privacy guarantee covers entire groups, pictures are compared only within their group.
 
     Args:
         items: The labelled pictures.
@@ -66,7 +72,8 @@ def deduplicate_pictures(
     if not options.is_private and len(duplicate_sets) < HELD_OUT_CLASS_SIZE_MIN <= len(items) / max(
         1, len(duplicate_sets)
     ):
-        return [*range(len(items))]  # too few would remain to hold any out; `prepare` reports the copies
+        # Deduplication would leave too few pictures for a test set, so keep all of them. `prepare` reports the copies.
+        return [*range(len(items))]
     while not options.is_private and (
         album := _find_album_label([{items[n].label for n in duplicates} for duplicates in duplicate_sets])
     ):
@@ -89,7 +96,7 @@ def deduplicate_pictures(
                 "identical pictures in different classes", *(items[index].name for index in duplicates)
             )
             continue
-        # The test part stays as it was given, unless nothing of the class would be left to train on.
+        # If a picture is in both splits, keep the test copy, unless its class would then have no training picture.
         keep_test_copy = not options.is_private and items[duplicates[0]].label in training_labels
         first, *rest = sorted(
             duplicates, key=lambda n: (bool(items[n].is_held_out) != keep_test_copy, len(items[n].name))
@@ -156,7 +163,8 @@ class DuplicateFinder:
             rows = _pooling_matrix(height) @ samples.reshape(count, height, -1).astype(np.float64)
             values = _pooling_matrix(width) @ rows.reshape(-1, width, channels)
         else:
-            values = np.rint(samples.astype(np.float64) * 1024)  # whole numbers add up to the same on every machine
+            # Round to integers, so that the distances are exact and identical on every machine.
+            values = np.rint(samples.astype(np.float64) * 1024)
         self._sketches.append(values.reshape(len(samples), -1))
 
     def pairs(self) -> list[tuple[int, int]]:

@@ -57,7 +57,8 @@ class DateColumn:
         self._cells = cells
         self._parts: dict[str, Parts] = {}
         self._unreadable = 0
-        self._notations = Counter[str]()  # rows by notation, for dates whose order is evident
+        # Row counts by notation, for dates in which day and month cannot be confused.
+        self._notations = Counter[str]()
         self._separators = Counter[str]()  # rows by separator, for dates that can be read in both orders
         self._order_matters = False
         for cell, count in Counter(cells).items():
@@ -83,7 +84,11 @@ class DateColumn:
         return dates > 0 and dates >= share * (dates + self._unreadable)
 
     def guess_order(self, preferred: Order | None = None) -> Order | None:
-        """Return the order that most dates show, or else the preferred or usual one; None if no date has an order."""
+        """Guess whether the day or the month comes first, from the unambiguous dates such as 24/12/2026.
+
+        Without such dates, `preferred` is used, or else month/day for slashes and day/month for other separators.
+        Returns None if there is no preference and no date has such a format.
+        """
         if preferred:
             return max((preferred, *ORDERS), key=self._notations.__getitem__)
         if any(self._notations[order] for order in ORDERS):
@@ -93,7 +98,7 @@ class DateColumn:
         return "month/day" if self._separators.most_common(1)[0][0] == "/" else "day/month"
 
     def read(self, order: Order | None) -> Dates:
-        """Read each cell by itself. Without an order, a date that needs one is missing."""
+        """Parse each cell independently. If `order` is None, ambiguous dates such as 11/12/2026 become NaN."""
         numbers = {cell: _to_days_and_hours(parts, order) for cell, parts in self._parts.items()}
         missing = np.nan, np.nan
         days, hours = np.array([numbers.get(cell, missing) for cell in self._cells], np.float64).reshape(-1, 2).T

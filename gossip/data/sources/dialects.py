@@ -1,4 +1,7 @@
-"""Splits text into rows and cells by a given dialect, and guesses the dialect of CSV and ARFF files."""
+"""Splits text into rows and cells by a given dialect, and guesses the dialect of CSV and ARFF files.
+
+A dialect is a file's format settings: its encoding, delimiter and quote character.
+"""
 
 from __future__ import annotations
 
@@ -15,10 +18,12 @@ from msgspec.structs import replace
 from gossip.data.sources.schema import MIXED_ENCODING, Dialect
 from gossip.util.text import _BYTE_ORDER_MARKS, normalised
 
-SEPARATORS = "\t;|,"  # the comma is last: beside another delimiter, it may be a decimal mark
+# The candidate delimiters, in order of preference. The comma is last, because it may be a decimal mark instead.
+SEPARATORS = "\t;|,"
 SNIFFED_ROWS = 200
 ALIGNED = re.compile(r"(?=(?s:.*)\S[ \t]{2,}\S)[\d\s.e+-]+", re.IGNORECASE)  # numbers in columns, padded with spaces
-REGULAR_SHARE_MIN = 0.9  # share of the lines that must have equally many words, for spaces to be the delimiter
+# Spaces count as the delimiter if they split this fraction of the lines into the same number of cells.
+REGULAR_SHARE_MIN = 0.9
 SINGLE_COLUMN = "\x1f"  # a delimiter that does not occur in text
 COMMENTS = re.compile(r"(?:[|#%].*\n|[ \t]*\n)+")  # leading comment lines; C4.5 files such as adult.test use |
 ARFF = re.compile(r"(?:%.*\n|[ \t]*\n)*@relation\b", re.IGNORECASE)  # the format of Weka and OpenML
@@ -153,7 +158,7 @@ def guess_separator(text: str) -> str:
 
 
 def _without_comments(text: str) -> str:
-    """Remove leading comments, except a last one that may be the header, as "#,name,class" and "# a b c"."""
+    """Remove leading comment lines. The last such line is kept if it looks like a header, such as "#,name,class"."""
     match = COMMENTS.match(text)
     comments = match[0].strip().split("\n") if match else [""]
     if not match or not comments[0] or len(comments) > SNIFFED_ROWS or match.end() == len(text):

@@ -1,8 +1,10 @@
 """Detects cells in new rows that do not match the table from which a model's features were defined.
 
-The rows come from `gossip predict` or from a member that joins a swarm. Only summary statistics of the original
+The rows come from `gossip predict` or from a participant that joins a run. Only summary statistics of the original
 table are available: its frequent categories, and the middle 98 % range of each numeric column. The thresholds are
 set so that another sample of the same population almost never crosses them.
+
+A column's title is its name in the header. Messages call a category value a "word".
 """
 
 from __future__ import annotations
@@ -31,9 +33,13 @@ SHIFTED_MEDIAN_WIDTHS = 0.25
 ROWS_MIN = 5  # values needed to judge a column as a whole
 # (count, fraction): `count` distinct values, all below `fraction` of the range's larger end, suggest a larger unit.
 LARGER_UNIT_THRESHOLDS = ((10, 1 / 40), (50, 1 / 8))
-LOG_ROWS_MIN = 20  # with this many values, the median logarithm does not leave its range by chance
-NONZERO_SHARE_MIN = 0.05  # in sparser columns, all non-zero values may be among the 2 % outside the range
-NON_BINARY_SHARE = 0.1  # share of values >= 2 that shows that a 0/1 column is coded differently
+# With this many values, sampling noise alone does not move the median logarithm outside the original range.
+LOG_ROWS_MIN = 20
+# The unit is checked only if this fraction of the values is non-zero. In a sparser column, all non-zero values may
+# legitimately be among the 2 % that lie outside the range.
+NONZERO_SHARE_MIN = 0.05
+# A column that was 0/1 is reported as coded differently if this fraction of its new values is 2 or more.
+NON_BINARY_SHARE = 0.1
 
 Kind = Literal[
     "unknown word",
@@ -91,14 +97,14 @@ def differences(
         indices_by_title.setdefault(source_title(name, names), []).append(index)
     mismatches = []
     for source, indices in indices_by_title.items():
-        if (title := find_title(source, cells)) is None:  # the rows have the features themselves
+        # The new rows hold the derived features, such as log(price), instead of the original column.
+        if (title := find_title(source, cells)) is None:
             continue
         texts = cells[title]
         features = [(columns[index], table[:, index]) for index in indices]
         if title in fields and (fields[title].missing or fields[title].role != "feature"):
-            is_blank = np.isnan(features[0][1]) & are_missing_codes(texts, fields[title]) | (
-                fields[title].role != "feature"
-            )
+            is_missing_code = np.isnan(features[0][1]) & are_missing_codes(texts, fields[title])
+            is_blank = is_missing_code | (fields[title].role != "feature")
             texts = ["" if blank else text for text, blank in zip(texts, is_blank, strict=True)]
         check = _check_categories if names[indices[0]].startswith(f"{source} = ") else _check_numbers
         for kind, mask, expected in check(source, texts, features):
@@ -124,7 +130,8 @@ def _check_categories(source: str, texts: Sequence[str], features: Features) -> 
     is_missing = _missing_among(texts, is_unknown)
     (_, low, high), _ = features[0]
     unknown_categories = {texts[row].strip().casefold() for row in np.flatnonzero(is_unknown & ~is_missing).tolist()}
-    if constant_from_range(low, high) is not None and len(unknown_categories) == 1:  # the feature tells two words apart
+    # If the original column had one category, a single new category is not a problem: it is encoded as 0 instead of 1.
+    if constant_from_range(low, high) is not None and len(unknown_categories) == 1:
         is_unknown = is_missing
     known_categories = ", ".join(name.removeprefix(f"{source} = ") for (name, _, _), _ in features)
     yield "unknown word", is_unknown & ~is_missing, known_categories
@@ -172,7 +179,8 @@ def _check_numbers(source: str, texts: Sequence[str], features: Features) -> Mis
     if (low, high) == (-0.5, 0.5) and is_other_unit.any():  # what versions before 0.4.0 store for a column of zeros
         constant = 0.0
     if constant is not None:
-        has_scales = len(value_features) > 1  # from `constant_column_features`
+        # `constant_column_features` adds features at several scales, from which the model can learn other values.
+        has_scales = len(value_features) > 1
         if not has_scales and (np.abs(values - constant) > 1e-13 * max(1, abs(constant))).any():
             yield "was constant", _widths_outside(values, low, high) > OUTLIER_WIDTHS, f"{constant:.12g}"
         return
@@ -221,7 +229,7 @@ def _in_another_unit(values: NDArray[np.float64], is_far: Mask, low: float, high
 
 
 def _is_shifted(values: NDArray[np.float64], low: float, high: float, is_log: bool) -> bool:
-    """Return whether nearly all numbers lie on one side of the range, or more than half of all logarithms."""
+    """Return whether nearly all values lie on one side of the range. For logarithms, the median suffices."""
     usable_values = values[np.isfinite(values)]
     if len(usable_values) < ROWS_MIN:
         return False

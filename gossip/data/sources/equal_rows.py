@@ -1,6 +1,7 @@
-"""Splits a member's rows by a hash of their content, so that duplicates always land in the same split.
+"""Divides a table's rows into training and test sets by a hash of their content, so that duplicates stay together.
 
-Otherwise one member could train on rows that another uses for testing, which inflates the accuracy. The hash covers
+Several participants may hold the same row. If one trained on it while another tested on it, the accuracy would be
+inflated. The hash covers
 the encoded features without the label, so it does not depend on the file name or the order of rows and columns.
 """
 
@@ -14,9 +15,12 @@ from numpy.typing import NDArray
 
 from gossip.data.sources.source import Source
 
-SAMPLED_ROWS = 2_000  # rows from which the chance of equal ones is estimated
-CHANCE_DUPLICATES_MAX = 0.5  # expected chance duplicates per row at which hashing is no longer used
-# A row whose copies exceed both limits makes up too much of the table to be kept in one split.
+# The number of rows used to estimate how often two unrelated rows are equal.
+SAMPLED_ROWS = 2_000
+# Hashing is not used if a row is expected to have this many coincidental duplicates, as in a table of yes/no answers.
+CHANCE_DUPLICATES_MAX = 0.5
+# Hashing is also not used if the copies of one row exceed both this fraction of the table and this count. Keeping them
+# together would distort the sizes of the splits.
 COPIES_SHARE = 0.05
 COPIES_ALLOWED = 3
 

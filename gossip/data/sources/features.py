@@ -2,15 +2,17 @@
 
     price                the number itself
     log(price)           also its logarithm, if the largest prices are far above most of the others
-    asinh(balance / 10)  the same for a column with numbers below or at 0: like a logarithm on both sides of it
-    sex = male           1 or 0, one for each word of a column of words
+    asinh(balance / 10)  replaces the logarithm if the column has zeros or negative numbers: a signed logarithm
+    sex = male           1 or 0, one feature for each category of a categorical column
     age is missing       1 or 0, if ages are missing often
     days(sold - 1970-01-01), month(sold), weekday(sold), hour(sold)
                          parts of a date, if they vary; Monday is 1, and half past two is 14.5
     month(sold as day/month)
-                         the same, where 11/12/2026 is in December
+                         as above, for dates with the day first: 11/12/2026 is in December
 
 The names alone are therefore enough to compute the same features for new rows.
+
+A column's title is its name in the header.
 """
 
 from __future__ import annotations
@@ -36,8 +38,9 @@ CATEGORIES_MAX = 30  # one-hot features per column; the most frequent categories
 CATEGORY_SHARE_MIN = 0.005  # share of the rows that a category needs to get a feature
 MISSING_SHARE = 0.05  # share of missing cells above which an "is missing" feature is added
 LONG_TAIL_RATIO = 0.05  # long-tailed: the interquartile range is at most this share of the 1-99 % range
-# (unit, half-width of the range) for each asinh(x / unit) feature of a constant column. The unit is a multiple of the
-# constant, unless the constant is 0.
+# A column that is constant in this table may vary in other participants' tables, by an unknown amount. It therefore
+# gets several features asinh(x / unit). Each pair is (unit, half-width of the feature's range). The units in SCALES are
+# multiples of the constant, and those in SCALES_OF_ZERO are absolute.
 SCALES = ((0.01, 3.0), (0.1, 0.5), (1.0, 0.03), (100.0, 1.5))
 SCALES_OF_ZERO = ((1e-3, 4.0), (10.0, 1.5), (1e4, 1.5))
 
@@ -47,7 +50,8 @@ Feature = tuple[str, NDArray[np.float64]]  # name, and a number for each row; Na
 def numeric_features(title: str, values: NDArray[np.float64], *, has_codes: bool = False) -> list[Feature]:
     """Return the features of a column of numbers, float64[n] with NaN for missing ones.
 
-    With `has_codes`, missing values always get a feature, so that a real value mistaken for a code is not lost.
+    `has_codes` means that the column has missing-value codes such as -999. An "is missing" feature is then always
+    added, so that the model can still recognise a real value that was mistaken for a code.
     """
     features = [(title, values)]
     finite_values = values[np.isfinite(values)]
@@ -77,7 +81,7 @@ def date_features(title: str, dates: Dates) -> list[Feature]:
 
 
 def category_features(title: str, cells: Sequence[str]) -> list[Feature]:
-    """Return a one-hot feature for each frequent word; [] if all words are the same, or nearly all differ."""
+    """Return a one-hot feature for each frequent category, or [] if the cells are all equal or mostly unique."""
     counts = Counter[str]()
     spellings: dict[str, str] = {}
     for cell, count in Counter(cells).items():
@@ -98,7 +102,7 @@ def category_features(title: str, cells: Sequence[str]) -> list[Feature]:
 
 
 def _category_indices(cells: Sequence[str]) -> tuple[NDArray[np.int32], dict[str, int]]:
-    """Number the distinct words. Returns each row's number, and the numbers by `normalise_category`."""
+    """Return each row's category index, and a mapping from normalised category to index."""
     index_by_category: dict[str, int] = {}
     by_cell = {
         cell: index_by_category.setdefault(normalise_category(cell), len(index_by_category)) for cell in set(cells)
@@ -107,12 +111,12 @@ def _category_indices(cells: Sequence[str]) -> tuple[NDArray[np.int32], dict[str
 
 
 def constant_column_features(title: str, cells: Sequence[str], number: float | None) -> list[Column]:
-    """Return features for a column that is constant here but may vary in other members' tables.
+    """Return features for a column that is constant here but may vary in other participants' tables.
 
     Args:
         title: The column's title.
         cells: Its cells.
-        number: The constant, if it is numeric. The spread of other members' values is unknown, so it gets features
+        number: The constant, if it is numeric. The spread of the other tables' values is unknown, so it gets features
             at several scales.
 
     Returns:
@@ -198,7 +202,7 @@ def compute_named_features(
     for name in names:
         source = source_title(name, names)
         title = find_title(source, columns)
-        if title is None and (title := find_title(name, columns)):  # the table has this very feature already
+        if title is None and (title := find_title(name, columns)):  # the table already has the derived feature
             source = name
         if title is None:
             raise DataError(f"{table}: no column {source!r}, from which the model learnt; it has {', '.join(columns)}")

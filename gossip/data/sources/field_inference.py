@@ -1,4 +1,8 @@
-"""Guesses the type and notation of columns from their cells: decimal mark, unit, date order and missing values."""
+"""Guesses the type and notation of columns from their cells: decimal mark, unit, date order and missing values.
+
+The result for one column is a `Field`. A "code" is a number such as -999 that stands for a missing value. "Marks" are
+annotations around a number, as in <5, ~5 and 5*.
+"""
 
 from __future__ import annotations
 
@@ -21,14 +25,20 @@ from gossip.data.sources.numerals import (
 from gossip.data.sources.schema import Field
 from gossip.data.sources.units import conversion_factor
 
-EVIDENCE_ROWS = 5  # rows needed to infer a unit, mark or missing-value code, since other members see these
+# The number of rows needed to infer a unit, mark or code. These settings are sent to other participants in the run, so
+# they should not reveal a single row.
+EVIDENCE_ROWS = 5
 CATEGORY_VALUES_MAX = 12  # columns with at most this many distinct cells, such as "36 months", can stay categorical
+# At most this many distinct texts, such as "not measured", are treated as missing values in a numeric column.
 MISSING_WORDS_MAX = 5
 SAMPLED_CELLS = 500
 CONVENTIONAL_CODE = re.compile(r"-[1789]|-?(9+[6-9]|88+|77+|9+\.9+)|-32768|32767|65535")
 LONG_CODE_DIGITS = re.compile(r"99|88|77")  # a quick filter for cells that may hold a code such as -999 or 888
-CODES_MAX = 4  # at each end of a column's range
-UNCONVENTIONAL_CODE_GAP = 3.0  # in widths of the other values' range; 1 is enough for a CONVENTIONAL_CODE
+# The maximum number of codes below a column's real values, and likewise above them.
+CODES_MAX = 4
+# How far an arbitrary number must lie from the real values to count as a code, in multiples of their range. For a
+# CONVENTIONAL_CODE, a gap of 1 is enough.
+UNCONVENTIONAL_CODE_GAP = 3.0
 NUMBER = Field(type="number")
 CATEGORY = Field(type="category")
 
@@ -75,9 +85,8 @@ def infer_field(column: TableColumn) -> Field:
         if count >= EVIDENCE_ROWS and len(cell) <= 64 and not re.search(r"\d", cell)
     ]
     distinct_numbers = len(column.counts) - len(unreadable)
-    if distinct_numbers <= CATEGORY_VALUES_MAX or _count_readable(column, field) < 2 / 3 * (
-        filled - sum(unreadable[w] for w in words)
-    ):
+    non_missing_count = filled - sum(unreadable[word] for word in words)
+    if distinct_numbers <= CATEGORY_VALUES_MAX or _count_readable(column, field) < 2 / 3 * non_missing_count:
         return CATEGORY
     return replace(field, missing=tuple(sorted(words)))
 
@@ -98,7 +107,7 @@ def _unreadable_counts(column: TableColumn, field: Field) -> Counter[str]:
 
 
 def _with_unit_and_marks(column: TableColumn, field: Field) -> Field:
-    """Add the most frequent unit, and `marks`, where each makes enough further cells readable."""
+    """Set the most frequent unit and enable `marks`, each only if it makes enough additional cells readable."""
     units = Counter[str]()
     for cell, count in _unreadable_counts(column, field).items():
         units[split_quantity(cell, marks=True)[-1][1]] += count
@@ -106,7 +115,8 @@ def _with_unit_and_marks(column: TableColumn, field: Field) -> Field:
         return field
     del units[""]
     unit = min(units, key=lambda unit: (-units[unit], unit), default="")
-    # Among 950, 1.2k and 3M, a bare number is not in thousands. `marks` reads these suffixes.
+    # In a column such as 950, 1.2k, 3M, the "k" must not become the unit, or 950 would be read as 950k. Setting `marks`
+    # handles these suffixes instead.
     is_multiplier = unit != "m" and conversion_factor(unit, "") and (len(units) > 1 or _count_readable(column, field))
     if units[unit] >= EVIDENCE_ROWS and not is_multiplier:
         field = replace(field, unit=unit)
@@ -116,7 +126,7 @@ def _with_unit_and_marks(column: TableColumn, field: Field) -> Field:
 
 
 def with_missing_codes(column: TableColumn, field: Field) -> Field:
-    """Add codes such as -999 to a field of numbers: repeated values that lie far outside the range of all others."""
+    """Add codes such as -999 to a numeric field. A code is a repeated value far outside the remaining values."""
     if field.type != "number":
         return field
     if field.unit:
@@ -155,6 +165,7 @@ def _code_repeats_min(row_count: int) -> int:
 
 
 def _missing_codes(values: NDArray[np.float64]) -> list[float]:
+    """Return the largest set of lowest and highest values that look like missing-value codes."""
     repeats_min = _code_repeats_min(len(values))
     sample = values[:: 1 + len(values) // 20_000]  # a code that this misses is too rare to matter
     numbers, counts = np.unique(sample[np.isfinite(sample)], return_counts=True)
@@ -169,7 +180,8 @@ def _missing_codes(values: NDArray[np.float64]) -> list[float]:
             return False
         gap = min(abs(number - nearest) for number in candidates) / (float(real_values[-1]) - float(real_values[0]))
         if all(CONVENTIONAL_CODE.fullmatch(f"{number:.15g}") for number in candidates):
-            is_apart = gap > 1 and min(map(abs, candidates)) > 1.5 * abs(nearest)  # not the year 99 after 92 and 95
+            # The factor 1.5 keeps 99 from becoming a code in a column of years such as 92, 95, 99.
+            is_apart = gap > 1 and min(map(abs, candidates)) > 1.5 * abs(nearest)
             is_impossible = gap > 1 or max(candidates) <= -99 or (gap > 0.1 and len(real_values) > CATEGORY_VALUES_MAX)
             return is_apart or (max(candidates) < 0 <= nearest and is_impossible)
         # Any other code, such as 0 or -200, is a whole number that is frequent enough to stretch the usual range.

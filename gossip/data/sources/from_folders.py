@@ -2,6 +2,9 @@
 
 Starting from the outermost level, it skips split folders (`parts.py`) and folders named after a date, a device or a
 single object. If two levels could be the classes, it asks for --label.
+
+A folder's "level" is its position in the full path, counted from 1. Its "depth" is its position among the levels that
+have not been skipped, counted from 0.
 """
 
 from __future__ import annotations
@@ -29,8 +32,8 @@ from gossip.errors import DataError
 
 FOLDER_LEVELS_OPTION = re.compile(r"folder:(-?[1-9]\d?(?:\+-?[1-9]\d?)*)")  # a value of --label
 ARCHIVE_ENDING = re.compile(r"(?<=.)(-samples( ?\(\d+\))?)?(\.(zip|tm|tar(\.\w+)?|t[gx]z|tbz2))?$", re.IGNORECASE)
-# A level with many folders of a few pictures each has one folder per object, not per class. The picture limits are
-# for the outer level, where a member may have small classes, and for the inner level.
+# A level with many folders of a few pictures each has one folder per photographed object, not per class. The picture
+# limits apply at depth 0 and depth 1. The first limit is lower, because a user may really have small classes.
 OBJECT_FOLDERS_MIN = 6
 PICTURES_PER_OBJECT_MAX = (2, 4)
 
@@ -42,7 +45,7 @@ class Folders:
 
     Args:
         paths: Each picture's path, by its name.
-        known_classes: The classes of an existing swarm or model, if any.
+        known_classes: The classes of an existing run or model, if any.
     """
 
     def __init__(self, paths: Mapping[str, str], known_classes: Sequence[str] = ()) -> None:
@@ -75,7 +78,7 @@ class Folders:
 
         Args:
             diagnostics: Receives the explanation and any warnings.
-            is_only_way: Whether folders are the only source of labels. If so, dates and devices are accepted as
+            is_last_resort: Whether folders are the only source of labels. If so, dates and devices are accepted as
                 classes when both splits have them.
 
         Raises:
@@ -121,10 +124,10 @@ class Folders:
         doubtful = [name for name in suspicious_classes(subfolders) if not self._is_known(name)]
         doubtful = [] if {*doubtful} == self._in_both_splits else doubtful
         diagnostics.add(
-            "classes named like a date, a device, a copy or a bin; move them away if they are not classes", *doubtful
+            "classes named like a date, a device, a copy or trash; move them away if they are not classes", *doubtful
         )
         diagnostics.leave_out(
-            f"pictures in bins and other folders that are not classes; {self._label_option(0)} reads them",
+            f"pictures in trash and other folders that are not classes; {self._label_option(0)} reads them",
             *(name for name, folder in self._folder_by_picture.items() if folder in self._dropped),
         )
         return self._items(labels, diagnostics)
@@ -147,11 +150,12 @@ class Folders:
                     self._held_out[folder] = any(held_out_flags)
         if not labels:
             raise DataError(
-                f"--label {option}: no picture lies so deep; they are in {format_examples(self._sizes) or 'no folder'}"
+                f"--label {option}: no picture is nested that deeply; "
+                f"the pictures are in {format_examples(self._sizes) or 'no folder'}"
             )
         classes = {label for folder, label in labels.items() if folder not in self._dropped}
         trash_folders = (folder for folder in labels if folder in self._dropped and labels[folder] in classes)
-        diagnostics.add("bins and the like, read because of --label; move them away to leave them out", *trash_folders)
+        diagnostics.add("trash folders, read because of --label; move them away to leave them out", *trash_folders)
         diagnostics.classes_from = f"the folders that --label {option} names ({format_examples(labels.values())})"
         return self._items(labels, diagnostics)
 
@@ -209,7 +213,7 @@ class Folders:
         self._drop(lambda components: any(name in trash_folders for _, name in components))
 
     def _drop(self, should_drop: Callable[[list[PathComponent]], bool]) -> bool:
-        """Leave these folders out, unless too few would remain. Returns whether any were."""
+        """Drop the matching folders, unless too few folders would remain. Return whether any folder was dropped."""
         dropped_folders = {
             folder for folder, components in self._components.items() if components and should_drop(components)
         }
@@ -226,7 +230,10 @@ class Folders:
         return bool(dropped_folders)
 
     def _skip_split_level(self) -> bool:
-        """Remove the outermost level that is the same for all pictures, or splits them. Returns whether one did."""
+        """Skip the outermost level that has a single folder, or splits such as train and test.
+
+        Returns whether such a level was found.
+        """
         for depth in range(min(map(len, filter(None, self._components.values())), default=0)):
             subfolders = self._subfolders(depth)
             if all(map(self._is_known, subfolders)) or not (role_by_name := partition_roles(subfolders)):
@@ -246,7 +253,10 @@ class Folders:
         return False
 
     def _skip_containers(self) -> bool:
-        """Remove outermost folders that hold classes or unsorted pictures. Returns whether there were any."""
+        """Skip outer folders that merely contain class folders, or else drop folders of unsorted pictures.
+
+        Returns whether anything changed.
+        """
         subfolders = self._subfolders()
         unknown_folders = {name: inner for name, inner in subfolders.items() if not self._is_known(name)}
         unsorted = (unsorted_folders(subfolders) & unknown_folders.keys()) - self._in_both_splits
@@ -274,7 +284,7 @@ class Folders:
         return self._drop(lambda components: components[0][1] in unsorted)
 
     def _resolve_splits(self) -> None:
-        """Follow splits inside some classes only, and drop a test part without labels, such as test/unknown."""
+        """Apply train and test folders that only some classes contain. Drop unlabelled data such as test/unknown."""
         inner = {
             folder: is_held_out_name(components[1][1])
             for folder, components in self._components.items()
@@ -328,7 +338,10 @@ class Folders:
         return all(self._subfolders().values()) and 10 * shallow <= self._sizes.total()
 
     def _are_generic(self, depth: int) -> bool:
-        """Whether a level's folders are dates, devices or items. Below another level, numbers are items too."""
+        """Return whether the folders at `depth` are named after dates, devices or single objects.
+
+        In subfolders, any name with a digit, such as "plant 1", counts as an object.
+        """
         sizes = Counter[str]()
         for folder, components in self._components.items():
             sizes.update({name: self._sizes[folder] for _, name in components[depth : depth + 1]})
@@ -343,6 +356,7 @@ class Folders:
         return all(map(is_generic_name, sizes))
 
     def _label_option(self, depth: int) -> str:
+        """Return the --label option that selects the folders at `depth` as classes."""
         ((level, _),) = Counter(
             components[depth][0] for components in self._components.values() if components[depth:]
         ).most_common(1)

@@ -1,6 +1,8 @@
-"""Reads a table with named columns from a program: a DataFrame, a structured array, or rows such as dicts.
+"""Reads an in-memory table with named columns: a DataFrame, a structured array, or rows such as dicts.
 
 It does not import pandas. The columns are read as those of a CSV file.
+
+A `Source` is an opened data set: one `Item` (name, label, split) per sample, and a reader for the samples.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ def from_frame(frame: Any, labels: Any = None, options: ReadOptions = INFER) -> 
     Args:
         frame: A table with named columns.
         labels: One label per row, or None if the table has a label column.
-        options: The user's schema and group.
+        options: The user's column settings (--schema), and the column of patient or object IDs (--group).
 
     Returns:
         The source, and a fingerprint of the data and options for caching.
@@ -79,7 +81,7 @@ def extract_columns(data: Any) -> tuple[list[str], list[Cells]]:
     if is_frame(data):
         return [*map(str, data.columns)], [_cells(data.iloc[:, index]) for index in range(data.shape[1])]
     by_name = _by_name(data)
-    may_hold_columns = isinstance(data, Mapping) or not hasattr(data, "index")  # no Series or namedtuple
+    may_hold_columns = isinstance(data, Mapping) or not hasattr(data, "index")  # a Series or namedtuple is one row
     if (
         by_name
         and may_hold_columns

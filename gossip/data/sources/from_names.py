@@ -21,7 +21,10 @@ DEVICE_PREFIX = re.compile(  # default file name prefixes of cameras, scanners a
 
 
 def label_teachable_machine(names: Sequence[str], diagnostics: DataDiagnostics, *, is_packed: bool) -> list[Item]:
-    """Label the pictures of a Teachable Machine project. Returns [] unless most names have its format."""
+    """Label the pictures of a Teachable Machine project. Returns [] unless most names have its format.
+
+    `is_packed` means that the pictures come from a project archive, in which a class name may contain a slash.
+    """
     matches = {
         name: TEACHABLE.fullmatch(name if is_packed else name.rpartition("/")[2]) for name in names if "-!-" in name
     }
@@ -54,9 +57,8 @@ def label_by_file_name(names: Sequence[str], diagnostics: DataDiagnostics, *, is
     train_labels, test_labels = (
         {item.label for item in items if is_held_out_path(item.name) is part} for part in (False, True)
     )
-    are_splits = (
-        len(train_labels) == len(test_labels) == 1 and train_labels != test_labels and len(classes) == 2
-    )  # train_1 and test_1
+    # Names such as train_1.jpg and test_1.jpg give the split, not the class.
+    are_splits = len(train_labels) == len(test_labels) == 1 and train_labels != test_labels and len(classes) == 2
     return items if is_requested or ((is_plausible or have_dots) and not are_splits) else []
 
 
@@ -71,8 +73,7 @@ def _before_number(stem: str) -> str:
     number = LAST_NUMBER.search(stem)
     prefix = stem[: number.start()] if number else ""
     label = prefix.rstrip(" ._-")
-    if prefix[len(label) :].startswith(
-        ("-_", "- ", "--")
-    ):  # keep a minus sign that precedes the separator, as in CD4-_12
+    # Keep a minus sign that precedes the separator, as in CD4-_12.
+    if prefix[len(label) :].startswith(("-_", "- ", "--")):
         label += "-"
     return label if label[:1].isalpha() or label[:1] == "_" else ""

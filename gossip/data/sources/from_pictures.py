@@ -1,4 +1,12 @@
-"""Labels the pictures of a folder or an archive, and accounts for each of its files (`account.py`)."""
+"""Labels the pictures in a folder or archive, and records why each remaining file is left out.
+
+Labels come from folder names, file names, a table, or a sidecar file next to each picture. The user may state which in
+a schema file; otherwise each strategy is tried in turn. A `Source` is an opened data set: one `Item` (name, label,
+split) per sample, and a reader for the samples.
+
+"Private" data are trained on with differential privacy (the option --epsilon). For such data, no single picture may
+decide how the other pictures are labelled.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +53,7 @@ TABLES_MAX = 50  # candidate label tables that are opened per folder
 MULTI_FRAME_SUFFIXES = (".tif", ".tiff", ".gif", ".webp")
 FRAME_CHECKS_MAX = 200  # files that are checked for additional frames
 FILE_NAME = "filename"  # a value of --label
-NOT_IN_CLASS_FOLDER = "pictures that lie in no class's folder"
+NOT_IN_CLASS_FOLDER = "pictures outside the class folders"
 NOT_IN_TABLE = "pictures that no table names"
 UNLABELLED = "pictures without a class"
 NOT_IN_SCHEMA = "pictures without a class that the schema lists"
@@ -201,7 +209,7 @@ def _strategies(tree: Tree, label: str, options: ReadOptions) -> Iterator[Strate
     known_classes = options.known_classes
     names = {tree.with_archive(name): name for name in pictures}
     archive_paths = {name: path for path, name in names.items()}
-    # Archives with folders inside are read as if they were unpacked; the others count as folders.
+    # An archive that contains folders is read as if it were unpacked. An archive without folders counts as one folder.
     have_folders = any("/" in name for name in pictures)
     paths = {name: path if "/" not in name and have_folders else name for name, path in archive_paths.items()}
 
@@ -248,7 +256,7 @@ def _build_source(
     has_known_classes = options.known_classes or options.schema
     diagnostics = tree.survey()
     labelled = {item.name for item in items}
-    reason_by_name = labelling_report.take_left_out()  # one table may label what another one leaves out
+    reason_by_name = labelling_report.take_left_out()  # a picture that one table skips may be labelled by another
     diagnostics.extend(labelling_report)
     for name in tree.pictures if items else ():
         if name not in labelled:

@@ -1,4 +1,9 @@
-"""Finds the labels of picture files in a table that names the files: a CSV or JSON of any origin."""
+"""Labels picture files from a table, such as a CSV or JSON file, that lists their names.
+
+The result is one `Item` (name, label, split, group) per picture. A group is the patient or object that a picture shows.
+A schema states how the data are read: the classes, and each column's role, type and format. A column's title is its
+name in the header.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +37,8 @@ from gossip.data.sources.text_table import Rows, guess_rows
 from gossip.data.sources.trees import Tree
 from gossip.errors import DataError
 
-MATCHED_SHARE_MIN = 0.5  # a file column matches this share of its cells, or of the pictures
+# A column lists the files if this fraction of its cells name a picture, or if it names this fraction of the pictures.
+MATCHED_SHARE_MIN = 0.5
 FILE_WORDS = {"file", "filename", "image", "img", "picture", "pic", "photo", "scan", "path"}
 SAMPLED_ROWS = 1_000  # rows that are checked for picture names
 EVIDENCE_MIN = 10  # with fewer pictures, any numeric column could match their names by chance
@@ -90,9 +96,8 @@ def has_picture_column(rows: Sequence[Sequence[str]], pictures: Sequence[str]) -
     find = cache(_PictureIndex(pictures).find)
     for cells in zip(*rows, strict=True) if pictures else ():
         distinct_cells = {*cells[:SAMPLED_ROWS]}
-        if EVIDENCE_MIN * len(distinct_cells) < len(
-            cells[:SAMPLED_ROWS]
-        ):  # a category, such as the label beside ill.jpg and well.jpg
+        # Skip columns with few distinct values. The labels "ill" and "well" could match ill.jpg and well.jpg.
+        if EVIDENCE_MIN * len(distinct_cells) < len(cells[:SAMPLED_ROWS]):
             continue
         matches = {cell for cell in distinct_cells if find(cell)}
         has_file_header = not FILE_WORDS.isdisjoint(re.findall(r"[a-z]+", cells[0].casefold()))
@@ -114,10 +119,11 @@ def _label_among(
 ) -> list[Item]:
     find = cache(_PictureIndex(pictures).find)
     matches = [[find(row[column]) for row in rows] for column in range(len(rows[0]))]
-    counts = [len({*names} - {None}) for names in matches]  # a column of numbers may name 0.jpg again and again
+    # Count distinct pictures, because a numeric column with many zeros would match 0.jpg in many rows.
+    counts = [len({*names} - {None}) for names in matches]
     column = max(range(len(counts)), key=counts.__getitem__)
     distinct = len({row[column] for row in rows}) - 1
-    # Most of the cells are pictures; or most pictures are in the table, which may name others that are not here.
+    # The table may list more pictures than exist on disk, or fewer, so compare with the smaller of the two counts.
     if counts[column] < max(1, MATCHED_SHARE_MIN * min(distinct, max(len(pictures), EVIDENCE_MIN))):
         return []
     headers, first = _find_header(rows, matches[column], column)
@@ -161,7 +167,8 @@ def label_by_schema(
 ) -> list[Item]:
     """Return an item for each row that names a picture and one of the schema's classes.
 
-    For private data, a path must match as a whole. Otherwise one new 7/left.jpg would stand in for every absent one.
+    With differential privacy (`is_private`), the entire path in a cell must match. Otherwise, adding 7/left.jpg would
+    change every row whose own left.jpg is missing, and one picture could affect many samples.
 
     Raises:
         DataError: If a name fits several pictures.
@@ -189,7 +196,7 @@ def _items(
     schema: Schema,
     diagnostics: DataDiagnostics,
 ) -> dict[str, set[Item]]:
-    """Collect what the rows say about each picture. A row without a label has ""."""
+    """Map each picture to the items from all rows that list it. Rows whose label is "" are skipped."""
 
     def cells(role: Role) -> Sequence[str]:
         title = schema.column_with(role)
@@ -221,7 +228,7 @@ def _find_header(rows: Rows, row_pictures: Sequence[str | None], column: int) ->
 
 
 def _single_label_items(by_picture: dict[str, set[Item]], table: str, diagnostics: DataDiagnostics) -> list[Item]:
-    """Return one item for each picture and group, without those that have several classes."""
+    """Return one item per picture and group. Pictures with conflicting labels are reported and left out."""
     items = []
     for name, rows in by_picture.items():
         for group in sorted({item.group for item in rows}):
@@ -236,12 +243,12 @@ def _single_label_items(by_picture: dict[str, set[Item]], table: str, diagnostic
 def _labels(
     headers: Sequence[str], body: Rows, file_column: int, table: str, label_option: str, diagnostics: DataDiagnostics
 ) -> tuple[list[str], int | None]:
-    """Return each row's label, and the index of their column; None if each class has a column."""
+    """Return each row's label, and the index of the label column. The index is None for one-hot columns."""
     column = label_column(headers, label_option, table)
     if label_option:
         explanation = "as --label says"
     elif column is None:
-        explanation = "its only other one"
+        explanation = "the only column besides the file names"
     else:
         explanation = "because of its name"
     if column is None:
@@ -293,7 +300,7 @@ def label_by_tables(
     for table in tables:
         table_diagnostics = DataDiagnostics()
         rows = None
-        is_table = table.lower().endswith((".csv", ".tsv", *SPREADSHEETS))  # other text may be anything
+        is_table = table.lower().endswith((".csv", ".tsv", *SPREADSHEETS))  # .txt and .json may not be tables
         try:
             rows, dialect = guess_rows(tree.read(table), table, table_diagnostics)
             items = label_by_table(rows, pictures, table, table_diagnostics, label_option, dialect, options)

@@ -1,7 +1,8 @@
 """Finds the column that identifies a patient, customer or object, and splits samples by such groups.
 
-Samples of one group resemble each other. If some are trained on and others held out, the accuracy measures how well the
-model recognises the group, and not how it will do on new ones.
+A group is all samples with the same identifier, and these samples resemble each other. If a group is in both the
+training and the test set, the accuracy measures how well the model recognises known groups, not how well it generalises
+to new groups. A column's title is its name in the header.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from gossip.data.sources.source import HELD_OUT_SHARE, DataDiagnostics, Item
 from gossip.data.sources.table import title_words
 from gossip.errors import DataError
 
+# Words that mark a column as an identifier, as in patient_no.
 ID_WORDS = {
     "id",
     "no",
@@ -44,6 +46,7 @@ INDIVIDUAL_WORDS = {
     "player", "driver", "animal", "specimen", "lesion", "object", "case", "serial", "mrn", "pid", "patienten", "kunde",
     "kunden", "proband", "paciente", "cliente", "family", "device", "machine", "mouse", "recording", "usubj",
 }  # fmt: skip
+# These words can also name a category: a "subject" may be a person or a school subject.
 AMBIGUOUS_WORDS = {"subject", "object", "animal", "family", "device", "machine", "lesion", "specimen", "pt"}
 # An ID with one of these words in its title is the code of a category, such as admission_type_id.
 CATEGORY_WORDS = {
@@ -53,9 +56,11 @@ CATEGORY_WORDS = {
 }  # fmt: skip
 SERIAL_CODE = re.compile(r"[a-z]{1,8}[-_ ]?0\d{2,}|[0-9a-f-]{16,}")  # P007, or a hash
 GROUPS_MIN = 5
+# The number of groups needed if the column's title does not clearly name an individual.
 GROUPS_MIN_WITHOUT_TITLE = 20
 REPEATED_SHARE_MIN = 0.02  # share of the rows that must repeat an earlier row's group
-LABEL_AGREEMENT_MIN = 0.9  # Cohen's kappa, for the labels of consecutive rows of one group
+# Groups count as having one label each if the labels of their consecutive rows agree with this Cohen's kappa.
+LABEL_AGREEMENT_MIN = 0.9
 
 
 def group_ids(cells: Sequence[str]) -> list[str]:
@@ -65,7 +70,7 @@ def group_ids(cells: Sequence[str]) -> list[str]:
 
 
 def guess_group(columns: Mapping[str, TableColumn], labels: Sequence[str]) -> str:
-    """Return the title of a column of repeated identifiers, or "". Of several, the one with the largest groups wins."""
+    """Return the title of a column of repeated identifiers, or "". If several qualify, choose the fewest groups."""
     titles = [title for title, column in columns.items() if _is_repeated_identifier(title, column, labels)]
     return min(titles, key=lambda title: len(columns[title].counts), default="")
 
@@ -107,6 +112,7 @@ def needs_group_warning(title: str, column: TableColumn, labels: Sequence[str]) 
 
 
 def _is_repeated_identifier(title: str, column: TableColumn, labels: Sequence[str]) -> bool:
+    """Judge from a column's title and values whether it identifies individuals that have several rows."""
     words = title_words(title)
     if len(words) == 1:  # split a fused title such as "patientid"
         suffix = next((end for end in ID_WORDS if words[0].removesuffix(end) in INDIVIDUAL_WORDS - {words[0]}), "")
@@ -135,7 +141,7 @@ def _is_repeated_identifier(title: str, column: TableColumn, labels: Sequence[st
         return may_be_group(column, labels)
     if "id" in words:
         return True
-    # "household" and "child_no" may be counts, of which a few are frequent.
+    # "household" and "child_no" may be counts instead of IDs. In a column of counts, a few values fill many rows.
     if max(column.counts.values()) > max(rows / 8, 1.5 * rows / groups):
         return False
     if has_id_word and words[-1] != "name":
@@ -167,14 +173,14 @@ def resolve_group_splits(
     if leaking_groups and not options.has_explicit_group:
         diagnostics.add(
             f"values of {title} that the given split both trains on and holds out, which inflates the accuracy "
-            f"(--group {title} keeps each on one side)",
+            f"(--group {title} keeps each in one split)",
             *sorted(leaking_groups),
         )
         return items
     diagnostics.add(
         f"groups by {title}, which is not a feature; each is either trained on or held out{hint}", *splits_by_group
     )
-    diagnostics.add(f"groups by {title} that the given split had on both sides, moved to one", *sorted(leaking_groups))
+    diagnostics.add(f"groups by {title} that were in both splits, moved to one split", *sorted(leaking_groups))
     ungrouped = [item.name for item in items if not item.group]
     if options.is_private and options.has_explicit_group:
         diagnostics.add(
@@ -188,7 +194,10 @@ def resolve_group_splits(
 
 
 def is_held_out(group: str, share: float = HELD_OUT_SHARE) -> bool:
-    """Return whether a group is held out, by a hash of its identifier, so that all members and later exports agree."""
+    """Return whether a group belongs to the test set, which gets the fraction `share` of all groups.
+
+    The choice is a hash of the identifier, so it is the same on every machine and in later versions of the table.
+    """
     return _hash_to_unit_interval(group) < share
 
 
@@ -196,9 +205,10 @@ def held_out_by_group(items: Sequence[Item], share: float, seed: int | None) -> 
     """Choose whole groups to hold out, stratified by each group's most frequent label.
 
     Args:
-        items: The samples. One without a group is a group of its own.
+        items: The samples. A sample without a group is a group of its own.
         share: The share of the groups to hold out.
-        seed: For an exact share of each class. With None, a group stays in its split when others are added.
+        seed: With a seed, exactly `share` of each class's groups is drawn at random. With None, the share is
+            approximate, but a group stays in its split when more groups are added.
 
     Returns:
         Indices into `items`.
@@ -220,8 +230,8 @@ def held_out_by_group(items: Sequence[Item], share: float, seed: int | None) -> 
         held_out += groups[: min(max(count, 1), len(groups) - 1)]
     if not held_out:
         raise DataError(
-            f"--group: no class has two of the {len(indices_by_group):,} groups, so none can be held out; choose a column with "
-            f"more values, or --group {NO_GROUP}"
+            f"--group: no class has two of the {len(indices_by_group):,} groups, so none can be held out; "
+            f"choose a column with more values, or --group {NO_GROUP}"
         )
     return {index for group in held_out for index in indices_by_group[group]}
 

@@ -24,7 +24,7 @@ def rows_from_json(text: str, name: str) -> list[list[str]]:
     try:
         rows = _rows(_parse_document(text), name)
     except ValueError as error:
-        raise DataError(f"{name}: not valid JSON ({error}); expected a list of objects, or one a line") from error
+        raise DataError(f"{name}: not valid JSON ({error}); expected a list of objects, or one per line") from error
     except (KeyError, TypeError, AttributeError) as error:
         raise DataError(
             f'{name}: JSON of an unknown form; expected a list of objects such as {{"file_name": "1.jpg", "label": '
@@ -116,15 +116,16 @@ def _rows(document: Any, name: str) -> list[list[Any]]:
         return _rows_of_object(document, name)
     if all(isinstance(record, list) for record in document):
         return list(document)
-    keys = list(dict.fromkeys(key for record in document for key in record.keys()))  # noqa: SIM118 - text has no keys
+    keys = list(dict.fromkeys(key for record in document for key in record.keys()))  # noqa: SIM118 - must raise for a str
     refuse_sparse_table(len(document), len(keys), sum(map(len, document)), name)
     return [keys, *([record.get(key) for key in keys] for record in document)]
 
 
 def _rows_of_object(document: dict[str, Any], name: str) -> list[list[Any]]:
+    """Convert a top-level JSON object, whose keys are column names, file names or classes, to rows."""
     values = list(document.values())
     if all(isinstance(value, dict) for value in values):
-        if all(key.isdecimal() for value in values for key in value):  # pandas: a column -> its cells by number
+        if all(key.isdecimal() for value in values for key in value):  # pandas' layout: {column: {row: cell}}
             numbers = dict.fromkeys(chain.from_iterable(values))
             refuse_sparse_table(len(numbers), len(document), sum(map(len, values)), name)
             return [list(document), *([value.get(number) for value in values] for number in numbers)]

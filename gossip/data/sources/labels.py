@@ -1,4 +1,7 @@
-"""Finds a table's label column, and turns its cells into classes."""
+"""Finds a table's label column, and turns its cells into classes.
+
+A column's title is its name in the header. A "quantity" is a regression target, such as a price.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,8 @@ SPLIT_TITLES = ("split", "set", "subset", "partition", "fold", "usage")  # title
 UNLABELLED = {"", "na", "n/a", "#n/a", "nan", "null", "?"}  # in lower case
 CLASSES_MAX = 65_536  # a label is stored as uint16
 QUANTITY_VALUES_MIN = 21  # distinct numbers needed to suspect a regression target; fewer may be ratings
-CODE_WORDS = {"class", "category", "code", "id"}  # in the title of a column whose numbers are classes
+# If a column's title has one of these words, its numbers are class IDs and not a regression target.
+CODE_WORDS = {"class", "category", "code", "id"}
 
 
 def label_column(headers: Sequence[str], label_option: str, table: str) -> int | None:
@@ -41,12 +45,12 @@ def label_column(headers: Sequence[str], label_option: str, table: str) -> int |
             return headers.index(label_option)
         if normalise_title(label_option) in words:
             return words.index(normalise_title(label_option))
-        number = label_option.casefold().removeprefix("column").strip()  # messages call an unnamed one "column 3"
+        number = label_option.casefold().removeprefix("column").strip()  # unnamed columns are shown as "column 3"
         if number.isdecimal() and 1 <= int(number) <= len(headers):
             return int(number) - 1
         names = ", ".join(filter(None, headers)) or f"the numbers 1 to {len(headers)}, since its columns have no names"
         raise DataError(f"{table}: no column {label_option!r}; expected one of {names}")
-    candidates = [word for word in LABEL_WORDS if word != "y" or "x" not in words]  # beside x, y is a coordinate
+    candidates = [word for word in LABEL_WORDS if word != "y" or "x" not in words]  # with an x, y is a coordinate
     return next((words.index(word) for word in candidates if word in words), None)
 
 
@@ -99,7 +103,7 @@ def _comparable(label: str) -> str:
 def check_labels(labels: Sequence[str], title: str, table: str, *, are_known: bool) -> None:
     """Raise DataError if there are too many classes, or if the labels look like a regression target.
 
-    The second check is skipped with `are_known`, which means that a swarm or model has already set the classes.
+    The second check is skipped with `are_known`, which means that an existing run or model has already set the classes.
     """
     count = len(set(labels))
     if count > CLASSES_MAX:
@@ -112,7 +116,7 @@ def check_labels(labels: Sequence[str], title: str, table: str, *, are_known: bo
         )
     if count > len(labels) / 2:
         raise DataError(
-            f"{problem}; expected a class for each row, since gossip trains classifiers; another column goes with "
+            f"{problem}; expected a class for each row, since gossip trains classifiers; choose another column with "
             "--label NAME"
         )
 
@@ -125,7 +129,7 @@ def _is_quantity(column: TableColumn, title: str) -> bool:
     numbers, counts = np.unique(values[np.isfinite(values)], return_counts=True)
     if field.unit or (numbers % 1).any():
         return True
-    if counts.min() >= max(5, counts.max() / 1.2):  # balanced by design
+    if counts.min() >= max(5, counts.max() / 1.2):  # equally frequent values suggest a balanced set of classes
         return False
     # Class indices start near 0 and have few gaps. Counts and ages do too, so the title must tell them apart.
     is_numbering = numbers[0] >= -1 and numbers[-1] <= 2 * len(numbers)

@@ -1,4 +1,7 @@
-"""Reads photos that a program lists one by one: picture files, PIL images, or arrays of any sizes."""
+"""Reads photos that are passed as a Python list: file paths, PIL images, or arrays of different sizes.
+
+A `Source` is an opened data set: one `Item` (name, label, split) per sample, and a reader for the samples.
+"""
 
 from __future__ import annotations
 

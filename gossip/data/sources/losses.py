@@ -1,4 +1,8 @@
-"""Reports the information that is lost when table columns are encoded as features, and how many rows it affects."""
+"""Reports the information that is lost when table columns are encoded as features, and how many rows it affects.
+
+"Loss" here never means a training loss. Each function adds warnings about the column named `title` to `diagnostics`.
+Messages call a category value a "word", and an annotation such as the < in <5 a "mark".
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ SAMPLED_ROWS = 2_000
 
 
 def report_numbers(title: str, column: TableColumn, field: Field, diagnostics: DataDiagnostics) -> None:
-    """Report missing, coded and unreadable cells, and the marks and symbols that are ignored."""
+    """Report empty cells, missing-value codes, unreadable cells, and ignored annotations and currency symbols."""
     rows = len(column.cells)
     nan_cells = as_text(select_rows(column.cells, np.flatnonzero(np.isnan(column.numbers(field)))))
     empty = ["empty" for cell in nan_cells if cell.casefold() in MISSING]
@@ -81,7 +85,7 @@ def report_outliers(title: str, features: Sequence[Feature], diagnostics: DataDi
         if not 0 < q3 - q1 < IQR_SHARE_MIN * (high - low):
             return
         is_far = np.abs(values - q1) > 20 * (q3 - q1)
-    kind = f"cells of {title} so far from the rest that these look alike; if they are codes, list them in a schema"
+    kind = f"cells of {title} so extreme that all other values look alike; list any missing-value codes in a schema"
     diagnostics.add_encoding_warning(kind, as_text(features[0][1][is_far]), len(is_far))
 
 
@@ -109,7 +113,7 @@ def report_dates(title: str, cells: Sequence[str], dates: Dates, table: str, dia
 
 
 def ambiguous_dates_heading(table: str, dates: Dates) -> str:
-    """Return the heading under which columns are reported whose order of day and month is a guess."""
+    """Return the warning's heading for date columns in which the order of day and month was guessed."""
     explanation = f"read as {dates.order} (if that is wrong, write them as 2026-12-24)"
     return f"columns of {table} whose dates may be day/month or month/day, {explanation}"
 
@@ -117,7 +121,7 @@ def ambiguous_dates_heading(table: str, dates: Dates) -> str:
 def report_words(
     title: str, cells: Sequence[str], feature_names: Collection[str], diagnostics: DataDiagnostics
 ) -> None:
-    """Report the words that have no feature of their own, and different words that share one."""
+    """Report categories that are too rare for a one-hot feature, and different spellings that share a feature."""
     prefix = f"{title} = "
     encoded = {
         normalise_category(name.removeprefix(prefix)) or "nothing" for name in feature_names if name.startswith(prefix)

@@ -1,4 +1,8 @@
-"""Encodes new table rows with the existing features of a model or swarm."""
+"""Encodes new table rows with the features that an existing model was trained on.
+
+A column's title is its name in the header. A `Column` is one model feature, as (name, low, high), where low and high
+bound its usual values. A `Field` holds the settings for parsing one table column.
+"""
 
 from __future__ import annotations
 
@@ -49,9 +53,8 @@ def new_rows(
     """
     titles = source_titles(columns)
     expected = {normalise_title(title) for title in titles} | {normalise_title(feature) for feature, _, _ in columns}
-    expected |= {normalise_title(title.rstrip(" 0123456789")) for title in titles} - {
-        ""
-    }  # "bp" for "bp 1": see split_named_compounds
+    # The features "bp 1" and "bp 2" come from one column "bp", with cells such as 120/80.
+    expected |= {normalise_title(title.rstrip(" 0123456789")) for title in titles} - {""}
     matches = [set(map(normalise_title, row)) & expected for row in rows[:HEADER_SEARCH_ROWS]]
     header_index = max(range(len(matches)), key=lambda index: len(matches[index]))
     # A purely numeric row is a header only if it matches every title: some tables name their columns 0, 1, 2 ...
@@ -62,7 +65,7 @@ def new_rows(
         rows = rows[header_index + 1 :]
     elif len(rows[0]) == len(titles):
         headers = titles
-    else:  # perhaps with a label column, as in adult.test
+    else:  # the rows may include the label column, as UCI's adult.test does
         headers = unnamed if set(titles) <= set(unnamed) else []
     return new_columns(headers, list(zip(*rows, strict=True)), columns, name, dtype, formats)
 
@@ -113,9 +116,18 @@ def without_word_codes(
 def number_fields(
     columns: Sequence[Column], cells: Mapping[str, Sequence[str]], formats: Sequence[ColumnFormat]
 ) -> dict[str, Field]:
-    """Guess how to read the columns that a model takes as numbers. Not for private data: all rows affect the result.
+    """Guess how to parse the columns that a model takes as numbers.
 
-    Units and codes are the model's. Where 4.300 may be 4.3 or 4300, the reading nearer to the model's range wins.
+    All rows affect the result, so this must not be used with differential privacy. If 4.300 could mean 4.3 or 4300, the
+    value nearer to the model's range is chosen.
+
+    Args:
+        columns: The model's features and their ranges.
+        cells: The new rows' cells, by column title.
+        formats: The model's units and missing-value codes.
+
+    Returns:
+        The settings for each numeric column, by title.
     """
     table = {title: TableColumn(texts) for title, texts in cells.items()}
     has_commas = any("," in "".join(texts) for texts in cells.values())

@@ -1,6 +1,10 @@
-"""Turns a labelled table into float32 features in the shape of images, so that the same models train on it.
+"""Converts a labelled table to float32 features. Rows are shaped like images, so image models can train on them.
 
-A table whose numbers are pixels, as MNIST and CIFAR are often distributed, becomes images again.
+A table of pixel values, such as MNIST or CIFAR in a CSV file, is converted to real images instead.
+
+A schema states how the data are read: the classes, and each column's role, type and format. A column's title is its
+name in the header. A group is all rows of one patient or object. A `Source` is an opened data set: one `Item` (name,
+label, split) per sample, and a reader for the samples.
 """
 
 from __future__ import annotations
@@ -62,7 +66,8 @@ def table_source(
         _refuse_misspelt_columns(schema, table, columns, unlisted, name)
     # This affects 100 % of the rows. Warnings with a large share are shown before any privacy budget is spent.
     diagnostics.add_share(f"columns of {name} that the schema does not list, left out", unlisted, len(unlisted))
-    # The privacy ledger recognises a table by these columns too.
+    # Keep the unlisted columns as ignored columns. Privacy accounting uses them to recognise a table that has been used
+    # before.
     columns |= {title: TableColumn(cells) for title, cells in table.by_title().items() if title in unlisted}
     schema = replace(schema, columns=schema.columns | dict.fromkeys(unlisted, Field(role="ignore")))
     return _TableReader(columns, schema, name, options, diagnostics).source()
@@ -123,7 +128,7 @@ class _TableReader:
             self._schema = replace(self._schema, classes=natural_sorted(set(labels)))
             if (pixels := self._pixels(rows)) is not None:
                 return Source(items, Pixels(as_pixels(pixels, self._name)), self._diagnostics)
-        with np.errstate(over="ignore", invalid="ignore"):  # the range of numbers near 1e308
+        with np.errstate(over="ignore", invalid="ignore"):  # high - low overflows for numbers near 1e308
             features, images = fit_and_scale(self._features(rows))
         if not features:
             raise self._no_features_error()
@@ -186,7 +191,7 @@ class _TableReader:
         return self._columns[title].words(self._schema.columns[title])
 
     def _has_values(self) -> Mask:
-        """Mark the rows with a readable feature. The others are units below the header, or a remark at the end."""
+        """Mark the rows that have a readable feature. This excludes a row of units, or a remark below the table."""
         has_values = np.zeros(self._row_count, bool)
         numeric = [title for title, field in self._fields.items() if field.type == "number"]
         for title in numeric:
@@ -205,7 +210,7 @@ class _TableReader:
         return has_values
 
     def _is_header(self, row: int, numeric: Sequence[str]) -> bool:
-        """Return whether a row has words in all columns of numbers, as where two files were joined."""
+        """Return whether a row repeats the header, as in concatenated files: it has text in all numeric columns."""
         if self._options.schema:  # a repeated header is dropped anyway, since its label is not a declared class
             return False
         for title in numeric:
@@ -232,7 +237,7 @@ class _TableReader:
                 losses.report_words(title, column.words(field), [name for name, _ in features], self._diagnostics)
             if not features:
                 is_date = field.type == "date"
-                reason = "with the same date in all rows" if is_date else "whose words tell nothing of other rows"
+                reason = "with the same date in all rows" if is_date else "whose text is constant or rarely repeats"
                 self._diagnostics.add_feature_warning(f"columns of {self._name} {reason}, left out", title)
             self._columns[title].clear_cache()
             yield from features
@@ -258,6 +263,7 @@ class _TableReader:
             if not (values == np.rint(values)).all() or values.min() < 0 or values.max() > 255:
                 return None
             pixels.append(values.astype(np.uint8))
+        # If no value exceeds 16, the columns are treated as ordinary features.
         return np.stack(pixels, axis=1) if max(column.max() for column in pixels) > 16 else None
 
     def _no_features_error(self) -> DataError:

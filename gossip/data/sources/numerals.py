@@ -18,9 +18,10 @@ from gossip.data.sources.units import conversion_factor
 from gossip.util.column_format import DecimalMark
 from gossip.util.text import normalised
 
-ERRORS = {"#n/a", "#div/0!", "#value!", "#ref!", "#num!", "#name?", "#null!"}  # of spreadsheet formulas
+ERRORS = {"#n/a", "#div/0!", "#value!", "#ref!", "#num!", "#name?", "#null!"}  # spreadsheet formula errors
 MISSING = {"", "na", "n/a", "nan", "null", "none", "?", "-", "--", ".", "inf", "-inf", "infinity", "<na>"} | ERRORS
-PARSED_SHARE_MIN = 0.9  # share of a column's filled cells that must be numbers; the others count as missing
+# A column is numeric if this fraction of its non-empty cells parse. The remaining cells count as missing.
+PARSED_SHARE_MIN = 0.9
 SYMBOLS = "$€£¥%"  # ignored before and after any number
 DECISIVE_LEAD = 10_000  # stop scanning a column once one decimal mark leads by this many rows
 QUANTITY_CHARS_MAX = 48  # a longer cell is not a number with a unit
@@ -32,7 +33,8 @@ WITH_COMMA = re.compile(rf"[+-]?(\d+|[1-9]\d{{0,2}}(\.\d{{3}})+|(?=,\d))(,\d*)?{
 INDIAN_GROUPING = re.compile(r"(?<![\d,])(?<!\d\.)[1-9]\d?(?:,\d\d){1,8},\d{3}(?!,?\d)")
 INDIAN_GROUPING_MIN = 100_000  # smaller numbers are written as in English
 DIGIT_GROUPS = re.compile(r"(?<=\d)[ '’](?=\d{3}(?!\d))")  # 1 234 567 and 1'234'567
-# Before a number: a bound, an estimate, or Excel's marks for text. After it: a footnote, a tolerance or a remark.
+# Annotations that can be stripped from a number. Before it: a bound (<5), an estimate (ca. 5), or Excel's text prefix
+# ('5). After it: a footnote (5*), a tolerance (5 ± 1) or a remark in brackets.
 MARKS = re.compile(
     r"""^([<>≤≥~≈=#'"]+|(ca|approx|about)\.?) ?|( ?([*†‡+?!]+|\[\w+\]|±.*|\+/-.*)|(?<=\S) ?\(.*\)|[.,]-)$""", re.I
 )
@@ -98,7 +100,7 @@ def parse_numeric_column(cells: Sequence[str], min_share: float = PARSED_SHARE_M
 
 
 def unreadable_cells(cells: Sequence[str], is_nan: NDArray[np.bool_]) -> list[str]:
-    """Return the cells that were parsed as NaN although they do not say that a value is missing."""
+    """Return the cells that were parsed as NaN, excluding empty cells and missing-value markers such as "NA"."""
     return [cell for cell in map(cells.__getitem__, np.flatnonzero(is_nan).tolist()) if cell.casefold() not in MISSING]
 
 
@@ -174,7 +176,7 @@ def _normalise(cell: str) -> str:
     text = normalised("NFKC", cell).replace("\u2212", "-").strip()
     if text.startswith("(") and text.endswith(")"):  # a negative amount in accounting
         text = f"-{text[1:-1]}"
-    elif text.endswith("-") and text[:1].isdecimal() and text[-2:-1] not in ".,":  # 12,- is a round price
+    elif text.endswith("-") and text[:1].isdecimal() and text[-2:-1] not in ".,":  # "12-" is -12, but "12,-" is 12.00
         text = f"-{text[:-1]}"
     sign = text[:1] if text[:1] in ("+", "-") else ""
     return sign + DIGIT_GROUPS.sub("", text.removeprefix(sign).strip(f" {SYMBOLS}"))

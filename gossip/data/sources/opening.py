@@ -1,4 +1,9 @@
-"""Detects the format of a user's data and opens them as a `Source`."""
+"""Detects the format of a user's data and opens them as a `Source`.
+
+A `Source` is an opened data set: one `Item` (name, label, split) per sample, and a reader for the samples. A schema
+states how the data are read: the classes, and each column's role, type and format. A group column identifies the
+patient or object of each sample.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +48,9 @@ PICTURE_SEARCH_ROWS = 20  # leading rows of a table that are searched for pictur
 HEAD_BYTES = 1 << 16  # leading bytes of a table that are searched for picture names
 PICTURE_NAME = re.compile(rb"\.(" + "|".join(sorted(end[1:] for end in PICTURE_SUFFIXES)).encode() + rb")\b", re.I)
 NEARBY_FILES_MAX = 20_000  # files to scan near a table that has no picture suffix such as ".jpg" in its cells
-UNREADABLE_PICTURES_MAX = 10  # unreadable pictures beside a table; with more, it probably holds their labels
+# A folder with a table may hold this many unreadable pictures, such as illustrations. With more, the table probably
+# holds the pictures' labels, so the unreadable pictures are an error.
+UNREADABLE_PICTURES_MAX = 10
 EXAMPLES_SHOWN = 3
 READER_VERSION = b"7"  # increase when the same data are read differently, to invalidate cached data sets
 
@@ -54,7 +61,7 @@ def open_source(path: Path, label: str = "", classes: Sequence[str] = (), option
     Args:
         path: The data.
         label: A table's label column, by title or number, or a value for `from_pictures`; "" to find it.
-        classes: Those of a swarm or model. With them, data of a single class are accepted.
+        classes: The classes of an existing run or model. If they are given, data of a single class are accepted.
         options: The user's schema and group.
 
     Raises:
@@ -132,7 +139,7 @@ def _nearby_files(table: Path) -> FolderTree | None:
 
 
 def _from_table(path: Path, label: str, options: ReadOptions) -> Source:
-    """Open a table that lists pictures beside it, or one of features."""
+    """Open a table that holds either features, or the names and labels of pictures in its folder."""
     schema = options.schema
     table_name = normalised("NFC", path.name)
     if schema and schema.column_with("file"):
@@ -141,7 +148,8 @@ def _from_table(path: Path, label: str, options: ReadOptions) -> Source:
     data = decompress_table(path.read_bytes(), path.name)
     tree = None if schema else _nearby_files(path)
     pictures = [name for name in tree.names if is_picture(name)] if tree else []
-    # Whether the quick reader applies depends on all rows, and it may round differently.
+    # The fast reader is not used with differential privacy. One irregular row makes it fall back to the general reader,
+    # which rounds differently, so that row could change the values of all other rows.
     if len(data) >= FAST_READER_BYTES_MIN and not options.is_private and (table := read_columns(data, schema)):
         pairs = zip(table.headers, table.columns, strict=True)
         text_columns = [[header, *cells[:SAMPLED_ROWS]] for header, cells in pairs if isinstance(cells, list)]
@@ -152,7 +160,8 @@ def _from_table(path: Path, label: str, options: ReadOptions) -> Source:
         return _from_content(data, path.name, label, options)
     rows, dialect = guess_rows(data, path.name, diagnostics, label, is_private=options.is_private)
     cells = {cell.rpartition("/")[2] for row in rows[:PICTURE_SEARCH_ROWS] for cell in row}
-    if tree and any(name.rpartition("/")[2] in cells for name in tree.names):  # only then are other files opened
+    # Detecting pictures by content opens every file, so do that only if the table mentions a nearby file.
+    if tree and any(name.rpartition("/")[2] in cells for name in tree.names):
         pictures = tree.pictures
     refusal: DataError = NoListedPicturesError(path)
     if not _lists_pictures(rows, pictures):

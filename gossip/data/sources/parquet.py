@@ -1,6 +1,8 @@
 """Reads labelled pictures or tabular data from Parquet files, including Hugging Face data sets.
 
 Requires the optional pyarrow package. The columns that are read stay in memory.
+
+A `Source` is an opened data set: one `Item` (name, label, split) per sample, and a reader for the samples.
 """
 
 from __future__ import annotations
@@ -34,7 +36,8 @@ from gossip.errors import DataError, MissingExtraError
 from gossip.platforms.shell import install_extra
 from gossip.util.text import normalised, parse_json
 
-NO_VALUE = "__HIVE_DEFAULT_PARTITION__"  # in a partition's folder, for rows whose cell is missing
+# Hive uses this value in a partition's folder name if the partition column is null.
+NO_VALUE = "__HIVE_DEFAULT_PARTITION__"
 UNNAMED_INDEX = re.compile(r"__(index_level_\d+|null_dask_index)__")
 
 
@@ -44,7 +47,7 @@ def from_parquet(files: Mapping[str, Path], label_option: str = "", options: Rea
     Args:
         files: The paths, keyed by their names within the data set. A name may indicate a split, such as "train".
         label_option: The label column, or "" to infer it.
-        options: The user's schema and group.
+        options: The user's column settings (--schema), and the column of patient or object IDs (--group).
 
     Raises:
         DataError: If a file is unreadable or there are no usable labels.
@@ -162,7 +165,8 @@ def _values(column: Any) -> list[Any]:
     if getattr(kind, "unit", "") == "ns":
         coarser = time64("us") if types.is_time(kind) else duration("us")
         column = column.cast(kind).cast(timestamp("us", kind.tz) if types.is_timestamp(kind) else coarser, safe=False)
-    elif types.is_nested(kind) and "[ns" in str(kind):  # neither a label nor a feature
+    # Nested timestamps cannot serve as labels or features, so they are not converted.
+    elif types.is_nested(kind) and "[ns" in str(kind):
         return [None] * len(column)
     return list(column.to_pylist())
 
@@ -251,7 +255,7 @@ def _table(files: Mapping[str, Path], excluded: Collection[str] = ()) -> tuple[l
     first_name, path = next(iter(files.items()))
     with _translate_errors(path):
         headers = _filter_headers(_schema(first_name, path).names, excluded)
-    column_parts: list[list[list[Cells]]] = [[] for _ in headers]  # by column and file
+    column_parts: list[list[list[Cells]]] = [[] for _ in headers]  # indexed by column, then by file
     for name, path in files.items():
         with _translate_errors(path):
             table = _read(name, path)
@@ -303,7 +307,9 @@ def _columns(column: Any, names: list[str]) -> list[Cells]:
         if len(lengths) == 1 and (lengths[0] or 0) > 1 and (types.is_floating(inner) or types.is_integer(inner)):
             values = compute.list_flatten(column).to_numpy().astype(np.float64)
             return [*values.reshape(-1, lengths[0]).T]
-        if max(length or 0 for length in (0, *lengths)) > 1:  # one odd length must not empty the column
+        # Lists of unequal length are kept as text and split later, so that one irregular row does not discard the
+        # column.
+        if max(length or 0 for length in (0, *lengths)) > 1:
             return [[str(value or "") for value in _values(column)]]
     if (types.is_floating(kind) or types.is_integer(kind)) and not names:
         numbers = column.to_numpy().astype(np.float64)

@@ -55,8 +55,9 @@ IDENTIFIER = re.compile(r"[0-9a-f-]{20,}")  # a UUID or a checksum
 DISCARD_FOLDERS = re.compile(
     r"(recently )?deleted( items| photos| files)?|recycle bin|thumbnails?|duplicates|ipod photo cache"
 )
-COPIED = re.compile(r"(.+?)( ?\(\d+\)|[ _-]+(copy|kopie|copie|copia)( \d+)?)", re.IGNORECASE)  # as file managers do
+COPIED = re.compile(r"(.+?)( ?\(\d+\)|[ _-]+(copy|kopie|copie|copia)( \d+)?)", re.IGNORECASE)  # "cat (1)", "cat - Copy"
 TRASH = {"trash", "bin", "papierkorb", "corbeille", "papelera", "cestino", "prullenbak"}
+# Typical classes of data sets in which "trash" or "bin" is a real class, such as waste sorting.
 WASTE_CLASSES = re.compile(
     r"recycl|compost|cardboard|plastic|paper|glass|metal|organic|clean|waste|bottle|chair|(no|not|non) ?trash"
 )
@@ -92,7 +93,7 @@ def partition_roles(subfolders: Mapping[str, Collection[str]]) -> dict[str, Role
     if len(subfolders) == 1:
         ((name, tokens),) = split_words.items()
         return {name: Role(HELD_OUT_BY_SPLIT[tokens[0]] if len(tokens) == 1 and not other_words[name] else None)}
-    if any(split_words.values()) and not any(other_words.values()):  # train, test and images
+    if any(split_words.values()) and not any(other_words.values()):  # e.g. the folders train, test, images
         return {name: Role(HELD_OUT_BY_SPLIT[tokens[-1]] if tokens else None) for name, tokens in split_words.items()}
     if all(len(tokens) == 1 for tokens in split_words.values()):
         class_names = {name: _strip_split_name(name) for name in subfolders}
@@ -104,9 +105,8 @@ def partition_roles(subfolders: Mapping[str, Collection[str]]) -> dict[str, Role
             return {name: Role(HELD_OUT_BY_SPLIT[tokens[0]], class_names[name]) for name, tokens in split_words.items()}
         if len({*filter(None, other_words.values())}) == 1:  # seg_train and seg_test
             return {name: Role(HELD_OUT_BY_SPLIT[tokens[0]]) for name, tokens in split_words.items()}
-        if (
-            all(other_words.values()) and min(Counter(other_words.values()).values()) > 1
-        ):  # train_cats, test_cats, train_dogs ...
+        # For example train_cats, test_cats, train_dogs and test_dogs.
+        if all(other_words.values()) and min(Counter(other_words.values()).values()) > 1:
             return {
                 name: Role(HELD_OUT_BY_SPLIT[tokens[0]], " ".join(other_words[name]))
                 for name, tokens in split_words.items()
@@ -117,7 +117,7 @@ def partition_roles(subfolders: Mapping[str, Collection[str]]) -> dict[str, Role
     if {False, True} <= {*splits.values()} and (
         others.isdisjoint(split_subfolders) if split_subfolders else len(others) < 2
     ):
-        return {name: Role(split) for name, split in splits.items()}  # train, test and examples
+        return {name: Role(split) for name, split in splits.items()}  # e.g. the folders train, test, examples
     is_class = any({"class", "grade", "stage", "type", "label"} & {*tokens} for tokens in words.values())
     has_words = not all(is_generic_name(name) for names in subfolders.values() for name in names)
     if are_numbered(subfolders) and has_words and not is_class and have_common_subfolders(subfolders.values()):
@@ -157,7 +157,10 @@ def is_generic_name(name: str) -> bool:
 
 
 def unsorted_folders(names: Collection[str]) -> set[str]:
-    """Return the folders of unsorted pictures, such as DCIM or 2024. Next to 500 and 1000, 2000 is not a year."""
+    """Return the folders of unsorted pictures, such as DCIM or 2024.
+
+    A number counts as a year only if all numeric names look like dates. So 500, 1000 and 2000 remain classes.
+    """
     are_dates = all(is_generic_name(name) for name in names if name[0].isdecimal())
     return {
         name for name in names if UNSORTED.fullmatch(_normalise_name(name)) and (are_dates or not name[0].isdecimal())
@@ -165,7 +168,10 @@ def unsorted_folders(names: Collection[str]) -> set[str]:
 
 
 def is_discard_folder(name: str, folders: Collection[str]) -> bool:
-    """Return whether a folder holds deleted or derived pictures. Next to "glass" and "paper", "trash" is a class."""
+    """Return whether a folder holds deleted pictures, or derived pictures such as thumbnails and masks.
+
+    `folders` holds the names of all folders. If they include "glass" or "paper", then "trash" is a real class.
+    """
     normalised_name = _normalise_name(name)
     others = map(_normalise_name, folders)
     if normalised_name in TRASH:

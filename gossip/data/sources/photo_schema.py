@@ -1,4 +1,9 @@
-"""Labels photos by a schema, each from its own path, and finds the schema that reproduces a guessed labelling."""
+"""Labels photos from their paths according to a schema, and infers such a schema from labelled photos.
+
+A photo schema lists the classes and a layout. The layout says which part of a path is the class: "folder:2" is the
+second folder, "folder:-1" the innermost folder, "folder:1+2" two folder names joined, "folder" the outermost folder
+that is named after a class, and "filename" the file's name.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +23,17 @@ SAMPLED_PHOTOS = 2_000  # photos on which a layout is tried
 
 
 def label_by_layout(tree: Tree, names: Sequence[str], layout: PhotoLayout, classes: Sequence[str]) -> list[Item]:
-    """Return an item for each of the photos `names` whose path has one of the classes where the layout expects it."""
+    """Label each photo independently from its path.
+
+    Args:
+        tree: The folder or archive that holds the photos.
+        names: The photos' paths in `tree`.
+        layout: Which part of a path is the class.
+        classes: The allowed classes.
+
+    Returns:
+        One item per photo. Photos that match no class are omitted.
+    """
     folders = {name: _folders(tree.with_archive(name)) for name in names}
     if layout.label == "filename":
         candidates = {
@@ -37,7 +52,7 @@ def label_by_layout(tree: Tree, names: Sequence[str], layout: PhotoLayout, class
 
 
 def is_in_test_folder(folders: Sequence[str]) -> bool:
-    """Return whether the innermost of these folders that names a split names a held-out one."""
+    """Return whether a path's folders put it in the test set. The innermost name such as train or test decides."""
     for folder in reversed(folders):
         for is_held_out in (is_held_out_name(folder), is_held_out_path(folder)):
             if is_held_out is not None:
@@ -53,7 +68,7 @@ def infer_photo_schema(tree: Tree, items: Sequence[Item]) -> Schema | None:
     expected = [Item(item.name, item.label, bool(item.is_held_out) if has_split else None) for item in sample]
     for label in LAYOUTS:
         layout = PhotoLayout(label=label, split=has_split)
-        # One photo rules most layouts out, without comparing every folder with every class.
+        # Try a single photo first. That rejects most layouts cheaply.
         if all(
             label_by_layout(tree, [item.name for item in part], layout, classes) == part
             for part in (expected[:1], expected)
@@ -67,6 +82,7 @@ def _folders(path: str) -> list[str]:
 
 
 def _at_levels(folders: list[str], label: str) -> list[str]:
+    """Return the candidate class names that the layout `label` selects from a path's folders."""
     if label == "folder":
         return folders
     levels = [int(level) for level in label.partition(":")[2].split("+")]

@@ -13,7 +13,8 @@ PICTURE_SUFFIXES = {
     ".avif",
 }  # fmt: skip
 ARCHIVE_SUFFIXES = (".zip", ".tm", ".tar", ".tar.gz", ".tgz", ".tar.bz2", ".tbz2", ".tar.xz", ".txz")
-HEAD_BYTES = 132  # DICOM's signature ends there
+# The number of bytes read to identify a file. DICOM's signature comes latest, at bytes 128 to 131.
+HEAD_BYTES = 132
 PICTURE_SIGNATURE = re.compile(
     rb"\xff\xd8\xff|\x89PNG|GIF8[79]a|BM.{4}\0{4}|RIFF.{4}WEBP|II[*+]\0(?!.{4}CR)|MM\0[*+]|.{4}ftypavi[fs]"
     rb"|P[1-6]\s+(#|\d+\s+\d)",
@@ -27,7 +28,7 @@ PLACEHOLDERS = "placeholders of files that are in the cloud; download them"
 VIDEOS = "videos"
 ARCHIVES = "archives beside the pictures; unpack them to use them"
 CANNOT_OPEN = "files that cannot be opened"
-# These may be photos that their owner expects to be read.
+# Files that are skipped for these reasons may be photos that the user meant to train on.
 UNREADABLE_PHOTO_REASONS = (RAW, OTHER_FORMATS, PLACEHOLDERS, CANNOT_OPEN)
 
 # The suffix takes precedence: most raw photos are TIFF files, of which Pillow would read only the thumbnail.

@@ -58,8 +58,9 @@ def read_plain_pickle(content: bytes, name: str) -> dict[str, Any]:
     """Parse a pickled dictionary and decode its keys to strings. Raises DataError for any other content."""
     try:
         document = _run(content)
-        if _size(document, {}, DEPTH_MAX) > 2 * len(content):  # without repetition each value takes a byte at least
-            raise ValueError("the same lists again and again")
+        # Each stored value takes at least one byte, so a much larger count means that references multiply the content.
+        if _size(document, {}, DEPTH_MAX) > 2 * len(content):
+            raise ValueError("too many references to the same lists")
         return {_text(key): _decode_value(value) for key, value in document.items()}
     except (ValueError, KeyError, IndexError, TypeError, AttributeError, StopIteration) as error:
         raise DataError(f"{name}: not a pickle of plain values and arrays; nothing else is read from one") from error
@@ -101,7 +102,7 @@ def _run(content: bytes) -> Any:
             return stack[-1]
         if opcode in NUMBERS or opcode in TEXTS:
             if isinstance(argument, int) and abs(argument) > NUMBER_MAX:
-                raise ValueError("a number of many digits")
+                raise ValueError("integer too large")
             stack.append(argument)
             continue
         if opcode in EMPTY or opcode in TUPLES or opcode in ("TUPLE", "LIST", "DICT", "REDUCE"):
@@ -146,13 +147,13 @@ def _run(content: bytes) -> Any:
             stack[-1].state = state
         else:
             raise ValueError(opcode)
-    raise ValueError("no end")
+    raise ValueError("missing STOP opcode")
 
 
 def _build_dict(elements: list[Any]) -> dict[Any, Any]:
     """Build a dict from alternating keys and values. Keys must be scalars: hashing a deep tuple can crash Python."""
     if not all(isinstance(key, str | bytes | int | float | None) for key in elements[::2]):
-        raise TypeError("a key that is no text")
+        raise TypeError("dictionary key is not a scalar")
     return dict(zip(elements[::2], elements[1::2], strict=True))
 
 

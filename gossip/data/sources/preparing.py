@@ -1,4 +1,9 @@
-"""Turns a source into a prepared data set (`chunks.py`): decoded, in one size, shuffled once, in chunks.
+"""Preprocesses a data set once: decodes, resizes, splits and shuffles the samples, and writes them to disk.
+
+A `Source` is an opened data set: one `Item` (name, label, split) per sample, and a reader for the samples. A chunk is
+one file of preprocessed samples, and the manifest lists all chunks of a data set. A recipe is the description of a data
+set: its shape, classes and files. A swarm is a set of machines, called members, that train one model together. A
+backbone is a frozen pretrained network that turns photos into features.
 
 The same source and the same options give the same files, byte for byte. A process that is killed leaves finished chunks
 and a journal, from which the next run resumes.
@@ -55,10 +60,12 @@ from gossip.util.text import parse_json
 CHUNK_BYTES = 4 << 20
 CHUNKS = 64
 JOURNAL = "unfinished.jsonl"
-SAMPLED_ITEMS = 200  # items whose size is looked up before one is chosen for all
+# The number of images that are inspected to choose the common image size.
+SAMPLED_ITEMS = 200
 SIDE = 64  # default image height and width in pixels
 LARGE_SET_SIDE = 32
-LARGE_SET_ITEMS = 20_000  # items from which a data set counts as large
+# A data set with at least this many samples gets smaller images and a smaller held-out fraction.
+LARGE_SET_ITEMS = 20_000
 LARGE_SET_HELD_OUT = 0.1
 HELD_OUT_MAX = 10_000
 PHOTO_SIDE_MIN = 32  # pixels; smaller images, such as digits, are often nearly equal without being copies
@@ -94,7 +101,7 @@ class ImageOptions:
 
 
 DEFAULTS = ImageOptions()
-Wishes = ImageOptions  # its name up to version 0.3.0
+Wishes = ImageOptions  # the class's name up to version 0.3.0, kept for compatibility
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -133,7 +140,7 @@ def plan(source: Source, options: ImageOptions, classes: Sequence[str] = ()) -> 
     Args:
         source: The labelled data.
         options: The image size, held-out share and seed.
-        classes: The swarm's classes, which must include the source's. With these, two items are enough.
+        classes: The swarm's classes, which must include the source's. If given, two items are enough.
 
     Raises:
         DataError: If no sampled picture is readable, or there are too few items or classes.
@@ -144,7 +151,8 @@ def plan(source: Source, options: ImageOptions, classes: Sequence[str] = ()) -> 
     has_split = 0 < len(held_out) < len(source.items)
     if not has_split or (options.held_out is not None and not classes):
         held_out = _held_out_of_member(source, dtype) if classes else _held_out(source, options)
-    order = np.random.RandomState(options.seed).permutation(len(source.items))  # a stream that never changes (NEP 19)
+    # RandomState gives the same permutation in every version of numpy (NEP 19).
+    order = np.random.RandomState(options.seed).permutation(len(source.items))
     parts: dict[Part, list[int]] = {
         "test": [index for index in order.tolist() if index in held_out],
         "train": [index for index in order.tolist() if index not in held_out],
@@ -156,7 +164,7 @@ def plan(source: Source, options: ImageOptions, classes: Sequence[str] = ()) -> 
         )
         message += "".join(f"; {line}" for line in source.diagnostics.file_summary(len(source.items)).lines())
         raise DataError(
-            "only one sample: it cannot be trained on and test the model; bring more" if classes else message
+            "only one sample: training and testing need at least one each; add more" if classes else message
         )
     size = max(1, min(CHUNK_BYTES // sample_bytes(shape, dtype), -(-len(parts["train"]) // CHUNKS)))
     batches = [
@@ -246,7 +254,7 @@ def build_prepared_recipe(
     )
 
 
-# -- Before the work -------------------------------------------------------------------------------------------------
+# -- Planning -------------------------------------------------------------------------------------------------
 
 
 def _shape(source: Source, options: ImageOptions) -> Shape:
@@ -275,7 +283,7 @@ def _are_grey(source: Source, indices: Sequence[int]) -> bool:
     for index in indices[:: max(1, len(indices) // TIMED_ITEMS)]:
         with contextlib.suppress(DataError):
             pixels = source.reader.pixels(index, (16, 16, 3), "pad").astype(np.int16)
-            if (pixels.max(axis=2) - pixels.min(axis=2)).max() > 8:  # JPEG's rounding leaves a little
+            if (pixels.max(axis=2) - pixels.min(axis=2)).max() > 8:  # tolerate JPEG colour artefacts
                 return False
     return True
 
@@ -300,9 +308,9 @@ def _held_out(source: Source, options: ImageOptions) -> set[int]:
 def _held_out_of_member(source: Source, dtype: Dtype) -> set[int]:
     """Choose a member's test indices so that adding data later does not move training items into the test set.
 
-    Each item is assigned by a hash of its name, so a class's share only approximates HELD_OUT_SHARE. For float32 features
-    the content is hashed where possible, which keeps duplicates in one split across all members. Swarms of earlier
-    versions have no such features, so their members keep their split.
+    Each item is assigned by a hash of its name, so a class's held-out fraction only approximates HELD_OUT_SHARE. For
+    float32 features, the content is hashed instead if possible, which keeps duplicates in one split across all members.
+    Swarms started by earlier versions use uint8 samples, so their existing split by name is unchanged.
     """
     if any(item.group for item in source.items):
         return held_out_by_group(source.items, HELD_OUT_SHARE, None)
@@ -348,7 +356,7 @@ def _fingerprint(planned: Plan) -> str:
     return hashlib.sha256(msgspec.json.encode((settings, planned.batches))).hexdigest()
 
 
-# -- The work ----------------------------------------------------------------------------------------------------------
+# -- Writing ----------------------------------------------------------------------------------------------------------
 
 
 def _write_chunks(planned: Plan, folder: Path, pool: ThreadPoolExecutor, report: Report) -> tuple[Manifest, list[str]]:
@@ -508,7 +516,7 @@ class _Statistics:
         if part == "train":
             flat = images.reshape(-1, self._planned.shape[2])
             self._pixels += len(flat)
-            for channel, values in enumerate(flat.T):  # exact sums, so that every machine gets the same
+            for channel, values in enumerate(flat.T):  # integer sums are identical on every machine
                 if values.dtype == np.uint8:  # a histogram is faster
                     levels = np.arange(256)
                     totals = levels * np.bincount(values, minlength=256)
@@ -574,7 +582,7 @@ class _Journal:
         )
 
     def finish(self, batch: int, chunk: int, decoded: DecodedBatch) -> None:
-        """Write the chunk, then note that it is there."""
+        """Write a batch's chunk file, then record it in the journal. The stored key "lot" is the batch index."""
         if decoded.content:
             write_atomically(self._folder / chunk_name(chunk), decoded.content, durable=False)
         line = {"lot": batch, "chunk": chunk, "sha256": decoded.sha256, "left_out": decoded.unreadable}

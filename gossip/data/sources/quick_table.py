@@ -28,9 +28,14 @@ HEAD_BYTES = 1 << 20  # leading bytes from which the dialect is inferred
 
 
 def read_columns(data: bytes, schema: Schema | None = None) -> Table | None:
-    """Read a regular CSV file. Returns None for an unusual one, or where the result might contradict the schema.
+    """Read a CSV file with the compiled kernel. A number may differ from `float(cell)` in its 16th digit.
 
-    A number may differ in its 16th digit from what float() reads.
+    Args:
+        data: The file's content.
+        schema: The user's description of the file format and columns, or None to infer them.
+
+    Returns:
+        The table, or None if the general reader is needed because the file is irregular or may not match the schema.
     """
     from gossip.kernels import cells as kernels
 
@@ -49,13 +54,15 @@ def read_columns(data: bytes, schema: Schema | None = None) -> Table | None:
     if ARFF.match("\n".join(lines).replace("\r", "")):
         return None
     has_header = is_header_row(names, sample_rows)
-    if has_header and sum(map(bool, names)) <= max(1, len(names) // 2):  # a title
+    # A mostly empty first line is a caption above the table, not its header.
+    if has_header and sum(map(bool, names)) <= max(1, len(names) // 2):
         return None
     header_bytes = len(lines[0].encode()) + 1 if has_header else 0
     buffer = np.frombuffer(data, np.uint8)[begin + header_bytes :]
     has_commas = separator != "," and head.count(b",") > head.count(b".")
     decimal_byte = ord(",") if has_commas else ord(".")
     separator_byte = ord(separator)
+    # The kernel recognises missing-value markers such as "NA" by an integer encoding of their bytes.
     codes = [kernels.word_code(np.frombuffer(word.encode(), np.uint8), 0, len(word)) for word in MISSING if word]
     column_flags = np.zeros(len(names), np.uint8)
     numbers = np.empty((len(names), data.count(b"\n") + 1))
@@ -64,13 +71,15 @@ def read_columns(data: bytes, schema: Schema | None = None) -> Table | None:
     )
     if rows < 1:
         return None
+    # The comma in 1,234 may separate thousands. Such a column is read as text unless another cell has a clear decimal
+    # comma.
     is_unambiguous = (column_flags & kernels.HAS_UNCLEAR_COMMA == 0) | (column_flags & kernels.HAS_COMMA != 0)
     is_text = (column_flags & kernels.HAS_TEXT != 0) | (column_flags & kernels.HAS_NUMBERS == 0) | ~is_unambiguous
     is_text |= (numbers[:, : min(rows, SNIFFED_ROWS)] >= LONG_INTEGER).mean(axis=1) > 0.5
     if schema:
         fields = [schema.columns.get(title) for title in unique_titles(names if has_header else [""] * len(names))]
         is_text |= [not field or (field.type, field.decimal) != ("number", chr(decimal_byte)) for field in fields]
-    if is_text.all():  # perhaps there is a second heading
+    if is_text.all():  # a second header row may make every column look like text
         return None
     spans = np.empty((rows, int(is_text.sum()), 2), np.int64)
     if is_text.any():

@@ -51,9 +51,8 @@ def is_parquet(path: Path) -> bool:
     with suppress(*ARCHIVE_READ_ERRORS):
         with path.open("rb") as file:
             magic = file.read(len(PARQUET_MAGIC) + 1)
-        if magic.startswith(PARQUET_MAGIC) and CONTROL.match(
-            magic[-1:].decode("latin-1")
-        ):  # PAR1 may be a column's name
+        # Require a binary byte after the magic, because a CSV file may start with a column named PAR1.
+        if magic.startswith(PARQUET_MAGIC) and CONTROL.match(magic[-1:].decode("latin-1")):
             return True
         return path.suffix.lower() == ".parquet" and not _is_text_table(_head(path), min_rows=2)
     return False
@@ -74,7 +73,8 @@ def tables_by_content(tree: Tree) -> list[str]:
     for name in [*filter(_may_be_table, tree.names)][:INSPECTED_FILES_MAX]:
         with suppress(DataError, *ARCHIVE_READ_ERRORS):
             head = _head(tree.paths[name] if isinstance(tree, FolderTree) else tree.read(name))
-            tables += [name] if _is_text_table(head, FOLDER_TABLE_ROWS_MIN) else []
+            if _is_text_table(head, FOLDER_TABLE_ROWS_MIN):
+                tables.append(name)
     return tables
 
 
@@ -83,7 +83,7 @@ def _may_be_table(name: str) -> bool:
 
 
 def _head(source: Path | bytes) -> bytes:
-    """Return the first bytes of a file, decompressed if necessary. Raises one of the exceptions in `DECODE_ERRORS`."""
+    """Return the first bytes of a file, decompressed if necessary. Raises one of `ARCHIVE_READ_ERRORS`."""
     if isinstance(source, Path) and not source.is_file():  # reading a pipe would wait for ever
         return b""
     with source.open("rb") if isinstance(source, Path) else io.BytesIO(source) as file:
@@ -101,7 +101,8 @@ def _is_text_table(head: bytes, min_rows: int) -> bool:
     if CONTROL.search(text) or SETTING.search(text):
         return False
     if re.match(r'\s*(\{\s*"|\[\s*[\[{])', text):
-        return min_rows == 1  # among other files, JSON is mostly a description
+        # Accept JSON only if the user named this file (min_rows is then 1). JSON found in a folder is usually metadata.
+        return min_rows == 1
     rows = first_rows(text)
     (width, count), *_ = Counter(map(len, rows)).most_common(1) or [(0, 0)]
     if count < min_rows or count < REGULAR_SHARE_MIN * (len(rows) - 1):

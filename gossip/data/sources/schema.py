@@ -4,6 +4,9 @@ Given a schema, no sample affects how another one is read. Without one, `schema_
 
 The layout follows Frictionless Table Schema and Table Dialect (a dialect, and typed columns with a decimal mark and
 missing values). Their JSON format is not used, because it has no roles, units or comments, and does not cover photos.
+
+A group is all samples of one patient or object, which must stay in the same split. The option --epsilon turns on
+differential privacy.
 """
 
 from __future__ import annotations
@@ -49,9 +52,10 @@ class Field(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     type: Literal["number", "category", "date"] | None = None  # required for a feature
     decimal: DecimalMark = "."
     grouping: Literal["indian"] | None = None  # with "indian", 1,20,000 is read as well as 120,000
-    unit: Annotated[str, Meta(max_length=32)] = ""  # of bare numbers; cells in a related unit are converted to it
+    # The unit of cells that name no unit. Cells in a related unit are converted to this unit.
+    unit: Annotated[str, Meta(max_length=32)] = ""
     marks: bool = False  # whether <5, ~5 and 5* are read as 5
-    order: DateOrder | None = None  # without one, a date such as 03/04/2026 counts as missing
+    order: DateOrder | None = None  # if None, an ambiguous date such as 03/04/2026 counts as missing
     missing: Annotated[tuple[str, ...], Meta(max_length=64)] = ()
 
     def column_format(self, column: str) -> ColumnFormat:
@@ -121,9 +125,10 @@ class ReadOptions:
     schema_file: str = ""
     group: str = ""  # a column, NO_GROUP, or "" to detect one
     is_private: bool = False  # with --epsilon: refuse guesses that depend on a single sample
-    known_classes: tuple[str, ...] = ()  # declared with --classes, or those of a swarm or model
-    known_columns: tuple[str, ...] = ()  # the columns that a swarm or model reads
-    on_guess: Callable[[str], object] = field(default=lambda line: None, compare=False)  # receives each public guess
+    known_classes: tuple[str, ...] = ()  # declared with --classes, or taken from an existing run or model
+    known_columns: tuple[str, ...] = ()  # the columns that an existing run or model reads
+    # Called with a description of each setting that is inferred from private data, and so is not protected by noise.
+    on_guess: Callable[[str], object] = field(default=lambda line: None, compare=False)
 
     @classmethod
     def from_user(cls, schema: str | Path | None, group: str) -> ReadOptions:
@@ -152,6 +157,7 @@ class ReadOptions:
         return ascii((self.schema, self.group)).encode() if self.schema or self.group else b""
 
 
+# The default options, with which everything is inferred from the data.
 INFER = ReadOptions()
 
 

@@ -1,4 +1,9 @@
-"""Guesses a table's schema, or applies --label and --group to the one that the user gave.
+"""Infers a table's schema, or applies --label and --group to a schema that the user wrote.
+
+A schema states how the data are read: the classes, and each column's role, type and format. A column's title is its
+name in the header. The group column identifies the patient or object of each row. "Private" data are trained on with
+differential privacy (the option --epsilon). Inferred settings get no noise, so for private data they must not depend on
+a single row.
 
 This module decides each column's role, and `field_inference.py` its type and notation.
 """
@@ -29,8 +34,10 @@ from gossip.errors import DataError
 CODES_MAX = 10  # without a header, a first column with this few distinct values may be the label
 ROW_NUMBER_TITLES = {"", "index", "indexlevel0", "unnamed0", "no", "nr", "row", "rownumber", "rownames"}
 NUMBER_WORDS = {"no", "nr", "num", "number", "nummer", "key"}  # last word of an ID title, as in customer_no
+# Words that end in "id" without naming an identifier.
 NOT_IDS = {"acid", "fluid", "grid", "humid", "hybrid", "lipid", "liquid", "paid", "solid", "void"}
-FREE_TEXT_CHARS = 20  # average length, from which cells that are nearly all different are called free text
+# A column of mostly unique cells counts as free text if their average length is at least this.
+FREE_TEXT_CHARS = 20
 
 Columns = Mapping[str, TableColumn]
 
@@ -61,7 +68,7 @@ def infer_schema(
 
 
 def with_options(schema: Schema, name: str, label: str, group: str) -> Schema:
-    """Apply --group to the user's schema. Raises DataError if --label or the swarm wants another label column."""
+    """Apply --group to the user's schema. Raises DataError if `label` is not the schema's label column."""
     titles = list(schema.columns)
     if label and _title_for(label, titles, name) != schema.column_with("label"):
         raise DataError(
@@ -172,10 +179,10 @@ class _Guesser:
         if field.type == "category" and 2 * len(column.counts) > len(column.cells):
             if is_free_text(column):
                 return "that hold free text"
-            # Smaller than a set of words.
+            # Count distinct hashes, which takes less memory than a set of strings.
             hashes = np.fromiter(map(hash, map(normalise_category, column.counts)), np.int64)
             if 2 * len(np.unique(hashes)) > len(column.cells):
-                return "whose words tell nothing of other rows"
+                return "whose text is constant or rarely repeats"
         return ""
 
     def _is_named_like_id(self, title: str) -> bool:
@@ -195,7 +202,11 @@ class _Guesser:
         return bool((numbers == np.rint(numbers)).all()) and 2 * len(np.unique(numbers)) > len(numbers)
 
     def _guess_label(self) -> str:
-        """Choose the label column: by its title, as the only categorical one, or as an outer one with few integers."""
+        """Choose the label column.
+
+        The order of preference is: a column with a label-like title, the only categorical column, and the first or last
+        column if it holds a few distinct integers.
+        """
         titles = list(self.columns)
         headers = [self._headers.get(title, title) for title in titles]
         index = label_column(self._table.headers, self._label, self._name)
@@ -253,6 +264,8 @@ class _Guesser:
 
 
 def _refuse_unstable_guesses(table: Table, name: str, label: str, options: ReadOptions) -> None:
+    """Raise UnstableGuessError if removing a single row changes the inferred schema."""
+
     def guess(rows: NDArray[np.intp]) -> dict[str, object]:
         guesser = _Guesser(table.with_rows(rows), name, label, options, DataDiagnostics())
         guesses: dict[str, object] = {}

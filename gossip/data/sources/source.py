@@ -1,4 +1,8 @@
-"""Defines `Source`, the common form of all input data: labelled items and a reader that loads them by index."""
+"""Defines `Source`, the common form of all input data: labelled items and a reader that loads them by index.
+
+A schema states how the data are read: the classes, and each column's role, type and format. A backbone is a frozen
+pretrained network that turns photos into features.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,7 @@ HELD_OUT_CLASS_SIZE_MIN = 5  # smaller classes are used entirely for training
 CELL_CHARS_SHOWN = 40
 DIGITS_MAX = 100  # longest digit string that is parsed; Python's own limit is 4,300
 
-# see `Source.quantised_if_small`
+# A table with at most this many rows is stored as uint8, if each column keeps this fraction of its distinct values.
 QUANTISED_ROWS_MAX = 128
 DISTINCT_SHARE_MIN = 2 / 3
 
@@ -56,7 +60,7 @@ class DataDiagnostics:
     def __init__(self) -> None:
         self.file_count = 0
         self.classes_from = ""
-        self.table_schema: Schema | None = None  # of the table that gave the pictures their classes
+        self.table_schema: Schema | None = None  # the schema of the table that gave the pictures their classes
         self.left_out: dict[str, list[str]] = {}
         self._names: dict[str, list[str]] = {}
         self._feature_warning_kinds: set[str] = set()
@@ -75,7 +79,7 @@ class DataDiagnostics:
             self.add(left_out_heading(reason), *names)
 
     def take_left_out(self) -> dict[str, str]:
-        """Remove what `leave_out` has added, and return one reason for each name."""
+        """Remove the records of skipped files, and return them as a mapping from file name to reason."""
         names_by_reason = self.left_out
         self.left_out = {}
         for reason in names_by_reason:
@@ -91,12 +95,18 @@ class DataDiagnostics:
         return FileSummary(self.file_count, read, self.classes_from, (*left_out,))
 
     def add_feature_warning(self, kind: str, *names: str) -> None:
-        """Record a warning that applies only if the features are inferred from this table, not set by a swarm."""
+        """Record a warning that no longer applies if an existing model's features replace this table's features."""
         self._feature_warning_kinds.add(kind)
         self.add(kind, *names)
 
     def add_share(self, kind: str, names: Sequence[str], rows: int) -> None:
-        """Report one name for each affected row, with their share of `rows`. Replaces a report of the same kind."""
+        """Record a warning that is shown with the percentage of rows that it affects.
+
+        Args:
+            kind: The heading. An earlier warning with the same heading is replaced.
+            names: One name or cell for each affected row.
+            rows: The total number of rows.
+        """
         if names:
             self._names[kind] = list(names)
             self._row_counts[kind] = rows
@@ -130,7 +140,7 @@ class DataDiagnostics:
         return [self._line(kind, names) for kind, names in self._names.items()]
 
     def warnings_affecting_more_than(self, share: float) -> list[str]:
-        """Return the lines that concern more than this share of the rows."""
+        """Return the formatted warnings that affect more than the fraction `share` of the rows."""
         return [
             self._line(kind, names)
             for kind, names in self._names.items()
@@ -206,7 +216,7 @@ class Source:
     dtype: Dtype = "uint8"
     photos: Photos | None = None
     schema: Schema | None = None  # how the data were read; None for formats that no schema describes
-    formats: tuple[ColumnFormat, ...] = ()  # of the columns that are not plain numbers
+    formats: tuple[ColumnFormat, ...] = ()  # the units and missing-value codes of columns that have any
 
     @property
     def classes(self) -> tuple[str, ...]:
@@ -242,7 +252,8 @@ class Source:
     def quantised_if_small(self) -> Source:
         """Quantise a small table to uint8 if most values in each column stay distinct; otherwise return `self`.
 
-        All versions of gossip then prepare identical files, so a checksum in a published experiment stays valid.
+        Early versions of gossip stored all tables as uint8. Doing the same here gives identical files, so the checksums
+        in published experiments stay valid.
         """
         if not self.columns or self.dtype == "uint8" or len(self.items) > QUANTISED_ROWS_MAX:
             return self

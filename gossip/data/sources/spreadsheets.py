@@ -14,10 +14,12 @@ from gossip.errors import DataError
 from gossip.platforms.shell import install_extra
 
 SUFFIXES = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
-UNPACKED_MAX = 1 << 29  # a million rows of ten numbers
+# The maximum uncompressed size in bytes, enough for a million rows of ten numbers.
+UNPACKED_MAX = 1 << 29
 SPREADSHEET_MAGIC = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")  # zip-based formats and legacy .xls
 HEADER_SEARCH_ROWS = 20  # rows searched for the header, which may follow a title
-# Limits on a sheet's bounding box, whose cells all become Python objects. A filled cell takes several bytes on disk.
+# Every cell in a sheet's bounding box becomes a Python object, so one stray distant cell could exhaust the memory. A
+# sheet is rejected if it exceeds both limits. Real tables pass, because a filled cell takes several bytes on disk.
 CELLS_ALWAYS_READ = 2_000_000
 CELLS_PER_BYTE = 10
 NOT_READ = "sheets of {} that are not read"

@@ -1,9 +1,11 @@
-"""Refuses guesses about private data that depend on a single sample.
+"""Checks, for differential privacy, that no single sample decides how a data set is read.
 
-Guesses are public, so such a guess would reveal that sample whatever the noise. Repeating them without each sample in
-turn would take quadratic time. Instead, the search removes half of the samples, and bisects a half whose removal
-changes a guess. That finds an odd sample, but can miss a guess that lies exactly on a threshold for a share of the
-samples. Only a schema from the user rules this out.
+Settings such as a column's type are guessed from the data and published without noise. A guess that depends on one
+sample would therefore reveal that sample. Repeating the guesses without each sample in turn would take quadratic time.
+Instead, the search removes half of the samples, and bisects a half whose removal changes a guess.
+
+This finds a sample that differs from all the rest. It can miss a guess that lies exactly on a threshold, such as "90 %
+of the cells are numbers". To rule that out, the user must give the settings in a schema file.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Holds a table of any file format as named columns, and splits cells that contain several numbers."""
+"""Holds a table of any file format as named columns, and splits cells that contain several numbers.
+
+A column's title is its name in the header. A compound column has cells such as the blood pressure 120/80. A schema
+states how the data are read: the classes, and each column's role, type and format.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,8 @@ LIST_SEPARATOR = re.compile(r"[][,()\s]+|np\.float\d\d")  # between numbers, as 
 _PART = r"(\d+(?:\.\d+)?)"
 # A blood pressure, a range or a size: 120/80 mmHg, 10-15, 30 x 20 x 5.
 COMPOUND = re.compile(rf"{_PART} ?[/x×–-] ?{_PART}(?: ?[x×] ?{_PART})? ?[^\W\d]*")
-CATEGORY_VALUES_MAX = 30  # with no more distinct values than this, such a column is a category, like age groups
+# A compound column with at most this many distinct values, such as the age groups 10-19 and 20-29, stays categorical.
+CATEGORY_VALUES_MAX = 30
 SAMPLED_CELLS = 1_000
 
 
@@ -78,7 +83,7 @@ def title_words(title: str) -> list[str]:
 
 
 def columns_in_schema(table: Table, schema: Schema, name: str) -> dict[str, Cells]:
-    """Return the columns that a schema lists, under its names. Raises DataError if one that it uses is absent."""
+    """Return the table's columns, keyed by the schema's names. Raises DataError if a required column is absent."""
     columns = split_named_compounds(table.by_title(), schema.columns)
     titles = {wanted: find_title(wanted, columns) for wanted in schema.columns}
     absent = [wanted for wanted, title in titles.items() if not title and schema.columns[wanted].role != "ignore"]

@@ -1,4 +1,9 @@
-"""Reads CSV with any delimiter, JSON, ARFF and spreadsheets as rows of text."""
+"""Reads CSV with any delimiter, JSON, ARFF and spreadsheets as rows of text.
+
+A dialect is a file's format settings, such as its encoding and delimiter. A schema gives the dialect and describes the
+columns. "Private" data are trained on with differential privacy (the option --epsilon). For such data, no row may
+affect how the other rows are read.
+"""
 
 from __future__ import annotations
 
@@ -35,10 +40,11 @@ from gossip.errors import DataError, cause
 SUFFIXES = (".csv", ".tsv", ".txt", ".jsonl", ".ndjson", ".json", *SPREADSHEETS)
 MALFORMED = "malformed lines of {}, such as with an unclosed quote, left out"
 CELL_PADDING = " \t\u00a0\ufeff"  # characters stripped from both ends of a cell
-NUMBERED_COLUMNS_MIN = 8  # columns needed to take a row 0, 1, 2 ... for a header and not for data
+# A first row of 0, 1, 2 ... counts as a header only if it has at least this many columns.
+NUMBERED_COLUMNS_MIN = 8
 INTERNED_CELLS_MAX = 50_000  # distinct cell strings that are interned
 WIDTH_RATIO_MAX = 1_000  # reject a row this many times wider than all others, since padding them would be slow
-UNPACKED_MAX = 1 << 30  # bytes of a compressed table
+UNPACKED_MAX = 1 << 30  # the maximum size of a table after decompression, in bytes
 RECURRING_SHARE = 0.8  # the first row is data if this share of its cells recurs in their columns
 
 Rows = list[list[str]]
@@ -97,9 +103,9 @@ def read_table(
 
 
 def _header_index(rows: Rows, schema: Schema) -> int:
-    """Find the first row that names the most of the schema's used columns. Titles and comments may precede it."""
+    """Find the first row that names the most of the schema's used columns. Captions and comments may precede it."""
     used = [title for title, field in schema.columns.items() if field.role != "ignore"]
-    wanted = {normalise_title(title).rstrip("0123456789") for title in used}  # "bp" stands for "bp 1"
+    wanted = {normalise_title(title).rstrip("0123456789") for title in used}  # the header "bp" matches "bp 1"
     matches = [
         len(wanted & {normalise_title(title).rstrip("0123456789") for title in unique_titles(row)})
         for row in rows[:SNIFFED_ROWS]
@@ -108,9 +114,9 @@ def _header_index(rows: Rows, schema: Schema) -> int:
 
 
 def guess_header(rows: Rows, dialect: Dialect = Dialect(), label: str = "") -> Table:  # noqa: B008 - immutable
-    """Separate the header, if there is one, from the rows. Titles above it are dropped.
+    """Separate the header, if there is one, from the rows. Captions above it are dropped.
 
-    A row with the title `label` is the header even if it has numbers, such as years.
+    A row that contains the column name `label` is the header even if it has numbers, such as years.
     """
     width = len(rows[0])
     headers = [""] * width
@@ -243,7 +249,9 @@ def is_header_row(row: Sequence[str], next_rows: Sequence[Sequence[str]]) -> boo
     `next_rows` is a sample of the following rows. Column names are not expected to recur in them.
     """
     numbers = [cell for cell in row if is_number(cell)]
-    if not numbers:  # text-only tables may lack a header too; concatenated files repeat theirs
+    # A row of text is data if its values recur below it. Exact copies of the row are not counted, because concatenated
+    # files repeat their header.
+    if not numbers:
         stripped = ([cell.strip(CELL_PADDING) for cell in other] for other in next_rows)
         others = [other for other in stripped if other != [*row]]
         recurring_cells = [
@@ -276,6 +284,6 @@ class _CellInterner(dict[str, str]):
         return text
 
     def strip_row(self, row: Sequence[str]) -> list[str]:
-        if len(self) > INTERNED_CELLS_MAX:  # a table of measurements, in which few are equal
+        if len(self) > INTERNED_CELLS_MAX:  # most cells are distinct, so interning saves nothing
             return [cell.strip(CELL_PADDING) for cell in row]
         return [*map(self.__getitem__, row)]

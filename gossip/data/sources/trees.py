@@ -32,9 +32,9 @@ from gossip.platforms.files import long_path, read_at
 from gossip.util.text import normalised
 
 FILE_BYTES_MAX = 1 << 28  # per file; enough for the largest scanner and telescope pictures
-READ_BYTES = 1 << 20  # read at a time
+READ_BYTES = 1 << 20  # the size of each read call
 FILES_MAX = 5_000_000
-# of a path in an archive
+# The maximum length and folder depth of a path in an archive.
 NAME_CHARS_MAX = 1_024
 LEVELS_MAX = 64
 RATIO_MAX = 100  # guards against decompression bombs; pictures compress by a few percent, text tenfold
@@ -54,7 +54,7 @@ class Tree(ABC):
         self.diagnostics = DataDiagnostics()
         self.skipped: list[tuple[str, str]] = []
         self.folders: list[str] = []
-        self.sizes: dict[str, int] = {}  # in bytes, of each of `names`
+        self.sizes: dict[str, int] = {}  # file name -> size in bytes
 
     @abstractmethod
     def read(self, name: str, size: int = 0) -> bytes:
@@ -121,7 +121,8 @@ def open_tree(path: Path, *, with_archives: bool = False) -> Tree:
 
     Args:
         path: The folder or archive.
-        with_archives: Always include nested archives, so that the choice cannot depend on one private picture.
+        with_archives: Always include nested archives, so that adding one picture cannot change which files are read.
+            Differential privacy requires this.
 
     Raises:
         DataError: If an archive is unsupported, damaged or too large, or there are too many files.
@@ -151,7 +152,8 @@ def _open_archive(path: Path, file: BinaryIO | None = None) -> Tree:
     try:
         file = file or path.open("rb")
         file.seek(257)
-        is_tar = file.read(5) == b"ustar"  # zipfile would take a tar file for the last zip file in it
+        # Check for tar first: given a tar file that contains zip files, zipfile would open the last of those.
+        is_tar = file.read(5) == b"ustar"
         if not is_tar and zipfile.is_zipfile(file):
             return ZipTree(path, file)
         file.seek(0)
@@ -169,7 +171,7 @@ class FolderTree(Tree):
     """A folder and its subfolders. Symlinks are followed last, and never to a visited folder or an ancestor."""
 
     def __init__(self, folder: Path, files_max: int = FILES_MAX) -> None:
-        """Raises DataError where there are more files than files_max."""
+        """List the folder's files. Raises DataError if there are more than `files_max`."""
         super().__init__()
         self.paths: dict[str, Path] = {}
         original_path = folder
@@ -398,7 +400,7 @@ def _uncompressed(path: Path, file: BinaryIO) -> BinaryIO:
                 decompressed.write(part)
     except OSError as error:
         if error.errno is None:
-            raise  # damage in the file itself
+            raise  # the archive is corrupt, which the caller reports
         raise DataError(f"{path}: cannot be unpacked in {tempfile.gettempdir()} ({error.strerror})") from error
     if decompressed.tell() > limit:
         raise DataError(f"{path}: unpacks to more than {RATIO_MAX} times its size; expected an archive of pictures")

@@ -9,15 +9,18 @@ _DAY_S = 86_400.0
 
 
 def _with_prefixes(*symbols: str) -> dict[str, float]:
-    largest = 1e3 if symbols[0] in ("g", "l", "m", "s", "mol") else 1e9  # users write ML and Mg for ml and mg
+    # These units get no mega or giga prefix, because users write ML and Mg when they mean ml and mg.
+    largest = 1e3 if symbols[0] in ("g", "l", "m", "s", "mol") else 1e9
     return {prefix + symbol: size for symbol in symbols for prefix, size in _PREFIXES.items() if size <= largest}
 
 
 def _with_synonyms(sizes: dict[str, float]) -> dict[str, float]:
+    """Expand keys that list several names, such as "lb lbs pound", into one entry per name."""
     return {name: size for names, size in sizes.items() for name in names.split()}
 
 
-# For each quantity, the size of its units. A symbol such as "m" may occur in several: the other unit decides.
+# One table per physical quantity, with the relative size of each unit. "m" is both metre and minute, so a conversion
+# uses the table that contains both of its units.
 _QUANTITIES = (
     {"": 1.0, "k": 1e3, "K": 1e3, "M": 1e6, "B": 1e9, "bn": 1e9, "thousand": 1e3, "million": 1e6, "billion": 1e9},
     _with_prefixes("g")
@@ -39,7 +42,7 @@ _QUANTITIES = (
 
 @lru_cache(maxsize=1024)
 def conversion_factor(unit: str, target: str) -> float | None:
-    """Return how many of `target` make one `unit`, or None if the two are not known to measure the same quantity."""
+    """Return the factor that converts a value from `unit` to `target`, or None if no conversion is known."""
     for sizes in _QUANTITIES:
         size = _size(unit, sizes)
         target_size = _size(target, sizes)
