@@ -1,5 +1,6 @@
-"""Differential privacy for a member's own data (docs/privacy.md).
+"""Differential privacy for a participant's local training data (docs/privacy.md).
 
-The data are read once, through the Gaussian mechanism, and synthetic samples are made from the noised statistics. The
-node gets only those. So whatever it sends is post-processing, and needs no accounting of its own.
+The data are read once, through the Gaussian mechanism, and synthetic samples are made from the noised statistics.
+Training sees only the synthetic samples. Everything that is sent to peers is therefore post-processing, and spends no
+further privacy budget.
 """

@@ -1,7 +1,11 @@
-"""Releases photos as the noised sum of each class's features, and pools the sums of all members.
+"""Summarises photos with differential privacy, as the noised sum of each class's feature vectors.
 
-A sum is sent as a few synthetic samples, in the same format as samples sent with --share. So members without privacy,
-and members that run earlier versions, train on it like on any other sample.
+A swarm is a set of machines, called members, that train one model together. Each member encodes its sums as a few
+synthetic samples, called its release. These have the same format as real samples sent with --share, so members without
+privacy and members on earlier versions can train on them. `pool_class_means` combines the releases of all members.
+
+A `Mechanism` adds Gaussian noise to statistics and tracks the privacy budget. Its mu is the parameter of Gaussian
+differential privacy: a larger mu means less noise.
 """
 
 from __future__ import annotations
@@ -20,8 +24,9 @@ COUNTS_SHARE = 0.2  # share of the budget spent on class counts
 PHOTOS_PER_PAIR = 3
 PAIRS_MAX = 8
 NORM_MAX = 3.0  # noised means are clipped to this norm; real features have norm 1, so any excess is noise
-CLASS_SPREAD = 0.7  # the usual distance of a photo's features from the mean of its class, and that mean's norm
-# Pairs of (photos per class times mu, accuracy points that a lone member with ten classes loses).
+# The typical distance between a photo's features and its class mean. The norm of a class mean is about the same.
+CLASS_SPREAD = 0.7
+# Interpolation points: (photos per class * mu, percentage points of accuracy lost when training alone on ten classes).
 ACCURACY_LOSSES = ((0, 90), (2, 72), (4, 44), (8, 12), (16, 3), (32, 1))
 
 Samples = tuple[Floats, NDArray[np.intp]]  # float64[n, d], and their labels
@@ -30,8 +35,9 @@ Samples = tuple[Floats, NDArray[np.intp]]  # float64[n, d], and their labels
 def synthetic_features(real: Samples, classes: int, mechanism: Mechanism) -> Samples:
     """Return pairs of scaled-down and scaled-up copies of each class's noised mean.
 
-    Projected onto a noised mean, real photos fall short of it, near the scaled-down copy. Without that copy, a trained
-    classifier head assigns those photos to the classes of members that add no noise.
+    Noise lengthens a mean vector, so the projections of real photos onto that vector are shorter than the vector. The
+    scaled-down copy lies near these projections. Without it, a trained classifier would assign the real photos to the
+    classes of members that add no noise. The scaled-up copy keeps the pair's average at the noised mean.
 
     Args:
         real: The features and labels of the real photos.
@@ -49,15 +55,15 @@ def synthetic_features(real: Samples, classes: int, mechanism: Mechanism) -> Sam
     scales = 1 + np.resize([-1, 1], len(synthetic_labels)) * noise_squared_norm / (
         noise_squared_norm + (CLASS_SPREAD * counts[synthetic_labels]) ** 2
     )
-    return scales[:, None] * clip_rows(sums / (PHOTOS_PER_PAIR * pair_counts[:, None]), NORM_MAX)[
-        synthetic_labels
-    ], synthetic_labels
+    means = clip_rows(sums / (PHOTOS_PER_PAIR * pair_counts[:, None]), NORM_MAX)
+    return scales[:, None] * means[synthetic_labels], synthetic_labels
 
 
 def sample_around(samples: Samples, count: int, random: np.random.Generator) -> Samples:
     """Draw at least `count` Gaussian points around the samples, with the typical spread of photos within a class."""
     repeats = math.ceil(count / len(samples[1]))
-    means, labels = np.repeat(samples[0], repeats, axis=0), np.repeat(samples[1], repeats)
+    means = np.repeat(samples[0], repeats, axis=0)
+    labels = np.repeat(samples[1], repeats)
     return means + random.normal(0, CLASS_SPREAD / math.sqrt(means.shape[1]), means.shape), labels
 
 
@@ -77,7 +83,8 @@ def pool_class_means(releases: Sequence[Samples], classes: int) -> Samples:
     sums = [sum_rows_by_group(labels, features, classes) for features, labels in releases]
     total_norms = [float(np.linalg.norm(member_sums, axis=1).sum()) or 1.0 for member_sums in sums]
     median_norm = median_high(total_norms)
-    # All sums have about the same noise, so a sum of far fewer photos than usual for its class counts less.
+    # All sums have about the same noise, so a sum over few photos is less reliable. It gets a lower weight if it covers
+    # far fewer photos than other members have for that class.
     sample_counts = np.minimum([np.bincount(labels, minlength=classes) for _, labels in releases], 2 * PAIRS_MAX)
     typical_counts = [median_high(np.repeat(counts, counts).tolist() or [1]) for counts in sample_counts.T]
     weights = (

@@ -1,8 +1,11 @@
-"""Estimates the ranges and category values ("words") of a table from noised histograms, for a swarm's first member.
+"""Estimates a table's numeric ranges and category values with differential privacy, from noised histograms.
 
-The schema, with the name, type and notation of each column, is public. Words are not known in advance, so
-only those whose noised count passes a threshold are kept (Wilkins et al., "Exact Privacy Analysis of the Gaussian
-Sparse Histogram Mechanism", arXiv:2202.01100).
+The participant that starts a run does this to define the model's features. The name, type and format of each column are
+public. Category values are not known in advance, so a value is kept only if its noised count passes a threshold
+(Wilkins et al., "Exact Privacy Analysis of the Gaussian Sparse Histogram Mechanism", arXiv:2202.01100).
+
+A `Mechanism` adds Gaussian noise to statistics and tracks the privacy budget. Its mu is the parameter of Gaussian
+differential privacy: a larger mu means less noise.
 """
 
 from __future__ import annotations
@@ -28,7 +31,8 @@ from gossip.privacy.gaussian import Floats, Mechanism
 POWERS = 4.0 ** np.arange(-15, 23)
 EDGES = np.concatenate([-POWERS[::-1], POWERS])  # bins of the magnitude histogram; the middle bin holds the zeros
 MAGNITUDE_SHARE = 0.6  # share of a column's budget spent on the magnitude histogram
-NARROWINGS = 2  # further histograms, each of which narrows the range
+# The number of histograms that follow the magnitude histogram. Each one narrows the range.
+NARROWINGS = 2
 BINS = 8  # bins in each of those histograms
 FILLED_SHARE = 0.01  # a bin belongs to the range only if it holds more than this share of the rows
 COVERAGE_MIN = 0.85  # a narrower range must still cover this share of the rows
@@ -42,7 +46,7 @@ def private_columns(source: Source, mechanism: Mechanism, delta: float) -> tuple
     Args:
         source: The table, with its cells.
         mechanism: Adds the noise. Its whole budget is spent.
-        delta: The allowed probability, over all columns, of releasing a word that only one row has.
+        delta: The allowed probability, over all columns, of revealing a category value that only one row has.
     """
     assert source.cells is not None
     cells = {title: texts for title, texts in source.cells().items() if source.fields[title].role == "feature"}
@@ -64,7 +68,7 @@ def private_columns(source: Source, mechanism: Mechanism, delta: float) -> tuple
 
 
 def _categorical_features(title: str, cells: Sequence[str], mechanism: Mechanism, delta: float) -> list[Column]:
-    """Return one-hot features for the frequent words, in lower case because a spelling could identify a row."""
+    """Return one-hot features for the frequent categories. Names are lower case, as a spelling could identify a row."""
     counts = mechanism.frequent_counts(Counter(normalise_category(cell) or "nothing" for cell in cells), delta)
     categories = sorted(sorted(counts, key=lambda category: (-counts[category], category))[:CATEGORIES_MAX])
     return [] if categories == ["nothing"] else [(f"{title} = {category}", 0.0, 1.0) for category in categories]
@@ -79,6 +83,7 @@ def _numeric_features(title: str, values: Floats, mechanism: Mechanism) -> list[
     counts = mechanism.noised(np.bincount(bins, minlength=len(EDGES)), 1.0, MAGNITUDE_SHARE)
     deviation = mechanism.deviation(1.0, MAGNITUDE_SHARE)
     zero_bin = len(POWERS) - 1
+    # Noise alone almost never lifts an empty bin above 4.5 standard deviations.
     is_filled = counts > 4.5 * deviation
     row_count = counts[is_filled].sum()
     has_missing = is_filled[-1] and counts[-1] > MISSING_SHARE * row_count

@@ -1,6 +1,9 @@
-"""The Gaussian mechanism and its accountant. Two data sets are neighbours if one has one sample more.
+"""Implements the Gaussian mechanism and its accounting under Gaussian differential privacy (GDP).
 
-A query of L2 sensitivity s with noise of deviation s / mu is mu-GDP. Queries compose exactly, also adaptive ones: their
+Two data sets are neighbours if they differ by adding or removing one sample. A release is one set of noised statistics
+of a data set. "Deviation" means the standard deviation of the noise.
+
+A query of L2 sensitivity s with noise of deviation s / mu is mu-GDP. Even adaptive queries compose exactly: their
 mu**2 add up (Dong, Roth and Su, "Gaussian Differential Privacy", arXiv:1905.02383, corollaries 2.13 and 3.3).
 """
 
@@ -18,8 +21,10 @@ from numpy.typing import ArrayLike, NDArray
 from gossip.errors import InvariantError, SpecError
 
 DELTA = 1e-6
-EPSILON_MIN, EPSILON_MAX = 0.001, 500.0
-DELTA_MIN, DELTA_MAX = 1e-20, 0.01
+EPSILON_MIN = 0.001
+EPSILON_MAX = 500.0
+DELTA_MIN = 1e-20
+DELTA_MAX = 0.01
 CATEGORY_DELTA_SHARE = 0.1  # share of delta reserved for `Budget.category_delta`
 GRID = 1024  # results are rounded to 1 / GRID of the deviation: low bits can reveal the input (Mironov 2012)
 
@@ -148,9 +153,9 @@ def sum_rows_by_group(groups: NDArray[np.intp], rows: Floats, count: int) -> Flo
 
 
 def class_counts(labels: NDArray[np.intp], classes: int, mechanism: Mechanism) -> Floats:
-    """Return noised counts, float64[classes]: 0 for a class that the member seems not to hold, else at least 1.
+    """Return noised class counts, float64[classes]. A class that seems absent gets 0, and any other at least 1.
 
-    All of the swarm's classes are counted, since a single sample may decide whether a member holds one.
+    Classes without samples get noise too. Otherwise the result would reveal whether a class has one sample or none.
     """
     counts = mechanism.noised(np.bincount(labels, minlength=classes))
     noise_floor = 2 * mechanism.deviation()

@@ -1,8 +1,12 @@
-"""Chooses, at the end of a run on photos, between the trained classifier head and a head computed from class sums.
+"""Chooses the classifier head to save after training on photos with differential privacy.
 
-Any member can influence the trained head. The computed head depends on no update, and `pool_class_means` limits the
-weight of each member's sums. It predicts the nearest class mean by cosine, so a forged mean captures only the photos
-that are nearer to it than to the mean of their true class.
+A swarm is a set of machines, called members, that train one model together. A private member publishes the noised sum
+of each class's feature vectors, encoded as synthetic samples. A nearest-class-mean head can be computed from these
+sums.
+
+That head is more robust than the trained head, which any dishonest member can influence through its model updates.
+`pool_class_means` limits the weight of each member's sums. Prediction uses cosine similarity, so a forged mean captures
+only the photos that are nearer to it than to the mean of their true class.
 """
 
 from __future__ import annotations
@@ -19,10 +23,10 @@ from gossip.models.model import Model
 from gossip.privacy.class_sums import CLASS_SPREAD, Samples, pool_class_means
 from gossip.privacy.gaussian import Floats
 
-LOGIT_SCALE = 16.0  # logits per unit of cosine
-ABSENT_CLASS_BIAS = -100.0  # the bias of a class that nobody holds
-# The share of the computed head's mean margin that a trained one must have. Honest swarms have about 0.9, and a swarm
-# with a member whose labels are wrong has about 0.5.
+LOGIT_SCALE = 16.0  # a logit is the cosine similarity times this factor
+ABSENT_CLASS_BIAS = -100.0  # the bias of a class of which no member has samples
+# The trained head is kept if its mean margin is at least this fraction of the computed head's. The fraction is about
+# 0.9 if all members are honest, and about 0.5 if one member has wrong labels.
 MARGIN_MIN = 0.7
 
 

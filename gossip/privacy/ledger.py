@@ -1,6 +1,11 @@
-"""Records each of this user's private releases, so that it can be reused and a second one of the same data is noticed.
+"""Keeps the privacy ledger: an on-disk record of the privacy budget that this user has spent on each data set.
 
-The files are not in the cache, which people delete. They hold hashes of the real samples, so they are private too.
+A release is a set of differentially private synthetic samples made from real data. Making one spends privacy budget.
+The ledger stores each release with a fingerprint of the real data. A release can then be reused, and a second release
+of the same data is detected.
+
+The files are kept outside the cache, because users delete caches. They hold hashes of real samples, so they must be
+kept secret. A swarm is a set of machines, called members, that train one model together.
 """
 
 from __future__ import annotations
@@ -30,11 +35,18 @@ from gossip.platforms.locks import Lock
 from gossip.privacy.gaussian import Budget, gdp_epsilon
 from gossip.util.atomic_files import write_atomically
 
-DISTINCT_VALUES_MIN = 20  # a column with this many distinct values identifies a table, together with the labels
-KEY_COLUMNS = 5  # row keys are sought among pairs of this many columns, those with the most distinct values
-UNIQUE_SHARE = 0.9  # a pair of columns is a key if it has this many distinct values per row
-CHANCE_MATCHES = 4  # equal rows tolerated between unrelated tables, plus as many for each repeated row
-# Caps that tolerance, as a share of the rows. In a yes/no survey, it could otherwise hide any overlap.
+# A column with this many distinct values, paired with the labels, is distinctive enough to recognise a table.
+DISTINCT_VALUES_MIN = 20
+# A key is a pair of columns that identifies rows. Pairs are formed among this many columns with the most distinct
+# values.
+KEY_COLUMNS = 5
+# A pair of columns is a key if its number of distinct values is at least this fraction of the number of rows.
+UNIQUE_SHARE = 0.9
+# Unrelated tables may have this many equal rows by coincidence. The tolerance grows by the same number for each row
+# that is repeated within a table, because repeats show that coincidences are common.
+CHANCE_MATCHES = 4
+# The tolerance is capped at this fraction of the rows. Otherwise a table with many repeats, such as a yes/no survey,
+# would tolerate any overlap.
 CHANCE_MATCH_SHARE_MAX = 0.1
 
 
@@ -62,7 +74,8 @@ class Fingerprint(msgspec.Struct, frozen=True):
         pairs = [(self.samples, other.samples), *product(self.keys, other.keys)]
         if any(_mostly_shared(hashes, other_hashes) for hashes, other_hashes in pairs):
             return True
-        # Rows without identifying values cannot be compared once a column is added or removed.
+        # Without keys, rows cannot be matched after a column is added or removed. To be safe, assume an overlap if most
+        # column names agree.
         if not (self.keys and other.keys) and self.titles != other.titles and _mostly_shared(self.titles, other.titles):
             return True
         row_count, other_row_count = (sum(data.rows.values()) or len(data.samples) for data in (self, other))
@@ -92,7 +105,7 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
     # Absent from the records of version 0.5.0:
     origin: bytes = b""  # hash of the data with all their classes, and of how they were read
     same_as: dict[str, str] = {}  # maps each label in the data to the swarm's class
-    group: str = ""  # the column whose groups are protected as a whole
+    group: str = ""  # if set, the guarantee covers all rows that share a value in this column, such as a patient ID
 
 
 def compute_fingerprint(source: Source, path: str) -> Fingerprint:
@@ -138,7 +151,7 @@ def compute_fingerprint(source: Source, path: str) -> Fingerprint:
 
 
 def _identifiers(source: Source) -> set[str]:
-    """Return the groups, and the values of columns that another release might name as its group."""
+    """Return all values that may identify a patient or object, including columns that --group could name later."""
     identifiers = {item.group for item in source.items}
     for title, texts in source.cells().items() if source.cells else ():
         words = title_words(title)

@@ -1,8 +1,11 @@
-"""Fits a mixture of Gaussians to each class of a table, from noised sums, and draws rows from it.
+"""Fits a Gaussian mixture to each class of a table with differential privacy, and draws synthetic rows from it.
 
 The centres come from k-means with noised sums (Blum et al., "Practical Privacy: The SuLQ Framework", 2005), and the
-covariances from noised outer products (Dwork et al., "Analyze Gauss", 2014). A row is in one cluster at a time, so all
-clusters share one query.
+covariances from noised outer products (Dwork et al., "Analyze Gauss", 2014). Each row affects only one cluster, so the
+statistics of all clusters together cost the budget of a single query.
+
+A `Mechanism` adds Gaussian noise to statistics and tracks the privacy budget. Its mu is the parameter of Gaussian
+differential privacy: a larger mu means less noise.
 """
 
 from __future__ import annotations
@@ -20,7 +23,8 @@ MEAN_SHARES = (0.04, 0.08)
 CLUSTER_SHARES = (0.08, 0.08, 0.24)
 RADIUS_SHARE = 0.1  # share of a round's budget spent on the clipping radius
 COUNTS_SHARE = 0.1  # share of a round's budget spent on the cluster sizes
-ROWS_PER_NOISE = 15  # a cluster needs this many rows per unit of noise in its sum
+# Limits the number of clusters: a cluster's row count should be this many times the norm of the noise in its sum.
+ROWS_PER_NOISE = 15
 CLUSTERS_MAX = 12  # per class
 CLIP_QUANTILE = 0.75  # the clipping radius is this quantile of the rows' distances from their centres
 VARIANCE_INFLATION = 1.2  # compensates for the variance that clipping removes
@@ -77,9 +81,8 @@ def _assign_clusters(real: Samples, centres: Floats, cluster_labels: NDArray[np.
     for label in np.unique(cluster_labels):
         candidates = np.flatnonzero(cluster_labels == label)
         in_class = labels == label
-        distances = (centres[candidates] ** 2).sum(axis=1) - 2 * rows[in_class] @ centres[
-            candidates
-        ].T  # squared, up to a constant
+        # Squared distances, without the row's own squared norm, which does not affect the argmin.
+        distances = (centres[candidates] ** 2).sum(axis=1) - 2 * rows[in_class] @ centres[candidates].T
         assignments[in_class] = candidates[distances.argmin(axis=1)]
     return assignments
 

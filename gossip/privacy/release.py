@@ -2,6 +2,10 @@
 
 A release is a set of differentially private synthetic samples, made by synthesis.py. This module is the only path from
 real samples to anything that a private member sends.
+
+A swarm is a set of machines, called members, that train one model together. The ledger (ledger.py) records all earlier
+releases. A group is all samples of one patient or object. A schema states how the data are read: the classes, and each
+column's role, type and format.
 """
 
 from __future__ import annotations
@@ -45,24 +49,25 @@ class Request:
     path: str  # "" for data in memory
     options: ReadOptions
     original: Source  # the data as they were opened, with all their labels
-    same_as: Mapping[str, str]  # the class for each of those labels, "" for none
-    is_founder: bool  # whether this member begins the swarm, and so releases a table's ranges and categories
+    same_as: Mapping[str, str]  # maps each original label to the swarm's class, or to "" if it is left out
+    is_founder: bool  # whether this member starts the swarm, and so releases a table's ranges and categories
 
     @property
     def group(self) -> str:
-        """The column whose groups are to be protected as a whole, or ""."""
+        """The group column if the user asked for a guarantee per group, or "" for a guarantee per sample."""
         return self.detected_group if self.options.has_explicit_group else ""
 
     @property
     def detected_group(self) -> str:
-        """The group column, also if it was only guessed."""
+        """The group column, whether the user named it or it was inferred."""
         return self.source.schema.column_with("group") if self.source.schema else ""
 
     @cached_property
     def origin(self) -> bytes:
         """A hash of the data and how they are read.
 
-        It does not depend on the swarm's classes, so a swarm cannot choose its classes to learn about the data.
+        This hash decides whether a release is reused, which other members can observe. It ignores the swarm's classes.
+        Otherwise a swarm could add a class, and learn from the reuse whether this member has samples of that class.
         """
         fields = self.original.fields if self.original.schema else {}
         features = sorted(
@@ -87,11 +92,12 @@ class TotalGuarantee(NamedTuple):
 def make_or_reuse_release(request: Request, notify: Callable[[str], object]) -> tuple[Release, TotalGuarantee]:
     """Make and record a release, or find the one that was made of the same data.
 
-    With --total-epsilon the release is always new. Otherwise, comparing two models would show whether the data changed.
+    With --total-epsilon the release is always new. If it were reused only for unchanged data, comparing two models
+    would reveal whether the data had changed.
 
     Args:
         request: What to release.
-        say: Receives notes and warnings for the user.
+        notify: Receives notes and warnings for the user.
 
     Returns:
         The release, and the combined guarantee of all releases of these data.
@@ -170,7 +176,8 @@ def _compose_releases(releases: Sequence[Release | Request]) -> TotalGuarantee:
     """Compose releases. Unless all protect the same groups, the total holds only for single samples."""
     if len({release.group for release in releases}) == 1:
         return TotalGuarantee(*ledger.compose_budgets([release.budget for release in releases]), releases[0].group)
-    # An added sample may replace the sample that represents its group. That doubles mu, as four releases do.
+    # A per-group release uses one sample of each group. An added sample may replace that sample, which doubles the
+    # sensitivity and so the Gaussian-DP parameter mu. Since mu**2 adds up, such a release is counted four times.
     budgets = [release.budget for release in releases for _ in range(4 if release.group else 1)]
     return TotalGuarantee(*ledger.compose_budgets(budgets), "")
 
@@ -211,7 +218,7 @@ def _warn_before_release(request: Request, notify: Callable[[str], object]) -> N
     unit = "groups" if request.group else "samples"
     if request.group:
         share = len(source.items) / len(request.source.items)
-        notify(f"one sample stands for each {request.group} in the release, which is {100 * share:.0f} % of them")
+        notify(f"the release uses one sample per {request.group}, which is {100 * share:.0f} % of all samples")
     count = len(source.items)
     mu = (1 - HELD_OUT_SHARE) * budget.mu
     counts = [*Counter(item.label for item in source.items).values()]
@@ -222,8 +229,8 @@ def _warn_before_release(request: Request, notify: Callable[[str], object]) -> N
     if accuracy_loss >= ACCURACY_LOSS_WARNING:
         notify(
             f"warning: {count:,} {unit} are few for --epsilon {budget.epsilon:g}: on these alone, expect to lose "
-            f"roughly {accuracy_loss:.0f} points of accuracy. More {unit}, other members with the same classes, or a larger "
-            "epsilon lower the cost"
+            f"roughly {accuracy_loss:.0f} points of accuracy. More {unit}, other members with the same classes, or "
+            "a larger epsilon lower the cost"
         )
     data_warnings = source.diagnostics.warnings_affecting_more_than(UNREADABLE_SHARE_WARNING)
     for line in data_warnings:

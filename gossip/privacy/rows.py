@@ -3,6 +3,9 @@
 The mixture models the features, and the network the class boundaries. The network first learns from the
 mixture's rows, which costs no budget. Then it learns from the real ones by full-batch gradient descent with clipping
 and noise (Abadi et al., "Deep Learning with Differential Privacy", arXiv:1607.00133).
+
+A `Mechanism` adds Gaussian noise to statistics and tracks the privacy budget. Its mu is the parameter of Gaussian
+differential privacy: a larger mu means less noise.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from gossip.util.table_scale import REACH
 # Shares of the budget for the class counts and the mixture. The network gets the rest.
 COUNTS_SHARE = 0.02
 MIXTURE_SHARE = 0.4
-ROWS = 12_000  # synthetic rows in a release
+ROWS = 12_000  # the number of synthetic rows to draw
 PRETRAINING_ROWS = 2_000
 HIDDEN_UNITS = 32
 INPUT_NORM = 3.0  # root mean square norm of the whitened inputs
@@ -32,7 +35,8 @@ PRETRAINING_STEPS = 150
 PRETRAINING_RATE = 0.3
 STEPS = 100
 RATE_MAX = 1.0
-NOISE_PER_STEP = 0.012  # sets the learning rate: the deviation by which one step's noise moves a weight
+# The learning rate is limited so that one step's noise changes a weight with at most this standard deviation.
+NOISE_PER_STEP = 0.012
 ACCURACY_LOSS_FACTOR = 500  # accuracy points lost = this * sqrt(features * classes) / (rows * mu)
 
 
@@ -41,9 +45,9 @@ def synthetic_rows(real: Samples, classes: int, mechanism: Mechanism, random: np
 
     Args:
         real: The real rows, scaled as model inputs, and their labels.
-        classes: The number of classes in the swarm.
+        classes: The number of classes of the model, including classes that this table lacks.
         mechanism: Adds the noise. Its whole budget is spent.
-        random: Makes the draws on which privacy does not depend.
+        random: The generator for initialisation and sampling. The privacy noise does not come from it.
     """
     real_rows, real_labels = real
     counts = class_counts(real_labels, classes, mechanism.split_off(COUNTS_SHARE))

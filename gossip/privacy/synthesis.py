@@ -1,6 +1,9 @@
-"""Turns a member's real samples into synthetic ones, through the Gaussian mechanism.
+"""Turns real samples into differentially private synthetic samples, using the Gaussian mechanism.
 
 Photos go through class_sums.py and tables through rows.py. The budget is checked and recorded by release.py.
+
+A `Source` is an opened data set: one `Item` (name, label, split) per sample, and a reader for the samples. A group is
+all samples of one patient or object. A backbone is a frozen pretrained network that turns photos into features.
 """
 
 from __future__ import annotations
@@ -24,14 +27,17 @@ from gossip.privacy.columns import private_columns
 from gossip.privacy.gaussian import Mechanism
 
 COLUMNS_SHARE = 0.2  # share of the budget spent on a table's ranges and category values
-FEATURES_MAX = 1_024  # features of a table
-COVARIANCES_MAX = 30_000_000  # classes times features squared
+# The maximum number of features of a table.
+FEATURES_MAX = 1_024
+# The maximum number of entries in all covariance matrices, counted as classes * features**2.
+COVARIANCES_MAX = 30_000_000
 
 
 def one_per_group(source: Source) -> Source:
-    """Keep one sample of each group, chosen by a hash of its content, so that a group weighs as much as a sample.
+    """Keep one sample of each group, so that the per-sample privacy guarantee covers entire groups.
 
-    With k samples of each, the noise would have to be k times larger, which cancels the gain.
+    The sample is chosen by a hash of its content. Keeping k samples per group would need k times as much noise, which
+    would cancel the benefit of the additional samples.
     """
     cells = source.cells() if source.cells else {}
     # An ignored column may be a row number, which would make the choice depend on other groups.
@@ -59,7 +65,7 @@ def synthesize(
 
     Args:
         source: Photos with a backbone, or a table with its cells.
-        classes: The swarm's classes.
+        classes: The model's classes.
         mechanism: Adds the noise. Its whole budget is spent.
         category_delta: If positive, a table's ranges and category values are estimated privately too, with this delta.
 
@@ -89,7 +95,7 @@ def encode_with_columns(source: Source, columns: tuple[Column, ...]) -> Source:
     """Encode a table with the features in `columns`. Raises DataError if there are none."""
     assert source.cells is not None
     if not columns:
-        raise DataError("--epsilon: no word of the table is frequent enough to be released; bring more rows")
+        raise DataError("--epsilon: no category in the table is frequent enough to be released; add more rows")
     table = compute_named_features(
         [name for name, _, _ in columns], source.cells(), "the table", source.fields, row_by_row=True
     )
@@ -117,7 +123,8 @@ def with_split(source: Source) -> Source:
         digest = hashlib.sha256(content).digest()
         copies = occurrences[digest, item.label]
         occurrences[digest, item.label] += 1
-        if copies:  # a frequent row must occur in both splits
+        # Hash each copy of a row differently, so that a frequent row occurs in both splits.
+        if copies:
             digest = hashlib.sha256(digest + copies.to_bytes(8)).digest()
         items.append(item._replace(is_held_out=int.from_bytes(digest[:4]) < HELD_OUT_SHARE * 2**32))
     return replace(source, items=items)

@@ -10,7 +10,11 @@ from tests.backbones import tiny_backbone
 
 @pytest.fixture(autouse=True)
 def isolated_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Give each test an empty cache and ledger, seeded noise, and few synthetic rows."""
+    """Isolate each test, and make it fast and reproducible.
+
+    A test starts with an empty cache and no record of spent privacy budget. It uses a tiny feature extractor for
+    photos, seeded privacy noise, and only 500 synthetic rows.
+    """
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     tiny_backbone.install(monkeypatch, tmp_path)

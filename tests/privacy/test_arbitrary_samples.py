@@ -1,7 +1,13 @@
-"""Property test: with a schema, an arbitrary extra sample or group changes nothing except through the noise.
+"""Property test of differential privacy: an arbitrary extra sample affects the output only through noised queries.
 
-Each seed releases a data set with and without the extra samples. In the second release, every noised query gets the
-first one's answer. A failure names its seed in the test's id.
+A release is a set of differentially private synthetic samples made from real data. Making one spends privacy budget.
+Each seed makes two releases, without and with an extra sample or group (all rows of one patient). In the second
+release, every noised query returns the answer recorded in the first. The outputs must then be identical, and each
+query's exact value may differ by at most its declared sensitivity.
+
+A schema file fixes how the data are read. A swarm is a set of machines, called members, that train one model together.
+`Own` describes one member's local data. `begin_with` starts a swarm from the first member's data, and `in_form`
+converts a joining member's data to that swarm's input format.
 """
 
 from __future__ import annotations
@@ -54,7 +60,7 @@ UNUSUAL_FOLDERS = [
 
 
 class QueryReplayer:
-    """Records the queries of one release, and checks those of a second one against them."""
+    """Records the noised queries of a first release, then replays their answers during a second release."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self._monkeypatch = monkeypatch
@@ -138,6 +144,7 @@ def ordinary_row(rng: random.Random, patient: int) -> list[bytes]:
 
 
 def unusual_row(rng: random.Random, patient: int) -> bytes:
+    """Return a CSV row with up to three malformed cells. One row in five is also truncated to three cells."""
     cells = ordinary_row(rng, patient)
     for column in rng.sample(range(1, len(cells)), rng.randint(0, 3)):
         cells[column] = rng.choice([*UNUSUAL_CELLS, b"".join(rng.randbytes(8).splitlines())])

@@ -1,4 +1,9 @@
-"""End-to-end tests of private runs. The release is made in this process, so its noise is seeded."""
+"""End-to-end tests of training with differential privacy (--epsilon).
+
+The noised statistics are computed in the test process, so conftest.py can seed their noise. `begin_with` creates a run
+from the local data (`Own`) of its first participant, the founder. Another node joins with a ticket, a secret invitation
+string.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +33,7 @@ def run_cli(command: str) -> dict[str, Any]:
 
 
 def test_private_node_saves_head_computed_from_class_sums() -> None:
+    """If all nodes are private, the saved classifier is computed from their noised per-class feature sums."""
     founder_data = Own(data=write_photos(Path("first"), ("red",), 25), budget=Budget(8))
     write_photos(Path("p"), ("green", "blue"), 25)
     tickets = queue.SimpleQueue()
@@ -45,6 +51,7 @@ def test_private_node_saves_head_computed_from_class_sums() -> None:
     evaluation = run_cli("eval runs/p")
     assert (result["from_class_sums"], result["epsilon"]) == (True, 8)
     assert result["accuracy"] == evaluation["accuracy"] == 1
+    # "looked_at" is the number of evaluated samples. A small number shows that the real held-out photos were used.
     assert result["looked_at"] == evaluation["samples"] < 30
 
 

@@ -1,4 +1,8 @@
-"""Tests of the Gaussian mechanism's noise and its privacy accounting."""
+"""Tests of the Gaussian mechanism's noise and its privacy accounting.
+
+A `Mechanism` adds Gaussian noise to statistics and tracks the privacy budget. Its mu is the parameter of Gaussian
+differential privacy: a larger mu means less noise.
+"""
 
 from __future__ import annotations
 
@@ -29,13 +33,13 @@ def test_composed_epsilon_matches_dp_accounting(epsilon: float, delta: float) ->
 
 def test_the_noise_is_normal_with_the_stated_deviation() -> None:
     assert 1 / Budget(8).mu == pytest.approx(0.655257, rel=1e-5)  # reference value from dp-accounting
-    values = Mechanism(2.0).noised(np.full(400_000, 7.0), 3.0, 0.25)
+    values = Mechanism(2.0).noised(np.full(400_000, 7.0), sensitivity=3.0, share=0.25)
     quantiles = [0.001, 0.1, 0.5, 0.9, 0.999]
     assert np.quantile(values, quantiles) == pytest.approx([*map(NormalDist(7, 3).inv_cdf, quantiles)], abs=0.12)
 
 
 def test_noise_ignores_global_random_seeds(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.undo()
+    monkeypatch.undo()  # restore the secure noise source, which conftest.py replaces with a seeded generator
 
     def draw() -> bytes:
         random.seed(0)
@@ -54,4 +58,4 @@ def test_mechanism_raises_when_budget_is_overspent() -> None:
     mechanism = Mechanism(1.0)
     assert mechanism.split_off(0.5).mu == pytest.approx(math.sqrt(0.5))
     with pytest.raises(InvariantError):
-        mechanism.noised([0], 1.0, 0.51)
+        mechanism.noised([0], sensitivity=1.0, share=0.51)

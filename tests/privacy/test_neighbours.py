@@ -1,7 +1,12 @@
 """Tests that an extra sample affects what a member sends only through the Gaussian mechanism, within its budget.
 
-A member runs twice, in virtual time. The second time it has one more sample, and the noise is fixed so that every query
-gets the first run's answer. All bytes must then be equal, and the noise may have moved by at most mu deviations.
+Training is simulated twice, on neighbouring data sets: the second has one more sample. In the second run, every noised
+query returns the answer recorded in the first run. All bytes sent must then be equal. Each query's exact value may
+differ by at most its sensitivity, and all queries together must stay within mu, the budget in Gaussian differential
+privacy.
+
+A swarm is a set of machines, called members, that train one model together. `Own` describes one member's local data,
+and `begin_with` starts a swarm from the data of its first member, the founder.
 """
 
 from __future__ import annotations
@@ -78,7 +83,9 @@ def test_extra_sample_changes_private_traffic_only_through_noised_queries(
 ) -> None:
     founder_data = Own(data=write("first", False)) if joins else None
     original_noised = Mechanism.noised
-    queries, shifts, spent_mu_squared = [], [], []
+    queries = []
+    shifts = []
+    spent_mu_squared = []
 
     def record(self: Mechanism, values: Any, sensitivity: float = 1.0, share: float = 1.0) -> np.ndarray:
         answer = original_noised(self, values, sensitivity, share)
@@ -100,7 +107,7 @@ def test_extra_sample_changes_private_traffic_only_through_noised_queries(
     monkeypatch.setattr(Mechanism, "noised", replay)
     assert record_traffic(Own(data=write("other", True), budget=BUDGET), founder_data, monkeypatch) == baseline_traffic
     assert not queries
-    assert BUDGET.mu / 2 < math.hypot(*shifts), "the extra sample was used"
+    assert BUDGET.mu / 2 < math.hypot(*shifts), "the extra sample must affect the exact query values"
     assert math.sqrt(sum(spent_mu_squared)) <= BUDGET.mu * (1 + 1e-9)
 
 

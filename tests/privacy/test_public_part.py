@@ -1,4 +1,13 @@
-"""Tests that outputs without noise reveal no single sample: inferred schemas, names, reuse of releases, accuracies."""
+"""Tests that, with differential privacy, the outputs that get no noise reveal no single sample.
+
+These outputs are inferred schemas, class and column names, accuracies, and whether a release is reused. A schema states
+how the data are read: the classes, and each column's role, type and format. A release is a set of differentially
+private synthetic samples made from real data. Making one spends privacy budget. The ledger records all releases.
+
+A swarm is a set of machines, called members, that train one model together. `Own` describes one member's local data.
+`begin_with` starts a swarm from the first member's data, and `in_form` converts a joining member's data to that swarm's
+input format.
+"""
 
 from __future__ import annotations
 
@@ -89,6 +98,8 @@ def test_private_decimal_mark_is_independent_of_swarm_range() -> None:
     recipe = begin_with(Own(data=write_columns("first.csv", cost=[1, 2, 3, 4, 5] * 20, fever=range(100)))).recipe
     path = write_columns(cost=[f"4.{row:03}" for row in range(100)], fever=[f"{row},5" for row in range(100)])
     real = read_guarantee(recipe, in_form(Own(data=path, budget=BUDGET), recipe).folder).held_out()
+    # The other column has decimal commas, so 4.001 must be read as 4001, even though 4.001 would fit the swarm's range
+    # of 1 to 5. The scaled feature is then far above 1.
     assert real.test_images[:, 0, 0, 0].min() > 3
 
 
@@ -106,6 +117,7 @@ def test_split_decided_by_one_photo_is_refused() -> None:
 
 
 def test_total_epsilon_always_makes_a_new_release() -> None:
+    """Two releases at epsilon 8 compose to 12.2, so a third release exceeds the allowed total."""
     member_data = Own(data=write_patients("t.csv"), budget=Budget(8, total=12.2))
     assert begin_with(member_data).hash != begin_with(member_data).hash
     with pytest.raises(DataError, match="leave out --total-epsilon"):

@@ -1,4 +1,12 @@
-"""Tests of what a private release contains, and of how the ledger detects a second release of the same data."""
+"""Tests of what a private release contains, and of how the ledger detects a second release of the same data.
+
+A release is a set of differentially private synthetic samples made from real data. Making one spends privacy budget.
+The ledger is the on-disk record of all releases. Two releases at epsilon 8 compose to a total of 12.2.
+
+A swarm is a set of machines, called members, that train one model together. `Own` describes one member's local data.
+`begin_with` starts a swarm from the first member's data, and `in_form` converts a joining member's data to that swarm's
+input format.
+"""
 
 from __future__ import annotations
 
@@ -150,6 +158,10 @@ def test_few_samples_get_a_warning_before_the_release(kind: str, count: int, eps
 
 
 def test_head_from_sums_resists_one_dishonest_member() -> None:
+    """Three members each send one class's feature sum. A fourth sends sums 60 times as large, with wrong labels.
+
+    The last argument of `head_from_sums` is the number of members. A result of None means "keep the trained head".
+    """
     experiment = begin_with(Own(data=write_photos(Path("p"))))
     model = build_experiment_model(experiment)
     recipe = experiment.recipe
@@ -165,6 +177,7 @@ def test_head_from_sums_resists_one_dishonest_member() -> None:
 
 
 def test_class_sums_count_once_per_member() -> None:
+    """Only a peer's latest sums count. A copy of the local sums and the sums of a banned peer are ignored."""
     shared = SharedSamples([b"ours", b"first", b"second"], 0, is_private=True)
     for peer, payload in ((b"a", b"first"), (b"a", b"second"), (b"b", b"ours"), (b"banned", b"first")):
         shared.on_list(peer, SharedList((), parcel_digest(payload)), 0.0)
