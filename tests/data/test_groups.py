@@ -125,3 +125,9 @@ def test_words_under_an_ambiguous_title_stay_a_feature_with_a_warning(title: str
     source = open_source(write_columns(**{title: words * 5}, price=range(120)))
     assert source.fields[title].role == "feature"
     assert "may identify a patient or object" in source.diagnostics.lines()[0]
+
+
+def test_nearly_constant_label_is_no_evidence_of_groups() -> None:
+    """With a single row of the second class, the rows that share a course number agree on the label by coincidence."""
+    path = write_columns(course_num=[*range(50), *range(51)], price=range(101), label=["autumn"] * 100 + ["spring"])
+    assert not open_source(path).schema.column_with("group")

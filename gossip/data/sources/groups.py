@@ -61,6 +61,9 @@ GROUPS_MIN_WITHOUT_TITLE = 20
 REPEATED_SHARE_MIN = 0.02  # share of the rows that must repeat an earlier row's group
 # Groups count as having one label each if the labels of their consecutive rows agree with this Cohen's kappa.
 LABEL_AGREEMENT_MIN = 0.9
+# If nearly all rows have the same label, any column has one label per value. So agreement counts as evidence only if
+# random labels would be expected to disagree at least this many times.
+EXPECTED_DISAGREEMENTS_MIN = 5
 
 
 def group_ids(cells: Sequence[str]) -> list[str]:
@@ -97,6 +100,8 @@ def may_be_group(column: TableColumn, labels: Sequence[str]) -> bool:
                 agreements += 1
             last_label[cell] = label
     chance_agreement = sum((count / len(labels)) ** 2 for count in Counter(labels).values())
+    if (rows - groups) * (1 - chance_agreement) < EXPECTED_DISAGREEMENTS_MIN:
+        return False
     return agreements / (rows - groups) - chance_agreement > LABEL_AGREEMENT_MIN * (1 - chance_agreement)
 
 
