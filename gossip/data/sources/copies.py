@@ -28,8 +28,7 @@ SKETCH_SIDE = 8  # images are pooled to this height and width for the pairwise c
 # The number of held-out pictures that `find_leaked_frames` examines.
 VIDEO_CHECK_SAMPLES = 16
 DISTANCE_BATCH_ROWS = 256  # rows of the distance matrix that are computed at a time
-# A picture's reference neighbour is its k-th nearest neighbour, with this k. So up to k versions of a picture are
-# found.
+# A picture's sixth-nearest neighbour is its reference neighbour, so up to six versions of a picture can be found.
 NEIGHBOUR_RANK = 6
 # A duplicate must be this many times closer than the reference neighbour. The threshold is relative, because all
 # pictures from a fixed camera are similar. Among 3,060 photos of Caltech-101, a ratio of 6 found all 60

@@ -97,7 +97,7 @@ def differences(
         indices_by_title.setdefault(source_title(name, names), []).append(index)
     mismatches = []
     for source, indices in indices_by_title.items():
-        # The new rows hold the derived features, such as log(price), instead of the original column.
+        # The column may be absent if the new rows hold its derived features, such as log(price), instead.
         if (title := find_title(source, cells)) is None:
             continue
         texts = cells[title]

@@ -1,8 +1,8 @@
 """Divides a table's rows into training and test sets by a hash of their content, so that duplicates stay together.
 
 Several participants may hold the same row. If one trained on it while another tested on it, the accuracy would be
-inflated. The hash covers
-the encoded features without the label, so it does not depend on the file name or the order of rows and columns.
+inflated. The hash covers the encoded features without the label, so it does not depend on the file name or the order of
+rows and columns.
 """
 
 from __future__ import annotations
