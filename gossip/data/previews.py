@@ -11,10 +11,11 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image
 
-from gossip.data.zips import DAMAGE
+from gossip.data.zips import ARCHIVE_READ_ERRORS
 from gossip.util.atomic_files import write_atomically
 
-PREVIEWS = "previews.zip"  # an entry NUMBER.jpg for each held-out photo, numbered in their order
+# The archive holds one entry, INDEX.jpg, for each held-out photo.
+PREVIEWS = "previews.zip"
 SHAPE = (96, 96, 3)
 
 
@@ -36,16 +37,16 @@ def write_previews(folder: Path, previews: Iterable[bytes]) -> None:
 
 
 def previews_beside(folder: Path) -> Callable[[int], bytes | None]:
-    """Return a function that gives the JPEG of a held-out photo by its number, or None where the folder has none."""
+    """Return a function that loads a held-out photo's JPEG thumbnail by index, or returns None if it is missing."""
     try:
         archive = zipfile.ZipFile(io.BytesIO((folder / PREVIEWS).read_bytes()))
-    except DAMAGE:
+    except ARCHIVE_READ_ERRORS:
         return lambda number: None
 
     def preview(number: int) -> bytes | None:
         try:
             return archive.read(f"{number}.jpg")
-        except (KeyError, *DAMAGE):
+        except (KeyError, *ARCHIVE_READ_ERRORS):
             return None
 
     return preview

@@ -1,9 +1,14 @@
-"""Loads the data set that a recipe describes: finds its files, downloads missing ones, or draws the images.
+"""Loads a data set: finds its files, downloads missing files, or generates the images.
 
-All data from disk or the network is checked against the recipe's sizes and hashes before it is used. Nothing is ever
-unpickled. Files are searched in these folders, in this order: the one given, $GOSSIP_DATA, the cache, and the temporary
-folder that is used where the cache cannot be written; in each also in the subfolder with the recipe's name. Only then
-are files with other names examined.
+A recipe is the description of a data set: its shape, classes and files. All data from disk or the network is checked
+against the recipe's sizes and hashes before it is used. Nothing is ever unpickled.
+
+The search order is `data_dir`, $GOSSIP_DATA, the cache, and the temporary folder that replaces an unwritable cache. In
+each of these folders, the subfolder with the recipe's name is searched too. If no file has the expected name, files
+with other names are compared by size and hash.
+
+A swarm is a set of machines, called members, that train one model together. A chunk is one file of preprocessed
+samples, and the manifest lists all chunks of a data set.
 """
 
 from __future__ import annotations
@@ -34,12 +39,12 @@ from gossip.data.chunks import (
     Manifest,
     chunk_files,
     concatenate_chunks,
-    names_beside,
     parse_manifest,
+    read_held_out_names,
 )
 from gossip.data.download import Progress, download, progress_bar
 from gossip.data.finding import recognise, search
-from gossip.data.glyphs import GENERATOR, draw_glyphs
+from gossip.data.glyphs import GENERATOR_VERSION, draw_glyphs
 from gossip.data.idx import parse_idx
 from gossip.data.recipes import Recipe, RecipeFile, read_recipe
 from gossip.data.zips import read_zip
@@ -50,7 +55,9 @@ from gossip.platforms.folders import user_cache, user_temporary
 from gossip.util.atomic_files import write_atomically
 
 CHOOSE_CACHE = shell.set_variable("GOSSIP_CACHE", "FOLDER")
-DECODER = 2  # version of the code that reads zipped pictures; increase it when zips.py changes the resulting pixels
+DECODER_VERSION = (
+    2  # version of the code that reads zipped pictures; increase it when zips.py changes the resulting pixels
+)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -74,7 +81,7 @@ class Dataset:
     is_given: bool = False
 
     def __post_init__(self) -> None:
-        """Labels may be given as whole numbers of any type."""
+        """Convert labels of any integer type to uint16."""
         for name in ("train_labels", "test_labels"):
             object.__setattr__(self, name, getattr(self, name).astype(np.uint16, copy=False))
 
@@ -109,7 +116,7 @@ def load_dataset(
         DataError: If a file is missing or does not match the recipe.
     """
     if recipe.is_own:
-        return _load_own(recipe, data_dir, parts)
+        return _load_member_data(recipe, data_dir, parts)
     if recipe.is_chunked:
         return _load_chunks(recipe, data_dir, progress, parts, only_here=only_here)
     if recipe.format != "idx":
@@ -131,9 +138,9 @@ def load_dataset(
     return Dataset(**arrays, mean=recipe.mean)
 
 
-def _load_own(recipe: Recipe, data_dir: str, parts: Collection[str]) -> Dataset:
+def _load_member_data(recipe: Recipe, data_dir: str, parts: Collection[str]) -> Dataset:
     """Load this member's own data, which `spec/members_data.py` has converted to the swarm's format."""
-    folder = _expanded(data_dir) if data_dir else NOWHERE
+    folder = _expand_home(data_dir) if data_dir else NOWHERE
     if not (folder / RECIPE).is_file():
         raise DataError(
             f"{recipe.name}: each member of this swarm trains on data of its own, and "
@@ -167,7 +174,7 @@ def _load_chunks(
     (train, labels), (test, test_labels) = (
         concatenate_chunks(manifest, part, read if part in parts else None) for part in PARTS
     )
-    names = names_beside(path, content) if len(test) else ()
+    names = read_held_out_names(path, content) if len(test) else ()
     return Dataset(train, labels, test, test_labels, recipe.mean, names if len(names) == len(test) else ())
 
 
@@ -186,7 +193,7 @@ def cache_folder() -> Path:
         return NOWHERE
 
 
-def _expanded(text: str) -> Path:
+def _expand_home(text: str) -> Path:
     try:
         return Path(text).expanduser()
     except RuntimeError:  # the user has no home folder, as in many containers
@@ -221,11 +228,11 @@ def find_local_manifest(recipe: Recipe, data_dir: str = "") -> Manifest | None:
 
 def obtain(recipe: Recipe, file: RecipeFile, data_dir: str, progress: Progress | None = None) -> tuple[bytes, Path]:
     """Return a file's verified content and path, downloading it if necessary. Raises DataError on failure."""
-    if data_dir and not _expanded(data_dir).exists():
+    if data_dir and not _expand_home(data_dir).exists():
         _warn_once(f"{data_dir}: no such folder, so data files are looked for elsewhere")
     local_file = find_local_file(recipe, file, data_dir)
-    is_from_elsewhere = not local_file[1].is_relative_to(_expanded(data_dir)) if local_file else bool(file.urls)
-    if data_dir and is_from_elsewhere and any(_rejection_reasons(_expanded(data_dir), recipe, file)):
+    is_from_elsewhere = not local_file[1].is_relative_to(_expand_home(data_dir)) if local_file else bool(file.urls)
+    if data_dir and is_from_elsewhere and any(_rejection_reasons(_expand_home(data_dir), recipe, file)):
         _warn_once(
             f"{recipe.name}: ignored the files in {data_dir} that have the right names, but the wrong "
             "content: they are damaged, or another data set; for images of your own write a recipe: "
@@ -253,13 +260,13 @@ def obtain(recipe: Recipe, file: RecipeFile, data_dir: str, progress: Progress |
 
 
 def _folders(data_dir: str) -> list[Path]:
-    configured = [_expanded(text) for text in (data_dir, os.environ.get("GOSSIP_DATA")) if text]
+    configured = [_expand_home(text) for text in (data_dir, os.environ.get("GOSSIP_DATA")) if text]
     fallback = fallback_cache_folder()
     return [*configured, cache_folder(), *([fallback] if fallback.is_dir() else [])]
 
 
 def fallback_cache_folder() -> Path:
-    """Return the folder for downloads where the cache cannot be written.
+    """Return the folder for downloads if the cache cannot be written.
 
     Other users may be able to write there too; this is safe, because every file is verified by its hash.
     """
@@ -274,7 +281,7 @@ def _standard_paths(folder: Path, recipe: Recipe, file: RecipeFile) -> tuple[Pat
 
 
 def _rejection_reasons(folder: Path, recipe: Recipe, file: RecipeFile) -> Iterator[str]:
-    """Explains, for an error, why files that look like the wanted one were not used."""
+    """Yield, for an error message, the reason why each file with the expected name was not used."""
     *_, unzipped_bytes = file.contents
     for path in _standard_paths(folder, recipe, file):
         for candidate, expected in {path.with_suffix(""): unzipped_bytes, path: file.bytes}.items():
@@ -292,10 +299,7 @@ def _rejection_reasons(folder: Path, recipe: Recipe, file: RecipeFile) -> Iterat
 
 
 def _save_download(content: bytes, recipe: Recipe, file: RecipeFile) -> Path:
-    """Write a download to the cache, or where that fails to the temporary folder, so that later processes find it.
-
-    Returns its path.
-    """
+    """Save a download in the cache, or in the temporary folder if that fails. Return the file's path."""
     name = file.name if len(content) == file.bytes else file.name.removesuffix(".gz")
     path, fallback = (folder / local_name(recipe.name) / name for folder in (cache_folder(), fallback_cache_folder()))
     try:
@@ -317,7 +321,7 @@ def _warn_once(text: str) -> None:
     print(text, file=sys.stderr)
 
 
-# -- Images that take long to make -------------------------------------------------------------------------
+# -- Cached images that are slow to generate or decode -------------------------------------------------------------
 
 
 def _load_cached(recipe: Recipe, data_dir: str, progress: Progress | None) -> Dataset:
@@ -325,7 +329,7 @@ def _load_cached(recipe: Recipe, data_dir: str, progress: Progress | None) -> Da
     samples = recipe.train_samples + recipe.test_samples
     train = recipe.train_samples
     size = samples * (math.prod(recipe.shape) + 1)
-    path = cache_folder() / f"{recipe.name}-{_key(recipe)}.bin"
+    path = cache_folder() / f"{recipe.name}-{_cache_key(recipe)}.bin"
     content = _read_verified(path, size)
     if content is None:
         if recipe.format == "glyphs":
@@ -334,8 +338,9 @@ def _load_cached(recipe: Recipe, data_dir: str, progress: Progress | None) -> Da
             images, labels, train = _unzip(recipe, data_dir, progress)
         content = images.tobytes() + labels.astype(np.uint8).tobytes()
         samples = len(labels)
-        if len(content) == size:  # else the recipe's counts are wrong: not cached, so that every start reports it
-            with suppress(OSError):  # without a cache every start takes some seconds longer, no more
+        # If the recipe's sample counts are wrong, skip the cache, so that the warning is repeated at every start.
+        if len(content) == size:
+            with suppress(OSError):  # the cache only saves a few seconds per start
                 write_atomically(path, content + hashlib.sha256(content).digest(), durable=False)
     values = np.frombuffer(content, dtype=np.uint8)
     images = values[:-samples].reshape(-1, *recipe.shape)
@@ -348,7 +353,8 @@ def _unzip(recipe: Recipe, data_dir: str, progress: Progress | None) -> tuple[In
 
     Training and test samples are shuffled separately, because zip files hold one class after the other.
     """
-    images, labels = [], []
+    images = []
+    labels = []
     for role, expected in (("train_images", recipe.train_samples), ("test_images", recipe.test_samples)):
         parts = []
         image_count = 0
@@ -385,14 +391,16 @@ def _read_verified(path: Path, size: int) -> bytes | None:
         content = path.read_bytes() if path.stat().st_size == size + 32 else b""
     except OSError:
         return None
-    body, checksum = content[:size], content[size:]
+    body = content[:size]
+    checksum = content[size:]
     return body if hashlib.sha256(body).digest() == checksum else None
 
 
-def _key(recipe: Recipe) -> str:
-    """Return the cache's key. It covers everything on which the pixels depend.
-
-    These are the recipe, the version of the code that makes the images, and Pillow's, whose font or decoders it uses.
-    """
-    versions = (GENERATOR, PIL.__version__) if recipe.format == "glyphs" else (GENERATOR, PIL.__version__, DECODER)
+def _cache_key(recipe: Recipe) -> str:
+    """Hash everything that determines the pixels: the recipe, and the versions of this code and of Pillow."""
+    versions = (
+        (GENERATOR_VERSION, PIL.__version__)
+        if recipe.format == "glyphs"
+        else (GENERATOR_VERSION, PIL.__version__, DECODER_VERSION)
+    )
     return hashlib.sha256(msgspec.json.encode((recipe, *versions))).hexdigest()[:16]

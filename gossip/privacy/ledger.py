@@ -1,6 +1,11 @@
-"""Records each of this user's private releases, so that it can be reused and a second one of the same data is noticed.
+"""Keeps the privacy ledger: an on-disk record of the privacy budget that this user has spent on each data set.
 
-The files are not in the cache, which people delete. They hold hashes of the real samples, so they are private too.
+A release is a set of differentially private synthetic samples made from real data. Making one spends privacy budget.
+The ledger stores each release with a fingerprint of the real data. A release can then be reused, and a second release
+of the same data is detected.
+
+The files are kept outside the cache, because users delete caches. They hold hashes of real samples, so they must be
+kept secret. A swarm is a set of machines, called members, that train one model together.
 """
 
 from __future__ import annotations
@@ -18,7 +23,7 @@ from typing import Literal
 import msgspec
 
 from gossip.data.sources.column import normalise_category
-from gossip.data.sources.groups import ID_WORDS, INDIVIDUALS, group_ids
+from gossip.data.sources.groups import ID_WORDS, INDIVIDUAL_WORDS, group_ids
 from gossip.data.sources.numerals import parse_numeric_column
 from gossip.data.sources.scaling import Column
 from gossip.data.sources.source import Source
@@ -30,11 +35,18 @@ from gossip.platforms.locks import Lock
 from gossip.privacy.gaussian import Budget, gdp_epsilon
 from gossip.util.atomic_files import write_atomically
 
-DISTINCT_VALUES_MIN = 20  # a column with this many distinct values identifies a table, together with the labels
-KEY_COLUMNS = 5  # row keys are sought among pairs of this many columns, those with the most distinct values
-UNIQUE_SHARE = 0.9  # a pair of columns is a key if it has this many distinct values per row
-CHANCE_MATCHES = 4  # equal rows tolerated between unrelated tables, plus as many for each repeated row
-# Caps that tolerance, as a share of the rows. In a yes/no survey, it could otherwise hide any overlap.
+# A column with this many distinct values, paired with the labels, is distinctive enough to recognise a table.
+DISTINCT_VALUES_MIN = 20
+# A key is a pair of columns that identifies rows. Pairs are formed among this many columns with the most distinct
+# values.
+KEY_COLUMNS = 5
+# A pair of columns is a key if its number of distinct values is at least this fraction of the number of rows.
+UNIQUE_SHARE = 0.9
+# Unrelated tables may have this many equal rows by coincidence. The tolerance grows by the same number for each row
+# that is repeated within a table, because repeats show that coincidences are common.
+CHANCE_MATCHES = 4
+# The tolerance is capped at this fraction of the rows. Otherwise a table with many repeats, such as a yes/no survey,
+# would tolerate any overlap.
 CHANCE_MATCH_SHARE_MAX = 0.1
 
 
@@ -62,7 +74,8 @@ class Fingerprint(msgspec.Struct, frozen=True):
         pairs = [(self.samples, other.samples), *product(self.keys, other.keys)]
         if any(_mostly_shared(hashes, other_hashes) for hashes, other_hashes in pairs):
             return True
-        # Rows without identifying values cannot be compared once a column is added or removed.
+        # Without keys, rows cannot be matched after a column is added or removed. To be safe, assume an overlap if most
+        # column names agree.
         if not (self.keys and other.keys) and self.titles != other.titles and _mostly_shared(self.titles, other.titles):
             return True
         row_count, other_row_count = (sum(data.rows.values()) or len(data.samples) for data in (self, other))
@@ -92,7 +105,7 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
     # Absent from the records of version 0.5.0:
     origin: bytes = b""  # hash of the data with all their classes, and of how they were read
     same_as: dict[str, str] = {}  # maps each label in the data to the swarm's class
-    group: str = ""  # the column whose groups are protected as a whole
+    group: str = ""  # if set, the guarantee covers all rows that share a value in this column, such as a patient ID
 
 
 def compute_fingerprint(source: Source, path: str) -> Fingerprint:
@@ -138,11 +151,11 @@ def compute_fingerprint(source: Source, path: str) -> Fingerprint:
 
 
 def _identifiers(source: Source) -> set[str]:
-    """Return the groups, and the values of columns that another release might name as its group."""
+    """Return all values that may identify a patient or object, including columns that --group could name later."""
     identifiers = {item.group for item in source.items}
     for title, texts in source.cells().items() if source.cells else ():
         words = title_words(title)
-        if source.fields[title].role == "ignore" or (words and words[-1] in ID_WORDS | INDIVIDUALS):
+        if source.fields[title].role == "ignore" or (words and words[-1] in ID_WORDS | INDIVIDUAL_WORDS):
             identifiers.update(group_ids(texts))
     return identifiers - {""}
 
@@ -181,9 +194,9 @@ def compose_budgets(budgets: Sequence[Budget]) -> tuple[float, float]:
     """Return the (epsilon, delta) for a sample that is in all these releases. Epsilon is rounded up to three digits."""
     if len(budgets) == 1:
         return budgets[0].epsilon, budgets[0].delta
-    words_delta = sum(budget.words_delta for budget in budgets)
-    delta = max(2 * words_delta, *(budget.delta for budget in budgets))
-    epsilon = gdp_epsilon(math.hypot(*(budget.mu for budget in budgets)), delta - words_delta)
+    category_delta = sum(budget.category_delta for budget in budgets)
+    delta = max(2 * category_delta, *(budget.delta for budget in budgets))
+    epsilon = gdp_epsilon(math.hypot(*(budget.mu for budget in budgets)), delta - category_delta)
     scale = 10.0 ** (2 - math.floor(math.log10(epsilon)))
     return math.ceil(epsilon * scale) / scale, delta
 
@@ -199,30 +212,43 @@ def locked() -> Iterator[None]:
     try:
         folder.mkdir(0o700, parents=True, exist_ok=True)
         lock = Lock(open_descriptor(folder / "lock", os.O_RDWR | os.O_CREAT, 0o600), wait=True)
-        try:
-            yield
-        finally:
-            lock.release()
     except OSError as error:
-        raise DataError(
-            f"{folder}: the privacy budget cannot be recorded ({cause(error)}), so nothing is released; make the "
-            "folder writable"
-        ) from error
+        raise _unwritable_error(error) from error
+    try:
+        yield
+    finally:
+        lock.release()
+
+
+def _unwritable_error(error: OSError) -> DataError:
+    return DataError(
+        f"{ledger_folder()}: the privacy budget cannot be recorded ({cause(error)}), so nothing is released; make the "
+        "folder writable"
+    )
 
 
 def releases() -> Iterator[Release]:
     """Yield all recorded releases, the newest first. Raises DataError."""
-    for path in sorted(ledger_folder().glob("*.release"), key=lambda path: (-path.stat().st_mtime_ns, path)):
-        try:
+    try:
+        for path in sorted(ledger_folder().glob("*.release"), key=lambda path: (-path.stat().st_mtime_ns, path)):
             yield msgspec.msgpack.decode(path.read_bytes(), type=Release)
-        except msgspec.DecodeError as error:
-            raise DataError(
-                f"{path}: damaged or of a later version, so the spent privacy budget is unknown; restore it, or "
-                "delete it and count its epsilon yourself"
-            ) from error
+    except msgspec.DecodeError as error:
+        raise DataError(
+            f"{path}: damaged or of a later version, so the spent privacy budget is unknown; restore it, or "
+            "delete it and count its epsilon yourself"
+        ) from error
+    except OSError as error:
+        raise DataError(
+            f"{error.filename or ledger_folder()}: cannot be read ({cause(error)}), so the spent privacy budget is "
+            "unknown; make it readable"
+        ) from error
 
 
 def record(release: Release) -> None:
-    """Write a release into the ledger, readable only by this user."""
+    """Write a release into the ledger, readable only by this user. Raises DataError if it cannot be written."""
     content = msgspec.msgpack.encode(release)
-    write_atomically(ledger_folder() / f"{hashlib.sha256(content).hexdigest()[:16]}.release", content, mode=0o600)
+    path = ledger_folder() / f"{hashlib.sha256(content).hexdigest()[:16]}.release"
+    try:
+        write_atomically(path, content, mode=0o600)
+    except OSError as error:
+        raise _unwritable_error(error) from error

@@ -1,4 +1,9 @@
-"""Tests for matching a member's labels to the swarm's classes."""
+"""Tests for matching a member's labels to the swarm's classes.
+
+A swarm is a set of machines, called members, that train one model together. `Own` describes one member's local data.
+`begin_with` starts a swarm from the first member's data, and `in_form` converts a joining member's data to that swarm's
+input format.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +19,7 @@ from gossip.data.sources.schema import INFER
 from gossip.errors import DataError
 from gossip.spec.members_data import Own, begin_with, count_samples_by_class, in_form
 
-SWARM = ["cat", "fox", "Küken", "butterfly", "bus", "red panda", "कि", "क"]
+SWARM_CLASSES = ["cat", "fox", "Küken", "butterfly", "bus", "red panda", "कि", "क"]
 
 
 @pytest.mark.parametrize(
@@ -35,7 +40,7 @@ SWARM = ["cat", "fox", "Küken", "butterfly", "bus", "red panda", "कि", "क
 )
 def test_same_class_ignores_case_accents_and_plurals(label: str, name: str) -> None:
     """Members name their folders independently, on different systems."""
-    assert same_class(label, SWARM) == name
+    assert same_class(label, SWARM_CLASSES) == name
 
 
 def test_possible_typo_needs_confirmation() -> None:
@@ -52,7 +57,7 @@ def test_negated_name_is_another_class(label: str) -> None:
 
 
 def test_numeric_codes_need_confirmation() -> None:
-    """1 may mean sick for one member and healthy for another. Ten digits mean the same everywhere."""
+    """The label 1 may mean sick for one member and healthy for another. The classes 0 to 9 are assumed to be digits."""
     matches = match_labels(["0", "1"], ["0", "1"], {})
     assert (matches.names, matches.unsure) == ({}, {"0": "0", "1": "1"})
     assert match_labels(["0", "1"], ["0", "1"], {"0": "1", "1": "0"}).names == {"0": "1", "1": "0"}
@@ -62,55 +67,56 @@ def test_numeric_codes_need_confirmation() -> None:
 
 @pytest.mark.parametrize("answers", [{"dog": "cat"}, {"cats": "dog"}])
 def test_answer_with_an_unknown_name_is_rejected(answers: dict[str, str]) -> None:
-    """Otherwise a typo in --as would silently drop pictures."""
+    """The option --as maps a label to a class. A typo in it must not silently drop pictures."""
     with pytest.raises(DataError, match="no class 'dog'"):
         match_labels(["cats"], ["cat", "fox"], answers)
 
 
-DIFFERENT = (
+# Each of these strings lists pairs of names, in the format "a|b; c|d".
+DIFFERENT_CLASS_PAIRS = (
     "CD4+|CD4-; CD4|CD4-; CD4+ T cells|CD4- T cells; ER+/PR-|ER-/PR+; A|A+; C|C++; C|C#; -1|1; class_-1|class_1; "
     "1.5|15; .5|5; 1.0|10; 1-10|11-0; 10²|102; <=50K|>50K; <5|≤5; x=0|x≠0; (0, 10]|[0, 10); 5%|5; cat|!cat; +|-; "
     "A|A'; stage II|stage III; vitamin A|vitamin B; typeA|typeB; typical|atypical; normal|abnormal; legal|illegal; "
     "cell infected|cell not infected; symptom|symptomless; giftig|ungiftig; essbar|nicht essbar; zdrowy|niezdrowy; "
     "здоровый|нездоровый; 合格产品|不合格产品; conocido|desconocido; gluten|gluten-free"
 )
-DOUBTFUL = (
+AMBIGUOUS_PAIRS = (
     "hypertension|hypotension; microcytic|macrocytic; abduction|adduction; with face mask|without face mask; "
     "afferent|efferent; can swim|can't swim; 検査結果陽性|検査結果陰性; "
     "18-25|18_25; 1.5|1-5; test positive|test negative; "
     "tehlikeli madde|tehlikesiz madde; male patient|female patient; type A|type AS; seropositive|seronegative"
 )
-SAME = (
+SAME_CLASS_PAIRS = (
     "CD4-|cd4 \u2212; CD4+|CD4⁺; <=50K|<=50K.; <=50K|≤ 50k; COVID-19|covid19; 18-25|18 \u2013 25; No. 5|no 5; "
     "cat|'cat'; cat (wild)|Cat_wild; men's|mens; Ａ１|a1; CD4+ cell|cd4+_cells; "
     "한글|\u1112\u1161\u11ab\u1100\u1173\u11af"
 )
 
 
-def both_ways(pairs: str) -> list[list[str]]:
+def pairs_in_both_orders(pairs: str) -> list[list[str]]:
     return [pair.split("|")[::step] for pair in pairs.split("; ") for step in (1, -1)]
 
 
 def test_signs_numbers_and_negations_distinguish_classes() -> None:
-    for label, name in both_ways(DIFFERENT):
+    for label, name in pairs_in_both_orders(DIFFERENT_CLASS_PAIRS):
         matches = match_labels([label], [name, "other"], {})
         assert (matches.names, matches.unsure) == ({label: ""}, {}), (label, name)
 
 
 def test_possible_antonym_is_not_suggested() -> None:
-    """People accept what is proposed, and no list has the opposites of all languages."""
-    for label, name in both_ways(DOUBTFUL):
+    """Users tend to accept a suggestion, and a similar name may be an opposite that no word list covers."""
+    for label, name in pairs_in_both_orders(AMBIGUOUS_PAIRS):
         matches = match_labels([label], [name, "other"], {})
         assert {**matches.names, **matches.unsure} == {label: ""}, (label, name)
 
 
 def test_equivalent_symbols_match() -> None:
-    for label, name in both_ways(SAME):
+    for label, name in pairs_in_both_orders(SAME_CLASS_PAIRS):
         assert match_labels([label], [name, "other"], {}).names == {label: name}
 
 
 def test_typing_errors_and_equal_numbers_are_proposed() -> None:
-    for label, name in both_ways("giraffe|girafe; tumour|tumor; red panda|red pnada; 7|07; 2|2.0"):
+    for label, name in pairs_in_both_orders("giraffe|girafe; tumour|tumor; red panda|red pnada; 7|07; 2|2.0"):
         assert match_labels([label], [name, "other"], {}).unsure == {label: name}
 
 

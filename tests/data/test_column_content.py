@@ -1,4 +1,9 @@
-"""Tests parsing of units, annotations and missing-value codes in columns, and the warnings about lost information."""
+"""Tests parsing of units, annotations and missing-value codes in columns, and the warnings about lost information.
+
+A schema states how the data are read: the classes, and each column's role, type and format. A swarm is a set of
+machines, called members, that train one model together. `Own` describes one member's local data. `begin_with` starts a
+swarm from the first member's data, and `in_form` converts a joining member's data to that swarm's input format.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +33,7 @@ NUMBERS = list(range(100, 200))
 
 
 def parse_column(cells: list[object]) -> np.ndarray:
+    """Write the cells as a CSV column, and return the numbers that are read with the inferred settings."""
     source = open_source(write_columns(dose=cells, age=range(len(cells))))
     assert source.fields["dose"].type == "number"
     return TableColumn(source.cells()["dose"]).numbers(source.fields["dose"])
@@ -147,6 +153,7 @@ def test_model_file_reads_units_and_codes_in_new_rows() -> None:
     run.save_model(model, np.random.default_rng(1).normal(0, 0.1, model.dim).astype(np.float32), experiment)
     shutil.rmtree(".cache")
     _, probabilities = gossip.load_model(run.model).predict({"power": ["180 kW", "0.18 MW", 180, -999, ""]})
+    # The first three inputs all mean 180 kW, and the last two are both missing.
     np.testing.assert_allclose(probabilities, probabilities[[0, 0, 0, 4, 4]])
     assert not np.allclose(probabilities[0], probabilities[4])
 
@@ -165,4 +172,42 @@ def test_code_for_a_missing_date_applies_to_new_rows() -> None:
         path, open_source(path).schema.to_toml().replace('"date" }', '"date", missing = ["1900-01-01"] }')
     )
     rows, _ = new_rows([["seen", "age"], ["1900-01-01", "3"], ["", "3"]], source.columns, "new", formats=source.formats)
+    np.testing.assert_array_equal(rows[0], rows[1])
+
+
+@pytest.mark.parametrize("codes", [["-999 g"], ["-999 kg"], ["9999g"], ["-999", "-999 g"]])
+def test_missing_value_code_with_a_unit_is_detected(codes: list[str]) -> None:
+    values = parse_column([f"{number} kg" for number in NUMBERS] + codes * 6)
+    np.testing.assert_array_equal(values[:100], NUMBERS)
+    assert np.isnan(values[100:]).all()
+
+
+def test_plausible_value_in_another_unit_is_not_a_code() -> None:
+    values = parse_column([f"{number / 100} kg" for number in NUMBERS] + ["999 g"] * 6)
+    assert values[-1] == pytest.approx(0.999)
+
+
+def test_code_in_a_unit_that_the_schema_does_not_list_is_reported() -> None:
+    path = write_columns(mass=[f"{number} kg" for number in NUMBERS] + ["-999 g"] * 6)
+    source = open_with_schema(path, open_source(path).schema.to_toml().replace('"-999 g"', '"-999"'))
+    (line,) = source.diagnostics.lines()
+    assert "code in another unit, read as values" in line
+    assert "6 (-999 g)" in line
+
+
+@pytest.mark.parametrize("template", ["{}", "₹{}", "Rs. {}", "{}.00"])
+def test_indian_digit_grouping_is_parsed(template: str) -> None:
+    cells = ["45,000", "12,34,56,789", *(f"{lakhs},20,000" for lakhs in range(1, 40))]
+    values = parse_column([template.format(cell) for cell in cells])
+    assert values[:3].tolist() == [45_000, 123_456_789, 120_000]
+
+
+@pytest.mark.parametrize(("setting", "equivalent_cell"), [(', grouping = "indian"', "120000"), ("", "")])
+def test_new_rows_read_indian_grouping_as_the_training_schema_did(setting: str, equivalent_cell: str) -> None:
+    """Without the setting, the model learns 1,20,000 as a missing value, so prediction must read it as missing too."""
+    path = write_columns(pay=[f"{number},000" for number in range(10, 90)] + ["1,20,000"] * 20, age=NUMBERS)
+    schema = open_source(path).schema.to_toml().replace(', grouping = "indian"', setting)
+    source = open_with_schema(path, schema)
+    table = [["pay", "age"], ["1,20,000", "150"], [equivalent_cell, "150"], ["45,000", "150"]]
+    rows, _ = new_rows(table, source.columns, "new", formats=source.formats)
     np.testing.assert_array_equal(rows[0], rows[1])

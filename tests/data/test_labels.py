@@ -38,7 +38,7 @@ COCO: dict[str, Any] = {
     "annotations": [{"image_id": n, "category_id": len(label * n) % 2} for n, label in enumerate(CLASSES)],
     "categories": [{"id": 0, "name": "even"}, {"id": 1, "name": "odd"}],
 }
-FORMS = {
+JSON_LAYOUTS = {
     "one object": LABELS,
     "pairs": list(LABELS.items()),
     "an object for each name": {name: {"label": label, "seen": True} for name, label in LABELS.items()},
@@ -49,10 +49,10 @@ FORMS = {
 }
 
 
-@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("form", JSON_LAYOUTS)
 @pytest.mark.parametrize("indent", [None, 1])
 def test_labels_are_read_from_common_json_layouts(tmp_path: Path, form: str, indent: int | None) -> None:
-    root = write(tmp_path, pictures() | {"a.json": json.dumps(FORMS[form], indent=indent)})
+    root = write(tmp_path, pictures() | {"a.json": json.dumps(JSON_LAYOUTS[form], indent=indent)})
     assert labels(root) == labels(root / "a.json") == LABELS
 
 
@@ -75,7 +75,7 @@ def test_coco_json_requires_one_class_per_picture(tmp_path: Path) -> None:
         "file,label\n" + LINES.replace("0001.jpg,dog", "0001.jpg,DOG").replace("0002.jpg,dog", "0002.jpg,dog. "),
         f"file,label\n{LINES}{LINES}",
     ],
-    ids=["spaces between", "units below the names", "a lost file first", "other spellings", "rows twice"],
+    ids=["space-delimited", "row of units", "first file missing", "inconsistent spellings", "duplicate rows"],
 )
 def test_untidy_label_tables_are_read(tmp_path: Path, text: str) -> None:
     root = write(tmp_path, pictures() | {"list.txt": text})
@@ -94,7 +94,7 @@ def test_single_letter_labels_are_case_sensitive(tmp_path: Path) -> None:
 
 
 def test_sample_submission_is_ignored(tmp_path: Path) -> None:
-    """Test pictures reuse the training file names, and the sample submission gives them all one label."""
+    """A Kaggle-style sample submission gives every picture one label, and its file names also occur in train/."""
     example = "file,label\n" + "".join(f"{name},cat\n" for name in NAMES)
     tables = {"a sample.csv": example, "train.csv": f"file,label\n{LINES}"}
     root = write(tmp_path, pictures("train/") | pictures("test/") | tables)

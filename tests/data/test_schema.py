@@ -1,4 +1,8 @@
-"""Tests schema inference, and reading data with a saved or edited schema."""
+"""Tests schema inference, and reading data with a saved or edited schema.
+
+A schema states how the data are read: the classes, and each column's role, type and format. The command `gossip data
+look` saves the inferred schema as a TOML file.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +51,7 @@ FILES = {
 
 
 @pytest.mark.parametrize("name", FILES)
-def test_saved_schema_reproduces_inferred_reading(name: str) -> None:
+def test_saved_schema_gives_the_same_samples_as_inference(name: str) -> None:
     Path(name).write_bytes(FILES[name])
     inferred = open_source(Path(name))
     explicit = open_with_schema(Path(name), inferred.schema.to_toml())
@@ -108,7 +112,7 @@ def test_data_look_saves_schema_and_keeps_an_edited_one() -> None:
     assert Path("t-2.schema.toml").read_text() == original
 
 
-def test_saved_experiment_follows_an_edited_schema() -> None:
+def test_existing_experiment_uses_the_edited_schema() -> None:
     path = write_columns(dose=[row % 3 for row in range(30)])
     experiment = gossip.experiment(path, schema=schema_options(SCHEMA).schema_file)
     assert experiment.recipe.shape == (1, 1, 1)
@@ -122,3 +126,12 @@ def test_photo_schema_reproduces_classes_and_split() -> None:
     inferred = open_source(Path("photos"))
     assert inferred.schema.photos.label == "folder:2"
     assert open_with_schema(Path("photos"), inferred.schema.to_toml()).items == inferred.items
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-32"])
+@pytest.mark.parametrize("byte_order", ["le", "be"])
+def test_encoding_is_inferred_from_the_byte_order_mark(encoding: str, byte_order: str) -> None:
+    Path("t.csv").write_bytes(f"\ufeff{CSV}".encode(f"{encoding}-{byte_order}"))
+    schema = open_source(Path("t.csv")).schema
+    assert schema.dialect.encoding == encoding
+    assert list(schema.columns) == ["dose", "ward", "label"]

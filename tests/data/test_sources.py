@@ -63,7 +63,7 @@ def assert_pictures_read(path: Path, label: str = "") -> None:
         lambda name: unicodedata.normalize("NFD", name),
         lambda name: f"{name.partition('/')[0]}/2019/holidays/{name.partition('/')[2]}",
     ],
-    ids=["plain", "deeper", "with a folder inside", "from a Mac", "sorted further"],
+    ids=["plain", "nested root", "images subfolder", "decomposed accents", "nested subfolders"],
 )
 def test_class_folders_are_read(tmp_path: Path, make_path: Callable[[str], str]) -> None:
     unrelated_files = {"readme.txt": b"hello", ".DS_Store": b"x", "Thumbs.db": b"x", "cat/notes.md": b"x"}
@@ -166,7 +166,8 @@ def test_pictures_in_test_folders_are_held_out(tmp_path: Path) -> None:
         root = write(tmp_path / template[1:5], files)
         assert_pictures_read(root)
         held_out = [item.name for item in open_source(root).items if item.is_held_out]
-        assert len(held_out) == len(COLOURS) and all(name.endswith("3.png") for name in held_out)
+        assert len(held_out) == len(COLOURS)
+        assert all(name.endswith("3.png") for name in held_out)
 
 
 def test_labels_are_read_from_file_names_and_sidecar_files(tmp_path: Path) -> None:
@@ -194,8 +195,8 @@ def test_decompression_bomb_is_refused(tmp_path: Path) -> None:
 
 # -- Tables ----------------------------------------------------------------------------------------------------------
 
-FLAT = {f"images/IMG_{index:03}.PNG": content for index, content in enumerate(PICTURES.values())}
-LABEL_ROWS = [(name, label) for name, (label, _) in zip(FLAT, PICTURES, strict=True)]
+UNSORTED_PICTURES = {f"images/IMG_{index:03}.PNG": content for index, content in enumerate(PICTURES.values())}
+LABEL_ROWS = [(name, label) for name, (label, _) in zip(UNSORTED_PICTURES, PICTURES, strict=True)]
 
 
 def table(rows: list[tuple[str, ...]], separator: str = ",", end: str = "\n") -> str:
@@ -224,7 +225,7 @@ TABLES = {
 def test_label_table_is_read_in_common_formats(tmp_path: Path, kind: str) -> None:
     """The user may pass either the table or the folder that contains it."""
     name = "metadata.jsonl" if kind == "JSON lines" else "labels.csv"
-    root = write(tmp_path, FLAT | {name: TABLES[kind]})
+    root = write(tmp_path, UNSORTED_PICTURES | {name: TABLES[kind]})
     assert_pictures_read(root / name)
     assert_pictures_read(root)
 
@@ -239,7 +240,7 @@ def test_label_table_may_have_extra_rows_and_shortened_names(tmp_path: Path) -> 
         *((name[7:-4], label) for name, label in LABEL_ROWS),
         *((f"S{n}", "cat") for n in range(50)),
     ]
-    assert_pictures_read(write(tmp_path / "part", FLAT | {"labels.csv": table(extended_rows).encode()}))
+    assert_pictures_read(write(tmp_path / "part", UNSORTED_PICTURES | {"labels.csv": table(extended_rows).encode()}))
     parts = {f"scans_part_{n % 2 + 1}/S{n}.png": content for n, content in enumerate(PICTURES.values())}
     rows = [("image_id", "age", "dx"), *((f"S{n}", str(20 + n), label) for n, (label, _) in enumerate(PICTURES))]
     root = write(tmp_path / "scans", parts | {"scans.csv": table(rows).encode()})
@@ -255,15 +256,16 @@ def test_captions_are_not_classes(tmp_path: Path) -> None:
 
 def test_listed_but_missing_files_are_reported(tmp_path: Path) -> None:
     rows = [("file", "label"), *LABEL_ROWS, ("images/lost.png", "cat"), ("images/IMG_000.png", "")]
-    root = write(tmp_path, FLAT | {"labels.csv": table(rows).encode()})
+    root = write(tmp_path, UNSORTED_PICTURES | {"labels.csv": table(rows).encode()})
     source = open_source(root / "labels.csv")
     assert len(source.items) == len(LABEL_ROWS)
-    assert list(source.diagnostics.counts().values()) == [1] and "images/lost.png" in source.diagnostics.lines()[0]
+    assert list(source.diagnostics.counts().values()) == [1]
+    assert "images/lost.png" in source.diagnostics.lines()[0]
 
 
 def test_ambiguous_label_column_requires_label_option(tmp_path: Path) -> None:
     rows = [("file", "animal", "mood"), *((a, b, "happy") for a, b in LABEL_ROWS)]
-    root = write(tmp_path, FLAT | {"labels.csv": table(rows).encode()})
+    root = write(tmp_path, UNSORTED_PICTURES | {"labels.csv": table(rows).encode()})
     with pytest.raises(DataError, match=r"which column is the label\? Say it with --label; it has animal, mood"):
         open_source(root / "labels.csv")
     assert_pictures_read(root / "labels.csv", "Animal")
@@ -278,7 +280,7 @@ def test_label_table_without_its_pictures_is_refused(tmp_path: Path) -> None:
 
 
 def measurements(decimal: str = ".") -> list[tuple[str, ...]]:
-    """Two species that differ in their second number; the rows are sorted, and numbered."""
+    """Return 60 rows of (id, length, width, species), sorted by species. Only the width depends on the species."""
     return [
         (str(n + 1), f"{n % 7}.5".replace(".", decimal), f"{(n // 30) * 10 + n % 3}", "setosa" if n < 30 else "iris x")
         for n in range(60)
@@ -291,11 +293,13 @@ def test_numeric_table_is_read_without_its_id_column(tmp_path: Path, decimal: st
     rows = [("Id", "length", "width", "species"), *measurements(decimal)]
     path = write(tmp_path, {"flowers.csv": table(rows, separator).encode()}) / "flowers.csv"
     source = open_source(path)
-    assert source.classes == ("iris x", "setosa") and len(source.items) == 60
+    assert source.classes == ("iris x", "setosa")
+    assert len(source.items) == 60
     assert [name for name, _, _ in source.columns] == ["length", "width"]
     assert source.diagnostics.lines() == ["columns of flowers.csv that only number the rows, left out: 1 (Id)"]
     first, last = (source.reader.pixels(number, (1, 2, 1), "pad").ravel().tolist() for number in (0, 59))
-    assert first[1] == 0 and last[1] == 1
+    assert first[1] == 0
+    assert last[1] == 1
 
 
 def test_untidy_numeric_table_is_read(tmp_path: Path) -> None:
@@ -315,7 +319,8 @@ def test_untidy_numeric_table_is_read(tmp_path: Path) -> None:
     }
     aligned = "".join(f"{n / 4:<9} {n % 5}\t{1 + n % 3}\n" for n in range(30))
     source = open_source(write(tmp_path, {"seeds.txt": aligned.encode()}) / "seeds.txt")
-    assert source.classes == ("1", "2", "3") and len(source.columns) == 2
+    assert source.classes == ("1", "2", "3")
+    assert len(source.columns) == 2
 
 
 def test_identifiers_are_dropped_and_coordinates_are_kept(tmp_path: Path) -> None:
@@ -326,7 +331,8 @@ def test_identifiers_are_dropped_and_coordinates_are_kept(tmp_path: Path) -> Non
         (str(900 + 2 * n), str(7000 - n), f"{n % 7}.5", str(n % 3), "sit" if n < 30 else "run") for n in order.tolist()
     ]
     source = open_source(write(tmp_path, {"t.csv": table(rows).encode()}) / "t.csv")
-    assert source.classes == ("run", "sit") and [name for name, _, _ in source.columns] == ["x", "y"]
+    assert source.classes == ("run", "sit")
+    assert [name for name, _, _ in source.columns] == ["x", "y"]
 
 
 def test_duplicate_column_titles_become_separate_features(tmp_path: Path) -> None:
@@ -342,12 +348,14 @@ def test_numbered_header_is_detected(tmp_path: Path) -> None:
     """pandas names an array's columns 0, 1, ... A data row that starts with 0, 1 must not become the header."""
     body = [(f"{n}.5", str(n % 7), "ab"[n % 2]) for n in range(40)]
     source = open_source(write(tmp_path, {"t.csv": table([("0", "1", "label"), *body]).encode()}) / "t.csv")
-    assert [name for name, _, _ in source.columns] == ["0", "1"] and source.label == "label"
+    assert [name for name, _, _ in source.columns] == ["0", "1"]
+    assert source.label == "label"
     expected = source.reader.pixels(5, (1, 2, 1), "pad")
     for rows in ([("0", "1"), body[5][:2]], [body[5][:2]]):
         assert (new_rows([[*row] for row in rows], source.columns, "new.csv")[0][0] == expected).all()
     source = open_source(write(tmp_path, {"t.csv": table([("0", "1", "a"), *body]).encode()}) / "t.csv")
-    assert len(source.items) == 41 and source.label == "column 3"
+    assert len(source.items) == 41
+    assert source.label == "column 3"
 
 
 def test_repeated_header_is_skipped(tmp_path: Path) -> None:
@@ -356,7 +364,8 @@ def test_repeated_header_is_skipped(tmp_path: Path) -> None:
     body = [(f"{n}.5", str(n % 7), "ns"[n % 2], "xy"[n % 2]) for n in range(40)]
     for rows in ([("p", "p", "q", "r"), names, *body], [names, *body[:20], names, *body[20:]]):
         source = open_source(write(tmp_path, {"t.csv": table(rows).encode()}) / "t.csv", rows[0][3])
-        assert len(source.items) == 40 and source.classes == ("x", "y")
+        assert len(source.items) == 40
+        assert source.classes == ("x", "y")
     rows = [("a", "kind"), *((n, kind) for n, _, _, kind in body), ("a", "kind")]
     assert len(open_source(write(tmp_path, {"t.csv": table(rows).encode()}) / "t.csv", "kind").items) == 40
 
@@ -408,7 +417,8 @@ def test_a_table_of_pixels_becomes_pictures(tmp_path: Path) -> None:
     rows = [("label", *(f"pixel{n}" for n in range(81)))]
     rows += [(str(n % 2), *map(str, row)) for n, row in enumerate(pixels.tolist())]
     source = open_source(write(tmp_path, {"train.csv": table(rows).encode()}) / "train.csv")
-    assert source.reader.shape(0) == (9, 9, 1) and not source.columns
+    assert source.reader.shape(0) == (9, 9, 1)
+    assert not source.columns
     assert (source.reader.pixels(3, (9, 9, 1), "pad").ravel() == pixels[3]).all()
 
 
@@ -492,12 +502,13 @@ def test_all_of_cifars_batches_are_read_and_no_other_file(
     assert sorted(item.is_held_out for item in source.items) == [False] * 2 * len(train) + [True]
 
 
-def test_cifars_own_files_are_read_and_not_unpickled(tmp_path: Path) -> None:
+def test_cifar_pickles_are_read_without_executing_code(tmp_path: Path) -> None:
     meta = b"\x80\x02}U\x0blabel_names](U\x03catU\x03dogU\x05" + "élan".encode() + b"es."
     files = {"data_batch_1": cifar_batch([*range(11)]), "test_batch": cifar_batch([11]), "batches.meta": meta}
     assert pickle.loads(files["data_batch_1"], encoding="latin-1")["labels"] == [0] * 4 + [1] * 4 + [2] * 3
     source = open_source(write(tmp_path / "cifar", {f"cifar-10-batches-py/{n}": c for n, c in files.items()}))
-    assert source.classes == ("cat", "dog", "élan") and len(source.items) == 12
+    assert source.classes == ("cat", "dog", "élan")
+    assert len(source.items) == 12
     assert source.reader.pixels(5, (32, 32, 3), "pad")[0, 0].tolist() == list(COLOURS["dog"])
     assert [item.label for item in source.items if item.is_held_out] == ["élan"]
 
@@ -531,17 +542,18 @@ def test_classes_are_sorted_in_natural_order() -> None:
     assert natural_sorted(["10", "9", "b2", "B10", "a"]) == ("9", "10", "a", "b2", "B10")
 
 
-# -- Little files that would fill the memory ---------------------------------------------------------------------------
+# -- Small files that could exhaust memory ---------------------------------------------------------------------------
 
 
 def pickled(labels: bytes) -> dict[str, bytes]:
+    """Return a CIFAR batch file whose labels are built by the raw pickle opcodes in `labels`."""
     return {"data_batch_1": b"\x80\x02}(U\x04data" + b"K\x01U\x06labels" + labels + b"u."}
 
 
 @pytest.mark.parametrize(
     "labels",
     [
-        b"N" + b"\x85" * 60_000,  # a tuple within a tuple ...
+        b"N" + b"\x85" * 60_000,  # deeply nested tuples
         b"]" * 60_000 + b"a" * 59_999,
         b"]q\x01h\x01a",  # a list that holds itself
         b"N"
@@ -557,7 +569,7 @@ def test_recursive_and_oversized_pickles_are_refused(tmp_path: Path, labels: byt
         open_source(write(tmp_path, pickled(labels)))
 
 
-def test_a_long_label_does_not_lengthen_the_others(tmp_path: Path) -> None:
+def test_long_label_does_not_pad_other_labels(tmp_path: Path) -> None:
     """NumPy pads every string in an array to the longest, which would take 3 GB for this file."""
     labels = b"](U\x03catU\x03catT\x40\x42\x0f\x00" + b"x" * 1_000_000 + b"e"
     batch = cifar_batch([0, 1, 4]).replace(b"](K\x00K\x00K\x01e", labels)
@@ -573,19 +585,22 @@ def test_a_long_label_does_not_lengthen_the_others(tmp_path: Path) -> None:
         ("t.json", json.dumps({f"key {n}": {str(n): 1} for n in range(4_000)})),
     ],
 )
-def test_a_table_of_empty_cells_is_refused_at_once(tmp_path: Path, name: str, content: str) -> None:
+def test_extremely_sparse_table_is_refused(tmp_path: Path, name: str, content: str) -> None:
     with pytest.raises(DataError, match=r"cells in a row; expected the same columns in all rows"):
         open_source(write(tmp_path, {name: content.encode()}) / name)
 
 
 def test_rows_of_unequal_length_are_padded(tmp_path: Path) -> None:
-    """Up to a bound, a table may have gaps: keys that few rows have, and empty columns at the end."""
+    """Moderately sparse tables are accepted, such as JSON with rare keys, or CSV with trailing empty cells."""
     rows = [{"label": n % 2, "x": n / 7} | ({f"only {n}": 1} if n % 3 == 0 else {}) for n in range(300)]
     source = open_source(write(tmp_path, {"t.json": json.dumps(rows).encode()}) / "t.json")
-    assert len(source.items) == 300 and len(source.columns) == 201  # a number, and whether it is there
+    # The features are x, and a value and an "is missing" flag for each of the 100 rare keys.
+    assert len(source.items) == 300
+    assert len(source.columns) == 201
     lines = [f"{n % 2},{n / 7}{',' * (n % 5)}" for n in range(300)]
     source = open_source(write(tmp_path, {"t.csv": "\n".join(["label,x", *lines]).encode()}) / "t.csv")
-    assert len(source.items) == 300 and [name for name, _, _ in source.columns] == ["x"]
+    assert len(source.items) == 300
+    assert [name for name, _, _ in source.columns] == ["x"]
 
 
 def test_empty_idx_file_is_refused(tmp_path: Path) -> None:

@@ -1,7 +1,13 @@
-"""Property test: with a schema, an arbitrary extra sample or group changes nothing except through the noise.
+"""Property test of differential privacy: an arbitrary extra sample affects the output only through noised queries.
 
-Each seed releases a data set with and without the extra samples. In the second release, every noised query gets the
-first one's answer. A failure names its seed in the test's id.
+A release is a set of differentially private synthetic samples made from real data. Making one spends privacy budget.
+Each seed makes two releases, without and with an extra sample or group (all rows of one patient). In the second
+release, every noised query returns the answer recorded in the first. The outputs must then be identical, and each
+query's exact value may differ by at most its declared sensitivity.
+
+A schema file fixes how the data are read. A swarm is a set of machines, called members, that train one model together.
+`Own` describes one member's local data. `begin_with` starts a swarm from the first member's data, and `in_form`
+converts a joining member's data to that swarm's input format.
 """
 
 from __future__ import annotations
@@ -54,13 +60,13 @@ UNUSUAL_FOLDERS = [
 
 
 class QueryReplayer:
-    """Records the queries of one release, and checks those of a second one against them."""
+    """Records the noised queries of a first release, then replays their answers during a second release."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self._monkeypatch = monkeypatch
         self._queries: list[tuple[Any, Any, float]] = []
         self._encodings: list[Counter[bytes]] = []
-        self._is_second = False
+        self._is_replaying = False
         original_noised = Mechanism.noised
         original_frequent_counts = Mechanism.frequent_counts
         original_training_samples = synthesis._training_samples
@@ -72,13 +78,13 @@ class QueryReplayer:
             assert np.linalg.norm(exact - first_exact) <= sensitivity * (1 + 1e-6)
             return answer.copy()
 
-        def fixed_words(mechanism: Mechanism, counts: Counter[str], delta: float) -> dict[str, float]:
+        def fixed_category_counts(mechanism: Mechanism, counts: Counter[str], delta: float) -> dict[str, float]:
             with monkeypatch.context() as patch:
                 patch.setattr(Mechanism, "noised", original_noised)
                 first_exact, answer = self._record_or_replay(
                     counts, original_frequent_counts(mechanism, counts, delta), mechanism.threshold(delta)
                 )
-            assert distance(counts, first_exact) <= 1
+            assert l1_distance(counts, first_exact) <= 1
             return answer
 
         def recorded_samples(*arguments: Any) -> Any:
@@ -87,13 +93,13 @@ class QueryReplayer:
             return features, labels
 
         monkeypatch.setattr(Mechanism, "noised", fixed_noise)
-        monkeypatch.setattr(Mechanism, "frequent_counts", fixed_words)
+        monkeypatch.setattr(Mechanism, "frequent_counts", fixed_category_counts)
         monkeypatch.setattr(synthesis, "_training_samples", recorded_samples)
         monkeypatch.setattr("gossip.privacy.rows.PRETRAINING_STEPS", 5)
 
     def _record_or_replay(self, exact: Any, answer: Any, noise_scale: float) -> tuple[Any, Any]:
         """Return this query's exact and noised answers from the first release, recording them during that release."""
-        if not self._is_second:
+        if not self._is_replaying:
             self._queries.append((exact, answer, noise_scale))
             return exact, answer
         exact, answer, first_scale = self._queries.pop(0)
@@ -113,13 +119,13 @@ class QueryReplayer:
             manifest = (folder / "manifest.json").read_bytes()
             outputs.append((experiment.canonical(), manifest, read_guarantee(experiment.recipe, folder).for_model()))
             shutil.rmtree(folder)
-            self._is_second = True
+            self._is_replaying = True
         assert not self._queries
-        assert distance(*self._encodings) <= 1
+        assert l1_distance(*self._encodings) <= 1
         assert outputs[0] == outputs[1]
 
 
-def distance(first: Counter[Any], second: Counter[Any]) -> int:
+def l1_distance(first: Counter[Any], second: Counter[Any]) -> int:
     return (first - second).total() + (second - first).total()
 
 
@@ -138,6 +144,7 @@ def ordinary_row(rng: random.Random, patient: int) -> list[bytes]:
 
 
 def unusual_row(rng: random.Random, patient: int) -> bytes:
+    """Return a CSV row with up to three malformed cells. One row in five is also truncated to three cells."""
     cells = ordinary_row(rng, patient)
     for column in rng.sample(range(1, len(cells)), rng.randint(0, 3)):
         cells[column] = rng.choice([*UNUSUAL_CELLS, b"".join(rng.randbytes(8).splitlines())])

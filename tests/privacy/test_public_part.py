@@ -1,4 +1,13 @@
-"""Tests that outputs without noise reveal no single sample: inferred schemas, names, reuse of releases, accuracies."""
+"""Tests that, with differential privacy, the outputs that get no noise reveal no single sample.
+
+These outputs are inferred schemas, class and column names, accuracies, and whether a release is reused. A schema states
+how the data are read: the classes, and each column's role, type and format. A release is a set of differentially
+private synthetic samples made from real data. Making one spends privacy budget. The ledger records all releases.
+
+A swarm is a set of machines, called members, that train one model together. `Own` describes one member's local data.
+`begin_with` starts a swarm from the first member's data, and `in_form` converts a joining member's data to that swarm's
+input format.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +24,7 @@ from gossip.apps.directory.publishing import curve_of
 from gossip.data.sources.opening import open_source
 from gossip.data.sources.schema import ReadOptions
 from gossip.data.sources.stability import UnstableGuessError
-from gossip.errors import DataError
+from gossip.errors import DataError, SpecError
 from gossip.privacy import ledger
 from gossip.privacy.gaussian import Budget
 from gossip.privacy.synthesis import one_per_group
@@ -89,6 +98,8 @@ def test_private_decimal_mark_is_independent_of_swarm_range() -> None:
     recipe = begin_with(Own(data=write_columns("first.csv", cost=[1, 2, 3, 4, 5] * 20, fever=range(100)))).recipe
     path = write_columns(cost=[f"4.{row:03}" for row in range(100)], fever=[f"{row},5" for row in range(100)])
     real = read_guarantee(recipe, in_form(Own(data=path, budget=BUDGET), recipe).folder).held_out()
+    # The other column has decimal commas, so 4.001 must be read as 4001, even though 4.001 would fit the swarm's range
+    # of 1 to 5. The scaled feature is then far above 1.
     assert real.test_images[:, 0, 0, 0].min() > 3
 
 
@@ -106,6 +117,7 @@ def test_split_decided_by_one_photo_is_refused() -> None:
 
 
 def test_total_epsilon_always_makes_a_new_release() -> None:
+    """Two releases at epsilon 8 compose to 12.2, so a third release exceeds the allowed total."""
     member_data = Own(data=write_patients("t.csv"), budget=Budget(8, total=12.2))
     assert begin_with(member_data).hash != begin_with(member_data).hash
     with pytest.raises(DataError, match="leave out --total-epsilon"):
@@ -232,3 +244,37 @@ def test_schema_mistake_is_reported_before_the_release() -> None:
         )
     )
     assert [releases for line, releases in releases_at_line.items() if "(well)" in line] == [[]]
+
+
+SCHEMA_WITHOUT_WARD = 'classes = ["ill", "well"]\n[columns]\nfever.type = "number"\nlabel.role = "label"\n'
+
+
+@pytest.mark.parametrize(
+    ("schema_line", "message"),
+    [
+        ('ward.typ = "category"', "unknown key"),
+        ('wart.type = "category"', "the schema names wart"),
+        ('wart.role = "ignore"', "the schema names wart"),
+        ('Fever.role = "ignore"', "one column twice"),
+        ('seen = { type = "category", order = "day/month" }', "order needs"),
+        ('age = { type = "category", decimal = "," }', "decimal and grouping need"),
+        ("[photos]\nsplit = true", "needs a column with role"),
+        ('[dialect]\nsheet = "May"', "sheet needs"),
+    ],
+)
+def test_typo_in_schema_is_refused_before_budget_is_spent(schema_line: str, message: str) -> None:
+    options = schema_options(SCHEMA_WITHOUT_WARD + schema_line)
+    with pytest.raises((DataError, SpecError), match=message):
+        begin_with(Own(data=write_patients("t.csv"), budget=BUDGET, reading=options))
+    assert not list(ledger.releases())
+
+
+def test_unlisted_column_is_reported_before_budget_is_spent() -> None:
+    def cancel_on_warning(line: str) -> None:
+        if "the schema does not list" in line:
+            raise KeyboardInterrupt
+
+    options = schema_options(SCHEMA_WITHOUT_WARD)
+    with pytest.raises(KeyboardInterrupt):
+        begin_with(Own(data=write_patients("t.csv"), budget=BUDGET, reading=options, say=cancel_on_warning))
+    assert not list(ledger.releases())

@@ -1,4 +1,7 @@
-"""Reads one column of a table as numbers, dates or words, as its `Field` in the schema says."""
+"""Parses one column of a table as numbers, dates or text.
+
+A `Field` holds the settings for one column, such as its decimal mark, unit and missing-value codes (-999).
+"""
 
 from __future__ import annotations
 
@@ -12,11 +15,18 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from gossip.data.sources.dates import DateColumn, Dates
-from gossip.data.sources.numerals import MISSING, guess_decimal_mark, parse_numbers, parse_plain_floats
+from gossip.data.sources.numerals import (
+    MISSING,
+    guess_decimal_mark,
+    parse_numbers,
+    parse_plain_floats,
+    remove_indian_grouping,
+)
 from gossip.data.sources.schema import Field
 from gossip.util.column_format import DecimalMark
 
-LONG_INTEGER = 1e15  # readers keep larger integers as text, since float64 would merge identifiers
+# Integers from this size on are kept as text, because rounding to float64 could make different IDs equal.
+LONG_INTEGER = 1e15
 
 Cells = Sequence[str] | NDArray[np.float64]  # a column as text, or already parsed with NaN for missing numbers
 
@@ -54,7 +64,7 @@ class TableColumn:
 
     def __init__(self, cells: Cells) -> None:
         self.cells = cells
-        self._numbers: dict[tuple[DecimalMark, str, bool], NDArray[np.float64]] = {}
+        self._numbers: dict[tuple[DecimalMark, str, bool, str | None], NDArray[np.float64]] = {}
 
     @cached_property
     def text(self) -> Sequence[str]:
@@ -94,18 +104,20 @@ class TableColumn:
 
     def numbers(self, field: Field) -> NDArray[np.float64]:
         """Return float64[n] in the field's unit, with NaN for missing and unreadable cells. Do not modify it."""
-        notation = field.decimal, field.unit, field.marks
+        notation = field.decimal, field.unit, field.marks, field.grouping
         if isinstance(self.cells, np.ndarray):
             values = self.cells
         elif field.decimal == "." and self.plain_floats is not None:
             values = self.plain_floats
         else:
             if notation not in self._numbers:
-                self._numbers[notation] = parse_numbers(self.cells, *notation)
+                cells = list(map(remove_indian_grouping, self.cells)) if field.grouping else self.cells
+                self._numbers[notation] = parse_numbers(cells, field.decimal, field.unit, field.marks)
             values = self._numbers[notation]
         if not field.missing:
             return values
-        codes = parse_numbers([code.replace(field.decimal, ".") for code in field.missing], ".", *notation[1:])
+        code_texts = map(remove_indian_grouping, field.missing) if field.grouping else field.missing
+        codes = parse_numbers([code.replace(field.decimal, ".") for code in code_texts], ".", field.unit, field.marks)
         return np.where(np.isin(values, codes), np.nan, values)
 
     def dates(self, field: Field) -> Dates:
@@ -114,7 +126,7 @@ class TableColumn:
         return column.read(field.order)
 
     def words(self, field: Field) -> Sequence[str]:
-        """Return the text, with "" in place of the field's codes for missing values."""
+        """Return the cells as text, with "" in place of the field's missing-value codes."""
         if not field.missing:
             return self.text
         codes = set(map(normalise_category, field.missing))

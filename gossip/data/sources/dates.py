@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Sequence
-from datetime import date
+from datetime import date, timedelta
 from typing import NamedTuple
 
 import numpy as np
@@ -57,7 +57,8 @@ class DateColumn:
         self._cells = cells
         self._parts: dict[str, Parts] = {}
         self._unreadable = 0
-        self._notations = Counter[str]()  # rows by notation, for dates whose order is evident
+        # Row counts by notation, for dates in which day and month cannot be confused.
+        self._notations = Counter[str]()
         self._separators = Counter[str]()  # rows by separator, for dates that can be read in both orders
         self._order_matters = False
         for cell, count in Counter(cells).items():
@@ -83,7 +84,11 @@ class DateColumn:
         return dates > 0 and dates >= share * (dates + self._unreadable)
 
     def guess_order(self, preferred: Order | None = None) -> Order | None:
-        """Return the order that most dates show, or else the preferred or usual one; None if no date has an order."""
+        """Guess whether the day or the month comes first, from the unambiguous dates such as 24/12/2026.
+
+        Without such dates, `preferred` is used, or else month/day for slashes and day/month for other separators.
+        Returns None if there is no preference and no date has such a format.
+        """
         if preferred:
             return max((preferred, *ORDERS), key=self._notations.__getitem__)
         if any(self._notations[order] for order in ORDERS):
@@ -93,15 +98,15 @@ class DateColumn:
         return "month/day" if self._separators.most_common(1)[0][0] == "/" else "day/month"
 
     def read(self, order: Order | None) -> Dates:
-        """Read each cell by itself. Without an order, a date that needs one is missing."""
+        """Parse each cell independently. If `order` is None, ambiguous dates such as 11/12/2026 become NaN."""
         numbers = {cell: _to_days_and_hours(parts, order) for cell, parts in self._parts.items()}
         missing = np.nan, np.nan
         days, hours = np.array([numbers.get(cell, missing) for cell in self._cells], np.float64).reshape(-1, 2).T
-        is_evident = any(self._notations[candidate] for candidate in ORDERS) or list(self._separators) == ["."]
+        is_order_known = any(self._notations[candidate] for candidate in ORDERS) or list(self._separators) == ["."]
         notations = self._notations + Counter({order: self._separators.total()} if order else {})
         by_frequency = tuple(notation for notation, _ in notations.most_common())
         return Dates(
-            days, hours, order if self._order_matters else None, is_evident or not self._order_matters, by_frequency
+            days, hours, order if self._order_matters else None, is_order_known or not self._order_matters, by_frequency
         )
 
 
@@ -112,6 +117,19 @@ def parse_dates(cells: Sequence[str], order: Order | None = None, min_share: flo
     """
     column = DateColumn(cells)
     return column.read(column.guess_order(order)) if column.has_dates(min_share) else None
+
+
+def cells_with_doubtful_century(cells: Sequence[str], dates: Dates, today: date) -> list[str]:
+    """Return the cells whose two-digit year is read as a future date, if the column also has dates before 2000.
+
+    The years 00 to 68 are read as 2000 to 2068. In a column of birth dates, that puts 15/03/55 after 15/03/85.
+    """
+    epoch = date.fromisoformat(EPOCH)
+    if not (dates.days < (date(2000, 1, 1) - epoch).days).any():
+        return []
+    future_rows = np.flatnonzero(dates.days > (today - epoch).days).tolist()
+    years = ((epoch + timedelta(days=dates.days[row])).year for row in future_rows)
+    return [cells[row] for row, year in zip(future_rows, years, strict=True) if str(year) not in cells[row]]
 
 
 def _parts(cell: str) -> Parts | None:

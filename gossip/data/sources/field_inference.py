@@ -1,4 +1,8 @@
-"""Guesses the type and notation of columns from their cells: decimal mark, unit, date order and missing values."""
+"""Guesses the type and notation of columns from their cells: decimal mark, unit, date order and missing values.
+
+The result for one column is a `Field`. A "code" is a number such as -999 that stands for a missing value. "Marks" are
+annotations around a number, as in <5, ~5 and 5*.
+"""
 
 from __future__ import annotations
 
@@ -11,17 +15,30 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from gossip.data.sources.column import TableColumn
-from gossip.data.sources.numerals import PARSED_SHARE_MIN, split_quantity
+from gossip.data.sources.numerals import (
+    INDIAN_GROUPING,
+    PARSED_SHARE_MIN,
+    number_in_other_unit,
+    parse_numbers,
+    split_quantity,
+)
 from gossip.data.sources.schema import Field
 from gossip.data.sources.units import conversion_factor
 
-EVIDENCE_ROWS = 5  # rows needed to infer a unit, mark or missing-value code, since other members see these
-FEW_VALUES = 12  # columns with at most this many distinct cells, such as "36 months", can stay categorical
+# The number of rows needed to infer a unit, mark or code. These settings are sent to other participants in the run, so
+# they should not reveal a single row.
+EVIDENCE_ROWS = 5
+CATEGORY_VALUES_MAX = 12  # columns with at most this many distinct cells, such as "36 months", can stay categorical
+# At most this many distinct texts, such as "not measured", are treated as missing values in a numeric column.
 MISSING_WORDS_MAX = 5
 SAMPLED_CELLS = 500
 CONVENTIONAL_CODE = re.compile(r"-[1789]|-?(9+[6-9]|88+|77+|9+\.9+)|-32768|32767|65535")
-CODES_MAX = 4  # at each end of a column's range
-GAP_OF_ANY_CODE = 3.0  # in widths of the other values' range; 1 is enough for a CONVENTIONAL_CODE
+LONG_CODE_DIGITS = re.compile(r"99|88|77")  # a quick filter for cells that may hold a code such as -999 or 888
+# The maximum number of codes below a column's real values, and likewise above them.
+CODES_MAX = 4
+# How far an arbitrary number must lie from the real values to count as a code, in multiples of their range. For a
+# CONVENTIONAL_CODE, a gap of 1 is enough.
+UNCONVENTIONAL_CODE_GAP = 3.0
 NUMBER = Field(type="number")
 CATEGORY = Field(type="category")
 
@@ -32,7 +49,7 @@ def infer_fields(columns: Mapping[str, TableColumn]) -> dict[str, Field]:
     if not any(field.decimal == "," for field in fields.values()):
         return fields
     numeric = [title for title, field in fields.items() if field.type == "number"]
-    if all(columns[title].decimal_mark != "." for title in numeric):
+    if all(columns[title].decimal_mark != "." and not fields[title].grouping for title in numeric):
         fields |= {title: replace(fields[title], decimal=",") for title in numeric}
     return fields
 
@@ -51,10 +68,12 @@ def infer_field(column: TableColumn) -> Field:
         if sampled_type == "category":
             return CATEGORY
     field = replace(NUMBER, decimal=column.decimal_mark or ".")
+    if field.decimal == "." and _has_indian_grouping(column):
+        field = replace(field, grouping="indian")
     is_numeric = _count_readable(column, field) >= PARSED_SHARE_MIN * filled
     if not is_numeric and column.date_column.has_dates(PARSED_SHARE_MIN):
         return Field(type="date", order=column.date_column.guess_order())
-    if not is_numeric and len(column.counts) <= FEW_VALUES:
+    if not is_numeric and len(column.counts) <= CATEGORY_VALUES_MAX:
         return CATEGORY
     field = _with_unit_and_marks(column, field)
     if is_numeric:
@@ -66,11 +85,16 @@ def infer_field(column: TableColumn) -> Field:
         if count >= EVIDENCE_ROWS and len(cell) <= 64 and not re.search(r"\d", cell)
     ]
     distinct_numbers = len(column.counts) - len(unreadable)
-    if distinct_numbers <= FEW_VALUES or _count_readable(column, field) < 2 / 3 * (
-        filled - sum(unreadable[w] for w in words)
-    ):
+    non_missing_count = filled - sum(unreadable[word] for word in words)
+    if distinct_numbers <= CATEGORY_VALUES_MAX or _count_readable(column, field) < 2 / 3 * non_missing_count:
         return CATEGORY
     return replace(field, missing=tuple(sorted(words)))
+
+
+def _has_indian_grouping(column: TableColumn) -> bool:
+    """Return whether enough rows hold a number such as 1,20,000."""
+    counts = (count for cell, count in column.counts.items() if cell.count(",") > 1 and INDIAN_GROUPING.search(cell))
+    return sum(counts) >= EVIDENCE_ROWS
 
 
 def _count_readable(column: TableColumn, field: Field) -> int:
@@ -83,7 +107,7 @@ def _unreadable_counts(column: TableColumn, field: Field) -> Counter[str]:
 
 
 def _with_unit_and_marks(column: TableColumn, field: Field) -> Field:
-    """Add the most frequent unit, and `marks`, where each makes enough further cells readable."""
+    """Set the most frequent unit and enable `marks`, each only if it makes enough additional cells readable."""
     units = Counter[str]()
     for cell, count in _unreadable_counts(column, field).items():
         units[split_quantity(cell, marks=True)[-1][1]] += count
@@ -91,7 +115,8 @@ def _with_unit_and_marks(column: TableColumn, field: Field) -> Field:
         return field
     del units[""]
     unit = min(units, key=lambda unit: (-units[unit], unit), default="")
-    # Among 950, 1.2k and 3M, a bare number is not in thousands. `marks` reads these suffixes.
+    # In a column such as 950, 1.2k, 3M, the "k" must not become the unit, or 950 would be read as 950k. Setting `marks`
+    # handles these suffixes instead.
     is_multiplier = unit != "m" and conversion_factor(unit, "") and (len(units) > 1 or _count_readable(column, field))
     if units[unit] >= EVIDENCE_ROWS and not is_multiplier:
         field = replace(field, unit=unit)
@@ -101,40 +126,80 @@ def _with_unit_and_marks(column: TableColumn, field: Field) -> Field:
 
 
 def with_missing_codes(column: TableColumn, field: Field) -> Field:
-    """Add codes such as -999 to a field of numbers: repeated values that lie far outside the range of all others."""
+    """Add codes such as -999 to a numeric field. A code is a repeated value far outside the remaining values."""
     if field.type != "number":
         return field
+    if field.unit:
+        field = replace(field, missing=(*field.missing, *_missing_codes_in_other_units(column, field)))
     codes = _missing_codes(column.numbers(field))
     return replace(field, missing=(*field.missing, *(f"{code:.15g}" for code in codes)))
 
 
+def _missing_codes_in_other_units(column: TableColumn, field: Field) -> list[str]:
+    """Find codes such as "-999 g" in a column of kilograms. Converted to -0.999, they no longer look like codes.
+
+    The unit stays part of the code, because 999 g may be a real weight in a column whose code is 999.
+    """
+    row_counts = Counter[str]()
+    for cell in filter(LONG_CODE_DIGITS.search, column.counts):
+        number, unit = number_in_other_unit(cell, field.decimal, field.unit)
+        if unit and CONVENTIONAL_CODE.fullmatch(f"{number:.15g}"):
+            row_counts[f"{number:.15g} {unit}"] += column.counts[cell]
+    repeats_min = _code_repeats_min(len(column.cells))
+    candidates = [code for code, count in row_counts.most_common(CODES_MAX) if count >= repeats_min]
+    if not candidates:
+        return []
+    values = column.numbers(replace(field, missing=tuple(candidates)))
+    real_values = values[np.isfinite(values) & ~np.isin(values, _missing_codes(values))]
+    if not len(real_values):
+        return []
+    # A candidate counts as a real value unless it lies clearly outside the range of the remaining values.
+    low = real_values.min() - abs(real_values.min()) / 2
+    high = real_values.max() + abs(real_values.max()) / 2
+    return sorted(code for code in candidates if not low <= parse_numbers([code], unit=field.unit)[0] <= high)
+
+
+def _code_repeats_min(row_count: int) -> int:
+    """Return how often a value must occur to be a code. Rarer outliers do not move the 1st or 99th percentile."""
+    return min(EVIDENCE_ROWS, max(2, row_count // 100))
+
+
 def _missing_codes(values: NDArray[np.float64]) -> list[float]:
-    repeats_min = min(EVIDENCE_ROWS, max(2, len(values) // 100))  # rarer outliers do not stretch the usual range
+    """Return the largest set of lowest and highest values that look like missing-value codes."""
+    repeats_min = _code_repeats_min(len(values))
     sample = values[:: 1 + len(values) // 20_000]  # a code that this misses is too rare to matter
     numbers, counts = np.unique(sample[np.isfinite(sample)], return_counts=True)
     if len(numbers) < 3:
         return []
     count_of = dict(zip(numbers[counts > 1].tolist(), counts[counts > 1].tolist(), strict=True))
 
-    def are_codes(candidates: list[float], nearest: float, rest: NDArray[np.float64]) -> bool:
+    def are_codes(candidates: list[float], nearest: float, real_values: NDArray[np.float64]) -> bool:
         if not candidates:
             return True
         if max(count_of.get(number, 1) for number in candidates) < repeats_min:
             return False
-        gap = min(abs(number - nearest) for number in candidates) / (float(rest[-1]) - float(rest[0]))
+        gap = min(abs(number - nearest) for number in candidates) / (float(real_values[-1]) - float(real_values[0]))
         if all(CONVENTIONAL_CODE.fullmatch(f"{number:.15g}") for number in candidates):
-            is_apart = gap > 1 and min(map(abs, candidates)) > 1.5 * abs(nearest)  # not the year 99 after 92 and 95
-            is_impossible = gap > 1 or max(candidates) <= -99 or (gap > 0.1 and len(rest) > FEW_VALUES)
+            # The factor 1.5 keeps 99 from becoming a code in a column of years such as 92, 95, 99.
+            is_apart = gap > 1 and min(map(abs, candidates)) > 1.5 * abs(nearest)
+            is_impossible = gap > 1 or max(candidates) <= -99 or (gap > 0.1 and len(real_values) > CATEGORY_VALUES_MAX)
             return is_apart or (max(candidates) < 0 <= nearest and is_impossible)
         # Any other code, such as 0 or -200, is a whole number that is frequent enough to stretch the usual range.
         is_plausible = candidates[0].is_integer() and count_of.get(candidates[0], 1) > len(sample) / 100
-        return is_plausible and len(candidates) == 1 and len(rest) > FEW_VALUES and gap > GAP_OF_ANY_CODE
+        return (
+            is_plausible
+            and len(candidates) == 1
+            and len(real_values) > CATEGORY_VALUES_MAX
+            and gap > UNCONVENTIONAL_CODE_GAP
+        )
 
     codes: list[float] = []
-    for low in range(CODES_MAX + 1):
-        for high in range(min(CODES_MAX + 1, len(numbers) - low - 1)):
-            below, rest, above = np.split(numbers, [low, len(numbers) - high])
-            is_better = low + high > len(codes) and are_codes(below.tolist(), float(rest[0]), rest)
-            if is_better and are_codes(above.tolist(), float(rest[-1]), rest):
+    for low_count in range(CODES_MAX + 1):
+        for high_count in range(min(CODES_MAX + 1, len(numbers) - low_count - 1)):
+            below, real_values, above = np.split(numbers, [low_count, len(numbers) - high_count])
+            is_better = low_count + high_count > len(codes) and are_codes(
+                below.tolist(), float(real_values[0]), real_values
+            )
+            if is_better and are_codes(above.tolist(), float(real_values[-1]), real_values):
                 codes = below.tolist() + above.tolist()
     return codes

@@ -1,17 +1,23 @@
-"""Reports the information that is lost when table columns are encoded as features, and how many rows it affects."""
+"""Reports the information that is lost when table columns are encoded as features, and how many rows it affects.
+
+"Loss" here never means a training loss. Each function adds warnings about the column named `title` to `diagnostics`.
+Messages call a category value a "word", and an annotation such as the < in <5 a "mark".
+"""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Sequence
+from datetime import date
+from itertools import compress
 
 import numpy as np
 from msgspec.structs import replace
 
 from gossip.data.sources.column import TableColumn, are_missing_codes, as_text, normalise_category, select_rows
-from gossip.data.sources.dates import Dates, parse_dates
+from gossip.data.sources.dates import Dates, cells_with_doubtful_century, parse_dates
 from gossip.data.sources.features import Feature
-from gossip.data.sources.numerals import MISSING, SYMBOLS, unreadable_cells
+from gossip.data.sources.numerals import MISSING, SYMBOLS, number_in_other_unit, parse_numbers, unreadable_cells
 from gossip.data.sources.scaling import percentiles
 from gossip.data.sources.schema import Field
 from gossip.data.sources.source import DataDiagnostics
@@ -21,31 +27,50 @@ SAMPLED_ROWS = 2_000
 
 
 def report_numbers(title: str, column: TableColumn, field: Field, diagnostics: DataDiagnostics) -> None:
-    """Report missing, coded and unreadable cells, and the marks and symbols that are ignored."""
+    """Report empty cells, missing-value codes, unreadable cells, and ignored annotations and currency symbols."""
     rows = len(column.cells)
     nan_cells = as_text(select_rows(column.cells, np.flatnonzero(np.isnan(column.numbers(field)))))
     empty = ["empty" for cell in nan_cells if cell.casefold() in MISSING]
-    diagnostics.add_loss(f"missing cells of {title}, taken as the middle of its range", empty, rows)
+    diagnostics.add_encoding_warning(f"missing cells of {title}, taken as the middle of its range", empty, rows)
     filled = [cell for cell in nan_cells if cell.casefold() not in MISSING]
     is_code = are_missing_codes(filled, field)
     codes = [cell for cell, flag in zip(filled, is_code, strict=True) if flag]
     unreadable = [cell for cell, flag in zip(filled, is_code, strict=True) if not flag]
-    diagnostics.add_loss(f"cells of {title} taken as codes for a missing value", codes, rows)
+    diagnostics.add_encoding_warning(f"cells of {title} taken as codes for a missing value", codes, rows)
     in_unit = f" in {field.unit}" if field.unit else ""
-    diagnostics.add_loss(f"cells of {title} that are not numbers{in_unit}, treated as missing", unreadable, rows)
+    diagnostics.add_encoding_warning(
+        f"cells of {title} that are not numbers{in_unit}, treated as missing", unreadable, rows
+    )
+    if field.unit and field.missing:
+        _report_codes_in_other_units(title, column, field, diagnostics)
     if field.marks:
         is_marked = np.isfinite(column.numbers(field)) & np.isnan(column.numbers(replace(field, marks=False)))
         marked = unreadable_cells(column.text, is_marked)
-        diagnostics.add_loss(f"cells of {title} with a mark or suffix, read as plain numbers", marked, rows)
+        diagnostics.add_encoding_warning(f"cells of {title} with a mark or suffix, read as plain numbers", marked, rows)
     if column.plain_floats is None:
         text = "".join(column.counts)
         symbols = sorted((symbol for symbol in SYMBOLS if symbol in text), key=text.count)
-        others = [cell for symbol in symbols[:-1] for cell in column.text if symbol in cell]
+        other_symbol_cells = [cell for symbol in symbols[:-1] for cell in column.text if symbol in cell]
         if symbols == ["%"]:  # 0.45 among percentages may mean 45 %
-            others = [cell for cell in column.text if "%" not in cell and cell.startswith(("0.", "0,"))]
-        diagnostics.add_loss(
-            f"cells of {title} with another currency or symbol than the rest, not converted", others, rows
+            other_symbol_cells = [cell for cell in column.text if "%" not in cell and cell.startswith(("0.", "0,"))]
+        diagnostics.add_encoding_warning(
+            f"cells of {title} with another currency or symbol than the rest, not converted", other_symbol_cells, rows
         )
+
+
+def _report_codes_in_other_units(title: str, column: TableColumn, field: Field, diagnostics: DataDiagnostics) -> None:
+    """Report cells such as "-999 g" that are read as values, although -999 without that unit means "missing"."""
+    codes = set(parse_numbers([code.replace(field.decimal, ".") for code in field.missing]).tolist())
+    suspects = {cell for cell in column.counts if number_in_other_unit(cell, field.decimal, field.unit)[0] in codes}
+    if not suspects:
+        return
+    is_value = np.isfinite(column.numbers(field))
+    cells = [cell for cell in compress(column.text, is_value) if cell in suspects]
+    heading = (
+        f"cells of {title} that look like a missing-value code in another unit, read as values "
+        "(if they are codes, list them with their unit in a schema)"
+    )
+    diagnostics.add_share(heading, cells, len(column.cells))
 
 
 def report_outliers(title: str, features: Sequence[Feature], diagnostics: DataDiagnostics) -> None:
@@ -60,19 +85,27 @@ def report_outliers(title: str, features: Sequence[Feature], diagnostics: DataDi
         if not 0 < q3 - q1 < IQR_SHARE_MIN * (high - low):
             return
         is_far = np.abs(values - q1) > 20 * (q3 - q1)
-    kind = f"cells of {title} so far from the rest that these look alike; if they are codes, list them in a schema"
-    diagnostics.add_loss(kind, as_text(features[0][1][is_far]), len(is_far))
+    kind = f"cells of {title} so extreme that all other values look alike; list any missing-value codes in a schema"
+    diagnostics.add_encoding_warning(kind, as_text(features[0][1][is_far]), len(is_far))
 
 
 def report_dates(title: str, cells: Sequence[str], dates: Dates, table: str, diagnostics: DataDiagnostics) -> None:
-    """Report unreadable dates, and a mixture of notations."""
+    """Report unreadable dates, two-digit years that may be in the wrong century, and a mixture of notations."""
     unreadable = unreadable_cells(cells, np.isnan(dates.days) & np.isnan(dates.hours))
     advice = (
         " (a schema must give the order of day and month)"
         if parse_dates(unreadable, min_share=0) and not dates.order
         else ""
     )
-    diagnostics.add_loss(f"cells of {title} that are not dates, treated as missing{advice}", unreadable, len(cells))
+    diagnostics.add_encoding_warning(
+        f"cells of {title} that are not dates, treated as missing{advice}", unreadable, len(cells)
+    )
+    diagnostics.add_share(
+        f"cells of {title} whose two-digit year is read as 20xx, in the future "
+        "(if 19xx is meant, write the years with four digits)",
+        cells_with_doubtful_century(cells, dates, date.today()),
+        len(cells),
+    )
     if len(dates.notations) > 1:
         diagnostics.add(
             f"columns of {table} that mix dates written in several ways", f"{title}: {', '.join(dates.notations)}"
@@ -80,15 +113,15 @@ def report_dates(title: str, cells: Sequence[str], dates: Dates, table: str, dia
 
 
 def ambiguous_dates_heading(table: str, dates: Dates) -> str:
-    """Return the heading under which columns are reported whose order of day and month is a guess."""
-    reading = f"read as {dates.order} (if that is wrong, write them as 2026-12-24)"
-    return f"columns of {table} whose dates may be day/month or month/day, {reading}"
+    """Return the warning's heading for date columns in which the order of day and month was guessed."""
+    explanation = f"read as {dates.order} (if that is wrong, write them as 2026-12-24)"
+    return f"columns of {table} whose dates may be day/month or month/day, {explanation}"
 
 
 def report_words(
     title: str, cells: Sequence[str], feature_names: Collection[str], diagnostics: DataDiagnostics
 ) -> None:
-    """Report the words that have no feature of their own, and different words that share one."""
+    """Report categories that are too rare for a one-hot feature, and different spellings that share a feature."""
     prefix = f"{title} = "
     encoded = {
         normalise_category(name.removeprefix(prefix)) or "nothing" for name in feature_names if name.startswith(prefix)
@@ -96,17 +129,19 @@ def report_words(
     if not encoded:
         return
     counts = Counter(cells)
-    words = {cell: normalise_category(cell) or "nothing" for cell in counts}
-    rare = {cell for cell, word in words.items() if word not in encoded}
-    if len({words[cell] for cell in rare}) > 1:  # a single rare category is still identified by all features being 0
-        kind = f"cells of {title} with a word too rare for a feature, all treated alike"
-        diagnostics.add_loss(kind, [cell or "empty" for cell in cells if cell in rare], len(cells))
-    spellings = Counter(words.values())
+    category_by_cell = {cell: normalise_category(cell) or "nothing" for cell in counts}
+    rare = {cell for cell, category in category_by_cell.items() if category not in encoded}
+    if (
+        len({category_by_cell[cell] for cell in rare}) > 1
+    ):  # a single rare category is still identified by all features being 0
+        heading = f"cells of {title} with a word too rare for a feature, all treated alike"
+        diagnostics.add_encoding_warning(heading, [cell or "empty" for cell in cells if cell in rare], len(cells))
+    spellings = Counter(category_by_cell.values())
     merged = {
         cell
-        for cell, word in words.items()
-        if spellings[word] > 1 and (len(set(word)) == 1 or cell.casefold() in ("none", "-", "--"))
+        for cell, category in category_by_cell.items()
+        if spellings[category] > 1 and (len(set(category)) == 1 or cell.casefold() in ("none", "-", "--"))
     }
     if merged:  # a and A, or None and an empty cell, may mean different things
-        kind = f"cells of {title} that are not told apart from another case or from empty cells"
-        diagnostics.add_loss(kind, [cell for cell in cells if cell in merged], len(cells))
+        heading = f"cells of {title} that are not told apart from another case or from empty cells"
+        diagnostics.add_encoding_warning(heading, [cell for cell in cells if cell in merged], len(cells))

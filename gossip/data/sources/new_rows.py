@@ -1,4 +1,8 @@
-"""Encodes new table rows with the existing features of a model or swarm."""
+"""Encodes new table rows with the features that an existing model was trained on.
+
+A column's title is its name in the header. A `Column` is one model feature, as (name, low, high), where low and high
+bound its usual values. A `Field` holds the settings for parsing one table column.
+"""
 
 from __future__ import annotations
 
@@ -17,10 +21,11 @@ from gossip.data.sources.differences import Difference, differences
 from gossip.data.sources.features import compute_named_features, source_titles
 from gossip.data.sources.field_inference import NUMBER, infer_fields
 from gossip.data.sources.labels import normalise_title
+from gossip.data.sources.numerals import INDIAN_GROUPING_MIN
 from gossip.data.sources.scaling import Column, scale_rows
 from gossip.data.sources.schema import Field
 from gossip.data.sources.spreadsheets import HEADER_SEARCH_ROWS
-from gossip.data.sources.table import find_title, split_wanted, unique_titles
+from gossip.data.sources.table import find_title, split_named_compounds, unique_titles
 from gossip.data.sources.text_table import Rows
 from gossip.errors import DataError
 from gossip.util.column_format import ColumnFormat
@@ -48,9 +53,8 @@ def new_rows(
     """
     titles = source_titles(columns)
     expected = {normalise_title(title) for title in titles} | {normalise_title(feature) for feature, _, _ in columns}
-    expected |= {normalise_title(title.rstrip(" 0123456789")) for title in titles} - {
-        ""
-    }  # "bp" for "bp 1": see split_wanted
+    # The features "bp 1" and "bp 2" come from one column "bp", with cells such as 120/80.
+    expected |= {normalise_title(title.rstrip(" 0123456789")) for title in titles} - {""}
     matches = [set(map(normalise_title, row)) & expected for row in rows[:HEADER_SEARCH_ROWS]]
     header_index = max(range(len(matches)), key=lambda index: len(matches[index]))
     # A purely numeric row is a header only if it matches every title: some tables name their columns 0, 1, 2 ...
@@ -61,7 +65,7 @@ def new_rows(
         rows = rows[header_index + 1 :]
     elif len(rows[0]) == len(titles):
         headers = titles
-    else:  # perhaps with a label column, as in adult.test
+    else:  # the rows may include the label column, as UCI's adult.test does
         headers = unnamed if set(titles) <= set(unnamed) else []
     return new_columns(headers, list(zip(*rows, strict=True)), columns, name, dtype, formats)
 
@@ -77,7 +81,7 @@ def new_columns(
     """Encode a table that is given as titles and columns. The other arguments are those of `new_rows`."""
     if not table or not len(table[0]):
         raise DataError(f"{name}: a table without rows")
-    by_title = split_wanted(dict(zip(titles, table, strict=False)), source_titles(columns))
+    by_title = split_named_compounds(dict(zip(titles, table, strict=False)), source_titles(columns))
     cells = without_word_codes({title: as_text(column) for title, column in by_title.items()}, columns, formats)
     fields = number_fields(columns, cells, formats)
     features = compute_named_features([feature for feature, _, _ in columns], cells, name, fields)
@@ -112,9 +116,18 @@ def without_word_codes(
 def number_fields(
     columns: Sequence[Column], cells: Mapping[str, Sequence[str]], formats: Sequence[ColumnFormat]
 ) -> dict[str, Field]:
-    """Guess how to read the columns that a model takes as numbers. Not for private data: all rows affect the result.
+    """Guess how to parse the columns that a model takes as numbers.
 
-    Units and codes are the model's. Where 4.300 may be 4.3 or 4300, the reading nearer to the model's range wins.
+    All rows affect the result, so this must not be used with differential privacy. If 4.300 could mean 4.3 or 4300, the
+    value nearer to the model's range is chosen.
+
+    Args:
+        columns: The model's features and their ranges.
+        cells: The new rows' cells, by column title.
+        formats: The model's units and missing-value codes.
+
+    Returns:
+        The settings for each numeric column, by title.
     """
     table = {title: TableColumn(texts) for title, texts in cells.items()}
     has_commas = any("," in "".join(texts) for texts in cells.values())
@@ -128,6 +141,10 @@ def number_fields(
         column = table[title]
         model_format = by_column.get(feature, ColumnFormat(feature))
         field = replace(NUMBER, unit=model_format.unit, marks=model_format.marks, missing=model_format.missing)
+        # A model with a smaller range may have been trained with cells such as 1,20,000 read as missing values.
+        # Its inputs must not change, so such cells stay missing, and are reported.
+        if has_commas and max(abs(low), abs(high)) > INDIAN_GROUPING_MIN:
+            field = replace(field, grouping="indian")
         with_comma = replace(field, decimal=",")
         if has_commas and column.decimal_mark == ",":
             field = with_comma
@@ -135,13 +152,15 @@ def number_fields(
             by_point = column.numbers(field)
             by_comma = column.numbers(with_comma)
             differs = by_point != by_comma
-            if _decades_outside(by_comma[differs], low, high) <= _decades_outside(by_point[differs], low, high):
+            if _orders_of_magnitude_outside(by_comma[differs], low, high) <= _orders_of_magnitude_outside(
+                by_point[differs], low, high
+            ):
                 field = with_comma
         fields[title] = field
     return fields
 
 
-def _decades_outside(values: NDArray[np.float64], low: float, high: float) -> float:
+def _orders_of_magnitude_outside(values: NDArray[np.float64], low: float, high: float) -> float:
     """Return by how many powers of ten the median magnitude lies outside a range."""
     magnitudes = np.abs(values[np.isfinite(values) & (values != 0)])
     if not len(magnitudes):

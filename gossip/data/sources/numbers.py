@@ -1,11 +1,15 @@
-"""Turns a labelled table into float32 features in the shape of images, so that the same models train on it.
+"""Converts a labelled table to float32 features. Rows are shaped like images, so image models can train on them.
 
-A table whose numbers are pixels, as MNIST and CIFAR are often distributed, becomes images again.
+A table of pixel values, such as MNIST or CIFAR in a CSV file, is converted to real images instead.
+
+A schema states how the data are read: the classes, and each column's role, type and format. A column's title is its
+name in the header. A group is all rows of one patient or object. A `Source` is an opened data set: one `Item` (name,
+label, split) per sample, and a reader for the samples.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import repeat
 
 import numpy as np
@@ -20,8 +24,8 @@ from gossip.data.sources.groups import group_ids, resolve_group_splits
 from gossip.data.sources.labels import UNLABELLED, check_labels, declared_labels, unify_label_spellings
 from gossip.data.sources.numerals import MISSING
 from gossip.data.sources.parts import HELD_OUT_BY_SPLIT
-from gossip.data.sources.scaling import fills_image, fit_and_scale
-from gossip.data.sources.schema import INFER, Field, ReadOptions, Schema
+from gossip.data.sources.scaling import fit_and_scale, is_square_image_size
+from gossip.data.sources.schema import CORRECT_SCHEMA_ADVICE, INFER, Field, ReadOptions, Schema
 from gossip.data.sources.schema_inference import infer_schema, is_free_text, with_options
 from gossip.data.sources.source import DataDiagnostics, Item, Pixels, Source, natural_sorted
 from gossip.data.sources.table import Table, columns_in_schema, find_title
@@ -58,11 +62,40 @@ def table_source(
     schema = with_options(options.schema, name, label, options.group)
     columns = {title: TableColumn(cells) for title, cells in columns_in_schema(table, schema, name).items()}
     unlisted = [title for title in table.by_title() if not find_title(title, columns) and f"{title} 1" not in columns]
-    diagnostics.add(f"columns of {name} that the schema does not list, left out", *unlisted)
-    # The privacy ledger recognises a table by these columns too.
+    if options.is_private:
+        _refuse_misspelt_columns(schema, table, columns, unlisted, name)
+    # This affects 100 % of the rows. Warnings with a large share are shown before any privacy budget is spent.
+    diagnostics.add_share(f"columns of {name} that the schema does not list, left out", unlisted, len(unlisted))
+    # Keep the unlisted columns as ignored columns. Privacy accounting uses them to recognise a table that has been used
+    # before.
     columns |= {title: TableColumn(cells) for title, cells in table.by_title().items() if title in unlisted}
     schema = replace(schema, columns=schema.columns | dict.fromkeys(unlisted, Field(role="ignore")))
     return _TableReader(columns, schema, name, options, diagnostics).source()
+
+
+def _refuse_misspelt_columns(
+    schema: Schema, table: Table, matched: Collection[str], unlisted: Sequence[str], name: str
+) -> None:
+    """Raise DataError if the header suggests a typo in the schema's column names. No row is examined.
+
+    `matched` holds the schema's names that the table has, and `unlisted` the table's names that the schema lacks.
+    """
+    absent = [title for title in schema.columns if title not in matched]
+    if absent and unlisted:
+        raise DataError(
+            f"{name}: the schema names {join_first_names(absent, 5)}, but the table has "
+            f"{join_first_names(unlisted, 5)} instead; {CORRECT_SCHEMA_ADVICE}"
+        )
+    headers = table.by_title()
+    title_by_header: dict[str, str] = {}
+    for title in matched:
+        header = find_title(title, headers) or title
+        if header in title_by_header:
+            raise DataError(
+                f"{name}: the schema lists one column twice, as {title_by_header[header]} and {title}; "
+                f"{CORRECT_SCHEMA_ADVICE}"
+            )
+        title_by_header[header] = title
 
 
 class _TableReader:
@@ -87,7 +120,7 @@ class _TableReader:
 
     def source(self) -> Source:
         if not self._fields:
-            raise self._no_features()
+            raise self._no_features_error()
         rows, items = self._items()
         if not self._options.schema:
             labels = [item.label for item in items]
@@ -95,19 +128,21 @@ class _TableReader:
             self._schema = replace(self._schema, classes=natural_sorted(set(labels)))
             if (pixels := self._pixels(rows)) is not None:
                 return Source(items, Pixels(as_pixels(pixels, self._name)), self._diagnostics)
-        with np.errstate(over="ignore", invalid="ignore"):  # the range of numbers near 1e308
+        with np.errstate(over="ignore", invalid="ignore"):  # high - low overflows for numbers near 1e308
             features, images = fit_and_scale(self._features(rows))
         if not features:
-            raise self._no_features()
+            raise self._no_features_error()
         inputs = {
             title: column.cells
             for title, column in self._columns.items()
             if self._schema.columns[title].role not in ("label", "split")
         }
-        marks = {title: self._schema.columns[title].decimal for title in inputs}
+        decimal_marks = {title: self._schema.columns[title].decimal for title in inputs}
 
         def cells() -> dict[str, Sequence[str]]:
-            return {title: _as_written(select_rows(column, rows), marks[title]) for title, column in inputs.items()}
+            return {
+                title: _as_written(select_rows(column, rows), decimal_marks[title]) for title, column in inputs.items()
+            }
 
         reader = Pixels(images)
         formats = self._formats()
@@ -124,7 +159,7 @@ class _TableReader:
             self._diagnostics.add_share(f"rows of {self._name} {reason}, left out", names, self._row_count)
             is_used[is_bad] = False
 
-        cells = self._words(self._label)
+        cells = self._text_cells(self._label)
         leave_out(~self._has_values(), "without numbers")
         unlabelled = {cell for cell in set(cells) if cell.strip().casefold() in UNLABELLED} - set(self._schema.classes)
         leave_out(_is_among(cells, unlabelled), "without a label")
@@ -135,12 +170,12 @@ class _TableReader:
             labels = unify_label_spellings(cells, self._name, self._diagnostics)
         held_out_flags: Iterator[bool | None] = repeat(None)
         if split := self._schema.column_with("split"):
-            parts = self._words(split)
-            unknown = {cell for cell in set(parts) if cell.casefold() not in HELD_OUT_BY_SPLIT.keys() | MISSING}
-            leave_out(_is_among(parts, unknown), f"whose {split} is neither train nor test", parts)
-            held_out_flags = (HELD_OUT_BY_SPLIT.get(cell.casefold()) for cell in parts)
+            split_names = self._text_cells(split)
+            unknown = {cell for cell in set(split_names) if cell.casefold() not in HELD_OUT_BY_SPLIT.keys() | MISSING}
+            leave_out(_is_among(split_names, unknown), f"whose {split} is neither train nor test", split_names)
+            held_out_flags = (HELD_OUT_BY_SPLIT.get(cell.casefold()) for cell in split_names)
         group = self._schema.column_with("group")
-        groups = group_ids(self._words(group)) if group else repeat("")
+        groups = group_ids(self._text_cells(group)) if group else repeat("")
         items = [
             Item(f"{self._name} row {row}", label, is_held_out, group_id)
             for row, (used, label, is_held_out, group_id) in enumerate(
@@ -152,11 +187,11 @@ class _TableReader:
             raise DataError("; ".join([f"{self._name}: no row can be used", *self._diagnostics.lines()]))
         return np.flatnonzero(is_used), resolve_group_splits(items, group, self._options, self._diagnostics)
 
-    def _words(self, title: str) -> Sequence[str]:
+    def _text_cells(self, title: str) -> Sequence[str]:
         return self._columns[title].words(self._schema.columns[title])
 
     def _has_values(self) -> Mask:
-        """Mark the rows with a readable feature. The others are units below the header, or a remark at the end."""
+        """Mark the rows that have a readable feature. This excludes a row of units, or a remark below the table."""
         has_values = np.zeros(self._row_count, bool)
         numeric = [title for title, field in self._fields.items() if field.type == "number"]
         for title in numeric:
@@ -175,7 +210,7 @@ class _TableReader:
         return has_values
 
     def _is_header(self, row: int, numeric: Sequence[str]) -> bool:
-        """Return whether a row has words in all columns of numbers, as where two files were joined."""
+        """Return whether a row repeats the header, as in concatenated files: it has text in all numeric columns."""
         if self._options.schema:  # a repeated header is dropped anyway, since its label is not a declared class
             return False
         for title in numeric:
@@ -202,7 +237,7 @@ class _TableReader:
                 losses.report_words(title, column.words(field), [name for name, _ in features], self._diagnostics)
             if not features:
                 is_date = field.type == "date"
-                reason = "with the same date in all rows" if is_date else "whose words tell nothing of other rows"
+                reason = "with the same date in all rows" if is_date else "whose text is constant or rarely repeats"
                 self._diagnostics.add_feature_warning(f"columns of {self._name} {reason}, left out", title)
             self._columns[title].clear_cache()
             yield from features
@@ -218,7 +253,9 @@ class _TableReader:
 
     def _pixels(self, rows: NDArray[np.intp]) -> NDArray[np.uint8] | None:
         """Return uint8[n, columns] if the features are integers up to 255 that fill a square image."""
-        if not fills_image(len(self._fields)) or any(field.type != "number" for field in self._fields.values()):
+        if not is_square_image_size(len(self._fields)) or any(
+            field.type != "number" for field in self._fields.values()
+        ):
             return None
         pixels = []
         for title, field in self._fields.items():
@@ -226,9 +263,10 @@ class _TableReader:
             if not (values == np.rint(values)).all() or values.min() < 0 or values.max() > 255:
                 return None
             pixels.append(values.astype(np.uint8))
+        # If no value exceeds 16, the columns are treated as ordinary features.
         return np.stack(pixels, axis=1) if max(column.max() for column in pixels) > 16 else None
 
-    def _no_features(self) -> DataError:
+    def _no_features_error(self) -> DataError:
         others = [title for title in self._columns if title != self._label]
         if texts := [title for title in others if is_free_text(self._columns[title])]:
             return DataError(

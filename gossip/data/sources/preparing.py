@@ -1,4 +1,9 @@
-"""Turns a source into a prepared data set (`chunks.py`): decoded, in one size, shuffled once, in chunks.
+"""Preprocesses a data set once: decodes, resizes, splits and shuffles the samples, and writes them to disk.
+
+A `Source` is an opened data set: one `Item` (name, label, split) per sample, and a reader for the samples. A chunk is
+one file of preprocessed samples, and the manifest lists all chunks of a data set. A recipe is the description of a data
+set: its shape, classes and files. A swarm is a set of machines, called members, that train one model together. A
+backbone is a frozen pretrained network that turns photos into features.
 
 The same source and the same options give the same files, byte for byte. A process that is killed leaves finished chunks
 and a journal, from which the next run resumes.
@@ -45,7 +50,7 @@ from gossip.data.sources.copies import PAIRWISE_SAMPLES_MAX, DuplicateFinder, fi
 from gossip.data.sources.equal_rows import held_out_by_content
 from gossip.data.sources.groups import held_out_by_group
 from gossip.data.sources.picture_files import signature_skip_reason
-from gossip.data.sources.source import HELD_OUT_CLASS_SIZE_MIN, Photos, Reader, Source, natural_sorted
+from gossip.data.sources.source import HELD_OUT_CLASS_SIZE_MIN, HELD_OUT_SHARE, Photos, Reader, Source, natural_sorted
 from gossip.errors import DataError, cause
 from gossip.platforms.limits import available_cores
 from gossip.util.atomic_files import write_atomically
@@ -55,11 +60,12 @@ from gossip.util.text import parse_json
 CHUNK_BYTES = 4 << 20
 CHUNKS = 64
 JOURNAL = "unfinished.jsonl"
-SAMPLED_ITEMS = 200  # items whose size is looked up before one is chosen for all
+# The number of images that are inspected to choose the common image size.
+SAMPLED_ITEMS = 200
 SIDE = 64  # default image height and width in pixels
 LARGE_SET_SIDE = 32
-LARGE_SET_ITEMS = 20_000  # items from which a data set counts as large
-HELD_OUT = 0.2
+# A data set with at least this many samples gets smaller images and a smaller held-out fraction.
+LARGE_SET_ITEMS = 20_000
 LARGE_SET_HELD_OUT = 0.1
 HELD_OUT_MAX = 10_000
 PHOTO_SIDE_MIN = 32  # pixels; smaller images, such as digits, are often nearly equal without being copies
@@ -95,7 +101,7 @@ class ImageOptions:
 
 
 DEFAULTS = ImageOptions()
-Wishes = ImageOptions  # its name up to version 0.3.0
+Wishes = ImageOptions  # the class's name up to version 0.3.0, kept for compatibility
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -134,7 +140,7 @@ def plan(source: Source, options: ImageOptions, classes: Sequence[str] = ()) -> 
     Args:
         source: The labelled data.
         options: The image size, held-out share and seed.
-        classes: The swarm's classes, which must include the source's. With these, two items are enough.
+        classes: The swarm's classes, which must include the source's. If given, two items are enough.
 
     Raises:
         DataError: If no sampled picture is readable, or there are too few items or classes.
@@ -145,7 +151,8 @@ def plan(source: Source, options: ImageOptions, classes: Sequence[str] = ()) -> 
     has_split = 0 < len(held_out) < len(source.items)
     if not has_split or (options.held_out is not None and not classes):
         held_out = _held_out_of_member(source, dtype) if classes else _held_out(source, options)
-    order = np.random.RandomState(options.seed).permutation(len(source.items))  # a stream that never changes (NEP 19)
+    # RandomState gives the same permutation in every version of numpy (NEP 19).
+    order = np.random.RandomState(options.seed).permutation(len(source.items))
     parts: dict[Part, list[int]] = {
         "test": [index for index in order.tolist() if index in held_out],
         "train": [index for index in order.tolist() if index not in held_out],
@@ -157,7 +164,7 @@ def plan(source: Source, options: ImageOptions, classes: Sequence[str] = ()) -> 
         )
         message += "".join(f"; {line}" for line in source.diagnostics.file_summary(len(source.items)).lines())
         raise DataError(
-            "only one sample: it cannot be trained on and test the model; bring more" if classes else message
+            "only one sample: training and testing need at least one each; add more" if classes else message
         )
     size = max(1, min(CHUNK_BYTES // sample_bytes(shape, dtype), -(-len(parts["train"]) // CHUNKS)))
     batches = [
@@ -197,9 +204,11 @@ def prepare(planned: Plan, folder: Path, name: str, report: Report = lambda done
         (folder / "chunks").mkdir(parents=True, exist_ok=True)
         _refuse_full_disk(planned, folder)
         manifest, names = _write_chunks(planned, folder, pool, report)
-        account = planned.source.diagnostics.file_summary(sum(chunk.samples for chunk in manifest.chunks))
+        file_summary = planned.source.diagnostics.file_summary(sum(chunk.samples for chunk in manifest.chunks))
         content = msgspec.json.format(msgspec.json.encode(manifest, order="sorted"), indent=1)
-        write_atomically(folder / FILE_SUMMARY_NAME, json.dumps(msgspec.to_builtins(account)).encode(), durable=False)
+        write_atomically(
+            folder / FILE_SUMMARY_NAME, json.dumps(msgspec.to_builtins(file_summary)).encode(), durable=False
+        )
         write_atomically(folder / NAMES, encoded_names(names, content), durable=False)
         write_atomically(folder / MANIFEST, content, durable=False)
         (folder / JOURNAL).unlink(missing_ok=True)
@@ -245,7 +254,7 @@ def build_prepared_recipe(
     )
 
 
-# -- Before the work -------------------------------------------------------------------------------------------------
+# -- Planning -------------------------------------------------------------------------------------------------
 
 
 def _shape(source: Source, options: ImageOptions) -> Shape:
@@ -274,7 +283,7 @@ def _are_grey(source: Source, indices: Sequence[int]) -> bool:
     for index in indices[:: max(1, len(indices) // TIMED_ITEMS)]:
         with contextlib.suppress(DataError):
             pixels = source.reader.pixels(index, (16, 16, 3), "pad").astype(np.int16)
-            if (pixels.max(axis=2) - pixels.min(axis=2)).max() > 8:  # JPEG's rounding leaves a little
+            if (pixels.max(axis=2) - pixels.min(axis=2)).max() > 8:  # tolerate JPEG colour artefacts
                 return False
     return True
 
@@ -282,7 +291,9 @@ def _are_grey(source: Source, indices: Sequence[int]) -> bool:
 def _held_out(source: Source, options: ImageOptions) -> set[int]:
     """Choose the test indices at random, stratified by class."""
     count = len(source.items)
-    share = options.held_out or min(HELD_OUT if count < LARGE_SET_ITEMS else LARGE_SET_HELD_OUT, HELD_OUT_MAX / count)
+    share = options.held_out or min(
+        HELD_OUT_SHARE if count < LARGE_SET_ITEMS else LARGE_SET_HELD_OUT, HELD_OUT_MAX / count
+    )
     if any(item.group for item in source.items):
         return held_out_by_group(source.items, share, options.seed)
     by_class = source.by_class(np.random.RandomState([options.seed, 1]).permutation(count).tolist())
@@ -297,17 +308,17 @@ def _held_out(source: Source, options: ImageOptions) -> set[int]:
 def _held_out_of_member(source: Source, dtype: Dtype) -> set[int]:
     """Choose a member's test indices so that adding data later does not move training items into the test set.
 
-    Each item is assigned by a hash of its name, so a class's share only approximates HELD_OUT. For float32 features
-    the content is hashed where possible, which keeps duplicates in one split across all members. Swarms of earlier
-    versions have no such features, so their members keep their split.
+    Each item is assigned by a hash of its name, so a class's held-out fraction only approximates HELD_OUT_SHARE. For
+    float32 features, the content is hashed instead if possible, which keeps duplicates in one split across all members.
+    Swarms started by earlier versions use uint8 samples, so their existing split by name is unchanged.
     """
     if any(item.group for item in source.items):
-        return held_out_by_group(source.items, HELD_OUT, None)
+        return held_out_by_group(source.items, HELD_OUT_SHARE, None)
     is_table = dtype == "float32" and not source.photos
-    if is_table and (by_content := held_out_by_content(source, HELD_OUT, HELD_OUT_CLASS_SIZE_MIN)):
+    if is_table and (by_content := held_out_by_content(source, HELD_OUT_SHARE, HELD_OUT_CLASS_SIZE_MIN)):
         return by_content
     hashes = [_item_hash(source, index) for index in range(len(source.items))]
-    held_out = {index for index, item_hash in enumerate(hashes) if item_hash < HELD_OUT * 2**32}
+    held_out = {index for index, item_hash in enumerate(hashes) if item_hash < HELD_OUT_SHARE * 2**32}
     by_class = source.by_class(sorted(range(len(hashes)), key=hashes.__getitem__))
     held_out |= {indices[0] for indices in by_class.values() if len(indices) >= HELD_OUT_CLASS_SIZE_MIN}
     if len(hashes) > 1 and not held_out:
@@ -345,7 +356,7 @@ def _fingerprint(planned: Plan) -> str:
     return hashlib.sha256(msgspec.json.encode((settings, planned.batches))).hexdigest()
 
 
-# -- The work ----------------------------------------------------------------------------------------------------------
+# -- Writing ----------------------------------------------------------------------------------------------------------
 
 
 def _write_chunks(planned: Plan, folder: Path, pool: ThreadPoolExecutor, report: Report) -> tuple[Manifest, list[str]]:
@@ -445,9 +456,9 @@ def _find_leaked(
     changed.
     """
     indices = [index for part in PARTS for index in indices_by_split[part]]
-    trained = len(indices_by_split["train"])
+    train_count = len(indices_by_split["train"])
     items = [source.items[index] for index in indices]
-    pairs = [(a, b) for a, b in pairs if a < trained <= b or items[a].label != items[b].label]
+    pairs = [(a, b) for a, b in pairs if a < train_count <= b or items[a].label != items[b].label]
     if source.diagnostics.file_count:
         confirm = partial(is_duplicate_pair, (source.photos or source).reader)
         pairs = [*compress(pairs, pool.map(confirm, [(indices[a], indices[b]) for a, b in pairs]))]
@@ -459,7 +470,7 @@ def _find_leaked(
         source.diagnostics.add("images that are both trained on and held out, which inflates the accuracy", *names)
         return set()
     source.diagnostics.leave_out("held-out pictures that look the same as one that is trained on", *names)
-    return {position - trained for position in positions}
+    return {position - train_count for position in positions}
 
 
 def _remove_leaked(leaked: set[int], chunks: list[Chunk], folder: Path, planned: Plan) -> list[Chunk]:
@@ -505,7 +516,7 @@ class _Statistics:
         if part == "train":
             flat = images.reshape(-1, self._planned.shape[2])
             self._pixels += len(flat)
-            for channel, values in enumerate(flat.T):  # exact sums, so that every machine gets the same
+            for channel, values in enumerate(flat.T):  # integer sums are identical on every machine
                 if values.dtype == np.uint8:  # a histogram is faster
                     levels = np.arange(256)
                     totals = levels * np.bincount(values, minlength=256)
@@ -571,7 +582,7 @@ class _Journal:
         )
 
     def finish(self, batch: int, chunk: int, decoded: DecodedBatch) -> None:
-        """Write the chunk, then note that it is there."""
+        """Write a batch's chunk file, then record it in the journal. The stored key "lot" is the batch index."""
         if decoded.content:
             write_atomically(self._folder / chunk_name(chunk), decoded.content, durable=False)
         line = {"lot": batch, "chunk": chunk, "sha256": decoded.sha256, "left_out": decoded.unreadable}

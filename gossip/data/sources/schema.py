@@ -4,11 +4,14 @@ Given a schema, no sample affects how another one is read. Without one, `schema_
 
 The layout follows Frictionless Table Schema and Table Dialect (a dialect, and typed columns with a decimal mark and
 missing values). Their JSON format is not used, because it has no roles, units or comments, and does not cover photos.
+
+A group is all samples of one patient or object, which must stay in the same split. The option --epsilon turns on
+differential privacy.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -24,6 +27,9 @@ from gossip.util.text import TEXT_BYTES_MAX, decode, normalised, parse_toml
 from gossip.util.toml_writing import toml_key, toml_value
 
 NO_GROUP = "none"  # the value of --group that switches grouping off
+CORRECT_SCHEMA_ADVICE = (
+    "correct the schema first, because --epsilon spends the privacy budget (this attempt spent none)"
+)
 MIXED_ENCODING = "utf-8 or cp1252"  # decided line by line; Excel writes cp1252 in Western Europe and America
 
 Role = Literal["feature", "label", "group", "split", "file", "ignore"]
@@ -34,7 +40,7 @@ _Section = TypeVar("_Section", bound=msgspec.Struct)
 _COLUMNS_HELP = """\
 # role: "feature" (the default), "label", "group", "split", "file" or "ignore"
 # type: "number", "category" or "date"
-# numbers: decimal = ",", unit = "kg", marks = true (reads <5 and 90+ as 5 and 90)
+# numbers: decimal = ",", grouping = "indian", unit = "kg", marks = true (reads <5 and 90+ as 5 and 90)
 # dates: order = "day/month" or "month/day"
 # missing = ["-999"]: codes for missing values, besides empty cells, NA, ? and the like"""
 
@@ -45,9 +51,11 @@ class Field(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     role: Role = "feature"
     type: Literal["number", "category", "date"] | None = None  # required for a feature
     decimal: DecimalMark = "."
-    unit: Annotated[str, Meta(max_length=32)] = ""  # of bare numbers; cells in a related unit are converted to it
+    grouping: Literal["indian"] | None = None  # with "indian", 1,20,000 is read as well as 120,000
+    # The unit of cells that name no unit. Cells in a related unit are converted to this unit.
+    unit: Annotated[str, Meta(max_length=32)] = ""
     marks: bool = False  # whether <5, ~5 and 5* are read as 5
-    order: DateOrder | None = None  # without one, a date such as 03/04/2026 counts as missing
+    order: DateOrder | None = None  # if None, an ambiguous date such as 03/04/2026 counts as missing
     missing: Annotated[tuple[str, ...], Meta(max_length=64)] = ()
 
     def column_format(self, column: str) -> ColumnFormat:
@@ -117,9 +125,10 @@ class ReadOptions:
     schema_file: str = ""
     group: str = ""  # a column, NO_GROUP, or "" to detect one
     is_private: bool = False  # with --epsilon: refuse guesses that depend on a single sample
-    known_classes: tuple[str, ...] = ()  # declared with --classes, or those of a swarm or model
-    known_columns: tuple[str, ...] = ()  # the columns that a swarm or model reads
-    on_guess: Callable[[str], object] = field(default=lambda line: None, compare=False)  # receives each public guess
+    known_classes: tuple[str, ...] = ()  # declared with --classes, or taken from an existing run or model
+    known_columns: tuple[str, ...] = ()  # the columns that an existing run or model reads
+    # Called with a description of each setting that is inferred from private data, and so is not protected by noise.
+    on_guess: Callable[[str], object] = field(default=lambda line: None, compare=False)
 
     @classmethod
     def from_user(cls, schema: str | Path | None, group: str) -> ReadOptions:
@@ -129,7 +138,12 @@ class ReadOptions:
     @cached_property
     def schema(self) -> Schema | None:
         """The user's schema, or None to infer one. Raises SpecError."""
-        return load_schema(Path(self.schema_file)) if self.schema_file else None
+        if not self.schema_file:
+            return None
+        schema = load_schema(Path(self.schema_file))
+        if self.is_private and (mistake := next(_likely_mistakes(schema), "")):
+            raise SpecError(f"--schema {self.schema_file}: {mistake}; {CORRECT_SCHEMA_ADVICE}")
+        return schema
 
     @property
     def has_explicit_group(self) -> bool:
@@ -143,6 +157,7 @@ class ReadOptions:
         return ascii((self.schema, self.group)).encode() if self.schema or self.group else b""
 
 
+# The default options, with which everything is inferred from the data.
 INFER = ReadOptions()
 
 
@@ -202,6 +217,23 @@ def _check_columns(schema: Schema) -> None:
             raise ValueError(f'columns.{name}: a feature needs type = "number", "category" or "date"')
         if column.type != "number" and (column.unit or column.marks):
             raise ValueError(f'columns.{name}: unit and marks need type = "number", not "{column.type}"')
+
+
+def _likely_mistakes(schema: Schema) -> Iterator[str]:
+    """Describe the settings that are valid by themselves, but do not apply to the data that the schema describes."""
+    for name, column in schema.columns.items():
+        if column.role != "feature":
+            continue
+        if column.order and column.type != "date":
+            yield f'columns.{name}: order needs type = "date", not "{column.type}"'
+        if (column.decimal != "." or column.grouping) and column.type != "number":
+            yield f'columns.{name}: decimal and grouping need type = "number", not "{column.type}"'
+    if schema.columns and schema.photos and not schema.column_with("file"):
+        yield '[photos] needs a column with role = "file"'
+    if not schema.columns and schema.dialect != Dialect():
+        yield "[dialect] needs [columns]"
+    if schema.dialect.sheet and schema.dialect.format != "spreadsheet":
+        yield 'dialect.sheet needs format = "spreadsheet"'
 
 
 def _convert(keys: Any, section: type[_Section], where: str) -> _Section:

@@ -1,4 +1,9 @@
-"""Guesses a table's schema, or applies --label and --group to the one that the user gave.
+"""Infers a table's schema, or applies --label and --group to a schema that the user wrote.
+
+A schema states how the data are read: the classes, and each column's role, type and format. A column's title is its
+name in the header. The group column identifies the patient or object of each row. "Private" data are trained on with
+differential privacy (the option --epsilon). Inferred settings get no noise, so for private data they must not depend on
+a single row.
 
 This module decides each column's role, and `field_inference.py` its type and notation.
 """
@@ -23,14 +28,16 @@ from gossip.data.sources.parts import HELD_OUT_BY_SPLIT
 from gossip.data.sources.schema import NO_GROUP, Field, ReadOptions, Role, Schema
 from gossip.data.sources.source import DataDiagnostics
 from gossip.data.sources.stability import refuse_unstable
-from gossip.data.sources.table import Table, find_title, split_compounds, split_wanted, title_words
+from gossip.data.sources.table import Table, find_title, split_compounds, split_named_compounds, title_words
 from gossip.errors import DataError
 
 CODES_MAX = 10  # without a header, a first column with this few distinct values may be the label
 ROW_NUMBER_TITLES = {"", "index", "indexlevel0", "unnamed0", "no", "nr", "row", "rownumber", "rownames"}
 NUMBER_WORDS = {"no", "nr", "num", "number", "nummer", "key"}  # last word of an ID title, as in customer_no
+# Words that end in "id" without naming an identifier.
 NOT_IDS = {"acid", "fluid", "grid", "humid", "hybrid", "lipid", "liquid", "paid", "solid", "void"}
-FREE_TEXT_CHARS = 20  # average length, from which cells that are nearly all different are called free text
+# A column of mostly unique cells counts as free text if their average length is at least this.
+FREE_TEXT_CHARS = 20
 
 Columns = Mapping[str, TableColumn]
 
@@ -61,7 +68,7 @@ def infer_schema(
 
 
 def with_options(schema: Schema, name: str, label: str, group: str) -> Schema:
-    """Apply --group to the user's schema. Raises DataError if --label or the swarm wants another label column."""
+    """Apply --group to the user's schema. Raises DataError if `label` is not the schema's label column."""
     titles = list(schema.columns)
     if label and _title_for(label, titles, name) != schema.column_with("label"):
         raise DataError(
@@ -116,7 +123,7 @@ class _Guesser:
         unsplit = [*options.known_columns, options.group, *identifiers]
         if (label_index := label_column(table.headers, label, name)) is not None:
             unsplit.append(list(by_title)[label_index])
-        cells = split_compounds(split_wanted(by_title, options.known_columns), unsplit)
+        cells = split_compounds(split_named_compounds(by_title, options.known_columns), unsplit)
         self.columns = {title: TableColumn(column_cells) for title, column_cells in cells.items()}
         self.fields = infer_fields(self.columns)
         self._reasons: dict[str, str] = {}  # why a column is ignored
@@ -172,10 +179,10 @@ class _Guesser:
         if field.type == "category" and 2 * len(column.counts) > len(column.cells):
             if is_free_text(column):
                 return "that hold free text"
-            # Smaller than a set of words.
+            # Count distinct hashes, which takes less memory than a set of strings.
             hashes = np.fromiter(map(hash, map(normalise_category, column.counts)), np.int64)
             if 2 * len(np.unique(hashes)) > len(column.cells):
-                return "whose words tell nothing of other rows"
+                return "whose text is constant or rarely repeats"
         return ""
 
     def _is_named_like_id(self, title: str) -> bool:
@@ -195,23 +202,29 @@ class _Guesser:
         return bool((numbers == np.rint(numbers)).all()) and 2 * len(np.unique(numbers)) > len(numbers)
 
     def _guess_label(self) -> str:
-        """Choose the label column: by its title, as the only categorical one, or as an outer one with few integers."""
+        """Choose the label column.
+
+        The order of preference is: a column with a label-like title, the only categorical column, and the first or last
+        column if it holds a few distinct integers.
+        """
         titles = list(self.columns)
         headers = [self._headers.get(title, title) for title in titles]
         index = label_column(self._table.headers, self._label, self._name)
         if index is not None:
             return list(self._headers)[index]
         group = find_title(self._options.group, titles)
-        with_words = [title for title in titles if self._has_few_words(title) and title != group]
-        with_codes = [title for title in (titles[-1], titles[0]) if self._has_few_integers(title) and title != group]
-        candidates = with_words or with_codes
+        text_candidates = [title for title in titles if self._has_few_categories(title) and title != group]
+        integer_candidates = [
+            title for title in (titles[-1], titles[0]) if self._has_few_integers(title) and title != group
+        ]
+        candidates = text_candidates or integer_candidates
         if len(candidates) == 1:
             if header := self._headers.get(candidates[0]):
                 self._diagnostics.add(
                     "taken for the label, though its name does not say so (--label chooses another)", header
                 )
             return candidates[0]
-        is_last = titles[-1] in with_words and titles[0] not in with_words
+        is_last = titles[-1] in text_candidates and titles[0] not in text_candidates
         if not any(headers) and is_last and len(set(self.columns[titles[0]].text)) > CODES_MAX:
             self._diagnostics.add("taken for the label, since it is the last (--label chooses another)", titles[-1])
             return titles[-1]
@@ -219,7 +232,7 @@ class _Guesser:
             f"{self._name}: which column is the label? Say it with --label NAME; it has {', '.join(titles[:20])}"
         )
 
-    def _has_few_words(self, title: str) -> bool:
+    def _has_few_categories(self, title: str) -> bool:
         column = self.columns[title]
         return self.fields[title].type == "category" and 2 <= len(set(column.text)) <= len(column.cells) / 2
 
@@ -251,6 +264,8 @@ class _Guesser:
 
 
 def _refuse_unstable_guesses(table: Table, name: str, label: str, options: ReadOptions) -> None:
+    """Raise UnstableGuessError if removing a single row changes the inferred schema."""
+
     def guess(rows: NDArray[np.intp]) -> dict[str, object]:
         guesser = _Guesser(table.with_rows(rows), name, label, options, DataDiagnostics())
         guesses: dict[str, object] = {}
@@ -270,10 +285,10 @@ def _refuse_unstable_guesses(table: Table, name: str, label: str, options: ReadO
 
 
 def _describe_fields(fields: Mapping[str, Field]) -> str:
-    titles_by_reading: dict[str, list[str]] = {}
+    titles_by_description: dict[str, list[str]] = {}
     for title, field in fields.items():
         settings = msgspec.to_builtins(field) if field.role == "feature" else {"type": field.role}
         words = [settings.pop("type")]
         words += [f"{key} {msgspec.json.encode(value).decode()}" for key, value in settings.items()]
-        titles_by_reading.setdefault(", ".join(words), []).append(title)
-    return "the columns " + "; ".join(f"{', '.join(titles)} ({how})" for how, titles in titles_by_reading.items())
+        titles_by_description.setdefault(", ".join(words), []).append(title)
+    return "the columns " + "; ".join(f"{', '.join(titles)} ({how})" for how, titles in titles_by_description.items())

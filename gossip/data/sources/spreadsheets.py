@@ -9,15 +9,17 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from gossip.data.sources.source import DataDiagnostics
-from gossip.data.zips import DAMAGE
+from gossip.data.zips import ARCHIVE_READ_ERRORS
 from gossip.errors import DataError
 from gossip.platforms.shell import install_extra
 
 SUFFIXES = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
-UNPACKED_MAX = 1 << 29  # a million rows of ten numbers
+# The maximum uncompressed size in bytes, enough for a million rows of ten numbers.
+UNPACKED_MAX = 1 << 29
 SPREADSHEET_MAGIC = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")  # zip-based formats and legacy .xls
 HEADER_SEARCH_ROWS = 20  # rows searched for the header, which may follow a title
-# Limits on a sheet's bounding box, whose cells all become Python objects. A filled cell takes several bytes on disk.
+# Every cell in a sheet's bounding box becomes a Python object, so one stray distant cell could exhaust the memory. A
+# sheet is rejected if it exceeds both limits. Real tables pass, because a filled cell takes several bytes on disk.
 CELLS_ALWAYS_READ = 2_000_000
 CELLS_PER_BYTE = 10
 NOT_READ = "sheets of {} that are not read"
@@ -103,7 +105,7 @@ def _has_column(rows: Sequence[Sequence[object]], column: str) -> bool:
 def _unpacked_bytes(data: bytes) -> int:
     try:
         return sum(member.file_size for member in zipfile.ZipFile(io.BytesIO(data)).infolist())
-    except DAMAGE:  # an uncompressed .xls file, or a damaged file that python-calamine will report
+    except ARCHIVE_READ_ERRORS:  # an uncompressed .xls file, or a damaged file that python-calamine will report
         return len(data)
 
 

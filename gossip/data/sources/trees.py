@@ -26,15 +26,15 @@ from gossip.data.sources.account import HIDDEN
 from gossip.data.sources.parts import is_held_out_path
 from gossip.data.sources.picture_files import ARCHIVE_SUFFIXES, CANNOT_OPEN, hidden_file_reason, skip_reason
 from gossip.data.sources.source import DataDiagnostics
-from gossip.data.zips import DAMAGE, ENCRYPTED, has_unknown_encoding, is_hidden
+from gossip.data.zips import ARCHIVE_READ_ERRORS, ENCRYPTED, has_unknown_encoding, is_hidden
 from gossip.errors import DataError, cause
 from gossip.platforms.files import long_path, read_at
 from gossip.util.text import normalised
 
 FILE_BYTES_MAX = 1 << 28  # per file; enough for the largest scanner and telescope pictures
-READ_BYTES = 1 << 20  # read at a time
+READ_BYTES = 1 << 20  # the size of each read call
 FILES_MAX = 5_000_000
-# of a path in an archive
+# The maximum length and folder depth of a path in an archive.
 NAME_CHARS_MAX = 1_024
 LEVELS_MAX = 64
 RATIO_MAX = 100  # guards against decompression bombs; pictures compress by a few percent, text tenfold
@@ -54,7 +54,7 @@ class Tree(ABC):
         self.diagnostics = DataDiagnostics()
         self.skipped: list[tuple[str, str]] = []
         self.folders: list[str] = []
-        self.sizes: dict[str, int] = {}  # in bytes, of each of `names`
+        self.sizes: dict[str, int] = {}  # file name -> size in bytes
 
     @abstractmethod
     def read(self, name: str, size: int = 0) -> bytes:
@@ -121,7 +121,8 @@ def open_tree(path: Path, *, with_archives: bool = False) -> Tree:
 
     Args:
         path: The folder or archive.
-        with_archives: Always include nested archives, so that the choice cannot depend on one private picture.
+        with_archives: Always include nested archives, so that adding one picture cannot change which files are read.
+            Differential privacy requires this.
 
     Raises:
         DataError: If an archive is unsupported, damaged or too large, or there are too many files.
@@ -151,13 +152,14 @@ def _open_archive(path: Path, file: BinaryIO | None = None) -> Tree:
     try:
         file = file or path.open("rb")
         file.seek(257)
-        is_tar = file.read(5) == b"ustar"  # zipfile would take a tar file for the last zip file in it
+        # Check for tar first: given a tar file that contains zip files, zipfile would open the last of those.
+        is_tar = file.read(5) == b"ustar"
         if not is_tar and zipfile.is_zipfile(file):
             return ZipTree(path, file)
         file.seek(0)
         if tarfile.is_tarfile(file):
             return TarTree(path, file)
-    except (tarfile.TarError, *DAMAGE) as error:
+    except (tarfile.TarError, *ARCHIVE_READ_ERRORS) as error:
         raise DataError(f"{path}: a damaged archive ({cause(error)}); copy or download it again") from error
     raise DataError(
         f"{path}: neither a table, a folder, nor a zip or tar file; expected a table with equally many cells in each "
@@ -169,7 +171,7 @@ class FolderTree(Tree):
     """A folder and its subfolders. Symlinks are followed last, and never to a visited folder or an ancestor."""
 
     def __init__(self, folder: Path, files_max: int = FILES_MAX) -> None:
-        """Raises DataError where there are more files than files_max."""
+        """List the folder's files. Raises DataError if there are more than `files_max`."""
         super().__init__()
         self.paths: dict[str, Path] = {}
         original_path = folder
@@ -197,7 +199,7 @@ class FolderTree(Tree):
                 with contextlib.suppress(OSError):
                     size = entry.stat().st_size if entry.is_file() else None
                     is_folder = entry.is_dir()
-                if is_folder and (is_hidden(entry.name) or _holds_runs(Path(entry.path))):
+                if is_folder and (is_hidden(entry.name) or _is_run_output_folder(Path(entry.path))):
                     self._hidden.append(path)
                 elif is_folder:
                     queue.insert(len(queue) if entry.is_symlink() else 0, path)
@@ -251,7 +253,7 @@ class ZipTree(Tree):
                 return file.read(size) if size else _read_with_limit(file, name)
         except NotImplementedError as error:
             raise DataError(f"{name}: compressed in a way that cannot be read here") from error
-        except DAMAGE as error:
+        except ARCHIVE_READ_ERRORS as error:
             raise DataError(f"{name}: damaged in its zip file") from error
 
 
@@ -339,7 +341,7 @@ def _with_stem(name: str, stem: str) -> PurePosixPath:
 # -- Names and limits --------------------------------------------------------------------------------------------
 
 
-def _holds_runs(folder: Path) -> bool:
+def _is_run_output_folder(folder: Path) -> bool:
     """Return whether this is gossip's own output folder, created by a run inside the picture folder."""
     return folder.name == "runs" and any(folder.glob("*/run.json"))
 
@@ -398,7 +400,7 @@ def _uncompressed(path: Path, file: BinaryIO) -> BinaryIO:
                 decompressed.write(part)
     except OSError as error:
         if error.errno is None:
-            raise  # damage in the file itself
+            raise  # the archive is corrupt, which the caller reports
         raise DataError(f"{path}: cannot be unpacked in {tempfile.gettempdir()} ({error.strerror})") from error
     if decompressed.tell() > limit:
         raise DataError(f"{path}: unpacks to more than {RATIO_MAX} times its size; expected an archive of pictures")
