@@ -6,7 +6,12 @@
 # Tests start hundreds of processes. Without cached bytecode, each would spend seconds compiling its imports.
 unexport PYTHONDONTWRITEBYTECODE
 
-PYTHON ?= python3
+# The first Python for which all requirements have wheels (docs/windows.md), or else python3. Apple's own is too old.
+HAS_WHEELS := import platform, sys, ensurepip; is_intel_mac = (sys.platform, platform.machine()) == ("darwin", "x86_64"); \
+	sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 13 if is_intel_mac else 14))
+PYTHON ?= $(shell for python in python3 python3.14 python3.13 python3.12 python3.11; do \
+	$$python -c '$(HAS_WHEELS)' 2>/dev/null && echo $$python && exit; done; echo python3)
+IS_MAC := $(filter Darwin,$(shell uname -s))
 BIN := .venv/bin
 RUNTIME := .venv/installed
 DEV := .venv/installed-dev
@@ -15,7 +20,9 @@ TORCH := .venv/tried-torch
 DOCS := .venv/docs/installed
 SOURCES := requirements.txt pyproject.toml setup.py
 # --no-compile saves time: Python later compiles only the modules that are imported.
-PIP = $(BIN)/python -m pip --disable-pip-version-check install --quiet --no-compile
+# --prefer-binary takes an older wheel rather than a newer release that would need a compiler.
+INSTALL := -m pip --disable-pip-version-check install --quiet --no-compile --prefer-binary
+PIP = $(BIN)/python $(INSTALL)
 # pip uses one core. Meanwhile another core compiles kernels, which need only Numba; gossip demo compiles the rest.
 KERNELS = from gossip.kernels import compiling, step; compiling.link()
 PYTEST = $(BIN)/python -m pytest -p seconds_by_group
@@ -30,7 +37,7 @@ SLOW := $(WORKERS) --dist loadgroup --no-loadscope-reorder -rs --durations=12 --
 READY = $(shell command -v git >/dev/null && \
 	$(PYTHON) -c 'import sys, venv, ensurepip; print("yes" if sys.version_info >= (3, 11) else "")' 2>/dev/null)
 NEEDED = this needs Python 3.11 or newer with venv, and git; on Debian or Ubuntu: \
-	sudo apt-get install git make python3 python3-venv
+	sudo apt-get install git make python3 python3-venv; on macOS: brew install python@3.13
 
 .PHONY: demo install install-tests test check docs reference soak swarm recording notebooks clean
 
@@ -85,7 +92,7 @@ clean:
 
 $(RUNTIME): $(SOURCES) | $(BIN)/pip
 	@echo "installing into .venv (about 375 MB, once) ..."
-	@$(PIP) $$(grep ^numba requirements.txt)
+	@$(PIP) $$(grep -o -m 1 '^numba>=[0-9.]*' requirements.txt)
 	@$(BIN)/python -c "$(KERNELS)" >/dev/null 2>&1 & compiling=$$!; \
 		$(PIP) --editable .; failed=$$?; kill $$compiling 2>/dev/null; exit $$failed
 	@touch $@
@@ -99,7 +106,8 @@ $(DEV): $(SOURCES) | $(BIN)/pip
 
 # PyTorch's build for CPUs, with the trainers that gossip has hooks for: 1 GB, where the usual build takes 5. PyPI has
 # no such build, so PyTorch's index is tried after pip's configured ones. If both fail, tests/torch is skipped.
-CPU_BUILD := 'torch==2.13.0+cpu'
+# macOS has only one build, which is small and has no suffix.
+CPU_BUILD := 'torch==2.13.0$(if $(IS_MAC),,+cpu)'
 $(TORCH): | $(ANALYSIS)
 	@echo "installing PyTorch for its tests into .venv (about 1 GB, once) ..."
 	@$(PIP) --retries 1 $(CPU_BUILD) 2>/dev/null \
@@ -112,14 +120,14 @@ $(TORCH): | $(ANALYSIS)
 # Waits for $(DEV), because two pip processes must not write to one environment at once.
 $(ANALYSIS): $(SOURCES) | $(DEV)
 	@echo "installing matplotlib, notebooks, ONNX and a cloud for tests into .venv (about 500 MB, once) ..."
-	@$(PIP) --editable '.[analysis,clouds,browser,onnx,onnxruntime]' tensorboard mlflow-skinny wandb
+	@$(PIP) --editable '.[analysis,clouds,browser,onnx,onnxruntime,wheels]' tensorboard mlflow-skinny wandb
 	@touch $@
 
 # An environment of its own: Sphinx needs a newer docutils than awscli, of the extra `clouds`, allows.
 $(DOCS): $(SOURCES) | $(BIN)/pip
 	@echo "installing Sphinx into .venv/docs (about 450 MB, once) ..."
 	@$(BIN)/python -m venv .venv/docs
-	@.venv/docs/bin/python -m pip --disable-pip-version-check install --quiet --no-compile --editable '.[docs]'
+	@.venv/docs/bin/python $(INSTALL) --editable '.[docs]'
 	@touch $@
 
 # venv creates pip last, so an environment whose creation was interrupted is created again.

@@ -28,12 +28,9 @@ def minimum_requirements() -> list[str]:
     """Return pip requirements that pin each dependency to its minimum version."""
     project = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())["project"]
     lines = (CHECKOUT / "requirements.txt").read_text().splitlines()
-    requirements = [line for line in lines if line and not line.startswith("#")] + project["optional-dependencies"][
-        "board"
-    ]
-    assert all(
-        re.fullmatch(r'[a-z0-9-]+>=[0-9.]+(; python_version < "[0-9.]+")?', requirement) for requirement in requirements
-    )
+    requirements = [line for line in lines if line and not line.startswith("#")]
+    requirements += project["optional-dependencies"]["board"]
+    assert all(re.fullmatch(r"[a-z0-9-]+>=[0-9.]+(,<[0-9.]+)?(; [^>]+)?", requirement) for requirement in requirements)
     return [requirement.replace(">=", "==") for requirement in requirements]
 
 

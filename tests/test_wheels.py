@@ -1,0 +1,100 @@
+"""Checks that every system and Python in the table of docs/windows.md installs without a compiler.
+
+uv does the resolving, because pip evaluates environment markers for this machine only. It may choose source releases,
+as a user's installer does. Only releases up to the date on that page count, so a new upload cannot change the result.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+import sys
+import tomllib
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("wheels")]
+
+CHECKOUT = Path(__file__).parents[1]
+PAGE = (CHECKOUT / "docs/windows.md").read_text(encoding="utf-8")
+PLATFORMS = {
+    "Windows on x86-64": "x86_64-pc-windows-msvc",
+    "Windows on ARM": "aarch64-pc-windows-msvc",
+    "macOS on Apple silicon": "aarch64-apple-darwin",
+    "macOS on Intel": "x86_64-apple-darwin",
+    "Linux on x86-64": "x86_64-manylinux_2_28",
+    "Linux on 64-bit ARM": "aarch64-manylinux_2_28",
+}
+# `pip config` would show neither the default index nor which of several settings wins.
+PRINT_PIP_SETTINGS = """
+import json
+from pip._internal.commands import create_command
+options, _ = create_command("install").parse_args([])
+print(json.dumps([options.index_url, options.cert]))
+"""
+
+
+class Resolver:
+    """Resolves requirements through pip's index, and fetches each of its pages only once."""
+
+    def __init__(self, folder: Path) -> None:
+        uv = pytest.importorskip("uv", reason="needs the extra `wheels`").find_uv_bin()
+        index, certificates = json.loads(subprocess.check_output([sys.executable, "-c", PRINT_PIP_SETTINGS]))
+        (date,) = re.findall(r"up to (\d{4}-\d\d-\d\d)", PAGE)
+        config = folder / "uv.toml"
+        config.write_text(
+            f'exclude-newer = "{date}T00:00:00Z"\n[[index]]\nurl = {json.dumps(index)}\ndefault = true\n'
+            'cache-control = { api = "max-age=3600", files = "max-age=3600" }\n'
+        )
+        self._command = [uv, "pip", "compile", "-", "--format=pylock.toml", f"--python={sys.executable}"]
+        self._command += [f"--config-file={config}", f"--cache-dir={folder / 'cache'}"]
+        self._environment = os.environ | {"MACOSX_DEPLOYMENT_TARGET": "14.0", "UV_HTTP_TIMEOUT": "10"}
+        if certificates:
+            self._environment["SSL_CERT_FILE"] = certificates
+
+    def without_wheels(self, requirements: str, system: str, python: str) -> list[str]:
+        """Return the packages that an installer would have to build."""
+        command = [*self._command, f"--python-platform={PLATFORMS[system]}", f"--python-version={python}"]
+        result = subprocess.run(command, input=requirements, env=self._environment, capture_output=True, text=True)
+        if result.returncode and re.search("Failed to fetch|Request failed|missing an upload date", result.stderr):
+            pytest.skip(f"needs a reachable package index with upload dates: {result.stderr[-300:]}")
+        assert result.returncode == 0, f"{system}, Python {python}: {result.stderr}"
+        return [package["name"] for package in tomllib.loads(result.stdout)["packages"] if not package.get("wheels")]
+
+
+@pytest.fixture(scope="module")
+def resolver(tmp_path_factory: pytest.TempPathFactory) -> Resolver:
+    return Resolver(tmp_path_factory.mktemp("wheels"))
+
+
+def documented_requirements() -> str:
+    extras = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    return "\n".join([(CHECKOUT / "requirements.txt").read_text(), *extras["board"]])
+
+
+def test_every_documented_system_has_wheels(resolver: Resolver) -> None:
+    table = dict(re.findall(r"^\| (.+) \| (3\.[\d., ]+) \|$", PAGE, re.MULTILINE))
+    assert table.keys() == PLATFORMS.keys()
+    (advised_python,) = re.findall(r"uv tool install --python (\S+)", PAGE)
+    assert [system for system in table if advised_python not in table[system]] == ["Windows on ARM"]
+
+    def problems(target: tuple[str, str]) -> list[str]:
+        return [f"{target}: {name}" for name in resolver.without_wheels(documented_requirements(), *target)]
+
+    first, *others = [(system, python) for system in table for python in table[system].split(", ")]
+    assert not problems(first)  # fills the cache for the others
+    with ThreadPoolExecutor(4) as pool:
+        assert not [problem for found in pool.map(problems, others) for problem in found]
+
+
+def test_check_finds_a_python_that_is_too_new(resolver: Resolver) -> None:
+    assert resolver.without_wheels("lz4==4.4.5", "Windows on x86-64", "3.15") == ["lz4"]
+
+
+def test_check_finds_missing_upper_bounds_for_intel_macs(resolver: Resolver) -> None:
+    unbounded = re.sub(r",<[\d.]+", "", documented_requirements())
+    assert {"cryptography", "numba"} <= set(resolver.without_wheels(unbounded, "macOS on Intel", "3.13"))
