@@ -6,6 +6,11 @@ import ctypes
 import gc
 import os
 import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
 
 import hypothesis
 import pytest
@@ -17,8 +22,8 @@ LONGEST_FIRST = (
     "tests/platforms/test_wine.py", "tests/test_floors.py", "tests/deploy/", "tests/homes/", "tests/system/",
     "tests/released/", "tests/torch/",
 )  # fmt: skip
-# Tests of commands that are disabled on Windows. They run shells, and fakes of ssh, systemd and cloud tools.
-POSIX_ONLY_TESTS = re.compile(
+# Tests of commands that manage Linux hosts. This machine plays the host, with fakes of ssh, systemd and cloud tools.
+LINUX_HOST_TESTS = re.compile(
     r"tests/(deploy/test_(containers|first_boot|forwarder|logout|measure_command|measuring|queues\w*|remote|rented|systemd)"
     r"|apps/queue/test_(backends|database|queue|remote_process|unit)|process/test_(allocations|remote_process))\.py"
 )
@@ -45,6 +50,8 @@ def pytest_configure(config: pytest.Config) -> None:
     hypothesis.settings.load_profile("gossip")
     # No test downloads weights by accident. tests/backbones has tests that undo this.
     os.environ["HF_HUB_OFFLINE"] = "1"
+    # Nodes leave the developer's desktop alone. The tests of this feature bring their own.
+    os.environ["GOSSIP_KEEP_AWAKE"] = "0"
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -57,10 +64,14 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
+    if sys.platform == "linux":
+        return
+    if LINUX_HOST_TESTS.match(item.nodeid):
+        pytest.skip("needs Linux: a host for gossip deploy, queue or unit")
+    if marker := item.get_closest_marker("linux"):
+        pytest.skip(f"needs Linux: {marker.args[0]}")
     if not IS_WINDOWS:
         return
-    if POSIX_ONLY_TESTS.match(item.nodeid):
-        pytest.skip("needs POSIX: gossip deploy, queue or unit")
     if marker := item.get_closest_marker("posix"):
         pytest.skip(f"needs POSIX: {marker.args[0]}")
     marker = item.get_closest_marker("not_under_wine")
@@ -85,3 +96,21 @@ def long_loop_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Extend the timeouts with which a training loop waits for its node's thread, in case the machine stalls."""
     for name in ("member.STEP_COUNT_TIMEOUT_S", "node.CLOSE_TIMEOUT_S"):
         monkeypatch.setattr(f"gossip.loop.{name}", 30.0)
+
+
+@pytest.fixture
+def bus_address(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    """The address of a private D-Bus daemon."""
+    monkeypatch.setattr("gossip.platforms.dbus.TIMEOUT_S", 20.0)  # for a busy machine
+    if sys.platform != "linux" or shutil.which("dbus-daemon") is None:
+        pytest.skip("needs Linux with dbus-daemon")
+    config = tmp_path / "bus.conf"
+    config.write_text(
+        f'<busconfig><type>session</type><listen>unix:path={tmp_path}/bus</listen><policy context="default">'
+        '<allow send_destination="*" eavesdrop="true"/><allow eavesdrop="true"/><allow own="*"/></policy></busconfig>'
+    )
+    command = ["dbus-daemon", f"--config-file={config}", "--print-address", "--nofork"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as bus:
+        assert bus.stdout is not None
+        yield bus.stdout.readline().strip()
+        bus.terminate()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gzip
 import hashlib
-import socket
 import threading
 from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -12,6 +11,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from loopback import closed_port
 
 from gossip.data.download import PAUSES_S, Part, download
 from gossip.data.recipes import RecipeFile
@@ -83,11 +83,9 @@ def server() -> Iterator[Server]:
 
 
 @pytest.fixture
-def refusing_url() -> Iterator[str]:
-    """Yield the URL of a reserved local port that refuses connections."""
-    with socket.socket() as reserved:
-        reserved.bind(("127.0.0.1", 0))
-        yield f"http://127.0.0.1:{reserved.getsockname()[1]}/data.gz"
+def refusing_url() -> str:
+    """Return the URL of a reserved local port that refuses connections."""
+    return f"http://127.0.0.1:{closed_port()}/data.gz"
 
 
 class Downloader:

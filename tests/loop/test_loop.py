@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 import os
 import queue
-import socket
 import threading
 import time
 import warnings
@@ -16,6 +15,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from loopback import closed_port
 
 import gossip
 from gossip.errors import GossipError
@@ -344,20 +344,16 @@ def test_loop_options_are_parsed_like_node_options(tmp_path: Path) -> None:
 def test_join_and_mean_use_detour_address(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The founder advertises a closed port, so it can be reached only through the address mapping `Detour`."""
     monkeypatch.setattr(MemberLinks, "request", lambda self, peer, index, deliver: deliver(LinkDown(peer, "no link")))
-    with socket.socket() as closed:
-        closed.bind(("127.0.0.1", 0))
-        closed_address = f"127.0.0.1:{closed.getsockname()[1]}"
-        with LoopMember(
-            model(Weights(start=4.0)), options(tmp_path / "a", advertise=closed_address), 10**6, "a"
-        ) as first:
-            detour = Detour({closed_address: f"127.0.0.1:{first.saved().port}"}.__getitem__)
-            local_weights = Weights()
-            node_options = LoopOptions(ticket=first.ticket, listen="none", run_dir=tmp_path / "b", detour=detour)
-            with LoopMember(model(local_weights), node_options, 0, "b") as second:
-                assert local_weights.w.mean() == pytest.approx(4.0, abs=0.2)
-                local_weights.w[:] = 0.0
-                with second._trainer.holding_mean(second._node, 30.0):
-                    assert local_weights.w[0] == pytest.approx(2.0, abs=0.1)
+    closed_address = f"127.0.0.1:{closed_port()}"
+    with LoopMember(model(Weights(start=4.0)), options(tmp_path / "a", advertise=closed_address), 10**6, "a") as first:
+        detour = Detour({closed_address: f"127.0.0.1:{first.saved().port}"}.__getitem__)
+        local_weights = Weights()
+        node_options = LoopOptions(ticket=first.ticket, listen="none", run_dir=tmp_path / "b", detour=detour)
+        with LoopMember(model(local_weights), node_options, 0, "b") as second:
+            assert local_weights.w.mean() == pytest.approx(4.0, abs=0.2)
+            local_weights.w[:] = 0.0
+            with second._trainer.holding_mean(second._node, 30.0):
+                assert local_weights.w[0] == pytest.approx(2.0, abs=0.1)
 
 
 def test_mean_includes_member_without_listening_port(tmp_path: Path) -> None:

@@ -115,7 +115,14 @@ def mint_ticket(*members: LoopbackNode, swarm_key: bytes = SWARM_KEY) -> Ticket:
 def _bound_socket() -> socket.socket:
     sock = socket.socket()
     sock.bind(("127.0.0.1", 0))
+    if sys.platform == "darwin":  # it ignores attempts on a socket that is only bound, but refuses them once connected
+        sock.connect(_idle_server().getsockname())
     return sock
+
+
+@functools.cache
+def _idle_server() -> socket.socket:
+    return socket.create_server(("127.0.0.1", 0))
 
 
 def closed_port() -> int:
@@ -130,6 +137,11 @@ def closed_address() -> str:
 @contextlib.contextmanager
 def blackhole_address() -> Iterator[str]:
     """Yield an address that ignores connection attempts, like a firewall, because its listen backlog is full."""
+    if sys.platform == "darwin":  # a backlog of 0 means the maximum there, but a socket that is only bound will do
+        with socket.socket() as bound:
+            bound.bind(("127.0.0.1", 0))
+            yield f"127.0.0.1:{bound.getsockname()[1]}"
+        return
     with socket.create_server(("127.0.0.1", 0), backlog=0) as server, contextlib.ExitStack() as stack:
         for _ in range(2):
             client = stack.enter_context(socket.socket())

@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import os
 import socket
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import psutil
 import pytest
 import zmq
 from loopback import TIMEOUT_S, LoopbackNode, closed_address, closed_port, connect, poll_until, run_in_network_namespace
@@ -122,6 +123,8 @@ def test_member_that_bans_us_refuses_every_dial(make_node: Callable[..., Loopbac
 @pytest.fixture
 def two_ip_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
     """Resolve every name to two IP addresses, as for a host with two networks or a stale DNS entry."""
+    if sys.platform == "darwin":
+        pytest.skip("macOS has only one loopback address")
 
     def getaddrinfo(host: str, port: int, **_: int) -> list[tuple]:
         return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (ip, port)) for ip in ("127.0.0.2", "127.0.0.1")]
@@ -167,6 +170,7 @@ def test_link_local_address_is_dialed_through_local_interface() -> None:
 # Resource leaks
 
 
+@pytest.mark.posix("a count of open descriptors")
 def test_failed_dials_leak_no_descriptors(make_node: Callable[..., LoopbackNode]) -> None:
     """Lost members are redialed indefinitely, so a leak would add up."""
     node = make_node(listens=False)
@@ -178,13 +182,15 @@ def test_failed_dials_leak_no_descriptors(make_node: Callable[..., LoopbackNode]
                 node.dial(b"k" * 32, address)
                 poll_until(lambda before=before: len(node.events_of_type(LinkRefused)) > before, node)
 
-        dial(ssh_address)  # warm up, since libzmq opens some descriptors only once
-        open_descriptors = len(os.listdir("/proc/self/fd"))  # noqa: PTH208
+        dial(
+            ssh_address, closed_address()
+        )  # warm up, since libzmq and `closed_address` open some descriptors only once
+        open_descriptors = psutil.Process().num_fds()
         dial(*(ssh_address, closed_address()) * 20)
-        poll_until(lambda: len(os.listdir("/proc/self/fd")) <= open_descriptors, node)  # noqa: PTH208
+        poll_until(lambda: psutil.Process().num_fds() <= open_descriptors, node)
 
 
-@pytest.mark.posix("TCP_INFO")
+@pytest.mark.linux("TCP_INFO")
 def test_backlog_guard_closes_connection_with_endless_message() -> None:
     """libzmq buffers any number of frames until the message's last frame arrives."""
     with contextlib.ExitStack() as stack:
@@ -210,7 +216,7 @@ def test_backlog_guard_closes_connection_with_endless_message() -> None:
 
 
 @pytest.mark.parametrize("dials", [True, False])
-@pytest.mark.posix("TCP_INFO")
+@pytest.mark.linux("TCP_INFO")
 def test_either_end_closes_link_with_endless_message(
     make_node: Callable[..., LoopbackNode], monkeypatch: pytest.MonkeyPatch, dials: bool
 ) -> None:
@@ -230,11 +236,12 @@ def test_answer_zap_does_not_block_without_request(make_node: Callable[..., Loop
     make_node()._incoming.admission.answer_zap(0.0)
 
 
+@pytest.mark.posix("a count of open descriptors")
 def test_inspecting_stale_descriptor_leaks_nothing(tmp_path: Path) -> None:
     """A descriptor that libzmq reported may since have been reused for a file or an unconnected socket."""
     with (tmp_path / "file").open("w") as file, socket.socket() as unconnected:
-        before = os.listdir("/proc/self/fd")  # noqa: PTH208
+        before = psutil.Process().num_fds()
         for fd in (file.fileno(), unconnected.fileno()):
             assert tcp.connection_from_fd(fd) is None
             tcp.close_connection(tcp.Connection(fd, (), ()))
-        assert os.listdir("/proc/self/fd") == before  # noqa: PTH208
+        assert psutil.Process().num_fds() == before

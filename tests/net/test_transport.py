@@ -243,9 +243,10 @@ def test_poll_returns_on_wake_and_on_closed_pipe(make_node: MakeNode) -> None:
     assert reads == [b""]
 
 
+@pytest.mark.posix("a count of open descriptors")
 def test_close_is_prompt_and_leaks_no_threads_or_descriptors() -> None:
     def count_threads_and_descriptors() -> tuple[int, int]:
-        return len(os.listdir("/proc/self/task")), len(os.listdir("/proc/self/fd"))  # noqa: PTH208
+        return psutil.Process().num_threads(), psutil.Process().num_fds()
 
     before = count_threads_and_descriptors()
     a, b = LoopbackNode(), LoopbackNode()
