@@ -134,6 +134,7 @@ class MainLoop:
                 if job := job_if_due(self.engine.node, time.perf_counter()):
                     self.workers.on_saver(job)
             self._outages.report(self._transport.meeting_outages())
+            self._live.wake_lock.set_held(not self.engine.node.commands.is_paused)
             each_round()
         self.workers.on_saver(self._thanks_writer.job(self.engine.node))
 

@@ -31,6 +31,7 @@ from gossip.net.shared_secret import FIRST_NODE_TIMEOUT_S, SharedSecret, read_sh
 from gossip.net.tickets import SEEDS_MAX, VALID_FOR_S, Ticket, mint, parse_ticket, swarm_id
 from gossip.net.transport import ZmqTransport
 from gossip.observe import Console, EventFile, EventLog
+from gossip.platforms.awake import WakeLock
 from gossip.privacy.gaussian import Budget
 from gossip.protocol.interface.messages import DEFAULT_CODEC, DEFAULT_RULE, RULE_NAME_FORM, is_rule_name
 from gossip.protocol.run_state.swarm_keys import NO_KEYS, EarlierKey, SavedSwarmKeys
@@ -149,6 +150,7 @@ class LiveNode:
         self._machine = machine
         self._previous_run = previous_run
         self._events: EventFile | None = None
+        self.wake_lock = WakeLock()
         self.ledger = Ledger()
         self.transport = open_transport(keys, options, self.ledger, machine.announced, _rule_and_codec_names(rule))
         self._router = BehindRouter(self.transport, options, machine)
@@ -159,9 +161,11 @@ class LiveNode:
             raise
 
     def __enter__(self) -> LiveNode:
+        self.wake_lock.set_held(True)
         return self
 
     def __exit__(self, *_: object) -> None:
+        self.wake_lock.set_held(False)
         self.transport.close()
         self._router.close()
         if self._events is not None:

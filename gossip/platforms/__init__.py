@@ -12,6 +12,8 @@ limits.py       cores, memory, open files and CPU time
 priority.py     scheduling priority
 network.py      the default gateway, and what differs about sockets
 desktop.py      a personal machine: last input, metered connection, start at login
+awake.py        keeping the machine from going to sleep
+dbus.py         calling the services of a Linux desktop
 shell.py        commands as the user types them
 windows.py      the Win32 calls that neither Python nor psutil offers
 """

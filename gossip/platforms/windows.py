@@ -204,3 +204,16 @@ def seconds_since_input() -> float | None:
     if not _library("user32").GetLastInputInfo(last):
         return None
     return (_kernel.GetTickCount() - last[1]) % 2**32 / 1000
+
+
+ES_CONTINUOUS, ES_SYSTEM_REQUIRED = 0x80000000, 1
+
+
+@contextlib.contextmanager
+def inhibit_sleep() -> Iterator[None]:
+    """Prevent idle sleep. The request belongs to the calling thread, which must also leave the context."""
+    _checked(_kernel.SetThreadExecutionState(DWORD(ES_CONTINUOUS | ES_SYSTEM_REQUIRED)))
+    try:
+        yield
+    finally:
+        _kernel.SetThreadExecutionState(DWORD(ES_CONTINUOUS))

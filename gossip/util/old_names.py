@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
 # Old module name -> new one.
 MOVED = {
+    "gossip.apps.volunteer.dbus": "gossip.platforms.dbus",
     "gossip.apps.volunteer.priority": "gossip.platforms.priority",
     "gossip.process.child_guard": "gossip.platforms.child_guard",
     "gossip.util.limits": "gossip.platforms.limits",
@@ -234,6 +235,7 @@ MOVED = {
     "gossip.training.work": "gossip.training.effect_stages",
     "gossip.unit": "gossip.deploy.systemd",
     "gossip.units": "gossip.spec.units",
+    "gossip.volunteer.dbus": "gossip.platforms.dbus",
     "gossip.volunteer.doing": "gossip.apps.volunteer.status",
     "gossip.volunteer.guest": "gossip.apps.volunteer.supervisor",
     "gossip.volunteer.manners": "gossip.apps.volunteer.pause_policy",
@@ -312,7 +314,7 @@ RENAMED = {
     "gossip.apps.directory.app": {"Whole": "Snapshot"},
     "gossip.apps.directory.store": {"Shelf": "EntryStore", "Kept": "SignedEntry"},
     "gossip.apps.volunteer.console": {"GuestConsole": "StatusConsole"},
-    "gossip.apps.volunteer.dbus": {"Ask": "Call"},
+    "gossip.platforms.dbus": {"Ask": "Call"},
     "gossip.apps.volunteer.node_process": {"Work": "NodeProcess"},
     "gossip.apps.volunteer.pause_policy": {"Manners": "PausePolicy", "Wishes": "Limits", "Rest": "Pause"},
     "gossip.platforms.priority": {

@@ -8,11 +8,11 @@ from datetime import datetime
 from pathlib import Path
 from typing import NamedTuple
 
-from gossip.apps.volunteer.dbus import Call
 from gossip.apps.volunteer.hours import Hours
 from gossip.apps.volunteer.power_and_network import is_metered, on_battery
 from gossip.apps.volunteer.presence import IDLE_AFTER_S, Presence
 from gossip.apps.volunteer.traffic import LEAVING_TRAFFIC_S, RUNNING_MARGIN, START_MARGIN, Cap, TrafficLog
+from gossip.platforms.dbus import Call
 
 
 class Pause(NamedTuple):

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import psutil
 
-from gossip.apps.volunteer.dbus import Call, get
+from gossip.platforms.dbus import Call, get
 from gossip.platforms.desktop import is_marked_metered
 
 NETWORK_MANAGER = "org.freedesktop.NetworkManager"

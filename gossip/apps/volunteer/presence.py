@@ -11,9 +11,9 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from gossip.apps.volunteer.dbus import Call, get
 from gossip.apps.volunteer.wayland import WaylandIdleMonitor
 from gossip.apps.volunteer.x11 import since_x_input
+from gossip.platforms.dbus import Call, get
 from gossip.platforms.desktop import since_system_input
 
 IDLE_AFTER_S = 300.0  # about as long as desktops wait before they turn off the screen

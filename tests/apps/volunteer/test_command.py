@@ -90,7 +90,7 @@ def test_only_one_volunteer_runs_on_a_machine(tmp_path: Path) -> None:
     lock.release()
 
 
-@pytest.mark.posix("systemd")
+@pytest.mark.linux("systemd")
 def test_install_enables_the_unit_and_remove_undoes_it(tmp_path: Path) -> None:
     """The ticket is a secret, so it must not appear in the unit and only the user may read it."""
     home = Home(tmp_path)
@@ -157,7 +157,7 @@ def install(home: Home, *args: str) -> tuple[list[str], str]:
     return (home.units / VOLUNTEER_UNIT).read_text().splitlines(), result.output
 
 
-@pytest.mark.posix("systemd")
+@pytest.mark.linux("systemd")
 def test_unit_allows_writing_the_identity_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The identity may be created later, and the sandbox allows writing only to folders that the unit lists."""
     home = Home(tmp_path)
@@ -171,7 +171,7 @@ def test_unit_allows_writing_the_identity_folder(tmp_path: Path, monkeypatch: py
     assert str(written.parent) in writable
 
 
-@pytest.mark.posix("systemd")
+@pytest.mark.linux("systemd")
 def test_unit_has_the_requested_priority(tmp_path: Path) -> None:
     """An idle unit yields only to the other units of its own slice, so it must be beside app.slice."""
     lines, _ = install(Home(tmp_path))
@@ -181,7 +181,7 @@ def test_unit_has_the_requested_priority(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("is_restricted", [False, True])
-@pytest.mark.posix("systemd")
+@pytest.mark.linux("systemd")
 def test_unit_omits_sandbox_without_user_namespaces(tmp_path: Path, sysctls: Path, is_restricted: bool) -> None:
     """Ubuntu 24.04 restricts user namespaces. The user is warned about the weaker sandbox."""
     (sysctls / "kernel/apparmor_restrict_unprivileged_userns").write_text(f"{is_restricted:d}\n")
@@ -191,7 +191,7 @@ def test_unit_omits_sandbox_without_user_namespaces(tmp_path: Path, sysctls: Pat
     assert ("kernel.apparmor_restrict_unprivileged_userns=1" in output) == is_restricted
 
 
-@pytest.mark.posix("systemd")
+@pytest.mark.linux("systemd")
 def test_proxy_is_not_written_into_the_unit(tmp_path: Path) -> None:
     """Units are world-readable. The user is warned instead, since the service may need the proxy."""
     home = Home(tmp_path)
@@ -201,7 +201,7 @@ def test_proxy_is_not_written_into_the_unit(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("args", [("volunteer", "https://host.example/"), ("queue", "unit"), ("unit", "new.toml")])
-@pytest.mark.posix("systemd")
+@pytest.mark.linux("systemd")
 def test_nothing_is_installed_on_macos(tmp_path: Path, args: tuple[str, ...], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossip.platforms.NAME", "macOS")
     exception = CliRunner().invoke(cli, [*args, "--install"], env=Home(tmp_path).environment).exception

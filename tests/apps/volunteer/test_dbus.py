@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shutil
 import socket
-import subprocess
 import threading
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -16,34 +13,16 @@ from jeepney import MessageFlag, MessageType, new_method_return
 from jeepney.bus_messages import message_bus
 from jeepney.io.blocking import open_dbus_connection
 
-from gossip.apps.volunteer.dbus import Bus, get
 from gossip.apps.volunteer.power_and_network import NETWORK_MANAGER, is_metered
+from gossip.platforms.dbus import Bus, get
 
 SERVICE = "org.freedesktop.DBus"
 PATH = "/org/freedesktop/DBus"
 
 
-@pytest.fixture
-def address(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    """The address of a private bus."""
-    monkeypatch.setattr("gossip.apps.volunteer.dbus.TIMEOUT_S", 20.0)  # for a busy machine
-    if shutil.which("dbus-daemon") is None:
-        pytest.skip("needs a POSIX system with dbus-daemon")
-    config = tmp_path / "bus.conf"
-    config.write_text(
-        f'<busconfig><type>session</type><listen>unix:path={tmp_path}/bus</listen><policy context="default">'
-        '<allow send_destination="*" eavesdrop="true"/><allow eavesdrop="true"/><allow own="*"/></policy></busconfig>'
-    )
-    command = ["dbus-daemon", f"--config-file={config}", "--print-address", "--nofork"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as bus:
-        assert bus.stdout is not None
-        yield bus.stdout.readline().strip()
-        bus.terminate()
-
-
-def test_bus_returns_values_from_a_real_daemon(address: str) -> None:
+def test_bus_returns_values_from_a_real_daemon(bus_address: str) -> None:
     """Booleans, lists, properties and dicts come back; an error reply leaves the connection usable."""
-    bus = Bus(address)
+    bus = Bus(bus_address)
     assert bus(SERVICE, PATH, f"{SERVICE}.NameHasOwner", SERVICE) is True
     assert SERVICE in bus(SERVICE, PATH, f"{SERVICE}.ListNames")
     assert f"{SERVICE}.Monitoring" in get(bus, SERVICE, PATH, SERVICE, "Interfaces")
@@ -61,9 +40,9 @@ def test_missing_bus_is_an_os_error(tmp_path: Path) -> None:
             Bus(address)(SERVICE, PATH, f"{SERVICE}.ListNames")
 
 
-def test_metered_connection_is_read_from_a_service(address: str) -> None:
+def test_metered_connection_is_read_from_a_service(bus_address: str) -> None:
     """A stand-in for NetworkManager replies with a variant, as the real one does. Asking must not start a service."""
-    with open_dbus_connection(address, auth_timeout=20.0) as service:
+    with open_dbus_connection(bus_address, auth_timeout=20.0) as service:
         service.send_and_get_reply(message_bus.RequestName(NETWORK_MANAGER))
         requests = []
 
@@ -74,7 +53,7 @@ def test_metered_connection_is_read_from_a_service(address: str) -> None:
             service.send(new_method_return(request, "v", (("u", 1),)))
 
         thread = threading.Thread(target=serve)
-        bus = Bus(address)
+        bus = Bus(bus_address)
         thread.start()
         assert is_metered(bus) is True
         thread.join()
@@ -84,7 +63,7 @@ def test_metered_connection_is_read_from_a_service(address: str) -> None:
 
 @pytest.mark.timeout(30)
 @pytest.mark.parametrize("greeting", [b"", b"OK 1234\r\n", b"REJECTED EXTERNAL\r\n"], ids=["mute", "hung", "refusing"])
-@pytest.mark.posix("Unix sockets")
+@pytest.mark.linux("Unix sockets with long paths")
 def test_unusable_bus_times_out_and_backs_off(tmp_path: Path, greeting: bytes) -> None:
     """The supervisor must keep watching for key presses, but jeepney would wait forever after authentication."""
     with socket.socket(socket.AF_UNIX) as server:

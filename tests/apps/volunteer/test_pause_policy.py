@@ -30,7 +30,7 @@ class Machine:
         return self.policy.pause_reason(now, bytes_per_s, is_running=is_running)
 
 
-@pytest.mark.posix("/dev and /sys")
+@pytest.mark.linux("/dev and /sys")
 def test_undetectable_conditions_warn_once(tmp_path: Path) -> None:
     """Each warning includes advice, and does not stop the volunteer from training."""
     machine = Machine(tmp_path, only_idle=True)
@@ -43,7 +43,7 @@ def test_undetectable_conditions_warn_once(tmp_path: Path) -> None:
     assert "--traffic" in machine.warnings[1]
 
 
-@pytest.mark.posix("/dev and /sys")
+@pytest.mark.linux("/dev and /sys")
 def test_user_input_pauses_for_five_minutes(tmp_path: Path) -> None:
     """Input can come from a terminal or from the desktop."""
     type_at_terminal(tmp_path, "pts/0", 400, NOW.timestamp())
@@ -57,7 +57,7 @@ def test_user_input_pauses_for_five_minutes(tmp_path: Path) -> None:
     assert Machine(tmp_path, session=fake_bus(GetIdletime=10)).pause() is None  # --when always
 
 
-@pytest.mark.posix("/dev and /sys")
+@pytest.mark.linux("/dev and /sys")
 def test_battery_and_metered_connection_pause(tmp_path: Path) -> None:
     add_power_supply(tmp_path, "BAT0", type="Battery", status="Discharging")
     assert Machine(tmp_path).pause() == Pause("this machine is on battery", "you plug it in")

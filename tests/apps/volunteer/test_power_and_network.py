@@ -13,7 +13,7 @@ from lent_machine import add_power_supply, fake_bus, missing_bus
 from gossip.apps.volunteer.power_and_network import is_metered, is_saturated, on_battery
 
 
-@pytest.mark.posix("/sys")
+@pytest.mark.linux("/sys")
 def test_on_battery_reads_sysfs(tmp_path: Path) -> None:
     """A wireless mouse's battery must be ignored."""
     assert on_battery(tmp_path) is None

@@ -124,7 +124,7 @@ def test_x_server_reports_idle_time(x_display: Path, monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.parametrize(("display", "expected"), [("", 1.0), (":2.0", 2.0), (":0", 1.0), ("host:2", 1.0)])
-@pytest.mark.posix("Unix sockets")
+@pytest.mark.linux("Unix sockets with long paths")
 def test_x11_tries_own_display_first_then_others(
     tmp_path: Path, display: str, expected: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -163,7 +163,7 @@ def global_event(name: int, interface: bytes) -> bytes:
     return event(2, 0, struct.pack("=II", name, len(text)) + text + bytes(-len(text) % 4) + struct.pack("=I", 1))
 
 
-@pytest.mark.posix("Unix sockets")
+@pytest.mark.linux("Unix sockets with long paths")
 def test_wayland_monitor_follows_idle_notifications(tmp_path: Path) -> None:
     """The test acts as the compositor for wl_display, wl_registry and ext-idle-notify-v1."""
     with socket.socket(socket.AF_UNIX) as server:
@@ -198,7 +198,7 @@ def test_wayland_monitor_follows_idle_notifications(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("has_notifier", [True, False])
-@pytest.mark.posix("Unix sockets")
+@pytest.mark.linux("Unix sockets with long paths")
 def test_wayland_monitor_waits_for_a_slow_compositor(
     tmp_path: Path, has_notifier: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

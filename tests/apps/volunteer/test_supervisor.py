@@ -153,7 +153,7 @@ def test_saturated_connection_pauses_the_volunteer(tmp_path: Path) -> None:
     assert scenario.statuses[-1].why == "the connection is saturated"
 
 
-@pytest.mark.posix("nice")
+@pytest.mark.linux("SCHED_IDLE")
 def test_node_runs_at_idle_priority_by_default(tmp_path: Path) -> None:
     """Tests with real nodes cannot cover this, because other tests would starve such a node."""
     policies = []

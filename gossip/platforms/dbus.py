@@ -1,6 +1,6 @@
-"""Calls other programs on this machine over D-Bus, with jeepney: methods with string arguments, and properties.
+"""Calls other programs on this machine over D-Bus, with jeepney: methods with simple arguments, and properties.
 
-Every call has a short timeout, and every failure is an OSError, so a missing or hung bus never stalls the caller.
+Every call has a timeout, and every failure is an OSError, so a missing or hung bus never stalls the caller.
 """
 
 from __future__ import annotations
@@ -19,11 +19,12 @@ from jeepney.wrappers import unwrap_msg
 
 from gossip.platforms import IS_WINDOWS
 from gossip.platforms.folders import user_runtime
+from gossip.platforms.forks import close_in_forks
 
 Call = Callable[..., Any]
-"""(service, path, "interface.method", *strings) -> the reply's first value. Raises OSError if there is no reply."""
+"""(service, path, "interface.method", *strings or uint32s) -> the reply's first value. Raises OSError without one."""
 
-TIMEOUT_S = 0.3  # the services are local, and the supervisor cannot react to a key press while it waits for one
+TIMEOUT_S = 0.3  # the services are local, and a volunteer cannot react to a key press while it waits for one
 RETRY_AFTER_S = 60.0  # before a bus that timed out or is unusable is called again
 
 
@@ -32,9 +33,9 @@ def system_bus() -> Bus:
     return Bus(os.environ.get("DBUS_SYSTEM_BUS_ADDRESS") or "unix:path=/run/dbus/system_bus_socket")
 
 
-def session_bus() -> Bus:
+def session_bus(timeout_s: float | None = None) -> Bus:
     """Return the bus of the user's desktop."""
-    return Bus(os.environ.get("DBUS_SESSION_BUS_ADDRESS") or f"unix:path={user_runtime()}/bus")
+    return Bus(os.environ.get("DBUS_SESSION_BUS_ADDRESS") or f"unix:path={user_runtime()}/bus", timeout_s)
 
 
 def get(call: Call, service: str, path: str, interface: str, name: str) -> Any:
@@ -46,23 +47,26 @@ def get(call: Call, service: str, path: str, interface: str, name: str) -> Any:
 class Bus:
     """A D-Bus connection that implements `Call`. Connects on first use, and reconnects after a failure."""
 
-    def __init__(self, address: str) -> None:
+    def __init__(self, address: str, timeout_s: float | None = None) -> None:
+        self._timeout_s = TIMEOUT_S if timeout_s is None else timeout_s
         self._address = address
         self._connection: _Connection | None = None
         self._retry_at = 0.0
 
-    def __call__(self, service: str, path: str, method: str, *strings: str) -> Any:
+    def __call__(self, service: str, path: str, method: str, *arguments: str | int) -> Any:
         if IS_WINDOWS:
             raise OSError("Windows has no D-Bus")
         if time.perf_counter() < self._retry_at:
             raise TimeoutError("D-Bus did not reply a moment ago")
         interface, _, member = method.rpartition(".")
-        request = new_method_call(DBusAddress(path, service, interface), member, "s" * len(strings) or None, strings)
+        signature = "".join("s" if isinstance(argument, str) else "u" for argument in arguments)
+        request = new_method_call(DBusAddress(path, service, interface), member, signature or None, arguments)
         request.header.flags |= MessageFlag.no_auto_start  # only ask services that are already running
         try:
             if self._connection is None:
-                self._connection = _Connection(prep_socket(get_bus(self._address), timeout=TIMEOUT_S))
-            values = unwrap_msg(self._connection.send_and_get_reply(request, timeout=TIMEOUT_S))
+                authenticated = prep_socket(get_bus(self._address), timeout=self._timeout_s)
+                self._connection = _Connection(authenticated, self._timeout_s)
+            values = unwrap_msg(self._connection.send_and_get_reply(request, timeout=self._timeout_s))
         except DBusErrorResponse as error:
             raise OSError(str(error)) from error
         except (TimeoutError, RuntimeError, ValueError, LookupError, struct.error) as error:
@@ -84,12 +88,17 @@ class Bus:
 class _Connection(DBusConnection):
     """Adds a timeout to the initial Hello call, for which jeepney would wait forever."""
 
-    def __init__(self, authenticated: socket.socket) -> None:
+    def __init__(self, authenticated: socket.socket, timeout_s: float) -> None:
+        self._timeout_s = timeout_s
         try:
             super().__init__(authenticated)
         except Exception:
             authenticated.close()
             raise
+        close_in_forks(self)
+
+    def descriptor(self) -> int:
+        return self.sock.fileno()
 
     def receive(self, *, timeout: float | None = None) -> Message:
-        return super().receive(timeout=TIMEOUT_S if timeout is None else timeout)
+        return super().receive(timeout=self._timeout_s if timeout is None else timeout)

@@ -1,0 +1,132 @@
+"""Keeping the machine awake, with a stand-in for caffeinate and stand-in desktops on a private bus."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import queue
+import sys
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+import psutil
+import pytest
+from jeepney import HeaderFields, MessageType, new_method_return
+from jeepney.bus_messages import message_bus
+from jeepney.io.blocking import DBusConnection, open_dbus_connection
+
+from gossip.platforms import awake
+from harness.live.processes import wait_until
+
+TIMEOUT_S = 30.0
+GNOME, KDE = "org.gnome.SessionManager", "org.freedesktop.PowerManagement"
+
+
+@pytest.fixture(autouse=True)
+def _enabled(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("GOSSIP_KEEP_AWAKE")
+
+
+@pytest.fixture
+def desktop(bus_address: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[DBusConnection]:
+    monkeypatch.setenv("DBUS_SESSION_BUS_ADDRESS", bus_address)
+    with open_dbus_connection(bus_address, auth_timeout=TIMEOUT_S) as connection:
+        yield connection
+
+
+def wait_for_threads() -> None:
+    wait_until(lambda: all(thread.name != "awake" for thread in threading.enumerate()), TIMEOUT_S, "the release")
+
+
+def test_hung_request_blocks_nobody_and_is_released_later() -> None:
+    may_answer = threading.Event()
+    calls = []
+
+    @contextlib.contextmanager
+    def inhibit() -> Iterator[None]:
+        may_answer.wait(TIMEOUT_S)
+        yield
+        calls.append("released")
+
+    lock = awake.WakeLock(inhibit)
+    for is_held in (True, True, False, False):
+        lock.set_held(is_held)
+    assert not calls
+    may_answer.set()
+    wait_for_threads()
+    assert calls == ["released"]
+
+
+@pytest.mark.filterwarnings("error::pytest.PytestUnhandledThreadExceptionWarning")
+@pytest.mark.parametrize(("setting", "expected"), [("", 1), ("0", 0)])
+def test_refused_request_is_silent_and_not_repeated(
+    setting: str, expected: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    requests = queue.SimpleQueue()
+
+    def refuse() -> None:
+        requests.put(None)
+        raise PermissionError
+
+    monkeypatch.setenv("GOSSIP_KEEP_AWAKE", setting)
+    lock = awake.WakeLock(refuse)
+    for _ in range(2):
+        lock.set_held(True)
+        wait_for_threads()
+    assert requests.qsize() == expected
+
+
+@pytest.mark.parametrize(
+    ("service", "signature", "body"),
+    [(GNOME, "susu", ("gossip", 0, awake.REASON, 4)), (KDE, "ss", ("gossip", awake.REASON))],
+)
+def test_desktop_is_inhibited_until_release(desktop: DBusConnection, service: str, signature: str, body: tuple) -> None:
+    desktop.send_and_get_reply(message_bus.RequestName(service))
+    lock = awake.WakeLock()
+    lock.set_held(True)
+    while (request := desktop.receive(timeout=TIMEOUT_S)).header.message_type != MessageType.method_call:
+        pass
+    desktop.send(new_method_return(request, "u", (1,)))
+    fields = request.header.fields
+    assert (fields[HeaderFields.member], fields[HeaderFields.signature], request.body) == ("Inhibit", signature, body)
+
+    def is_connected() -> bool:
+        return desktop.send_and_get_reply(message_bus.NameHasOwner(fields[HeaderFields.sender])).body[0]
+
+    assert is_connected()
+    lock.set_held(False)
+    wait_until(lambda: not is_connected(), TIMEOUT_S, "the release")
+
+
+def test_xfce_is_not_asked(desktop: DBusConnection) -> None:
+    """An unattended screen must still lock."""
+    for service in (KDE, "org.xfce.PowerManager"):
+        desktop.send_and_get_reply(message_bus.RequestName(service))
+    with pytest.raises(OSError, match=GNOME), awake.inhibit_desktop_sleep():
+        pass
+
+
+@pytest.mark.posix("sh")
+def test_caffeinate_watches_our_process_and_ends_on_release(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    program, log = tmp_path / "caffeinate", tmp_path / "log"
+    program.write_text(f'#!/bin/sh\necho $$ "$@" > "{log}"\nexec sleep 600\n')
+    program.chmod(0o755)
+    log.touch()
+    monkeypatch.setattr(awake, "CAFFEINATE", str(program))
+    with awake.inhibit_macos_sleep():
+        wait_until(log.read_text, TIMEOUT_S, "caffeinate")
+        pid, *arguments = log.read_text().split()
+        assert arguments == ["-i", "-w", str(os.getpid())] and psutil.pid_exists(int(pid))
+    assert not psutil.pid_exists(int(pid))
+
+
+@pytest.mark.skipif(sys.platform != "win32", reason="needs Windows")
+def test_windows_requires_the_system_but_not_the_display() -> None:
+    def swap_state(state: int) -> int:
+        return ctypes.windll.kernel32.SetThreadExecutionState(ctypes.c_uint32(state)) % 2**32
+
+    with awake.inhibit_sleep():
+        assert swap_state(0x80000001) == 0x80000001
+    assert swap_state(0x80000000) == 0x80000000
