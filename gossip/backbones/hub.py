@@ -6,13 +6,16 @@ https://huggingface.co/docs/huggingface_hub/package_reference/environment_variab
 
 from __future__ import annotations
 
+import logging
 import os
 import queue
 import re
 import ssl
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
 from urllib.request import proxy_bypass
@@ -29,6 +32,8 @@ CACHES = ("HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE", "TRANSFORMERS_CACHE", "PYTORC
 # Overrides of huggingface_hub's constants during our downloads. Its Xet client writes to the home folder, which may be
 # read-only for a service.
 SETTINGS = {"HF_HUB_DISABLE_TELEMETRY": True, "HF_HUB_DISABLE_XET": True, "HF_HUB_OFFLINE": False}
+RETRIES = 5  # of a download, where huggingface_hub makes none
+RATE_LIMIT_WINDOW_S = 300  # the hub counts requests over this period, so no wait needs to be longer
 
 
 class HubError(DataError):
@@ -89,7 +94,7 @@ def candidate_files(folder: Path, backbone: Backbone) -> list[Path]:
 
 
 def download(backbone: Backbone, hub: str, folder: Path, on_answer: Callable[[], object]) -> Path:
-    """Download a backbone's weights. huggingface_hub shows progress, retries, and waits out rate limits.
+    """Download a backbone's weights. Shows progress, resumes after a broken connection, and waits out rate limits.
 
     Args:
         backbone: The backbone to download.
@@ -114,8 +119,9 @@ def download(backbone: Backbone, hub: str, folder: Path, on_answer: Callable[[],
                 "main" if _head_status(weights_url(backbone, hub), token) in (400, 403, 404) else backbone.revision
             )
             on_answer()
-            return Path(
-                hf_hub_download(
+            return _with_retries(
+                partial(
+                    hf_hub_download,
                     backbone.repository,
                     FILE,
                     revision=revision,
@@ -129,6 +135,40 @@ def download(backbone: Backbone, hub: str, folder: Path, on_answer: Callable[[],
         if isinstance(error, OSError) and error.errno and not isinstance(error, ssl.SSLError | ConnectionError):
             raise
         raise _to_hub_error(error, hub) from error
+
+
+def _uses_requests() -> bool:
+    """Return whether huggingface_hub is older than version 1, which replaced requests with httpx."""
+    from huggingface_hub import __version__
+
+    return __version__.startswith("0.")
+
+
+def _with_retries(fetch: Callable[[], str]) -> Path:
+    """Call `fetch`, with the retries that huggingface_hub lacks before version 1. It resumes its partial file."""
+    has_waited = False
+    for _ in range(RETRIES if _uses_requests() else 0):
+        try:
+            return Path(fetch())
+        except OSError as error:  # includes the exceptions of requests
+            if not has_waited and (wait_s := _rate_limit_wait_s(error)):
+                logging.getLogger("huggingface_hub").warning("Rate limited. Waiting %d s before retrying.", wait_s)
+                has_waited = True
+                time.sleep(wait_s)
+            elif type(error).__name__ == "ChunkedEncodingError":  # the response ended early
+                time.sleep(1)
+            else:
+                raise
+    return Path(fetch())
+
+
+def _rate_limit_wait_s(error: BaseException) -> int:
+    """Return the seconds until the rate limit that caused this error is reset, or 0 if it had another cause."""
+    for exception in _error_chain(error):
+        if _error_status(exception) == 429:
+            reset = re.search(r"\bt=(\d+)", exception.response.headers.get("RateLimit", ""))  # type: ignore[attr-defined]
+            return min(int(reset[1]) + 1, RATE_LIMIT_WINDOW_S) if reset else RATE_LIMIT_WINDOW_S
+    return 0
 
 
 @contextmanager
@@ -176,12 +216,18 @@ def _error_status(error: BaseException) -> int:
     return getattr(getattr(error, "response", None), "status_code", 0)
 
 
-def _to_hub_error(error: BaseException, hub: str) -> HubError:
-    """Explain a failed download, and name the host that failed, since the hub redirects to other domains."""
+def _error_chain(error: BaseException) -> list[BaseException]:
+    """Return an error and its causes, outermost first."""
     chain = [error]
-    url = urlsplit(hub)
     while (inner := chain[-1].__cause__ or chain[-1].__context__) and inner not in chain:
         chain.append(inner)
+    return chain
+
+
+def _to_hub_error(error: BaseException, hub: str) -> HubError:
+    """Explain a failed download, and name the host that failed, since the hub redirects to other domains."""
+    chain = _error_chain(error)
+    url = urlsplit(hub)
     for exception in reversed(chain):
         with suppress(AttributeError, RuntimeError):  # the exception has no request
             url = urlsplit(str(exception.request.url))  # type: ignore[attr-defined]
@@ -212,7 +258,8 @@ def _to_hub_error(error: BaseException, hub: str) -> HubError:
         remedy = remedies.get(status, "try again later")
     elif "SSLCertVerificationError" in type_names:
         problem = f"has a certificate that this machine does not trust ({detail})"
-        remedy = "set SSL_CERT_FILE to your network's certificates"
+        variable = "REQUESTS_CA_BUNDLE" if _uses_requests() else "SSL_CERT_FILE"
+        remedy = f"set {variable} to your network's certificates"
     elif re.search("Connect(ion)?Error|ProxyError|Timeout", type_names):
         problem = f"cannot be reached ({detail})"
         remedy = access_remedy

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
 import shutil
 import socket
 import ssl
@@ -22,8 +23,9 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from huggingface_hub import close_session, constants, file_download
+from huggingface_hub import constants, file_download
 from huggingface_hub.utils import _http
+from loopback import closed_port
 from tiny_backbone import MATRIX, TINY, WEIGHTS, write_photos
 
 import gossip
@@ -37,6 +39,7 @@ PINNED = f"/tests/tiny/resolve/{TINY.revision}/model.safetensors"
 MAIN = "/tests/tiny/resolve/main/model.safetensors"
 ALTERED = WEIGHTS[:-1] + bytes([WEIGHTS[-1] ^ 1])
 REPOSITORY = "models--tests--tiny"
+close_session = getattr(_http, "close_session", None) or _http.reset_sessions  # renamed in version 1
 
 
 class FakeHub:
@@ -111,7 +114,7 @@ def server(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[FakeHub]
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "tmp"))
     clock = SimpleNamespace(**vars(time) | {"sleep": lambda seconds: server.on_pause(seconds)})
-    for module in (_http, file_download):
+    for module in (_http, file_download, hub):
         monkeypatch.setattr(module, "time", clock)
     monkeypatch.setattr(socket, "getaddrinfo", only_loopback)
     monkeypatch.setattr(constants, "DOWNLOAD_CHUNK_SIZE", 100)
@@ -204,26 +207,25 @@ def test_failed_download_raises_instead_of_falling_back(
 
 
 def test_error_names_blocked_redirect_host(server: FakeHub) -> None:
-    with socket.socket() as closed:
-        closed.bind(("127.0.0.1", 0))
-        server.files = {PINNED: f"http://localhost:{closed.getsockname()[1]}/file"}
-        error = fetch_error()
+    server.files = {PINNED: f"http://localhost:{closed_port()}/file"}
+    error = fetch_error()
     assert "localhost, to which 127.0.0.1 redirects, cannot be reached" in error and "allow localhost in" in error
 
 
 @pytest.mark.skipif(not shutil.which("openssl"), reason="needs a POSIX system with openssl")
-def test_untrusted_certificate_is_reported_and_ssl_cert_file_fixes_it(
+def test_untrusted_certificate_is_reported_and_the_advice_fixes_it(
     server: FakeHub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    command = "openssl req -x509 -newkey ed25519 -nodes -keyout key -out cert -subj /CN=hub -addext subjectAltName=IP:"
+    command = "openssl req -x509 -newkey rsa:2048 -nodes -keyout key -out cert -subj /CN=hub -addext subjectAltName=IP:"
     subprocess.run(f"{command}127.0.0.1".split(), check=True, capture_output=True)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain("cert", "key")
     server.http.get_request = lambda: (context.wrap_socket(server.http.socket.accept()[0], server_side=True), "")
     monkeypatch.setenv("HF_ENDPOINT", server.url.replace("http", "https"))
     error = fetch_error()
-    assert "has a certificate that this machine does not trust" in error and "SSL_CERT_FILE" in error
-    monkeypatch.setenv("SSL_CERT_FILE", "cert")
+    assert "has a certificate that this machine does not trust" in error
+    (advised_variable,) = re.findall(r"set (\w+) to your network's certificates", error)
+    monkeypatch.setenv(advised_variable, "cert")
     close_session()
     assert weights.fetch(TINY).read_bytes() == WEIGHTS
 
@@ -278,10 +280,8 @@ def test_a_login_page_is_recognised(server: FakeHub) -> None:
 
 @pytest.mark.parametrize("proxy", ["socks5://me:secret@{}", "socks://me:secret@{}", "http://me:secret/@{}"])
 def test_a_bad_proxy_is_not_bypassed(server: FakeHub, proxy: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    with socket.socket() as closed:
-        closed.bind(("127.0.0.1", 0))
-        monkeypatch.setenv("ALL_PROXY", proxy.format(f"127.0.0.1:{closed.getsockname()[1]}"))
-        error = fetch_error().partition(", or download")[0]
+    monkeypatch.setenv("ALL_PROXY", proxy.format(f"127.0.0.1:{closed_port()}"))
+    error = fetch_error().partition(", or download")[0]
     assert ("(from ALL_PROXY)" if "socks5" in proxy else "proxy variable is malformed") in error
     assert "secret" not in error and not server.requests
 
