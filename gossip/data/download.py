@@ -28,7 +28,7 @@ from gossip.data.recipes import RecipeFile
 from gossip.errors import DataError
 from gossip.platforms.files import open_descriptor
 from gossip.platforms.locks import lock_file
-from gossip.util.web import WebClient
+from gossip.util.web import WebClient, describe_untrusted
 
 Progress = Callable[[str, int, int], None]
 """Called with a file's name, the bytes so far and the bytes in all."""
@@ -283,5 +283,5 @@ def _reason(error: Exception) -> str:
     if isinstance(error, http.client.IncompleteRead):
         return BROKEN
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"its certificate is not trusted on this machine ({error.verify_message})"
+        return describe_untrusted(error)
     return getattr(error, "strerror", None) or str(error) or type(error).__name__

@@ -12,6 +12,7 @@ from zmq.utils.monitor import parse_monitor_message
 from gossip.net.flooding import FloodGuard
 from gossip.net.ledger import HEARTBEAT_INTERVAL_S, Ledger, frame_bytes
 from gossip.net.security import KeyPair
+from gossip.platforms.limits import allow_open_files
 from gossip.protocol.interface.messages import (
     BODY_BYTES_MAX,
     CONTROL_BYTES_MAX,
@@ -24,6 +25,8 @@ from gossip.protocol.interface.wire_events import FramesDropped, FramesReceived
 # Limits per read, so that a flood of messages or frames cannot keep `poll` from returning.
 MESSAGES_PER_READ_MAX = 256
 PARTS_PER_READ_MAX = 4_096
+# On macOS a process starts with a limit of 256, and each of up to 128 dialed and punched links takes seven files.
+OPEN_FILES_WANTED = 2_048
 
 # Plain numbers: arithmetic on pyzmq's enums runs in Python, and takes longer than the call that they are for.
 _POLLIN = int(zmq.POLLIN)
@@ -139,6 +142,7 @@ class LinkContext:
         self.greeting = greeting
         self.ledger = ledger
         self._traffic_kind = traffic_kind
+        allow_open_files(OPEN_FILES_WANTED)
         self.guard = FloodGuard()
         self.poller = zmq.Poller()
         # not shared, since a context has one ZAP address, and `term` ends all of its sockets

@@ -7,8 +7,11 @@ sched-bwc.rst and memory.rst for version 1). A container often sees its own grou
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import os
+import re
+import subprocess
 import sys
 import time
 from collections.abc import Iterator
@@ -25,6 +28,7 @@ PROCESS_NAME = "gossip-node"  # Linux keeps 15 characters of a name
 COUNT_EVERY_S = 5.0  # interval at which the nodes on this machine are counted
 COUNTED_MAX = 64  # the most nodes that can be counted on one Windows machine
 YIELD_FUNCTION = "SwitchToThread" if sys.platform == "win32" else "sched_yield"  # in C: offers the core to others
+SYSCTL = ("/usr/sbin/sysctl", "hw")
 _OWN_NAME = Path("/proc/self/comm")
 _MEMORY_FILES = {  # by version: the files with the limit and the usage, and the file cache's key in memory.stat
     1: ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file"),
@@ -73,6 +77,26 @@ def available_cores(root: Path = ROOT) -> int:
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     # Round to the nearest: a thread too many is stopped for part of each period, one too few leaves half a core idle.
     return max(1, min([cores, *(int(quota + 0.5) for quota in _quotas(root))]))
+
+
+def training_cores() -> int:
+    """Return the number of cores for threads that take equal parts of a step, and so all wait for the slowest."""
+    return max(1, available_cores() - _efficiency_cores())
+
+
+@functools.cache
+def _efficiency_cores() -> int:
+    """Return the number of slow cores on Apple silicon, and 0 elsewhere or if it is unknown."""
+    if sys.platform != "darwin":
+        return 0
+    try:
+        output = subprocess.run(SYSCTL, stdin=subprocess.DEVNULL, capture_output=True, timeout=5, check=False).stdout
+    except (OSError, subprocess.SubprocessError):
+        return 0
+    # Levels are chosen by name, because the second level of an M5 Pro is fast too, and has most of its cores.
+    slow_levels = re.findall(rb"perflevel(\d+)\.name: Efficiency", output)
+    counts = re.findall(rb"perflevel(\d+)\.logicalcpu: (\d+)", output)
+    return sum(int(count) for level, count in counts if level in slow_levels)
 
 
 def available_memory(root: Path = ROOT) -> int:
@@ -130,7 +154,7 @@ class Cores:
 
     def max_threads(self) -> int:
         """Return the largest value that `threads` can return."""
-        return available_cores() if self._wanted == "auto" else self._wanted
+        return training_cores() if self._wanted == "auto" else self._wanted
 
     def threads(self) -> int:
         """Return the threads to use now, at least 1. Nodes are counted anew every few seconds."""
@@ -138,7 +162,7 @@ class Cores:
             return self._wanted
         if time.perf_counter() >= self._next_count_at:
             self._next_count_at = time.perf_counter() + COUNT_EVERY_S
-            self._threads = max(1, available_cores() // max(1, _count_processes(self._process_name)))
+            self._threads = max(1, training_cores() // max(1, _count_processes(self._process_name)))
         return self._threads
 
 

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
 import os
 import re
+import ssl
 import urllib.error
 import urllib.request
 from http.client import HTTPMessage, HTTPResponse
 from typing import IO, Any
 from urllib.parse import quote, urlsplit
 
+from gossip import platforms
+
+SYSTEM_CERTIFICATES = "/etc/ssl/cert.pem"  # the root certificates that come with macOS
+_UNKNOWN_ISSUER_CODES = (2, 18, 19, 20, 21)  # OpenSSL's X509_V_ERR codes for missing and self-signed issuers
 _HOST_AND_PORT = re.compile(r"([\w.-]+|\[[0-9a-fA-F:.]+\])(:\d+)?")
 
 
@@ -19,7 +25,8 @@ class WebClient:
 
     def __init__(self) -> None:
         self._proxies = _Proxies(_proxies())
-        self._opener = urllib.request.build_opener(self._proxies, _Redirects())
+        https = urllib.request.HTTPSHandler(context=_fallback_tls_context())
+        self._opener = urllib.request.build_opener(self._proxies, _Redirects(), https)
 
     def open(self, request: urllib.request.Request, timeout_s: float) -> HTTPResponse:
         """Send a request like `urlopen`, with the same errors. The timeout applies to each connect or read."""
@@ -42,6 +49,27 @@ def proxy_for(scheme: str) -> str:
     source = max((name for name in names if os.environ[name] == proxy), default="the system's settings")
     host = _split(proxy)[2]
     return f"the proxy {host} (from {source})" if host else f"the proxy in {source}"
+
+
+def _fallback_tls_context() -> ssl.SSLContext | None:
+    """Return a context with the system's root certificates if Python has none, as after its installer for macOS."""
+    paths = ssl.get_default_verify_paths()
+    is_configured = "SSL_CERT_FILE" in os.environ or "SSL_CERT_DIR" in os.environ
+    if platforms.IS_WINDOWS or is_configured or paths.cafile:  # on Windows, any user could create the file
+        return None
+    context = ssl.create_default_context()
+    with contextlib.suppress(OSError):
+        context.load_verify_locations(SYSTEM_CERTIFICATES)
+    return context
+
+
+def describe_untrusted(error: ssl.SSLCertVerificationError) -> str:
+    """Say why a server's certificate was refused, and what to do if its issuer is unknown."""
+    reason = f"its certificate is not trusted on this machine ({error.verify_message})"
+    if error.verify_code not in _UNKNOWN_ISSUER_CODES:
+        return reason
+    script = 'run Python\'s "Install Certificates.command", or ' if platforms.NAME == "macOS" else ""
+    return f"{reason}; {script}set SSL_CERT_FILE to your network's certificates"
 
 
 def _proxies() -> dict[str, str]:

@@ -38,7 +38,7 @@ def another_node(**environment: str) -> Iterator[subprocess.Popen[str]]:
 
 @pytest.fixture(autouse=True)
 def _six_cores(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "available_cores", lambda: 6)
+    monkeypatch.setattr(limits, "training_cores", lambda: 6)
     monkeypatch.setattr(limits, "COUNT_EVERY_S", 0.0)
 
 

@@ -7,6 +7,7 @@ import gzip
 import http.client
 import io
 import re
+import ssl
 import sys
 import time
 import urllib.error
@@ -24,7 +25,7 @@ from gossip.apps.directory.entry import Entry
 from gossip.apps.directory.store import LIST, LIST_BYTES_MAX, EntryStore, verify_entries
 from gossip.errors import NetworkError, SpecError, cause
 from gossip.util.text import parse_json
-from gossip.util.web import WebClient
+from gossip.util.web import WebClient, describe_untrusted
 
 __all__ = ["Entry", "trainings"]
 
@@ -182,6 +183,8 @@ def _request(
         raise NetworkError(_reason(error)) from error
     except (OSError, ValueError, http.client.HTTPException) as error:
         reason = getattr(error, "reason", error)
+        if isinstance(reason, ssl.SSLCertVerificationError):
+            raise NetworkError(describe_untrusted(reason)) from error
         detail = cause(reason) if isinstance(reason, Exception) else reason
         raise NetworkError(f"cannot be reached ({detail}); is the address right?") from error
     if len(data) > max_bytes:

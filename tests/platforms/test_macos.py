@@ -1,0 +1,118 @@
+"""What differs on a Mac, imitated on any POSIX system: slow cores, few open files, missing certificates, make."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import ssl
+import subprocess
+import sys
+import threading
+import urllib.error
+import urllib.request
+from collections.abc import Iterator
+from functools import partial
+from http.server import HTTPServer, SimpleHTTPRequestHandler
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from gossip.platforms import limits
+from gossip.util import web
+
+pytestmark = pytest.mark.posix("stand-ins for macOS")
+CHECKOUT = Path(__file__).parents[2]
+
+
+@pytest.mark.parametrize(
+    ("levels", "expected"),
+    [({"Performance": 11, "Efficiency": 4}, 11), ({"Super": 5, "Performance": 10}, 15), ({}, 15)],
+)
+def test_efficiency_cores_get_no_threads(
+    levels: dict[str, int], expected: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lines = [
+        f"hw.perflevel{n}.logicalcpu: {levels[name]}\nhw.perflevel{n}.name: {name}" for n, name in enumerate(levels)
+    ]
+    monkeypatch.setattr(limits, "sys", SimpleNamespace(platform="darwin"))
+    monkeypatch.setattr(limits, "SYSCTL", ("echo", "\n".join(lines)))
+    monkeypatch.setattr(limits, "available_cores", lambda: 15)
+    monkeypatch.setattr(limits, "_efficiency_cores", limits._efficiency_cores.__wrapped__)
+    cores = limits.Cores("auto", "no-such-node")
+    assert cores.threads() == cores.max_threads() == expected
+    assert limits.Cores(15).threads() == 15
+
+
+def test_transport_raises_the_limit_on_open_files() -> None:
+    import resource
+
+    from loopback import LoopbackNode
+
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (256, hard))
+    try:
+        LoopbackNode().close()
+        assert limits.open_files_limits()[0] >= 128 * 7
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+
+
+@pytest.fixture
+def https_url(tmp_path: Path) -> Iterator[str]:
+    """A server whose self-signed certificate is tmp_path/cert."""
+    if shutil.which("openssl") is None:
+        pytest.skip("needs openssl")
+    command = (
+        "openssl req -x509 -newkey rsa:2048 -nodes -keyout key -out cert -subj /CN=test -addext subjectAltName=IP:"
+    )
+    subprocess.run(f"{command}127.0.0.1".split(), cwd=tmp_path, check=True, capture_output=True)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(tmp_path / "cert", tmp_path / "key")
+    with HTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=tmp_path)) as server:
+        server.socket = context.wrap_socket(server.socket, server_side=True)
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        yield f"https://127.0.0.1:{server.server_port}/"
+        server.shutdown()
+
+
+def test_python_without_certificates_uses_the_systems(
+    https_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fetch() -> bytes:
+        with web.WebClient().open(urllib.request.Request(https_url), 30) as response:
+            return response.read()
+
+    for name in ("SSL_CERT_FILE", "SSL_CERT_DIR"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setattr(ssl, "get_default_verify_paths", lambda: SimpleNamespace(cafile=None))
+    monkeypatch.setattr("gossip.platforms.NAME", "macOS")
+    with pytest.raises(urllib.error.URLError) as refusal:
+        fetch()
+    assert "Install Certificates.command" in web.describe_untrusted(refusal.value.reason)
+    monkeypatch.setattr(web, "SYSTEM_CERTIFICATES", str(tmp_path / "cert"))
+    assert fetch()
+    monkeypatch.setenv("SSL_CERT_FILE", os.devnull)  # the user's own choice is not widened
+    with pytest.raises(urllib.error.URLError):
+        fetch()
+
+
+@pytest.mark.skipif(shutil.which("make") is None, reason="needs make")
+@pytest.mark.parametrize(("system", "default_minor", "torch_suffix"), [("Darwin", 9, False), ("Linux", 15, True)])
+def test_make_chooses_python_and_pytorch(tmp_path: Path, system: str, default_minor: int, torch_suffix: bool) -> None:
+    def python(minor: int) -> str:
+        return f'exec "{sys.executable}" -c "import sys, venv, ensurepip; sys.version_info = (3, {minor}); $2"'
+
+    programs = {
+        "uname": f"echo {system}",
+        "python3": python(default_minor),
+        "python3.14": "false",
+        "python3.13": python(13),
+    }
+    for name, script in programs.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / name).chmod(0o755)
+    command = ["make", "--dry-run", "-f", CHECKOUT / "Makefile", "SOURCES=", "install-tests"]
+    plan = subprocess.check_output(command, cwd=tmp_path, env={"PATH": f"{tmp_path}:{os.environ['PATH']}"}, text=True)
+    assert "python3.13 -m venv .venv" in plan
+    assert ("+cpu" in plan) == torch_suffix
