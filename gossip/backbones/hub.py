@@ -239,6 +239,8 @@ def _to_hub_error(error: BaseException, hub: str) -> HubError:
     proxy = "" if proxy_bypass(url.netloc) else proxy_for(url.scheme)
     if isinstance(error, ImportError):
         return HubError(f"a package is missing ({error})", "run pip install huggingface-hub socksio")
+    if "Missing dependencies for SOCKS" in str(error):  # from requests, which does not use socksio
+        return HubError(f"a package is missing for {proxy or 'a SOCKS proxy'}", "run pip install pysocks")
     if "InvalidURL" in type_names or "proxy URL" in str(error):  # the error's own text may quote a password
         return HubError("a proxy variable is malformed", "set it to http://HOST:PORT or socks5://HOST:PORT")
     host = url.hostname

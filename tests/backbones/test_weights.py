@@ -282,7 +282,9 @@ def test_a_login_page_is_recognised(server: FakeHub) -> None:
 def test_a_bad_proxy_is_not_bypassed(server: FakeHub, proxy: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ALL_PROXY", proxy.format(f"127.0.0.1:{closed_port()}"))
     error = fetch_error().partition(", or download")[0]
-    assert ("(from ALL_PROXY)" if "socks5" in proxy else "proxy variable is malformed") in error
+    names_proxy = proxy.startswith("socks" if hub._uses_requests() else "socks5")
+    assert ("(from ALL_PROXY)" if names_proxy else "proxy variable is malformed") in error
+    assert "Missing dependencies" not in error
     assert "secret" not in error and not server.requests
 
 
