@@ -79,7 +79,7 @@ def test_explicit_thread_count_is_not_reduced() -> None:
 
 
 def test_each_node_gets_at_least_one_thread(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "available_cores", lambda: 1)
+    monkeypatch.setattr(limits, "training_cores", lambda: 1)
     with Cores("auto", NAME) as cores, another_node():
         assert cores.threads() == 1
 
