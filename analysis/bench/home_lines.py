@@ -21,13 +21,13 @@ from pathlib import Path
 import _paths  # noqa: F401
 
 from gossip.apps.volunteer.console import StatusConsole
-from gossip.apps.volunteer.dbus import session_bus, system_bus
 from gossip.apps.volunteer.node_process import Launch
 from gossip.apps.volunteer.pause_policy import Limits, PausePolicy
 from gossip.apps.volunteer.runs import RunStore
 from gossip.apps.volunteer.supervisor import Supervisor
 from gossip.apps.volunteer.traffic import Cap, TrafficLog
 from gossip.observe import read_events
+from gossip.platforms.dbus import session_bus, system_bus
 from harness.cli import ArgumentParser, Option, run_script
 from harness.live.lab import MNIST_SPEC, PACED, TIMEOUT_S, Lab, printed_json
 from harness.live.netlab import Machine, delay, machines

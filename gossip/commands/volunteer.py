@@ -106,13 +106,13 @@ def _supervise_while_installed(folder: Path) -> None:
 def _supervise(settings: Settings, folder: Path, as_json: bool) -> None:
     """Run the volunteer's supervisor until a signal stops it. Raises GossipError on failure."""
     from gossip.apps.volunteer.console import StatusConsole
-    from gossip.apps.volunteer.dbus import session_bus, system_bus
     from gossip.apps.volunteer.node_process import Launch
     from gossip.apps.volunteer.pause_policy import PausePolicy
     from gossip.apps.volunteer.runs import RunStore
     from gossip.apps.volunteer.supervisor import Supervisor
     from gossip.apps.volunteer.traffic import TrafficLog
     from gossip.net.tcp import missing_guards
+    from gossip.platforms.dbus import session_bus, system_bus
     from gossip.runs.folder import RunLock
     from gossip.runs.pidfile import PidFile
 

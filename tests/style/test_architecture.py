@@ -73,7 +73,7 @@ MAY_IMPORT = {
 MAY_DEPEND_ON = {
     **dict.fromkeys(("errors", "history", "process", "protocol", "observe", "engine"), ()),
     "util": (),
-    "platforms": ("psutil",),
+    "platforms": ("psutil", "jeepney"),
     "kernels": ("numpy", "numba", "llvmlite"),
     "mixing": ("numpy", "msgspec"),
 }
