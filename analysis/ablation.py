@@ -1,16 +1,18 @@
 """Measures each heuristic of the defence against bad peers, by switching it off and comparing with the defaults.
 
-Runs are those of attacks.py, paired by seed. Every heuristic is tried with IID data, with non-IID data, and in the
-scenarios that it is meant for. The output is the change in the honest members' mean accuracy (in points) and in their
-traffic when the heuristic is off. Lower accuracy or more traffic means that the heuristic helps. "=" means that every
-seed gave an identical run, so the heuristic never acted.
+The defence is the set of checks that clip or reject harmful updates from peers.
+
+Each simulation of attacks.py runs twice with the same seed: once with the heuristic, and once without. Every heuristic
+is tried with IID data, with non-IID data, and in the scenarios that it is meant for. The output is the change in the
+honest members' mean accuracy (in points) and in their traffic when the heuristic is off. Lower accuracy or more traffic
+means that the heuristic helps. "=" means that every seed gave an identical run, so the heuristic never acted.
 
     python analysis/ablation.py [--heuristics loss-jump persistence] [--scenarios iid labels] [--seeds 1 2]
         [--steps 400] [--model mnist-mlp] [--keep runs.jsonl] [--json]
 
---set NAME=VALUE compares other thresholds with the shipped ones instead, by their names in gossip/sim/tuning.py. With
---keep, finished runs are added to that file and are not run again; delete it after changing the code.
-`analysis/run.py rule-ablation` does the same for the update rule.
+With --set NAME=VALUE, the script changes a threshold instead of switching a heuristic off. The names are defined in
+gossip/sim/tuning.py. With --keep, finished runs are added to that file and are not run again; delete it after changing
+the code. `analysis/run.py rule-ablation` does the same for the update rule.
 """
 
 from __future__ import annotations
@@ -35,6 +37,7 @@ from harness.cli import ArgumentParser, Option, process_pool, run_script
 
 NON_IID = "dirichlet(0.3)"
 DELETED = "no longer exists"
+# The positional arguments are the data split, the attack (see `gossip simulate --bad`) and the number of attackers.
 SCENARIOS = {
     "iid": Scenario("iid"),
     "non-iid": Scenario(NON_IID),
@@ -67,10 +70,12 @@ class Heuristic(NamedTuple):
 
 
 def _trust(*scenarios: str, **off: Any) -> Heuristic:
+    """Describe a heuristic that is switched off by the `policy.trust` settings in `off`."""
     return Heuristic({f"policy.trust.{name}": value for name, value in off.items()}, scenarios)
 
 
-# None: the heuristic was deleted, and its name is still accepted. Two that share a setting are switched off together.
+# None: the heuristic was deleted, and its name is still accepted. Heuristics that share a setting are switched off
+# together.
 HEURISTICS: dict[str, Heuristic | None] = {
     "defence": _trust(*ATTACKED, enabled=False),
     "long-updates": _trust(*ATTACKED, length_ratio_max=inf),
@@ -167,7 +172,11 @@ def main() -> None:
         heuristics=Option(list(HEURISTICS), choices=HEURISTICS, metavar="NAME"),
         set=Option(None, "such as policy.trust.length_ratio_max=2", nargs="+", metavar="NAME=VALUE"),
         scenarios=Option(
-            None, "[those that each heuristic is meant for]", nargs="+", choices=SCENARIOS, metavar="NAME"
+            None,
+            "[default: the scenarios that each heuristic is meant for]",
+            nargs="+",
+            choices=SCENARIOS,
+            metavar="NAME",
         ),
         seeds=[1, 2],
         steps=Option(400, "steps per member"),

@@ -1,18 +1,22 @@
 """Measures the accuracy that honest members reach while malicious members try to corrupt their models.
 
-Simulates members that train MNIST as in bytes_to_accuracy.py, a number of them bad (`gossip simulate --bad`). The
-result is the mean accuracy of the honest members' own models on all held-out samples. For backdoors there is also the
-share of marked samples that these models put into the wrong class.
+A swarm is the group of nodes (its members) that train one model together. The defence is the set of checks that clip or
+reject harmful updates from peers.
+
+Simulates members that train MNIST as in bytes_to_accuracy.py, while some of the members attack (`gossip simulate
+--bad`). The result is the mean accuracy of the honest members' own models on all held-out samples. For backdoors there
+is also the fraction of samples with the backdoor's trigger that these models put into the wrong class.
 
     python analysis/attacks.py --json [--attacks none pull fail] [--splits iid "dirichlet(0.3)"] [--bad 1 3]
         [--nodes 10] [--steps 400] [--seeds 1] [--new-keys 0] [--own SHARE] [--undefended]
         [--model mnist-mlp] [--set policy.trust.length_ratio_max=2 ...]
 
-With --own each member knows only its own data, and what the others share of theirs (`gossip node --share`): 0.01 is
-1 %. Members with wrong labels share wrong labels.
+With --own SHARE, each member has only its own data, plus the fraction SHARE of every other member's data (`gossip node
+--share`). Members with wrong labels share wrong labels.
 
-With --undefended, members follow every update of every peer. With `--attacks none` that shows what the defence costs in
-accuracy and bytes. Its CPU time is measured within each run, since two equal runs differ by more than that.
+With --undefended, members apply every update of every peer. With `--attacks none` that shows what the defence costs in
+accuracy and bytes. The defence's CPU time is measured inside each run, because it is smaller than the timing noise
+between two identical runs.
 
 --set changes thresholds, by their names in gossip/sim/tuning.py.
 
@@ -50,6 +54,7 @@ from harness.simulation import mean_bytes_sent, open_simulation
 
 RATES = {"mnist-mlp": 0.1, "mnist-lenet": 0.05, "cifar": 0.03}
 NO_ATTACK = "none"
+# This attack affects only members that join in mid-run, so it needs --churn.
 NEEDS_CHURN = "donor"
 DEFENCE_METHODS = (
     (Replica, "_apply_defence"),
@@ -130,7 +135,7 @@ def simulate_attack(scenario: Scenario, seed: int) -> dict[str, float]:
         cpu_s: The CPU time of the simulation.
         one_sided_share: The fraction of exchanges in which the defence reverted only one side's update.
         defence_cpu_share: The time spent in the defence, relative to all other time.
-        backdoor_share: For that attack only, the fraction of marked samples that are misclassified.
+        backdoor_share: For that attack only, the fraction of samples with the trigger that are misclassified.
     """
     setting = Setting(
         method="gossip", split=scenario.split, nodes=scenario.nodes, steps=scenario.steps, model=scenario.model
@@ -192,7 +197,7 @@ def main() -> None:
         attacks=Option(nargs="+", choices=[NO_ATTACK, *ATTACKS]),
         splits=["iid", "dirichlet(0.3)"],
         bad=Option([1, 3], "number of attackers"),
-        nodes=Option(10, "members, with the bad ones"),
+        nodes=Option(10, "number of members, including the attackers"),
         steps=Option(400, "steps per member"),
         churn=Option(0.0, "share of the members that die in a minute"),
         step_s=Option(STEP_S, "duration of a step in seconds"),
@@ -201,7 +206,7 @@ def main() -> None:
         own=Option(None, "members have their own data, and share this part", type=float, metavar="SHARE"),
         undefended=Option(False, "accept all updates from peers"),
         model=Option("mnist-mlp", choices=MODELS),
-        set=Option([], "other thresholds", metavar="NAME=VALUE"),
+        set=Option([], "override thresholds", metavar="NAME=VALUE"),
         json=False,
     )
     options = parser.parse_args()

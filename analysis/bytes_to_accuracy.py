@@ -4,18 +4,20 @@ All methods run in the simulator (`gossip simulate`, harness/rivals), with the s
 rates. Training is real, and every byte that a socket would carry is counted. The accuracy of a method is that of its
 nodes' own models on all held-out samples: the mean of all seeds, at the best of the learning rates.
 
-All methods train on the same number of samples. Nodes that gossip share them, so that fast ones take more steps. With
-any other method each node takes --steps steps, and waits for the others.
+All methods train on the same number of samples. With gossip, this number is a total for all nodes, so fast nodes take
+more steps. With any other method each node takes --steps steps, and waits for the others.
 
-Unless --model says otherwise: MNIST, 16,000 training samples, an MLP 784-128-10. Batch 32, momentum 0.9, a warm-up of
-a fifth, then a cosine to 0. A step takes 20 ms on the median node, and four times as long on the slowest node as on the
-fastest. A delay of one step is thus typical within a country, and one of 64 steps means a congested link.
+Unless --model says otherwise: MNIST, 16,000 training samples, an MLP 784-128-10. Batch 32, momentum 0.9, a
+learning-rate warm-up over the first fifth of the run, then cosine decay to 0. A step takes 20 ms on the median node,
+and four times as long on the slowest node as on the fastest. A delay of one step is thus typical within a country, and
+one of 64 steps means a congested link.
 
     python analysis/bytes_to_accuracy.py --json [--quick] [--nodes 8] [--steps 400]
         [--splits iid "dirichlet(0.3)"] [--model mnist-lenet] [--delays 1] [--seeds 1 2 3]
         [--methods gossip allreduce fp32-pairs-H8 local-sgd-H32] [--optimizer adamw] [--rates 0.03 0.05 0.1]
 
-"gossip" exchanges as often and as much as each node decides; "gossip-H8-f0.5" half of the model every 8 steps.
+With "gossip", each node decides how often it averages with a peer, and how much of the model. With "gossip-H8-f0.5", a
+node averages half of the model every 8 steps. harness/rivals/methods.py explains the other names.
 """
 
 from __future__ import annotations
@@ -235,14 +237,14 @@ def rows(settings: list[Setting], seeds: list[int], rates: Sequence[float]) -> I
 def main() -> None:
     parser = ArgumentParser(
         __doc__,
-        methods=Option(None, "all that the optimizer allows, if none is named", nargs="+"),
+        methods=Option(None, "by default, all methods that support the optimizer", nargs="+"),
         model=Option("mnist-mlp", choices=MODELS),
         splits=["iid", "dirichlet(0.3)"],
         nodes=8,
         steps=Option(400, "steps per node"),
         delays=Option([1.0], "one-way latency, in steps"),
         loss=Option(0.0, "fraction of exchange messages that are lost; gossip only"),
-        replaced=Option(0.0, "share of nodes replaced meanwhile; gossip only"),
+        replaced=Option(0.0, "share of nodes replaced during the run; gossip only"),
         speed_spread=4.0,
         seeds=[1, 2, 3],
         rates=Option(None, "peaks of the learning rate", type=float, nargs="+"),

@@ -1,14 +1,17 @@
 """Are the backbones' forward passes as fast as onnxruntime's, and how much memory do they need?
 
-onnxruntime runs the graph of `gossip export`, with all of its optimisations. Both take turns on the same random
-pictures. "ratio" is the median over the turns of onnxruntime's time divided by ours.
+A backbone is a frozen, pretrained network that turns images into features.
+
+onnxruntime runs the graph of `gossip export`, with all of its optimisations. gossip and onnxruntime are timed
+alternately on the same random pictures. "ratio" is the median of onnxruntime's time divided by gossip's time.
 
     one thread        CPU time of the calling thread
     all cores         wall time, with a picture on each core
     all cores, split  the same, but onnxruntime splits each picture among its own threads
 
-"gflop" is for gossip/backbones/catalog.py: the work that NumPy's matmul does on one thread while we process one image.
-"memory" is the peak of a new process that reads the weights and uses all cores; it includes compiling, if that is due.
+"gflop" is the cost to enter in gossip/backbones/catalog.py: the GFLOP that NumPy's matmul computes on one thread in the
+time that gossip needs for one image. "memory" is the peak memory of a new process that reads the weights and uses all
+cores. It includes compiling the kernels if they are not cached.
 
     pip install onnx onnxruntime
     OPENBLAS_NUM_THREADS=1 python analysis/bench/backbones.py [--turns 9] [NAME ...]
@@ -51,7 +54,8 @@ def onnxruntime_features(graph: bytes, threads: int) -> Callable[[np.ndarray], n
     options = onnxruntime.SessionOptions()
     options.graph_optimization_level = onnxruntime.GraphOptimizationLevel.ORT_ENABLE_ALL
     options.intra_op_num_threads = threads
-    options.add_session_config_entry("session.force_spinning_stop", "1")  # idle threads must not slow our turn
+    # Spinning threads would use CPU while gossip is being timed.
+    options.add_session_config_entry("session.force_spinning_stop", "1")
     session = onnxruntime.InferenceSession(graph, options, providers=["CPUExecutionProvider"])
     return lambda picture: session.run(None, {"images": picture[None]})[0][0]
 

@@ -1,7 +1,8 @@
 """Compares a live run of four honest processes and one attacker, on loopback, with its simulation.
 
-They train an MLP on MNIST. The swarm is paused until all five have joined. The simulation has the same experiment,
-steps of 2 ms and messages of 1 ms. The result is the mean accuracy of the honest members' own models.
+The five processes (members) train an MLP on MNIST together. Training is paused until all five have joined. The
+simulation has the same experiment, steps of 2 ms and a network latency of 1 ms. The result is the mean accuracy of the
+honest members' own models.
 
     python analysis/bench/bad_member.py [--json] [--attacks none random flip labels] [--samples 320000]
 """
@@ -19,7 +20,9 @@ from gossip.sim.bad_members import ATTACKS
 from harness.cli import ArgumentParser, Option, report, run_script
 from harness.live.lab import LIVE_FOLDER, LOCALHOST, MNIST_SPEC, TIMEOUT_S, Lab, Loopback
 
-NOT_LIVE = ("flood", "projections", "donor")  # the first two are only simulated; the last needs newcomers
+# Attacks that this script cannot run. "flood" and "projections" exist only in the simulator, and "donor" affects only
+# members that join in mid-run.
+NOT_LIVE = ("flood", "projections", "donor")
 HONEST_NODES = 4
 SIMULATION_OPTIONS = {"step_s": 0.002, "preset": gossip.Conditions(delay_s=0.001, jitter_s=0.0005), "together": True}
 

@@ -1,4 +1,4 @@
-"""Compares the model quality of gossip and its rivals on slow links, at a budget of bits per parameter and step.
+"""Compares the model quality of gossip and baselines on slow links, at a budget of bits per parameter and step.
 
     python analysis/bench/bandwidth.py [--task text convnet] [--split iid non-iid] [--method gossip sparse ...]
         [--bits 0.025 unlimited] [--steps 1200] [--rate 0.003] [--seed 1 2] [--members 4] [--rule rank=0 ...]
@@ -8,14 +8,15 @@ Each combination is one run. `python analysis/run.py bandwidth` measures the tab
 described.
 
     gossip            simulated, on links that carry the budget and the control traffic
-    gossip-streamed   the same with the parameter store of large models; text only
-    alone             one machine, with all data if they are IID, and else with the first member's
-    all-reduce        one model on the batches of all members, charged as float32 on links without a limit
-    local, diloco     local SGD and DiLoCo, in the number of rounds that is nearest to the budget
+    gossip-streamed   the same, but tensors are averaged in place, as for large models; text task only
+    alone             one machine, with all data if they are IID, and otherwise with the first member's data
+    all-reduce        one model on the batches of all members, with its traffic counted as float32 and not limited
+    local, diloco     local SGD and DiLoCo, with the number of averaging rounds that best matches the budget
     sparse            SparseLoCo, with as many values as the budget allows
 
-With --live, the members of the text task are processes on loopback, whose steps are slowed to --step-s. If `seconds`
-are far above steps times that, the machine is too busy: make steps longer, which keeps the budget.
+With --live, the members of the text task are processes on loopback, whose steps are slowed to --step-s. If the reported
+`seconds` far exceed --steps times --step-s, the machine is too busy. Increase --step-s in that case: the budget per
+step stays the same.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ def main() -> None:
         task=Option(["text"], choices=list(TASK_DEFAULTS)),
         split=Option(["iid"], "for text: mixed texts, or one for each member", choices=["iid", "non-iid"]),
         method=Option(["gossip"], choices=METHODS),
-        bits=Option([0.025], "for each parameter and step, or unlimited", type=parse_budget),
+        bits=Option([0.025], "bits per parameter and step, or unlimited", type=parse_budget),
         steps=Option([None], "steps per member [1200, or 1600 for the convnet]", type=int),
         rate=Option([None], "the learning rate [0.003, or 0.04 for the convnet]", type=float),
         seed=[1],

@@ -1,13 +1,15 @@
 """Measures how much a busy communication thread slows the training thread, and how long it waits for the GIL.
 
-The trainer steps as in a node. A second thread works continuously. In each turn it encodes and decodes the messages
-of an exchange of blocks, without projections, and sends them through a pair of zmq sockets over loopback. Both threads
-need the GIL, which a training step releases while its kernels run.
+In an exchange, two nodes average part of their models: one sends an offer, and the other returns an answer.
 
-Cost: CPU time of a step with the busy thread, over that without. Periods with and without alternate, and the median of
-the paired ratios counts. Turns: the time from the end of one turn to the end of the next while the trainer steps, its
-99th percentile and its maximum. The same is measured without the trainer: gaps that remain then come from a busy
-machine. "spread" has the quartiles of the cost.
+The trainer steps as in a node. A second thread works continuously. In each turn it encodes and decodes the messages
+of one exchange (without the optional low-rank projections), and sends them through a pair of zmq sockets over loopback.
+Both threads need the GIL, which a training step releases while its kernels run.
+
+"cost" is the CPU time of a step with the busy thread, divided by the time without it. The two conditions alternate, and
+the median of the paired ratios is reported, with the quartiles in "spread". "gap_ms" is the time between the ends of
+two consecutive turns during training. "alone_gap_ms" is the same without training, so it shows the delays that other
+programs cause.
 """
 
 import time

@@ -1,14 +1,21 @@
 """Measures the speed of the exchange kernels relative to memcpy, and the CPU time of an exchange for each side.
 
-Speeds are GB/s of float32 that a kernel reads, in CPU time of one thread, with the whole model offered. *encode*
-measures drifts, rounds to the lattice and packs the symbols. *decode* unpacks them, reads them and moves the
-parameters. *encode_answer* packs the displacements into bit planes. *apply* unpacks these and moves the parameters.
-memcpy copies 40 MB, in turns with the kernels. Ratios are medians. The exchange has no projections and no defence:
-exchange_cost.py includes those.
+In an exchange, two nodes average part of their models: one sends an offer, and the other returns an answer. A block is
+256 consecutive parameters.
 
-The ratios are lower where memcpy is faster, because the kernels are bound by arithmetic. Half of decode is the lattice
-in float64, eight numbers at a time, which float32 could not do exactly. memcpy within the caches (*copy*) is two to
-three times as fast as that of 40 MB.
+Speeds are GB/s of float32 that a kernel reads, in CPU time of one thread, with the whole model offered. The stages are:
+
+    encode          measures how far each block has changed, quantises the values to a lattice, and packs the codes
+    decode          unpacks and decodes the offer, and updates the responder's parameters
+    encode_answer   packs that update into bit planes
+    apply           unpacks the update, and applies it to the offerer's parameters
+
+A memcpy of 40 MB is timed alternately with the kernels, and the ratios are medians. Low-rank projections and the checks
+for harmful updates are left out; exchange_cost.py includes both.
+
+The ratios are lower on machines whose memcpy is faster, because the kernels are bound by arithmetic. decode spends half
+of its time on lattice arithmetic in float64, eight numbers at a time, because float32 would not be exact. memcpy within
+the caches (*copy*) is two to three times as fast as the memcpy of 40 MB.
 """
 
 from collections import defaultdict
@@ -34,8 +41,10 @@ EXCHANGE_PARAMETERS = 101_770  # the MNIST MLP 784-128-10
 FRACTIONS = (1.0, 0.5, 0.1)
 MEMCPY_VALUES = 10_000_000  # values per memcpy, more than the caches hold
 ROUNDS = 15
-BITS = 4  # per parameter, the default of exchanges
-RANGE_RMS = 8.0  # in runs a block's range is about this many times the rms difference of two nodes
+# Bits per parameter in an offer. This is the default of real runs.
+BITS = 4
+# A block's quantisation range, as a multiple of the RMS difference between the two models. Typical of real runs.
+RANGE_RMS = 8.0
 
 
 class Offer:
@@ -101,7 +110,8 @@ def speeds(parameters: int) -> Row:
     timings = time_stages(parameters)
     memcpy = partial(np.copyto, *np.ones((2, MEMCPY_VALUES), np.float32))
     next(timings)  # loads the kernels
-    repeats = max(1, MEMCPY_VALUES // parameters // 5)  # so that what memcpy left in the caches hardly counts
+    # Memcpy evicts the caches, so repeat the stages until the first, cold pass hardly affects the median.
+    repeats = max(1, MEMCPY_VALUES // parameters // 5)
     samples = defaultdict(list)
     for _ in range(ROUNDS):
         memcpy_speed = 4e-9 * MEMCPY_VALUES / time_calls(memcpy, 1, 1)

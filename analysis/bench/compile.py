@@ -9,10 +9,10 @@ They run a copy of the package, so that its sources can be edited:
     touched         a kernel's source has a new date but the same text: nothing is compiled
     edited          conv.py has a new constant: everything is compiled again
     another CPU     NUMBA_CPU_NAME has changed: everything is compiled again
-    warmup, cold    all kernels, those of threads, evaluation and exchanges included, into another empty cache, by one
-                    process for each core; their CPU time is counted
+    warmup, cold    one process per core compiles all kernels (also for multithreading, evaluation and model averaging)
+                    into another empty cache; the CPU time is the sum over these processes
 
-"files" counts the compiled kernels a start has written to the cache.
+"files" counts the compiled kernels that the process has written to the cache.
 """
 
 import os

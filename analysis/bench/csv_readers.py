@@ -1,8 +1,8 @@
 """Compares the fast CSV reader (quick_table.py) with pyarrow and the general reader. Needs pyarrow and Linux.
 
-Each reader opens the same table of 30 measurements and a class in a new process, in turns. Figures are medians: the CPU
-time until the table is a source of samples, with the imports that only this reader needs, and the peak memory.
-A process that trains starts Numba anyway, so that time is left out unless --cold is given.
+The readers take turns, each in a new process, to open the same table of 30 numeric columns and a label. The script
+reports the medians of the CPU time to load the table and of the peak memory. The time includes the imports that only
+this reader needs. A process that trains starts Numba anyway, so that time is left out unless --cold is given.
 """
 
 import io

@@ -1,15 +1,17 @@
 """What does it cost to prepare data, to train while it arrives, and to train on more than fits into memory?
 
+A chunk is one file of a prepared data set.
+
     prepare      The time that Pillow alone takes to decode and resize the pictures of GOSSIP_DATA/caltech101-subset to
-                 128 x 128, with a thread per core, divided by that of `gossip data prepare`, in turns; the median of
-                 the ratios.
+                 128 x 128, with a thread per core, divided by the time of `gossip data prepare`. Both are timed
+                 alternately, and the median ratio is reported.
     arrival      A node on a 10 mbit/s link, with MNIST on a web server or already on its disk: the share of the data
                  that has arrived at its first step, the accuracy in both cases, and the total time relative to the
                  longer of download and training.
     swarm        Eight nodes each need all of MNIST: how many copies does the server send? The server stops once every
                  chunk has reached some node.
-    memory       Steps per second of an MLP whose memory limit is a quarter of the data's size, relative to those with
-                 all the data in memory.
+    memory       Steps per second of an MLP whose memory limit is a quarter of the data's size, relative to the speed
+                 with all the data in memory.
     --kills N    `gossip data prepare`, and then a download, are started again and again, and ended by SIGKILL at a
                  random moment, N times. No file may differ from an undisturbed run's, and at most one chunk may be sent
                  again.

@@ -1,8 +1,8 @@
 """Measures how well a class is retained after the only member with its data leaves, and the cost to other classes.
 
-Three members train in virtual time, each on its own classes. The third one has a single class, and crashes at
---leaves-at. "table" is MNIST at 14 x 14 as 196 columns, "pictures" are five classes of CIFAR-10 at 16 x 16. The
-figures are the first member's accuracy on the test samples of the remaining classes, and of the absent one.
+Three simulated nodes (members) train one model, each on its own classes. The third one has a single class, and crashes
+at --leaves-at. "table" is MNIST at 14 x 14 as 196 columns, "pictures" are five classes of CIFAR-10 at 16 x 16. The
+results are the first member's accuracy on the test samples of the remaining classes, and of the crashed member's class.
 """
 
 from dataclasses import replace
@@ -30,7 +30,8 @@ SAMPLES = 600  # training samples per class
 
 
 CONVOLUTIONS = [text for width in (16, 32) for text in (f"conv {width} 3x3 same", "batchnorm", "relu", "maxpool 2")]
-TASKS = {  # the recipe, each member's classes, the layers, and the seconds of a step
+# For each task: the data set's name, each member's classes, the layers, and the duration of a step in seconds.
+TASKS = {
     "table": ("mnist", ((0, 1, 2, 3, 4), (5, 6, 7, 8), (9,)), TABLE_LAYERS, 0.03),
     "pictures": ("cifar10-jpg", ((0, 6), (1, 7), (5,)), [*CONVOLUTIONS, "dense 32", "relu", "dense classes"], 0.04),
 }
@@ -47,7 +48,10 @@ def downscaled_subset(
 
 
 def measure(config: RetentionConfig, task: str, leaves_at: float, retained: bool, seed: int) -> Row:
-    """Simulate one run, with or without class retention. The third member crashes at the progress `leaves_at`."""
+    """Simulate one run, with or without class retention.
+
+    The third member crashes after the fraction `leaves_at` of the run.
+    """
     recipe, members, layers, step_s = TASKS[task]
     data = cached_dataset(recipe)
     datasets = [
@@ -92,7 +96,7 @@ def main() -> None:
     args = ArgumentParser(
         __doc__,
         data=subset_option(TASKS),
-        leaves_at=Option([0.2, 0.5, 1.0], "1 for never"),
+        leaves_at=Option([0.2, 0.5, 1.0], "fraction of the run after which the member crashes; 1 for never"),
         seeds=1,
         set=Option([], "NAME=VALUE, a field of RetentionConfig", action="extend"),
     ).parse_args()

@@ -1,8 +1,10 @@
-"""What share of a core do exchanges take, at the rate that nodes choose themselves?
+"""Measures the CPU time that nodes spend on exchanges, when they choose the exchange rate automatically.
 
-Trains an experiment on this machine and reads the CPU time of each node about once a second, from the first quarter of
-the run on. That of its network loop and sockets comes from /proc, that of exchanges on its other threads from its
-events. Needs Linux.
+In an exchange, two nodes average part of their models: one sends an offer, and the other returns an answer.
+
+Trains an experiment on this machine and reads the CPU time of each node about once a second, skipping the first quarter
+of the run. The CPU time of the network loop and of the socket threads comes from /proc. The time that worker threads
+spend on exchanges comes from the node's event log. Needs Linux.
 
     python analysis/bench/exchange_cost.py deploy/experiments/mnist-mlp.toml --data-dir FOLDER --json [--nodes 2]
 
@@ -25,13 +27,17 @@ from gossip.observe import Event, read_events
 from harness.cli import Argument, ArgumentParser, Option, log_progress, print_result, run_script
 from harness.live.lab import counter_rate, thread_cpu_s
 
-WARMUP_PROGRESS = 0.25  # the progress by which a node's exchange rate has stabilised
+# This fraction of the run is skipped, so that each node's exchange rate has stabilised.
+WARMUP_PROGRESS = 0.25
 DENSE = {"train.batch": 512, "exchange.every_steps": 2, "exchange.blocks": 0.5, "exchange.momentum": "on"}
 PARTS = ("loop", "sockets", "workers")
 
 
 def read_status(node: Path) -> Event:
-    """Return the node's latest status, with the CPU seconds of each of PARTS. The main thread is the network loop."""
+    """Return the node's latest status, with the CPU seconds of each thread group.
+
+    The main thread is the network loop.
+    """
     latest = {event["event"]: event for event in read_events(node / "events.jsonl", names=("started", "status"))}
     pid = latest["started"]["pid"]
     status = latest["status"]
@@ -45,6 +51,7 @@ def read_status(node: Path) -> Event:
 def summarise_readings(readings: list[Event]) -> dict[str, float]:
     """Compute one node's CPU cost of exchanges from its first and last status."""
     deltas = {key: readings[-1][key] - readings[0][key] for key in (*PARTS, "step", "exchanges", "exchanges_answered")}
+    # The node takes one side in each exchange: it either offers or answers.
     sides = max(1, deltas["exchanges"] + deltas["exchanges_answered"])
     return {
         "core_share": sum(counter_rate(readings, part) for part in PARTS),

@@ -1,12 +1,17 @@
 """Measures how fast a live swarm recovers from a partition and detects a crash, and whether training stalls.
 
-One swarm goes through all failures in turn. Times are in seconds. The limits for an idle machine are in brackets.
+A swarm is the group of nodes (its members) that train one model together.
 
-    heal_link_s, heal_members_s   from a partition's end to the first link across it (1), and until all see all (30)
+One swarm goes through all failures in turn. Times are in seconds. The number in parentheses is the largest acceptable
+value on an idle machine.
+
+    heal_link_s, heal_members_s   time from a partition's end to the first link across it (1), and until every node
+                                  lists all members again (30)
     deaths_by_pauses              members wrongly declared dead while two nodes are each stopped for 2 s (0)
-    killed_s, silent_s            until the last member knows of a SIGKILL, and of a machine that falls silent (5)
-    longest_gap_s                 between two steps, of the nodes that were never stopped (1)
-    stop_s                        from SIGINT until a node has saved its model and ended (2)
+    killed_s, silent_s            time until all members have detected a killed node, and a node whose packets are all
+                                  dropped (5)
+    longest_gap_s                 longest time between two steps, among the nodes that were never stopped (1)
+    stop_s                        time from SIGINT until a node has saved its model and ended (2)
 
 Needs Linux, root and nft.
 

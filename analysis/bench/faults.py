@@ -1,17 +1,23 @@
 """Measures how one misconfigured member affects the others, and what the defence costs when all are healthy.
 
+A swarm is the group of nodes (its members) that train one model together. The defence is the set of checks that clip or
+reject harmful updates from peers.
+
     python analysis/bench/faults.py [--fault none rate ...] [--optimizer sgd adamw] [--data mnist cifar10-jpg]
         [--split skewed lone ...] [--condition equal late ...] [--members 3] [--steps 300] [--seed 1 2]
         [--streamed] [--undefended] [--json]
 
 Simulates PyTorch loops that share no samples: an MLP on MNIST, or a convnet with batch normalisation on CIFAR-10. The
-last member has the fault, the unusual data and the unusual condition. `accuracy` is that of the worst other member.
+last member has the fault, the unusual data and the unusual condition. `accuracy` is the lowest accuracy among the other
+members.
 
     fault       absent: it does not take part; rate: 100 times the learning rate; raw: inputs from 0 to 255;
-                fixed: as rate, in the first third only; reset: loads random weights at 90 % of the run
-    split       skewed: each member has most samples of some classes; disjoint: all of them;
-                lone: the last member alone has two classes, and no others
-    condition   late: it joins after a third of the run; fast, slow: ten times; link: 0.025 bits per parameter and step
+                fixed: 100 times the learning rate, but corrected after a third of the run; reset: loads random weights
+                    at 90 % of the run
+    split       skewed: each member has most samples of some classes; disjoint: each class is on only one member;
+                lone: the last member has only two classes, which no other member has
+    condition   late: it joins after a third of the run; fast, slow: its steps are ten times faster or slower; link: all
+                uploads are limited to 0.025 bits per parameter and step
 """
 
 from __future__ import annotations
@@ -48,6 +54,7 @@ BATCH = 32
 STEP_S = 0.02
 SPEED_RATIO = 10
 LINK_BITS = 0.025
+# Extra bandwidth for protocol messages that carry no parameters.
 CONTROL_BYTES_PER_S = 3000
 
 
@@ -179,8 +186,8 @@ def main() -> None:
         members=[3],
         steps=Option([300], "steps per member"),
         seed=[1],
-        streamed=Option(False, "with the parameter store of large models"),
-        undefended=Option(False, "members follow every update"),
+        streamed=Option(False, "average tensors in place, as for large models"),
+        undefended=Option(False, "members apply every update unchecked"),
         json=False,
     )
     options = vars(parser.parse_args())

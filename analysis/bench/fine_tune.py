@@ -1,15 +1,17 @@
 """Measures the loss, traffic, memory and CPU time of members that fine-tune a language model over slow links.
 
+A swarm is the group of nodes (its members) that train one model together.
+
     python analysis/bench/fine_tune.py [--lora] [--members 2] [--steps 40] [--lead 10] [--model 350m] [--bits 0.025]
 
 Each member is a process with one thread in a network namespace, so this needs root. As a baseline, it times the plain
 training loop before it joins and after it has left, at a learning rate of 0. With --lead, the first member makes that
 many steps before the others join, and waits for them. `python analysis/run.py large-models` compares the loss with
-other methods. The models 350m (GPT-2's shape) and 1b (bfloat16, imitated steps) have random weights.
+other methods. The models 350m (GPT-2's shape) and 1b (bfloat16, with synthetic gradients) have random weights.
 
 CPU times are per step. cpu_s covers all of a member's threads while it is in the swarm, and loop_cpu_s only the
-training loop's own work. Unlike cpu_s / plain_cpu_s, their ratio is not affected by drift in the machine's speed, but
-it leaves out the cache misses that gossip causes.
+training loop's own work. Unlike cpu_s / plain_cpu_s, cpu_s / loop_cpu_s is not affected by drift in the machine's
+speed, but it leaves out the cache misses that gossip causes.
 """
 
 from __future__ import annotations
@@ -39,6 +41,7 @@ from harness.tasks.fine_tuning import (
 )
 from harness.usage import peak_mb
 
+# The number of steps over which the plain loop, without gossip, is timed.
 PLAIN_STEPS = 5
 
 
@@ -60,7 +63,7 @@ def run_member(fields: list[Any], number: int, ip: str) -> dict[str, Any]:
 
     learner = (SyntheticLearner if task.model == "1b" else Learner)(task, [number])
     ticket = folder / "ticket"
-    learner.step(1.0)
+    learner.step(1.0)  # the argument is the run's progress; at 1.0 the learning rate is 0
     metrics: dict[str, Any] = {"loss_before": learner.loss()}
     wait_for_all("loaded")
     plain_s = plain_cpu_s()
@@ -130,7 +133,7 @@ def run_swarm(task: Task, bandwidth: str) -> list[dict[str, Any]]:
         ]
         progress = lab.enter_context(children[0].err.open())
         while True:
-            # `result` raises at once for a failed member. The others would wait for that member forever.
+            # `result` raises immediately for a failed member. The others would wait for that member forever.
             results = [child.result() for child in children if child.process.poll() is not None]
             if len(results) == task.members:
                 return results

@@ -1,5 +1,8 @@
 """Measures the time from starting `gossip volunteer` to its first exchange, and the time that it needs to stop.
 
+A volunteer is a machine that donates compute time to somebody else's run. In an exchange, two nodes average part of
+their models: one sends an offer, and the other returns an answer.
+
 The volunteer has no compiled kernels and no prepared data. MNIST's files are read from $GOSSIP_DATA, so their download
 (12 MB) is not timed. The volunteer is asked to leave while other programs take all cores. Everything runs on loopback.
 
@@ -21,6 +24,7 @@ from harness.live.lab import BUSY_LOOP, MNIST_SPEC, TIMEOUT_S, Lab, printed_json
 from harness.live.processes import wait_until
 
 CACHE_VARIABLES = ("PYTHONPATH", "NUMBA_CACHE_DIR", "GOSSIP_CACHE", "XDG_CACHE_HOME")  # each is set to a new folder
+# How long the busy processes run before the volunteer is told to stop.
 SETTLE_S = 5.0
 
 
@@ -29,7 +33,8 @@ def main() -> None:
     with Lab() as lab:
         address = lab.publish(MNIST_SPEC | {"data.shards": 2, "train.samples": 10**8})
         cold_env = {name: str(lab.folder / name) for name in CACHE_VARIABLES}
-        for name in ("gossip", "datasets"):  # kernels beside the source are used whatever NUMBA_CACHE_DIR says
+        # Copy the package without __pycache__, because kernels cached there are used regardless of NUMBA_CACHE_DIR.
+        for name in ("gossip", "datasets"):
             shutil.copytree(CHECKOUT / name, f"{cold_env['PYTHONPATH']}/{name}", ignore=lambda *_: ["__pycache__"])
         options = ("--json", "--listen", "tcp://127.0.0.1:0", "--priority", args.priority)
         cpu_percent = psutil.cpu_percent(1.0)

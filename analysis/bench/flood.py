@@ -1,11 +1,13 @@
 """Measures how much a flooding member slows a node's training, and how soon the node disconnects it.
 
-A node trains on a core of its own, with one honest peer. Calm and flooded periods take turns; each flood begins with a
-new key and address, and comes back whenever it is cut off. A row compares the flood with the calm periods before and
-after it, as the median of some rounds: the node's steps per second, and the share of the core that its trainer gets.
-The other core is never idle, since two cores may be hyperthreads of one physical core, and the flood's own work would
-then count as harm. On a shared machine the speed of a core drifts by a tenth, and only the second figure is free of
-that. Everything runs on loopback, between processes that this script starts. Needs Linux and two cores.
+A node trains on a core of its own, with one honest peer. Periods without and with a flood of messages alternate. Each
+flooding process starts with a new key and address, and reconnects whenever the node disconnects it. A row reports two
+metrics: the node's steps per second, and the fraction of the core that its training thread gets. Both are relative to
+the calm periods before and after the flood, and are medians over the rounds. A busy loop keeps the flooder's core
+loaded in calm periods too. The two cores may be hyperthreads of one physical core, so the flooder's own CPU use would
+otherwise be mistaken for an effect of its messages. On a shared machine, a core's speed drifts by 10 %. This affects
+the steps per second, but not the fraction of the core. Everything runs on loopback, between processes that this script
+starts. Needs Linux and two cores.
 
     python analysis/bench/flood.py [--json] [--kinds junk payloads parts links keys] [--seconds 20] [--rounds 3]
 """

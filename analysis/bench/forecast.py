@@ -1,9 +1,10 @@
 """Measures the error of gossip's forecasts of the final accuracy, on the evaluations of finished runs.
 
 FOLDER holds runs with several nodes each. --make first trains some small ones there, with different data, rates and
-models. For each point of progress, the script prints the factors of gossip/runs/forecast.py as these runs give them:
-the final error rate divided by the error rate at that point (smallest, median and largest). It also prints how many
-runs ended in the range that the shipped factors predict.
+models. gossip/runs/forecast.py predicts the final error rate by multiplying the current error rate by a factor that
+depends on the progress (the completed fraction of the run). For each progress value in its table, this script prints
+the smallest, median and largest factor observed in the runs. It also prints the fraction of the runs that ended within
+the predicted range.
 """
 
 import itertools
@@ -21,7 +22,8 @@ from harness.cli import Argument, ArgumentParser, report, run_script
 from harness.grid import Row
 from harness.workloads import make_experiment
 
-PROGRESS_TOLERANCE = 0.05  # an evaluation counts for a point of progress if it is within this fraction of the run
+# An evaluation is used if its progress differs from the requested progress by less than this.
+PROGRESS_TOLERANCE = 0.05
 
 
 def train_example_runs(folder: Path) -> None:

@@ -1,16 +1,17 @@
 """Checks that gossip's training diagnostics detect injected faults, and stay silent in over fifty healthy runs.
 
 Some cases train a single node on MNIST or CIFAR-10 (GOSSIP_DATA) for --steps steps. A fault is either present from the
-start or injected at step 500; *after* is the number of steps until the first warning ("finding"). The *long*, *very
-short* and *slow* cases have their own schedules, and are evaluated as a live node would be.
+start or injected at step 500; the output column "after" is the number of steps until the first warning ("finding"). The
+*long*, *very short* and *slow* cases have their own schedules, and are evaluated as a live node would be.
 
-The other cases are complete runs of swarms (harness/tasks/health_scenarios.py). Healthy swarms must have no finding. If
-one node has a fault, only that node may report it.
+The other cases are complete runs of several nodes, called swarms (harness/tasks/health_scenarios.py). Healthy swarms
+must have no finding. If one node has a fault, only that node may report it.
 
 *cost* is the CPU time of the checks, relative to a step of the smallest model. The exit status is 1 after a false alarm
 or a missed fault.
 
---set changes a field of `HealthConfig`. It leaves out the runs that start other processes, where it has no effect.
+--set changes a field of `HealthConfig`. The change cannot reach other processes, so --set skips the cases that start
+any.
 """
 
 import json
@@ -42,7 +43,8 @@ from harness.timing import time_calls
 from harness.workloads import TABLE_LAYERS, cached_dataset, make_experiment, single_trainer
 
 INJECTED_AT = 500
-TWO_HOURS_OF_STEPS = 30_000_000  # steps of a small model
+# The number of steps that a small model makes in two hours.
+TWO_HOURS_OF_STEPS = 30_000_000
 RATES = {"cifar": 0.02, "cifar10-quick": 0.01, "autograd-convnet": 0.01}  # these diverge at the default 0.05
 BLOCKS = [text for width in (32, 64, 64) for text in (f"conv {width} 3x3 same", "batchnorm", "relu", "maxpool 2")]
 PICTURE_LAYERS = [*BLOCKS[:-1], "dense 128", "relu", "dense classes"]  # gossip's default for small images
@@ -53,8 +55,8 @@ class Case(NamedTuple):
 
     make: Callable[[], Trainer]
     inject: Callable[[Trainer], None] | None = None
-    steps: int = 0  # 0 for --steps
-    evaluate_every: int = 0  # 0 for never
+    steps: int = 0  # 0 means the value of --steps
+    evaluate_every: int = 0  # steps between evaluations; 0 disables them
     run_steps: int = 0  # length of the learning-rate schedule, if only its beginning is run
 
 
@@ -206,7 +208,7 @@ def run_all_cases(args: Namespace) -> Iterator[Row]:
 
 
 def main() -> None:
-    only = Option("", "runs whose name has these words in it")
+    only = Option("", "run only the cases whose name contains this text")
     changes = Option([], "NAME=VALUE", action="extend")
     args = ArgumentParser(__doc__, steps=3_000, only=only, set=changes, json=False).parse_args()
     config = with_overrides(HealthConfig(), parse_overrides(args.set))

@@ -1,10 +1,13 @@
 """Do twelve volunteers on home links, each online half of the time, learn as much as twelve undisturbed ones?
 
+A volunteer is a machine that donates compute time to somebody else's run.
+
 Each volunteer runs in a network namespace. The run "calm" is undisturbed. In the run "home", uploads are limited to 1
 to 10 mbit/s, round trips take 200 ms, and every second volunteer accepts no connections (as behind NAT). Simulated
 users alternate between typing, which pauses training, and idling, for 20 to 60 s each. Four volunteers have traffic
-caps that are low enough to be reached. In both runs the owner's node leaves once all have joined. Steps are stretched
-to 10 ms and have the normal priority, so that two cores are enough. Needs root, nft and MNIST.
+caps that are low enough to be reached. In both runs the node that started the run leaves once all volunteers have
+joined. Steps are slowed to 10 ms and have the normal priority, so that two cores are enough. Needs root, nft and
+MNIST.
 
     python analysis/bench/home_lines.py [--seed 1] [--only calm|home] [--keep FOLDER]
 """
@@ -46,7 +49,10 @@ GRACE_S = 15.0  # how long the other online members get to finish after the firs
 
 
 def volunteer(folder: str, address: str, cap: float) -> None:
-    """Run `gossip volunteer --when idle --traffic CAP --json`, with a file in `folder` as the machine's terminal."""
+    """Run `gossip volunteer --when idle --traffic CAP --json`, in this process.
+
+    The volunteer detects user activity from a fake terminal file in `folder`.
+    """
     home = Path(folder).absolute()
     for part in ("runs", "dev/pts"):
         (home / part).mkdir(parents=True)

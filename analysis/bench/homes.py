@@ -1,10 +1,15 @@
 """Measures how soon nodes behind home routers (NAT) connect, and whether a reachable node carries their traffic.
 
-For each kind of router, two such homes start a swarm with two commands: with --open-port where the router maps ports,
-else with --meet. A row has the route of their link, and the seconds to the joiner's first exchange: both from its
-launch, which includes starting Python, and from its event `started`, when its first link is already open. Then one
-reachable node trains with six homes. A node's share is the bytes that its sockets sent and received, divided by the
-bytes that all nodes sent: 2/7 if all are equal, and 1 for a server.
+A swarm is the group of nodes (its members) that train one model together. In an exchange, two nodes average part of
+their models: one sends an offer, and the other returns an answer. A meeting point is a public rendezvous server that
+connects nodes behind NAT.
+
+For each kind of router, two nodes behind such routers start a swarm. They use --open-port if the router supports port
+mapping, and a meeting point (--meet) otherwise. A row has the route of their link (direct, hole-punched or relayed),
+and the seconds to the joiner's first exchange: both from its launch, which includes starting Python, and from its event
+`started`, when its first link is already open. Then one reachable node trains with six nodes behind routers. A node's
+share is the bytes that its sockets sent and received, divided by the bytes that all nodes sent: 2/7 if the load is
+even, and 1 if all traffic passes through that node.
 
 Routers are Linux in network namespaces, 40 ms apart. Needs root, nftables and miniupnpd.
 
@@ -25,6 +30,7 @@ from harness.live.homelab import Host, internet
 from harness.live.lab import GLYPHS_SPEC, TIMEOUT_S, Lab, counter_rate, events_since
 from harness.live.processes import GossipProcess, wait_until
 
+# The kinds of router, as defined in harness/live/homelab.py. "ipv6" is "masquerade" on an IPv6-only network.
 CASES = ("upnp", "masquerade", "rst", "double", "random", "ipv6")
 SIX_HOMES = ("masquerade", "rst", "double") * 2
 SPEC = GLYPHS_SPEC | {"data.shards": 7, "train.samples": 10**9, "train.steps_per_s": 20}

@@ -1,12 +1,14 @@
 """Compares a simulated swarm behind home routers (NAT) with one in which every node accepts connections.
 
-seven   One reachable node and six homes, with three classes each. Reports the accuracy and the busiest node's share
-        of the traffic, with and without killing the reachable node after 20 s.
-large   One reachable node; every fifth other node has a router with random ports. Reports the accuracy, and how
-        often a living member was declared dead.
+A swarm is the group of nodes (its members) that train one model together.
 
-Both train an MLP, with the connections of the preset `home`, equally fast and without churn. The accuracy is that of
-the mean model.
+seven   One reachable node and six nodes behind NAT, with three classes each. Reports the accuracy and the busiest
+        node's share of the traffic, with and without killing the reachable node after 20 s.
+large   One reachable node; of the other nodes, one in five has a router with random ports. Reports the accuracy, and
+        how often a living member was declared dead.
+
+Both cases train an MLP on the network preset `home`, with equally fast nodes and without churn. The accuracy is
+measured on the average of all nodes' models.
 """
 
 from argparse import Namespace
@@ -25,7 +27,7 @@ from harness.workloads import make_experiment
 
 CONDITIONS = replace(PRESETS["home"], unreachable=0.0, churn_per_min=0.0, speed_spread=1.0)
 KILLED_AT_S = 20.0
-PRIVATE_ADDRESS = "192.168.1.10:7700"  # the address of every node at home
+PRIVATE_ADDRESS = "192.168.1.10:7700"  # the LAN address of every node behind NAT
 
 
 def measure(args: Namespace, case: str, killed: bool, seed: int, reachable: str) -> Row:

@@ -1,15 +1,21 @@
 """Measures memory, exchange time and join time for two nodes with 125 million parameters on a 100 mbit/s link.
 
+In an exchange, two nodes average part of their models: one sends an offer, and the other returns an answer. A block is
+256 consecutive parameters.
+
     python analysis/bench/large.py [--parameters 125000000] [--json]
 
-Starts `gossip node` twice in network namespaces. Without root, both run on loopback under an upload cap. The model only
-pulls noise towards 0, so a step costs little more than the optimizer's pass over all parameters. The second node joins
-the first one, which trains on. Then both exchange at their own rate for --seconds. Then the first node is told to
-average a tenth of the model, which is seven exchanges of the largest size, with up to four in flight.
+Starts `gossip node` twice in network namespaces. Without root, both run on loopback under an upload cap. The model has
+a gradient of only noise and weight decay, so a step costs little more than the optimizer's pass over all parameters.
+The second node joins the first one, which keeps training. Then both exchange at their own rate for --seconds. Then the
+first node is told to average a tenth of the model, which is seven exchanges of the largest size, with up to four in
+flight.
 
-    memory_most_mb   peak resident memory of the larger node; x, gradient, momentum and ref take four times the model
-    state            time from the first fragment until all are compared and trusted, relative to its transfer time
-    exchange         time from the decision until the last answer is mixed, relative to the offers' transfer time
+    memory_most_mb   peak resident memory of the larger node; the parameters, gradient, momentum and a reference copy of
+                     the parameters take four times the model's size
+    state            time for the second node to download and verify the model, relative to its transfer time
+    exchange         time from the request to average until the last answer is applied, relative to the offers' transfer
+                     time
     longest_gap_s    the longest time from the end of one step to the end of the next
 
 Transfer time is what the bytes need at 100 mbit/s. The rate that the nodes choose is reported separately: it starts
@@ -47,7 +53,9 @@ from harness.live.processes import GossipProcess
 LINK_BYTES_PER_S = 12_500_000
 SHARE = 0.1  # fraction of the model that one burst of exchanges averages
 BURSTS = 9  # the median over these bursts is reported
-OFFERED_MAX = offer_blocks_max(4, False) - 3  # blocks in one exchange; below the limit, since shares are rounded up
+# The most blocks in one exchange. It is slightly below the protocol's limit for 4-bit offers, because the engine takes
+# a fraction of the model and rounds the number of blocks up.
+OFFERED_MAX = offer_blocks_max(4, False) - 3
 PARTS = 16  # each step computes only one of this many parts of the gradient
 WEIGHT_DECAY = 0.02  # keeps the models as close to each other as if they trained on the same data
 NOISE = 1e-3
@@ -86,14 +94,14 @@ class NoiseModel:
 
 
 class BurstEngine(Engine):
-    """An engine that exchanges SHARE of the model as fast as possible whenever the file burstPID appears.
+    """An engine that exchanges SHARE of the model as fast as possible whenever a file "burst<pid>" appears.
 
     This bypasses pacing, which would spread the exchanges over time, so that only their own duration is measured.
     """
 
     _blocks_left = 0
     _begun_at = 0.0
-    _open: dict[int, int] = {}  # noqa: RUF012  exchange -> its blocks
+    _open: dict[int, int] = {}  # noqa: RUF012  the number of blocks of each open exchange, by its id
     _bytes = 0
 
     def tick_if_due(self) -> None:
@@ -127,7 +135,7 @@ class BurstEngine(Engine):
             effects = exchanges.begin(peer, share, 0.0, self._now, slots=OPEN_MAX)
             picks = [effect for effect in effects if isinstance(effect, ev.PickBlocks)]
             if not picks:
-                return  # all slots are taken
+                return  # the maximum number of exchanges is already in flight
             self._open = self._open | {pick.exchange_id: blocks for pick in picks}
             self._execute_effects(effects)
 

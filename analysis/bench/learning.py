@@ -2,16 +2,18 @@
 
 Both get the same initial weights, samples, order and learning rates, so only floating-point rounding differs.
 
-For each seed there is one run in PyTorch, and one of ours per Winograd transform: m of F(m x m, 3 x 3), where 0 is
-direct convolution. A network without 3 x 3 kernels runs only with direct convolution. Each side evaluates its own model
-on all held-out samples. PyTorch also runs in its other memory layout. The difference between its two runs is the effect
-of rounding alone, and a smaller difference of ours means nothing.
+For each seed there is one run in PyTorch, and one run of the built-in trainer per Winograd transform F(m x m, 3 x 3).
+--transforms lists the values of m, where 0 means direct convolution. A network without 3 x 3 kernels runs only with
+direct convolution. Each trainer evaluates its own model on all held-out samples. PyTorch also runs in its other memory
+layout. The difference between its two runs is the effect of rounding alone, so a smaller difference between the two
+trainers is not significant.
 
     lenet      MNIST, 3 epochs of 60,000 samples, batch 32, rate 0.03
     cifar      CIFAR-10, 3 epochs of 10,000 samples, batch 32, rate 0.01
     resnet20   CIFAR-10, 3 epochs of 30,000 samples, batch 64, rate 0.05
 
-All with momentum 0.9, weight decay 1e-4, a warm-up of 3 % and half a cosine. CIFAR-10 is the recipe cifar10-jpg.
+All runs use momentum 0.9, weight decay 1e-4, a warm-up of 3 % and cosine decay. CIFAR-10 is read from JPEG copies
+(cifar10-jpg).
 """
 
 import itertools
@@ -36,7 +38,8 @@ from harness.grid import Row
 from harness.tasks.torch_reference import TorchReference, normalise_images, torch
 from harness.workloads import cached_dataset, make_experiment, train_alone
 
-# Samples of an epoch, batch and rate. With 10,000 and a rate of 0.1, resnet20 differed by 2.5 points between layouts.
+# (samples per epoch, batch size, learning rate) for each model. resnet20 needs more samples: with 10,000 and a rate of
+# 0.1, PyTorch's two memory layouts alone differed by 2.5 points.
 BUDGETS = {"lenet": (60_000, 32, 0.03), "cifar": (10_000, 32, 0.01), "resnet20": (30_000, 64, 0.05)}
 LAYOUTS = {"torch": torch.contiguous_format, "torch, channels last": torch.channels_last}
 
@@ -95,7 +98,10 @@ def run_all(args: Namespace) -> Iterator[Row]:
 
 
 def summary(runs: list[Row]) -> Iterator[Row]:
-    """Yield a row per network and side: accuracies by seed, their mean, and the difference from PyTorch's in points."""
+    """Yield a row per network and trainer ("side").
+
+    It holds the accuracies by seed, their mean, and the difference from PyTorch's in points.
+    """
     by_side: dict[tuple[str, str], list[float]] = {}
     for run in runs:
         by_side.setdefault((run["model"], run["side"]), []).append(run["accuracy"])

@@ -1,6 +1,7 @@
 """Compares the bandwidth that `gossip deploy measure` reports with a link's true rate. Needs root for namespaces.
 
-The limits count packet headers, which are 4 % of the bytes; the probe does not.
+Expect a result about 4 % below the link's rate limit, because the limit counts packet headers and the measurement does
+not.
 
     python analysis/bench/link_probe.py --mbit 2 10 100
 """

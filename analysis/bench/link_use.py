@@ -1,8 +1,8 @@
 """Measures how fully two nodes use 1 mbit/s, both as a configured upload cap and as a link limit unknown to them.
 
 Results are fractions of that rate, according to the interfaces' counters: TCP payload for the cap, whole packets for
-the link. On an idle machine every ten seconds should have 0.95 to 1.05 of the cap, and the whole time at least 0.95 of
-the link. Needs Linux and root.
+the link. On an idle machine the capped nodes should send 0.95 to 1.05 of the cap in every ten-second window. On the
+limited link, the average over the whole measurement should be at least 0.95. Needs Linux and root.
 
     python analysis/bench/link_use.py [--warm-up 20] [--seconds 30]
 """
@@ -43,7 +43,9 @@ def measure(is_capped: bool, warm_up_s: float, seconds: int) -> dict[str, float]
 
 
 def main() -> None:
-    args = ArgumentParser(__doc__, warm_up=Option(20.0, "seconds before the first reading"), seconds=30).parse_args()
+    args = ArgumentParser(
+        __doc__, warm_up=Option(20.0, "seconds before the measurement starts"), seconds=30
+    ).parse_args()
     print(json.dumps({name: measure(name == "cap", args.warm_up, args.seconds) for name in ("cap", "link")}))
 
 

@@ -1,7 +1,10 @@
 """Validates the simulator, by running one experiment both on four machines with slow links and in virtual time.
 
+In an exchange, two nodes average part of their models: one sends an offer, and the other returns an answer.
+
 On an idle machine the bytes of an exchange and the exchanges per step should agree within 5 %, and the worst node's
-accuracy within 0.08: with three digits a node, eight simulated runs ranged from 0.82 to 0.89. Needs Linux and root.
+accuracy within 0.08. The second tolerance is wide because each node has only three classes: eight simulated runs ranged
+from 0.82 to 0.89. Needs Linux and root.
 
     python analysis/bench/live_and_simulated.py [--seconds 90]
 """
@@ -28,6 +31,7 @@ def swarm_metrics(events: list[Event]) -> dict[str, float]:
     ends = [event for event in events if event["event"] == "finished"]
     assert [end["outcome"] for end in ends] == ["finished"] * 4, [(end["id"], end["why"]) for end in ends]
     begun_at = max(event["t"] for event in events if event["event"] == "training") + 5
+    # A node logs "settling" when it stops training and starts the final averaging.
     over_at = min(event["t"] for event in events if event["event"] == "settling")
     statuses = [event for event in events if event["event"] == "status" and begun_at < event["t"] < over_at]
     assert statuses, "the run was over before all nodes had trained for 5 s; give more --seconds"

@@ -1,10 +1,13 @@
-"""Compares the speed-up of live nodes with that of simulated ones. Steps are stretched, so that two cores suffice.
+"""Compares the speed-up of live nodes with that of simulated ones. Steps are slowed, so that two cores suffice.
+
+A swarm is the group of nodes (its members) that train one model together. Live nodes are real processes, as opposed to
+simulated nodes.
 
     python analysis/bench/live_speedup.py SPEC --samples 170000 [--nodes 4] [--step 20ms] [--seeds 1 2 3]
 
 The swarm trains on --samples, live and simulated. Its speed-up is the time in which one simulated node reaches the same
-mean accuracy, over the swarm's time. A stretched step sleeps for what is left of --step, and reports all of it as CPU
-time. Exchanges add to that, as they would on a slower machine.
+mean accuracy, divided by the swarm's time. Each live step is stretched: it sleeps until it has lasted --step, and
+reports the sleep as CPU time. Averaging with peers takes additional time, as it would on a slower machine.
 """
 
 from __future__ import annotations

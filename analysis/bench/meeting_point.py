@@ -1,5 +1,7 @@
 """Measures a meeting point, the rendezvous server for nodes behind NAT: memory, call latency, relay speed and CPU.
 
+In a call, one node asks the server to introduce it to another node.
+
 python analysis/bench/meeting_point.py [--nodes 1000]
 
 Runs `gossip meet` with its default limits on loopback. Needs Linux, where all of 127.0.0.0/8 is local: the nodes come

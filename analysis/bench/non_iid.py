@@ -1,20 +1,24 @@
 """Measures the accuracy lost when members hold different classes, with the built-in trainer and with PyTorch.
 
+A swarm is the group of nodes (its members) that train one model together.
+
 The task is a small convnet on CIFAR-10.
 
     python analysis/bench/non_iid.py [--trainers built-in torch] [--splits apart unusual dirichlet-8 dirichlet-16 iid]
         [--norms batch group none] [--steps 400 1600] [--seeds 11 12 13] [--data cifar10-jpg] [--no-federated] [--json]
         [--no-pooled] [--set NAME=VALUE ...]
 
-    apart        three members; cat and dog, car and truck, deer and horse are on different ones
+    apart        three members; similar classes (cat and dog, car and truck, deer and horse) are split between different
+                 members
     unusual      five members, of which one has all cats and trucks, and nothing else
     dirichlet-N  N members, with class shares drawn from Dirichlet(0.1)
     iid          three members, as a control
 
 Each row gives the mean accuracy over the seeds, in %. "all data" is one model that makes as many steps as a member, on
-batches as large as those of all members together. "federated" is the better of FedAvg and SCAFFOLD, at 4 bits a value
-and as many bytes as gossip sends. The built-in trainer is simulated, and PyTorch members are live.
-`--trainers torch-simulated` runs the same PyTorch loops in the simulator, on `lan` with steps of 20 ms.
+batches as large as all members' batches together. "federated" is the better of FedAvg and SCAFFOLD, at 4 bits per value
+and as many bytes as gossip sends. The built-in trainer is simulated, and PyTorch members are real processes.
+`--trainers torch-simulated` runs the same PyTorch loops in the simulator, on the network preset `lan` with steps of 20
+ms.
 """
 
 from __future__ import annotations
@@ -79,7 +83,7 @@ def measure(setting: Setting, rule: Rule, with_pooled: bool = False, with_federa
 
 
 def figures(method: str, megabytes: float = 0.0, **fields: Any) -> dict[str, float]:
-    """Measure one run for analysis/run.py. `megabytes` is a rival's budget per member; `fields` go to `Setting`."""
+    """Measure one run for analysis/run.py. `megabytes` is a baseline's budget per member; `fields` go to `Setting`."""
     if method != "gossip":
         return {"accuracy": baseline_accuracy(Setting(**fields), method, 1e6 * megabytes)}
     metrics = measure(Setting(**fields), Rule())
@@ -95,7 +99,7 @@ def main() -> None:
         steps=Option([400, 1600], "steps per member"),
         seeds=[11, 12, 13],
         data=Option("cifar10-jpg", choices=["cifar10-jpg", "mnist"]),
-        no_federated=Option(False, "leave out FedAvg and SCAFFOLD: half the time"),
+        no_federated=Option(False, "leave out FedAvg and SCAFFOLD, which halves the time"),
         no_pooled=Option(False, "leave out the model that trains on all data"),
         set=Option([], "fields of Rule", action="extend", metavar="NAME=VALUE"),
         json=False,

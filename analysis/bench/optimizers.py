@@ -1,14 +1,16 @@
-"""Which optimizer of the built-in trainer needs the least CPU time for an accuracy?
+"""Which optimizer of the built-in trainer needs the least CPU time to reach a given accuracy?
 
     python analysis/bench/optimizers.py lenet --samples 30000 60000 120000 [--only sgd deflated] [--seeds 41 42 43]
     python analysis/bench/optimizers.py lenet --samples 240000 --nodes 8 --network home [--partition "classes(3)"]
 
-The task is lenet or batchnorm, both on CIFAR-10, or any experiment. Each optimizer's rate is tuned by doubling, on seed
-1 and the first length, unless `--rates` gives one for each. In every run the rate decays to 0. One node is timed
-live, in CPU seconds of its steps. The last lines give the time that each optimizer needs for the first one's best
-accuracy: interpolated, or that of its shortest run if this is good enough.
+The task is lenet or batchnorm, both on CIFAR-10, or any experiment. Unless `--rates` gives a learning rate for each
+optimizer, the rate is tuned by doubling and halving, with seed 1 and the first value of --samples. In every run the
+rate decays to 0. A single node is timed by the CPU seconds of its steps. The last output lines give the time that each
+optimizer needs to reach the first optimizer's best accuracy. This time is interpolated between runs, unless the
+shortest run already reaches that accuracy.
 
-Swarms are simulated, with steps of 20 ms whatever the optimizer. Their accuracy is that of the mean model.
+Runs with several nodes (swarms) are simulated, with steps of 20 ms for every optimizer. Their accuracy is measured on
+the average of all nodes' models.
 """
 
 import time

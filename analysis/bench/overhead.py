@@ -1,11 +1,11 @@
 """Measures gossip's overhead outside of training.
 
 status    CPU time to read a finished run of four nodes with --megabytes of events: by `gossip status` in a new
-          process, by the same code without Python's start-up, and by the web board's page for the run
+          process, by the same code without Python's start-up, and by the web dashboard's page for the run
 queue     CPU time of the job scheduler with --jobs jobs, both idle (two polls a second) and after one job changed
 nodes     time until --nodes nodes of the demo are ready to train, and their mean memory; "own_mb" is the memory
           that a node shares with no other process
-listing   CPU time of the web board's first listing of --runs finished runs
+listing   CPU time of the web dashboard's first listing of --runs finished runs
 """
 
 import os

@@ -8,7 +8,7 @@ pictures of each to train on, and holds out up to 50 others. `--change` tries an
     iid      the same for four nodes that have a quarter of the pictures each; also called "dealt"
     non-iid  the same for four nodes that each have different classes; also called "unlike"
 
-Swarms are simulated, so a busy machine makes this slower, but not worse.
+All runs use simulated time, so other load on the machine does not affect the accuracy.
 """
 
 import random

@@ -2,8 +2,8 @@
 
 CIFAR-10 is read from JPEG copies, which are lossy and give slightly lower accuracy than the original. Data files are
 taken from $GOSSIP_DATA or the cache, or are downloaded. The learning rate warms up for 3 % of the steps and then
-follows half a cosine. Accuracy is that on all held-out samples at the end. Time is CPU time of the training thread, so
-other programs do not count, nor do compiling and evaluation.
+follows a cosine decay. Accuracy is measured on all held-out samples at the end. Time is CPU time of the training
+thread, so other programs do not count, nor do compiling and evaluation.
 """
 
 import _paths  # noqa: F401

@@ -1,16 +1,21 @@
 """Measures the accuracy and the cost of training a head on a pretrained backbone, on one node and in swarms.
 
+A swarm is the group of nodes (its members) that train one model together. A ticket is the secret text with which a node
+joins a run.
+
     python analysis/bench/pretrained.py [--data FOLDER] [--only PART ...] [--seeds 3] [--backbones NAME ...]
 
-    accuracy  Caltech-101, 24 photos a class to train on and 6 held out, drawn by the seed: logistic regression with the
-              best of three penalties, and gossip's default head on 1, 4 and 10 simulated nodes with disjoint classes
-    departure three simulated members with classes of 14 photos, some of them similar. One with three classes stays
-              or leaves after 30 % of two minutes; a fourth brings two more classes after 45 %. Tested on new photos
-    live      two `gossip node` processes with five classes of 20 photos each, and no cached features; tested on 100 new
-              photos. The second begins when the first has printed its ticket
+    accuracy  Caltech-101, 24 photos per class to train on and 6 held out, chosen at random: logistic regression with
+              the best of three penalties, and gossip's default head on 1, 4 and 10 simulated nodes with disjoint
+              classes
+    departure three simulated members with 14 photos per class train for two minutes; some classes look similar. One
+    member with three classes either stays or leaves after 30 % of the run. A fourth member joins with two more classes
+    after 45 %. The model is tested on unseen photos live      two `gossip node` processes with five classes of 20
+    photos each, and no cached features; tested on 100 new
+              photos. The second process starts when the first has printed its ticket
     scale     time and peak memory for the features of 300 and 3,000 photos, with the fast backbone
 
-FOLDER has a subfolder of 30 photos for each class; unless given, GOSSIP_DATA/caltech101-subset is unpacked. The last
+FOLDER has a subfolder of 30 photos for each class; by default, GOSSIP_DATA/caltech101-subset is unpacked. The last
 two parts need an idle machine. `python analysis/caltech101.py` has the accuracy without a backbone.
 """
 
@@ -165,7 +170,7 @@ def with_weights_only(backbone: str, cache: Path) -> dict[str, str]:
     """Create a cache with the backbone's weights but no features, and return the environment variables to use it."""
     weights.fetch(BACKBONES[backbone])
     cache.mkdir()
-    if (cache_folder() / "backbones").is_dir():  # else they are in Hugging Face's cache
+    if (cache_folder() / "backbones").is_dir():  # otherwise the weights are in Hugging Face's cache
         (cache / "backbones").symlink_to(cache_folder() / "backbones")
     return {"GOSSIP_CACHE": str(cache), "PYTHONUNBUFFERED": "1"}
 

@@ -1,10 +1,13 @@
 """Measures how nodes behind NAT connect through a meeting point, and the cost of hole-punched and relayed links.
 
+A meeting point is a public rendezvous server that connects nodes behind NAT.
+
 python analysis/bench/routes.py [--calls 5] [--rounds 36]
 
-First two homes call each other, behind each kind of router. Then one link of each route carries the same messages in
-turn, over a 10 mbit/s connection with a round trip of 40 ms. CPU time is that of both nodes together, without the
-meeting point's. Needs Linux, root and nftables.
+First, one node connects to ("calls") another, for each pair of router kinds. Then the same messages are sent over each
+route in turn: relayed by the meeting point, hole-punched, or dialed directly. They travel over a 10 mbit/s connection
+with a round trip of 40 ms. The CPU time includes both nodes, but not the meeting point. Needs Linux, root and
+nftables.
 """
 
 from __future__ import annotations
@@ -88,7 +91,10 @@ def measure_calls(callee: str, count: int) -> dict[str, Any]:
 
 
 def send(transport: ZmqTransport, peer: bytes) -> tuple[float, float]:
-    """Send MESSAGES messages, and return (mbit/s, ms of CPU per MB) without the first quarter, TCP's slow start."""
+    """Send MESSAGES messages, and return (mbit/s, ms of CPU per MB).
+
+    The first quarter of the messages is not counted, because of TCP's slow start.
+    """
     body = bytes(MESSAGE_BYTES)
     sent = 0
     answers = []

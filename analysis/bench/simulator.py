@@ -1,8 +1,12 @@
 """Measures the simulator's speed, both for a thousand nodes without training and for swarms that train.
 
-An event is one `Node.handle` with its effects carried out. Without training each node begins one exchange and one probe
-a second. The nodes know each other from the start, as they would after some minutes: what is timed is their normal
-operation, not a thousand joins. Seconds are CPU time of this process, which uses one core.
+A swarm is the group of nodes (its members) that train one model together. In an exchange, two nodes average part of
+their models: one sends an offer, and the other returns an answer.
+
+An event is one call of `Node.handle`, including the actions that it requests. Without training, each node starts one
+exchange and sends one liveness probe per second. The nodes know each other from the start, as they would after some
+minutes: what is timed is their normal operation, not a thousand joins. Seconds are CPU time of this process, which uses
+one core.
 """
 
 import cProfile
@@ -67,13 +71,14 @@ def main() -> None:
         seconds=Option(10.0, "virtual duration of each measurement"),
         quick=Option(False, "use 100 nodes for two seconds, and 8 nodes with --learn"),
         profile=Option(False, "print a profile"),
-        learn=Option(False, "also train: 64 nodes for 400 steps, 1,000 for 100"),
+        learn=Option(False, "also train: 64 nodes for 400 steps, 1,000 nodes for 100 steps"),
         json=False,
     ).parse_args()
     nodes, seconds = (100, 2.0) if args.quick else (args.nodes, args.seconds)
     rows = [
         measure_protocol(nodes, seconds, is_checked=checked, with_profile=args.profile) for checked in (False, True)
     ]
+    # Each size is (nodes, steps per node, hidden units).
     sizes = [(8, 50, 32)] if args.quick else [(64, 400, 128), (1_000, 100, 32)]
     training_rows = [measure_training(*size) for size in sizes if args.learn]
     print_result({"talk": rows, "learn": training_rows}, args.json, rows + training_rows)

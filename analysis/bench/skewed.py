@@ -1,8 +1,9 @@
 """Measures how class weights and weight decay help with imbalanced classes, on one node and in swarms.
 
-tables: the suggested experiment on synthetic tables, without weights, with weights alone, and as suggested.
-members: a simulated swarm of three, each with rows of its own, with `class_weights` "none" and "auto".
-Each result is the balanced accuracy on 2,000 test rows of each class, the mean over the seeds.
+"tables" trains one node on synthetic tables in three ways: without class weights, with class weights only, and with the
+class weights and weight decay that gossip suggests. "members" simulates a swarm, here three nodes that train one model
+on separate rows, with `class_weights` "none" and "auto". Each result is the balanced accuracy on 2,000 test rows of
+each class, the mean over the seeds.
 """
 
 import os
@@ -25,13 +26,13 @@ from harness.simulation import simulate
 from harness.workloads import single_trainer, train_alone
 
 TEST_ROWS = 2_000
-# Rows of each class, columns, and how many of the columns tell the classes apart.
+# For each table: (the number of rows in each class, the number of columns, the number of informative columns).
 TABLES = {
     "5 %, 2 columns": ((2_850, 150), 2, 2),
     "5 %, 20 columns": ((2_850, 150), 20, 4),
     "1 %, 10 columns": ((19_800, 200), 10, 4),
 }
-# Rows of each class, by member.
+# For each scenario, one tuple per member with its number of rows in each of the three classes.
 MEMBERS = {
     "disjoint classes": ((900, 0, 0), (0, 300, 0), (0, 0, 100)),
     "a few strays": ((900, 8, 0), (0, 900, 8), (8, 0, 900)),

@@ -1,13 +1,16 @@
 """Compares the loss and the traffic of gossip and its rivals, on four copies of a transformer in one process.
 
+In an exchange, two nodes average part of their models: one sends an offer, and the other returns an answer. A block is
+256 consecutive parameters. A rival is a baseline method with which gossip is compared.
+
     python analysis/bench/torch_curve.py [--json] [--text GOSSIP_DATA/text/tinyshakespeare.txt] [--steps 400]
         [--rates 0.001 0.002] [--split mixed parts] [--methods all-reduce-1 local-64 diloco-100 gossip-4-0.1 ...]
         [--beta2 0.999] [--nesterov 0]
 
-Copies step in turn, so there is no delay and no network: torch_swarm.py has those. A method's name includes its period:
-local-64 averages every 64 steps. gossip-4-0.1 runs gossip's exchange with a random peer every 4 steps, with a tenth of
-the blocks and with low-rank projections. The loss is the mean over the copies, on held-out text; MB are what a worker
-would send, without headers.
+The copies take their steps one after another, without a network or any latency. torch_swarm.py measures real links. A
+method's name includes its period: local-64 averages every 64 steps. gossip-4-0.1 runs gossip's exchange with a random
+peer every 4 steps, with a tenth of the blocks and with low-rank projections. The loss is the mean over the copies, on
+held-out text; MB are what a worker would send, without headers.
 
 --nesterov tries an idea that gossip does not use: momentum on the sum of a copy's local steps between two exchanges.
 """
@@ -49,7 +52,7 @@ class Peer:
         self._velocity = np.zeros_like(self.loop.replica.store.x)
 
     def take_steps(self, momentum: float) -> None:
-        """Add the steps since the last exchanges to the replica, with Nesterov's momentum."""
+        """Add the local steps since the last round to the copy that is exchanged, with Nesterov momentum."""
         x = self.loop.replica.store.x
         before = x.copy()
         self.loop.sync.sync_now()

@@ -3,7 +3,7 @@
     python analysis/bench/torch_large.py [--json] [--line 100mbit] [--seconds 60]
 
 The model has the shape of GPT-2 small and trains on random tokens, with one thread per machine. `join_s` is how long
-the second machine waited for the model. Step times are those of the first machine, before and after that join.
+the second machine waited for the model. Step times are measured on the first machine, before and after that join.
 """
 
 from __future__ import annotations
@@ -34,11 +34,12 @@ def train(ip: str, ticket: str) -> None:
 
     torch.manual_seed(1 if ticket else 0)
     embedding = nn.Embedding(VOCAB_SIZE, WIDTH)
-    # Larger weights make the gradients so small that a CPU needs ten times as long.
+    # Larger weights make the gradients so tiny that the CPU takes ten times as long to compute with them.
     nn.init.normal_(embedding.weight, std=0.02)
     layer = nn.TransformerEncoderLayer(WIDTH, HEADS, 4 * WIDTH, dropout=0.0, batch_first=True, norm_first=True)
     model = nn.Sequential(embedding, nn.TransformerEncoder(layer, LAYERS, enable_nested_tensor=False))
-    optimizer = torch.optim.SGD(model.parameters(), lr=1e-4)  # without momentum, so that 24 GB are enough for two
+    # Without momentum, so that both processes fit into 24 GB of memory.
+    optimizer = torch.optim.SGD(model.parameters(), lr=1e-4)
     size = sum(parameter.numel() for parameter in model.parameters())
     start_time = time.monotonic()
     with join(model, optimizer, ticket, ip, folder=ip) as swarm:

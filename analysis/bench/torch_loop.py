@@ -1,5 +1,8 @@
 """Measures how much joining a swarm slows a PyTorch training loop.
 
+A swarm is the group of nodes (its members) that train one model together. A ticket is the secret text with which a node
+joins a run.
+
     python analysis/bench/torch_loop.py [--json] [--models small text] [--rounds 5] [--seconds 4]
 
 A peer process trains the same model throughout. Both use one thread. The measured loop cycles through four modes:
@@ -9,8 +12,8 @@ A peer process trains the same model throughout. Both use one thread. The measur
     thread    in a swarm with the peer
     process   the loop only copies its model, and a separate process exchanges with the peer
 
-*longest* is the longest step divided by the median step, in the median round. *copies* is the memory that joining
-takes, as a multiple of the size of the parameters.
+*longest* is the longest step divided by the median step, as a median over the rounds. *copies* is the memory that
+joining takes, as a multiple of the size of the parameters.
 """
 
 from __future__ import annotations
@@ -50,7 +53,7 @@ def make_member(kind: str) -> Member:
 def run_helper_member(kind: str, ticket: str) -> None:
     """Run a member until it is killed.
 
-    Without a ticket, it founds the swarm and trains. With a ticket, it only exchanges: its steps have no gradients.
+    Without a ticket, it starts a new swarm and trains. With a ticket, it only exchanges: its steps have no gradients.
     """
     member = make_member(kind)
     with join(member.model, member.optimizer, ticket, folder="run") as swarm:

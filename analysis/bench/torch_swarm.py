@@ -4,8 +4,8 @@
         [--methods gossip local-64 diloco-100 diloco4-100] [--rates 0.002] [--split mixed parts] [--steps 500]
         [--target 2.3] [--kill] [--until-target]
 
-Each machine is a network namespace whose link has that rate each way, and a worker there has one thread. The model has
-about a million parameters and trains with AdamW; its moments stay on the machine with every method.
+Each machine is a network namespace whose link has the bandwidth --lines in each direction, and a worker there has one
+thread. The model has about a million parameters and trains with AdamW; the optimizer state is local to each worker.
 
     gossip       gossip.torch.join, with default settings; gossip-0.2 with a cap of 0.2 mbit/s on what it sends
     local-H      all parameters are averaged every H steps (local SGD), over gloo
@@ -16,9 +16,9 @@ about a million parameters and trains with AdamW; its moments stay on the machin
 A method may name a learning rate of its own, in place of --rates: sparse-15@0.008.
 
 With "mixed" every worker samples from the whole text, and with "parts" from its own quarter. *seconds* is the time from
-the first step until the own model of every worker has a loss of --target on held-out text, *MB* what a machine has sent
+the first step until every worker's model has a loss of --target on held-out text. *MB* is what a machine has sent
 by then, packet headers included. With --kill the last worker is killed after a third of its steps. With --until-target
-a run ends as soon as both figures are known.
+a run ends as soon as both values are known.
 """
 
 from __future__ import annotations

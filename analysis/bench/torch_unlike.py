@@ -1,19 +1,19 @@
-"""Do members with non-IID data learn as much as with all-reduce? Live members of gossip.torch on this machine.
+"""Compares gossip.torch with all-reduce on non-IID data, with one local process for each member (worker).
 
     python analysis/bench/torch_unlike.py [--json] [--tasks digits text] [--splits non-iid iid]
         [--methods all-reduce gossip] [--share 0 0.01] [--seeds 1 2 3] [--steps 300] [--rates 1 2 4]
 
     digits   three members with MNIST's digits 0-3, 4-6 and 7-9 train non_iid.py's convnet; the score is % correct
-    text     four members with Shakespeare, Python code, its manual and arithmetic train a transformer; the score is
-             its loss on held-out sequences of all four texts
+    text     four members with Shakespeare, Python code, Python's manual and arithmetic train a transformer; the score
+             is its loss on held-out sequences of all four texts
 
-That is the split "non-iid" (also called "unlike"). With "iid" (or "random"), each member draws from all data. With
---share, the same small part of all data is added to each member's data.
+These assignments of data are the split "non-iid" (also called "unlike"). With "iid" (or "random"), each member draws
+from all data. With --share, the same small part of all data is added to each member's data.
 
-All train with AdamW and make --steps steps, one process a member with one thread. all-reduce is one model on batches as
-large as those of all members together, so batch normalisation sees all classes. gossip-scaled joins with
-scaling="members", and alone is one member without a swarm. A row has the mean and the worst score of the final models.
---rates are multiples of the task's learning rate: 0.001 for digits, 0.002 for text.
+All members train with AdamW on one thread, and make --steps steps. all-reduce is one model on batches as
+large as all members' batches together, so batch normalisation sees all classes. gossip-scaled joins with
+scaling="members", and "alone" is one member that trains without peers. A row has the mean and the worst score of the
+final models. --rates are multiples of the task's learning rate: 0.001 for digits, 0.002 for text.
 """
 
 from __future__ import annotations

@@ -1,19 +1,21 @@
 """Times a training step of the built-in trainer and of PyTorch: forward, backward, momentum and weight decay.
 
-Both take turns in one process, with denormals flushed on both sides. A ratio is PyTorch's time over ours in one turn,
-and the median over all turns counts. PyTorch runs eagerly, in the faster of two memory layouts (contiguous or channels
-last) and with the faster of two SGDs (the default, or fused), and for resnet20 also through torch.compile. It gets
-normalised float32 batches. Our step is that of a node: picking, copying and normalising uint8 images is a part of it.
+The two trainers are timed alternately in one process, with denormals flushed on both sides. A ratio is PyTorch's time
+divided by the built-in trainer's time, and the median over all turns is reported. PyTorch runs eagerly, in the faster
+of two memory layouts (contiguous or channels last) and with the faster of two SGDs (the default, or fused), and for
+resnet20 also through torch.compile. It gets normalised float32 batches. The built-in trainer's step also includes
+sampling, copying and normalising uint8 images.
 
-Before anything is timed, gradients are compared with PyTorch's in float64. A parameter's error is |ours - exact| /
-|exact|, and the largest one counts. It is measured twice. "gradient_error" is that of the network without kinks (no
-relu, average instead of max pooling): it shows the precision of the arithmetic, and has a tight limit. "kinked_error"
-is that of the network as it is, the median of some batches. There a value near 0 may be rounded to the other side, in
-PyTorch's float32 as in ours. One such value causes a larger error than all other rounding together, but a wrong ReLU
-mask would still stand out.
+Before anything is timed, gradients are compared with PyTorch's in float64. A parameter's error is |computed - exact| /
+|exact|, and the largest error is reported for two networks. "gradient_error" uses a version without kinks, that is,
+without non-differentiable points: no ReLU, and average instead of max pooling. It shows the precision of the
+arithmetic, and has a tight limit. "kinked_error" uses the real network, and is the median over several batches. Its
+limit is looser, because float32 rounding can flip the sign of a ReLU's input near 0, in either trainer. One such flip
+causes a larger error than all other rounding together, but a wrong ReLU mask would still exceed the limit.
 
 A machine's speed drifts between rows, so "samples_per_s" of two rows cannot be compared. "batch_speedup" can: it is the
-samples per second at the row's batch over those at a batch of 32, from turns that the two take in the same way.
+samples per second at the row's batch size divided by the samples per second at a batch size of 32, and the two sizes
+are timed alternately.
 
 One thread is timed by its CPU time. Several threads are timed by the wall clock, and need idle cores. "gflops" counts
 the products of plain convolution, so Winograd's transforms can exceed "peak_gflops", which is what the micro-kernel
@@ -243,7 +245,8 @@ def measure(name: str, batch: int, threads: int, winograd: int, rounds: int, wit
     error, torch_error = gradient_errors(BuiltIn(without_kinks(layer_specs), *settings), 1)
     built_in = BuiltIn(layer_specs, *settings)
     kinked_error, torch_kinked_error = gradient_errors(built_in, KINKED_BATCHES)
-    # The gradient of a bias between two batch normalisations almost cancels. There PyTorch's own error is the measure.
+    # The gradient of a bias between two batch normalisations almost cancels. Its relative error is therefore large in
+    # any float32 code, so up to twice PyTorch's error is accepted.
     if not (error <= max(GRADIENT_ERROR_MAX[winograd], 2 * torch_error) and kinked_error <= KINKED_ERROR_MAX):
         raise SystemExit(
             f"{name}, batch {batch}: the gradient is wrong by {error:.1e} without kinks, {kinked_error:.1e} with them; "

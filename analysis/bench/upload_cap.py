@@ -1,7 +1,7 @@
 """Checks whether an upload cap slows the trainer, by its thread's CPU time per step with and without the cap.
 
-Runs with and without the cap alternate, and medians of CPU time are compared instead of seconds: cores may be shared,
-and their clock rates change.
+Runs with and without the cap alternate, and medians of CPU time are compared instead of wall time, because cores may be
+shared, and their clock rates change.
 
     python analysis/bench/upload_cap.py deploy/experiments/two-machines.toml --upload "1 mbit/s" --json
 """
