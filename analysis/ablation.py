@@ -131,7 +131,7 @@ def figures(seed: int, off: str, scenario: str) -> dict[str, float]:
 def run_all(runs: Sequence[Run], cache_file: Path | None) -> dict[Run, dict[str, float]]:
     """Simulate the runs on all cores, and return their metrics. Runs in `cache_file` are not repeated."""
     lines = cache_file.read_text().splitlines() if cache_file and cache_file.exists() else []
-    results = {Run(*run): figures for run, figures in map(json.loads, lines)}
+    results = {Run(*run): metrics for run, metrics in map(json.loads, lines)}
     with process_pool() as workers:
         futures = {workers.submit(simulate_run, run): run for run in dict.fromkeys(runs) if run not in results}
         for done, future in enumerate(as_completed(futures), 1):
@@ -146,10 +146,10 @@ def run_all(runs: Sequence[Run], cache_file: Path | None) -> dict[Run, dict[str,
 
 def summarise_pairs(pairs: Sequence[tuple[dict[str, float], dict[str, float]]]) -> dict[str, Any]:
     """Summarise the effect of an override, from one pair of (default, overridden) metrics per seed."""
-    points = [100 * (other["accuracy_mean"] - shipped["accuracy_mean"]) for shipped, other in pairs]
-    ratios = [other.get("mb", 0.0) / shipped["mb"] for shipped, other in pairs]
+    points = [100 * (overridden["accuracy_mean"] - default["accuracy_mean"]) for default, overridden in pairs]
+    ratios = [overridden.get("mb", 0.0) / default["mb"] for default, overridden in pairs]
     return {
-        "shipped_accuracy": statistics.fmean(shipped["accuracy_mean"] for shipped, _ in pairs),
+        "shipped_accuracy": statistics.fmean(default["accuracy_mean"] for default, _ in pairs),
         "points": statistics.fmean(points),
         "points_by_seed": points,
         "bytes_ratio": statistics.fmean(ratios),

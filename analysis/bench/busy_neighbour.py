@@ -28,7 +28,7 @@ from harness.usage import repeat_for
 from harness.workloads import random_replicas, random_trainer
 
 PERIOD_S = 0.3
-SHARE = 0.25  # fraction of the model in an exchange
+EXCHANGED_FRACTION = 0.25  # fraction of the model in an exchange
 EXCHANGE_ID = 1
 
 
@@ -36,7 +36,7 @@ EXCHANGE_ID = 1
 def communication(parameters: int) -> Iterator[Callable[[], None]]:
     """Yield a function that does one turn of the busy thread: encode, send and decode an offer and its answer."""
     offerer, responder = random_replicas(parameters)
-    offer = offerer.offer(EXCHANGE_ID, SHARE, with_projections=False)
+    offer = offerer.offer(EXCHANGE_ID, EXCHANGED_FRACTION, with_projections=False)
     answer, _ = responder.respond(responder.decode_offer(offerer.encode_offer(offer).body))
     with zmq.Context() as context, context.socket(zmq.PAIR) as sender, context.socket(zmq.PAIR) as receiver:
         receiver.connect(f"tcp://127.0.0.1:{sender.bind_to_random_port('tcp://127.0.0.1')}")

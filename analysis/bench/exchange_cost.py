@@ -30,7 +30,7 @@ from harness.live.lab import counter_rate, thread_cpu_s
 # This fraction of the run is skipped, so that each node's exchange rate has stabilised.
 WARMUP_PROGRESS = 0.25
 DENSE = {"train.batch": 512, "exchange.every_steps": 2, "exchange.blocks": 0.5, "exchange.momentum": "on"}
-PARTS = ("loop", "sockets", "workers")
+THREAD_GROUPS = ("loop", "sockets", "workers")
 
 
 def read_status(node: Path) -> Event:
@@ -48,18 +48,20 @@ def read_status(node: Path) -> Event:
     return status | {"t": time.monotonic(), "loop": cpu_s[pid], "sockets": sockets, "workers": status["exchange_cpu_s"]}
 
 
-def summarise_readings(readings: list[Event]) -> dict[str, float]:
+def summarise_statuses(statuses: list[Event]) -> dict[str, float]:
     """Compute one node's CPU cost of exchanges from its first and last status."""
-    deltas = {key: readings[-1][key] - readings[0][key] for key in (*PARTS, "step", "exchanges", "exchanges_answered")}
+    deltas = {
+        key: statuses[-1][key] - statuses[0][key] for key in (*THREAD_GROUPS, "step", "exchanges", "exchanges_answered")
+    }
     # The node takes one side in each exchange: it either offers or answers.
     sides = max(1, deltas["exchanges"] + deltas["exchanges_answered"])
     return {
-        "core_share": sum(counter_rate(readings, part) for part in PARTS),
-        "workers_share": counter_rate(readings, "workers"),
-        "ms_per_side": 1e3 * sum(deltas[part] for part in PARTS) / sides,
-        **{f"{part}_ms_per_side": 1e3 * deltas[part] / sides for part in PARTS},
+        "core_share": sum(counter_rate(statuses, group) for group in THREAD_GROUPS),
+        "workers_share": counter_rate(statuses, "workers"),
+        "ms_per_side": 1e3 * sum(deltas[group] for group in THREAD_GROUPS) / sides,
+        **{f"{group}_ms_per_side": 1e3 * deltas[group] / sides for group in THREAD_GROUPS},
         "steps_per_exchange": deltas["step"] / max(1, deltas["exchanges"]),
-        "step_cpu_ms": 1e3 * readings[-1]["step_cpu_s"],
+        "step_cpu_ms": 1e3 * statuses[-1]["step_cpu_s"],
     }
 
 
@@ -69,7 +71,7 @@ def main() -> None:
         __doc__, spec=Argument(type=Path), nodes=2, data_dir="", dense=False, samples=samples, json=False
     ).parse_args()
     changes = (DENSE if args.dense else {}) | ({"train.samples": args.samples} if args.samples else {})
-    readings: dict[str, list[Event]] = defaultdict(list)
+    statuses: dict[str, list[Event]] = defaultdict(list)
 
     def poll(update: gossip.Progress) -> None:
         log_progress(update)
@@ -77,14 +79,14 @@ def main() -> None:
             with contextlib.suppress(GossipError, LookupError, OSError):  # no status yet, or no process any more
                 node_status = read_status(node)
                 if node_status["phase"] == "training" and WARMUP_PROGRESS <= node_status["progress"] < 1:
-                    readings[node.name].append(node_status)
+                    statuses[node.name].append(node_status)
 
     with tempfile.TemporaryDirectory() as folder:
         gossip.train(args.spec, changes, nodes=args.nodes, folder=folder, data_dir=args.data_dir, on_progress=poll)
     rows = {
-        name: summarise_readings(node_readings)
-        for name, node_readings in sorted(readings.items())
-        if len(node_readings) > 1
+        name: summarise_statuses(node_statuses)
+        for name, node_statuses in sorted(statuses.items())
+        if len(node_statuses) > 1
     }
     print_result({"nodes": rows}, args.json, [{"node": name} | row for name, row in rows.items()])
 

@@ -49,11 +49,11 @@ from harness.workloads import cached_dataset
 FAULTS = ("none", "absent", "rate", "raw", "fixed", "reset")
 SPLITS = ("skewed", "iid", "disjoint", "lone")
 CONDITIONS = ("equal", "late", "fast", "slow", "link")
-RATES = {"sgd": 0.03, "adamw": 0.001}
+LEARNING_RATES = {"sgd": 0.03, "adamw": 0.001}
 BATCH = 32
 STEP_S = 0.02
 SPEED_RATIO = 10
-LINK_BITS = 0.025
+LINK_BITS_PER_PARAMETER_AND_STEP = 0.025
 # Extra bandwidth for protocol messages that carry no parameters.
 CONTROL_BYTES_PER_S = 3000
 
@@ -110,7 +110,7 @@ class Member:
         self._shard = np.flatnonzero(sample_owners(run) == number)
         self._rng = np.random.default_rng([run.seed, number])
         make_optimizer = partial(torch.optim.SGD, momentum=0.9) if run.optimizer == "sgd" else torch.optim.AdamW
-        self._optimizer = make_optimizer(self._model.parameters(), RATES[run.optimizer])
+        self._optimizer = make_optimizer(self._model.parameters(), LEARNING_RATES[run.optimizer])
 
     def loop(self) -> UserLoop:
         hook = partial(hook_steps, self._model, self._optimizer, announces=False)
@@ -124,7 +124,7 @@ class Member:
             self._model.load_state_dict(new_model(self._run.data).state_dict())
             self._fault = "none"
         has_wrong_rate = self._fault == "rate" or (self._fault == "fixed" and progress < 1 / 3)
-        self._optimizer.param_groups[0]["lr"] = RATES[self._run.optimizer] * (100 if has_wrong_rate else 1)
+        self._optimizer.param_groups[0]["lr"] = LEARNING_RATES[self._run.optimizer] * (100 if has_wrong_rate else 1)
         batch = self._rng.choice(self._shard, BATCH)
         logits = self._logits(self._data.train_images[batch], 1 if self._fault == "raw" else 255)
         self._optimizer.zero_grad()
@@ -149,7 +149,9 @@ def figures(**fields: Any) -> dict[str, float]:
     policy = PolicyConfig(trust=TrustConfig(enabled=not run.undefended))
     with mock.patch.object(limits, "STREAMED_ABOVE", 0 if run.streamed else limits.STREAMED_ABOVE):
         loops = UserLoops(lambda number: Member(run, number).loop(), policy)
-        slow_link = Conditions(upload_bytes_per_s=LINK_BITS / 8 * loops.parameters / STEP_S + CONTROL_BYTES_PER_S)
+        slow_link = Conditions(
+            upload_bytes_per_s=LINK_BITS_PER_PARAMETER_AND_STEP / 8 * loops.parameters / STEP_S + CONTROL_BYTES_PER_S
+        )
         with open_simulation(
             loop_experiment(loops.model, run.steps * nodes, "faults"),
             loops,
@@ -179,7 +181,7 @@ def main() -> None:
     parser = ArgumentParser(
         __doc__,
         fault=Option(list(FAULTS), choices=FAULTS),
-        optimizer=Option(list(RATES), choices=list(RATES)),
+        optimizer=Option(list(LEARNING_RATES), choices=list(LEARNING_RATES)),
         data=Option(["mnist"], choices=["mnist", "cifar10-jpg"]),
         split=Option(["skewed"], choices=SPLITS),
         condition=Option(["equal"], choices=CONDITIONS),

@@ -23,7 +23,7 @@ from harness.workloads import plain_replica, random_trainer
 FROZEN = {"cifar": ["conv"], "cifar10-quick": ["conv"], "resnet20": ["conv", "batchnorm"]}
 
 
-def whole_exchange(model: str, freeze: list[str]) -> tuple[int, int]:
+def exchange_all_blocks(model: str, freeze: list[str]) -> tuple[int, int]:
     """Exchange all trainable blocks between two replicas, and return the number of blocks and the bytes sent."""
     replicas = []
     for seed in (1, 2):
@@ -44,8 +44,8 @@ def measure(rounds: int, model: str) -> Row:
     row["step_ms"], row["step_ms_frozen"] = 1e3 * np.median(
         time_alternately(full_trainer.step, frozen_trainer.step, 1, rounds), 0
     )
-    row["blocks"], row["bytes"] = whole_exchange(model, [])
-    row["blocks_frozen"], row["bytes_frozen"] = whole_exchange(model, FROZEN[model])
+    row["blocks"], row["bytes"] = exchange_all_blocks(model, [])
+    row["blocks_frozen"], row["bytes_frozen"] = exchange_all_blocks(model, FROZEN[model])
     return row
 
 

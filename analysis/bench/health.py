@@ -42,12 +42,12 @@ from harness.tasks import health_scenarios
 from harness.timing import time_calls
 from harness.workloads import TABLE_LAYERS, cached_dataset, make_experiment, single_trainer
 
-INJECTED_AT = 500
+INJECTION_STEP = 500
 # The number of steps that a small model makes in two hours.
 TWO_HOURS_OF_STEPS = 30_000_000
 RATES = {"cifar": 0.02, "cifar10-quick": 0.01, "autograd-convnet": 0.01}  # these diverge at the default 0.05
-BLOCKS = [text for width in (32, 64, 64) for text in (f"conv {width} 3x3 same", "batchnorm", "relu", "maxpool 2")]
-PICTURE_LAYERS = [*BLOCKS[:-1], "dense 128", "relu", "dense classes"]  # gossip's default for small images
+CONV_LAYERS = [text for width in (32, 64, 64) for text in (f"conv {width} 3x3 same", "batchnorm", "relu", "maxpool 2")]
+PICTURE_LAYERS = [*CONV_LAYERS[:-1], "dense 128", "relu", "dense classes"]  # gossip's default for small images
 
 
 class Case(NamedTuple):
@@ -144,7 +144,7 @@ def run_case(case: Case, steps: int) -> Row:
     start_time = time.perf_counter()
     trainer.set_progress(0.0, 1 / (case.run_steps or steps))
     for step in range(steps):
-        if case.inject and step == INJECTED_AT:
+        if case.inject and step == INJECTION_STEP:
             case.inject(trainer)
         loss = trainer.step()
         if case.evaluate_every and (step + 1) % case.evaluate_every == 0:
@@ -159,7 +159,7 @@ def run_case(case: Case, steps: int) -> Row:
             findings.append((step, trainer.health.findings.get().kind))
         if not np.isfinite(loss):
             break
-    fault_step = INJECTED_AT if case.inject else 0
+    fault_step = INJECTION_STEP if case.inject else 0
     steps_to_detection = findings[0][0] - fault_step if findings else None
     return {
         "findings": findings,

@@ -64,13 +64,13 @@ def volunteer(folder: str, address: str, cap: float) -> None:
     Supervisor(address, RunStore(home / "runs"), policy, traffic_log, console, launch=launch).run()
 
 
-def simulate_typing(terminal: Path, rng: random.Random, begins_typing: bool) -> Iterator[None]:
+def simulate_typing(terminal: Path, rng: random.Random, starts_typing: bool) -> Iterator[None]:
     """Simulate a user who alternates between typing and idling. The caller must advance this generator often.
 
     Typing touches the terminal file. Idling deletes it, which skips the five minutes that a volunteer normally waits.
     """
     until = time.monotonic() + rng.random() * rng.uniform(*TYPING_PERIOD_S)
-    for is_typing in itertools.cycle([begins_typing, not begins_typing]):
+    for is_typing in itertools.cycle([starts_typing, not starts_typing]):
         while time.monotonic() < until:
             if is_typing:
                 terminal.touch()

@@ -55,8 +55,8 @@ SHARE = 0.1  # fraction of the model that one burst of exchanges averages
 BURSTS = 9  # the median over these bursts is reported
 # The most blocks in one exchange. It is slightly below the protocol's limit for 4-bit offers, because the engine takes
 # a fraction of the model and rounds the number of blocks up.
-OFFERED_MAX = offer_blocks_max(4, False) - 3
-PARTS = 16  # each step computes only one of this many parts of the gradient
+OFFER_BLOCKS_MAX = offer_blocks_max(4, False) - 3
+GRADIENT_PARTS = 16  # each step computes only one of this many parts of the gradient
 WEIGHT_DECAY = 0.02  # keeps the models as close to each other as if they trained on the same data
 NOISE = 1e-3
 SPEC = {"model.preset": "mlp", "train.samples": 10**9, "node.threads": 1}
@@ -68,7 +68,7 @@ class NoiseModel:
     def __init__(self, dim: int) -> None:
         self.dim = dim
         self._rng = np.random.default_rng()
-        self._noise = NOISE * self._rng.standard_normal(dim // PARTS + 4096, np.float32)
+        self._noise = NOISE * self._rng.standard_normal(dim // GRADIENT_PARTS + 4096, np.float32)
         self._steps = 0
 
     def init(self, seed: int) -> np.ndarray:
@@ -78,9 +78,9 @@ class NoiseModel:
         return x
 
     def loss_and_grad(self, x: np.ndarray, images: np.ndarray, labels: np.ndarray, gradient: np.ndarray) -> float:
-        size = self.dim // PARTS
+        size = self.dim // GRADIENT_PARTS
         shift = int(self._rng.integers(4096))
-        part = slice(self._steps % PARTS * size, (self._steps % PARTS + 1) * size)
+        part = slice(self._steps % GRADIENT_PARTS * size, (self._steps % GRADIENT_PARTS + 1) * size)
         np.multiply(x[part], np.float32(WEIGHT_DECAY), out=gradient[part])
         gradient[part] += self._noise[shift : shift + size]
         self._steps += 1
@@ -100,9 +100,9 @@ class BurstEngine(Engine):
     """
 
     _blocks_left = 0
-    _begun_at = 0.0
-    _open: dict[int, int] = {}  # noqa: RUF012  the number of blocks of each open exchange, by its id
-    _bytes = 0
+    _burst_started_at = 0.0
+    _open_exchanges: dict[int, int] = {}  # noqa: RUF012  the number of blocks of each open exchange, by its id
+    _burst_bytes = 0
 
     def tick_if_due(self) -> None:
         super().tick_if_due()
@@ -110,33 +110,35 @@ class BurstEngine(Engine):
         if not self._blocks_left and request.exists():
             request.unlink()
             self._blocks_left = int(SHARE * self.node.settings.parameters / BLOCK)
-            self._begun_at = self._now
-            self._bytes = 0
+            self._burst_started_at = self._now
+            self._burst_bytes = 0
         self._begin_exchanges()
 
     def handle(self, event: ev.Input) -> None:
         super().handle(event)
-        if isinstance(event, ev.OfferReady) and event.exchange_id in self._open:
-            self._bytes += len(event.body or b"")
-        elif isinstance(event, ev.Mixed) and self._open.pop(event.exchange_id, 0):
+        if isinstance(event, ev.OfferReady) and event.exchange_id in self._open_exchanges:
+            self._burst_bytes += len(event.body or b"")
+        elif isinstance(event, ev.Mixed) and self._open_exchanges.pop(event.exchange_id, 0):
             self._blocks_left = max(0, self._blocks_left - event.blocks)
             if not self._blocks_left:
-                self._observe("asked", {"seconds": self._now - self._begun_at, "bytes": self._bytes})
+                self._observe("asked", {"seconds": self._now - self._burst_started_at, "bytes": self._burst_bytes})
 
     def _begin_exchanges(self) -> None:
         exchanges = self.node.exchanges
-        self._open = {
-            number: size for number, size in self._open.items() if exchanges.offered_fraction(number) is not None
+        self._open_exchanges = {
+            number: size
+            for number, size in self._open_exchanges.items()
+            if exchanges.offered_fraction(number) is not None
         }
-        while (unoffered_blocks := self._blocks_left - sum(self._open.values())) > 0:
-            blocks = min(OFFERED_MAX, unoffered_blocks)
+        while (unoffered_blocks := self._blocks_left - sum(self._open_exchanges.values())) > 0:
+            blocks = min(OFFER_BLOCKS_MAX, unoffered_blocks)
             share = blocks * BLOCK / self.node.settings.parameters
             peer, *_ = self.node.links.up
             effects = exchanges.begin(peer, share, 0.0, self._now, slots=OPEN_MAX)
             picks = [effect for effect in effects if isinstance(effect, ev.PickBlocks)]
             if not picks:
                 return  # the maximum number of exchanges is already in flight
-            self._open = self._open | {pick.exchange_id: blocks for pick in picks}
+            self._open_exchanges = self._open_exchanges | {pick.exchange_id: blocks for pick in picks}
             self._execute_effects(effects)
 
     @property

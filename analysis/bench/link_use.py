@@ -31,13 +31,15 @@ def measure(is_capped: bool, warm_up_s: float, seconds: int) -> dict[str, float]
             for host in hosts:
                 host.slow_down("1mbit")
         nodes = lab.swarm(NO_WARMUP_SPEC, hosts, *options)
-        readings = []
+        counter_samples = []
         time.sleep(warm_up_s)
         for _ in range(seconds + 1):
-            readings.append([time.monotonic(), *(host.tcp_bytes()[counter] for host in hosts)])
+            counter_samples.append([time.monotonic(), *(host.tcp_bytes()[counter] for host in hosts)])
             time.sleep(1)
         deaths = sum(len(node.all("member_dead")) for node in nodes)
-    spans = (np.subtract(readings[length:], readings[:-length]) for length in (min(WINDOW_S, seconds), seconds))
+    spans = (
+        np.subtract(counter_samples[length:], counter_samples[:-length]) for length in (min(WINDOW_S, seconds), seconds)
+    )
     windows, overall = (np.round(span[:, 1:] / span[:, :1] / BYTES_PER_S, 3) for span in spans)
     return {"window_min": windows.min(), "window_max": windows.max(), "whole_min": overall.min(), "deaths": deaths}
 

@@ -30,10 +30,10 @@ def swarm_metrics(events: list[Event]) -> dict[str, float]:
     """Compute a swarm's metrics from its events. Exchanges count only while all nodes are training."""
     ends = [event for event in events if event["event"] == "finished"]
     assert [end["outcome"] for end in ends] == ["finished"] * 4, [(end["id"], end["why"]) for end in ends]
-    begun_at = max(event["t"] for event in events if event["event"] == "training") + 5
+    window_start = max(event["t"] for event in events if event["event"] == "training") + 5
     # A node logs "settling" when it stops training and starts the final averaging.
-    over_at = min(event["t"] for event in events if event["event"] == "settling")
-    statuses = [event for event in events if event["event"] == "status" and begun_at < event["t"] < over_at]
+    window_end = min(event["t"] for event in events if event["event"] == "settling")
+    statuses = [event for event in events if event["event"] == "status" and window_start < event["t"] < window_end]
     assert statuses, "the run was over before all nodes had trained for 5 s; give more --seconds"
     first, last = ({event["node"]: event for event in order} for order in (reversed(statuses), statuses))
     sent, exchanges, steps = (

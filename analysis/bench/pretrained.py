@@ -54,15 +54,15 @@ from harness.tasks.photos import BEST_BACKBONE, FAST_BACKBONE, copy_photos, shuf
 
 PARTS = ("accuracy", "departure", "live", "scale")
 NODES = (1, 4, 10)
-PENALTIES = (1e-3, 1e-4, 1e-5)
-MEMBERS = {
+L2_PENALTIES = (1e-3, 1e-4, 1e-5)
+CLASSES_BY_MEMBER = {
     "first": ("beaver", "crab", "electric_guitar"),
     "departing": ("lobster", "mandolin", "llama"),
     "third": ("emu", "dragonfly"),
     "newcomer": ("mayfly", "wild_cat"),
 }
 DEPARTURE_RUN_S = 120.0
-PREPARE = (
+PREPARE_SCRIPT = (
     "import pathlib, sys; from gossip.spec.own_data import plan_preparation; "
     "plan_preparation(pathlib.Path(sys.argv[1]), backbone=sys.argv[2]).run(); "
     "print(open('/proc/self/status').read().split('VmHWM:')[1].split()[0])"
@@ -97,7 +97,7 @@ def measure_accuracy(data: Path, backbone: str, seed: int, folder: Path) -> dict
     preparation = plan_preparation(dataset, backbone=backbone)
     prepared = preparation.run(lambda done, total: print(f"features: {done} of {total}", end="\r", file=sys.stderr))
     features = load_dataset(prepared.recipe, str(prepared.folder))
-    metrics = {"logistic regression, %": 100 * max(logistic_regression(features, penalty) for penalty in PENALTIES)}
+    metrics = {"logistic regression, %": 100 * max(logistic_regression(features, penalty) for penalty in L2_PENALTIES)}
     for nodes in NODES:
         changes = {"seed": seed, "data.partition": f"classes({-(-len(classes) // nodes)})" if nodes > 1 else "iid"}
         experiment = gossip.experiment(prepared.folder, changes, nodes=nodes)
@@ -110,7 +110,7 @@ def measure_accuracy(data: Path, backbone: str, seed: int, folder: Path) -> dict
 
 def measure_departure(data: Path, backbone: str, seed: int, folder: Path) -> dict[str, float]:
     """Return the accuracy on each member's classes, both when one member stays and when it leaves early."""
-    classes = [sorted((data / name).iterdir()) for names in MEMBERS.values() for name in names]
+    classes = [sorted((data / name).iterdir()) for names in CLASSES_BY_MEMBER.values() for name in names]
     prepared = plan_preparation(copy_photos(classes, slice(30), folder / "photos"), backbone=backbone).run()
     recipe = prepared.recipe
     features = load_dataset(prepared.recipe, str(prepared.folder))
@@ -128,14 +128,16 @@ def measure_departure(data: Path, backbone: str, seed: int, folder: Path) -> dic
     )
 
     def samples(part: slice, *members: str) -> tuple[np.ndarray, np.ndarray]:
-        indices = np.concatenate([indices_by_class[name][part] for member in members for name in MEMBERS[member]])
+        indices = np.concatenate(
+            [indices_by_class[name][part] for member in members for name in CLASSES_BY_MEMBER[member]]
+        )
         return rows[indices], labels[indices]
 
     def simulate(leaves: bool) -> np.ndarray:
         """Simulate the swarm, and return the first member's final parameters."""
         settings = SwarmSettings(time_s=DEPARTURE_RUN_S, has_local_holdout=True, every_steps=every_steps, blocks=1.0)
         trainers = {}
-        for number, name in enumerate(MEMBERS):
+        for number, name in enumerate(CLASSES_BY_MEMBER):
             dataset = Dataset(*samples(slice(14), name), *samples(slice(14, 16), name), is_own=True)
             trainers[name] = Trainer(
                 spec, seed, model, dataset, np.arange(len(dataset.train_labels)), order_seed=number
@@ -148,7 +150,7 @@ def measure_departure(data: Path, backbone: str, seed: int, folder: Path) -> dic
         def workers(machine: Machine) -> InlineWorkers:
             return InlineWorkers(swarm.world, machine, trainers[machine.name], every_steps)
 
-        for name in MEMBERS:
+        for name in CLASSES_BY_MEMBER:
             if name == "newcomer":
                 swarm.run(0.3 * DEPARTURE_RUN_S)
                 if leaves:
@@ -208,7 +210,9 @@ def measure_scale(data: Path, seed: int, folder: Path) -> dict[str, float]:
         photos = copy_photos(shuffled_classes(data, seed)[:class_count], slice(30), folder / str(class_count))
         env = os.environ | with_weights_only(FAST_BACKBONE, folder / f"cache{class_count}")
         start_time = time.monotonic()
-        peak_kb = subprocess.check_output([sys.executable, "-c", PREPARE, photos, FAST_BACKBONE], env=env).split()[-1]
+        peak_kb = subprocess.check_output(
+            [sys.executable, "-c", PREPARE_SCRIPT, photos, FAST_BACKBONE], env=env
+        ).split()[-1]
         metrics[f"{30 * class_count} photos, seconds"] = time.monotonic() - start_time
         metrics[f"{30 * class_count} photos, MB"] = int(peak_kb) / 1e3
     return metrics

@@ -48,10 +48,10 @@ class Peer:
         self.loop.begin(0)
         self.loop.set_progress(0.0, 1 / steps)
         hook_steps(member.model, member.optimizer, self.loop.step_controls, self.loop.sync.count)
-        self._since_moments = 0  # offers since the last one that carried Adam's second moments
+        self._offers_since_moments = 0  # offers since the last one that carried Adam's second moments
         self._velocity = np.zeros_like(self.loop.replica.store.x)
 
-    def take_steps(self, momentum: float) -> None:
+    def absorb_local_steps(self, momentum: float) -> None:
         """Add the local steps since the last round to the copy that is exchanged, with Nesterov momentum."""
         x = self.loop.replica.store.x
         before = x.copy()
@@ -64,8 +64,8 @@ class Peer:
     def exchange(self, partner: Peer, share: float) -> int:
         """Exchange the fraction `share` of the blocks with `partner`, and return the bytes of both messages."""
         replica = self.loop.replica
-        with_moments = (self._since_moments + 1) * replica.policy.controls.second_moments >= 1.0
-        self._since_moments = 0 if with_moments else self._since_moments + 1
+        with_moments = (self._offers_since_moments + 1) * replica.policy.controls.second_moments >= 1.0
+        self._offers_since_moments = 0 if with_moments else self._offers_since_moments + 1
         result = exchange(
             replica,
             partner.loop.replica,
@@ -82,7 +82,7 @@ class Peer:
 def gossip_round(peers: list[Peer], share: float, momentum: float, rng: random.Random) -> float:
     """Let each peer exchange with a random other peer, and return the mean bytes sent per peer."""
     for peer in peers:
-        peer.take_steps(momentum)
+        peer.absorb_local_steps(momentum)
     return statistics.fmean(peer.exchange(rng.choice([p for p in peers if p is not peer]), share) for peer in peers)
 
 

@@ -41,7 +41,7 @@ from harness.live.timed_run import Curve, bytes_between, record_traffic
 
 WORKERS = 4
 EVALUATIONS = 40
-LIMIT_S = 900.0
+RUN_TIMEOUT_S = 900.0
 
 
 def run_worker(number: int, ips: list[str], method: str, rate: float, split: str, text: str, steps: int) -> None:
@@ -104,7 +104,7 @@ def measure(bandwidth: str, split: str, method: str, rate: float, args: Namespac
         job = [host.ip for host in hosts], method, rate, split, str(args.text.absolute()), args.steps
         workers = [lab.call(f"w{number}", run_worker, number, *job, host=host) for number, host in enumerate(hosts)]
         victim = workers.pop() if args.kill else None
-        deadline = time.monotonic() + LIMIT_S
+        deadline = time.monotonic() + RUN_TIMEOUT_S
         while any(worker.process.poll() is None for worker in workers) and time.monotonic() < deadline:
             if victim and any(point["step"] > args.steps / 3 for point in printed_json(victim)):
                 victim.close()

@@ -253,13 +253,13 @@ def measure(name: str, batch: int, threads: int, winograd: int, rounds: int, wit
             "nothing was timed"
         )
     layouts = LAYOUTS if any(layer.kind == "conv" for layer in built_in.layers) else ["contiguous"]
-    rivals = {
+    torch_steps = {
         layout + (", fused SGD" if fused else ""): torch_step(built_in, layout, fused)
         for layout in layouts
         for fused in (False, True)
     }
-    layout = fastest(rivals, threads)
-    times = time_alternately(built_in.trainer.step, rivals[layout], threads, rounds)
+    layout = fastest(torch_steps, threads)
+    times = time_alternately(built_in.trainer.step, torch_steps[layout], threads, rounds)
     ratios = [torch_s / built_in_s for built_in_s, torch_s in times]
     seconds = statistics.median(built_in_s for built_in_s, _ in times)
     quartiles = statistics.quantiles(ratios, n=4)
@@ -295,11 +295,11 @@ def compare_compiled(built_in: BuiltIn, threads: int, rounds: int) -> dict[str, 
     if not any(shutil.which(compiler) for compiler in ("c++", "g++", "clang++")):
         return "torch.compile needs a C++ compiler, and there is none"
     try:
-        rivals = {layout: torch_step(built_in, layout, False, is_compiled=True) for layout in LAYOUTS}
-        layout = fastest(rivals, threads)
+        torch_steps = {layout: torch_step(built_in, layout, False, is_compiled=True) for layout in LAYOUTS}
+        layout = fastest(torch_steps, threads)
     except Exception as error:  # no failure of torch.compile may end the comparison
         return f"torch.compile failed: {str(error).splitlines()[0]}"
-    times = time_alternately(built_in.trainer.step, rivals[layout], threads, rounds)
+    times = time_alternately(built_in.trainer.step, torch_steps[layout], threads, rounds)
     ratio = statistics.median(torch_s / built_in_s for built_in_s, torch_s in times)
     return {"ratio": ratio, "torch_ms": 1e3 * statistics.median(torch_s for _, torch_s in times), "layout": layout}
 
