@@ -4,11 +4,12 @@ The data set has 30 images of 128 x 128 pixels per class. Three models are compa
 
     autograd     the convnet of the HIPS autograd examples, 1.6 million parameters at this size
     modern       what `gossip train FOLDER --backbone none` suggests
-    retrained    a CIFAR-10 model of which only the last layer is trained, on images of its size
+    retrained    a CIFAR-10 model of which only the last layer is trained, on images resized to that model's input
 
-Each is trained twice: with classes that only one node holds, and with a tenth of everybody's pictures on top (`[data]
-share`). Accuracy is that of the nodes' own models on the held-out pictures, the mean and the worst; chance level is 1
-%. Megabytes are those that all nodes sent. analysis/bench/pretrained.py has the same task with a backbone.
+Each model is trained twice. In the first run, each class is on only one node. In the second run, each node also gets a
+tenth of all nodes' pictures (`data.share`). The output has the mean and the worst accuracy of the nodes' models on the
+held-out pictures, and the total megabytes sent. Random guessing reaches 1 %. analysis/bench/pretrained.py has the same
+task with a backbone.
 """
 
 import os
@@ -27,7 +28,7 @@ from harness.cli import ArgumentParser, Option, report, run_script, subset_optio
 from harness.grid import Row, grid, temporary_folder
 
 NODES = 4
-CLASSES = 26  # the most that one node holds, of 102
+CLASSES = 26  # the data set's 102 classes are divided among the nodes
 IMAGE_SIZE = 128
 TRAINABLE_LAYERS = ("conv", "dense", "batchnorm", "groupnorm")  # layers with parameters
 

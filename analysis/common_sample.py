@@ -1,8 +1,8 @@
 """Measures how much a small sample that all nodes share (`[data] share`) helps with non-IID MNIST. Simulated.
 
-Ten nodes train mnist-mlp. Each holds its own part of the training data, divided as --splits say, plus a common sample
-of all nodes' data, whose size --shares sets (Zhao et al. 2018, arXiv:1806.00582). Accuracy is that of the nodes' own
-models on all held-out samples: the mean, and the worst node's.
+Ten nodes train mnist-mlp. Each node holds its own part of the training data, divided according to --splits, plus a
+common sample of all nodes' data, whose size --shares sets (Zhao et al. 2018, arXiv:1806.00582). Each node's model is
+evaluated on all held-out samples, and the mean and the worst accuracy are reported.
 """
 
 from argparse import Namespace

@@ -1,7 +1,7 @@
-"""Simulates an experiment with rival training methods, and prints their accuracy and bytes sent.
+"""Simulates an experiment with baseline training methods, and prints their accuracy and bytes sent.
 
-Accuracy is that of each node's own model on all held-out samples. Bytes are all that goes over the wire, per node on
-average.
+Each node's model is evaluated on all held-out samples. The bytes include protocol overhead, and are averaged over the
+nodes.
 
     python analysis/compare_methods.py deploy/experiments/mnist-mlp.toml --nodes 4 --steps 200 \\
         --methods none allreduce local-sgd-H8 fp32-pairs-H8 int8-pairs-H8 choco-sign-H1 noloco-H8
@@ -31,8 +31,8 @@ def main() -> None:
         nodes=4,
         steps=Option(400, "steps per node"),
         seed=1,
-        preset=Option("lan", "links, distances and speeds", choices=PRESETS),
-        step=Option(None, 'duration of a step on the median node, such as "10ms" [modelled]', metavar="TIME"),
+        preset=Option("lan", "simulated network conditions and node speeds", choices=PRESETS),
+        step=Option(None, 'duration of a step on the median node, such as "10ms" [estimated]', metavar="TIME"),
         json=False,
     ).parse_args()
     for name in options.methods:

@@ -1,8 +1,12 @@
 """Compares the settings and the results of finished runs, with one column per run.
 
-The first rows are the settings that differ: keys of the experiment files, and conditions of simulations. Then come the
-accuracy of the worst node and of the mean model, seconds of training, bytes sent by all nodes, finished exchanges, the
-share of exchanges that failed (lost, or too late), and the share of blocks that exchanges could not mix.
+In an exchange, two nodes average part of their models: one sends an offer, and the other returns an answer. A block is
+256 consecutive parameters.
+
+The first rows are the settings that differ: keys of the experiment files, and conditions of simulations. The remaining
+rows are results: the accuracy of the worst node and of the averaged model, the training time, the bytes sent by all
+nodes, the completed exchanges, the fraction of exchanges that were lost or timed out, and the fraction of offered
+blocks that could not be averaged.
 """
 
 from collections.abc import Sequence
@@ -15,7 +19,7 @@ from gossip.spec.experiment import by_dotted_key
 from harness.cli import ArgumentParser, run_script, text_table
 from harness.finished_runs import RUNS_ARGUMENT, Run, read_runs
 
-IGNORED_KEYS = ("name", "owner", "node.listen")  # these keys do not change how a run goes
+IGNORED_KEYS = ("name", "owner", "node.listen")  # these keys do not affect a run's results
 
 
 def run_settings(run: Run) -> dict[str, Any]:
@@ -30,7 +34,8 @@ def run_settings(run: Run) -> dict[str, Any]:
             result["conditions"] | {key: result[key] for key in ("step_s", "seed")} | {"partitions": partitions}
         )
     extra_settings = {"world": "simulated" if conditions else "real", "nodes": len(result["nodes"])}
-    if str(run.spec["data"]["recipe"]).endswith(".toml"):  # a run's own copy, which has the same name in every folder
+    # Every run stores its data set's description as recipe.toml, so compare the contents instead of the file name.
+    if str(run.spec["data"]["recipe"]).endswith(".toml"):
         recipe = read_recipe(run.folder / "recipe.toml")
         extra_settings["data.recipe"] = f"{recipe.name} {sha256(repr(recipe).encode()).hexdigest()[:6]}"
     return (
@@ -43,8 +48,8 @@ def run_settings(run: Run) -> dict[str, Any]:
 def differences(runs: Sequence[Run]) -> dict[str, list[Any]]:
     """Return the settings that differ, each with its value in every run. A run without that setting has None.
 
-    The conditions of a real run are unknown. They do not count as different from those of a simulation: "world" says
-    that one run is real and the other simulated.
+    Real runs have no simulated network conditions, and these missing values do not count as differences. The setting
+    "world" already shows whether a run was real or simulated.
     """
     settings_by_run = [run_settings(run) for run in runs]
     keys = dict.fromkeys(key for settings in settings_by_run for key in settings if key not in IGNORED_KEYS)

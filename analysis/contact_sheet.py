@@ -15,7 +15,7 @@ from harness.cli import run_script
 
 @click.command()
 @click.argument("out", type=click.Path(path_type=Path))
-@click.option("--recipe", default="glyphs", show_default=True, help="A recipe's name or the path of its .toml.")
+@click.option("--recipe", default="glyphs", show_default=True, help="A data set's name, or the path of its .toml.")
 @click.option("--columns", default=24, show_default=True, help="Images per class.")
 @click.option("--data-dir", default="", help="A folder that holds the data files.")
 def main(out: Path, recipe: str, columns: int, data_dir: str) -> None:

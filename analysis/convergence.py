@@ -1,9 +1,9 @@
 """Shows the learning curves of finished runs: accuracy against samples, seconds and bytes sent.
 
-A run is a folder that `gossip train`, `simulate` or `node` wrote. Solid lines are the mean of its living nodes, dashed
-lines the worst node, both on a thousand held-out samples. The dot at the end is the accuracy on all held-out samples.
-The table says how many samples, seconds and MB it took until the worst node first reached an accuracy.
-Samples and MB are those of all nodes together.
+A run is a folder that `gossip train`, `simulate` or `node` wrote. Solid lines are the mean over the running nodes,
+dashed lines the worst node, both on a thousand held-out samples. The dot at the end is the accuracy on all held-out
+samples. The table says how many samples, seconds and MB it took until the worst node first reached an accuracy. Samples
+and MB are totals over all nodes. A `Moment` is one point of a learning curve.
 """
 
 from collections.abc import Sequence
@@ -15,6 +15,7 @@ from harness.finished_runs import RUNS_ARGUMENT, Moment, Run, read_runs
 from harness.plots import PLOT_OPTION, new_figure, save_figure
 
 LEVELS = (0.5, 0.8, 0.9, 0.95, 0.97, 0.98, 0.99)
+# The x-axis of each panel: its label, the field of `Moment` that it shows, and the divisor for its unit.
 AXES = (("million samples", "samples", 1e6), ("seconds", "seconds", 1), ("MB sent", "bytes_sent", 1e6))
 
 

@@ -1,9 +1,10 @@
 """Measures how often a joining node rejects an honest donor of the model, and how often it accepts a lying one.
 
-An experiment's nodes step in turn in one process, with the package's own trainers and exchanges without delay. At many
-points of the run a newcomer takes its state from two random donors, one fragment per step of the swarm, and compares
-them as a node does (gossip.protocol.newcomers.donor_check). At every second point this is repeated for each kind of
-lie, with a liar in the place of one donor.
+A joining node (a newcomer) downloads the model in fragments from nodes that already have it (donors). In this script,
+the training nodes step one after another in one process, and average their models without latency. At many points of
+the run, a newcomer downloads the model from two random donors, one fragment per training step. It then compares the
+donors as a real node does (gossip.protocol.newcomers.donor_check). At every second point, the download is repeated for
+each kind of corruption in LIES, with one donor corrupting its fragments.
 """
 
 import random
@@ -22,7 +23,9 @@ from harness.cli import Argument, ArgumentParser, Option, report, run_script
 from harness.grid import Row
 from harness.workloads import shard_trainer
 
-AUDITED = 2  # fragments that are fetched from both donors
+# This many fragments are fetched from both donors, so that the two versions can be compared.
+AUDITED = 2
+# The ways to corrupt a fragment. "x N" multiplies the parameters by N.
 LIES = ("x 1000", "x 10", "x -1", "x 0", "noise", "shuffled")
 
 
@@ -94,7 +97,7 @@ class Swarm:
 def join_progress(share: float) -> float:
     """Map a join's position among all joins (0 to 1) to the run's progress at which it happens.
 
-    Half of all joins fall into the first fifth of the run, where honest nodes differ most.
+    Half of all joins happen in the first fifth of the run, where honest nodes differ most.
     """
     return 0.4 * share if share < 0.5 else 0.2 + 1.6 * (share - 0.5)
 

@@ -1,10 +1,14 @@
-"""Which exchange settings bring every node of a non-IID swarm to a good model in the fewest steps?
+"""Which exchange settings bring every node of a non-IID run to a good model in the fewest steps?
 
-Four nodes train an MLP on three of MNIST's ten classes each, so alone none of them passes 32 %. They step in turn in
-one process, and exchange blocks without projections or defence. What counts is the final model of the worst node.
-"distance" is the largest distance of a node's model from the mean model, relative to that model's norm, before and
-after the final averaging. "failed", "refused" and "momentum_mixed" are shares of the blocks offered after the run's
-first quarter.
+In an exchange, two nodes average part of their models: one sends an offer, and the other returns an answer. A block is
+256 consecutive parameters.
+
+Four nodes train an MLP on three of MNIST's ten classes each, so alone none of them passes 32 %. The nodes step one
+after another in one process. Low-rank projections and the checks for harmful updates are disabled. The main result is
+the final accuracy of the worst node. "distance" is the largest distance of a node's model from the mean model, relative
+to that model's norm, before and after the final averaging. "failed", "refused" and "momentum_mixed" are the fractions
+of the offered blocks that could not be decoded, that the responder refused, and whose momentum was averaged too. They
+leave out the first quarter of the run.
 """
 
 import itertools
@@ -23,6 +27,7 @@ from harness.grid import Row, grid
 from harness.workloads import cached_dataset, make_experiment, plain_replica, shard_trainer, with_unit_variance
 
 NODES = 4
+# After training, each node offers its whole model this many times, so that the models converge.
 FINAL_ROUNDS = 12
 
 

@@ -3,9 +3,10 @@
     python analysis/frontier.py ROWS.json ... [--out frontier.png] [--markdown]
 
 Rows are compared within a setup: the same model, data split, number of nodes and conditions. The plot has a panel for
-each setup with several methods. A curve joins the results of one family of methods, from frequent exchanges to rare
-ones. The dashed line is the accuracy without communication; a note replaces it if it is far below the rest. The column
-"times" says how many times fewer bytes a method sends than the most expensive one, which is usually all-reduce.
+each setup with several methods. A curve joins the results of one family of methods, from frequent to rare
+communication. The dashed line is the accuracy without communication; a note replaces it if it is far below the rest.
+The column "times" says how many times fewer bytes a method sends than the most expensive one, which is usually
+all-reduce.
 """
 
 from __future__ import annotations

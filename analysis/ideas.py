@@ -1,18 +1,22 @@
 """Compares prototypes of alternative exchange schemes with the one that gossip uses, by accuracy and bytes sent.
 
+In an exchange, two nodes average part of their models: one sends an offer, and the other returns an answer. A block is
+256 consecutive parameters.
+
 Eight nodes train as in bytes_to_accuracy.py, in one process and without a network. Every 8th step (--every) a node
-picks a random other one, and both move half the way towards each other at once. Each scheme ("idea") determines which
-parameters move, with what precision, and how many bytes that would take. The accuracy is that of the mean of all models
-at the end.
+picks a random peer, and both models immediately move halfway towards each other. Each scheme ("idea") determines which
+parameters move, with what precision, and how many bytes that would take. The accuracy is measured on the average of all
+final models.
 
-Only "as shipped" has projections, the defence and the rule's annealing of the learning rate. The baseline for the other
-ideas is "blocks alone", which runs only if --ideas names it.
+Only "as shipped" includes gossip's low-rank projections, its checks for harmful updates, and its learning-rate
+annealing. The baseline for the other ideas is "blocks alone", which runs only if --ideas names it.
 
-    as shipped         the package's whole exchange, with half of the blocks
-    blocks alone       half of the blocks, those that moved most: 4 bits a parameter, with the package's codec
+    as shipped         gossip's complete exchange, with half of the blocks
+    blocks alone       the half of the blocks that changed most, in gossip's encoding with 4 bits per parameter
     exact              the same blocks without rounding, 4 bytes a parameter each way: a bound for any quantiser
     exact, momentum    the same, and momentum too
-    coordinates        single parameters, those that moved most, a fifth as many; their indices cost 4.7 bits each
+    coordinates        the individual parameters that changed most, a fifth as many as in the other schemes; their
+                       indices cost 4.7 bits each
     N bits, M mended   lattice codes of N bits; M decoding errors per block are corrected (a BCH code: M bytes)
     momentum, free     momentum is corrected by the displacement d of an exchange, without bytes: v -= 0.04 d / rate
 """
@@ -41,7 +45,7 @@ SPEED_SPREAD = 4.0
 
 
 class Node:
-    """Views of a trainer's arrays, float32[blocks, BLOCK]. `ref` has each block as it was last mixed."""
+    """Views of a trainer's arrays, float32[blocks, BLOCK]. `ref` has each block as it was last averaged."""
 
     def __init__(self, trainer: Trainer, number: int) -> None:
         self.trainer = trainer
@@ -51,7 +55,7 @@ class Node:
         self.x, self.ref, self.momentum = (vector.reshape(-1, BLOCK) for vector in vectors)
 
     def most_moved(self, share: float) -> NDArray[np.int64]:
-        """Return the blocks that moved most since they were last mixed."""
+        """Return the blocks that moved most since they were last averaged."""
         return np.argsort(((self.x - self.ref) ** 2).sum(1))[-math.ceil(share * len(self.x)) :]
 
 
@@ -89,6 +93,7 @@ def coordinate_exchange(i: Node, j: Node, share: float) -> float:
     selected = np.unravel_index(np.argpartition(np.abs(i.x - i.ref), -count, axis=None)[-count:], i.x.shape)
     move(i, j, selected, (i.x[selected] - j.x[selected]) / 2)
     index_bits = -math.log2(share) - (1 - share) / share * math.log2(1 - share)
+    # Each parameter costs its index, 4 bits in the offer, and an assumed 1.3 bits in the answer.
     return count * (index_bits + 4 + 1.3) / 8
 
 
@@ -130,7 +135,7 @@ def free_momentum(i: Node, j: Node, share: float) -> float:
     return sent
 
 
-# Each function moves a share of both nodes' blocks, and returns the bytes of offer and answer.
+# Each function averages a fraction of both nodes' blocks, and returns the bytes of offer and answer.
 IDEAS: dict[str, Callable[[Node, Node, float], float]] = {
     "as shipped": default_exchange,
     "blocks alone": blocks_alone,

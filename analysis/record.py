@@ -1,4 +1,4 @@
-"""Draws a run as one animated SVG: its events.jsonl, replayed through the console's own view.
+"""Renders a finished run as an animated SVG of the terminal display, by replaying the run's events.jsonl.
 
 The picture plays wherever an SVG image does, a README included. One CSS animation moves a strip of frames behind a
 window; there is no script and nothing to load. A viewer that does not animate shows the last frame.
@@ -21,7 +21,7 @@ from gossip.ui.console import SwarmConsole, SwarmView
 from gossip.ui.summary import print_summary
 
 HOLD_SHARE = 0.3  # the fraction of the animation for which the last frame stays
-JOINER_PROGRESS = 0.02  # a node that starts after this share of the run is a joiner
+JOINER_PROGRESS = 0.02  # a node that starts after this fraction of the run is announced as joining late
 # Sizes in pixels.
 CHAR_WIDTH = 8.43
 LINE_HEIGHT = 22

@@ -1,17 +1,18 @@
 """Tests whether nodes should prefer partners in their own region, by accuracy and traffic between regions.
 
 Sixteen nodes in 2 or 4 regions train a small network on MNIST in the simulator (`gossip simulate --regions`). A message
-takes 40 ms more between two regions than within one, and a step 20 ms. Every 8 steps a node offers two fifths of its
-model to a partner, by one of these rules:
+takes 40 ms more between two regions than within one, and a step 20 ms. Every 8 steps a node averages 40 % of its model
+with a partner, which it chooses by one of these rules:
 
     any     all partners are equally likely, which is gossip's behaviour
     near    partners of other regions are chosen a quarter as often as by "any" (--how-often)
-    half    as "any", but an exchange holds half as much
+    half    as "any", but only 20 % of the model is averaged each time
 
-"near" is told every node's region. A node that has to find out by itself who is near cannot do better.
+The rule "near" knows every node's region, so it is an upper bound for any rule that has to estimate distances. The data
+splits are:
 
     iid       every node holds samples of all classes
-    non-iid   each region holds different classes, and all its nodes the same samples; also called "unlike regions"
+    non-iid   each region holds different classes, and all its nodes have the same samples; also called "unlike regions"
 
 Accuracy is the mean over the nodes' own models on all held-out samples.
 """
@@ -39,7 +40,8 @@ from harness.workloads import make_experiment, with_unit_variance
 LAYERS = ["dense 32", "relu", "dense classes"]
 STEP_S = 0.02
 BATCH = 32
-EVALUATIONS = 4  # per run; nodes broadcast each result, and 40 in 8 s would dominate the traffic
+# Evaluations per run. Nodes broadcast each result, so the default of 40 would dominate the traffic of an 8 s run.
+EVALUATIONS = 4
 
 
 def far_weight(how_often: float, near: int, far: int) -> float:

@@ -1,9 +1,10 @@
 """Measures the membership protocol's traffic and its time to detect a crash, with 10, 100 and 1,000 nodes.
 
-Runs the shipped protocol in virtual time, without training. All nodes know each other and exchange once a second; a
-message takes 10 ms.
+The membership protocol tracks which nodes of a run (a swarm) are alive. This script simulates it without training. All
+nodes know each other, and each starts one model exchange per second; a message takes 10 ms.
 
-    control    bytes per second that a node sends apart from exchanges: probes, news, heartbeats, changes of links
+    control    bytes per second that a node sends apart from exchanges: liveness probes, membership updates, heartbeats
+               and handshakes
     crash      seconds until 99 % of the living nodes consider a killed node dead, the median of several crashes
     deaths     living peers that a node wrongly declares dead per day, if every node pauses for 2 s once a minute
     storm      seconds until half, and all, of 100 newcomers are training, if they join 20 nodes within a second
@@ -27,6 +28,7 @@ WARMUP_S = 20.0
 MEASURED_S = 10.0
 CRASHES = 3
 DETECTED_FRACTION = 0.99
+# The longest wait for a crash to be detected, or for all newcomers to join.
 CRASH_S_MAX = 200.0
 PAUSE_S = 2.0
 PAUSE_EVERY_S = 60.0
@@ -123,7 +125,7 @@ def _false_deaths(swarm: SimSwarm, rng: random.Random) -> tuple[int, int]:
 
 
 def join_storm() -> tuple[float, float]:
-    """Let many newcomers join at once, and return the seconds until half of them, and all of them, are training."""
+    """Let many newcomers join together, and return the seconds until half of them, and all of them, are training."""
     swarm = connected_swarm(MEMBERS)
     rng = random.Random(1)
     start_time = swarm.world.now()

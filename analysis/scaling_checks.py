@@ -1,9 +1,9 @@
-"""Checks whether scaling the learning rate with the swarm's size (`train.scaling = "members"`) ever does harm.
+"""Checks whether scaling the learning rate with the number of nodes (`train.scaling = "members"`) ever does harm.
 
 Each hard case is simulated with and without the scaling.
 
-Both runs of a pair have the experiment's learning rate, which should be that of one node, and the same samples. Unless
-a case says otherwise, eight nodes with steps of 20 ms join within a second, on the preset lan.
+Both runs use the same number of samples and the experiment's learning rate, which should be tuned for a single node.
+Unless a case says otherwise, eight nodes with steps of 20 ms join within a second, on a simulated LAN.
 """
 
 from argparse import Namespace
@@ -20,10 +20,12 @@ from harness.simulation import simulate
 LAN = PRESETS["lan"]
 DEFAULT_PLAN = {"nodes": 8, "step_s": 0.02, "conditions": LAN, "together": False, "evaluates_nodes": False}
 CASES = {  # each case's overrides of the default plan
-    "fast-steps": {"step_s": 0.001, "together": True},  # or the run would end before all nodes have joined
+    # Start the nodes together, or the run would end before all of them have joined.
+    "fast-steps": {"step_s": 0.001, "together": True},
     "non-iid": {},
     "churn": {"conditions": replace(LAN, churn_per_min=1.0)},
     "speeds": {"conditions": replace(LAN, speed_spread=10.0)},
+    # Three of 16 nodes attack. `gossip simulate --help` describes --bad, which takes the same attack names.
     **{attack: {"nodes": 16, "bad": BadMembers(3, attack)} for attack in ("labels", "pull", "dissensus")},
 }
 

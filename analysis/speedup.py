@@ -1,27 +1,30 @@
 """Estimates the speed-up from more nodes, by simulating the time to an accuracy for several swarm and data sizes.
 
+A swarm is the group of nodes (its members) that train one model together.
+
     python analysis/speedup.py [SPEC] [--nodes 1 2 4 8] [--preset lan] [--step 20ms] [--out speedup.png] [--json]
         [--seeds 1 2 3] [--same-data] [--compare gossip-unscaled allreduce-free allreduce local-sgd-H32] [--keep FILE]
 
-Two questions, and the law that goes with each:
+The script answers two questions, and fits a scaling law to each:
 
     same data   The data set is fixed, and split among n nodes. How much sooner than one node do they reach the target?
-                Amdahl: 1 / (s + (1 - s) / n), where a share s of the time does not shrink; the limit is 1 / s.
+                Amdahl: 1 / (s + (1 - s) / n), where s is the serial fraction of the time; the limit is 1 / s.
     more data   Each node adds data. How much sooner do n nodes reach the target than one node with all their data?
                 Gustafson: n - s (n - 1).
 
 The target is the accuracy that one node reaches after the experiment's number of passes over that data, at its best
-learning rate. Every time is that of a whole run, with its learning rate decayed to 0 and its last exchanges done. Runs
-of several lengths are simulated, and the time to an accuracy is interpolated between them. With `train.scaling =
-"members"` swarms differ from the single node in `samples` only. Without it, and with the methods of --compare, each
-swarm gets its own best learning rate. Only gossip-unscaled, the experiment without that key, keeps the single node's.
+learning rate. Each measured time covers a complete run, including the learning rate's decay to 0 and the final
+averaging. Runs of several lengths are simulated, and the time to an accuracy is interpolated between them. With
+`train.scaling = "members"`, gossip adapts the learning rate to the number of nodes, so swarms use the single node's
+settings except for `samples`. Without that setting, and for the methods of --compare, the learning rate is tuned for
+each swarm. The method gossip-unscaled disables the scaling and keeps the single node's learning rate.
 
-Links and exchanges are a part of s. The larger part is that steps taken at the same time add less than steps taken one
-after the other. The easier the task and the larger the batch, the more this costs.
+Communication explains only part of s. The main cause is that n parallel steps improve the model less than n sequential
+steps. This effect is stronger for easier tasks and larger batches.
 
 SPEC is any experiment. Its data is split evenly among the nodes, and --samples makes its runs shorter, for a quick
-answer. Without SPEC, a small network trains on synthetic digits in batches of 8. Its steps count as 20 ms, as those of
-a larger network would take. That takes some two minutes.
+answer. Without SPEC, a small network trains on synthetic digits in batches of 8. Its steps are simulated as 20 ms long,
+to imitate a larger network. This default takes about two minutes.
 """
 
 from __future__ import annotations
@@ -58,9 +61,9 @@ class Point:
     accuracy: float
     seconds_alone: float
     seconds: float | None
-    samples: float | None = None  # of all nodes
+    samples: float | None = None  # total over all nodes
     bytes_sent: float | None = None  # by one node
-    learning_rate: float | None = None  # in the experiment
+    learning_rate: float | None = None  # as set in the experiment, before any scaling
 
     @property
     def speedup(self) -> float | None:
@@ -200,7 +203,7 @@ def figure(scaling: Scaling) -> Figure:
     for panel, title, points, serial, law, name in laws:
         nodes_max = max(p.nodes for p in scaling.same_data)
         node_counts = [1 + (nodes_max - 1) * step / 50 for step in range(51)]
-        panel.plot(node_counts, node_counts, color="C7", linewidth=0.8, linestyle=":", label="as many times as nodes")
+        panel.plot(node_counts, node_counts, color="C7", linewidth=0.8, linestyle=":", label="linear speedup")
         if serial is not None:
             panel.plot(
                 node_counts, [law(serial, n) for n in node_counts], color="C2", label=f"{name}, s = {serial:.1%}"
@@ -219,12 +222,12 @@ def main() -> None:
         __doc__,
         spec=Argument(None, "an experiment file [synthetic digits]", nargs="?", type=Path),
         nodes=[1, 2, 4, 8],
-        preset=Option("lan", "links, distances and speeds", choices=PRESETS),
+        preset=Option("lan", "simulated network conditions and node speeds", choices=PRESETS),
         step=Option(None, 'duration of a step on the median node, such as "10ms"', metavar="TIME"),
         samples=Option(None, "samples that one node trains on, instead of the experiment's", type=int),
         seed=1,
-        seeds=Option(None, "average over these, instead of --seed", type=int, nargs="+"),
-        same_data=Option(False, "leave out the question of more data"),
+        seeds=Option(None, "average over these seeds, instead of --seed", type=int, nargs="+"),
+        same_data=Option(False, "skip the runs in which the data grows with the nodes"),
         compare=Option([], "other methods to run on the same data", metavar="METHOD"),
         keep=Option(None, "cache of finished runs; delete it when the code changes", type=Path, metavar="FILE"),
         out=PLOT_OPTION,

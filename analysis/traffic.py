@@ -1,13 +1,16 @@
 """Breaks down a run's network traffic by kind of message and by pair of nodes, and shows what compression saved.
 
-The first table has all bytes of the sockets (above IP), by kind. The second has the bytes from each node to each other
-node, without handshakes and heartbeats. The third has the parts of payloads, before and after lz4. Bits per parameter
-are the traffic of all exchanges, divided by the parameters that were offered in completed exchanges. Headers,
-encryption and lost exchanges count.
+In an exchange, two nodes average part of their models: one sends an offer, and the other returns an answer. A block is
+256 consecutive parameters.
 
-Nodes report this when they end. Of a killed node only the total is known: it is listed as "unsorted", and the node has
-no row in the second table. The folder of a single node gives one row there. For a restarted node, the last two tables
-cover only the time since the restart.
+The first table has all bytes of the sockets (above IP), by kind. The second table has the bytes from each node to each
+other node, without handshakes and heartbeats. The third table has the size of each payload component, before and after
+lz4 compression. Bits per parameter are the traffic of all exchanges, divided by the parameters that were offered in
+completed exchanges. Headers, encryption and lost exchanges count.
+
+Each node reports this breakdown when it exits. For a killed node, only the total is known: the total is listed as
+"unsorted", and the node has no row in the second table. The folder of a single node gives one row in that table. For a
+restarted node, the last two tables cover only the time since the restart.
 """
 
 from collections import Counter
@@ -21,13 +24,16 @@ from harness.finished_runs import RUNS_ARGUMENT, Run, read_run
 from harness.plots import PLOT_OPTION, new_figure, save_figure
 
 NODES_SHOWN = 12  # a table with more columns is hard to read
-# Kind in the events -> name in the tables.
+# The table label for each kind of message in the event log. "states" are model downloads by joining nodes.
 KIND_LABELS = {"offer": "offers", "answer": "answers", "exchange": "refusals", "fragment": "states", "state": "states"}
 EXCHANGE_LABELS = ("offers", "answers", "refusals")
 
 
 def transfers(run: Run) -> Iterator[tuple[str, str, str, int]]:
-    """Yield (sender, receiver, kind, bytes) as the senders reported them. A key stands in for an unknown name."""
+    """Yield (sender, receiver, kind, bytes) as the senders reported them.
+
+    A receiver whose name is unknown is identified by its public key.
+    """
     names = {event["key"]: event["node"] for event in run.events if "key" in event}
     for outcome in run.outcomes:
         for peer, sent in outcome.get("bytes_sent_by_peer", {}).items():

@@ -1,14 +1,18 @@
 """Simulates hundreds of volunteers who are online for hours and away for days, and reports accuracy and traffic.
 
-Simulated nodes behind home routers (the preset "home") train MNIST, each on a shard of its own with labels by
-Dirichlet(0.3). Only the owner's node is always there. A volunteer stays and is away for random times, --online and
---away hours on average, and comes back with what it has saved. One in five leaves without notice. The baseline is a
-permanent swarm of the same average size that holds all data.
+A volunteer is a machine that donates compute time to somebody else's run. A swarm is the group of nodes (its members)
+that train one model together.
+
+Simulated nodes behind home routers (the preset "home") train MNIST, each on a shard of its own with class proportions
+drawn from Dirichlet(0.3). Only the owner's node, which started the run, is always online. A volunteer alternates
+between online and offline periods of random length, --online and --away hours on average, and resumes from its
+checkpoint. One in five online periods ends in a crash. The baseline is a permanent swarm of the same average size that
+holds all data.
 
 Days of heartbeats would take hours to simulate, so an hour lasts --hour-s virtual seconds, in which a median node makes
---steps steps. Joining and crash detection are not sped up, so they take far more of a visit than in reality. Control
-traffic is counted per virtual second, so real hours would need more of it. "seen" counts the machines that have taken
-part, and "mb" is what all of them have sent.
+--steps steps. Joining and crash detection are not sped up, so they take a far larger part of an online period than in
+reality. Control traffic, such as heartbeats, grows with the elapsed seconds, so the shortened hours underestimate it.
+"seen" counts the machines that have taken part, and "mb" is what all of them have sent.
 """
 
 import argparse
@@ -35,7 +39,7 @@ from harness.workloads import make_experiment
 HOME = PRESETS["home"]
 OWNER = "0"
 BATCH = 32
-CRASH_PROBABILITY = 0.2  # share of visits that end as a crash does
+CRASH_PROBABILITY = 0.2  # the fraction of online periods that end in a crash
 EVALUATIONS = 18  # per run
 EVALUATED_NODES = 6  # the number of training nodes that each evaluation samples
 
@@ -135,7 +139,7 @@ def main() -> None:
     parser = ArgumentParser(
         __doc__,
         volunteers=500,
-        hours=Option(72.0, "duration of the run if no time were lost"),
+        hours=Option(72.0, "planned duration of the run, without the time spent joining"),
         online=3.0,
         away=48.0,
         hour_s=10.0,

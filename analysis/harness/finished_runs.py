@@ -75,7 +75,7 @@ def read_runs(paths: Sequence[str]) -> list[Run]:
 
 
 def _to_swarm_result(result: dict[str, Any], events: Iterable[Event]) -> dict[str, Any]:
-    """Convert the single-node result of `gossip node` to the format of a whole swarm's result."""
+    """Convert the single-node result of `gossip node` to the format of a multi-node result."""
     accuracy = result_accuracy(result)
     moments = moments_of(events)
     accuracies = {"accuracy_min": accuracy, "accuracy_mean": accuracy, "accuracy_of_mean_model": None}

@@ -21,7 +21,7 @@ def time_calls(step: Step, count: int, threads: int) -> float:
 def time_alternately(first: Step, second: Step, threads: int, rounds: int) -> list[tuple[float, float]]:
     """Time two functions in alternating turns, and return their seconds per call for each round.
 
-    Each turn begins with an untimed call that warms the caches.
+    Each turn starts with an untimed call that warms the caches.
     """
     counts = []
     for step in (first, second):

@@ -1,4 +1,8 @@
-"""Experiments, trainers and replicas for scripts that step and exchange by themselves, without nodes or a network."""
+"""Builds experiments, trainers and replicas for scripts that drive training directly, without a network.
+
+A replica is a node's copy of the model, with the code that averages it. A recipe describes a data set: its source,
+shape and classes.
+"""
 
 from collections.abc import Mapping, Sequence
 from functools import cache
@@ -21,6 +25,7 @@ from gossip.training.trainer import Trainer
 MNIST_STD = 0.30811  # the pixels' measured standard deviation; the built-in recipe assumes 1
 RANDOM_SAMPLES = 1_024
 TABLE_LAYERS = ["dense 64", "relu", "dense 64", "relu", "dense classes"]  # gossip's default for tabular data
+# Disables the defence, which is the set of checks that clip or reject harmful updates from peers.
 UNDEFENDED = PolicyConfig(trust=TrustConfig(enabled=False))
 
 
@@ -78,9 +83,9 @@ def random_trainer(preset: str, batch: int = 32, freeze: Sequence[str] = ()) -> 
 
 
 def plain_replica(trainer: Trainer, seed: int, with_momentum: bool = False) -> Replica:
-    """Return a second replica of a trainer's model, for measuring the averaging of blocks alone.
+    """Return a second replica of a trainer's model, for measuring plain parameter averaging.
 
-    It has no projections and no defence, and its exchanges do not change the trainer's learning rate.
+    It has no low-rank projections and no defence, and averaging with it does not change the trainer's learning rate.
     """
     moments = PlainMoments(trainer.optimizer.momentum if with_momentum else None)
     return Replica(ArrayStore(trainer.x, moments, trainer.store.frozen), seed, UNDEFENDED)

@@ -1,1 +1,1 @@
-"""Starts and watches real processes, on loopback or in network namespaces. Begin with `lab.Lab`."""
+"""Starts and watches real processes, on loopback or in network namespaces. The entry point is `lab.Lab`."""

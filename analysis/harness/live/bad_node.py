@@ -24,5 +24,5 @@ if __name__ == "__main__":
     Trainer.__init__ = lambda self, train, seed, model, data, *args, **kwargs: original_init(
         self, train, seed, model, corrupt(data), *args, **kwargs, new_replica=ATTACKS[attack]
     )
-    sys.argv = ["gossip", *sys.argv[5:]]
+    sys.argv = ["gossip", *sys.argv[5:]]  # drop "bad_node.py ATTACK PYTHON -m gossip"
     main()

@@ -1,4 +1,6 @@
-"""Gives each packet back to a TUN device after a delay, for netlab.py: some kernels have no netem.
+"""Adds network latency, by reading each packet from a TUN device and writing it back after a delay.
+
+The simulated networks use this program because some Linux kernels lack the netem queueing discipline.
 
 python analysis/harness/live/delay_line.py DEVICE SECONDS
 """

@@ -1,7 +1,10 @@
 """Floods a test's node, using a valid ticket: flooding_member.py TICKET KIND SECONDS [SOURCE].
 
-It follows only ZeroMQ's protocol, and reconnects whenever it is cut off. It prints a line of JSON: how often it
-connected and was welcomed, and how many bytes it handed to ZeroMQ.
+A ticket is the secret text with which a node joins a run.
+
+This program speaks valid ZeroMQ, but ignores gossip's rules after the handshake. It reconnects whenever the node
+disconnects it. At the end it prints one line of JSON: the connections opened ("links"), the handshakes that the node
+accepted ("welcomes"), and the bytes passed to ZeroMQ.
 """
 
 from __future__ import annotations
@@ -31,8 +34,8 @@ def flood(ticket_text: str, kind: str, seconds: float, source: str = "") -> dict
 
     Args:
         ticket_text: The ticket of a node on loopback.
-        kind: "junk" sends undecodable frames of 64 KiB, "payloads" undecodable offers of 1 MiB, and "parts" messages of
-            10,000 parts. "links" only opens links, all with one key, and "keys" uses a new key for each.
+        kind: "junk" sends undecodable frames of 64 KiB, "payloads" undecodable model data of 1 MiB, and "parts"
+            messages of 10,000 parts. "links" only opens links, all with one key, and "keys" uses a new key for each.
         seconds: How long to flood.
         source: The loopback address to connect from.
     """
@@ -48,7 +51,7 @@ def flood(ticket_text: str, kind: str, seconds: float, source: str = "") -> dict
             keys = KeyPair.new() if kind == "keys" else keys
             with open_link(context, keys, address, server_key) as link:
                 counts["links"] += 1
-                with contextlib.suppress(zmq.Again):  # closed already
+                with contextlib.suppress(zmq.Again):  # the node has already closed the connection
                     link.send(make_hello(ticket.permit, keys.public, server_key, b"", ""))
                 if not link.poll(10 if counts["welcomes"] else 3_000):  # retry quickly after the first welcome
                     continue

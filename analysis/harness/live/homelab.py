@@ -1,11 +1,11 @@
-"""Homes behind routers, and public hosts, simulated with network namespaces. Needs Linux, root and nftables.
+"""Simulates home networks behind NAT, and public hosts, with network namespaces. Needs Linux, root and nftables.
 
     with internet() as net:
         home, server = net.home("masquerade", machines=2), net.public_host()
         subprocess.run([*home.machines[0].prefix, "ping", server.ip])
 
-No interface connects the lab to this machine, so no packet can leave it. Its outside addresses are from public ranges,
-because miniupnpd and `ipaddress` treat those reserved for documentation as private.
+No interface connects the simulated network (the lab) to this machine, so no packet can leave it. Its outside addresses
+are from public ranges, because miniupnpd and `ipaddress` treat the ranges reserved for documentation as private.
 """
 
 from __future__ import annotations
@@ -35,10 +35,13 @@ ROUTERS = {
     "double-upnp": "upnp behind the provider's masquerade",
 }
 MAPPING_PROTOCOLS = ("pcp", "nat-pmp", "upnp")
-NO_PROXIES = {name: "" for name in os.environ if name.lower().endswith("_proxy")}  # variables for commands in the lab
-START_TIMEOUT_S = 60.0  # for a daemon to be ready, on a busy machine too
-_LAN = "192.168.1"  # the same in every home
-# a request's first byte; miniupnpd has one switch and one port for both protocols
+# Environment variables that disable all proxies for commands in the lab.
+NO_PROXIES = {name: "" for name in os.environ if name.lower().endswith("_proxy")}
+# How long a daemon may take to start. This is generous, because the machine may be busy.
+START_TIMEOUT_S = 60.0
+_LAN = "192.168.1"  # every home uses this private subnet
+# The first byte of a request in each protocol. miniupnpd can only enable NAT-PMP and PCP together, on one port. To
+# disable one of them, the firewall drops the requests that start with its byte.
 _VERSION_BYTES = {"nat-pmp": 0, "pcp": 2}
 _COUNT = itertools.count()
 
@@ -203,7 +206,8 @@ class Internet:
         settings = ["ipv6.conf.default.accept_dad=0", "ipv4.conf.all.rp_filter=0", "ipv4.conf.default.rp_filter=0"]
         settings += [f"ipv4.ip_forward={forwards:d}", f"ipv6.conf.all.forwarding={forwards:d}"]
         host.run("sysctl", "-qw", *(f"net.{setting}" for setting in settings))
-        host.configure("link set lo up", "rule add dport 53 unreachable")  # the lab has no DNS: lookups fail at once
+        # The lab has no DNS, so make lookups fail immediately.
+        host.configure("link set lo up", "rule add dport 53 unreachable")
         return host
 
     def _attach(self, role: str, number: int, ip: Collection[int], forwards: bool) -> Host:
@@ -297,13 +301,13 @@ def _addresses(networks: tuple[str, str], number: int) -> list[str]:
 
 
 def _bring_up(device: str, networks: tuple[str, str], number: int) -> list[str]:
-    """Return commands that give a device the addresses with this number."""
+    """Return commands that give a device the addresses that end in `number`."""
     addresses = zip(_addresses(networks, number), (24, 64), strict=True)
     return [*(f"address add {ip}/{bits} dev {device}" for ip, bits in addresses if ip), f"link set {device} up"]
 
 
 def _connect_to_gateway(host: Host, gateway: Host, port: str, networks: tuple[str, str], number: int) -> None:
-    """Connect the host's device `wan` to a new device of its gateway, whose addresses have the number 1."""
+    """Connect the host's device `wan` to a new device of its gateway, whose addresses end in 1."""
     host.configure(
         f"link add wan type veth peer name {port} netns {gateway.name}",
         *_bring_up("wan", networks, number),

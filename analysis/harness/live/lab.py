@@ -1,5 +1,8 @@
 """Starts and watches the processes of a live benchmark, on loopback or in network namespaces.
 
+A swarm is the group of nodes (its members) that train one model together. Live nodes are real processes, as opposed to
+simulated nodes.
+
 Each process is wrapped in a `GossipProcess`, which reads a node's events and waits for them.
 """
 
@@ -28,10 +31,12 @@ from harness.live.processes import ENDLESS, GossipProcess, wait_until
 
 TIMEOUT_S = 600.0  # generous, because a node may have to compile its kernels first
 LIVE_FOLDER = Path(__file__).resolve().parent
-PACED = (sys.executable, str(LIVE_FOLDER / "paced.py"))  # command prefix: steps take 10 ms, but little CPU
+# A command prefix that adds a 10 ms sleep to each training step, so that many nodes fit on few cores.
+PACED = (sys.executable, str(LIVE_FOLDER / "paced.py"))
 BUSY_LOOP = (sys.executable, "-c", "while True: pass")  # a command that keeps one core busy
 SHAKESPEARE = Path(os.environ.get("GOSSIP_DATA", "."), "text", "tinyshakespeare.txt").absolute()
 MNIST_SPEC = {"data.recipe": "mnist", "model.preset": "mlp", "train.samples": ENDLESS, "train.learning_rate": 0.05}
+# "glyphs" is a data set of synthetic digits, which needs no download.
 GLYPHS_SPEC = MNIST_SPEC | {"data.recipe": "glyphs", "train.learning_rate": 0.03}
 # Without a learning-rate warm-up, the models drift apart from the first step.
 NO_WARMUP_SPEC = GLYPHS_SPEC | {"train.learning_rate": 0.01, "train.warmup": 0.0}
@@ -103,7 +108,7 @@ class Lab(contextlib.ExitStack):
         return path
 
     def node(self, number: int, *args: Any, host: AnyHost = LOCALHOST, **kwargs: Any) -> GossipProcess:
-        """Start the node that trains on shard `number`. `args` begin with an experiment file or with --join."""
+        """Start the node that trains on shard `number`. `args` start with an experiment file or with --join."""
         node_args = (
             "--run-dir",
             f"n{number}",
@@ -123,7 +128,7 @@ class Lab(contextlib.ExitStack):
 
         Args:
             keys: The experiment, by dotted keys.
-            hosts: The machines to run on. The node on the first one founds the swarm.
+            hosts: The machines to run on. The node on the first machine starts the swarm.
             *args: Further command-line arguments for every node.
             together: Whether to keep the swarm paused until all nodes have joined.
             **kwargs: Passed to `start`.
@@ -151,7 +156,7 @@ class Lab(contextlib.ExitStack):
         return f"http://{host.ip}:{port}/"
 
     def publish(self, keys: Mapping[str, Any], host: AnyHost = LOCALHOST) -> str:
-        """Start a run with one slowed-down node, publish it in a directory, and return the directory's URL."""
+        """Start a run with one slowed-down node, list it on a `gossip directory` server, and return that server's URL."""
         address = self.serve(host)
         self.swarm(keys, [host], via=PACED)
         self.run("publish", "n0", "--title", "Digits", "--into", address, host=host)

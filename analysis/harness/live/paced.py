@@ -1,9 +1,9 @@
-"""Runs `gossip` with a sleep after each training step, so that two cores are enough for a swarm.
+"""Runs `gossip` with a sleep after each training step, so that two cores are enough for many nodes.
 
     python analysis/harness/live/paced.py PYTHON -m gossip node ...
 
 Use it as a command prefix: `GossipProcess(prefix=PACED)`. Requests to the trainer wait for the sleep to end, as they
-would for a slow step. $PACED_STEP_S overrides its duration.
+would for a slow step. $PACED_STEP_S overrides the sleep's duration.
 """
 
 from __future__ import annotations
@@ -28,5 +28,5 @@ def paced_step(trainer: Trainer) -> float:
 
 if __name__ == "__main__":
     Trainer.step = paced_step  # type: ignore[method-assign]
-    sys.argv = sys.argv[3:]
+    sys.argv = sys.argv[3:]  # drop "paced.py PYTHON -m"
     main()

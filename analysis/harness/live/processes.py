@@ -22,11 +22,13 @@ if TYPE_CHECKING:
 
 GOSSIP = [sys.executable, "-m", "gossip"]
 ONE_THREAD = dict.fromkeys(("NUMBA_NUM_THREADS", "OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS"), "1")
-POLL_EVERY_S = 0.03  # select() cannot wait for a file to grow
+# The interval for polling output files. Polling is needed because select() cannot wait for a file to grow.
+POLL_EVERY_S = 0.03
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # A shell's background job ignores Ctrl-C, and so would every process started here.
     signal.signal(signal.SIGINT, signal.default_int_handler)
-ENDLESS = 10**12  # samples: more than any test waits for
+# A number of training samples so large that the run never finishes during a test.
+ENDLESS = 10**12
 
 
 def scaled_timeout(seconds: float) -> float:
@@ -72,7 +74,7 @@ class EventTail:
 
 
 class GossipProcess:
-    """One `gossip` command in a folder of its own, whose output goes to files there."""
+    """A running `gossip` command. Its output is written to files in its working directory."""
 
     def __init__(
         self,
@@ -117,13 +119,14 @@ class GossipProcess:
 
     @property
     def events(self) -> list[Event]:
-        """All events in the run folder, including those of earlier processes."""
+        """All events in the run folder, including events from before a restart."""
         if self._tail.run != self.run:
             self._tail = EventTail(self.run)
         self._tail.read()
         return list(self._tail.events)
 
     def all(self, name: str) -> list[Event]:
+        """Return all events so far that have this name."""
         return [event for event in self.events if event["event"] == name]
 
     def wait_for(self, name: str, within_s: float = 20.0, when: Callable[[Event], bool] = lambda e: True) -> Event:
@@ -150,6 +153,7 @@ class GossipProcess:
         return wait_until(poll, within_s, f"{self.name} says {text!r}").removeprefix(text).strip()
 
     def ticket(self) -> str:
+        """Wait until the node prints its ticket, the text with which other nodes join, and return it."""
         return self.wait_for_text("gossip node --join ")
 
     def key(self) -> str:

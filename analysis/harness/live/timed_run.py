@@ -1,4 +1,4 @@
-"""Times workers on slow links, gossip's or PyTorch's, from the first training step until all reach a target."""
+"""Measures the time and the traffic until all training workers (gossip or PyTorch) reach a target accuracy."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ from harness.live.netlab import Machines
 from harness.live.processes import GossipProcess
 
 READ_EVERY_S = 0.1
-FINAL_EVALUATION_S = 6.0  # for a stopped worker's evaluation on all held-out samples
+# How long a stopped worker may take for its final evaluation on all held-out samples.
+FINAL_EVALUATION_S = 6.0
 Curve = Sequence[tuple[float, float]]  # (time, value)
 
 
@@ -27,9 +28,9 @@ Curve = Sequence[tuple[float, float]]  # (time, value)
 class TimedRun:
     """The measurements of a finished run. Times are seconds since the first training step."""
 
-    start_s: float  # from the first process to the first step
+    start_s: float  # the time from launching the first process to the first step
     evaluations: Sequence[Curve]  # accuracies of every worker that was not killed
-    sent: Curve  # bytes, mean of all machines
+    sent: Curve  # cumulative bytes sent, averaged over the machines
     end_s: float
     # Why the run ended: "enough" (target reached), "done", "out of time", or "stopped" (workers exited early).
     ending: str
@@ -50,7 +51,7 @@ class TimedRun:
 
 
 def bytes_between(sent: Curve, start_time: float, end_time: float) -> float:
-    """Return the bytes sent between two times, interpolated between the readings in `sent`."""
+    """Return the bytes sent between two times, interpolated between the points of `sent`."""
     before, after = np.interp([start_time, end_time], *np.transpose(sent))
     return float(after - before)
 
@@ -91,7 +92,7 @@ def timed_run(workers: list[GossipProcess], sent: Curve, target: float, limit_s:
 
     Args:
         workers: The processes, already training. A killed worker is removed from this list.
-        sent: The readings of `record_traffic`.
+        sent: The curve that `record_traffic` yields.
         target: The accuracy that all workers must reach.
         limit_s: The time limit.
         kill_at_s: When to kill the last worker, or infinity for never.

@@ -1,4 +1,8 @@
-"""Runs PyTorch training loops as the members of a live swarm, each in its own process."""
+"""Runs PyTorch training loops as the members of a live swarm, each in its own process.
+
+A swarm is the group of nodes (its members) that train one model together. A ticket is the secret text with which a node
+joins a run.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,7 @@ def join_all(
 ) -> Iterator[Swarm]:
     """Join a swarm as member `number`, and yield it once all `members` processes have joined.
 
-    Member 0 founds the swarm. The processes share its ticket, and signal that they have joined, by files in `folder`.
+    Member 0 starts the swarm. The processes share its ticket, and signal that they have joined, by files in `folder`.
     """
     ticket_file = folder / "ticket"
     run_folder = folder / f"run{number}"
@@ -40,7 +44,7 @@ def join_all(
         if number == 0:
             write_atomically(ticket_file, swarm.ticket.encode())
         (folder / f"{number}.joined").touch()
-        wait_until(lambda: len(list(folder.glob("*.joined"))) == members, TIMEOUT_S, "all join")
+        wait_until(lambda: len(list(folder.glob("*.joined"))) == members, TIMEOUT_S, "all members have joined")
         yield swarm
 
 

@@ -1,8 +1,8 @@
 """CHOCO-SGD: neighbours on a ring send compressed differences, and keep copies of each other's models.
 
 Koloskova et al. 2020, arXiv 1907.09356. A node keeps a public copy of its own model and of both neighbours' models. It
-sends the compressed difference between its model and its own copy, and moves towards the neighbours' copies. Neighbours
-wait for each other.
+sends the compressed difference between its model and that model's public copy, and moves towards the neighbours'
+copies. Neighbours wait for each other.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ def choco(node: Node, every_steps: int, packing: Packing, consensus_rate: float)
     rank = node.number
     size = len(node.learner.x)
     neighbours = sorted({(rank - 1) % node.count, (rank + 1) % node.count} - {rank})
-    public_copies = {peer: learner.x.copy() for peer in (rank, *neighbours)}  # all nodes begin with the same model
+    public_copies = {peer: learner.x.copy() for peer in (rank, *neighbours)}  # all nodes start with the same model
     while not learner.is_done:
         yield node.step_s
         learner.step()

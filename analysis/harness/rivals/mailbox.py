@@ -1,7 +1,8 @@
 """Delivers messages of any length between simulated nodes, over the same transport as simulated gossip nodes.
 
-A message is split into payloads of at most the size that live nodes send, each with a header. So the ledger counts the
-bytes that real nodes would send. A link is dialed when there is something to send.
+A message is split into payloads of at most the size that real nodes send, each with a header. The traffic counter
+(`Ledger`) therefore records the bytes that real nodes would send. The connection to a peer is opened when the first
+message for it is sent.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Looks up rival methods by name, such as "allreduce", or "fp32-pairs-H8" for an exchange every 8 local steps."""
+"""Looks up the baseline training methods by name.
+
+"-H8" in a name means that nodes communicate every 8 local steps, "-m" that momentum is averaged too, and a "4" as in
+"diloco4" that updates are quantised to 4 bits.
+"""
 
 from __future__ import annotations
 

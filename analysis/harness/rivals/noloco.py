@@ -2,8 +2,9 @@
 
 Kolehmainen et al. 2025, arXiv 2506.10911. A node keeps slow weights and trains from them for a while. Then an outer
 step moves the slow weights towards the mean of its own and its partner's trained model. The method also pulls the slow
-weights of both together. Here that pull is as strong as the outer rate, so the partner's trained model is all that has
-to be sent. Partners wait for each other.
+weights of the two partners towards each other. Here the strength of that pull equals the outer learning rate. The
+partner's slow weights then cancel out of the update, so only its trained model has to be sent. Partners wait for each
+other.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""Lossy compression of vectors: 8, 4 or 2 bits a number, signs only, or the largest numbers only.
+"""Lossy compression of vectors: 8, 4 or 2 bits per value, signs only, or top-k.
+
+Values are scaled in blocks of 256 (BLOCK).
 
 A packing is a pair of functions. `pack` turns float32[n] into bytes. `unpack` takes the bytes and n, and returns an
 approximation of the vector, float32[n].
@@ -18,6 +20,7 @@ from gossip.kernels.blocks import BLOCK
 from harness.rivals.task import Vector
 
 TOP_SHARE = 0.01  # the fraction of a vector's values that top-k sends
+# Top-k estimates its threshold from every 16th value.
 SAMPLE_STRIDE = 16
 
 
@@ -67,8 +70,8 @@ def _unpack_int4(body: bytes, n: int) -> Vector:
 def _pack_int2(x: Vector) -> bytes:
     """Encode two float16 magnitudes per block, followed by two bits per value: its sign and its choice of magnitude.
 
-    They are the means of the magnitudes below and above the block's mean. So the error is smaller than the vector,
-    which error feedback needs.
+    One magnitude is the mean of the absolute values below the block's average, and the other is the mean of the rest.
+    This keeps the error's norm below the vector's norm, which error feedback needs to converge.
     """
     magnitudes = np.abs(x)
     starts = np.arange(0, x.size, BLOCK)
@@ -93,8 +96,8 @@ def _unpack_int2(body: bytes, n: int) -> Vector:
 def _pack_signs(x: Vector) -> bytes:
     """Encode each block's mean magnitude as float32, followed by one sign bit per value.
 
-    One magnitude for the whole vector would disturb the weights that never move: an accuracy of 82 instead of 94 %
-    (mnist-mlp.toml, 8 nodes, 400 steps).
+    A single magnitude for the whole vector would add noise to weights that never change. That lowered the accuracy from
+    94 to 82 % (mnist-mlp.toml, 8 nodes, 400 steps).
     """
     starts = np.arange(0, x.size, BLOCK)
     means = np.add.reduceat(np.abs(x), starts) / np.diff(starts, append=x.size)

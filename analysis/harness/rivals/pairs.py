@@ -1,8 +1,8 @@
-"""Asynchronous averaging in pairs: a node sends its model to a random peer, and trains on until the peer answers.
+"""Asynchronous pairwise averaging: a node sends its model to a random peer, and keeps training while it waits.
 
-This follows AD-PSGD (Lian et al. 2018, arXiv 1710.06952). The peer moves half the way towards that model, and answers
-with this displacement. The node subtracts it, however far it has moved since. So the sum of the two models does not
-change.
+This follows AD-PSGD (Lian et al. 2018, arXiv 1710.06952). The peer moves its model halfway towards the received model
+(the offer), and sends this displacement back (the answer). The node subtracts the displacement from its current model,
+even if it has trained in the meantime. The exchange therefore preserves the sum of the two models.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class _Averager:
                 self._move(-received)
             elif sender != self._partner:
                 self._answer(sender, received)
-            elif sender < self._node.number:  # simultaneous offers: that of the lower-numbered node wins
+            elif sender < self._node.number:  # both sent an offer; only the lower-numbered node's is answered
                 self._partner = None
                 self._answer(sender, received)
 

@@ -1,4 +1,4 @@
-"""Ring all-reduce: all nodes average a vector at once, and wait for the slowest.
+"""Ring all-reduce: all nodes average a vector together, so each round waits for the slowest node.
 
 A first pass around the ring adds up the vectors segment by segment, and a second pass distributes the sums (Patarasuk &
 Yuan 2009). So each node sends 2 (n - 1) / n of a vector, however many nodes there are.

@@ -1,11 +1,12 @@
 """Methods that train in synchronous rounds, on flat vectors, for any trainer and any transport.
 
-After each round, members average their updates, and an outer optimizer applies the mean to their common model.
+A member is one worker. After each round, the members average their updates, and an outer optimizer applies the mean to
+their common model.
 
     local SGD (arXiv 1805.09767), or FedAvg (arXiv 1602.05629)   an outer rate of 1
     DiLoCo (arXiv 2311.08105)                                    Nesterov's momentum as the outer optimizer
     SCAFFOLD (arXiv 1910.06378, option II)                       FedAvg, with control variates in each step
-    SparseLoCo (arXiv 2508.15706)                                the packing of sparse_loco.py, and error feedback
+    SparseLoCo (arXiv 2508.15706)                                the compression of sparse_loco.py, and error feedback
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from numpy.typing import NDArray
 from harness.rivals.packing import Packing
 from harness.rivals.task import Vector
 
-OUTER_SETTINGS = {"local": (1.0, 0.0), "diloco": (0.7, 0.9)}  # rate and momentum, as published
+OUTER_SETTINGS = {"local": (1.0, 0.0), "diloco": (0.7, 0.9)}  # (outer learning rate, momentum) from the papers
 
 
 class OuterOptimizer:
@@ -128,7 +129,7 @@ def train(
         updates[:, statistic_indices] = 0
         for update, residual in zip(updates, residuals, strict=True):
             update[:] = compress_with_feedback(update, residual, packing, feedback)
-        updates[:, statistic_indices] = 0  # some packings have no code for 0
+        updates[:, statistic_indices] = 0  # reset again, because some compressors cannot represent 0
         if control_variates:
             variates += (updates.mean(0) - updates) / np.float32(max(rate_sum, 1e-12))
         mean = updates.mean(0)

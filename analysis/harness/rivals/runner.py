@@ -1,4 +1,4 @@
-"""Runs one rival method in the simulator, and returns each node's accuracy and traffic."""
+"""Runs one baseline method in the simulator, and returns each node's accuracy and traffic."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ class Result:
     """The outcome of one run. `accuracy` and `bytes_sent` have one entry per node."""
 
     method: str
-    accuracy: tuple[float, ...]  # of each node's final model, from 0 to 1, on all held-out samples
-    bytes_sent: tuple[int, ...]  # over the wire: framing, handshakes and heartbeats included
+    accuracy: tuple[float, ...]  # each node's final accuracy on all held-out samples, from 0 to 1
+    bytes_sent: tuple[int, ...]  # includes framing, handshakes and heartbeats
     seconds: float  # virtual time until the last node had taken its steps
     scores: tuple[Score, ...]  # evaluations during the run, in order of time
 
@@ -35,7 +35,7 @@ def run(
     evaluate_every: int = 0,
     **train: Any,
 ) -> Result:
-    """Simulate one rival method, and return its result. The same arguments give the same result.
+    """Simulate one baseline method, and return its result. The same arguments give the same result.
 
     Args:
         method: A name from methods.py.

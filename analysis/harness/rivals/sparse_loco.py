@@ -2,7 +2,7 @@
 
 The largest few values of each chunk of 4,096 are sent, in 2 bits each. Their indices are in Elias-Fano code, which
 has a fixed length within about half a bit per index of the optimum. The rest of the update is added to the next one
-(error feedback).
+(error feedback). A `Packing` is a pair of functions that compress and decompress a vector.
 """
 
 from __future__ import annotations
@@ -68,4 +68,4 @@ def _unpack(count: int, body: bytes, n: int) -> Vector:
     return x[:n]
 
 
-SPARSE = top_k_packing(128)  # 3 %, as published
+SPARSE = top_k_packing(128)  # 128 of 4,096 values is the paper's density of 3 %

@@ -1,4 +1,4 @@
-"""Runs a training method on simulated nodes, with the clock and the network of the simulator.
+"""Runs a baseline training method on simulated nodes, with the clock and the network of the simulator.
 
 A method gives each node a coroutine: a generator that yields how many seconds the node is busy, or None to wait for a
 message. Bandwidth, latency and node speeds are modelled.
@@ -51,13 +51,13 @@ class Score:
 
     node: int
     steps: int
-    bytes_sent: int  # by this node: framing, handshakes and heartbeats included
+    bytes_sent: int  # includes framing, handshakes and heartbeats
     seconds: float  # virtual time since the start
     accuracy: float  # from 0 to 1
 
 
 class BaselineSwarm:
-    """Simulates the nodes of a rival method, with the shards, sample orders, links and speeds of `gossip simulate`."""
+    """Simulates a baseline method's nodes, with the shards, sample orders, links and speeds of `gossip simulate`."""
 
     def __init__(
         self, task: Task, conditions: Conditions, *, nodes: int, steps: int, seed: int, evaluate_every: int = 0
@@ -74,13 +74,14 @@ class BaselineSwarm:
             order_seed = int.from_bytes(hashlib.sha256(f"{seed} n{number}".encode()).digest()[:4], "big")
             learner = Learner(task, number % len(task.shards), order_seed, steps)
             self._network.places[node_key(number)] = conditions.place(rng, number)
-            # `gossip simulate` also draws each node's reachability and clock. Two unused draws keep `rng` in step.
+            # `gossip simulate` also draws each node's reachability and clock. Two unused draws keep the random sequence
+            # identical, so that each node gets the same speed as in that command.
             rng.random()
             step_s = task.step_s * conditions.slowness(rng)
             rng.random()
             mailbox = Mailbox(self._world, self._network, number)
             self.nodes.append(Node(number, nodes, seed, learner, step_s, mailbox))
-        self._coroutines: dict[Node, NodeCoroutine] = {}  # of the nodes that have not finished
+        self._coroutines: dict[Node, NodeCoroutine] = {}  # a node is removed when it finishes
         self._waiting: dict[Node, None] = {}
 
     def run(self, method: Method) -> float:

@@ -1,6 +1,6 @@
-"""Defines the task that the simulated rival methods train, and one node's training step.
+"""Defines the task that the simulated baseline methods train, and one node's training step.
 
-Batches, model, optimizer and learning-rate schedule are those of gossip's built-in trainer. A step is split into
+Batches, model, optimizer and learning-rate schedule are the same as in gossip's built-in trainer. A step is split into
 computing and applying the gradient, because some methods average the gradients in between.
 """
 
@@ -32,7 +32,7 @@ class Task:
     seed: int  # determines the initial parameters, which are the same for all nodes
     model: FlatModel
     dataset: Dataset
-    shards: tuple[NDArray[np.int64], ...]  # indices of training samples; node i has shard i modulo their number
+    shards: tuple[NDArray[np.int64], ...]  # indices of training samples; node i uses shards[i % len(shards)]
     step_s: float  # virtual duration of a step on a node of median speed
 
     def accuracy(self, x: Vector, samples: int | None = None) -> float:

@@ -1,4 +1,7 @@
-"""The task of fine_tune.py: texts, models, a training loop, and the methods that need no network."""
+"""Defines the texts, models, training loop and single-process baselines of bench/fine_tune.py.
+
+A member is one of the machines that train together. Each member has a different text.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +20,8 @@ from harness.rivals import rounds
 from harness.rivals.packing import INT4
 from harness.rivals.task import Vector
 
-TEXT_CHARS = 400_000  # characters used of each text
-HELD_OUT = 16  # evaluation sequences of each text
+TEXT_CHARS = 400_000  # each text is truncated to this length
+HELD_OUT = 16  # the number of evaluation sequences per text
 SEQUENCE_LENGTH = 32  # in tokens
 DEFAULT_MODEL = "distilbert/distilgpt2"
 

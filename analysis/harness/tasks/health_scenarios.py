@@ -1,4 +1,6 @@
-"""End-to-end training scenarios for bench/health.py: non-IID swarms, newcomers, restarts and users' own data.
+"""End-to-end training scenarios for bench/health.py: non-IID swarms, late joins, restarts and users' own data.
+
+A swarm is the group of nodes (its members) that train one model together.
 
 Each scenario trains in the folder that it is given, and returns the folder of the run. Simulated scenarios take a few
 seconds on one core; the others start real processes.
@@ -28,7 +30,9 @@ from harness.live.lab import GLYPHS_SPEC, LOCALHOST, TIMEOUT_S, Lab
 from harness.workloads import make_experiment
 
 DIGITS_EXAMPLE = CHECKOUT / "examples" / "digits.py"
-STEP_S = 0.02  # so that a run takes longer than nodes need to meet
+# The simulated duration of a step. Faster steps would end the run before the nodes have connected.
+STEP_S = 0.02
+# Each entry is (number of nodes, data split, network preset).
 PARTITIONS = (
     (4, "iid", "lan"), (2, "classes(5)", "lan"), (10, "classes(1)", "lan"), (5, "classes(2)", "home"),
     (4, "classes(3)", "lan"), (10, "classes(3)", "home"), (6, "dirichlet(0.1)", "lan"), (8, "dirichlet(0.3)", "home"),
@@ -37,7 +41,7 @@ SAMPLES_BY_EXPERIMENT = {
     "mnist-mlp": 300_000, "mnist-lenet": 150_000, "two-machines": 150_000, "cifar10": 60_000,
     "cifar10-resnet20": 10_000,
 }  # fmt: skip
-FAULTY_NODE = "n2"  # the node with the fault, of four
+FAULTY_NODE = "n2"  # the one node out of four whose data is corrupted
 
 
 def simulate_swarm(

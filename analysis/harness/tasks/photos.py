@@ -10,6 +10,7 @@ from pathlib import Path
 from gossip.backbones.catalog import BACKBONES
 from gossip.errors import DataError
 
+# The catalog lists the most accurate backbone first, and the fastest last.
 BEST_BACKBONE, *_, FAST_BACKBONE = BACKBONES
 
 

@@ -1,18 +1,23 @@
 """Measures how much accuracy differential privacy (--epsilon) costs, and how well it resists membership inference.
 
+A swarm is a group of nodes (members) that train one model together. A private member never trains on its real data. It
+computes noised statistics once (its release), and trains on synthetic samples made from them.
+
     pip install 'gossip-sgd[tables]'
     python analysis/run.py private-photos private-tables private-attacks
 
-    photos  ten classes of Caltech-101, drawn by the seed, with 24 photos to train on and 6 to test with. Members have
+    photos  ten classes of Caltech-101, chosen at random, with 24 photos to train on and 6 to test with. Members have
             disjoint or the same classes; in "mixed" three of the four are private. In "uneven", two private members
-            have 8 photos each of seven classes, and a third without privacy has all of the others
+            have 8 photos each of seven classes, and a third without privacy has all photos of the remaining three
+            classes
     tables  public tables from the KEEL repository (Alcala-Fdez et al. 2011). A fifth of the rows tests the model, and
             three members divide the rest
-    attack  a likelihood-ratio attack (Carlini et al., arXiv:2112.03570) on all that a private member releases of its
-            photos, and on a head that is trained without privacy
+    attack  a likelihood-ratio attack (Carlini et al., arXiv:2112.03570) on a private member's complete release, and on
+            a head that is trained without privacy
     audit   a lower bound on epsilon from releases with and without a canary (Jagielski et al., arXiv:2006.07709)
 
-Data are read and released as by `gossip node`, and swarms are simulated. Seeds do not fix the noise.
+Data are read and released as by `gossip node`, and swarms are simulated. The privacy noise does not depend on the seed,
+so repeated runs differ.
 """
 
 from __future__ import annotations
@@ -58,6 +63,8 @@ Metrics = dict[str, float]
 
 
 class WithoutNoise(Mechanism):
+    """A deliberately broken mechanism that adds no noise, to show that the audit detects a leak."""
+
     def noised(self, values: Any, sensitivity: float = 1.0, share: float = 1.0) -> np.ndarray:
         self.split_off(share)
         return np.asarray(values, np.float64)
@@ -71,6 +78,7 @@ def train_swarm(
     Returns:
         The experiment, and a function of samples and labels that gives the first member's final accuracy in percent.
     """
+    # Each member gets its own state folder, as if it ran on a separate machine.
     os.environ["XDG_STATE_HOME"] = tempfile.mkdtemp(dir=paths[0].parent)
     sources = [Own(data=path, budget=budget) for path, budget in zip(paths, budgets, strict=True)]
     experiment = begin_with(sources[0], classes, "20 s", {"seed": seed})

@@ -1,7 +1,10 @@
 """Finds the shortest simulated run that ends at a given accuracy, by trying runs of several lengths.
 
-Every run is complete: its learning rate has decayed to 0, and its last exchanges are done. Its accuracy is that of the
-mean model on all held-out samples, averaged over the seeds. speedup.py is the command line.
+A swarm is the group of nodes (its members) that train one model together.
+
+Every run is complete: its learning rate has decayed to 0, and the nodes have finished averaging. Its accuracy is
+measured with the average of the nodes' models on all held-out samples, averaged over the seeds. speedup.py is the
+command line.
 """
 
 from __future__ import annotations
@@ -128,7 +131,8 @@ class RunSearch:
     def learning_rate_for(self, swarm: Swarm) -> float:
         """Return the learning rate for a swarm.
 
-        UNSCALED, and swarms that scale the rate themselves, use the single node's. Others are tuned on the first seed.
+        UNSCALED, and swarms that scale the rate themselves, use the single node's learning rate. For all other swarms,
+        the rate is tuned on the first seed.
         """
         if swarm not in self._rates:
             single_node = Swarm(GOSSIP, 1, swarm.data)
@@ -205,7 +209,7 @@ class RunSearch:
             )
         steps = max(1, round(experiment.train.samples / nodes / batch))
         task = replace(load_task(experiment), step_s=self._step_s)
-        if swarm.method == IDEAL_ALLREDUCE:  # the same steps as those of one node with everybody's batches
+        if swarm.method == IDEAL_ALLREDUCE:  # equivalent to one node whose batch is `nodes` times as large
             train = msgspec.structs.replace(task.train, batch=nodes * batch)
             task = replace(task, train=train, shards=(np.concatenate(task.shards),))
             rival_result = runner.run("none", task, nodes=1, steps=steps, seed=seed, conditions=conditions)
@@ -225,7 +229,7 @@ def figures(seed: int, method: str, nodes: int, preset: str, samples: int, rate:
 
 
 def interpolate_run(accuracy: float, results: Sequence[RunResult]) -> RunResult | None:
-    """Estimate the run that would end at `accuracy`, which is taken to grow with log time, samples and bytes.
+    """Estimate the run that would end at `accuracy`, assuming that accuracy is linear in the log of each cost.
 
     Args:
         accuracy: The target.

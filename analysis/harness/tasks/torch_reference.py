@@ -34,7 +34,7 @@ class TorchReference(nn.Module):
         residuals = {}
         for number, layer in enumerate(self.layers):
             match layer.kind:
-                case "mark":
+                case "mark":  # saves the input of a residual connection, which a later "add" layer uses
                     residuals[layer.name] = x
                 case "add":
                     x = x + _shortcut(layer, residuals[layer.name])

@@ -1,4 +1,7 @@
-"""Defines the character-level language modelling task of the PyTorch benchmarks, and a member that trains on it."""
+"""Defines the character-level language modelling task of the PyTorch benchmarks, and a member that trains on it.
+
+A member is one of the workers that train the model together.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +66,7 @@ def single_text_task(path: Path, split: str, members: int) -> Task:
 
 
 class Member:
-    """A model and its AdamW, on one thread. Members with the same seed begin with the same model."""
+    """A model and its AdamW optimizer, on one thread. Members with the same seed start with the same model."""
 
     def __init__(self, task: Task, shards: Sequence[int], rate: float, seed: int = 1, beta2: float = 0.999) -> None:
         """Create a member that takes a batch of each of `shards` per step. Using all shards equals all-reduce."""

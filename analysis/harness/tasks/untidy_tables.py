@@ -3,10 +3,11 @@
     pip install 'gossip-sgd[tables]'
     python analysis/run.py untidy-tables
 
-The tables are from Rdatasets (Arel-Bundock), which collects those of R packages. They have row numbers, identifiers,
-free text, dates, codes for missing values and gaps. gossip gets each as a CSV file, with nothing but the label's name.
-scikit-learn's HistGradientBoostingClassifier gets a cleaned copy, and the split that gossip has chosen. Where gossip
-weights the classes, so does boosting, and the score is the balanced accuracy.
+The tables are from Rdatasets (Arel-Bundock), which collects the data sets of R packages. They have row numbers,
+identifiers, free text, dates, empty cells, and placeholders such as 999 for missing values. gossip gets each table as a
+raw CSV file, and is told only which column is the label. scikit-learn's HistGradientBoostingClassifier gets a cleaned
+copy, and the split that gossip has chosen. If gossip weights the classes, so does boosting, and the score is the
+balanced accuracy.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ CATEGORIES_MAX = 250  # scikit-learn accepts 255
 
 
 class Task(NamedTuple):
-    """A table's label, and how its copy is cleaned."""
+    """A table's R package and label column, and the columns to drop, repair or parse in the cleaned copy."""
 
     package: str
     label: str
@@ -50,7 +51,7 @@ TASKS = {
 
 
 def cleaned(frame: Any, task: Task) -> Any:
-    """Return the features as numbers and categories, without identifiers, free text and codes."""
+    """Return the features as numbers and categories, without identifiers, free text and missing-value placeholders."""
     import pandas
 
     features = frame.drop(columns=["rownames", task.label, *task.dropped])

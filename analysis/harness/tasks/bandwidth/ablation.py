@@ -1,4 +1,9 @@
-"""Switches off the update rule's slow-link features one at a time: `python analysis/run.py slow-link-ablation`."""
+"""Switches off the update rule's slow-link features one at a time: `python analysis/run.py slow-link-ablation`.
+
+The update rule (`Rule`) decides which blocks of 256 parameters a node offers to a peer for averaging. Its method
+`offer` scores each block by its drift (how far it has changed since it was last averaged) times several weights. Each
+subclass here removes one of these weights, or another feature.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +29,7 @@ class WithoutPeerWeight(Rule):
 
 
 class WithoutTurnWeight(Rule):
-    """Scores blocks regardless of the rotation that assigns them to partners."""
+    """Scores blocks without the rotation that makes each partner prefer different blocks at a time."""
 
     def offer(self, state: State, drift: Floats) -> Floats:
         assert state.candidates is not None
@@ -60,7 +65,7 @@ RULE_WITHOUT = {
     "outer-momentum": Rule(outer_momentum=0),
     "its-schedule": WithoutMomentumSchedule(),
     "second-moments": Rule(second_moments=0),
-    "compact-offers": Rule(),
+    "compact-offers": Rule(),  # this feature is outside of the rule, so it is patched out below
     "turns": WithoutTurnWeight(),
     "gradient-size": WithoutGradientWeight(),
     "same-peer": WithoutPeerWeight(),

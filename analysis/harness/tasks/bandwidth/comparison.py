@@ -1,4 +1,7 @@
-"""Trains with gossip or a rival method on a budget of bits per parameter and step, for bench/bandwidth.py."""
+"""Trains with gossip or a rival method on a budget of bits per parameter and step, for bench/bandwidth.py.
+
+A rival is a baseline method with which gossip is compared.
+"""
 
 from __future__ import annotations
 
@@ -15,9 +18,11 @@ from harness.rivals import rounds, sparse_loco
 from harness.rivals.packing import FP32, INT2, INT4, SIGNS
 from harness.tasks.bandwidth.setting import DELAY_S, Setting
 
-PACKINGS = {1: SIGNS, 2: INT2, 4: INT4}  # by bits for each value
-SPARSE_PERIODS = {"text": 20, "convnet": 45}  # steps in a round, at 0.025 bits
-RIVAL_BITS_MAX = 1.0  # the rivals' budget on links without a limit: more than gossip takes there
+PACKINGS = {1: SIGNS, 2: INT2, 4: INT4}  # the compressor for each number of bits per value
+# SparseLoCo's local steps per round for each task, at a budget of 0.025 bits.
+SPARSE_PERIODS = {"text": 20, "convnet": 45}
+# The rivals' budget on unlimited links. It is more than gossip uses on such links.
+RIVAL_BITS_MAX = 1.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -42,15 +47,19 @@ def tuned_rival_settings(setting: Setting) -> RivalSettings:
     These runs gave the following loss on text and accuracy of the convnet:
 
     local SGD    2 bits: 2.177, 50.6 %.  Signs: 2.172, 49.7 %.
-    DiLoCo       outer rate 1 and momentum 0.5: 2.113, 52.0 %.  0.7 and 0.8: 46.8 %.
-    SparseLoCo   20 steps a round: 49.7 %, and 46.6 % with feedback 1.  At twice the rate 50.4 %; 45 steps 52.4 %.
+    DiLoCo       outer rate 1 and momentum 0.5: 2.113, 52.0 %.  Outer rate 0.7 and momentum 0.8: 46.8 %.
+    SparseLoCo   20 steps per round: 49.7 %, or 46.6 % with feedback 1. At twice the learning rate: 50.4 %, or 52.4 %
+                 with 45 steps per round.
     """
     bits = min(setting.bits, RIVAL_BITS_MAX)
-    if setting.method == "sparse":  # a larger budget goes equally into more rounds and more values
+    # A larger budget raises the number of rounds and the values per round by the same factor.
+    if setting.method == "sparse":
         return RivalSettings(
             period=SPARSE_PERIODS[setting.task] * math.sqrt(0.025 / bits), feedback=sparse_loco.FEEDBACK_DECAY
         )
-    if setting.method == "diloco":  # fewer than five rounds leave no time to correct an overshoot
+    # A total of 15 bits per parameter pays for five rounds. With fewer rounds, use less momentum, because there is no
+    # time to correct an overshoot.
+    if setting.method == "diloco":
         return RivalSettings(momentum=0.5 if bits * setting.steps >= 15 else 0.25)
     return RivalSettings()
 
@@ -67,7 +76,7 @@ def train_in_rounds(setting: Setting, members: Sequence[Any], rival: RivalSettin
     budget = min(setting.bits, RIVAL_BITS_MAX) * size * steps / 8
     packing = PACKINGS[rival.width]
     is_statistic = members[0].is_statistic()
-    # Running statistics do not change the steps, so only the last round has to carry them.
+    # BatchNorm's running statistics do not affect training, so only the last round has to carry them.
     statistics_bytes = 0 if is_statistic is None else rounds.round_bytes(is_statistic.sum(), len(members), FP32)
     if is_sparse:
         round_count = max(1, round(steps / max(1, rival.period)))
@@ -98,7 +107,7 @@ def measure(setting: Setting, rule: Rule, rival: Mapping[str, Any]) -> dict[str,
     if setting.method not in ("alone", "all-reduce"):
         members = [task.Learner(setting, number) for number in range(setting.members)]
         costs = train_in_rounds(setting, members, with_overrides(tuned_rival_settings(setting), rival))
-        return members[0].quality() | costs  # all end with the same model
+        return members[0].quality() | costs  # all members end with the same model
     batches = 1 if setting.method == "alone" else setting.members
     learner = task.Learner(setting if batches == 1 else setting._replace(split="iid"), 0, batches)
     for step in range(setting.steps):

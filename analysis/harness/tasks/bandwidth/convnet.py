@@ -1,4 +1,7 @@
-"""Defines the bandwidth benchmark's image task: a small convnet on CIFAR-10, with the built-in trainer and SGD."""
+"""Defines the bandwidth benchmark's image task: a small convnet on CIFAR-10, with the built-in trainer and SGD.
+
+A swarm is the group of nodes (its members) that train one model together.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +27,7 @@ PARTITIONS = {"iid": "iid", "non-iid": "dirichlet(0.1)"}
 
 
 def _non_iid_setting(setting: Setting) -> NonIidSetting:
+    """Convert the setting for the non-IID benchmark, whose model and training code are reused here."""
     factor = setting.rate / built_in.RATES["sgd"]
     return NonIidSetting("built-in", DATA, "iid", "batch", setting.steps, setting.seed, factor)
 

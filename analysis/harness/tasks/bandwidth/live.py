@@ -8,7 +8,7 @@ from gossip.rule import Rule
 from harness.tasks.bandwidth.setting import Setting
 from harness.tasks.bandwidth.text import live_swarm
 
-STEP_S = 0.04  # steps are slowed to this duration, so that four members fit on two cores
+STEP_S = 0.04  # steps are slowed to this duration, so that four processes fit on two cores
 
 
 def figures(**fields: Any) -> dict[str, float]:

@@ -1,6 +1,8 @@
 """Defines the bandwidth benchmark's text task: a character transformer of about 250,000 parameters, with AdamW.
 
-There are four texts: Shakespeare, and the source, the manual and the C headers of the Python that runs this.
+A swarm is the group of nodes (its members) that train one model together.
+
+There are four texts: Shakespeare, and the source, the manual and the C headers of the running Python installation.
 """
 
 from __future__ import annotations
@@ -37,8 +39,10 @@ LAYERS = 2
 CONTEXT = 32
 BATCH = 8
 WARMUP_STEPS = 50
+# The learning rate decays to this fraction of its peak.
 RATE_SHARE_MIN = 0.02
 TEXT_CHARS_MAX = 700_000
+# Each text is cut into pages of this many characters.
 PAGE_CHARS = 1000
 HELD_OUT_EVERY = 20  # one page in 20 is held out
 SEQUENCES_PER_PAGE = 3  # the loss is evaluated on the first sequences of each held-out page
@@ -146,7 +150,7 @@ class Learner:
 
 
 def _patch_store(setting: Setting) -> Any:
-    """Return a patch that gives this small model the parameter store of large models, for "gossip-streamed"."""
+    """Return a patch that makes "gossip-streamed" average this small model in place, as for large models."""
     threshold = 0 if setting.method == "gossip-streamed" else limits.STREAMED_ABOVE
     return mock.patch.object(limits, "STREAMED_ABOVE", threshold)
 
@@ -161,7 +165,8 @@ def simulate_swarm(setting: Setting, rule: Rule) -> dict[str, float]:
 
     def member(number: int) -> tuple[Any, ...]:
         learner = learners[number] = Learner(setting, number)
-        return learner.model, learner.optimizer, learner.step, partial(learner.loss, 1)  # cheap: curves are unused
+        # Evaluate only one sequence per text during the run, because only the final loss is reported.
+        return learner.model, learner.optimizer, learner.step, partial(learner.loss, 1)
 
     with _patch_store(setting), temporary_folder() as folder:
         run = gossip.torch.simulate(

@@ -1,4 +1,8 @@
-"""Measures nodes that train while they download their data, for bench/data.py. Needs root for network namespaces."""
+"""Measures nodes that train while they download their data, for bench/data.py. Needs root for network namespaces.
+
+A chunk is one file of a prepared data set. A recipe describes a data set: its source, shape and classes. A swarm is the
+group of nodes (its members) that train one model together.
+"""
 
 import sys
 import time
@@ -54,6 +58,7 @@ def measure_one_node(source: Path) -> Row:
         )
         node.wait_for("training", TIMEOUT_S)
         cached_bytes = sum(path.stat().st_size for path in lab.folder.glob(f"{name}.cache/**/*") if path.is_file())
+        # A node logs "settling" when its training ends.
         return node.result(TIMEOUT_S)["accuracy"], node.wait_for("settling")["t"] - start_time, cached_bytes
 
     with machines(2) as hosts, Lab() as lab:

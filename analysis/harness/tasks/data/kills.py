@@ -1,4 +1,7 @@
-"""Checks that preparing and downloading a data set survive being killed repeatedly, for bench/data.py."""
+"""Checks that preparing and downloading a data set survive being killed repeatedly, for bench/data.py.
+
+A chunk is one file of a prepared data set.
+"""
 
 import contextlib
 import hashlib
@@ -25,7 +28,7 @@ def run_with_kills(start: Callable[[int], GossipProcess], kills: int, lifetime_s
 
     Args:
         start: Starts or restarts the job with the given number.
-        kills: The total number of kills. No new job begins after the last kill.
+        kills: The total number of kills. No new job starts after the last kill.
         lifetime_s: The range from which the time until a kill is drawn.
 
     Returns:

@@ -1,4 +1,7 @@
-"""Measures training on more data than fits into memory, for bench/data.py. Needs root for a control group."""
+"""Measures training on more data than fits into memory, for bench/data.py. Needs root for a control group.
+
+A chunk is one file of a prepared data set.
+"""
 
 import hashlib
 import math
@@ -29,7 +32,8 @@ TIMED_S = 10.0
 def _write_noise_dataset(folder: Path, size: int) -> None:
     """Write a prepared data set of random greyscale images, with at least `size` bytes."""
     rng = np.random.default_rng(1)
-    side, samples = (28, 5_000)
+    side = 28  # in pixels
+    samples = 5_000  # per chunk
     (folder / "chunks").mkdir()
     chunks = []
     for number in range(size // (samples * side * side) + 2):

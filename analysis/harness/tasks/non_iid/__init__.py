@@ -1,1 +1,1 @@
-"""Trains a small convnet on members that hold different classes. bench/non_iid.py is the command line."""
+"""Trains a small convnet on nodes that hold different classes. bench/non_iid.py is the command line."""

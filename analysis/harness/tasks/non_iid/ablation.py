@@ -1,4 +1,8 @@
-"""Switches off the update rule's features one at a time on non-IID data: `python analysis/run.py rule-ablation`."""
+"""Switches off the update rule's features one at a time on non-IID data: `python analysis/run.py rule-ablation`.
+
+The update rule (`gossip.rule.Rule`) decides which blocks of 256 parameters a node offers to a peer for averaging, and
+how far the models move. Its documentation explains each field that is changed here.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +20,7 @@ class OldestFirst(Rule):
         return np.zeros_like(drift)
 
 
+# For each feature, a rule whose settings disable it. "nothing" is the default rule.
 RULE_WITHOUT = {
     "nothing": Rule(),
     "heterogeneity": Rule(persistence_iid=1, persistence_full=2),

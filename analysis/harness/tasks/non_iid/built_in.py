@@ -1,4 +1,7 @@
-"""Runs the non-IID task with gossip's built-in trainer: SGD with momentum, on a simulated LAN with steps of 20 ms."""
+"""Runs the non-IID task with gossip's built-in trainer: SGD with momentum, on a simulated LAN with steps of 20 ms.
+
+A swarm is the group of nodes (its members) that train one model together.
+"""
 
 from __future__ import annotations
 
@@ -83,6 +86,7 @@ class Learner:
         self._x[:] = x
 
     def is_statistic(self) -> NDArray[np.bool_]:
+        """Return a mask of the flat vector that is true for BatchNorm's running statistics."""
         slots = self._model.layout.values()
         return np.concatenate([np.full(slot.end - slot.start, slot.is_statistic) for slot in slots])
 

@@ -1,4 +1,7 @@
-"""Runs the non-IID task with PyTorch: AdamW at a constant learning rate, in live processes or in the simulator."""
+"""Runs the non-IID task with PyTorch: AdamW at a constant learning rate, in live processes or in the simulator.
+
+A swarm is the group of nodes (its members) that train one model together.
+"""
 
 from __future__ import annotations
 
@@ -90,6 +93,7 @@ class Learner:
             tensor.data.copy_(part.view_as(tensor))
 
     def is_statistic(self) -> NDArray[np.bool_]:
+        """Return a mask of the flat vector that is true for BatchNorm's running statistics."""
         return np.concatenate([np.full(tensor.numel(), not tensor.requires_grad) for tensor in self._tensors])
 
     def accuracy(self) -> float:

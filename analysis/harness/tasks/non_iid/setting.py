@@ -1,4 +1,7 @@
-"""Defines the settings of the non-IID benchmark: how samples are split among members, and the convnet's size."""
+"""Defines the settings of the non-IID benchmark: how samples are split among members, and the convnet's size.
+
+A member is one of the nodes that train the model together.
+"""
 
 from __future__ import annotations
 
@@ -17,13 +20,14 @@ Shard = NDArray[np.int64]
 # car (1) and truck (9), deer (4) and horse (7).
 APART_CLASSES = ((0, 1, 3, 4), (2, 5, 9), (6, 7, 8))
 UNUSUAL_CLASSES = (3, 9)  # classes that only one of five members has
-SPLITS = {"apart": 3, "unusual": 5, "dirichlet-8": 8, "dirichlet-16": 16, "iid": 3}  # member counts
+# The number of members in each split.
+SPLITS = {"apart": 3, "unusual": 5, "dirichlet-8": 8, "dirichlet-16": 16, "iid": 3}
 NORMS = ("batch", "group", "none")
 FILTERS = (8, 16)
-GROUPS = 4
-HIDDEN = 64
+GROUPS = 4  # the number of groups in GroupNorm
+HIDDEN = 64  # the width of the dense layer
 BATCH = 64
-STEP_S = 0.02  # in simulated runs
+STEP_S = 0.02  # the duration of a step in simulated runs
 
 
 class Setting(NamedTuple):
