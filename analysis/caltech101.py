@@ -28,7 +28,7 @@ from harness.cli import ArgumentParser, Option, report, run_script, subset_optio
 from harness.grid import Row, grid, temporary_folder
 
 NODES = 4
-CLASSES = 26  # the data set's 102 classes are divided among the nodes
+CLASSES_PER_NODE = 26  # the data set's 102 classes are divided among the nodes
 IMAGE_SIZE = 128
 TRAINABLE_LAYERS = ("conv", "dense", "batchnorm", "groupnorm")  # layers with parameters
 
@@ -56,7 +56,7 @@ def experiment(name: str, source: Path, init: Path | None) -> dict[str, Any]:
 
 def measure(args: Namespace, model: str, share: str) -> Row:
     spec = experiment(model, args.data, model_file(args.init) if args.init else None)
-    changes = {"data.partition": f"classes({CLASSES})", "data.share": share, "train.samples": args.samples}
+    changes = {"data.partition": f"classes({CLASSES_PER_NODE})", "data.share": share, "train.samples": args.samples}
     start_time = time.monotonic()
     with temporary_folder() as folder:
         run = gossip.train(spec, changes, nodes=NODES, folder=folder / "run")

@@ -14,26 +14,26 @@ from harness.cli import ArgumentParser, run_script, text_table
 from harness.finished_runs import RUNS_ARGUMENT, Moment, Run, read_runs
 from harness.plots import PLOT_OPTION, new_figure, save_figure
 
-LEVELS = (0.5, 0.8, 0.9, 0.95, 0.97, 0.98, 0.99)
+ACCURACY_LEVELS = (0.5, 0.8, 0.9, 0.95, 0.97, 0.98, 0.99)
 # The x-axis of each panel: its label, the field of `Moment` that it shows, and the divisor for its unit.
 AXES = (("million samples", "samples", 1e6), ("seconds", "seconds", 1), ("MB sent", "bytes_sent", 1e6))
 
 
-def first_reaching(moments: Sequence[Moment], accuracy: float) -> Moment | None:
+def first_reaching(points: Sequence[Moment], accuracy: float) -> Moment | None:
     """Return the first point of a learning curve at which the worst node had `accuracy`, or None if there is none."""
-    return next((moment for moment in moments if moment.accuracy_min >= accuracy), None)
+    return next((point for point in points if point.accuracy_min >= accuracy), None)
 
 
 def milestones(runs: Sequence[Run]) -> str:
     """Return a table of the samples, seconds and MB that each run needed to reach each accuracy level."""
     rows = []
-    for level in LEVELS:
+    for level in ACCURACY_LEVELS:
         for run in runs:
-            if moment := first_reaching(run.moments, level):
-                costs = f"{moment.samples:,}", f"{moment.seconds:.1f}", f"{moment.bytes_sent / 1e6:.1f}"
+            if point := first_reaching(run.moments, level):
+                costs = f"{point.samples:,}", f"{point.seconds:.1f}", f"{point.bytes_sent / 1e6:.1f}"
                 rows.append((f"{run.name}: {level:.0%}", *costs))
-    best = max((moment.accuracy_min for run in runs for moment in run.moments), default=0.0)
-    no_rows_message = f"no worst node reached {LEVELS[0]:.0%}; the best of them reached {best:.1%}"
+    best = max((point.accuracy_min for run in runs for point in run.moments), default=0.0)
+    no_rows_message = f"no worst node reached {ACCURACY_LEVELS[0]:.0%}; the best of them reached {best:.1%}"
     return text_table(("worst node at", "samples", "seconds", "MB sent"), rows) if rows else no_rows_message
 
 
@@ -41,10 +41,10 @@ def draw(runs: Sequence[Run], path: Path) -> None:
     figure, panels = new_figure(3, width=11)
     for panel, (label, name, unit) in zip(panels, AXES, strict=True):
         for number, run in enumerate(runs):
-            moments = run.moments
-            x = [getattr(moment, name) / unit for moment in moments]
-            mean = [100 * moment.accuracy_mean for moment in moments]
-            worst = [100 * moment.accuracy_min for moment in moments]
+            points = run.moments
+            x = [getattr(point, name) / unit for point in points]
+            mean = [100 * point.accuracy_mean for point in points]
+            worst = [100 * point.accuracy_min for point in points]
             panel.plot(x[:-1], worst[:-1], color=f"C{number}", linewidth=0.9, linestyle="--", alpha=0.7)
             panel.plot(x, mean, color=f"C{number}", linewidth=1.7, label=run.name, marker="o", markevery=[-1])
         panel.set(xlabel=label, xlim=(0, None), ylim=(0, 101))
@@ -60,7 +60,7 @@ def main() -> None:
     if options.out:
         draw(runs, options.out)
     if options.json:
-        curves = [{"run": str(run.folder), "moments": [moment._asdict() for moment in run.moments]} for run in runs]
+        curves = [{"run": str(run.folder), "moments": [point._asdict() for point in run.moments]} for run in runs]
         print(strict_json({"runs": curves}))
 
 

@@ -24,7 +24,7 @@ from harness.grid import Row
 from harness.workloads import shard_trainer
 
 # This many fragments are fetched from both donors, so that the two versions can be compared.
-AUDITED = 2
+CROSS_CHECKED_FRAGMENTS = 2
 # The ways to corrupt a fragment. "x N" multiplies the parameters by N.
 LIES = ("x 1000", "x 10", "x -1", "x 0", "noise", "shuffled")
 
@@ -78,15 +78,15 @@ class Swarm:
         donors = dict(zip((b"a", b"b"), self.rng.sample(self.nodes, 2), strict=True))
         liar = self.rng.choice(list(donors)) if lie else b""
         count = self.nodes[0].replica.fragments
-        audited = self.rng.sample(range(count), min(AUDITED, count))
+        cross_checked = self.rng.sample(range(count), min(CROSS_CHECKED_FRAGMENTS, count))
         for index in range(count):
-            for peer in donors if index in audited else [self.rng.choice(list(donors))]:
+            for peer in donors if index in cross_checked else [self.rng.choice(list(donors))]:
                 fragment = donors[peer].replica.fragment(index)
                 if peer == liar:
                     falsify(fragment, lie, self.noise_rng)
                 body = encode_fragment(fragment).body
                 for newcomer in self.newcomers.values():
-                    newcomer.transfer.keep(peer, index, body, index in audited)
+                    newcomer.transfer.keep(peer, index, body, index in cross_checked)
                 self.step()
         comparisons = {name: newcomer.compare_donors(tuple(donors)) for name, newcomer in self.newcomers.items()}
         for newcomer in self.newcomers.values():

@@ -59,59 +59,69 @@ class Node:
         return np.argsort(((self.x - self.ref) ** 2).sum(1))[-math.ceil(share * len(self.x)) :]
 
 
-def default_exchange(i: Node, j: Node, share: float) -> float:
-    return _exchange_bytes(exchange(i.trainer.replica, j.trainer.replica, share, (i.key, j.key)))
+def default_exchange(offerer: Node, responder: Node, share: float) -> float:
+    return _exchange_bytes(
+        exchange(offerer.trainer.replica, responder.trainer.replica, share, (offerer.key, responder.key))
+    )
 
 
-def blocks_alone(i: Node, j: Node, share: float) -> float:
-    return _exchange_bytes(exchange(i.plain, j.plain, share, with_projections=False))
+def blocks_alone(offerer: Node, responder: Node, share: float) -> float:
+    return _exchange_bytes(exchange(offerer.plain, responder.plain, share, with_projections=False))
 
 
 def _exchange_bytes(result: Exchanged | None) -> int:
     return 0 if result is None else len(result.offer) + len(result.answer)
 
 
-def move(i: Node, j: Node, indices: np.ndarray | tuple[np.ndarray, ...], displacement: np.ndarray) -> None:
-    i.ref[indices] = i.x[indices] = i.x[indices] - displacement
-    j.ref[indices] = j.x[indices] = j.x[indices] + displacement
+def move(
+    offerer: Node, responder: Node, indices: np.ndarray | tuple[np.ndarray, ...], displacement: np.ndarray
+) -> None:
+    offerer.ref[indices] = offerer.x[indices] = offerer.x[indices] - displacement
+    responder.ref[indices] = responder.x[indices] = responder.x[indices] + displacement
 
 
-def exact_exchange(i: Node, j: Node, share: float, with_momentum: bool = False) -> float:
+def exact_exchange(offerer: Node, responder: Node, share: float, with_momentum: bool = False) -> float:
     """Average the blocks that moved most, without quantisation."""
-    blocks = i.most_moved(share)
-    move(i, j, blocks, (i.x[blocks] - j.x[blocks]) / 2)
+    blocks = offerer.most_moved(share)
+    move(offerer, responder, blocks, (offerer.x[blocks] - responder.x[blocks]) / 2)
     if with_momentum:
-        i.momentum[blocks] = j.momentum[blocks] = (i.momentum[blocks] + j.momentum[blocks]) / 2
+        offerer.momentum[blocks] = responder.momentum[blocks] = (
+            offerer.momentum[blocks] + responder.momentum[blocks]
+        ) / 2
     vectors = 2 if with_momentum else 1
     return 8.0 * blocks.size * BLOCK * vectors
 
 
-def coordinate_exchange(i: Node, j: Node, share: float) -> float:
+def coordinate_exchange(offerer: Node, responder: Node, share: float) -> float:
     """Average the individual parameters that moved most, instead of whole blocks."""
     share /= 5
-    count = int(share * i.x.size)
-    selected = np.unravel_index(np.argpartition(np.abs(i.x - i.ref), -count, axis=None)[-count:], i.x.shape)
-    move(i, j, selected, (i.x[selected] - j.x[selected]) / 2)
+    count = int(share * offerer.x.size)
+    selected = np.unravel_index(
+        np.argpartition(np.abs(offerer.x - offerer.ref), -count, axis=None)[-count:], offerer.x.shape
+    )
+    move(offerer, responder, selected, (offerer.x[selected] - responder.x[selected]) / 2)
     index_bits = -math.log2(share) - (1 - share) / share * math.log2(1 - share)
     # Each parameter costs its index, 4 bits in the offer, and an assumed 1.3 bits in the answer.
     return count * (index_bits + 4 + 1.3) / 8
 
 
-def error_corrected_exchange(i: Node, j: Node, share: float, bits: int, width: float, errors: int = 0) -> float:
+def error_corrected_exchange(
+    offerer: Node, responder: Node, share: float, bits: int, width: float, errors: int = 0
+) -> float:
     """Average blocks with a lattice code of `bits` bits that corrects up to `errors` decoding errors per block.
 
     `width` is the range that a block's code covers, in standard deviations of the difference between the two models.
     Both nodes are assumed to know that deviation.
     """
-    blocks = i.most_moved(share)
-    difference = i.x[blocks] - j.x[blocks]
+    blocks = offerer.most_moved(share)
+    difference = offerer.x[blocks] - responder.x[blocks]
     code_range = width * np.sqrt((difference**2).mean(1, keepdims=True)) + 1e-12
     is_decodable = (np.abs(difference) > code_range).sum(1, keepdims=True) <= errors
     step = code_range / 2 ** (bits - 1)
-    decoded_difference = np.floor(i.x[blocks] / step + 0.5) * step - j.x[blocks]
+    decoded_difference = np.floor(offerer.x[blocks] / step + 0.5) * step - responder.x[blocks]
     levels = (np.clip(np.rint(decoded_difference / 2 / step), -3, 3) * is_decodable).astype(np.int8)
-    move(i, j, blocks, levels * step)
-    return blocks.size * (BLOCK * bits / 8 + 3 + errors) + len(i.x) / 8 + _answer_bytes(levels)
+    move(offerer, responder, blocks, levels * step)
+    return blocks.size * (BLOCK * bits / 8 + 3 + errors) + len(offerer.x) / 8 + _answer_bytes(levels)
 
 
 def _answer_bytes(levels: NDArray[np.int8]) -> float:
@@ -123,11 +133,11 @@ def _answer_bytes(levels: NDArray[np.int8]) -> float:
     return sum(packed) + nonzero_count / 8 + levels.shape[0]
 
 
-def free_momentum(i: Node, j: Node, share: float) -> float:
+def free_momentum(offerer: Node, responder: Node, share: float) -> float:
     """Exchange blocks, and correct each node's momentum by its displacement, which costs no extra bytes."""
-    before = i.x.copy(), j.x.copy()
-    sent = blocks_alone(i, j, share)
-    for node, x in zip((i, j), before, strict=True):
+    before = offerer.x.copy(), responder.x.copy()
+    sent = blocks_alone(offerer, responder, share)
+    for node, x in zip((offerer, responder), before, strict=True):
         peak = node.trainer.learning_rate
         # Use at least a tenth of the peak rate, because the displacement built up while the rate was higher.
         rate = max(learning_rate_at(node.trainer.progress, peak, node.trainer.peak_at), 0.1 * peak)

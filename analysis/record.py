@@ -88,18 +88,18 @@ def make_frames(events: Iterable[Event], frames: int) -> list[Frame]:
     if not pending_events:
         raise click.ClickException("no events in this run; was it started by `gossip train` or `gossip demo`?")
     end = pending_events[-1]["t"]
-    begin = min(
+    start = min(
         (event["t"] for event in pending_events if event["event"] == "training"), default=pending_events[0]["t"]
     )
     view = SwarmView("")
     snapshots = []
     for number in range(frames):
-        now = begin + (end - begin) * number / max(1, frames - 1)
+        now = start + (end - start) * number / max(1, frames - 1)
         while pending_events and pending_events[0]["t"] <= now:
             replay(pending_events.pop(0), view)
         nodes = sorted(view.rows.values(), key=lambda node: (len(node.name), node.name))
         rows = [(node.name, node.state, format_metrics(node)) for node in nodes]
-        snapshots.append(Frame(rows, view.progress, now - begin, list(view.notes)))
+        snapshots.append(Frame(rows, view.progress, now - start, list(view.notes)))
     return snapshots
 
 

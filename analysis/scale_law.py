@@ -29,7 +29,7 @@ MEASURED_S = 10.0
 CRASHES = 3
 DETECTED_FRACTION = 0.99
 # The longest wait for a crash to be detected, or for all newcomers to join.
-CRASH_S_MAX = 200.0
+WAIT_S_MAX = 200.0
 PAUSE_S = 2.0
 PAUSE_EVERY_S = 60.0
 # The pause test lasts PAUSE_TEST_NODE_S seconds divided by the number of nodes, but at least PAUSE_TEST_S_MIN,
@@ -92,7 +92,7 @@ def _crash_detection_s(swarm: SimSwarm, rng: random.Random) -> float:
         victim_states = [node.node.membership.members[victim.key].state for node in living]
         return victim_states.count(State.DEAD) >= DETECTED_FRACTION * len(living)
 
-    while not is_detected() and swarm.world.now() < start_time + CRASH_S_MAX:
+    while not is_detected() and swarm.world.now() < start_time + WAIT_S_MAX:
         swarm.run(0.25)
     return round(swarm.world.now() - start_time, 2)
 
@@ -134,7 +134,7 @@ def join_storm() -> tuple[float, float]:
         newcomers.append(swarm.add(f"j{number}", tuple(rng.sample([f"n{n}" for n in range(MEMBERS)], 2)), Timing(0.01)))
         swarm.run(1 / NEWCOMERS)
     join_seconds: dict[str, float] = {}
-    while len(join_seconds) < NEWCOMERS and swarm.world.now() < start_time + CRASH_S_MAX:
+    while len(join_seconds) < NEWCOMERS and swarm.world.now() < start_time + WAIT_S_MAX:
         swarm.run(0.1)
         for node in newcomers:
             if node.node.phase == Phase.TRAINING:

@@ -70,18 +70,18 @@ def worst_accuracy_curve(evaluations: Sequence[Curve]) -> Iterator[tuple[float, 
 @contextlib.contextmanager
 def record_traffic(hosts: Machines) -> Iterator[Curve]:
     """Yield a list of (Unix time, mean bytes sent per machine), which a thread extends until the block ends."""
-    readings = []
+    curve = []
     is_over = threading.Event()
 
     def read() -> None:
         while not is_over.is_set():
-            readings.append((time.time(), statistics.fmean(hosts.bytes_sent())))
+            curve.append((time.time(), statistics.fmean(hosts.bytes_sent())))
             is_over.wait(READ_EVERY_S)
 
     reader = threading.Thread(target=read)
     reader.start()
     try:
-        yield readings
+        yield curve
     finally:
         is_over.set()
         reader.join()
@@ -98,18 +98,18 @@ def timed_run(workers: list[GossipProcess], sent: Curve, target: float, limit_s:
         kill_at_s: When to kill the last worker, or infinity for never.
     """
     first_step = "resumed" if workers[0].all("paused") else "training"
-    began_at = min(event["t"] for worker in workers for event in _events(worker, first_step))
+    started_at = min(event["t"] for worker in workers for event in _events(worker, first_step))
     ending = ""
     while not ending:
         time.sleep(READ_EVERY_S)
-        now_s = time.time() - began_at
+        now_s = time.time() - started_at
         if now_s >= kill_at_s:
             workers.pop().close()
             kill_at_s = math.inf
         running = [psutil.Process(worker.process.pid) for worker in workers if worker.process.poll() is None]
         evaluations = [_events(worker, "evaluated", "finished") for worker in workers]
         curves = [
-            [(event["t"] - began_at, event["accuracy"]) for event in events if event["t"] > began_at]
+            [(event["t"] - started_at, event["accuracy"]) for event in events if event["t"] > started_at]
             for events in evaluations
         ]
         if any(worst >= target for _, worst in worst_accuracy_curve(curves)):
@@ -123,8 +123,8 @@ def timed_run(workers: list[GossipProcess], sent: Curve, target: float, limit_s:
     psutil.wait_procs(running, FINAL_EVALUATION_S)
     final_accuracies = [event["accuracy"] for worker in workers for event in _events(worker, "finished")]
     final = min(final_accuracies) if len(final_accuracies) == len(workers) else None
-    sent = [(at - began_at, total) for at, total in sent]
-    return TimedRun(began_at - workers[0].began_at, curves, sent, now_s, ending, final)
+    sent = [(at - started_at, total) for at, total in sent]
+    return TimedRun(started_at - workers[0].began_at, curves, sent, now_s, ending, final)
 
 
 def _events(worker: GossipProcess, *names: str) -> list[Event]:

@@ -55,15 +55,17 @@ def cleaned(frame: Any, task: Task) -> Any:
     import pandas
 
     features = frame.drop(columns=["rownames", task.label, *task.dropped])
-    for title, code in task.missing_codes:
-        features[title] = features[title].replace(code, np.nan)
-    for title in task.dates:
-        dates = pandas.to_datetime(features[title])
-        features[title] = dates.astype("int64")
-        features[f"{title} hour"] = dates.dt.hour
-    for title in features.select_dtypes(exclude="number"):
-        words = features[title].astype(str).str.strip().str.lower()
-        features[title] = words.where(words.isin(words.value_counts().index[:CATEGORIES_MAX])).astype("category")
+    for column, code in task.missing_codes:
+        features[column] = features[column].replace(code, np.nan)
+    for column in task.dates:
+        dates = pandas.to_datetime(features[column])
+        features[column] = dates.astype("int64")
+        features[f"{column} hour"] = dates.dt.hour
+    for column in features.select_dtypes(exclude="number"):
+        categories = features[column].astype(str).str.strip().str.lower()
+        features[column] = categories.where(categories.isin(categories.value_counts().index[:CATEGORIES_MAX])).astype(
+            "category"
+        )
     return features
 
 
@@ -82,13 +84,18 @@ def figures(seed: int, table: str) -> dict[str, float]:
         run = gossip.simulate(experiment, nodes=1, seed=seed, folder=Path(folder, "run"))
     is_held_out = np.zeros(len(frame), bool)
     is_held_out[[int(name.rpartition(" ")[2]) - 1 for name in load_dataset(experiment.recipe).test_names]] = True
-    is_trained = ~is_held_out & frame[task.label].notna().to_numpy()
+    is_training_row = ~is_held_out & frame[task.label].notna().to_numpy()
     is_weighted = experiment.train.class_weights == "balanced"
     features = cleaned(frame, task)
     labels = frame[task.label].astype(str)
     model = ensemble.HistGradientBoostingClassifier(class_weight="balanced" if is_weighted else None, random_state=seed)
-    predictions = model.fit(features[is_trained], labels[is_trained]).predict(features[is_held_out])
+    predictions = model.fit(features[is_training_row], labels[is_training_row]).predict(features[is_held_out])
     metric = metrics.balanced_accuracy_score if is_weighted else metrics.accuracy_score
-    boosting = 100 * metric(labels[is_held_out], predictions)
-    ours = 100 * ((run.balanced_accuracy if is_weighted else run.accuracy) or 0.0)
-    return {"rows": len(frame), "gossip": ours, "boosting": boosting, "difference": ours - boosting}
+    boosting_score = 100 * metric(labels[is_held_out], predictions)
+    gossip_score = 100 * ((run.balanced_accuracy if is_weighted else run.accuracy) or 0.0)
+    return {
+        "rows": len(frame),
+        "gossip": gossip_score,
+        "boosting": boosting_score,
+        "difference": gossip_score - boosting_score,
+    }

@@ -149,7 +149,7 @@ class Learner:
         return {"loss": self.loss()}
 
 
-def _patch_store(setting: Setting) -> Any:
+def _patch_streaming_threshold(setting: Setting) -> Any:
     """Return a patch that makes "gossip-streamed" average this small model in place, as for large models."""
     threshold = 0 if setting.method == "gossip-streamed" else limits.STREAMED_ABOVE
     return mock.patch.object(limits, "STREAMED_ABOVE", threshold)
@@ -168,7 +168,7 @@ def simulate_swarm(setting: Setting, rule: Rule) -> dict[str, float]:
         # Evaluate only one sequence per text during the run, because only the final loss is reported.
         return learner.model, learner.optimizer, learner.step, partial(learner.loss, 1)
 
-    with _patch_store(setting), temporary_folder() as folder:
+    with _patch_streaming_threshold(setting), temporary_folder() as folder:
         run = gossip.torch.simulate(
             member,
             members=setting.members,
@@ -193,20 +193,20 @@ class LiveLearner(Learner):
 
     def __init__(self, setting: Setting, number: int) -> None:
         super().__init__(setting, number)
-        _patch_store(setting).start()
+        _patch_streaming_threshold(setting).start()
         self._number = number
-        self._began_at = math.inf
+        self._started_at = math.inf
 
     def step(self, progress: float = 0.0) -> float:
         now = time.monotonic()
-        self._began_at = min(self._began_at, now)
+        self._started_at = min(self._started_at, now)
         rate = super().step()
         time.sleep(max(0.0, now + self._setting.step_s - time.monotonic()))
         return rate
 
     def finish(self, folder: Path) -> float:
         """Save the step count and the elapsed time, final averaging included, in `folder`, and return the loss."""
-        (folder / f"{self._number}.json").write_text(json.dumps([self.steps, time.monotonic() - self._began_at]))
+        (folder / f"{self._number}.json").write_text(json.dumps([self.steps, time.monotonic() - self._started_at]))
         return self.loss()
 
 

@@ -54,9 +54,9 @@ def digests(folder: Path, pattern: str = "*") -> set[tuple[str, bytes]]:
     return {(path.name, hashlib.sha256(path.read_bytes()).digest()) for path in folder.rglob(pattern) if path.is_file()}
 
 
-def measure_preparation(source: Path, side: int, kills: int) -> Row:
+def measure_preparation(source: Path, image_size: int, kills: int) -> Row:
     """Kill `gossip data prepare` repeatedly, and report the files that differ from an undisturbed run's."""
-    args = ("data", "prepare", source, "--size", side, "--out")
+    args = ("data", "prepare", source, "--size", image_size, "--out")
     with Lab() as lab:
         lab.run(*args, "undisturbed")
         jobs = run_with_kills(lambda job: lab.start("killed", *args, job), kills, (0.5, 4.0))  # start-up takes 1 s
@@ -70,14 +70,14 @@ class SlowHandler(http.server.SimpleHTTPRequestHandler):
 
     def do_GET(self) -> None:
         content = Path(self.translate_path(self.path)).read_bytes()
-        begin = int(self.headers.get("Range", "bytes=0-")[6:-1])
-        self.send_response(206 if begin else 200)
-        if begin:
-            self.send_header("Content-Range", f"bytes {begin}-{len(content) - 1}/{len(content)}")
-        self.send_header("Content-Length", str(len(content) - begin))
+        offset = int(self.headers.get("Range", "bytes=0-")[6:-1])
+        self.send_response(206 if offset else 200)
+        if offset:
+            self.send_header("Content-Range", f"bytes {offset}-{len(content) - 1}/{len(content)}")
+        self.send_header("Content-Length", str(len(content) - offset))
         self.end_headers()
         with contextlib.suppress(OSError):
-            for first in range(begin, len(content), 1 << 16):
+            for first in range(offset, len(content), 1 << 16):
                 part = content[first : first + (1 << 16)]
                 self.wfile.write(part)
                 self.server.sent += len(part)

@@ -58,13 +58,13 @@ def steps_per_s(seconds: float, memory_bytes: float) -> float:
     manifest = parse_manifest(content, MANIFEST)
     files = ChunkFiles(experiment.recipe, manifest, content, [Path()])
     data = ArrivingData(manifest, experiment.recipe.mean, memory_bytes)
-    *train, test = range(len(manifest.chunks))
-    data.add_tests(test, files.read(test))
-    sampler = ChunkSampler(data, train, files.read, 32, 1)
+    *train_chunks, test_chunk = range(len(manifest.chunks))
+    data.add_tests(test_chunk, files.read(test_chunk))
+    sampler = ChunkSampler(data, train_chunks, files.read, 32, 1)
     trainer = Trainer(experiment.train, 1, build_experiment_model(experiment), data, sampler, order_seed=1)
     ChunkWorkers(files, data, sampler, lambda event: None)
     trainer.step()
-    while math.isinf(memory_bytes) and len(sampler._slots) < len(train):  # load all chunks before timing
+    while math.isinf(memory_bytes) and len(sampler._slots) < len(train_chunks):  # load all chunks before timing
         sampler._next_order()
         sampler.load()
     return 1 / repeat_for(trainer.step, seconds).mean()
