@@ -1,5 +1,6 @@
 """Defines a custom compressor, and plots accuracy against bytes for it and two built-in codecs. Downloads no data.
 
+A node sends an offer (blocks of 256 parameters), and its partner answers with the update that averages them.
 pip install matplotlib; python examples/compressor.py
 """
 

@@ -2,7 +2,8 @@
 
     python examples/digits.py [--join TICKET] [--recipe mnist] [--steps 8000] [--save digits.pt]
 
-Two processes with 8,000 steps together end at 98 to 99 % on synthetic digits.
+The ticket is a secret text that lets other machines join this group of machines (the swarm). With 8,000 steps in total,
+two processes reach 98 to 99 % accuracy on synthetic digits.
 """
 
 import argparse

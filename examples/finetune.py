@@ -3,7 +3,8 @@
     python examples/digits.py --save digits.pt
     python examples/finetune.py digits.pt [--join TICKET] [--steps 2000]
 
-The layers before them are frozen: they are neither trained nor sent. Ends at 98 % or more.
+The earlier layers are frozen, so they are neither trained nor sent. The final accuracy is 98 % or more. The script
+prints a ticket, the secret text with which other machines join this group of machines (the swarm).
 """
 
 import argparse

@@ -3,8 +3,9 @@
     pip install transformers accelerate peft
     python examples/language_model.py mine.txt notes/ [--join TICKET] [--full] [--steps 200] [--save FOLDER]
 
-Texts stay where they are. Without --full, only LoRA matrices are trained and sent: about 2 % of the model. Saves the
-members' common model, and prints its loss on the last tenth of your text, before and after.
+Your texts never leave your machine. The script prints a ticket, the secret text with which other machines join. Without
+--full, only LoRA matrices are trained and sent: about 2 % of the model. The script saves the jointly trained model, and
+prints its loss on the last tenth of your text, before and after training.
 """
 
 import argparse
@@ -30,9 +31,9 @@ parser.add_argument("--full", action="store_true", help="train all weights, and 
 parser.add_argument("--steps", type=int, default=200, help="total steps of all machines")
 parser.add_argument("--rate", type=float, help="learning rate: 5e-4, or 5e-5 with --full")
 parser.add_argument("--batch", type=int, default=4, help=f"samples of {TOKENS} tokens in a step")
-parser.add_argument("--save", metavar="FOLDER", type=Path, help="by default, `model` in this member's run folder")
-parser.add_argument("--open-port", action="store_true", help="ask your router to let others in")
-parser.add_argument("--meet", metavar="HOST", default="", help="let others in through this meeting point")
+parser.add_argument("--save", metavar="FOLDER", type=Path, help="by default, `model` in this run's folder")
+parser.add_argument("--open-port", action="store_true", help="ask your router to forward a port for peers")
+parser.add_argument("--meet", metavar="HOST", default="", help="accept peers through this `gossip meet` server")
 args = parser.parse_args()
 rate = args.rate or (5e-5 if args.full else 5e-4)
 if args.save and args.save.is_file():
@@ -74,7 +75,7 @@ test = samples[-len(samples) // 10 :][:HELD_OUT_MAX]
 
 model = AutoModelForCausalLM.from_pretrained(args.model, dtype=torch.float32)
 if not args.full:
-    torch.manual_seed(0)  # members with the same starting weights send each other only differences
+    torch.manual_seed(0)  # if all machines start from the same weights, a joining machine downloads only the changes
     model = get_peft_model(model, LoraConfig(r=8, target_modules="all-linear", task_type="CAUSAL_LM"))
 gossip_callback = trainer_callback(
     args.join, has_own_data=True, name="language-model", open_port=args.open_port, meet=args.meet or ()

@@ -1,1 +1,1 @@
-"""Keys and identities: the swarm owner's signing key, and the recovery phrase from which a user's node keys derive."""
+"""Manages the key that signs a run's control commands, and the user identity from which node keys are derived."""

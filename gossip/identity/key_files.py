@@ -13,7 +13,9 @@ from gossip.platforms.files import open_descriptor, privacy_advice
 from gossip.util.text import decode
 
 SECRET_BYTES = 32
-BYTES_MAX = 1024  # most bytes to read; enough even for a key that was sent by mail, in UTF-16
+# Only this many bytes of a key file are parsed. That is enough even if a mail program has reformatted the key and saved
+# it as UTF-16.
+BYTES_MAX = 1024
 
 
 def create_secret(path: Path, prefix: str, secret: bytes) -> None:

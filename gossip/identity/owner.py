@@ -1,8 +1,9 @@
 """The swarm owner's Ed25519 key pair, which signs commands and entries in public directories of runs.
 
-The spec holds the public key. The holder of the private key can pause, resume and stop the run, and change its learning
-rate and length, on all nodes and from anywhere. Every node checks the signature by itself. No node needs the private
-key, so it can be kept offline. Callers choose the file paths and do the networking.
+A swarm is the group of nodes that train one model, and its spec is the experiment's settings. The spec holds the public
+key. The holder of the private key can pause, resume and stop the run, and change its learning rate and length, on all
+nodes and from anywhere. Every node checks the signature by itself. No node needs the private key, so it can be kept
+offline. Callers choose the file paths and do the networking.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ from gossip.protocol.interface.messages import SIGNATURE_BYTES, Command, SwarmKe
 
 _KEY_FILE_PREFIX = "gossip owner key 1: "
 _COMMAND_PREFIX = b"gossip command 1\0"
-_ENTRY_PREFIX = b"gossip directory entry 1\0"  # differs from the commands' prefix, so that a signature cannot be reused
+# The two prefixes differ, so that an entry's signature can never be valid for a command.
+_ENTRY_PREFIX = b"gossip directory entry 1\0"
 _FRAME = struct.Struct("!8s8sQBB")  # spec hash, swarm id, sequence, lengths of name and value
 
 
@@ -65,7 +67,8 @@ class OwnerKey:
     def swarm_key(self, swarm: SwarmName, sequence: int, key: bytes) -> SwarmKey:
         """Return a signed message with the new swarm key.
 
-        `sequence` is the sequence number of the ban that caused it.
+        The swarm key is a secret that all members share, and it is replaced after a member is banned. `sequence` is the
+        sequence number of that ban command.
         """
         unsigned = SwarmKey(sequence, key, bytes(SIGNATURE_BYTES)).as_command()
         return SwarmKey(sequence, key, self.command(swarm, sequence, unsigned.name, unsigned.value).signature)

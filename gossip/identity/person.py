@@ -1,9 +1,11 @@
 """Stores a user's identity, and derives the keys of that user's nodes from it.
 
+A swarm is the group of nodes (its members) that train one model together.
+
 Every node needs its own key, because two running nodes with the same key evict each other from the swarm. So a key is
 derived from the identity, the swarm, and a number: 0 for the user's first node in that swarm, 1 for the second. If the
-disk is lost and the identity restored, numbering restarts at 0, which recovers the lost key. Nobody can tell from two
-keys that they belong to the same user.
+disk is lost and the identity restored, numbering restarts at 0, so the first node gets the same key as before. Nobody
+can tell from two keys that they belong to the same user.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ class Person(msgspec.Struct, frozen=True, kw_only=True):
     """The content of the identity file."""
 
     format: int = FORMAT
-    secret: str  # SECRET_BYTES in hex
+    secret: str  # SECRET_BYTES random bytes, as hex digits
     name: str = ""  # the display name that other members see
 
     @classmethod
@@ -42,6 +44,7 @@ class Person(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def phrase(self) -> str:
+        """The twelve-word recovery phrase that encodes the secret."""
         return encode_phrase(bytes.fromhex(self.secret))
 
     def with_display_name(self, name: str) -> Person:
@@ -97,7 +100,9 @@ def read_person() -> Person | None:
 
 
 def chosen_name(node_name: str = "") -> str:
-    """Return the display name to send to peers: the user's name, else `node_name` unless it is the default, else "".
+    """Return the display name to send to peers.
+
+    This is the user's name if one is set. Otherwise it is `node_name`, or "" if that is the default name or invalid.
 
     Raises:
         SpecError: If the identity file is unreadable.
@@ -109,7 +114,10 @@ def chosen_name(node_name: str = "") -> str:
 
 
 class NodeNumber:
-    """Reserves a number, and so a key, for one of a user's nodes while it runs or its run folder exists."""
+    """Reserves the number from which one node's key is derived.
+
+    The reservation lasts while the node runs, or while its run folder exists.
+    """
 
     def __init__(self, person: Person, swarm: bytes) -> None:
         """Reserve the lowest free number in the swarm with this id. Raises SpecError if that cannot be recorded."""

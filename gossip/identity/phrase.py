@@ -1,7 +1,7 @@
 """Encodes a secret as a twelve-word recovery phrase, and decodes it.
 
 Each word encodes 11 bits, for a total of 120 secret bits and a 12-bit checksum. The first four letters of a word are
-enough, since no two words begin with the same four.
+enough, since no two words share their first four letters.
 """
 
 from __future__ import annotations

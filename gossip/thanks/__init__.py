@@ -1,1 +1,1 @@
-"""Credits the contributors to a run, based on the members' signed reports about each other."""
+"""Credits the contributors to a run, based on the signed reports that nodes write about each other's work."""

@@ -1,7 +1,10 @@
 """Writes and reads thanks.json, which holds a node's report on its peers' work and the reports that they sent it.
 
-Each member signs its report with an Ed25519 key derived from its node's key. The node that wrote the file knows from
-the encrypted link whose key that is. So a report can neither be changed later, nor be used for another run or member.
+A swarm is the group of nodes (its members) that train one model together.
+
+Each member signs its report with an Ed25519 key derived from its node's key. A report arrives over an authenticated
+connection, so the receiving node knows which member the signing key belongs to. The signature covers the report, the
+run and the member. A report (`Thanks`) therefore cannot be changed later, or be reused for another run or member.
 """
 
 from __future__ import annotations
@@ -26,7 +29,8 @@ NAME = "thanks.json"
 FORMAT = 1
 PURPOSE = b"gossip thanks key 1"  # the label with which the signing key is derived from the node's key
 # The shortest and the longest interval between two writes. In between, the interval is a quarter of the elapsed time. A
-# node that is killed loses one interval at most, which other members have observed too.
+# node that is killed loses at most one interval of its observations, and the other members' reports still cover that
+# time.
 WRITE_INTERVAL_S_MIN = 5.0
 WRITE_INTERVAL_S_MAX = 300.0
 

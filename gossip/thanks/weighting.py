@@ -1,13 +1,16 @@
-"""Computes who has helped a run, and how much, from the members' reports in its folder.
+"""Ranks the contributors to a run by the work that other nodes confirm.
 
-A member is credited by what others report of it, never by its own report. Each report is weighted by the number of
-exchanges that our own nodes have completed with its author. Our own nodes count as one reporter, with the weight of the
-heaviest other one. A member gets the lower weighted median: as much as more than half of the weight vouches for. If our
-nodes never met a member, they report that it did nothing.
+Each member (a node of the run) writes a report on how much work its peers did. A member is credited only from other
+members' reports. "Our nodes" are the user's own nodes, whose run folders are read. Each report is weighted by the
+number of exchanges (pairwise model averagings) that our nodes completed with its author. Our nodes together count as
+one reporter, whose weight equals the largest weight of any member. A member's credit is the lower weighted median of
+the reports: the largest amount that more than half of the total weight confirms. If our nodes never met a member, they
+count as reporting zero work for it.
 
-So new keys that vouch for each other get nothing, since our nodes have hardly exchanged with them. A single liar gets
-nothing for its friends either, since it never outweighs us. This does not stop several long-standing members that lie
-together, or one that exchanges but makes no steps. Audits find those.
+Fake identities that confirm each other's work get no credit: our nodes have hardly exchanged with them, so their
+reports have almost no weight. A single liar cannot raise another member's credit either, because its weight never
+exceeds the weight of our nodes. The weighting does not stop several long-standing members that lie together, or a
+member that exchanges without training. `gossip audit` detects these cases.
 """
 
 from __future__ import annotations
@@ -41,7 +44,7 @@ class Contributor:
 def rank_contributors(
     records: Iterable[Record], unsound: Collection[bytes] = (), audited: Mapping[bytes, int] | None = None
 ) -> list[Contributor]:
-    """Return the contributors to a run, those with the most samples first.
+    """Return the contributors to a run, in descending order of samples trained.
 
     Args:
         records: The thanks.json contents of our own nodes in one swarm.
@@ -72,11 +75,12 @@ def rank_contributors(
             for weight, work_by_member in peer_reports
             if weight and member in work_by_member
         ]
-        if own_keys != {member}:
+        if own_keys != {member}:  # a node must not confirm its own work
             claims.append((own_weight, observed_work.get(member, Work())))
         samples = lower_median((weight, work.samples) for weight, work in claims)
         seconds = lower_median((weight, work.seconds) for weight, work in claims)
-        # Cap each claim: a reporter has probably exchanged with this member about as often as with us.
+        # Cap each reported number of exchanges at the reporter's weight. An honest reporter has probably exchanged with
+        # this member about as often as with our nodes.
         exchanges = sum(min(weight, work.exchanges) for weight, work in claims)
         work = Work(exchanges, max(samples, audited.get(member, 0)), seconds)
         if work.samples:
