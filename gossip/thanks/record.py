@@ -92,7 +92,7 @@ class RecordWriter:
     def __init__(self, folder: Path, signer: Signer, now: float) -> None:
         self._path = folder / NAME
         self._signer = signer
-        self._began_at = now
+        self._started_at = now
         self._write_at = now + WRITE_INTERVAL_S_MIN
         self._restored_reports: dict[bytes, Thanks] = {}  # reports received before this node restarted
         with contextlib.suppress(SpecError):  # a damaged file is replaced
@@ -103,7 +103,7 @@ class RecordWriter:
         """Return a job that writes the file, or None if no write is due. Any thread may run the job."""
         if now < self._write_at:
             return None
-        self._write_at = now + min(WRITE_INTERVAL_S_MAX, max(WRITE_INTERVAL_S_MIN, (now - self._began_at) / 4))
+        self._write_at = now + min(WRITE_INTERVAL_S_MAX, max(WRITE_INTERVAL_S_MIN, (now - self._started_at) / 4))
         return self.job(node)
 
     def job(self, node: Node) -> Callable[[], None]:
