@@ -1,7 +1,7 @@
 """Plots each node's accuracy against samples trained and bytes sent, as SVG.
 
-The functions return strings, do no I/O and need no plotting package. Names may come from peers, so they are escaped.
-The plot has its own background, so it looks the same on light and dark pages.
+The functions return strings, do no I/O and need no plotting package. Node names may come from untrusted peers, so they
+are escaped. The plot has its own background, so it looks the same on light and dark pages.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ class Curve:
     """One node's accuracy curve.
 
     Attributes:
-        points: Tuples of (samples trained by the swarm, bytes sent by this node, accuracy from 0 to 1).
+        points: Tuples of (samples trained by all nodes, bytes sent by this node, accuracy from 0 to 1).
         joined: Whether the node joined mid-run.
         end: "finished", "killed" or "left". Any other value draws no end marker.
     """
@@ -29,7 +29,8 @@ class Curve:
     end: str = "finished"
 
 
-DASHES = ("", "6 3", "2 3")  # for the first use of each colour, the second and the third
+# SVG dash patterns. Each time the colours run out and are reused, the next pattern is taken.
+DASHES = ("", "6 3", "2 3")
 WIDTH = 1080
 PANEL_WIDTH = 444
 PANEL_HEIGHT = 300
@@ -38,9 +39,13 @@ PANEL_LEFTS = (68, 596)
 LEGEND_TOP = PANEL_TOP + PANEL_HEIGHT + 72
 LEGEND_LINE = 22
 LEGEND_ENTRIES_MAX = 24
-SUMMARY_POINTS = 60  # per curve of `summary_curves`
-POINTS_MAX = 400  # per curve: about as many as a panel is wide in pixels
-CHARACTER_WIDTH = 6.9  # estimate for the 12-pixel text, on the generous side, because fonts are not measured
+# The number of points in each curve that `summary_curves` returns.
+SUMMARY_POINTS = 60
+# Longer curves are downsampled to this many points, which is about a panel's width in pixels.
+POINTS_MAX = 400
+# A generous estimate of a character's width in pixels at font size 12. Fonts are not measured.
+CHARACTER_WIDTH = 6.9
+# The SVG path and the legend text of each kind of marker.
 MARKS = {
     "joined": ("M 0 -6.5 L 6 4.5 L -6 4.5 Z", "joined mid-run"),
     "killed": ("M -5 -5 L 5 5 M -5 5 L 5 -5", "killed"),

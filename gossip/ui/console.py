@@ -1,6 +1,9 @@
 """Shows a swarm while it trains: a live table on a terminal, plain lines elsewhere.
 
-It reads nothing but events, so the same view serves one node, a launcher, and a replayed log.
+A swarm is the group of nodes (its members) that train one model. The view is built only from the nodes' events. It
+therefore works for a single node, for a launcher (a process that starts several local nodes), and for a replayed log. A
+"finding" event is a warning from the training diagnostics, and the state "settling" is the final averaging after the
+last step.
 """
 
 from __future__ import annotations
@@ -32,8 +35,10 @@ from gossip.ui.streams import printable
 
 JOIN_LINE = "gossip node --join "
 COMPILE_NOTICE_DELAY_S = 3.0  # kernel compilation is announced only if it takes longer than this
+# The final result lists the accuracy of at most this many classes.
 CLASSES_SHOWN = 12
-LINE_EVERY_S = 5.0  # between plain progress lines
+# The interval between progress lines when the output is not a terminal.
+LINE_EVERY_S = 5.0
 COLOURS = {
     "training": "green",
     "settling": "cyan",
@@ -44,7 +49,8 @@ COLOURS = {
     "left": "blue",
 }
 
-SWARM_WIDE_FINDINGS = ("too few steps", "link too slow")  # every node reports these, so each is printed once
+# Every node reports these warnings, so only the first report of each is printed.
+SWARM_WIDE_FINDINGS = ("too few steps", "link too slow")
 SCALING_SUGGESTION = (
     'tip: if learning_rate suits a single node, scaling = "members" under [train] reaches its accuracy sooner'
 )
@@ -250,14 +256,15 @@ class SwarmConsole:
             self._has_suggested_scaling = True
             self.say(SCALING_SUGGESTION)
         if self._live is not None and event["event"] == "status":
-            # Started late: the table hides the cursor, and an earlier signal could exit without restoring it.
+            # The table hides the cursor, so it is started only at the first status event. Before that, a signal could
+            # end the process without restoring the cursor.
             self._live.start()
         if self._live is None and event["event"] == "status" and time.perf_counter() >= self._line_at:
             self._line_at = time.perf_counter() + self.line_every_s
             self.show()
 
     def show(self) -> None:
-        """Print the progress. Called every line_every_s where there is no live table."""
+        """Print the progress. Called every `line_every_s` seconds if there is no live table."""
         self.say(self.line())
 
     def line(self) -> str:
@@ -279,9 +286,8 @@ class SwarmConsole:
             width = min(78, self.console.width - 1)
             self.console.print(f"{line:<{width}.{width}}", end="\r", markup=False, highlight=False)
         elif done == 0:
-            self._line_at = (
-                time.perf_counter() + COMPILE_NOTICE_DELAY_S
-            )  # stay quiet if the kernels just load from the cache
+            # Delay the first line, so that nothing is printed if the kernels only load from the cache.
+            self._line_at = time.perf_counter() + COMPILE_NOTICE_DELAY_S
         elif line and time.perf_counter() >= self._line_at:
             self._line_at = time.perf_counter() + self.line_every_s
             self.say(line)
@@ -378,12 +384,14 @@ def _accuracy_caveats(event: Event) -> str:
 
 
 def command_note(event: Event) -> str:
+    """Describe a command, such as pause or ban, that the run's owner has sent."""
     name = event.get("name", "something")
     value = event.get("value", "")
     return f"the owner says: {name} {value[:8] if name == 'ban' else value}".rstrip()
 
 
-# Event -> message. These problems are also shown for nodes that a launcher has started.
+# The message for each event that reports a problem. These problems are also shown for nodes that a launcher has
+# started.
 PROBLEM_NOTES: dict[str, Callable[[Event], str]] = {
     "alone": lambda e: (
         "nobody else is here any more: training waits for somebody to come, and the last common model is kept"
@@ -408,7 +416,8 @@ PROBLEM_NOTES: dict[str, Callable[[Event], str]] = {
         e, f"the last backup was not finished, the run itself is in {e.get('run', 'its folder')}"
     ),
 }
-# Event -> message, "" for none. Fields may be missing, as in events of another version: that must not stop a node.
+# The message for each event, or "" for no message. Events from another version of gossip may lack fields, so every
+# field is read with a default: a formatting error would crash the node.
 NODE_NOTES: dict[str, Callable[[Event], str]] = {
     "started": lambda e: f"{e.get('key', 'it')} listens at {_address(e) or '-'}, shard {e.get('shard', '-')}",
     "started_from": lambda e: _with_reason(

@@ -11,14 +11,14 @@ from PIL import Image, ImageDraw
 from gossip.ui.fonts import Writer
 
 COLUMNS = 12
-TILE = 64  # minimum size in pixels
+TILE = 64  # images are enlarged to at least this many pixels
 GAP = 4
 MARGIN = 12
 BACKGROUND = "white"
 TEXT_COLOUR = "#222222"
 ROWS_MAX = 200
 CAPTIONED_COLUMNS = 6
-CAPTIONED_TILE = 150  # pixels; wide enough for a caption
+CAPTIONED_TILE = 150  # the size in pixels of a captioned image, wide enough for its caption
 LINE_HEIGHT = 17  # pixels from one line of a caption to the next
 NAME_SIZE, CAPTION_SIZE = 16, 13  # font sizes in pixels
 
@@ -26,7 +26,10 @@ NAME_SIZE, CAPTION_SIZE = 16, 13  # font sizes in pixels
 def first_images_per_class(
     parts: Iterable[tuple[NDArray[np.uint8], NDArray[np.uint16]]], classes: int, columns: int = COLUMNS
 ) -> tuple[NDArray[np.uint8], NDArray[np.uint16]]:
-    """Return the first `columns` images of each class and their labels, reading no more parts than needed."""
+    """Return the first `columns` images of each class and their labels, for a contact sheet.
+
+    `parts` yields (images, labels) batches of the data set, and is read only until every class has enough images.
+    """
     counts_by_class = np.zeros(classes, np.int64)
     images = []
     labels = []

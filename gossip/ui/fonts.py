@@ -1,4 +1,4 @@
-"""Writes text of any script into pictures, with the fonts that this machine has.
+"""Draws text in any writing system onto images, using the fonts installed on this machine.
 
 Pillow's own font has little more than ASCII, and draws the same empty box for every other letter.
 """
@@ -19,7 +19,8 @@ Font = ImageFont.FreeTypeFont | ImageFont.ImageFont
 
 # Tried first, because each covers many scripts.
 PREFERRED_FONTS = ("dejavusans.", "notosans-regular", "arial unicode", "notosanscjk-regular", "segoeui.")
-STYLES = ("bold", "italic", "oblique", "light", "thin", "black", "condensed", "mono", "serif")  # tried last
+# Fonts with one of these words in their file name are tried last.
+STYLES = ("bold", "italic", "oblique", "light", "thin", "black", "condensed", "mono", "serif")
 EXCLUDED_FONT = "lastresort"  # macOS's fallback font, which draws only boxes
 MISSING_CHARACTER = "\U0010ffff"  # no font has this character, so it shows a font's missing-glyph box
 UNKNOWN = "?"
@@ -42,7 +43,7 @@ class Writer:
         self._font = cache(self._load_font)
 
     def can_write(self, text: str) -> bool:
-        """Return whether every character has a font. Those without one are drawn as question marks."""
+        """Return whether every character has a font. Characters without a font are drawn as question marks."""
         return all(letter.isascii() or self._file(letter) for letter in _cleaned(text))
 
     def width(self, text: str) -> float:
@@ -91,10 +92,11 @@ class Writer:
             name = file.name.lower()
             return not name.startswith(PREFERRED_FONTS), any(style in name for style in STYLES), name
 
+        # Path.expanduser would raise an error if the user has no home folder.
         font_files = (
             Path(directory, name)
             for folder in self._folders
-            for directory, _, names in os.walk(os.path.expanduser(folder))  # noqa: PTH111 - Path's raises without a home
+            for directory, _, names in os.walk(os.path.expanduser(folder))  # noqa: PTH111
             for name in names
             if name.lower().endswith((".ttf", ".otf", ".ttc")) and EXCLUDED_FONT not in name.lower()
         )

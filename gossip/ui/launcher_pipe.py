@@ -1,4 +1,4 @@
-"""Sends a node's events to the launcher that has started it, as lines through a pipe. A full pipe never blocks it."""
+"""Sends a node's events as JSON lines through a pipe to its launcher, the parent process that started it."""
 
 from __future__ import annotations
 
@@ -7,25 +7,26 @@ import time
 from gossip.observe import Event, strict_json
 from gossip.platforms.pipes import PipeWriter
 
-# Events that are never sent: there are hundreds a second. The node's own events.jsonl has them.
+# These events are never sent, because hundreds occur per second. The node's own events.jsonl has them.
 HIGH_RATE_EVENTS = ("exchange_mixed", "exchange_answered", "exchange_skipped")
 
-# Events that the launcher needs. They are buffered while the pipe is full, up to a limit. All others report progress,
-# and may be dropped, because newer ones follow.
+# Events that the launcher needs. They are buffered while the pipe is full, up to a limit. All other events report
+# progress, and may be dropped, because newer ones follow.
 ESSENTIAL_EVENTS = ("ticket", "started", "ready", "training", "command", "evaluated", "finding", "finished")
 WAITING_BYTES_MAX = 1 << 20
 
 
 class FollowedConsole:
-    """The console of a node that a launcher follows: it writes events to standard output, and nothing else.
+    """The console of a node that a launcher has started. It writes only events to standard output.
 
     A launcher that does not read, for instance because it is suspended with Ctrl-Z, never blocks its nodes. While the
-    pipe is full, events are buffered or dropped. The next event that is sent says in `missed` how many were dropped.
+    pipe is full, events are buffered or dropped. The next event that is sent holds the number of dropped events in its
+    field `missed`.
     """
 
     def __init__(self, fd: int = 1) -> None:
         self._fd = fd
-        self._buffer = bytearray()  # the rest of a line, and buffered events
+        self._buffer = bytearray()  # bytes that the pipe has not accepted yet
         self._missed = 0
 
     def __enter__(self) -> FollowedConsole:

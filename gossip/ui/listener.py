@@ -1,4 +1,8 @@
-"""Consoles for the Python API. They print nothing, and report progress to a callback."""
+"""Consoles for the Python API. They print nothing, and report progress to a callback.
+
+A swarm is the group of nodes (its members) that train one model together. A ticket is the secret text with which a node
+joins a run.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ class Progress:
     # The lowest accuracy of any training node on a held-out subset, or None before the first evaluation.
     accuracy: float | None
     text: str = field(repr=False)
-    # Whether the accuracy is of each member's own model on its own samples, not of the common model.
+    # True if each member evaluated its own model on its own samples, instead of the members' averaged model.
     is_local: bool = False
     loss: float | None = None  # the highest held-out loss of any member; only in `gossip.torch.simulate`
 

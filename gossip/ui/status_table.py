@@ -1,4 +1,8 @@
-"""The output of `gossip status`: a few lines about the swarm, and a table with a row per node."""
+"""The output of `gossip status`: a few lines about the swarm, and a table with a row per node.
+
+A swarm is the group of nodes (its members) that train one model together. A meeting point is a public rendezvous server
+that connects nodes behind NAT.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,8 @@ from gossip.protocol.interface.routes import parse_meeting_point
 from gossip.spec.units import duration
 from gossip.ui.console import COLOURS, Cell, format_count, format_percent, format_rate, printable, table_that_fits
 
-# "life" is a node's incarnation number, and "heard" the time since the last news of it.
+# "life" is a node's incarnation number, which grows when the node restarts or refutes a report of its death. "heard" is
+# the time since the last update about the node arrived.
 COLUMNS = (
     "node", "name", "state", "step", "loss", "accu-\nracy", "samples\n/s", "peers", "re-\nlayed", "MB\nsent",
     "MB re-\nceived", "life", "heard", "version", "address",
@@ -85,6 +90,7 @@ def _swarm_notes(swarm: Report) -> Iterator[str]:
 
 
 def _ignored_notes(nodes: list[Report]) -> Iterator[str]:
+    """Yield a line for each node whose updates its peers reject."""
     live_nodes = [node for node in nodes if node["state"] in ("alive", "suspect")]
     ignoring_nodes = [node for node in live_nodes if node.get("ignores")]
     for node in live_nodes:

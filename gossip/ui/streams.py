@@ -1,8 +1,7 @@
 """Makes standard output and error accept any text, and keeps their errors from ending a run.
 
-They may have ASCII or another code page as their encoding, or be a pipe without a reader, or a file on a full disk.
-`prepare` is the first call of the command line. This module uses the standard library only, because every start loads
-it.
+Either stream may use ASCII or a legacy code page, be a pipe without a reader, or be a file on a full disk. The `gossip`
+command calls `prepare` before anything else. This module imports only the standard library, to keep start-up fast.
 """
 
 from __future__ import annotations
@@ -27,10 +26,10 @@ _ASCII = "gossip_ascii"
 
 
 class _Output(io.FileIO):
-    """An output stream on which a failed write ends the command, unless a node, swarm or sweep is running.
+    """An output stream on which a failed write ends the command, unless the command is training.
 
-    Those are recognised by their custom SIGINT handler. They keep running, and their output is lost. This matters for
-    `gossip node ... | tee log`: Ctrl-C also ends `tee`, while the node still has to save its model.
+    Training commands are recognised by their custom SIGINT handler. They keep running, and their output is lost. This
+    matters for `gossip node ... | tee log`: Ctrl-C also ends `tee`, while the node still has to save its model.
     """
 
     def write(self, data: Any, /) -> int:
@@ -75,7 +74,8 @@ def prepare() -> None:
             # Line buffering leaves nothing to write when Python exits, where an error would print a traceback.
             setattr(sys, name, io.TextIOWrapper(output, encoding, _ERRORS, line_buffering=True))
     if isinstance(sys.stdin, io.TextIOWrapper):
-        sys.stdin.reconfigure(errors="replace")  # tickets are read from it, and the text around them may be anything
+        # Users paste join tickets into standard input, and the surrounding text may have any encoding.
+        sys.stdin.reconfigure(errors="replace")
     if os.environ.get("COLUMNS") == "0":  # some terminals and programs use 0 for an unknown width
         del os.environ["COLUMNS"]
     if os.environ.get("TERM", "").lower() in ("dumb", "unknown") and "COLUMNS" in os.environ:

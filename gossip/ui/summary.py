@@ -18,16 +18,19 @@ from gossip.ui.console import SwarmConsole, format_count, format_percent, table_
 COLUMNS = (
     "node", "end", "joined", "steps", "accu-\nracy", "MB up", "MB down", "ex-\nchanges", "failed", "longest\ngap",
 )  # fmt: skip
-DROP_ORDER = ("longest\ngap", "joined", "MB down", "failed", "ex-\nchanges", "MB up", "steps")  # for narrow screens
-# With more than ROWS_MAX nodes only the ROWS_FEW least accurate are listed. With more than CURVES_MAX the plot
-# summarises them.
-ROWS_MAX, ROWS_FEW, CURVES_MAX = 24, 8, 16
+# On a narrow terminal, columns are dropped in this order.
+DROP_ORDER = ("longest\ngap", "joined", "MB down", "failed", "ex-\nchanges", "MB up", "steps")
+# With more than ROWS_MAX nodes, the table lists only the ROWS_FEW least accurate nodes.
+ROWS_MAX = 24
+ROWS_FEW = 8
+# With more nodes than this, the plot shows only the best, the median and the worst accuracy.
+CURVES_MAX = 16
 
 
 def save(
     run: RunFolder, experiment: Experiment, histories: Sequence[NodeHistory], result: dict[str, Any], when: str
 ) -> None:
-    """Write the plot and the result to the run's folder. when: when the run began, for the plot's subtitle."""
+    """Write the plot and the result to the run's folder. `when` is the run's start time, for the plot's subtitle."""
     curves = [curve for curve in map(_curve, histories) if curve.points]
     is_loop = bool(experiment.model.torch)  # a user's PyTorch loop counts steps, and partitions its own data
     parts = [f"{len(histories)} nodes", *([] if is_loop else [experiment.data.partition]), when]
@@ -111,7 +114,7 @@ def _traffic(bytes_by_kind: dict[str, dict[str, int]]) -> str:
 
 
 def _curve(history: NodeHistory) -> Curve:
-    """Return a node's accuracy over the swarm's samples and the node's own bytes."""
-    evaluated = [point for point in history.points if "accuracy" in point]  # a user's loop may log none
+    """Return a node's accuracy against the samples trained by all nodes and the bytes sent by this node."""
+    evaluated = [point for point in history.points if "accuracy" in point]  # a user's loop may not log any accuracy
     points = [(point["swarm_samples"], point["bytes_sent"], point["accuracy"]) for point in evaluated]
     return Curve(history.name, points, joined=history.is_late, end=history.end)

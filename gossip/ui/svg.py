@@ -1,7 +1,7 @@
 """Building blocks for plots, as SVG strings: scales, ticks, lines and labels.
 
-Labels may come from peers, so they are escaped. A plot has its own background, so it looks the same on light and dark
-pages.
+Labels may come from untrusted nodes, so they are escaped. A plot has its own background, so it looks the same on light
+and dark pages.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from html import escape
 from typing import NamedTuple
 
-# Based on the palette of Okabe and Ito, which colour-blind readers can tell apart; without its yellow, which is hard to
-# see on white.
+# Based on the palette of Okabe and Ito, which colour-blind readers can tell apart. Its yellow is left out, because it
+# is hard to see on white.
 COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#7b4fa3", "#6b7280")
 BACKGROUND_COLOUR = "#fdfdfc"
 TEXT_COLOUR = "#1f2933"
