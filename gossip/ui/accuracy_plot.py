@@ -75,13 +75,13 @@ def accuracy_picture(
     curves = [_Series(curve, number) for number, curve in enumerate(history)]
     points = [point for series in curves for point in series.points]
     references = [level for level in (target, alone) if level is not None]
-    accuracy_low = _floor(min([accuracy for _, _, accuracy in points] + references, default=0.0))
+    accuracy_low = _accuracy_axis_start(min([accuracy for _, _, accuracy in points] + references, default=0.0))
     legend, legend_height = _legend(curves)
     height = LEGEND_TOP + legend_height + 6
     body: list[str] = []
     axes: tuple[tuple[int, str, Callable[[float], str]], ...] = (
         (0, f"{'steps made' if counts_steps else 'samples trained'} by the whole swarm", draw.count),
-        (1, "bytes sent by the node itself", _bytes),
+        (1, "bytes sent by the node itself", _format_bytes),
     )
     for (column, label, unit), left in zip(axes, PANEL_LEFTS, strict=True):
         high = max([point[column] for point in points], default=0) or 1
@@ -93,8 +93,10 @@ def accuracy_picture(
         body.append(draw.text(left, PANEL_TOP - 14, "test accuracy", weight=600))
         for series in curves:
             body += series.line(x, y, column)
-        body += _reference(x, y, target, "target", "7 4", x.stop - 4)
-        body += _reference(x, y, alone, "alone", "2 4", x.stop - 110)  # further left, in case the two lines are close
+        body += _reference_line(x, y, target, "target", "7 4", x.stop - 4)
+        body += _reference_line(
+            x, y, alone, "alone", "2 4", x.stop - 110
+        )  # further left, in case the two lines are close
         for series in curves:  # after all lines, so that marks lie on top
             body += series.marks(x, y, column)
         if not points:
@@ -148,22 +150,22 @@ class _Series:
             yield _mark("joined", x(self.points[0][column]), y(self.points[0][2]), self.colour)
 
 
-def _reference(
+def _reference_line(
     x: draw.Scale, y: draw.Scale, value: float | None, name: str, dash: str, label_end: float
 ) -> Iterator[str]:
     """Draw a horizontal reference line. Its label goes below its right end, clear of the curves."""
     if value is not None:
         yield draw.rule(x.start, y(value), x.stop, y(value), draw.MUTED_COLOUR, dash)
-        yield draw.text(label_end, y(value) + 15, f"{name} {_percent(value)}", draw.MUTED_COLOUR, anchor="end")
+        yield draw.text(label_end, y(value) + 15, f"{name} {_format_percent(value)}", draw.MUTED_COLOUR, anchor="end")
 
 
 def _legend(curves: Sequence[_Series]) -> tuple[list[str], int]:
     """Return the legend's SVG elements and height. It lists the nodes, then the markers in use."""
     entries = []
     for series in curves[:LEGEND_ENTRIES_MAX]:
-        last = f"  {_percent(series.points[-1][2])}" if series.points else ""
+        last = f"  {_format_percent(series.points[-1][2])}" if series.points else ""
         swatch = f'<path d="M 0 -4 H 22" stroke="{series.colour}" stroke-width="3"{draw.dashed(series.dash)}/>'
-        entries.append((swatch, _short(series.curve.name) + last))
+        entries.append((swatch, _truncate_name(series.curve.name) + last))
     if len(curves) > LEGEND_ENTRIES_MAX:
         entries.append(("", f"and {len(curves) - LEGEND_ENTRIES_MAX} more"))
     used_marks = {series.curve.end for series in curves} | {"joined" for series in curves if series.curve.joined}
@@ -199,19 +201,19 @@ def _mark(kind: str, x: float, y: float, colour: str) -> str:
 # -- Numbers -------------------------------------------------------------------------------------------------
 
 
-def _floor(lowest: float) -> float:
+def _accuracy_axis_start(lowest: float) -> float:
     """Return the start of the accuracy axis: `lowest` rounded down to a tenth, and at most 0.5."""
     return min(max(math.floor(lowest * 10) / 10, 0.0), 0.5)
 
 
-def _bytes(value: float) -> str:
+def _format_bytes(value: float) -> str:
     """Format a size, for example 2500000 as "2.5 MB"."""
     return "0" if value == 0 else draw.count(value) + ("B" if value >= 1000 else " B")
 
 
-def _percent(value: float) -> str:
+def _format_percent(value: float) -> str:
     return f"{100 * value:.1f} %"
 
 
-def _short(name: str) -> str:
+def _truncate_name(name: str) -> str:
     return name if len(name) <= 24 else name[:23] + "\u2026"

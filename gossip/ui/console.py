@@ -66,7 +66,7 @@ class SwarmView:
         self.rows: dict[str, NodeHistory] = {}
         self.progress = 0.0
         self.notes: list[str] = []  # the latest messages, the newest last
-        self._began = time.perf_counter()
+        self._started_at = time.perf_counter()
 
     def on_event(self, event: Event) -> None:
         if event["node"] not in self.rows:
@@ -81,7 +81,7 @@ class SwarmView:
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[RenderableType]:
         rows = [_cells(row) for row in self.rows.values()]
         yield table_that_fits(self.title, COLUMNS, rows, COLUMN_DROP_ORDER, console, options.max_width)
-        text = f"{self.progress:4.0%} of the run, {time.perf_counter() - self._began:.0f} s"
+        text = f"{self.progress:4.0%} of the run, {time.perf_counter() - self._started_at:.0f} s"
         bar = Table.grid(padding=(0, 1))
         bar_width = min(40, max(4, options.max_width - len("swarm") - len(text) - 2))
         bar.add_row("swarm", ProgressBar(total=1.0, completed=self.progress, width=bar_width), text)
@@ -236,7 +236,7 @@ class SwarmConsole:
         self.console = console or Console(highlight=False)
         is_live = self.console.is_interactive  # false for a dumb terminal, which cannot overwrite lines
         self._live = Live(self.view, console=self.console, refresh_per_second=4) if is_live else None
-        self._line_at = 0.0
+        self._next_line_at = 0.0
         self._has_suggested_scaling = False
         self._printed_findings: set[str] = set()
 
@@ -259,8 +259,8 @@ class SwarmConsole:
             # The table hides the cursor, so it is started only at the first status event. Before that, a signal could
             # end the process without restoring the cursor.
             self._live.start()
-        if self._live is None and event["event"] == "status" and time.perf_counter() >= self._line_at:
-            self._line_at = time.perf_counter() + self.line_every_s
+        if self._live is None and event["event"] == "status" and time.perf_counter() >= self._next_line_at:
+            self._next_line_at = time.perf_counter() + self.line_every_s
             self.show()
 
     def show(self) -> None:
@@ -287,9 +287,9 @@ class SwarmConsole:
             self.console.print(f"{line:<{width}.{width}}", end="\r", markup=False, highlight=False)
         elif done == 0:
             # Delay the first line, so that nothing is printed if the kernels only load from the cache.
-            self._line_at = time.perf_counter() + COMPILE_NOTICE_DELAY_S
-        elif line and time.perf_counter() >= self._line_at:
-            self._line_at = time.perf_counter() + self.line_every_s
+            self._next_line_at = time.perf_counter() + COMPILE_NOTICE_DELAY_S
+        elif line and time.perf_counter() >= self._next_line_at:
+            self._next_line_at = time.perf_counter() + self.line_every_s
             self.say(line)
 
     def note(self, line: str) -> None:
@@ -350,7 +350,7 @@ def _address(event: Event) -> str:
     return describe_addresses(event.get("address") or "")
 
 
-def _by_class(event: Event) -> str:
+def _format_class_accuracies(event: Event) -> str:
     """Format the per-class accuracies, lowest first, of a run whose members have their own held-out samples."""
     counts = event.get("by_class")
     if not isinstance(counts, dict):
@@ -484,6 +484,6 @@ NODE_NOTES: dict[str, Callable[[Event], str]] = {
     "shared_received": lambda e: f"{e.get('bytes', 0) / 1000:,.0f} kB of samples that another member shares",
     "finished": lambda e: (
         f"accuracy {e.get('accuracy', 0.0):.2%} on {e.get('looked_at', 0):,} held-out samples"
-        f"{_by_class(e)}{_accuracy_caveats(e)}"
+        f"{_format_class_accuracies(e)}{_accuracy_caveats(e)}"
     ),
 }

@@ -38,35 +38,35 @@ class Writer:
         self._size = size
         self._folders = folders
         self._default_font = ImageFont.load_default(size=size)
-        self._file = cache(self._find_file)
+        self._font_file_for = cache(self._find_file)
         self._covers = cache(self._has_letter)
         self._font = cache(self._load_font)
 
     def can_write(self, text: str) -> bool:
         """Return whether every character has a font. Characters without a font are drawn as question marks."""
-        return all(letter.isascii() or self._file(letter) for letter in _cleaned(text))
+        return all(letter.isascii() or self._font_file_for(letter) for letter in _cleaned(text))
 
     def width(self, text: str) -> float:
         """Return the width of the text in pixels."""
-        return sum(font.getlength(run) for run, font in self._runs(text))
+        return sum(font.getlength(segment) for segment, font in self._segments(text))
 
     def write(self, pen: ImageDraw.ImageDraw, left: float, baseline: float, text: str, colour: str) -> None:
-        for run, font in self._runs(text):
-            pen.text((left, baseline), run, fill=colour, font=font, anchor="ls")
-            left += font.getlength(run)
+        for segment, font in self._segments(text):
+            pen.text((left, baseline), segment, fill=colour, font=font, anchor="ls")
+            left += font.getlength(segment)
 
-    def _runs(self, text: str) -> Iterator[tuple[str, Font]]:
+    def _segments(self, text: str) -> Iterator[tuple[str, Font]]:
         """Split text into segments of one font each, changing fonts only when needed so that words look uniform."""
         text = "".join(letter if self.can_write(letter) else UNKNOWN for letter in _cleaned(text))
-        file = next((self._file(letter) for letter in text if not letter.isascii()), None)
-        run = ""
+        file = next((self._font_file_for(letter) for letter in text if not letter.isascii()), None)
+        segment = ""
         for letter in text:
             if not (self._covers(file, letter) if file else letter.isascii()):
-                yield run, (file and self._font(file)) or self._default_font
-                file = None if letter.isascii() else self._file(letter)
-                run = ""
-            run += letter
-        yield run, (file and self._font(file)) or self._default_font
+                yield segment, (file and self._font(file)) or self._default_font
+                file = None if letter.isascii() else self._font_file_for(letter)
+                segment = ""
+            segment += letter
+        yield segment, (file and self._font(file)) or self._default_font
 
     def _find_file(self, letter: str) -> Path | None:
         if unicodedata.bidirectional(letter) in ("R", "AL") and not features.check("raqm"):

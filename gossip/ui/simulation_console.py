@@ -26,11 +26,11 @@ class SimulationView(SwarmView):
 
     def begin(self) -> None:
         """Restart the timer, so that the time spent preparing the simulation does not count."""
-        self._began = time.perf_counter()
+        self._started_at = time.perf_counter()
 
     def progress_text(self) -> str:
         """Format the progress, as in "37%, 12 s of the swarm's time in 4 s; about 7 s left"."""
-        elapsed_s = time.perf_counter() - self._began
+        elapsed_s = time.perf_counter() - self._started_at
         remaining_text = ""
         if self.progress > 0.01:
             remaining_text = f"; about {duration(elapsed_s * (1 - self.progress) / self.progress)} left"

@@ -21,8 +21,8 @@ from gossip.platforms.pipes import is_broken_pipe, redirect_to_null
 
 # Replacements for characters that gossip and rich print, each of the same width, so that tables stay aligned.
 _ASCII_LOOKALIKES = dict(zip("·…±×–—‘’“”", "..~x--''\"\"", strict=True))
-_ERRORS = "gossip_plain"
-_ASCII = "gossip_ascii"
+_ERROR_HANDLER_NAME = "gossip_plain"
+_ASCII_ALIAS = "gossip_ascii"
 
 
 class _Output(io.FileIO):
@@ -58,21 +58,21 @@ def prepare() -> None:
 
     Characters that a stream cannot encode are replaced by ASCII look-alikes or escape sequences.
     """
-    codecs.register_error(_ERRORS, _replacement)
+    codecs.register_error(_ERROR_HANDLER_NAME, _replacement)
     codecs.register(_find_ascii_alias)
     for name in ("stdout", "stderr"):
         stream = getattr(sys, name)
         with contextlib.suppress(AttributeError, OSError, ValueError):  # the stream is closed, or has no file
             if IS_WINDOWS and stream.isatty():  # only Python's own stream writes Unicode to a console
-                stream.reconfigure(errors=_ERRORS)
+                stream.reconfigure(errors=_ERROR_HANDLER_NAME)
                 continue
             if IS_WINDOWS and not os.environ.get("PYTHONIOENCODING"):  # legacy code pages cannot encode all names
                 stream.reconfigure(encoding="utf-8")
             output = io.BufferedWriter(_Output(stream.fileno(), "w", closefd=False))
             is_ascii = codecs.lookup(stream.encoding).name == "ascii"
-            encoding = _ASCII if is_ascii else stream.encoding
+            encoding = _ASCII_ALIAS if is_ascii else stream.encoding
             # Line buffering leaves nothing to write when Python exits, where an error would print a traceback.
-            setattr(sys, name, io.TextIOWrapper(output, encoding, _ERRORS, line_buffering=True))
+            setattr(sys, name, io.TextIOWrapper(output, encoding, _ERROR_HANDLER_NAME, line_buffering=True))
     if isinstance(sys.stdin, io.TextIOWrapper):
         # Users paste join tickets into standard input, and the surrounding text may have any encoding.
         sys.stdin.reconfigure(errors="replace")
@@ -99,7 +99,7 @@ def _replacement(error: UnicodeError) -> tuple[str, int]:
 
 def _find_ascii_alias(name: str) -> codecs.CodecInfo | None:
     """Provide the ASCII codec under an alias. click treats "ascii" as a misconfiguration and writes UTF-8."""
-    if name != _ASCII:
+    if name != _ASCII_ALIAS:
         return None
     codec = codecs.lookup("ascii")
     return codecs.CodecInfo(
@@ -107,5 +107,5 @@ def _find_ascii_alias(name: str) -> codecs.CodecInfo | None:
         codec.decode,
         incrementalencoder=codec.incrementalencoder,
         incrementaldecoder=codec.incrementaldecoder,
-        name=_ASCII,
+        name=_ASCII_ALIAS,
     )
