@@ -1,4 +1,7 @@
-"""Tests that analysis/ablation.py matches the current settings, and handles removed names."""
+"""Tests that analysis/ablation.py matches the current settings, and handles removed names.
+
+That script switches off one heuristic at a time. Names of deleted heuristics stay valid on its command line.
+"""
 
 from __future__ import annotations
 

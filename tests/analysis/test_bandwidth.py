@@ -1,4 +1,7 @@
-"""Tests that the rivals in the bandwidth benchmark use their budget, and that all their traffic is counted."""
+"""Tests that the rivals in the bandwidth benchmark use their budget, and that all their traffic is counted.
+
+A rival is a baseline method, such as local SGD. Its budget is given in bits per parameter and training step.
+"""
 
 from __future__ import annotations
 
@@ -10,11 +13,11 @@ import pytest
 from harness.tasks.bandwidth import comparison
 from harness.tasks.bandwidth.setting import Setting
 
-SIZE = 40_000
+SIZE = 40_000  # the model's number of parameters
 
 
 class IdleMember:
-    """A member whose model never moves."""
+    """A worker whose model never changes. Its first 48 values stand for BatchNorm statistics."""
 
     def step(self, progress: float) -> float:
         return 0.0
@@ -49,6 +52,9 @@ def test_dense_rivals_are_within_half_a_round_of_the_budget(method: str) -> None
 
 def test_seconds_include_the_rounds_at_the_speed_of_the_link() -> None:
     costs = rival_costs("local", 0.025, 1200)
-    link_bytes_per_s = 0.025 * SIZE / 8 / 0.02 + 3000
-    assert costs["seconds"] == pytest.approx(24 + 1e6 * costs["MB"] / link_bytes_per_s, rel=0.01)
-    assert costs["seconds_overlapped"] - 24 == pytest.approx((costs["seconds"] - 24) / costs["rounds"])
+    step_s = 0.02
+    training_s = 1200 * step_s
+    control_bytes_per_s = 3000  # the link's allowance on top of the budget
+    link_bytes_per_s = 0.025 * SIZE / 8 / step_s + control_bytes_per_s
+    assert costs["seconds"] == pytest.approx(training_s + 1e6 * costs["MB"] / link_bytes_per_s, rel=0.01)
+    assert costs["seconds_overlapped"] - training_s == pytest.approx((costs["seconds"] - training_s) / costs["rounds"])

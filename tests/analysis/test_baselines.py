@@ -1,4 +1,7 @@
-"""Tests the simulated rival methods: they follow their papers, and all their traffic is counted."""
+"""Tests the simulated baseline methods: they follow their papers, and all their traffic is counted.
+
+"-H8" in a method's name means that nodes communicate every 8 steps. A packing is a lossy compressor for vectors.
+"""
 
 from __future__ import annotations
 
@@ -93,6 +96,7 @@ def test_mailbox_delivers_long_and_many_messages_in_order() -> None:
     swarm = swarm_of_quadratics(2, conditions=replace(FAST, upload_bytes_per_s=1e6))
     swarm.run(coroutine)
     assert received == messages
+    # The first message is split into three payloads, which adds two to the count.
     assert swarm.nodes[0].mailbox.ledger.totals()["sent"]["exchange"].messages == len(messages) + 2
 
 
@@ -168,10 +172,10 @@ def test_packed_mean_is_identical_on_all_nodes_and_within_two_roundings() -> Non
     assert (vectors == vectors[0]).all() and np.abs(vectors - expected).max() <= 2 * 0.5
 
 
-# Outer momentum and rounded means move the mean of the models.
+# Three methods are excluded, because outer momentum and quantised averages do not preserve the mean of the models.
 @pytest.mark.parametrize("method", sorted({*EVERY_STEP} - {"noloco-H1", "diloco4-H1", "local-sgd4-H1"}))
 def test_exchanges_reduce_model_spread_and_preserve_the_mean(method: str) -> None:
-    """This holds despite late answers and unequal speeds. The models are randomised before the first step."""
+    """This holds despite network delays and unequal speeds. The models are randomised before the first step."""
     swarm = swarm_of_quadratics(5, dim=600, steps=200, conditions=PRESETS["wan"])
     initial_models = np.random.default_rng(1).normal(0, 1, (5, 600)).astype(np.float32)
 
@@ -197,7 +201,7 @@ def test_noloco_pairing_is_symmetric(nodes: int) -> None:
 
 
 def test_slow_link_delays_local_sgd_but_not_pairwise_averaging(digits: Task) -> None:
-    """On a slow link pairs exchange less often, while a ring makes all nodes wait."""
+    """On a slow link, pairwise averaging just happens less often, while ring all-reduce makes all nodes wait."""
     slow = replace(FAST, upload_bytes_per_s=1e6)
     alone, pairs, ring = (
         run(method, digits, nodes=3, steps=20, conditions=slow).seconds
@@ -207,7 +211,7 @@ def test_slow_link_delays_local_sgd_but_not_pairwise_averaging(digits: Task) -> 
 
 
 def test_deadlock_error_names_the_waiting_nodes() -> None:
-    """An error in a method must not look like a slow method."""
+    """A deadlock must raise an error, so that it is not mistaken for slow training."""
 
     def coroutine(node: Node) -> NodeCoroutine:
         if node.number == 1:

@@ -51,7 +51,7 @@ def test_missing_pytorch_prints_an_install_hint(script: str) -> None:
 
 @pytest.mark.slow
 def test_every_script_prints_help_from_any_folder(tmp_path: Path) -> None:
-    """No other test notices when a name that a script imports has moved."""
+    """This catches broken imports in scripts that no other test runs."""
     scripts = [path for path, source in SOURCES.items() if "ArgumentParser(" in source and "__main__" in source]
     assert len(scripts) > 40
     if importlib.util.find_spec("torch") is None:
@@ -64,9 +64,10 @@ def test_every_script_prints_help_from_any_folder(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_simulator_benchmark_reports_speed_and_accuracy() -> None:
-    """The test uses a small swarm, since a thousand nodes take minutes."""
+    """The test uses few nodes, since a thousand nodes take minutes."""
     args = [sys.executable, BENCH / "simulator.py", "--quick", "--learn", "--json"]
     output = json.loads(subprocess.run(args, capture_output=True, text=True, check=True).stdout)
+    # "talk" holds the runs without training, and "learn" the runs with training.
     assert [row["are_invariants_checked"] for row in output["talk"]] == [False, True]
     assert all(row["events_per_s"] > 100 and row["exchanges_per_virtual_s"] > 50 for row in output["talk"])
     (training,) = output["learn"]

@@ -1,4 +1,7 @@
-"""Tests the benchmark of data sets that are larger than memory."""
+"""Tests the benchmark of data sets that are larger than memory.
+
+A chunk is one file of a prepared data set.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ import pytest
 @pytest.mark.slow
 @pytest.mark.posix("the peak memory")
 def test_memory_benchmark_trains_with_all_chunks_loaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The benchmark uses private attributes of the sampler, which running it with --help does not exercise."""
+    """The benchmark uses the sampler's private attributes, so it must really be run to notice if they change."""
     from harness.tasks.data import memory
 
     monkeypatch.chdir(tmp_path)

@@ -1,4 +1,10 @@
-"""Tests the scripts that evaluate alternative exchanges, partner choices and donor checks, on a few small nodes."""
+"""Tests the scripts that evaluate alternative exchanges, partner choices and donor checks, on a few small nodes.
+
+In an exchange, two nodes average part of their models: one sends an offer, and the other returns an answer. A block is
+256 consecutive parameters.
+
+A donor is a node from which a joining node downloads the model.
+"""
 
 import donor_comparison
 import exchange_convergence
@@ -29,7 +35,7 @@ def test_donor_comparison_keeps_no_state_between_joins() -> None:
     """A lying donor in one join must not cause honest donors to be rejected in a later join."""
     held_out, _, *lies = donor_comparison.measure_joins(donor_comparison.Swarm(SMALL, seed=1), joins=3)
     assert held_out["refused"] == 0
-    assert lies[0] == {"lie": "x 1000", "caught": 1}
+    assert lies[0] == {"lie": "x 1000", "caught": 1}  # the donor that scaled its model by 1000 was rejected
 
 
 @pytest.mark.parametrize("name", ideas.IDEAS)
@@ -45,9 +51,9 @@ def test_each_exchange_scheme_moves_two_nodes_towards_each_other(name: str) -> N
     assert np.linalg.norm(i.x - j.x) < 0.9 * distance
 
 
-@pytest.mark.parametrize(("name", "moves_others"), [("as shipped", True), ("blocks alone", False)])
+@pytest.mark.parametrize(("name", "changes_unoffered_blocks"), [("as shipped", True), ("blocks alone", False)])
 def test_only_the_shipped_exchange_sends_projections(name: str, moves_others: bool) -> None:
-    """Projections move parameters outside the offered blocks too."""
+    """gossip's default exchange also sends low-rank projections, which change parameters outside the offered blocks too."""
     i, j = nodes = [ideas.Node(shard_trainer(SMALL, cached_dataset("glyphs"), n, n), n) for n in range(2)]
     for node in nodes * 8:
         node.trainer.step()
@@ -61,6 +67,7 @@ def test_a_delayed_exchange_frees_its_blocks_even_if_the_answer_is_lost(lost: fl
     i, j = random_replicas(4096)
     exchanges = exchange_convergence.DelayedExchanges([i, j], delay=2, lost=lost, seed=1)
     exchanges.offer(i, 0.5, step=0, skip_in_flight=True)
+    # Half of the 16 blocks are offered. The offer arrives at step 2, and the answer is due at step 4.
     exchanges.deliver(3)
     assert (j.counts.answers, i.in_flight.sum()) == (1, 8)
     exchanges.deliver(4)
@@ -95,6 +102,6 @@ def cross_region_fraction(rule: str) -> float:
 
 
 def test_near_rule_reduces_exchanges_between_regions() -> None:
-    """Of seven partners four lie in the other region; "near" chooses them a quarter as often."""
+    """Four of a node's seven partners are in the other region; "near" chooses them a quarter as often."""
     assert cross_region_fraction("any") == pytest.approx(4 / 7, abs=0.06)
     assert cross_region_fraction("near") == pytest.approx(1 / 7, abs=0.06)

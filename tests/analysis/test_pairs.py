@@ -1,4 +1,4 @@
-"""Tests how bench/pairs.py compares the metrics of two commits, and how bench/step_profile.py names kernels."""
+"""Tests how bench/pairs.py compares the metrics of two commits, and how step_profile.py decodes Numba's symbols."""
 
 from __future__ import annotations
 

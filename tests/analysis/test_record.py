@@ -93,7 +93,7 @@ def test_killed_node_shows_no_rates() -> None:
 
 
 def test_svg_is_animated_and_self_contained(run: Path) -> None:
-    """An image in a page may run no script and load nothing. Names of nodes are escaped."""
+    """Browsers block scripts and external resources in an embedded SVG. Node names must be escaped."""
     out = run / "docs" / "film.svg"
     result = CliRunner().invoke(record.main, [str(run), str(out), "--frames", "12"])
     assert result.exit_code == 0, result.output
@@ -101,7 +101,7 @@ def test_svg_is_animated_and_self_contained(run: Path) -> None:
     ElementTree.fromstring(text)
     assert out.stat().st_size < 400_000
     assert not re.search(r"<script|<image|href|@import|url\(", text)
-    assert text.count('<g transform="translate(0 ') == 13
+    assert text.count('<g transform="translate(0 ') == 13  # 12 frames and the summary
     assert "n&lt;3&gt;" in text and "n<3>" not in text
     assert "animation:film 20s step-end infinite" in text and "prefers-reduced-motion" in text
 

@@ -24,6 +24,7 @@ def test_printed_rows_become_a_table_with_the_most_expensive_first(tmp_path: Pat
         )
     (tmp_path / "rows.json").write_text(json.dumps({"rows": printed_rows}), encoding="utf-8")
     (rows,) = frontier.group_by_setup(frontier.read_rows([tmp_path / "rows.json"])).values()
+    # The columns: method, mean accuracy, worst accuracy, spread over seeds, MB, traffic reduction, learning rate.
     assert list(frontier.table_rows(rows))[1] == ("gossip H8 f0.5", "85.00%", "80.00%", "0.00%", "2.00", "50", "0.1")
 
 

@@ -1,4 +1,7 @@
-"""Tests that local SGD, DiLoCo, SCAFFOLD and SparseLoCo follow their papers, and keep to their byte budgets."""
+"""Tests that local SGD, DiLoCo, SCAFFOLD and SparseLoCo follow their papers, and keep to their byte budgets.
+
+A member is one worker, and a packing is a lossy compressor for vectors.
+"""
 
 from __future__ import annotations
 
@@ -34,14 +37,16 @@ class Quadratic:
 def test_int4_error_is_within_half_a_quantisation_step(packing: Packing) -> None:
     x = np.random.default_rng(1).uniform(-7, 7, 1_001).astype(np.float32)
     x[:256] = 0
-    assert len(packing.pack(x)) <= 4 * (128 + 4)
+    assert len(packing.pack(x)) <= 4 * (128 + 4)  # four blocks, each with 128 bytes of values and a float32 scale
     assert np.abs(rounds.round_trip(x, packing) - x).max() <= 0.5
 
 
 @pytest.mark.parametrize("control_variates", [False, True])
 def test_only_scaffold_finds_the_common_optimum(control_variates: bool) -> None:
+    """The summed loss has its minimum at x = 3. Without control variates, client drift biases the result."""
     members = [Quadratic(1, 0), Quadratic(3, 4)]
-    rounds.train(members, 600, 30 * 132, INT4, control_variates=control_variates)
+    budget_bytes = 30 * 132  # 30 rounds of 132 bytes
+    rounds.train(members, 600, budget_bytes, INT4, control_variates=control_variates)
     assert np.allclose(members[0].x, 3, atol=0.01) == control_variates
 
 
@@ -54,6 +59,7 @@ def test_coarser_packing_allows_more_rounds(packing: Packing, count: int) -> Non
 
 def test_the_outer_optimizer_of_diloco_is_nesterovs() -> None:
     outer = rounds.OuterOptimizer(np.zeros(1, np.float32), *rounds.OUTER_SETTINGS["diloco"])
+    # With rate 0.7, momentum 0.9 and updates of 1, the steps are 0.7 * (1 + 0.9) and 0.7 * (1 + 0.9 * 1.9).
     assert [outer.step(np.ones(1, np.float32))[0] for _ in range(2)] == pytest.approx([0.7 * 1.9, 0.7 * (1.9 + 2.71)])
 
 
@@ -64,7 +70,7 @@ def noise(size: int, seed: int = 1) -> np.ndarray:
 def test_int2_error_is_near_the_optimal_quantiser() -> None:
     """The optimal 2-bit (Lloyd-Max) quantiser has a squared error of 11.75 % of a Gaussian's variance."""
     x = noise(10_001)
-    assert len(INT2.pack(x)) == 2501 + 40 * 4
+    assert len(INT2.pack(x)) == 2501 + 40 * 4  # 2 bits per value, and 4 bytes for each of 40 blocks
     assert np.mean((rounds.round_trip(x, INT2) - x) ** 2) < 0.135
     assert not rounds.round_trip(np.zeros_like(x), INT2).any()
 
@@ -79,7 +85,7 @@ def test_sparse_loco_sends_the_largest_of_each_chunk(count: int) -> None:
 
 @pytest.mark.parametrize("bytes_max", [150, 1000, 5000])
 def test_sparse_loco_fills_its_bytes_and_never_exceeds_them(bytes_max: int) -> None:
-    """Rounds are charged by the length of a packed vector of zeros, so it must not depend on the values."""
+    """A round's traffic is computed by compressing zeros, so the compressed size must not depend on the values."""
     packing = sparse_loco.packing_for_budget(20_000, bytes_max)
     (length,) = {len(packing.pack(x)) for x in (noise(20_000), np.sort(noise(20_000)), np.zeros(20_000, np.float32))}
     assert 0.9 * bytes_max < length <= bytes_max
@@ -95,7 +101,10 @@ def test_error_feedback_loses_nothing(packing: Packing) -> None:
 
 @pytest.mark.parametrize(("packing", "all_gather"), [(INT2, False), (sparse_loco.top_k_packing(64), True)])
 def test_coarse_rounds_find_the_optimum_and_keep_statistics_exact(packing: Packing, all_gather: bool) -> None:
-    """These packings have no code for 0, and their noise could make a running variance negative."""
+    """BatchNorm statistics must bypass compression, whose noise could make a running variance negative.
+
+    These compressors cannot represent 0, so they add noise even to unchanged values.
+    """
     is_statistic = np.arange(256) < 8
     optimum = noise(256)
     members = [Quadratic(1, optimum - 1), Quadratic(1, optimum + 1)]

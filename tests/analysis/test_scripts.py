@@ -1,4 +1,7 @@
-"""Tests the scripts that analyse finished runs, on short lists of events and on small simulated runs."""
+"""Tests the scripts that analyse finished runs, on short lists of events and on small simulated runs.
+
+In an exchange, two nodes average part of their models: one sends an offer, and the other returns an answer.
+"""
 
 from __future__ import annotations
 
@@ -92,6 +95,7 @@ def test_learning_curve_drops_a_killed_nodes_accuracy_but_keeps_its_bytes() -> N
         evaluation(4, "a", 0.8, 40),
         event(5, "a", "finished", outcome="finished", accuracy=0.75, bytes_sent=50, samples=5000),
     ]
+    # Each point is (seconds, samples, bytes sent, mean accuracy, worst accuracy).
     assert moments_of(events) == [
         (1, 1000, 10, 0.5, 0.5),
         (2, 2000, 20, 0.6, 0.6),
@@ -117,7 +121,7 @@ def test_open_run_returns_the_same_learning_curve_as_dicts(run: finished_runs.Ru
     folder = write_run(tmp_path / "run", run.result, run.events)
     records = gossip.open_run(folder).moments()
     for record in records:
-        del record["loss_mean"]  # a script's moments have no loss
+        del record["loss_mean"]  # the scripts' learning curves do not include the loss
     assert records == [moment._asdict() for moment in run.moments]
 
 
@@ -137,7 +141,10 @@ def test_traffic_by_peer_adds_up_to_the_total(run: finished_runs.Run) -> None:
 
 
 def test_exchange_takes_a_few_bits_per_parameter(run: finished_runs.Run) -> None:
-    """Float32 would take 64 bits for both directions. Headers and projections add a lot for such a small model."""
+    """Float32 would take 64 bits for both directions.
+
+    The limit is loose, because headers and low-rank projections add much overhead for such a small model.
+    """
     bits = traffic.bits_per_parameter(run)
     assert bits is not None and 1 < bits < 24
     assert traffic.bits_per_parameter(simulate_run("one", nodes=1)) is None
@@ -227,7 +234,7 @@ def test_amdahl_and_gustafson_fits_recover_the_serial_fraction(serial: float) ->
 
 
 def test_time_to_accuracy_is_interpolated_between_runs() -> None:
-    """Accuracy grows with the logarithm of time: halfway from 10 to 40 s is 20.
+    """Accuracy grows with the logarithm of time: the accuracy halfway between those at 10 s and 40 s takes 20 s.
 
     A longer run that ended worse is ignored.
     """

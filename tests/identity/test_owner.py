@@ -1,4 +1,8 @@
-"""Tests for the owner's key file, signed commands, and the confirmation prompt of `gossip stop --run`."""
+"""Tests for the owner's key file, signed commands, and the confirmation prompt of `gossip stop --run`.
+
+A swarm is the group of nodes (its members) that train one model together. The owner of a run holds the key that signs
+commands such as pause and stop. A ticket is the secret text with which a node joins a run.
+"""
 
 from __future__ import annotations
 
@@ -120,7 +124,7 @@ def run_in_terminal(answer: str, args: list[str], stdout: int | None = None) -> 
 
 @pytest.mark.slow
 def test_stop_run_asks_for_confirmation(stop_args: list[str]) -> None:
-    """`gossip stop RUN` ends one node and `gossip stop --run RUN` everybody's run: the two are easily confused."""
+    """`gossip stop --run RUN` stops all nodes, and is easily confused with `gossip stop RUN`, which stops one node."""
     for answer in ("\n", "n\n"):
         text, status = run_in_terminal(answer, stop_args)
         assert "End the run on every node of the swarm, for good? [y/N]" in text and "Aborted" in text

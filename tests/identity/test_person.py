@@ -1,4 +1,7 @@
-"""Tests that a user's node keys derive from one identity, and that no two running nodes share a key."""
+"""Tests that a user's node keys derive from one identity, and that no two running nodes share a key.
+
+A swarm is the group of nodes (its members) that train one model together.
+"""
 
 from __future__ import annotations
 
@@ -53,13 +56,13 @@ def test_two_nodes_in_one_swarm_get_different_keys(home: Path) -> None:
     for number in (first, second):
         number.release()
     third = NodeNumber(person, SWARM_A)
-    assert third.secret == second.secret, "the first node may be started again"
+    assert third.secret == second.secret, "the first node's key stays reserved while its run folder exists"
     shutil.rmtree(run)
     assert NodeNumber(person, SWARM_A).secret == first.secret
 
 
 def test_keys_are_random_without_identity(home: Path) -> None:
-    """A run folder keeps its existing key even if an identity is created later."""
+    """In addition, a run folder keeps its existing key even if an identity is created later."""
     assert NewKeys(NodeOptions(), SWARM_A).pair != NewKeys(NodeOptions(), SWARM_A).pair
     assert not identity_file().parent.exists()
     run = RunFolder(home)

@@ -46,6 +46,6 @@ def test_typo_error_suggests_nearest_word() -> None:
     ],
 )
 def test_invalid_phrase_is_rejected(change, expected_error: str) -> None:  # type: ignore[no-untyped-def]
-    """Accepting it would silently create a different identity."""
+    """Accepting a wrong phrase would silently create a different identity."""
     with pytest.raises(SpecError, match=expected_error):
         read_phrase(" ".join(change(encode_phrase(SECRET).split())))

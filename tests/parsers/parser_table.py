@@ -1,6 +1,9 @@
 """The fuzzing targets: each of the project's parsers, with valid inputs and the exception that it may raise.
 
-python tests/parsers/parser_table.py replay SEED NUMBER NAME     # as a failed test prints it
+Most functions here build valid example inputs, which the fuzzer (trials.py) then mutates. A failed test prints a
+command of this form, which repeats the failing case:
+
+python tests/parsers/parser_table.py replay SEED NUMBER NAME
 """
 
 from __future__ import annotations
@@ -115,7 +118,7 @@ aws:eu-central-1 count=4 type=c7a.xlarge spot hours=6
 slurm:login.uni.edu count=16 partition=cpu hours=4
 """
 SHAPE = (6, 6, 3)
-BLOCKS = 21
+BLOCKS = 21  # the model's size, in blocks of 256 parameters
 
 
 def from_text(read: Callable[[str], object]) -> Callable[[bytes], object]:
@@ -148,7 +151,7 @@ def written_bytes(name: str, write: Callable[[Path], object]) -> bytes:
     return content
 
 
-# -- Experiments, hosts, and who may join --------------------------------------------------------------------------
+# -- Experiments, hosts, and access files --------------------------------------------------------------------------
 
 
 def canonical_specs() -> list[bytes]:
@@ -166,6 +169,7 @@ def sweep(path: Path) -> object:
 
 
 def quantity(value: str) -> object:
+    """Parse `value` with every unit parser. Raises SpecError only if all of them reject it."""
     parsers = (
         units.parse_duration,
         units.parse_data_rate,
@@ -185,10 +189,12 @@ def quantity(value: str) -> object:
 
 
 def make_ticket() -> tickets.Ticket:
+    """Return a ticket, the secret with which a node joins a run."""
     return tickets.mint(b"s" * 32, [("192.0.2.7:7700", b"k" * 32), ("a.example:1", b"l" * 32)], now=1e9)
 
 
 def ticket_content() -> list[bytes]:
+    """Return a ticket's decoded bytes without the checksum, so that mutations get past the checksum test."""
     letters = make_ticket().text()
     return [base64.b32decode(letters + "=" * (-len(letters) % 8))[:-4]]
 
@@ -198,6 +204,7 @@ def parse_ticket_body(body: bytes) -> object:
 
 
 def hellos() -> list[bytes]:
+    """Return handshake messages, with and without the sender's address."""
     permit = make_ticket().permit
     return [security.make_hello(permit, b"a" * 32, b"b" * 32, b"{}", address) for address in ("", "a.example:7700")]
 
@@ -212,6 +219,7 @@ def saved_member() -> bytes:
 
 
 def thanks_files() -> list[bytes]:
+    """Return a thanks.json, which holds signed reports on how much work peers did."""
     signer = Signer(b"s" * 32, b"k" * 32, SwarmName(b"spechash", b"swarm--1"))
     word = signer.sign(messages.Thanks("Anna", ((b"o" * 32, "Bert", 9, 900, 60),) * 3))
     record = Record(key=b"k" * 32, spec_hash=b"spechash", swarm_id=b"swarm--1", words=((b"k" * 32, word),) * 2)
@@ -242,6 +250,7 @@ def control_messages() -> list[bytes]:
 
 
 def offers() -> list[bytes]:
+    """Return encoded offers: the quantised parameters that a node sends to a peer for averaging."""
     blocks = np.arange(0, BLOCKS, 2, dtype=np.int32)
     symbols = np.arange(blocks.size * BLOCK).astype(np.uint8)
     codes = np.full(blocks.size, 90, np.uint8)
@@ -253,6 +262,7 @@ def offers() -> list[bytes]:
 
 
 def answers() -> list[bytes]:
+    """Return an encoded answer: the update with which a peer replies to an offer."""
     rng = np.random.default_rng(1)
     failed = np.arange(9) % 4 == 3
     levels = rng.integers(-7, 8, (9, BLOCK)) * ~failed[:, None]
@@ -260,6 +270,7 @@ def answers() -> list[bytes]:
 
 
 def fragments() -> list[bytes]:
+    """Return an encoded fragment: one message of a model download."""
     first, count = fragment_span(BLOCKS, 0)
     peaks, levels = np.ones(count, np.float32), np.ones(count * BLOCK, np.int8)
     return [encode_fragment(Fragment(first, np.full(count, 9, np.uint8), peaks, levels, peaks, levels)).body]
@@ -353,6 +364,7 @@ def tables_of_numbers() -> list[bytes]:
 
 
 def tables_of_any_name() -> list[bytes]:
+    """Return tables whose format must be detected from the content: commented CSV, ARFF and gzipped CSV."""
     rows = "".join(f"{n * 7 % 30}.5, {'xyz'[n % 3]}, {'ab'[n % 2]}\n" for n in range(30))
     arff = "% made up\n@relation r\n@attribute 'a b' real\n@attribute w {x,y,z}\n@attribute class {a,b}\n@data\n"
     return [f"|a comment\n{rows}".encode(), (arff + rows).encode(), gzip.compress(rows.encode(), mtime=0)]

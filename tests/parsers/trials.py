@@ -1,7 +1,7 @@
 """A mutation fuzzer that runs parsers in a subprocess with limits on memory and CPU time.
 
-Each case is drawn from the parser's name, a seed and a number. So a failure is replayed by these three alone, with the
-command that it prints.
+Each mutated input depends only on the parser's name, a seed and a case number. A failure prints a command that replays
+it from these three values.
 """
 
 from __future__ import annotations
@@ -22,14 +22,15 @@ if sys.platform != "win32":
     import resource
 
 SAMPLE_BYTES_MAX = 120_000  # maximum size of a mutated sample
-CPU_LIMIT_S = 4.0  # per sample
-MEMORY_LIMIT_BYTES = 160 << 20  # per sample
-ERROR_CHARS = 2_000
+CPU_LIMIT_S = 4.0  # the most CPU time that parsing one input may take
+MEMORY_LIMIT_BYTES = 160 << 20  # the most memory that parsing one input may take
+ERROR_CHARS = 2_000  # a longer error message counts as a failure
+# Extra threads would count against the memory limit.
 SINGLE_THREAD_ENV = {
     "OPENBLAS_NUM_THREADS": "1",
     "NUMBA_NUM_THREADS": "1",
     "MALLOC_ARENA_MAX": "1",
-}  # threads take memory, too
+}
 
 # Opening and closing delimiters that create deep nesting in JSON, TOML, pickle and msgpack.
 DELIMITERS = (
@@ -58,7 +59,7 @@ class _TooSlowError(BaseException):
     """Raised on a timeout. It is not an Exception, so that parsers cannot catch it by accident."""
 
 
-# -- Damage --------------------------------------------------------------------------------------------------------
+# -- Mutation ------------------------------------------------------------------------------------------------------
 
 
 def mutate(samples: Sequence[bytes], rng: random.Random) -> bytes:
@@ -70,7 +71,7 @@ def mutate(samples: Sequence[bytes], rng: random.Random) -> bytes:
             data[:first], data[first:second], data[second:third], data[third:last], data[last:]
         )  # fmt: skip
         times = int(SAMPLE_BYTES_MAX ** rng.random())
-        match rng.choice(("cut", "repeat", "nest", "wrap", "swap", "mix", "odd", "odd")):
+        match rng.choice(("cut", "repeat", "nest", "wrap", "swap", "mix", "token", "token")):
             case "cut":
                 data = before + middle + span_b + after if rng.random() < 0.5 else before
             case "repeat":
@@ -112,7 +113,10 @@ def _word_boundary(data: bytes, position: int) -> int:
 
 
 def failures(table: Path, names: Sequence[str], seed: int, count: int) -> list[str]:
-    """Run `count` cases of each parser, and return the failures with replay commands. `table` must call `main`."""
+    """Run `count` cases of each parser, and return the failures with replay commands.
+
+    `table` is the path of a script that passes its parsers to `main`.
+    """
     problems: list[str] = []
     begin = 0
     while begin < len(names) * count:
@@ -167,7 +171,7 @@ def _replay_here(parser: Parser, case: str) -> None:
         parser.read(sample)
     data = mutate(samples, random.Random(case))
     print(f"{len(data):,} bytes: {data[:400]!r}{' ...' if len(data) > 400 else ''}", flush=True)
-    print(_problem(parser, data) or "as it should be")
+    print(_problem(parser, data) or "the parser handled this input correctly")
 
 
 def _problem(parser: Parser, data: bytes) -> str:

@@ -16,7 +16,10 @@ def xlsx(
 ) -> bytes:
     """Return a minimal .xlsx file with these sheets.
 
-    states: "hidden" or "veryHidden", by sheet. last_cell: the place of one more cell in each sheet, such as "Z9000".
+    Args:
+        sheets: The rows of each sheet, by the sheet's name.
+        states: The visibility ("hidden" or "veryHidden") of the sheets that are not visible, by name.
+        last_cell: The address of an extra cell to add to each sheet, such as "Z9000".
     """
 
     def cell(value: str | float) -> str:

@@ -1,7 +1,8 @@
-"""The stored files of each release, and a way to work on a copy of them.
+"""Packs and unpacks the files that earlier releases of gossip wrote, for backward-compatibility tests.
 
-`stored/COMMIT.zip` holds the files that the release wrote, and `stored/COMMIT.json` what it read from them (see
-`readers.py`). `python -m tests.released.make COMMIT` makes both. The keys in them belong to these runs only.
+`stored/COMMIT.zip` holds the files that the release wrote, and `stored/COMMIT.json` holds the values that the release
+read from them (see `readers.py`). `python -m tests.released.make COMMIT` creates both files. The cryptographic keys in
+them were generated for these tests, and protect nothing else.
 """
 
 from __future__ import annotations
@@ -21,13 +22,15 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+# The git commit of each release, oldest first.
 RELEASES = ("57cecc6", "8b88276", "b820ec1", "b17fee4", "a4f7bdc")
 CHECKOUT = Path(__file__).resolve().parents[2]
 STORED = Path(__file__).parent / "stored"
 ANY_PORT = "tcp://127.0.0.1:0"
-# In text files, these stand for the folder in which the files were made, and for the ports that were free then.
+# In text files, these placeholders replace the folder and the ports that were used when the files were created.
 FOLDER, PORT = "@FOLDER@", "@PORT@"
-LOCAL_ADDRESS = r"(127\.0\.0\.1[\]a-z.]*):\d{5}"  # also in IPv6 notation, or as a meeting point
+# Matches a loopback address with a port, also inside an IPv6 address or a rendezvous server's host name.
+LOCAL_ADDRESS = r"(127\.0\.0\.1[\]a-z.]*):\d{5}"
 TEXT_SUFFIXES = (".json", ".jsonl", ".toml", ".member", ".txt", ".log")
 LARGE_BYTES = 1_000_000  # a larger file is stored as NAME.xz, and only a test that needs it calls `expand`
 
@@ -76,7 +79,7 @@ def expand(folder: Path) -> None:
 
 @contextlib.contextmanager
 def working_in(folder: Path) -> Iterator[None]:
-    """Make `folder` the working directory, and the place of everything that gossip keeps for a user."""
+    """Make `folder` the working directory, and redirect gossip's cache, configuration and state into it."""
     paths = {
         "GOSSIP_CACHE": "cache",
         "GOSSIP_DATA": "data",
@@ -86,7 +89,7 @@ def working_in(folder: Path) -> Iterator[None]:
         "XDG_STATE_HOME": "state",
     }
     variables = {variable: str(folder / name) for variable, name in paths.items()}
-    # A volunteer must not depend on this machine's desktop.
+    # `gossip volunteer` asks the desktop whether the user is idle. Hide the desktop, so that it cannot affect tests.
     variables |= {f"DBUS_{bus}_BUS_ADDRESS": f"unix:path={folder}/none" for bus in ("SYSTEM", "SESSION")}
     with contextlib.chdir(folder), patch.dict(os.environ, variables, DISPLAY="", WAYLAND_DISPLAY=""):
         yield
@@ -105,7 +108,9 @@ def unpacked(release: str, folder: Path) -> Iterator[None]:
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(content)
             path.chmod(0o600)  # gossip refuses keys that others can read
-            if path.suffix == ".release":  # the privacy ledger is sorted by modification time, then by name
+            # Records of spent privacy budget are sorted by modification time and then by name, so equal times fix the
+            # order.
+            if path.suffix == ".release":
                 os.utime(path, (1e9, 1e9))
         with working_in(folder):
             yield

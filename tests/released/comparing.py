@@ -30,7 +30,8 @@ def changed_values(old: Any, new: Any, tolerance: float = 0.0, path: str = "") -
 def changed_keys(schema: Any, values: list[Any], path: str = "") -> Iterator[str]:
     """Describe each key of `schema` that none of `values` has, or that has another type. Null fits every type.
 
-    schema: "any", a name in JSON_TYPES, [schema], {key: schema}, or {"*": schema} where the keys are data.
+    `schema` is "any", a name in JSON_TYPES, [schema] for a list, {key: schema} for an object with fixed keys, or {"*":
+    schema} for an object with arbitrary keys.
     """
     values = [value for value in values if value is not None]
     if schema == "any" or not values:

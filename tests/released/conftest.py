@@ -1,8 +1,8 @@
-"""Tests that everything a release stored still opens, and that everything written against it still runs.
+"""Fixtures for the backward-compatibility tests: files and programs from earlier releases must still work.
 
-`stored/` has files that the releases made (see `archives.py`), and `interface/` their commands, keys and names. If a
-test here fails, users' files or programs would break: change the code, not these records. tests/net/test_versions.py
-and test_live_members.py cover the wire protocol.
+`stored/` has files that the releases made (see `archives.py`), and `interface/` lists the releases' commands, keys and
+names. If a test here fails, users' files or programs would break: change the code, not these records.
+tests/net/test_versions.py and test_live_members.py cover the wire protocol.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ def files(release: str, tmp_path: Path) -> Iterator[None]:
         pytest.skip("needs POSIX: the paths in the stored files")
     with unpacked(release, tmp_path):
         yield
-    for chunks in list(tmp_path.rglob("chunks")):  # hundreds of tiny files, which are slow to delete once on the disk
+    # Delete these hundreds of tiny data files now, because deleting is slow after they have been flushed to disk.
+    for chunks in list(tmp_path.rglob("chunks")):
         shutil.rmtree(chunks)
 
 

@@ -1,6 +1,8 @@
-"""A PyTorch member in whichever version of gossip is imported. It takes part in one run after another.
+"""Runs a PyTorch training loop with whichever version of gossip is imported, for test_live_members.py.
 
-Each line of its input is the JSON of the arguments of `take_part`, and each line of its output is JSON too.
+Each input line holds the arguments of `take_part` as JSON, and starts one run. Each output line is JSON too. The first
+process of a run (the founder) gets no ticket. The second process (the joiner) gets the founder's ticket, the secret
+text needed to join.
 """
 
 from __future__ import annotations
@@ -27,10 +29,12 @@ def report(**fields: Any) -> None:
 
 
 def take_part(size: str, optimizer_name: str, folder: str, ticket: str) -> None:
-    """Train a layer to raise its outputs. The founder's inputs reach its even columns, and the joiner's the odd ones.
+    """Train a linear layer to maximise its outputs, which makes its weights grow.
 
-    Reports once it has joined, then waits for a line before it trains, and reports again at the end of the run.
-    After each step, it appends to FOLDER.risen how far the means of the even and of the odd columns have risen.
+    The founder trains only the even weight columns, and the joiner only the odd columns. Growth in the other columns
+    must therefore come from the peer. After each step, the growth of both means is appended to FOLDER.risen.
+
+    The function prints a report after joining, waits for an input line, trains, and prints a final report.
     """
     side = SIDES[size]
     torch.manual_seed(1)
@@ -48,7 +52,7 @@ def take_part(size: str, optimizer_name: str, folder: str, ticket: str) -> None:
         if not ticket:
             with torch.no_grad():
                 model.weight *= 0.95  # differ from the initial weights, so that the newcomer must download them
-            with swarm.mean():  # brings the node up to date without a step
+            with swarm.mean():  # makes gossip read the changed weights without an optimizer step
                 pass
         report(ticket=swarm.ticket, sample=sample())
         sys.stdin.readline()
@@ -59,7 +63,7 @@ def take_part(size: str, optimizer_name: str, folder: str, ticket: str) -> None:
             optimizer.step()
             with Path(f"{folder}.risen").open("a") as file:
                 print(json.dumps((means() - initial_means).tolist()), file=file)
-            time.sleep(0.005)  # leaves the cores to the others
+            time.sleep(0.005)  # leave CPU time for the other threads and processes
     digest = hashlib.sha256(
         b"".join(parameter.detach().numpy().tobytes() for parameter in model.parameters())
     ).hexdigest()

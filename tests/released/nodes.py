@@ -1,4 +1,7 @@
-"""Resumes a stored node on a thread of this process."""
+"""Resumes a node from the run folder of an earlier release, on a thread of this process.
+
+A ticket is the secret text with which a node joins a run.
+"""
 
 from __future__ import annotations
 
@@ -68,4 +71,4 @@ def resumed(run: str, peer: Node | None = None) -> Iterator[Node]:
             wait_until(lambda: readers.read_json(path)["address"] == address)  # commands find the node by this file
             yield node
         finally:
-            button.reason = "the test is over"  # the node sees it at its next tick
+            button.reason = "the test is over"  # setting a reason makes the node's main loop stop

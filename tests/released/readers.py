@@ -1,8 +1,9 @@
 """Reads each kind of stored file into plain values, with whichever version of gossip is imported.
 
-A question names a function of this module and its arguments, such as "checkpoint runs/first". The release answered it
-when the files were made, and the tests ask it again. So each function imports gossip's modules by the names that they
-had in the first release with that kind of file.
+A question names a function of this module and its arguments, such as "checkpoint runs/first". The function's result is
+the answer. Each earlier release recorded its answers when its files were created, and the tests compare them with the
+current version's answers. This module must run with all of these versions, so each function imports gossip's modules by
+the names that they had in the first release with that kind of file.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ from click.testing import CliRunner
 
 from tests.released.archives import with_placeholders
 
-# Left out of answers: times that depend on the clock or on a file's date, and a list whose order depends on rounding.
+# These keys are left out of answers. They hold times that depend on the clock or on a file's date, and a list whose
+# order depends on rounding.
 UNSTABLE_KEYS = {"heard_s", "last_event", "mistakes"}
 
 
@@ -109,9 +111,8 @@ def samples(recipe: str) -> Any:
 
     parsed_recipe = read_recipe(Path(recipe))
     loaded = load_dataset(parsed_recipe, str(Path(recipe).parent))
-    labels = {
-        name: getattr(loaded, name).astype(np.uint16) for name in ("train_labels", "test_labels")
-    }  # formerly uint8
+    # Early releases return uint8 labels. Convert them, so that the digests are comparable.
+    labels = {name: getattr(loaded, name).astype(np.uint16) for name in ("train_labels", "test_labels")}
     return {"recipe": parsed_recipe, "samples": replace(loaded, **labels)}
 
 
@@ -128,6 +129,7 @@ def ticket(path: str) -> Any:
 
 
 def promoted(sweep: str) -> Any:
+    """Return the experiment that `gossip sweep promote` writes for a sweep's best trial."""
     output("sweep", "promote", sweep, "promoted.toml")
     return experiment("promoted.toml")
 
@@ -166,7 +168,7 @@ def queue() -> Any:
 
 
 def board_client() -> Any:
-    """Return a browser that has opened the board of `runs/` with its stored key."""
+    """Return an HTTP client that is logged in to the web dashboard of `runs/` with its stored key."""
     from gossip.web.access import board_key
     from gossip.web.app import application
     from starlette.testclient import TestClient
@@ -254,7 +256,7 @@ def volunteer() -> Any:
 
 
 def cached_photo(run: str, photo: str) -> Any:
-    """Return a photo's cached features, and the model's answer to them. Needs no weights of the backbone."""
+    """Return a photo's cached features, and the model's prediction. The feature extractor's weights are not needed."""
     from gossip import load_model
     from gossip.backbones.cache import FeatureCache
     from gossip.backbones.catalog import find_backbone
@@ -268,7 +270,10 @@ def cached_photo(run: str, photo: str) -> Any:
 
 
 def ledger() -> Any:
-    """Each private release, with a digest in place of its samples and of each set of hashes, and their total cost."""
+    """Return the records of all differentially private data releases, and the total privacy budget that they spent.
+
+    Samples and sets of hashes are converted to arrays, which `plain` replaces by digests.
+    """
     from gossip.privacy import ledger
 
     compose = _renamed(ledger, "compose_budgets", "total_of")

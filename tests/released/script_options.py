@@ -25,7 +25,7 @@ CHECKOUT = Path(__file__).resolve().parents[2]
 
 
 class ParserReached(BaseException):
-    """Ends the script, and carries its parser."""
+    """Raised to stop a script when it starts to parse its arguments. `args[0]` is the script's parser."""
 
 
 def stop(parser: Any, *_: Any, **__: Any) -> NoReturn:
@@ -33,7 +33,7 @@ def stop(parser: Any, *_: Any, **__: Any) -> NoReturn:
 
 
 def capture_parser(script: Path) -> Any:
-    """The script's argparse parser or click command. It finds only the modules that `python SCRIPT` would find."""
+    """Run a script with the import path of `python SCRIPT`, and return its argparse parser or click command."""
     with (
         patch.object(argparse.ArgumentParser, "parse_known_args", stop),
         patch.object(click.Command, "main", stop),
@@ -69,6 +69,6 @@ if __name__ == "__main__":
     for line in sys.stdin:
         try:
             changes = check(line.strip())
-        except (Exception, SystemExit):  # the test of this script reports it, and the others still run
+        except (Exception, SystemExit):  # fail only this script's test, and keep checking the other scripts
             changes = [traceback.format_exc()]
         print(json.dumps(changes), flush=True)

@@ -1,6 +1,6 @@
 """Describes command-line options and configuration keys uniformly, and finds breaking changes since a release.
 
-The released descriptions are in `interface/`. Each release only added to the last, so one set of files serves all.
+The released descriptions are in `interface/`. No release has removed anything, so one set of files covers all releases.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def released(part: str) -> dict[str, Any]:
 
 @dataclass(frozen=True, kw_only=True)
 class Setting:
-    """An option, an argument or a key. A default that JSON cannot hold is "computed"."""
+    """Describes an option, an argument or a key. A default that is not a JSON value is stored as "computed"."""
 
     default: Any = None
     types: Sequence[str] = ()

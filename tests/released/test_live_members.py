@@ -1,4 +1,8 @@
-"""A PyTorch member of 0.5.0 and one of this version train together, whatever the model's size and whoever begins."""
+"""Tests that PyTorch nodes (members) of version 0.5.0 and of this version can train together.
+
+Either version may start the run (as the founder). An exchange is one averaging between the two members. The model size
+"streamed" is so large that gossip averages the tensors in place, without a copy.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ from tests.released.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("released-live")]
 
-RELEASE = "a4f7bdc"
+RELEASE = "a4f7bdc"  # the commit of version 0.5.0
 EXCHANGES = 10  # minimum number of completed exchanges per member
 # Each member trains half of the weight columns. At least this fraction of their change must reach the other member.
 # A short run exchanges only a few per cent of a streamed model.
@@ -106,12 +110,13 @@ def have_mixed(runs: list[Path], share: float) -> bool:
     logs = [run.with_suffix(".risen") for run in runs]
     if not all(log.exists() and log.stat().st_size for log in logs):
         return False
+    # Each line holds the growth of the columns that the founder trains, and of the columns that the joiner trains.
     first, second = (json.loads(log.read_text().splitlines()[-1]) for log in logs)
     return second[0] > share * first[0] > 0 and first[1] > share * second[1] > 0
 
 
 def train(pair: list[Member], runs: list[Path], size: str, optimizer: str) -> tuple[list[Any], list[Any]]:
-    """Runs until the models have mixed. Returns what both members report once they have joined, and at the end."""
+    """Train until each member has the other's updates. Return their reports after joining, and at the end."""
     joined: list[dict[str, Any]] = []
     for member, run in zip(pair, runs, strict=True):
         ticket = joined[0]["ticket"] if joined else ""
@@ -147,7 +152,8 @@ def test_members_of_0_5_0_train_with_new_ones(
 ) -> None:
     runs = [tmp_path / founder, tmp_path / joiner]
     with contextlib.ExitStack() as on_failure:
-        on_failure.callback(members.close)  # the next test must not find them in the middle of this run
+        # Stop the shared processes, so that the next test does not inherit an unfinished run.
+        on_failure.callback(members.close)
         running = members.start()
         joined, ended = train([running[founder], running[joiner]], runs, size, optimizer)
         on_failure.pop_all()
@@ -162,7 +168,7 @@ def test_members_of_0_5_0_train_with_new_ones(
     assert len(failed) <= 0.25 * len(mixed)
     assert sum(event["blocks_failed"] for event in mixed) <= 0.25 * sum(event["blocks"] for event in mixed)
 
-    if size == "small":  # averaging in pairs leaves rounding errors
+    if size == "small":  # small models end with pairwise averaging, which leaves rounding errors
         assert relative_error(ended[1]["sample"], ended[0]["sample"]) < 0.005
     else:
         assert ended[0]["digest"] == ended[1]["digest"]

@@ -1,4 +1,8 @@
-"""Commands and scripts print their released JSON keys. test_resuming.py has those that need a running swarm."""
+"""Tests that commands and scripts still print the JSON keys of earlier releases.
+
+Each test runs in a copy of the files that the git commit `release` wrote. test_resuming.py covers the commands that
+need running nodes.
+"""
 
 from __future__ import annotations
 
@@ -94,7 +98,7 @@ def test_a_node_in_the_background_keeps_its_keys() -> None:
 
 @pytest.mark.parametrize("release", ["57cecc6"])
 def test_the_doctor_keeps_its_keys(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its checks are replaced, since their verdicts depend on the machine."""
+    """The checks of `gossip doctor` are mocked, because their results depend on the machine."""
     checkup = Mock(findings=[Finding("port", OK, "free")])
     monkeypatch.setattr("gossip.net.network_check.check_network", Mock(return_value=checkup))
     for check in ("check_machine", "check_firewall"):
@@ -109,7 +113,8 @@ def test_a_volunteer_keeps_its_keys() -> None:
 
 @pytest.mark.parametrize("release", ["8b88276"])
 def test_the_stored_queue_takes_changes_and_keeps_its_keys(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossip.apps.queue.scheduler.is_running", lambda: True)  # so none is started
+    # Pretend that a scheduler is running, so that no real scheduler starts.
+    monkeypatch.setattr("gossip.apps.queue.scheduler.is_running", lambda: True)
     output("queue", "cancel", "4")
     output("queue", "add", "--", "true")
     printed = gossip("queue")

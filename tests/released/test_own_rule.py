@@ -1,4 +1,8 @@
-"""A rule and a compressor that were written for 0.5.0 still run, in the simulator and in PyTorch loops."""
+"""Tests that a custom update rule and compressor, written for version 0.5.0, still work.
+
+An update rule decides how nodes average their models. own_rule.py defines the examples: `Repeating` overrides every
+method and counts the calls, `Pinning` fixes the first parameter at 0.25, and `Halves` compresses to float16.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +43,7 @@ def test_loops_exchange_with_a_custom_rule_and_compressor(tmp_path: Path) -> Non
     rule = Repeating(name="repeating", codec=Halves())
     first = Loop()
     second = Loop()
-    second.optimizer.param_groups[0]["lr"] = 0.0  # so only exchanges move its parameters
+    second.optimizer.param_groups[0]["lr"] = 0.0  # so that only averaging with the peer changes this model
     with (
         first.join(steps=10**9, folder=tmp_path / "first", rule=rule) as swarm,
         second.join(swarm.ticket, folder=tmp_path / "second", rule=rule),

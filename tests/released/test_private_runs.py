@@ -1,6 +1,8 @@
 """Tests that a privacy budget spent under an earlier version is still accounted for, and is not spent twice.
 
-The stored ledger has two private releases of patients.csv, each at epsilon 8. Together they make 11.7.
+The ledger is gossip's record of spent privacy budget. The stored ledger lists two differentially private summaries
+("releases") of patients.csv, each at epsilon 8, which compose to epsilon 11.7. The test parameter `release` means
+something else: it is the git commit of the gossip version that wrote the files.
 """
 
 from __future__ import annotations

@@ -1,4 +1,11 @@
-"""Tests that nodes and PyTorch loops from earlier releases resume with their full state and their keys."""
+"""Tests that nodes and PyTorch loops from earlier releases resume with their full state and their keys.
+
+A swarm is the group of nodes (its members) that train one model together. The owner of a run holds the key that signs
+commands such as pause and stop.
+
+`release` is the git commit that wrote the files, and `answers(release)` holds the values that it read from them.
+`assert_keys` checks that an output still has its released JSON keys.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +27,8 @@ from tests.released.readers import answer, board_client, gossip, plain, read_jso
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("released"), pytest.mark.usefixtures("files", "slow_steps")]
 
+# Each entry is a release, and the name of a stored run of two members. In the runs named "own", each member has its own
+# data.
 PAIRS = [
     ("57cecc6", "stopped"),
     ("8b88276", "stopped"),
@@ -28,7 +37,8 @@ PAIRS = [
     ("b17fee4", "stopped"),
     ("a4f7bdc", "own"),
 ]
-# `seen_at` is set back on purpose (mixing/trust.py). The other two belong to heuristics that no longer exist.
+# These fields may differ after restoring. `seen_at` is deliberately reset (mixing/trust.py). The other two fields
+# belong to heuristics that no longer exist.
 NOT_RESTORED = re.compile(r"/counters/policy/(alignment|trust/peers/\d+/1/(seen_at|is_proven)):")
 
 
@@ -107,6 +117,7 @@ def test_bans_and_contribution_records_survive_the_upgrade(release: str) -> None
     assert [ban["key"] for ban in status["swarm"]["banned"]] == [read_json("runs/banned/swarm.json")["key"]]
     question = "checkpoint runs/stopped"
     before, after = (loaded[0]["notes"]["node"] for loaded in (answers(release)[question], answer(question)))
+    # "incarnation" grows with each restart, and "vouched" holds the node's records of its peers' work.
     assert after["incarnation"] > before["incarnation"]
     assert before["vouched"] and after["vouched"] == before["vouched"]
 

@@ -1,4 +1,8 @@
-"""Tests that the dashboard and the directory server keep their released HTTP routes and JSON keys."""
+"""Tests that the dashboard and the directory server keep their released HTTP routes and JSON keys.
+
+The dashboard is also called the board. The directory server lists public runs. Each test runs in a copy of the files
+that the git commit `release` wrote.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +21,11 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("released"), pytest.mark
 
 @pytest.mark.parametrize("release", ["8b88276"])
 def test_the_board_keeps_its_routes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossip.apps.queue.scheduler.is_running", lambda: True)  # so none is started
+    # Pretend that a scheduler is running, so that no real scheduler starts.
+    monkeypatch.setattr("gossip.apps.queue.scheduler.is_running", lambda: True)
     Path("runs/finished/output.log").write_text("a line\n")
-    with Path("runs/stopped/events.jsonl").open("r+") as log:  # the node was stopped before its first evaluation
+    # Add an evaluation event, because the stored node was stopped before it made one.
+    with Path("runs/stopped/events.jsonl").open("r+") as log:
         last = json.loads(log.readlines()[-1])
         print(json.dumps(last | {"event": "evaluated", "held_out_loss": 1.0, "step": last["steps"]}), file=log)
     board = board_client()

@@ -1,4 +1,4 @@
-"""Every released script is at its path, starts, and accepts its released options with the same defaults."""
+"""Tests that every script of an earlier release still exists, starts, and has the same options and defaults."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ OPTIONAL_PACKAGES = ("torch", "torchvision", "transformers", "peft", "matplotlib
 
 @pytest.fixture(scope="module")
 def checker() -> Iterator[subprocess.Popen[str]]:
+    """Yield a process that reads a script's name, and replies with a JSON list of the script's breaking changes."""
     command = [sys.executable, "-m", script_options.__name__]
     pipe = subprocess.PIPE
     with subprocess.Popen(command, cwd=script_options.CHECKOUT, stdin=pipe, stdout=pipe, text=True) as process:

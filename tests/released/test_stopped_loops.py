@@ -1,4 +1,8 @@
-"""Tests that PyTorch loops with a large model or with Opacus resume from an earlier release's run folder."""
+"""Tests that PyTorch loops with a large model or with Opacus resume from an earlier release's run folder.
+
+A member is one node of a run, and a newcomer is a node that joins and downloads the model. "medium" and "streamed" are
+model sizes (see torch_loop.py).
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ pytestmark = [
 
 @pytest.fixture
 def one_thread() -> None:
-    """On busy cores, OpenMP's threads mostly wait for each other."""
+    """Limit PyTorch to one thread, because on busy cores OpenMP's threads mostly wait for each other."""
     pytest.importorskip("torch").set_num_threads(1)
 
 
@@ -46,7 +50,7 @@ def test_large_loop_resumes_with_its_stored_initial_weights(name: str) -> None:
     member = load(loop, name)
     before = read_json(f"{name}/loop.pt.member")
     (start,) = Path(name, "run").glob("start-*.weights")
-    os.utime(start, (1e9, 1e9))
+    os.utime(start, (1e9, 1e9))  # a fixed time shows later that the file was not rewritten
 
     def relative_error(candidate: LargeLoop) -> float:
         reference = expected.model.weight.detach().float()
@@ -57,8 +61,8 @@ def test_large_loop_resumes_with_its_stored_initial_weights(name: str) -> None:
         if not has_same_start:
             newcomer.model.weight.detach().neg_()
         with newcomer.join(ticket, folder=f"newcomer-{has_same_start}") as newcomer_swarm:
-            assert relative_error(newcomer) < 0.01  # the start is 0.02 away
-            min_bytes = newcomer.model.weight.numel() / 100  # a status from before the download has less
+            assert relative_error(newcomer) < 0.01  # the initial weights would have an error of 0.02
+            min_bytes = newcomer.model.weight.numel() / 100  # skip any status from before the download
             wait_until(lambda: newcomer_swarm.status()[0]["bytes_received"] > min_bytes)
             return int(newcomer_swarm.status()[0]["bytes_received"])
 
@@ -78,7 +82,7 @@ def test_large_loop_resumes_with_its_stored_initial_weights(name: str) -> None:
     assert list(changed_values(expected_fields, read_json("again.pt.member"))) == []
 
 
-@pytest.mark.filterwarnings("ignore::UserWarning")  # the warning about the public seed
+@pytest.mark.filterwarnings("ignore::UserWarning")  # private training with a fixed random seed warns
 def test_private_loop_counts_steps_made_after_saving() -> None:
     """Only the run folder records these steps. Repeating them would exceed the privacy budget."""
     pytest.importorskip("opacus")

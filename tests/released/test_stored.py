@@ -1,4 +1,8 @@
-"""This version reads the same values from each stored file as the release that wrote it."""
+"""Tests that this version reads the same values from each stored file as the release that wrote it.
+
+A question names a function of readers.py and its arguments, such as "checkpoint runs/first". Its answer is the
+function's result.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +21,10 @@ from tests.released.comparing import changed_values
 
 BYTES_MAX = 3_000_000
 PACKAGE_BY_READER = {"saved_loop": "torch", "exported": "onnx", "board_notes": "starlette"}
-# These answers are computed, so they depend on the processor's rounding. All others must be equal.
-COMPUTED, TOLERANCE = ("gossip eval", "gossip predict", "exported", "cached_photo"), 1e-3
-SLOW = (*COMPUTED, *PACKAGE_BY_READER, "gossip sweep")  # they load kernels or a large package
+# The answers to these questions depend on the processor's rounding. All other answers must be exactly equal.
+COMPUTED = ("gossip eval", "gossip predict", "exported", "cached_photo")
+TOLERANCE = 1e-3
+SLOW = (*COMPUTED, *PACKAGE_BY_READER, "gossip sweep")  # these questions load kernels or a large package
 # The first two releases showed a loss of 0 for a node that had not reported one.
 INTENDED = {"/nodes/0/loss: 0.0 became None"}
 
@@ -56,7 +61,7 @@ def test_stored_file_gives_the_recorded_values(copies: Path, release: str, quest
 
 
 def test_every_released_format_of_models_and_data_is_stored() -> None:
-    """This checks the fixtures: a run that silently chose another format would leave one untested."""
+    """This checks the fixtures: a run that silently chose another format would leave a format untested."""
     stored = b"".join(content for release in RELEASES for content in contents(release).values())
     formats = {name.decode() for name in re.findall(rb'format"?\s*[:=]\s*"([\w-]+)"', stored)}
     assert formats >= {"gossip-1", "gossip-2", "gossip-3", "gossip-4", "gossip-checkpoint-1"}
@@ -65,13 +70,13 @@ def test_every_released_format_of_models_and_data_is_stored() -> None:
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_no_stored_file_names_a_folder_or_port_of_its_machine(release: str) -> None:
-    """tests/style does not look into archives."""
+    """tests/style checks ordinary files for machine-specific paths, but does not open these zip archives."""
     local = re.compile(f"/(home|root|tmp|work|Users|var)/|{LOCAL_ADDRESS}".encode())
     assert [name for name, content in contents(release).items() if local.search(content)] == []
 
 
 def test_the_folder_stays_small_even_when_unpacked() -> None:
-    """Every clone carries it. Large files count as they are stored, since few tests decompress them."""
+    """Every clone includes this folder. The .xz files count at their compressed size, since few tests unpack them."""
     paths = [
         path for path in Path(__file__).parent.rglob("*") if path.is_file() and path.suffix not in (".pyc", ".zip")
     ]

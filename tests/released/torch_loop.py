@@ -1,4 +1,7 @@
-"""Users' PyTorch loops. Every release since 8b88276 can run `Loop`, and every one since a4f7bdc the others."""
+"""Example PyTorch training loops that earlier releases save and the current version resumes.
+
+`Loop` works with every release since the commit 8b88276. `LargeLoop` and `PrivateLoop` need a4f7bdc or later.
+"""
 
 from __future__ import annotations
 
@@ -9,11 +12,13 @@ import torch
 import gossip.torch
 from tests.released.archives import ANY_PORT
 
-SAVED_STEPS = 25
-PRIVATE_STEPS, UNSAVED_STEPS = 40, 6  # the private loop's limit, and the steps that it made after it was saved
-# The side of a square layer in each size class of docs/torch.md. The limits are 524,288 and 16.8 million values.
+SAVED_STEPS = 25  # the steps that a loop makes before it is saved
+PRIVATE_STEPS = 40  # the steps that the private loop's privacy budget allows
+UNSAVED_STEPS = 6  # the steps that the private loop makes after it is saved
+# The width of a square layer for each model size that gossip handles differently (docs/torch.md). A model is "medium"
+# above 524,288 values, and "streamed" above 16.8 million.
 SIDES = {"small": 128, "medium": 730, "streamed": 4100}
-# Starting weights are stored in 16 bits for a model in bfloat16, and else in 32.
+# Both dtypes are covered, because gossip stores initial weights in 16 bits for bfloat16 and in 32 bits otherwise.
 LARGE_LOOPS = {
     "medium": (SIDES["medium"], torch.float32),
     "medium-bfloat16": (SIDES["medium"], torch.bfloat16),
@@ -59,7 +64,8 @@ class LargeLoop(Loop):
     def __init__(self, name: str) -> None:
         side, dtype = LARGE_LOOPS[name]
         self.model = torch.nn.Linear(side, side, bias=False, device="meta", dtype=dtype)
-        period = (torch.arange(1021) ** 3 % 1021 - 510) / 1024  # a prime length, so that adjacent blocks differ
+        # A prime length, so that adjacent blocks of 256 weights differ.
+        period = (torch.arange(1021) ** 3 % 1021 - 510) / 1024
         weights = period.to(dtype).repeat(side * side // len(period) + 1)[: side * side].clone()
         self.model.weight = torch.nn.Parameter(weights.view(side, side))
         self.optimizer = torch.optim.SGD(self.model.parameters(), 0.02)

@@ -1,4 +1,7 @@
-"""End-to-end test of `gossip thanks`, including a node whose identity is restored from its recovery phrase."""
+"""End-to-end test of `gossip thanks`, including a node whose identity is restored from its recovery phrase.
+
+`gossip thanks` lists the contributors to a run, from the reports that nodes write about each other's work.
+"""
 
 from __future__ import annotations
 
@@ -81,7 +84,8 @@ def test_contributors_are_credited_by_name(start: Start, tmp_path: Path) -> None
     restored_anna = node("Anna", "--join", ticket, name="again")
     assert restored_anna.wait_for("started", 60.0)["key"] == keys["anna"]
     restored_anna.wait_for("exchange_mixed", 60.0)
-    # Poll instead of asserting: in the first seconds a count can drop, when an older report gains weight.
+    # Poll instead of asserting: the credit is a weighted median of the peers' reports. In the first seconds the weights
+    # still shift, so the median can drop to an older report with fewer samples.
     samples_after_restore = wait_until(
         credit_check(keys["anna"], first_credit["samples"] - 1), 60.0, "her count is kept"
     )["samples"]

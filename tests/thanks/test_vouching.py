@@ -1,4 +1,8 @@
-"""Tests for Vouching, which records each peer's work and asks peers for their names and contribution reports."""
+"""Tests for Vouching, which records each peer's work and asks peers for their names and contribution reports.
+
+An exchange is one model averaging with a peer. A contribution report (`Thanks`) lists peers in its field `helpers`,
+each as (key, name, exchanges, samples, seconds). `Vouch` is the instruction to send such a report.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +64,11 @@ def test_report_requests_back_off() -> None:
 
 
 def test_request_rate_stays_within_answer_rate_limit() -> None:
-    """Requests stop after two go unanswered, so fast nodes that asked too early would never get a new report."""
+    """Every request must be answered, even with 100 exchanges per second.
+
+    A node stops asking a peer after two unanswered requests. If it asked faster than the peer's rate limit allows, it
+    would never get another report.
+    """
     requester, responder = Vouching(), Vouching("Anna")
     for tick in range(10_000):
         now = tick / 100
@@ -88,7 +96,7 @@ def test_answers_are_rate_limited_per_peer() -> None:
 
 
 def test_new_keys_do_not_evict_contributors() -> None:
-    """The list is bounded, and the longest one still fits into a message."""
+    """The number of recorded peers is bounded, and the largest possible report still fits into a message."""
     vouching = Vouching()
     exchange(vouching, A, 3)
     for number in range(2 * HELPERS_MAX):

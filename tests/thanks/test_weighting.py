@@ -1,4 +1,9 @@
-"""Tests that contributors are credited from other members' reports, and that false claims earn nothing."""
+"""Tests that contributors are credited from other members' reports, and that false claims earn nothing.
+
+Each member (a node of the run) signs a report on its peers' work. A report is weighted by the number of exchanges
+(model averagings) that our node, OWN, made with its author. The credit is the weighted median of the reports. A
+report's `helpers` are (key, name, exchanges, samples, seconds), and a record's `words` are (author, report) pairs.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +61,8 @@ def test_credit_comes_from_reports_of_other_members() -> None:
         (CLEO, "", 710),
         (BERT, "Bert", 500),
     ]
-    assert contributors[0].work == Work(90 + 98, 900, 60) and [contributor.is_own for contributor in contributors] == [
+    assert contributors[0].work == Work(90 + 98, 900, 60)  # Anna's exchanges with our node and with Bert
+    assert [contributor.is_own for contributor in contributors] == [
         False,
         True,
         False,
@@ -85,7 +91,7 @@ def test_single_established_liar_cannot_change_credit() -> None:
 
 
 def test_altered_or_replayed_report_is_ignored() -> None:
-    """A signature holds for one member in one run."""
+    """A signature is valid only for one member in one run."""
     honest = record(HONEST_REPORTS)
     forged = tuple((key, replace(thanks, name="Eve") if key == BERT else thanks) for key, thanks in honest.words)
     names = {
@@ -113,7 +119,7 @@ def test_own_nodes_credit_each_other() -> None:
     [([], 0), ([(3, 5)], 5), ([(1, 0), (1, 9)], 0), ([(1, 0), (1, 9), (1, 8)], 8), ([(5, 1), (2, 9), (2, 8)], 1)],
 )
 def test_lower_median_needs_majority_of_weight(weighted: list[tuple[int, int]], median: int) -> None:
-    """With two reports of equal weight the lower one counts: a single liar wins nothing."""
+    """With two reports of equal weight the lower value counts, so a single liar cannot raise the result."""
     assert lower_median(weighted) == median
 
 
@@ -134,9 +140,8 @@ def test_thanks_page_escapes_markup_in_names(run: RunFolder, tmp_path: Path) -> 
     page = tmp_path / "THANKS.md"
     result = CliRunner().invoke(cli, ["thanks", str(run.path), "--json", "--out", str(page)], catch_exceptions=False)
     helpers = json.loads(result.output.splitlines()[-1])["helpers"]
-    assert [contributor["key"][:2] for contributor in helpers] == ["61", "6f", "63", "62"] and helpers[0][
-        "samples"
-    ] == 900
+    assert [contributor["key"][:2] for contributor in helpers] == ["61", "6f", "63", "62"]  # Anna, our node, Cleo, Bert
+    assert helpers[0]["samples"] == 900
     text = page.read_text(encoding="utf-8")
     assert "- **Anna** (61616161): 900 samples, 188 exchanges" in text
     assert "- **`[x](http://y) '<b>' @me`** (62626262)" in text

@@ -1,4 +1,8 @@
-"""Tests that every view qualifies an accuracy that is local, omits classes, or comes from a disconnected node."""
+"""Tests that the console, the dashboard and `gossip status` warn when an accuracy could mislead.
+
+There are three cases. The accuracy may be local ("own_copies"): each node tested its own model on its own samples. Some
+classes may be untested. Or the node may have been cut off from the other nodes (the swarm).
+"""
 
 from __future__ import annotations
 
@@ -17,6 +21,7 @@ from gossip.ui.status_table import headlines
 
 STATUS = {"t": 1.0, "node": "n", "event": "status", "phase": "training", "accuracy": 0.989, "accuracy_of": "own_copies"}
 STATUS |= {"progress": 0.5, "run_s": 5.0}
+# "looked_at" counts the evaluated samples. The node that held out the foxes has left, and no node held out any owls.
 RESULT = {
     "t": 2.0, "node": "n", "event": "finished", "outcome": "finished", "steps": 9, "accuracy": 1.0, "looked_at": 30,
     "accuracy_of": "common_model", "by_class": {"cat": {"right": 30, "samples": 30}},

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from gossip.ui.accuracy_plot import LEGEND_ENTRIES_MAX, MARKS, Curve, accuracy_picture
 
 SVG = "{http://www.w3.org/2000/svg}"
+# Each point is (samples trained, bytes sent, accuracy).
 POINTS = [(0, 0, 0.1), (500_000, 800_000, 0.8), (1_000_000, 1_500_000, 0.97)]
 
 
@@ -18,8 +19,10 @@ def texts(picture: str) -> list[str]:
 
 
 def test_plot_has_two_panels_with_labels() -> None:
-    """One panel is over samples and one over bytes. Units, names and final accuracies are shown."""
-    picture = accuracy_picture([Curve("north", POINTS), Curve("south", POINTS[:2])], "Demo", "mlp", 0.96, 0.31)
+    """The x-axes are samples and bytes. Units, names and final accuracies are shown."""
+    picture = accuracy_picture(
+        [Curve("north", POINTS), Curve("south", POINTS[:2])], "Demo", "mlp", target=0.96, alone=0.31
+    )
     labels = texts(picture)
     assert {"Demo", "mlp", "1 M", "1 MB", "target 96.0 %", "alone 31.0 %"} <= set(labels)
     assert "north  97.0 %" in labels and "south  80.0 %" in labels

@@ -1,4 +1,8 @@
-"""Tests the consoles that render events as a live table, as plain lines, or to a launcher's pipe."""
+"""Tests the consoles that render events as a live table, as plain lines, or to a launcher's pipe.
+
+A swarm is the group of nodes (its members) that train one model. A launcher is a process that starts local nodes and
+reads their events. An accuracy of -1 in a status event means that the node has not been evaluated yet.
+"""
 
 from __future__ import annotations
 
@@ -171,7 +175,7 @@ def test_node_line_shows_member_count_and_own_accuracy() -> None:
 
 
 def test_node_that_never_trained_claims_no_accuracy() -> None:
-    """A randomly initialised model gets 10 % right, which is not a result."""
+    """A randomly initialised model gets 10 % right, which must not be shown as a training result."""
     console, out = node_console()
     end = finished("node", "left") | {"steps": 0, "accuracy": 0.0975, "looked_at": 2_000}
     console.on_event(status("node", phase="joining", accuracy=-1.0))
@@ -198,7 +202,7 @@ def test_node_console_handles_every_event_of_a_simulated_swarm() -> None:
     swarm.run(8)
     swarm.add("n4", ("n0",))
     swarm.run(3)
-    swarm.add("n5", ("n1", "n4"))  # one of its two seed nodes is dead
+    swarm.add("n5", ("n1", "n4"))  # n1, one of the two nodes that it contacts first, is dead
     swarm.run(600, lambda: not swarm.alive())
     event_names = set()
     for node in swarm.nodes.values():

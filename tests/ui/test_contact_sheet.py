@@ -1,4 +1,4 @@
-"""Tests contact sheets: sampling from large data sets, captions, and class names in any script."""
+"""Tests contact sheets (grids of sample images): sampling, captions, and class names in any writing system."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_installed_font_is_used() -> None:
         pytest.skip("needs a POSIX system with the font DejaVu Sans")
     assert drawable_class_names(["Küken", "кошка", "γάτα"]) == (["Küken", "кошка", "γάτα"], "")
     dejavu = Writer(16, [str(next(Path("/usr/share/fonts").rglob("DejaVuSans.ttf")).parent)])
-    assert not dejavu.can_write("\u094d"), "a mark of Devanagari, whose empty box has no width"
+    assert not dejavu.can_write("\u094d"), "a missing glyph must be detected even for a zero-width Devanagari mark"
 
 
 def test_names_without_a_font_are_numbered_with_a_legend(tmp_path: Path) -> None:

@@ -1,4 +1,8 @@
-"""Tests the table and summary lines of `gossip status` on narrow and wide terminals."""
+"""Tests the table and summary lines of `gossip status` on narrow and wide terminals.
+
+A swarm is the group of nodes (its members) that train one model together. A meeting point is a public rendezvous server
+that connects nodes behind NAT.
+"""
 
 from __future__ import annotations
 
@@ -72,7 +76,7 @@ def test_headlines_summarise_the_swarm() -> None:
 
 @pytest.mark.parametrize("width", [30, 120])
 def test_pytorch_loop_counts_steps(tmp_path: Path, width: int) -> None:
-    """Only the loop knows how many samples a step has."""
+    """gossip does not know the batch size of a user's training loop, so it shows steps instead of samples."""
     loop = from_table({"name": "loop", "model": {"torch": ["weight 4"]}, "train": {"samples": 500, "batch": 1}})
     present = live_report(node("n0"), **_swarm_summary([], loop, {}))
     assert headlines(present)[1] == "0.0% of 500 steps, 0 steps/s"
@@ -83,7 +87,7 @@ def test_pytorch_loop_counts_steps(tmp_path: Path, width: int) -> None:
 
 
 def test_banned_node_is_marked_despite_its_reported_state() -> None:
-    """Members of an older version still see it train."""
+    """Members with an older version of gossip do not know about bans, and still report the node as training."""
     banned = node("n1", key="cd" * 32)
     report = live_report(node("n0"), banned, banned=[{"key": banned["key"], "name": "n1"}])
     assert "banned by the owner: n1" in headlines(report)
@@ -116,6 +120,7 @@ def test_control_characters_from_peers_are_replaced() -> None:
 def test_relayed_links_and_meeting_point_are_shown() -> None:
     relayed_node = node("n1", links=3, relayed_links=2, address=meeting_point_address("meet.example:7701"))
     text = "\n".join(render(live_report(node("n0"), relayed_node), 140))
+    # The column header "relayed" is hyphenated over two lines.
     assert "layed" in text and "waits at meet.example:7701" in text and ".invalid" not in text
     assert "links: relayed by a meeting point: 2 of 3 at n1; all others direct" in text
     assert "layed" not in "\n".join(render(live_report(node("n0")), 140))

@@ -71,7 +71,7 @@ def test_unicode_falls_back_in_the_c_locale(tmp_path: Path) -> None:
 
 
 def test_scripts_use_the_unicode_fallback(tmp_path: Path) -> None:
-    """They print run names and log lines, which may contain any character."""
+    """The analysis and deployment scripts print run names and log lines, which may contain any character."""
     code = (
         "import sys; sys.path.insert(0, sys.argv[1]); from harness.cli import run_script; "
         "run_script(lambda **_: print('Büro – 1'))"

@@ -85,7 +85,7 @@ def test_summary_lists_failed_nodes_with_reasons() -> None:
 
 
 def test_summary_notes_when_mean_model_was_not_saved() -> None:
-    """Otherwise the printed accuracy of the mean model would be taken for that of the saved file."""
+    """Otherwise the printed accuracy of the mean model would be mistaken for the saved model's accuracy."""
     assert "n1's is saved, not the mean" in render_summary(saved_instead={"node": "n1", "accuracy": 0.9})
     assert "saved" not in render_summary()
 

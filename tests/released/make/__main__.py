@@ -1,8 +1,8 @@
-"""Makes the stored files of a release, by running that release's code: python -m tests.released.make COMMIT
+"""Creates a release's compatibility test files with that release's code: python -m tests.released.make COMMIT
 
-Needs the git history and the packages of `make install-tests`; b17fee4 downloads both backbones. For a new release,
-add a function to `releases.py` and its commit to `archives.RELEASES`, and add what is new to `interface/`.
-Existing files are never made again to let a test pass.
+Needs the git history and the packages of `make install-tests`; the release b17fee4 also downloads two pretrained
+networks (backbones). For a new release, add a function to `releases.py` and its commit to `archives.RELEASES`, and add
+what is new to `interface/`. Never regenerate existing files to make a test pass.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("commit", choices=RELEASES)
     parser.add_argument("--keep", type=Path, help="folder that keeps sources, kernels and backbones for the next call")
-    parser.add_argument("--answers-only", action="store_true", help="let the release read its existing files again")
+    parser.add_argument("--answers-only", action="store_true", help="only record what the release reads from its files")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as temporary:
         sources = (options.keep or Path(temporary)).resolve() / options.commit

@@ -1,4 +1,7 @@
-"""Generates typical user inputs: pictures, tables, recipes, experiments and a hostfile."""
+"""Generates typical user inputs: pictures, tables, recipes, experiments and a hostfile.
+
+A recipe describes a data set: its source, shape and classes.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,10 @@ pbs:four.invalid count=2 queue=batch ppn=2 hours=1
 
 
 def images(count: int, seed: int) -> tuple[np.ndarray, np.ndarray]:
-    """Noise of 8 x 8 pixels, with a faint band whose position is the class, so that models stay unsure."""
+    """Return noisy 8 x 8 images and their labels.
+
+    The class is the position of a horizontal band. The band is faint, so that predicted probabilities do not saturate.
+    """
     labels = np.arange(count, dtype=np.uint8) % 3
     bands = np.arange(8)[None, :, None] // 3 == labels[:, None, None]
     return (np.random.default_rng(seed).integers(200, size=(count, 8, 8)) + 40 * bands).astype(np.uint8), labels
@@ -46,7 +52,10 @@ def pictures(folder: str, count: int = 24, seed: int = 0, size: tuple[int, int] 
 
 
 def table(path: str, seed: int = 0, *, only_numbers: bool = False) -> None:
-    """Write a table of parcels with a long-tailed column. Unless `only_numbers`, add gaps, categories and dates."""
+    """Write a table of postal shipments with a long-tailed column.
+
+    Unless `only_numbers`, add missing values, categories and dates.
+    """
     rng = np.random.default_rng(seed)
     rows = []
     for number in range(36):
@@ -81,7 +90,10 @@ def recipes() -> None:
 
 
 def experiment(name: str, recipe: str = "data/idx.toml", **changes: dict[str, Any]) -> str:
-    """Write an experiment that trains a small MLP until it is stopped, and return its path. changes: by section."""
+    """Write an experiment that trains a small MLP until it is stopped, and return its path.
+
+    Each keyword in `changes` names a section of the file, and holds overrides for that section.
+    """
     sections = {
         "data": {"recipe": recipe, "shards": 1},
         "model": {} if "model" in changes else {"layers": MLP},

@@ -1,4 +1,8 @@
-"""Runs a release's nodes and commands as processes."""
+"""Runs the nodes and commands of an earlier gossip release as subprocesses.
+
+A ticket is the secret text with which a node joins a run. In an exchange, two nodes average part of their models: one
+sends an offer, and the other returns an answer.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,8 @@ from tests.released.archives import ANY_PORT
 from tests.released.readers import gossip
 from tests.released.waiting import wait_until
 
-PACED = Path(__file__).parents[3] / "analysis/harness/live/paced.py"  # slow steps keep the event logs short
+# A wrapper that slows down training steps, which keeps the stored event logs short.
+PACED = Path(__file__).parents[3] / "analysis/harness/live/paced.py"
 
 
 @contextlib.contextmanager

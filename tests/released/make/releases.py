@@ -1,6 +1,7 @@
 """Creates each release's test files: examples of the formats that it introduced, and folders of stopped nodes.
 
-This runs with the release's code, in an empty folder. So modules have the names that they had then.
+Each `make_COMMIT` function runs in an empty folder, with the code of the release at that commit. The imports therefore
+use that release's module and class names. A swarm is a group of nodes (members) that train one model.
 """
 
 from __future__ import annotations
@@ -120,7 +121,7 @@ def make_8b88276() -> None:
 
 
 def queue() -> None:
-    """Jobs that are done, failed, cancelled and waiting. The release's store writes them; none is really run."""
+    """Store jobs that are done, failed, cancelled and waiting in the job queue, without running any of them."""
     from gossip.queue.store import Store
 
     with Store() as store:
@@ -134,7 +135,7 @@ def queue() -> None:
 
 
 def deployment(experiment: str) -> None:
-    """A planned deployment and invented measurements, written by the release's classes. No host is contacted."""
+    """Write a deployment plan and made-up measurements with the release's classes. No host is contacted."""
     from gossip.deploy.measured import HostFigures, LinkFigures, Measured, MeasuredSwarm
 
     from gossip.deploy.ssh.deployment import Options, StateFolder
@@ -164,7 +165,7 @@ def saved_loop() -> None:
 
 @contextlib.contextmanager
 def killed_at_the_end(loop: Any, folder: str, **options: Any) -> Iterator[Any]:
-    """Begins a swarm, and leaves its folder as if the process had been killed at the end of the block."""
+    """Start a swarm, and leave its folder as if the process had been killed at the end of the block."""
     with loop.join(steps=1000, folder=folder, **options) as swarm:
         yield swarm
         shutil.copytree(folder, "as-saved")
@@ -182,9 +183,10 @@ def make_b820ec1() -> None:
 
 
 def public_swarm() -> None:
-    """A swarm whose owner has an identity, bans a member, publishes the run and gets a volunteer.
+    """Run a swarm whose owner creates an identity, bans a member, and publishes the run for a volunteer to join.
 
-    The audits' verdicts are invented, so that there is one of each kind. The release's code writes them.
+    The results of `gossip audit` are made up, so that one member passes ("sound") and one fails ("unsound"). The
+    release's code writes them.
     """
     from gossip.volunteer.settings import Settings, state_folder
 
@@ -247,9 +249,10 @@ def make_a4f7bdc() -> None:
 
 
 def private_swarm() -> None:
-    """Create two differentially private releases of a table, and a stopped member that trains on the second.
+    """Create two differentially private summaries of a table, and a stopped member that trains on the second.
 
-    Its peer is not private. Both data releases are made in this process, so that their size can be patched down.
+    The member's peer trains without privacy. Both summaries are made in this process, so that a patch can reduce their
+    number of synthetic rows.
     """
     write_patients("patients.csv", 300)
     write_patients("other.csv", 60, seed=1)

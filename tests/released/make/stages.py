@@ -1,4 +1,8 @@
-"""The two stages that run with a release's code: write its files, then record the values that it reads from them."""
+"""The two stages that run with a release's code: write its files, then record the values that it reads from them.
+
+A question is a query such as "checkpoint runs/first": the name of a function in readers.py, and its arguments. The
+answer is the function's result, which the compatibility tests later compare with the current version's result.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +46,7 @@ def write_files(release: str, folder: Path) -> None:
             remove(path)
     for path in folder.rglob("run.json"):
         metadata = readers.read_json(path)
-        metadata["machine"]["system"] = "Linux"  # without the build of this machine's kernel
+        metadata["machine"]["system"] = "Linux"  # drop the kernel version, which is specific to this machine
         path.write_text(json.dumps(metadata, indent=1))
     archives.pack(folder, release)
 
