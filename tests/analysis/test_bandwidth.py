@@ -50,7 +50,7 @@ def test_dense_rivals_are_within_half_a_round_of_the_budget(method: str) -> None
     assert costs["bits"] == pytest.approx(0.025, abs=costs["bits"] / costs["rounds"] / 2)
 
 
-def test_seconds_include_the_rounds_at_the_speed_of_the_link() -> None:
+def test_duration_includes_the_transfer_time_of_each_round() -> None:
     costs = rival_costs("local", 0.025, 1200)
     step_s = 0.02
     training_s = 1200 * step_s

@@ -40,8 +40,8 @@ layers = ["dense 32", "relu", "dense 10"]
 [train]
 learning_rate = 0.05
 """
-FAST = Conditions()  # a delay of a fifth of a millisecond, and unlimited bandwidth
-EVERY_STEP = [name.replace("*", "1") for name in PERIODIC]
+FAST_NETWORK = Conditions()  # a delay of a fifth of a millisecond, and unlimited bandwidth
+PERIOD_ONE_METHODS = [name.replace("*", "1") for name in PERIODIC]
 
 
 @pytest.fixture(scope="module")
@@ -57,7 +57,9 @@ def digits(spec: Path) -> Task:
     return load_task(load(spec))
 
 
-def swarm_of_quadratics(nodes: int, dim: int = 1, steps: int = 1, conditions: Conditions = FAST) -> BaselineSwarm:
+def swarm_of_quadratics(
+    nodes: int, dim: int = 1, steps: int = 1, conditions: Conditions = FAST_NETWORK
+) -> BaselineSwarm:
     """Return nodes with a trivial model and a learning rate of 0, so that only the method moves a model."""
     data = quadratic_data(2)
     train = TrainSpec(learning_rate=0.0)
@@ -93,7 +95,7 @@ def test_mailbox_delivers_long_and_many_messages_in_order() -> None:
             while len(received) < len(messages):
                 received.append((yield from node.mailbox.receive(0)))
 
-    swarm = swarm_of_quadratics(2, conditions=replace(FAST, upload_bytes_per_s=1e6))
+    swarm = swarm_of_quadratics(2, conditions=replace(FAST_NETWORK, upload_bytes_per_s=1e6))
     swarm.run(coroutine)
     assert received == messages
     # The first message is split into three payloads, which adds two to the count.
@@ -149,7 +151,7 @@ class RecordingModel:
 
 def test_allreduce_equals_one_node_with_all_batches(digits: Task) -> None:
     model = RecordingModel(digits.model)
-    swarm = BaselineSwarm(replace(digits, model=model), FAST, nodes=4, steps=30, seed=1)
+    swarm = BaselineSwarm(replace(digits, model=model), FAST_NETWORK, nodes=4, steps=30, seed=1)
     swarm.run(find_method("allreduce"))
     single = Learner(digits, 0, order_seed=0, steps_total=30)
     while not single.is_done:
@@ -173,7 +175,7 @@ def test_packed_mean_is_identical_on_all_nodes_and_within_two_roundings() -> Non
 
 
 # Three methods are excluded, because outer momentum and quantised averages do not preserve the mean of the models.
-@pytest.mark.parametrize("method", sorted({*EVERY_STEP} - {"noloco-H1", "diloco4-H1", "local-sgd4-H1"}))
+@pytest.mark.parametrize("method", sorted({*PERIOD_ONE_METHODS} - {"noloco-H1", "diloco4-H1", "local-sgd4-H1"}))
 def test_exchanges_reduce_model_spread_and_preserve_the_mean(method: str) -> None:
     """This holds despite network delays and unequal speeds. The models are randomised before the first step."""
     swarm = swarm_of_quadratics(5, dim=600, steps=200, conditions=PRESETS["wan"])
@@ -202,7 +204,7 @@ def test_noloco_pairing_is_symmetric(nodes: int) -> None:
 
 def test_slow_link_delays_local_sgd_but_not_pairwise_averaging(digits: Task) -> None:
     """On a slow link, pairwise averaging just happens less often, while ring all-reduce makes all nodes wait."""
-    slow = replace(FAST, upload_bytes_per_s=1e6)
+    slow = replace(FAST_NETWORK, upload_bytes_per_s=1e6)
     alone, pairs, ring = (
         run(method, digits, nodes=3, steps=20, conditions=slow).seconds
         for method in ("none", "fp32-pairs-H1", "local-sgd-H1")
@@ -230,10 +232,10 @@ def test_allreduce_traffic_matches_the_ring_formula(digits: Task) -> None:
     assert all(expected < sent < 1.02 * expected for sent in result.bytes_sent)
 
 
-@pytest.mark.parametrize("method", ["allreduce", *EVERY_STEP])
+@pytest.mark.parametrize("method", ["allreduce", *PERIOD_ONE_METHODS])
 def test_every_method_beats_training_alone(digits: Task, method: str) -> None:
     """An isolated node sees only three of the ten digits."""
-    result = run(method, digits, nodes=4, steps=200, conditions=FAST)
+    result = run(method, digits, nodes=4, steps=200, conditions=FAST_NETWORK)
     assert min(result.accuracy) > 0.4
 
 

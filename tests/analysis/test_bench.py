@@ -15,7 +15,7 @@ SOURCES = {
     path: path.read_text(encoding="utf-8") for path in sorted(BENCH.parent.rglob("*.py")) if not path.is_symlink()
 }
 # Runs each given script with --help, in a fork of a process that has already done the slow imports.
-HELP = """
+PRINT_HELP_SCRIPT = """
 import contextlib, os, runpy, sys
 import gossip, gossip.sim.simulation, gossip.deploy.local, gossip.ui.console
 with contextlib.suppress(ImportError):
@@ -35,7 +35,16 @@ for script in sys.argv[1:]:
     if os.wait()[1]:
         sys.exit(1)
 """
-KEYS = {"model", "batch", "threads", "ratio", "samples_per_s", "gflops", "peak_gflops", "gradient_error"}
+TRAINER_BENCHMARK_KEYS = {
+    "model",
+    "batch",
+    "threads",
+    "ratio",
+    "samples_per_s",
+    "gflops",
+    "peak_gflops",
+    "gradient_error",
+}
 
 
 @pytest.mark.slow
@@ -56,7 +65,7 @@ def test_every_script_prints_help_from_any_folder(tmp_path: Path) -> None:
     assert len(scripts) > 40
     if importlib.util.find_spec("torch") is None:
         scripts = [path for path in scripts if "torch" not in SOURCES[path]]
-    args = [sys.executable, "-c", HELP, *scripts]
+    args = [sys.executable, "-c", PRINT_HELP_SCRIPT, *scripts]
     result = subprocess.run(args, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr
     assert all(f"usage: {script.name} " in result.stdout.lower() for script in scripts)
@@ -81,7 +90,7 @@ def test_trainer_benchmark_checks_the_gradient_and_reports_all_keys() -> None:
     args = ["--json", "--quick", "--models", "mlp", "--batches", "32"]
     result = subprocess.run([sys.executable, BENCH / "trainer.py", *args], capture_output=True, text=True, check=True)
     (row,) = json.loads(result.stdout)["rows"]
-    assert row.keys() >= KEYS
+    assert row.keys() >= TRAINER_BENCHMARK_KEYS
     assert (row["model"], row["batch"], row["threads"]) == ("mlp", 32, 1)
     assert row["gradient_error"] < 1e-5 and row["ratio"] > 0
 

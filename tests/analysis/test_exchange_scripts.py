@@ -41,37 +41,37 @@ def test_donor_comparison_keeps_no_state_between_joins() -> None:
 @pytest.mark.parametrize("name", ideas.IDEAS)
 def test_each_exchange_scheme_moves_two_nodes_towards_each_other(name: str) -> None:
     """Both nodes move by the same amount, so their sum does not change. The scheme returns the bytes it would send."""
-    i, j = nodes = [ideas.Node(shard_trainer(SMALL, cached_dataset("glyphs"), n, n), n) for n in range(2)]
+    offerer, responder = nodes = [ideas.Node(shard_trainer(SMALL, cached_dataset("glyphs"), n, n), n) for n in range(2)]
     for node in nodes * 8:
         node.trainer.step()
-    total = i.x + j.x
-    distance = np.linalg.norm(i.x - j.x)
-    assert 0 < ideas.IDEAS[name](i, j, 0.5) < 20 * i.x.size
-    assert np.abs(i.x + j.x - total).max() < 1e-5
-    assert np.linalg.norm(i.x - j.x) < 0.9 * distance
+    total = offerer.x + responder.x
+    distance = np.linalg.norm(offerer.x - responder.x)
+    assert 0 < ideas.IDEAS[name](offerer, responder, 0.5) < 20 * offerer.x.size
+    assert np.abs(offerer.x + responder.x - total).max() < 1e-5
+    assert np.linalg.norm(offerer.x - responder.x) < 0.9 * distance
 
 
 @pytest.mark.parametrize(("name", "changes_unoffered_blocks"), [("as shipped", True), ("blocks alone", False)])
-def test_only_the_shipped_exchange_sends_projections(name: str, moves_others: bool) -> None:
+def test_only_the_shipped_exchange_sends_projections(name: str, changes_unoffered_blocks: bool) -> None:
     """gossip's default exchange also sends low-rank projections, which change parameters outside the offered blocks too."""
-    i, j = nodes = [ideas.Node(shard_trainer(SMALL, cached_dataset("glyphs"), n, n), n) for n in range(2)]
+    offerer, responder = nodes = [ideas.Node(shard_trainer(SMALL, cached_dataset("glyphs"), n, n), n) for n in range(2)]
     for node in nodes * 8:
         node.trainer.step()
-    before = i.x.copy()
-    ideas.IDEAS[name](i, j, 0.25)
-    assert ((i.x != before).any(axis=1).mean() > 0.5) == moves_others
+    before = offerer.x.copy()
+    ideas.IDEAS[name](offerer, responder, 0.25)
+    assert ((offerer.x != before).any(axis=1).mean() > 0.5) == changes_unoffered_blocks
 
 
 @pytest.mark.parametrize("lost", [0.0, 1.0])
 def test_a_delayed_exchange_frees_its_blocks_even_if_the_answer_is_lost(lost: float) -> None:
-    i, j = random_replicas(4096)
-    exchanges = exchange_convergence.DelayedExchanges([i, j], delay=2, lost=lost, seed=1)
-    exchanges.offer(i, 0.5, step=0, skip_in_flight=True)
+    offerer, responder = random_replicas(4096)
+    exchanges = exchange_convergence.DelayedExchanges([offerer, responder], delay=2, lost=lost, seed=1)
+    exchanges.offer(offerer, 0.5, step=0, skip_in_flight=True)
     # Half of the 16 blocks are offered. The offer arrives at step 2, and the answer is due at step 4.
     exchanges.deliver(3)
-    assert (j.counts.answers, i.in_flight.sum()) == (1, 8)
+    assert (responder.counts.answers, offerer.in_flight.sum()) == (1, 8)
     exchanges.deliver(4)
-    assert (i.counts.applied, i.in_flight.sum()) == (0 if lost else 1, 0)
+    assert (offerer.counts.applied, offerer.in_flight.sum()) == (0 if lost else 1, 0)
 
 
 @pytest.mark.parametrize(("near", "far"), [(7, 8), (3, 12)])

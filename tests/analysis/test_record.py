@@ -88,8 +88,8 @@ def test_frames_span_from_training_start_to_run_end() -> None:
 
 def test_killed_node_shows_no_rates() -> None:
     """The killed first node keeps its last step and accuracy, but shows no speed."""
-    (*_, figures), *_ = record.make_frames(EVENTS, 10)[-1].rows
-    assert figures.split() == ["100", "0.500", "70.0%", "7"]
+    (*_, metrics_text), *_ = record.make_frames(EVENTS, 10)[-1].rows
+    assert metrics_text.split() == ["100", "0.500", "70.0%", "7"]
 
 
 def test_svg_is_animated_and_self_contained(run: Path) -> None:

@@ -15,7 +15,7 @@ from gossip.data.store import load_dataset
 from gossip.errors import DataError, SpecError
 
 
-def test_printed_rows_become_a_table_with_the_most_expensive_first(tmp_path: Path) -> None:
+def test_frontier_table_sorts_methods_by_descending_traffic(tmp_path: Path) -> None:
     printed_rows = []
     for method, sent in (("gossip-H8-f0.5", 2e6), ("allreduce", 1e8)):
         setting = bytes_to_accuracy.Setting(method=method, split="iid", nodes=2, steps=400)
@@ -28,7 +28,7 @@ def test_printed_rows_become_a_table_with_the_most_expensive_first(tmp_path: Pat
     assert list(frontier.table_rows(rows))[1] == ("gossip H8 f0.5", "85.00%", "80.00%", "0.00%", "2.00", "50", "0.1")
 
 
-def test_a_file_without_rows_is_refused_in_one_sentence(tmp_path: Path) -> None:
+def test_file_without_rows_raises_spec_error(tmp_path: Path) -> None:
     path = tmp_path / "rows.json"
     path.write_text("{}", encoding="utf-8")
     with pytest.raises(SpecError, match=r"rows\.json: expected what bench/bytes_to_accuracy\.py"):

@@ -57,7 +57,7 @@ def test_coarser_packing_allows_more_rounds(packing: Packing, count: int) -> Non
     assert members[0].writes == count
 
 
-def test_the_outer_optimizer_of_diloco_is_nesterovs() -> None:
+def test_diloco_outer_optimizer_uses_nesterov_momentum() -> None:
     outer = rounds.OuterOptimizer(np.zeros(1, np.float32), *rounds.OUTER_SETTINGS["diloco"])
     # With rate 0.7, momentum 0.9 and updates of 1, the steps are 0.7 * (1 + 0.9) and 0.7 * (1 + 0.9 * 1.9).
     assert [outer.step(np.ones(1, np.float32))[0] for _ in range(2)] == pytest.approx([0.7 * 1.9, 0.7 * (1.9 + 2.71)])
@@ -100,7 +100,7 @@ def test_error_feedback_loses_nothing(packing: Packing) -> None:
 
 
 @pytest.mark.parametrize(("packing", "all_gather"), [(INT2, False), (sparse_loco.top_k_packing(64), True)])
-def test_coarse_rounds_find_the_optimum_and_keep_statistics_exact(packing: Packing, all_gather: bool) -> None:
+def test_low_bit_compression_converges_and_keeps_statistics_exact(packing: Packing, all_gather: bool) -> None:
     """BatchNorm statistics must bypass compression, whose noise could make a running variance negative.
 
     These compressors cannot represent 0, so they add noise even to unchanged values.

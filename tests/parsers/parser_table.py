@@ -155,11 +155,11 @@ def written_bytes(name: str, write: Callable[[Path], object]) -> bytes:
 
 
 def canonical_specs() -> list[bytes]:
-    experiment = written_experiment()
+    experiment = canonical_experiment()
     return [experiment, from_canonical(experiment).owned_by("0f" * 32).canonical()]
 
 
-def written_experiment() -> bytes:
+def canonical_experiment() -> bytes:
     return from_table({"data": {"recipe": "glyphs"}, "model": {"preset": "lenet"}}).canonical()
 
 
@@ -221,8 +221,8 @@ def saved_member() -> bytes:
 def thanks_files() -> list[bytes]:
     """Return a thanks.json, which holds signed reports on how much work peers did."""
     signer = Signer(b"s" * 32, b"k" * 32, SwarmName(b"spechash", b"swarm--1"))
-    word = signer.sign(messages.Thanks("Anna", ((b"o" * 32, "Bert", 9, 900, 60),) * 3))
-    record = Record(key=b"k" * 32, spec_hash=b"spechash", swarm_id=b"swarm--1", words=((b"k" * 32, word),) * 2)
+    report = signer.sign(messages.Thanks("Anna", ((b"o" * 32, "Bert", 9, 900, 60),) * 3))
+    record = Record(key=b"k" * 32, spec_hash=b"spechash", swarm_id=b"swarm--1", words=((b"k" * 32, report),) * 2)
     return [msgspec.json.encode(record)]
 
 
@@ -363,7 +363,7 @@ def tables_of_numbers() -> list[bytes]:
     ]
 
 
-def tables_of_any_name() -> list[bytes]:
+def tables_with_unknown_suffix() -> list[bytes]:
     """Return tables whose format must be detected from the content: commented CSV, ARFF and gzipped CSV."""
     rows = "".join(f"{n * 7 % 30}.5, {'xyz'[n % 3]}, {'ab'[n % 2]}\n" for n in range(30))
     arff = "% made up\n@relation r\n@attribute 'a b' real\n@attribute w {x,y,z}\n@attribute class {a,b}\n@data\n"
@@ -377,7 +377,7 @@ def tables_in_json() -> list[bytes]:
     return [*documents, "\n".join(map(json.dumps, records)).encode()]
 
 
-def table_of_names(data: bytes) -> object:
+def read_picture_listing(data: bytes) -> object:
     """Parse `data` as a table that lists picture files."""
     for name, content in PICTURES.items():
         path = Path("named", name.replace("/", "_"))
@@ -386,7 +386,7 @@ def table_of_names(data: bytes) -> object:
     return from_file("named.csv", read_samples)(data)
 
 
-NAMES = "".join(f"{name.replace('/', '_')},{name[:3]},{n % 2}\n" for n, name in enumerate(PICTURES))
+PICTURE_LISTING_ROWS = "".join(f"{name.replace('/', '_')},{name[:3]},{n % 2}\n" for n, name in enumerate(PICTURES))
 RECORDS = [{"file": name.replace("/", "_"), "class": name[:3], "split": "train"} for name in PICTURES]
 COCO = {
     "images": [{"id": n, "file_name": name.replace("/", "_")} for n, name in enumerate(PICTURES)],
@@ -542,10 +542,12 @@ PARSERS = {
     "event": Parser(literals(*EVENTS.splitlines()), from_text(parse_event), GossipError),
     "events.jsonl": Parser(literals(EVENTS), from_file("events.jsonl", run_history), GossipError),
     "table of numbers": Parser(tables_of_numbers, from_file("numbers.csv", read_samples), DataError),
-    "table of any name": Parser(tables_of_any_name, from_file("table.data", read_samples), DataError),
+    "table of any name": Parser(tables_with_unknown_suffix, from_file("table.data", read_samples), DataError),
     "table in JSON": Parser(tables_in_json, from_file("rows.json", read_samples), DataError),
     "table of names": Parser(
-        literals("file,class,fold\n" + NAMES, json.dumps(RECORDS), json.dumps(COCO)), table_of_names, DataError
+        literals("file,class,fold\n" + PICTURE_LISTING_ROWS, json.dumps(RECORDS), json.dumps(COCO)),
+        read_picture_listing,
+        DataError,
     ),
     "pickle": Parser(pickles, lambda data: read_plain_pickle(data, "data_batch_1"), DataError),
     "CIFAR": Parser(pickles, from_file("data_batch_1", lambda path: read_samples(path.parent)), DataError),

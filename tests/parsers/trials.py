@@ -118,37 +118,39 @@ def failures(table: Path, names: Sequence[str], seed: int, count: int) -> list[s
     `table` is the path of a script that passes its parsers to `main`.
     """
     problems: list[str] = []
-    begin = 0
-    while begin < len(names) * count:
+    first_case = 0
+    while first_case < len(names) * count:
         with tempfile.TemporaryDirectory() as folder:
             process = subprocess.run(
-                [sys.executable, str(table), "batch", str(seed), str(begin), str(count), *names],
+                [sys.executable, str(table), "batch", str(seed), str(first_case), str(count), *names],
                 cwd=folder, env=os.environ | SINGLE_THREAD_ENV, capture_output=True, text=True, check=False,
             )  # fmt: skip
         lines = process.stdout.splitlines()
         problems += [line for line in lines if not line.isdecimal()]
-        reached = max((int(line) for line in lines if line.isdecimal()), default=-1)
+        last_started_case = max((int(line) for line in lines if line.isdecimal()), default=-1)
         if process.returncode == 0:
             break
-        if reached < 0:
+        if last_started_case < 0:
             return [*problems, process.stderr]
-        problems.append(f"ended the process ({process.returncode}): {_replay(table, names, seed, reached)}")
-        begin = reached + 1
+        problems.append(
+            f"ended the process ({process.returncode}): {_replay_command(table, names, seed, last_started_case)}"
+        )
+        first_case = last_started_case + 1
     return problems
 
 
-def _replay(table: Path, names: Sequence[str], seed: int, index: int) -> str:
+def _replay_command(table: Path, names: Sequence[str], seed: int, index: int) -> str:
     number, position = divmod(index, len(names))
     return f"{Path(sys.executable).name} {table} replay {seed} {number} {names[position]!r}"
 
 
 def main(parsers: Mapping[str, Parser]) -> None:
     """Run the command line: `batch SEED BEGIN COUNT NAME...`, or `replay SEED NUMBER NAME`."""
-    signal.signal(signal.SIGVTALRM, _stop)
+    signal.signal(signal.SIGVTALRM, _raise_too_slow)
     task, seed, number, *names = sys.argv[1:]
     if task == "replay":
         with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
-            _replay_here(parsers[names[0]], f"{names[0]} {seed} {number}")
+            _replay_case(parsers[names[0]], f"{names[0]} {seed} {number}")
         return
     count, *names = names
     samples = {name: parsers[name].samples() for name in names}
@@ -160,23 +162,23 @@ def main(parsers: Mapping[str, Parser]) -> None:
         case_number, position = divmod(index, len(names))
         name = names[position]
         data = mutate(samples[name], random.Random(f"{name} {seed} {case_number}"))
-        if problem := _problem(parsers[name], data):
-            line = f"{problem.splitlines()[-1][:300]}: {_replay(Path(sys.argv[0]), names, int(seed), index)}"
+        if problem := _check_parser(parsers[name], data):
+            line = f"{problem.splitlines()[-1][:300]}: {_replay_command(Path(sys.argv[0]), names, int(seed), index)}"
             os.write(1, f"{line}\n".encode(errors="replace"))
 
 
-def _replay_here(parser: Parser, case: str) -> None:
+def _replay_case(parser: Parser, case: str) -> None:
     samples = parser.samples()
     for sample in samples:
         parser.read(sample)
     data = mutate(samples, random.Random(case))
     print(f"{len(data):,} bytes: {data[:400]!r}{' ...' if len(data) > 400 else ''}", flush=True)
-    print(_problem(parser, data) or "the parser handled this input correctly")
+    print(_check_parser(parser, data) or "the parser handled this input correctly")
 
 
-def _problem(parser: Parser, data: bytes) -> str:
+def _check_parser(parser: Parser, data: bytes) -> str:
     """Run a parser, and describe its misbehaviour. Return "" if it succeeds or raises its documented error."""
-    _limit(parser.memory)
+    _set_resource_limits(parser.memory)
     signal.setitimer(signal.ITIMER_VIRTUAL, CPU_LIMIT_S)
     try:
         parser.read(data)
@@ -193,7 +195,7 @@ def _problem(parser: Parser, data: bytes) -> str:
     return ""
 
 
-def _limit(memory: int) -> None:
+def _set_resource_limits(memory: int) -> None:
     """Limit further memory and CPU time. The CPU limit kills native code, which the timer signal cannot stop."""
     pages = int(Path("/proc/self/statm").read_text(encoding="ascii").split()[0])
     resource.setrlimit(resource.RLIMIT_AS, (pages * resource.getpagesize() + memory, resource.RLIM_INFINITY))
@@ -202,5 +204,5 @@ def _limit(memory: int) -> None:
     resource.setrlimit(resource.RLIMIT_CPU, (seconds, resource.RLIM_INFINITY))
 
 
-def _stop(number: int, frame: object) -> NoReturn:
+def _raise_too_slow(number: int, frame: object) -> NoReturn:
     raise _TooSlowError(f"more than {CPU_LIMIT_S:g} s")

@@ -42,10 +42,10 @@ def take_part(size: str, optimizer_name: str, folder: str, ticket: str) -> None:
     optimizer = OPTIMIZERS[optimizer_name](model.parameters())
     own_columns = torch.arange(side) % 2 == bool(ticket)
 
-    def sample() -> list[float]:
+    def diagonal_weights() -> list[float]:
         return model.weight.diagonal().tolist()
 
-    def means() -> torch.Tensor:
+    def even_and_odd_means() -> torch.Tensor:
         return model.weight.detach().mean(0).view(-1, 2).double().mean(0)
 
     with gossip.torch.join(model, optimizer, ticket, steps=10**9, listen=ANY_PORT, folder=folder) as swarm:
@@ -54,20 +54,20 @@ def take_part(size: str, optimizer_name: str, folder: str, ticket: str) -> None:
                 model.weight *= 0.95  # differ from the initial weights, so that the newcomer must download them
             with swarm.mean():  # makes gossip read the changed weights without an optimizer step
                 pass
-        report(ticket=swarm.ticket, sample=sample())
+        report(ticket=swarm.ticket, sample=diagonal_weights())
         sys.stdin.readline()
-        initial_means = means()
+        initial_means = even_and_odd_means()
         while not swarm.is_over:
             optimizer.zero_grad()
             (-model(torch.rand(4, side) * own_columns).mean(0).sum()).backward()
             optimizer.step()
             with Path(f"{folder}.risen").open("a") as file:
-                print(json.dumps((means() - initial_means).tolist()), file=file)
+                print(json.dumps((even_and_odd_means() - initial_means).tolist()), file=file)
             time.sleep(0.005)  # leave CPU time for the other threads and processes
     digest = hashlib.sha256(
         b"".join(parameter.detach().numpy().tobytes() for parameter in model.parameters())
     ).hexdigest()
-    report(sample=sample(), digest=digest)
+    report(sample=diagonal_weights(), digest=digest)
 
 
 if __name__ == "__main__":

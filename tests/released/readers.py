@@ -278,14 +278,14 @@ def ledger() -> Any:
 
     compose = _renamed(ledger, "compose_budgets", "total_of")
 
-    def digested(value: Any) -> Any:
+    def with_arrays(value: Any) -> Any:
         if isinstance(value, msgspec.Struct):
-            return {name: digested(item) for name, item in msgspec.structs.asdict(value).items()}
+            return {name: with_arrays(item) for name, item in msgspec.structs.asdict(value).items()}
         if isinstance(value, frozenset):
             return np.frombuffer(b"".join(sorted(value)), np.uint8)
         if isinstance(value, list):
-            return list(map(digested, value))
+            return list(map(with_arrays, value))
         return np.frombuffer(value, np.uint8) if isinstance(value, bytes) else value
 
     entries_in_ledger = list(ledger.releases())
-    return {"releases": digested(entries_in_ledger), "total": compose([item.budget for item in entries_in_ledger])}
+    return {"releases": with_arrays(entries_in_ledger), "total": compose([item.budget for item in entries_in_ledger])}

@@ -31,7 +31,7 @@ EXCHANGES = 10  # minimum number of completed exchanges per member
 # Each member trains half of the weight columns. At least this fraction of their change must reach the other member.
 # A short run exchanges only a few per cent of a streamed model.
 TRANSFER_FRACTION_MIN = {"small": 0.1, "medium": 0.1, "streamed": 0.005}
-FAULTS = ("message_refused", "message_ignored", "payload_unreadable", "peer_cut_off")
+PROTOCOL_ERROR_EVENTS = ("message_refused", "message_ignored", "payload_unreadable", "peer_cut_off")
 
 
 class Member:
@@ -105,7 +105,7 @@ def relative_error(values: Any, reference: Any) -> float:
     return float(np.linalg.norm(np.subtract(values, reference)) / np.linalg.norm(reference))
 
 
-def have_mixed(runs: list[Path], share: float) -> bool:
+def have_received_updates(runs: list[Path], share: float) -> bool:
     """Return whether each member has received at least `share` of the other member's weight changes."""
     logs = [run.with_suffix(".risen") for run in runs]
     if not all(log.exists() and log.stat().st_size for log in logs):
@@ -128,7 +128,7 @@ def train(pair: list[Member], runs: list[Path], size: str, optimizer: str) -> tu
     def have_exchanged() -> bool:
         assert all(member.process.poll() is None for member in pair), "a member has ended; see its standard error"
         counts = [len(events(run, "exchange_mixed")) for run in runs]
-        return min(counts) >= EXCHANGES and have_mixed(runs, TRANSFER_FRACTION_MIN[size])
+        return min(counts) >= EXCHANGES and have_received_updates(runs, TRANSFER_FRACTION_MIN[size])
 
     wait_until(have_exchanged, every_s=0.2, timeout_s=90.0)
     with gossip.connect(runs[0]) as swarm:
@@ -162,7 +162,7 @@ def test_members_of_0_5_0_train_with_new_ones(
 
     mixed, failed, faults = (
         [event for run in runs for event in events(run, *names)]
-        for names in (["exchange_mixed"], ["exchange_failed"], FAULTS)
+        for names in (["exchange_mixed"], ["exchange_failed"], PROTOCOL_ERROR_EVENTS)
     )
     assert not faults
     assert len(failed) <= 0.25 * len(mixed)

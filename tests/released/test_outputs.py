@@ -50,7 +50,7 @@ def run_for_json(*args: str | Path) -> object:
 
 
 @pytest.mark.parametrize(("release", "name", "command"), COMMANDS, ids=[name for _, name, _ in COMMANDS])
-def test_a_command_keeps_its_keys(name: str, command: str) -> None:
+def test_command_keeps_its_json_keys(name: str, command: str) -> None:
     if name == "export":
         pytest.importorskip("onnx")
     assert_keys(name, gossip(*command.split()))
@@ -58,7 +58,7 @@ def test_a_command_keeps_its_keys(name: str, command: str) -> None:
 
 @pytest.mark.parametrize("release", ["57cecc6"])
 @pytest.mark.parametrize("script", [name for name in released("outputs") if name.endswith(".py")])
-def test_a_script_keeps_its_keys(script: str) -> None:
+def test_script_keeps_its_json_keys(script: str) -> None:
     assert_keys(script, run_for_json(CHECKOUT / script, "runs/simulated"))
 
 
@@ -84,7 +84,7 @@ def test_a_simulation_keeps_its_result_and_events() -> None:
 
 
 @pytest.mark.parametrize("release", ["57cecc6"])
-def test_a_node_in_the_background_keeps_its_keys() -> None:
+def test_detached_node_and_stop_keep_their_json_keys() -> None:
     log = Path("runs/stopped/events.jsonl")
     log.write_text("")
     started = run_for_json("-m", "gossip", "node", "--run-dir", "runs/stopped", "--listen", ANY_PORT, "--detach")
@@ -97,7 +97,7 @@ def test_a_node_in_the_background_keeps_its_keys() -> None:
 
 
 @pytest.mark.parametrize("release", ["57cecc6"])
-def test_the_doctor_keeps_its_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_command_keeps_its_json_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     """The checks of `gossip doctor` are mocked, because their results depend on the machine."""
     checkup = Mock(findings=[Finding("port", OK, "free")])
     monkeypatch.setattr("gossip.net.network_check.check_network", Mock(return_value=checkup))
@@ -107,12 +107,12 @@ def test_the_doctor_keeps_its_keys(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("release", ["b820ec1"])
-def test_a_volunteer_keeps_its_keys() -> None:
+def test_volunteer_status_keeps_its_json_keys() -> None:
     assert_keys("volunteer", VolunteerStatus(state="resting").event())
 
 
 @pytest.mark.parametrize("release", ["8b88276"])
-def test_the_stored_queue_takes_changes_and_keeps_its_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stored_queue_can_be_modified_and_keeps_its_json_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     # Pretend that a scheduler is running, so that no real scheduler starts.
     monkeypatch.setattr("gossip.apps.queue.scheduler.is_running", lambda: True)
     output("queue", "cancel", "4")

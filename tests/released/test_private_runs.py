@@ -39,13 +39,13 @@ def test_a_private_member_resumes_with_its_budget(release: str) -> None:
     assert_nothing_more_is_spent(release, node.result())
 
 
-def test_a_new_run_uses_the_stored_release_again(release: str) -> None:
+def test_new_run_reuses_the_stored_private_summary(release: str) -> None:
     shutil.rmtree("cache")  # so the synthetic samples have to come from the ledger
     command = "train patients.csv --epsilon 8 --nodes 1 --alone-steps 0 --run-dir new"
     assert_nothing_more_is_spent(release, gossip(*command.split()))
 
 
-def test_a_part_of_the_released_rows_is_recognised_under_another_name() -> None:
+def test_spent_budget_applies_to_a_renamed_subset_of_the_rows() -> None:
     Path("part.csv").write_text("".join(Path("patients.csv").read_text().splitlines(keepends=True)[:200]))
     with pytest.raises(DataError, match=r"epsilon 11\.7 is spent"):
         gossip("train", "part.csv", "--epsilon", "8", "--nodes", "1")

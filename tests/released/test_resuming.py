@@ -123,7 +123,7 @@ def test_bans_and_contribution_records_survive_the_upgrade(release: str) -> None
 
 
 @pytest.mark.parametrize("release", ["8b88276"])
-def test_the_board_pauses_a_resumed_node(release: str) -> None:
+def test_dashboard_pauses_a_resumed_node(release: str) -> None:
     pytest.importorskip("starlette")
     with resumed("runs/stopped") as node:
         assert_keys("/api/tell", board_client().post("/api/tell", json={"id": "stopped", "command": "pause"}).json())

@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("released"), pytest.mark
 
 
 @pytest.mark.parametrize("release", ["8b88276"])
-def test_the_board_keeps_its_routes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dashboard_keeps_its_routes(monkeypatch: pytest.MonkeyPatch) -> None:
     # Pretend that a scheduler is running, so that no real scheduler starts.
     monkeypatch.setattr("gossip.apps.queue.scheduler.is_running", lambda: True)
     Path("runs/finished/output.log").write_text("a line\n")
@@ -46,7 +46,7 @@ def test_the_board_keeps_its_routes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("release", ["b17fee4"])
-def test_the_board_keeps_its_list_of_mistakes() -> None:
+def test_dashboard_keeps_its_route_for_misclassified_samples() -> None:
     board = board_client()
     route = "/api/mistakes?id=finished"
     wait_until(lambda: not board.get(route).json()["is_working"], every_s=0.3)

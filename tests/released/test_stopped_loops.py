@@ -49,18 +49,18 @@ def test_large_loop_resumes_with_its_stored_initial_weights(name: str) -> None:
     expected.train(1)
     member = load(loop, name)
     before = read_json(f"{name}/loop.pt.member")
-    (start,) = Path(name, "run").glob("start-*.weights")
-    os.utime(start, (1e9, 1e9))  # a fixed time shows later that the file was not rewritten
+    (initial_weights_file,) = Path(name, "run").glob("start-*.weights")
+    os.utime(initial_weights_file, (1e9, 1e9))  # a fixed time shows later that the file was not rewritten
 
     def relative_error(candidate: LargeLoop) -> float:
         reference = expected.model.weight.detach().float()
         return float((candidate.model.weight.detach() - reference).norm() / reference.norm())
 
-    def bytes_for_newcomer(ticket: str, *, has_same_start: bool) -> int:
+    def bytes_for_newcomer(ticket: str, *, has_same_initial_weights: bool) -> int:
         newcomer = LargeLoop(name)
-        if not has_same_start:
+        if not has_same_initial_weights:
             newcomer.model.weight.detach().neg_()
-        with newcomer.join(ticket, folder=f"newcomer-{has_same_start}") as newcomer_swarm:
+        with newcomer.join(ticket, folder=f"newcomer-{has_same_initial_weights}") as newcomer_swarm:
             assert relative_error(newcomer) < 0.01  # the initial weights would have an error of 0.02
             min_bytes = newcomer.model.weight.numel() / 100  # skip any status from before the download
             wait_until(lambda: newcomer_swarm.status()[0]["bytes_received"] > min_bytes)
@@ -69,13 +69,16 @@ def test_large_loop_resumes_with_its_stored_initial_weights(name: str) -> None:
     with loop.join(member) as swarm:
         assert relative_error(loop) < 1e-6
         delta_bytes, full_bytes = (
-            bytes_for_newcomer(swarm.ticket, has_same_start=is_same) for is_same in (True, False)
+            bytes_for_newcomer(swarm.ticket, has_same_initial_weights=is_same) for is_same in (True, False)
         )
         loop.train(2)
         loop.save("again.pt", swarm)
 
     assert delta_bytes < 0.75 * full_bytes
-    assert list(Path(name, "run").glob("start-*")) == [start] and start.stat().st_mtime == 1e9
+    assert (
+        list(Path(name, "run").glob("start-*")) == [initial_weights_file]
+        and initial_weights_file.stat().st_mtime == 1e9
+    )
     expected_fields = {key: before[key] for key in ("node_key", "owner_key", "experiment")} | {
         "steps": before["steps"] + 2
     }

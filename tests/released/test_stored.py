@@ -22,17 +22,21 @@ from tests.released.comparing import changed_values
 BYTES_MAX = 3_000_000
 PACKAGE_BY_READER = {"saved_loop": "torch", "exported": "onnx", "board_notes": "starlette"}
 # The answers to these questions depend on the processor's rounding. All other answers must be exactly equal.
-COMPUTED = ("gossip eval", "gossip predict", "exported", "cached_photo")
+INEXACT_QUESTIONS = ("gossip eval", "gossip predict", "exported", "cached_photo")
 TOLERANCE = 1e-3
-SLOW = (*COMPUTED, *PACKAGE_BY_READER, "gossip sweep")  # these questions load kernels or a large package
+SLOW_QUESTIONS = (
+    *INEXACT_QUESTIONS,
+    *PACKAGE_BY_READER,
+    "gossip sweep",
+)  # these questions load kernels or a large package
 # The first two releases showed a loss of 0 for a node that had not reported one.
-INTENDED = {"/nodes/0/loss: 0.0 became None"}
+INTENDED_CHANGES = {"/nodes/0/loss: 0.0 became None"}
 
 
 def cases() -> list[Any]:
     slow = [pytest.mark.slow, pytest.mark.xdist_group("released")]
     return [
-        pytest.param(release, question, marks=slow if question.startswith(SLOW) else [])
+        pytest.param(release, question, marks=slow if question.startswith(SLOW_QUESTIONS) else [])
         for release in RELEASES
         for question in answers(release)
     ]
@@ -55,8 +59,8 @@ def test_stored_file_gives_the_recorded_values(copies: Path, release: str, quest
         pytest.importorskip(package)
     with working_in(copies / release):
         actual = readers.answer(question)
-    tolerance = TOLERANCE if question.startswith(COMPUTED) else 0.0
-    changes = sorted(set(changed_values(answers(release)[question], actual, tolerance)) - INTENDED)
+    tolerance = TOLERANCE if question.startswith(INEXACT_QUESTIONS) else 0.0
+    changes = sorted(set(changed_values(answers(release)[question], actual, tolerance)) - INTENDED_CHANGES)
     assert not changes, "\n".join(changes)
 
 

@@ -58,7 +58,7 @@ def test_console_result_names_untested_classes() -> None:
 
 
 @pytest.mark.parametrize(("events", "note"), [([STATUS], OWN_COPIES), ([STATUS, RESULT], "not tested: fox, owl")])
-def test_board_shows_the_accuracy_note(tmp_path: Path, events: list[Event], note: str) -> None:
+def test_dashboard_shows_the_accuracy_note(tmp_path: Path, events: list[Event], note: str) -> None:
     (tmp_path / "events.jsonl").write_text("".join(json.dumps(event, separators=(",", ":")) + "\n" for event in events))
     state = OpenRuns().refresh(tmp_path)
     assert state["accuracy_note"] == read_row(tmp_path, "run")["accuracy_note"] == note

@@ -100,7 +100,7 @@ def test_names_are_printed_literally() -> None:
     assert out.getvalue().splitlines()[-1] == "[bold]a ?[2J :smile: ?"
 
 
-def test_rates_come_from_two_reports() -> None:
+def test_traffic_rates_are_computed_from_consecutive_statuses() -> None:
     console, _ = plain_console()
     console.on_event(status(t=1.0, bytes_sent=1_000, bytes_received=5_000))
     console.on_event(status(t=3.0, bytes_sent=5_000, bytes_received=6_000))

@@ -78,10 +78,10 @@ def test_headlines_summarise_the_swarm() -> None:
 def test_pytorch_loop_counts_steps(tmp_path: Path, width: int) -> None:
     """gossip does not know the batch size of a user's training loop, so it shows steps instead of samples."""
     loop = from_table({"name": "loop", "model": {"torch": ["weight 4"]}, "train": {"samples": 500, "batch": 1}})
-    present = live_report(node("n0"), **_swarm_summary([], loop, {}))
-    assert headlines(present)[1] == "0.0% of 500 steps, 0 steps/s"
+    live = live_report(node("n0"), **_swarm_summary([], loop, {}))
+    assert headlines(live)[1] == "0.0% of 500 steps, 0 steps/s"
     past = report_past(RunFolder.create(loop, tmp_path / "run")) | {"run": "runs/loop", "nodes": [node("n0")]}
-    for report in (present, past):
+    for report in (live, past):
         text = "\n".join(render(report, width))
         assert "samples" not in text and ("12,346" in text) == (width == 120)
 

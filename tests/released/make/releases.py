@@ -148,9 +148,11 @@ def deployment(experiment: str) -> None:
     StateFolder(Path("deployments"), "lab").plan(load(Path(experiment)), Options(wheelhouse="wheels"), hosts)
     times = {"step_s": 0.0025, "slowdown": 1.1, "exchange_s": 0.002, "on_trainer_s": 0.001}
     costs = Measured(**times, offer_bytes=300, answer_bytes=200, blocks=1, with_momentum=False, steps=90, exchanges=9)
-    figures = [HostFigures(host=host.label, threads=2, steps_per_s=400.0, costs=costs) for host in hosts]
+    host_measurements = [HostFigures(host=host.label, threads=2, steps_per_s=400.0, costs=costs) for host in hosts]
     link = LinkFigures(sender=hosts[0].label, receiver=hosts[1].label, round_trip_s=0.03, bytes_per_s=2e6)
-    measured = MeasuredSwarm(name="lab", measured_at=1e9, parameters=81, batch=16, hosts=figures, links=[link])
+    measured = MeasuredSwarm(
+        name="lab", measured_at=1e9, parameters=81, batch=16, hosts=host_measurements, links=[link]
+    )
     Path("deployments/lab/measured.json").write_bytes(msgspec.json.encode(measured))
 
 
