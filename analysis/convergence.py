@@ -33,7 +33,7 @@ def milestones(runs: Sequence[Run]) -> str:
                 costs = f"{point.samples:,}", f"{point.seconds:.1f}", f"{point.bytes_sent / 1e6:.1f}"
                 rows.append((f"{run.name}: {level:.0%}", *costs))
     best = max((point.accuracy_min for run in runs for point in run.moments), default=0.0)
-    no_rows_message = f"no worst node reached {ACCURACY_LEVELS[0]:.0%}; the best of them reached {best:.1%}"
+    no_rows_message = f"in no run did all nodes reach {ACCURACY_LEVELS[0]:.0%}; the best run reached {best:.1%}"
     return text_table(("worst node at", "samples", "seconds", "MB sent"), rows) if rows else no_rows_message
 
 

@@ -7,8 +7,8 @@ Four nodes train an MLP on three of MNIST's ten classes each, so alone none of t
 after another in one process. Low-rank projections and the checks for harmful updates are disabled. The main result is
 the final accuracy of the worst node. "distance" is the largest distance of a node's model from the mean model, relative
 to that model's norm, before and after the final averaging. "failed", "refused" and "momentum_mixed" are the fractions
-of the offered blocks that could not be decoded, that the responder refused, and whose momentum was averaged too. They
-leave out the first quarter of the run.
+of the offered blocks that could not be averaged for any reason, that were too far from the peer's values to be decoded,
+and whose momentum was averaged too. They leave out the first quarter of the run.
 """
 
 import itertools

@@ -25,7 +25,7 @@ CASES = {  # each case's overrides of the default plan
     "non-iid": {},
     "churn": {"conditions": replace(LAN, churn_per_min=1.0)},
     "speeds": {"conditions": replace(LAN, speed_spread=10.0)},
-    # Three of 16 nodes attack. `gossip simulate --help` describes --bad, which takes the same attack names.
+    # Three of 16 nodes attack. The attack names are the same as for `gossip simulate --bad`.
     **{attack: {"nodes": 16, "bad": BadMembers(3, attack)} for attack in ("labels", "pull", "dissensus")},
 }
 

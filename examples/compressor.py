@@ -40,9 +40,14 @@ def curve(codec, samples=60_000, nodes=4):
     experiment = {"data": {"recipe": "glyphs", "shards": nodes}, "model": {"preset": "mlp"}}
     overrides = {"train.samples": samples, "exchange.every_steps": 4, "exchange.blocks": 0.25}
     with tempfile.TemporaryDirectory() as folder:
-        rule = Rule(codec=codec)
         run = gossip.simulate(
-            experiment, overrides, nodes=nodes, rule=rule, together=True, step_s=0.02, folder=f"{folder}/run"
+            experiment,
+            overrides,
+            nodes=nodes,
+            rule=Rule(codec=codec),
+            together=True,
+            step_s=0.02,
+            folder=f"{folder}/run",
         )
         points = [(point["bytes_sent"] / nodes / 1e6, 100 * point["accuracy_mean"]) for point in run.moments()]
         return np.array(points).T

@@ -30,6 +30,7 @@ def with_pyarrow(data: bytes, schema: None) -> Table:
     return Table(table.column_names, [np.concatenate(arrays, dtype=np.float64) for arrays in parts])
 
 
+# Replacements for `opening.read_columns`. Returning None makes gossip fall back to the general reader.
 READERS = {"quick_table": opening.read_columns, "pyarrow.csv": with_pyarrow, "text_table": lambda data, schema: None}
 
 

@@ -152,6 +152,8 @@ def figures(**fields: Any) -> dict[str, float]:
         slow_link = Conditions(
             upload_bytes_per_s=LINK_BITS_PER_PARAMETER_AND_STEP / 8 * loops.parameters / STEP_S + CONTROL_BYTES_PER_S
         )
+        # The time at which the other members have made a third of the run's steps.
+        late_join_s = run.steps * STEP_S * nodes / (nodes - 1) / 3 if run.condition == "late" else None
         with open_simulation(
             loop_experiment(loops.model, run.steps * nodes, "faults"),
             loops,
@@ -160,7 +162,7 @@ def figures(**fields: Any) -> dict[str, float]:
             conditions=slow_link if run.condition == "link" else Conditions(),
             step_s=STEP_S,
             together=True,
-            last_joins_at_s=run.steps * STEP_S * nodes / (nodes - 1) / 3 if run.condition == "late" else None,
+            last_joins_at_s=late_join_s,
             tuning=Tuning(policy=policy),
         ) as simulation:
             result = simulation.run()

@@ -35,7 +35,9 @@ def swarm_metrics(events: list[Event]) -> dict[str, float]:
     window_end = min(event["t"] for event in events if event["event"] == "settling")
     statuses = [event for event in events if event["event"] == "status" and window_start < event["t"] < window_end]
     assert statuses, "the run was over before all nodes had trained for 5 s; give more --seconds"
-    first, last = ({event["node"]: event for event in order} for order in (reversed(statuses), statuses))
+    # Each node's first and last status in the window.
+    first = {event["node"]: event for event in reversed(statuses)}
+    last = {event["node"]: event for event in statuses}
     sent, exchanges, steps = (
         sum(last[node][key] - first[node][key] for node in last) for key in ("bytes_sent", "exchanges", "step")
     )

@@ -53,7 +53,7 @@ class Node:
     def receive(self, expected: type) -> Any:
         head = self._file.read(2)
         assert head, "the point has closed the connection"
-        [frame] = frames.Parser().feed(head + self._file.read(head[1]))
+        [frame] = frames.Parser().feed(head + self._file.read(head[1]))  # the second byte is the length
         assert isinstance(frame, expected), frame
         return frame
 

@@ -42,6 +42,7 @@ def cpu_s(work: Callable[[], object]) -> float:
     """Call `work`, and return the CPU seconds of this process and of the child processes that ended meanwhile."""
     before = os.times()
     work()
+    # The first four fields are the user and system times of this process and of its children.
     return sum(os.times()[:4]) - sum(before[:4])
 
 

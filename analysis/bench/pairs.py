@@ -111,7 +111,8 @@ def main() -> None:
     for checkout, _ in sides:
         run_python(checkout, "-m", "gossip", "warmup")
     for number in range(options.rounds):
-        for checkout, metrics in sides[:: -1 if number % 2 else 1]:
+        order = sides[::-1] if number % 2 else sides  # alternate which commit runs first
+        for checkout, metrics in order:
             print(f"round {number + 1} of {options.rounds}: {checkout}", file=sys.stderr, flush=True)
             output = measure(checkout, options.script[0], options.script[1:])
             for name, metric in extract_metrics(output, options.keys, options.by):

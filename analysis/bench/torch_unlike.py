@@ -41,7 +41,9 @@ from harness.workloads import cached_dataset
 
 DIGITS = ((0, 1, 2, 3), (4, 5, 6), (7, 8, 9))
 TEXT_CHARS_MAX = 700_000  # of each kind of text
-IID, NON_IID = ("iid", "random"), ("non-iid", "unlike")  # two names for each split
+# The command line accepts two names for each split.
+IID = ("iid", "random")
+NON_IID = ("non-iid", "unlike")
 
 
 def digits_learner(run: Row, *numbers: int) -> Learner:

@@ -89,7 +89,7 @@ def read_person() -> Person | None:
     try:
         person = msgspec.json.decode(path.read_bytes(), type=Person)
         if person.format != FORMAT or len(bytes.fromhex(person.secret)) != SECRET_BYTES or not is_name(person.name):
-            raise ValueError("not of this version of gossip")
+            raise ValueError("unsupported format")
     except (FileNotFoundError, NotADirectoryError):
         return None
     except (OSError, ValueError) as error:

@@ -133,7 +133,7 @@ def read_record(path: Path) -> Record | None:
     try:
         record = msgspec.json.decode(read_file(path), type=Record)
         if record.format != FORMAT:
-            raise ValueError("not of this version of gossip")
+            raise ValueError("unsupported format")
     except FileNotFoundError:
         return None
     except (OSError, ValueError, RecursionError) as error:

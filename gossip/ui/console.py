@@ -312,7 +312,9 @@ class NodeConsole(SwarmConsole):
         super().on_event(event)
         if event["event"] == "finished" and not has_model(event):
             self.note(
-                "it did not train a single step" if self._has_started_training else "it never got the swarm's state"
+                "this node did not train a single step"
+                if self._has_started_training
+                else "this node never received the model"
             )
             return
         note = NODE_NOTES.get(event["event"], lambda _: "")(event)
@@ -387,14 +389,14 @@ def command_note(event: Event) -> str:
     """Describe a command, such as pause or ban, that the run's owner has sent."""
     name = event.get("name", "something")
     value = event.get("value", "")
-    return f"the owner says: {name} {value[:8] if name == 'ban' else value}".rstrip()
+    return f"command from the owner: {name} {value[:8] if name == 'ban' else value}".rstrip()
 
 
 # The message for each event that reports a problem. These problems are also shown for nodes that a launcher has
 # started.
 PROBLEM_NOTES: dict[str, Callable[[Event], str]] = {
     "alone": lambda e: (
-        "nobody else is here any more: training waits for somebody to come, and the last common model is kept"
+        "all other members have left: training waits until a member joins, and the last common model is kept"
         if e.get("has_trained")
         else "training begins as soon as somebody joins, with the command above and their own folder or table"
     ),
@@ -432,18 +434,18 @@ NODE_NOTES: dict[str, Callable[[Event], str]] = {
         f"{'split among the members' if e.get('are_divided') else 'of its own'}"
     ),
     "cooldown": lambda e: (
-        f"the common model has stopped improving: the learning rate comes down, and the run ends in "
+        f"the common model has stopped improving: the learning rate now decays, and the run ends in "
         f"{e.get('left_s', 0.0):.0f} s"
     ),
     "classes_absent": lambda e: (
         f"no member with {abbreviate_names(e['classes'])} is here any more: training tries not to forget these classes"
         if e.get("classes")
-        else "every class that had left is back"
+        else "every class is held by a member again"
     ),
     "no_donor": lambda e: f"no live member has had a model to send for {e.get('seconds', 0.0):.0f} s; waiting",
     "donor_distrusted": lambda e: f"{_peer(e)} sent a model that is unusable: discarded, asking other members",
     "donor_doubted": lambda e: f"the model is less accurate than members say: asking members other than {_peer(e)}",
-    "state_received": lambda e: f"state received from {', '.join(e.get('donors') or ['the swarm'])}",
+    "state_received": lambda e: f"model received from {', '.join(e.get('donors') or ['the swarm'])}",
     "member_alive": lambda e: f"{_peer(e)} is here",
     "member_dead": lambda e: _with_reason(e, f"{_peer(e)} is dead"),
     "member_left": lambda e: f"{_peer(e)} {'is banned' if 'banned' in e.get('why', '') else 'said goodbye'}",
@@ -455,7 +457,7 @@ NODE_NOTES: dict[str, Callable[[Event], str]] = {
     "peer_cut_off": lambda e: _with_reason(e, f"{_peer(e)} is cut off for {e.get('refused_s', 0.0):.0f} s"),
     "command": command_note,
     "partition_suspected": lambda e: (
-        f"{format_count(e.get('lost', 0), 'member')} lost at once, perhaps by a network split; looking for them"
+        f"{format_count(e.get('lost', 0), 'member')} lost together, perhaps by a network split; trying to reconnect"
     ),
     "partition_over": lambda e: (
         f"no longer looking for {format_count(e['given_up'], 'lost member')} after {e.get('after_s', 0.0):.0f} s"
@@ -464,24 +466,22 @@ NODE_NOTES: dict[str, Callable[[Event], str]] = {
     ),
     "views_differ": lambda e: (
         f"{_peer(e)} sees {format_count(e.get('theirs', 0), 'member')} and this node {e.get('mine', 0)}: "
-        "asking it for them"
+        "requesting its member list"
     ),
     "reachability": lambda e: e.get("advice", "checking whether others can reach this node"),
-    "address_changed": lambda e: (
-        f"this machine's address has changed: telling the others {_address(e) or 'its new address'}"
-    ),
+    "address_changed": lambda e: f"this machine's address has changed: announcing {_address(e) or 'its new address'}",
     "same_key_elsewhere": lambda e: _with_reason(e, f"{_peer(e)} keeps connecting from two places", "advice"),
     "disk_limit": lambda e: (
         f"data_disk is full with {format_count(e.get('held', 0), 'chunk')} of the data; "
         f"{e.get('missing', 0):,} are left out"
     ),
     "chunk_failed": lambda e: _with_reason(e, f"chunk {e.get('chunk', '-')} of the data is requested again"),
-    "far_behind": lambda e: "the swarm is far ahead: taking its state",
-    "replacing_model": lambda e: "the others ignore this member: taking their model",
+    "far_behind": lambda e: "the swarm is far ahead: downloading its current model",
+    "replacing_model": lambda e: "the other members reject this member's updates: downloading their model",
     "accepted_again": accepted_again_line,
     **PROBLEM_NOTES,
     "leaving": lambda e: _with_reason(e, "leaving"),
-    "shared_received": lambda e: f"{e.get('bytes', 0) / 1000:,.0f} kB of samples that another member shares",
+    "shared_received": lambda e: f"{e.get('bytes', 0) / 1000:,.0f} kB of shared samples received from another member",
     "finished": lambda e: (
         f"accuracy {e.get('accuracy', 0.0):.2%} on {e.get('looked_at', 0):,} held-out samples"
         f"{_format_class_accuracies(e)}{_accuracy_caveats(e)}"

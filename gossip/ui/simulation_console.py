@@ -29,14 +29,12 @@ class SimulationView(SwarmView):
         self._started_at = time.perf_counter()
 
     def progress_text(self) -> str:
-        """Format the progress, as in "37%, 12 s of the swarm's time in 4 s; about 7 s left"."""
+        """Format the progress, as in "37%, 12 s simulated in 4 s; about 7 s left"."""
         elapsed_s = time.perf_counter() - self._started_at
         remaining_text = ""
         if self.progress > 0.01:
             remaining_text = f"; about {duration(elapsed_s * (1 - self.progress) / self.progress)} left"
-        return (
-            f"{self.progress:.0%}, {duration(self.now())} of the swarm's time in {duration(elapsed_s)}{remaining_text}"
-        )
+        return f"{self.progress:.0%}, {duration(self.now())} simulated in {duration(elapsed_s)}{remaining_text}"
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[RenderableType]:
         if len(self.rows) <= ROWS_MAX:

@@ -86,7 +86,7 @@ def _swarm_notes(swarm: Report) -> Iterator[str]:
     if note := accuracy_note(swarm):
         yield f"accuracy: {note}"
     if absent := swarm.get("absent_classes"):
-        yield f"no member here holds out samples of {abbreviate_names(absent)}"
+        yield f"no current member has held-out samples of {abbreviate_names(absent)}"
 
 
 def _ignored_notes(nodes: list[Report]) -> Iterator[str]:
@@ -107,7 +107,7 @@ def _link_notes(nodes: list[Report]) -> Iterator[str]:
                 "its model is not the swarm's"
             )
     if any(node["state"] == UNHEARD for node in nodes):
-        yield f"{UNHEARD}: no news of these members arrives, so they are not counted"
+        yield f"{UNHEARD}: no status updates arrive from these members, so they are not counted"
     if relayed := [
         f"{n['relayed_links']} of {n['links']} at {n['name']}" for n in live_nodes if n.get("relayed_links")
     ]:

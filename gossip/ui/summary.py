@@ -69,7 +69,7 @@ def print_summary(result: dict[str, Any], console: SwarmConsole) -> None:
     if note := cut_off_note(result):
         console.say(f"cut off  {note}")
     if best := result.get("saved_instead"):
-        console.say(f"apart    the nodes' models have not come together, so {best['node']}'s is saved, not the mean")
+        console.say(f"apart    the nodes' models still differ, so {best['node']}'s is saved, not the mean")
     for line in class_lines(result):
         console.say(line)
     console.say(f"{result['seconds']:.1f} s of training, {_traffic(result['bytes_by_kind'])}")

@@ -53,7 +53,7 @@ def test_each_exchange_scheme_moves_two_nodes_towards_each_other(name: str) -> N
 
 @pytest.mark.parametrize(("name", "changes_unoffered_blocks"), [("as shipped", True), ("blocks alone", False)])
 def test_only_the_shipped_exchange_sends_projections(name: str, changes_unoffered_blocks: bool) -> None:
-    """gossip's default exchange also sends low-rank projections, which change parameters outside the offered blocks too."""
+    """The default exchange's low-rank projections change parameters outside the offered blocks too."""
     offerer, responder = nodes = [ideas.Node(shard_trainer(SMALL, cached_dataset("glyphs"), n, n), n) for n in range(2)]
     for node in nodes * 8:
         node.trainer.step()

@@ -40,7 +40,8 @@ def take_part(size: str, optimizer_name: str, folder: str, ticket: str) -> None:
     torch.manual_seed(1)
     model = torch.nn.Linear(side, side)
     optimizer = OPTIMIZERS[optimizer_name](model.parameters())
-    own_columns = torch.arange(side) % 2 == bool(ticket)
+    own_parity = 1 if ticket else 0
+    own_columns = torch.arange(side) % 2 == own_parity
 
     def diagonal_weights() -> list[float]:
         return model.weight.diagonal().tolist()

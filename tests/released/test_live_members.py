@@ -82,7 +82,8 @@ class Members(contextlib.ExitStack):
 def members(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Members]:
     if importlib.util.find_spec("torch") is None:
         pytest.skip("needs PyTorch")
-    sources, folder = tmp_path_factory.mktemp(RELEASE), tmp_path_factory.mktemp("members")
+    sources = tmp_path_factory.mktemp(RELEASE)
+    folder = tmp_path_factory.mktemp("members")
     try:
         extract_sources(RELEASE, sources)
     except (OSError, subprocess.CalledProcessError):

@@ -3,8 +3,8 @@
 A swarm is the group of nodes (its members) that train one model together. The owner of a run holds the key that signs
 commands such as pause and stop.
 
-`release` is the git commit that wrote the files, and `answers(release)` holds the values that it read from them.
-`assert_keys` checks that an output still has its released JSON keys.
+`release` is the git commit that wrote the files, and `recorded_answers(release)` holds the values that it read from
+them. `assert_keys` checks that an output still has its released JSON keys.
 """
 
 from __future__ import annotations

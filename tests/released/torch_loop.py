@@ -85,7 +85,8 @@ class PrivateLoop(Loop):
         from opacus import PrivacyEngine
 
         torch.manual_seed(0)
-        self.inputs, model = torch.randn(16, 3), torch.nn.Linear(3, 1)
+        self.inputs = torch.randn(16, 3)
+        model = torch.nn.Linear(3, 1)
         self.engine = PrivacyEngine(accountant="rdp")
         self.model, self.optimizer, _ = self.engine.make_private(
             module=model,

@@ -180,12 +180,12 @@ def test_node_that_never_trained_claims_no_accuracy() -> None:
     end = finished("node", "left") | {"steps": 0, "accuracy": 0.0975, "looked_at": 2_000}
     console.on_event(status("node", phase="joining", accuracy=-1.0))
     console.on_event(end)
-    assert out.getvalue().splitlines()[-1] == "it never got the swarm's state"
+    assert out.getvalue().splitlines()[-1] == "this node never received the model"
     assert "9.8%" not in render(console)
     console, out = node_console()
     console.on_event({"t": 1.0, "node": "node", "event": "training", "progress": 0.0})
     console.on_event(end)
-    assert out.getvalue().splitlines()[-1] == "it did not train a single step"
+    assert out.getvalue().splitlines()[-1] == "this node did not train a single step"
     console.on_event(end | {"steps": 3})
     assert out.getvalue().splitlines()[-1] == "accuracy 9.75% on 2,000 held-out samples"
 

@@ -156,7 +156,7 @@ class Lab(contextlib.ExitStack):
         return f"http://{host.ip}:{port}/"
 
     def publish(self, keys: Mapping[str, Any], host: AnyHost = LOCALHOST) -> str:
-        """Start a run with one slowed-down node, list it on a `gossip directory` server, and return that server's URL."""
+        """Start a run with one slowed-down node, list it on a `gossip directory` server, and return its URL."""
         address = self.serve(host)
         self.swarm(keys, [host], via=PACED)
         self.run("publish", "n0", "--title", "Digits", "--into", address, host=host)

@@ -51,5 +51,5 @@ def round_partner(node: Node, round_number: int) -> int:
     """
     order = list(range(node.count))
     random.Random(f"{node.seed} round {round_number}").shuffle(order)
-    partner_index = order.index(node.number) ^ 1
+    partner_index = order.index(node.number) ^ 1  # pairs the positions (0, 1), (2, 3) and so on
     return order[partner_index] if partner_index < node.count else node.number

@@ -83,6 +83,7 @@ def figures(seed: int, table: str) -> dict[str, float]:
         experiment = gossip.experiment(path, {"seed": seed}, nodes=1)
         run = gossip.simulate(experiment, nodes=1, seed=seed, folder=Path(folder, "run"))
     is_held_out = np.zeros(len(frame), bool)
+    # Each held-out sample's name ends with its row number, counted from 1.
     is_held_out[[int(name.rpartition(" ")[2]) - 1 for name in load_dataset(experiment.recipe).test_names]] = True
     is_training_row = ~is_held_out & frame[task.label].notna().to_numpy()
     is_weighted = experiment.train.class_weights == "balanced"

@@ -74,7 +74,7 @@ def recipes() -> None:
     idx, zips = {}, {}
     for seed, (part, count) in enumerate([("train", 120), ("test", 30)]):
         for kind, array in zip(("images", "labels"), images(count, seed), strict=True):
-            header = np.array([2048 + array.ndim, *array.shape], ">u4")
+            header = np.array([2048 + array.ndim, *array.shape], ">u4")  # the IDX magic number for uint8, and the shape
             idx[f"{part}_{kind}"] = path = Path("data", f"{part}-{kind}.gz")
             path.write_bytes(gzip.compress(header.tobytes() + array.tobytes()))
         pictures(part, count, seed)

@@ -29,7 +29,7 @@ class WithoutPeerWeight(Rule):
 
 
 class WithoutTurnWeight(Rule):
-    """Scores blocks without the rotation that makes each partner prefer different blocks at a time."""
+    """Scores all blocks alike, instead of favouring those that a rotating schedule assigns to this partner."""
 
     def offer(self, state: State, drift: Floats) -> Floats:
         assert state.candidates is not None
