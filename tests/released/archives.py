@@ -35,7 +35,7 @@ TEXT_SUFFIXES = (".json", ".jsonl", ".toml", ".member", ".txt", ".log")
 LARGE_BYTES = 1_000_000  # a larger file is stored as NAME.xz, and only a test that needs it calls `expand`
 
 
-def answers(release: str) -> dict[str, Any]:
+def recorded_answers(release: str) -> dict[str, Any]:
     """Return the values that a release read from its own files, by query (see `readers.py`)."""
     return json.loads((STORED / f"{release}.json").read_text(encoding="utf-8"))
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from gossip.errors import DataError
-from tests.released.archives import answers
+from tests.released.archives import recorded_answers
 from tests.released.nodes import resumed
 from tests.released.readers import answer, gossip
 
@@ -26,14 +26,14 @@ pytestmark = [
 
 
 def assert_nothing_more_is_spent(release: str, result: dict[str, object]) -> None:
-    before = answers(release)["ledger"]
+    before = recorded_answers(release)["ledger"]
     assert [result["epsilon"], result["delta"]] == before["total"]
     assert len(answer("ledger")["releases"]) == len(before["releases"])
 
 
 @pytest.mark.usefixtures("slow_steps")
 def test_a_private_member_resumes_with_its_budget(release: str) -> None:
-    step = answers(release)["checkpoint runs/own"][0]["step"]
+    step = recorded_answers(release)["checkpoint runs/own"][0]["step"]
     with resumed("runs/own") as node:
         assert node.wait_for("restored")["step"] == step
     assert_nothing_more_is_spent(release, node.result())

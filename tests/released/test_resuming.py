@@ -20,7 +20,7 @@ import pytest
 
 from gossip.errors import GossipError
 from gossip.training.trainer import Trainer, TrainerState
-from tests.released.archives import RELEASES, answers
+from tests.released.archives import RELEASES, recorded_answers
 from tests.released.comparing import assert_events, assert_keys, changed_values
 from tests.released.nodes import resumed
 from tests.released.readers import answer, board_client, gossip, plain, read_json
@@ -59,7 +59,7 @@ def restored(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
 @pytest.mark.parametrize(("release", "name"), PAIRS)
 def test_two_stopped_members_resume_and_finish(release: str, name: str, restored: list[Any]) -> None:
     runs = [f"runs/{name}", f"runs/{name}-peer"]
-    saved = [answers(release)[f"checkpoint {run}"][0] for run in runs]
+    saved = [recorded_answers(release)[f"checkpoint {run}"][0] for run in runs]
     with resumed(runs[0]) as first, resumed(runs[1], first) as second:
         for node, checkpoint in zip((first, second), saved, strict=True):
             node.wait_for("exchange_mixed")
@@ -74,7 +74,7 @@ def test_two_stopped_members_resume_and_finish(release: str, name: str, restored
     for run, checkpoint, state, result in zip(runs, saved, restored, results, strict=True):
         expected = {"arrays": checkpoint["arrays"], "counters": checkpoint["notes"]["trainer"]}
         assert [change for change in changed_values(expected, state) if not NOT_RESTORED.match(change)] == []
-        assert result["key"] == answers(release)[f"run {run}"]["swarm"]["key"][:8]
+        assert result["key"] == recorded_answers(release)[f"run {run}"]["swarm"]["key"][:8]
         assert result["outcome"] == "finished"
         assert result["exchanges"] > checkpoint["notes"]["node"]["exchanges"]["completed"]
 
@@ -116,7 +116,7 @@ def test_bans_and_contribution_records_survive_the_upgrade(release: str) -> None
     assert_keys("status TICKET", status)
     assert [ban["key"] for ban in status["swarm"]["banned"]] == [read_json("runs/banned/swarm.json")["key"]]
     question = "checkpoint runs/stopped"
-    before, after = (loaded[0]["notes"]["node"] for loaded in (answers(release)[question], answer(question)))
+    before, after = (loaded[0]["notes"]["node"] for loaded in (recorded_answers(release)[question], answer(question)))
     # "incarnation" grows with each restart, and "vouched" holds the node's records of its peers' work.
     assert after["incarnation"] > before["incarnation"]
     assert before["vouched"] and after["vouched"] == before["vouched"]
@@ -140,7 +140,7 @@ def test_saved_loop_resumes_as_the_same_member(release: str) -> None:
     loop = Loop()
     Path("loop.pt.member").write_text(json.dumps(before | {"port": 0}))
     with loop.join(loop.load("loop.pt")) as swarm:
-        assert loop.state() == answers(release)["saved_loop loop.pt"]["state"]
+        assert loop.state() == recorded_answers(release)["saved_loop loop.pt"]["state"]
         loop.train(5)
         loop.save("again.pt", swarm)
         assert_keys("torch-loop", plain({"status": swarm.status()}))

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from tests.released import readers
-from tests.released.archives import LOCAL_ADDRESS, RELEASES, answers, contents, unpacked, working_in
+from tests.released.archives import LOCAL_ADDRESS, RELEASES, recorded_answers, contents, unpacked, working_in
 from tests.released.comparing import changed_values
 
 BYTES_MAX = 3_000_000
@@ -38,7 +38,7 @@ def cases() -> list[Any]:
     return [
         pytest.param(release, question, marks=slow if question.startswith(SLOW_QUESTIONS) else [])
         for release in RELEASES
-        for question in answers(release)
+        for question in recorded_answers(release)
     ]
 
 
@@ -60,7 +60,7 @@ def test_stored_file_gives_the_recorded_values(copies: Path, release: str, quest
     with working_in(copies / release):
         actual = readers.answer(question)
     tolerance = TOLERANCE if question.startswith(INEXACT_QUESTIONS) else 0.0
-    changes = sorted(set(changed_values(answers(release)[question], actual, tolerance)) - INTENDED_CHANGES)
+    changes = sorted(set(changed_values(recorded_answers(release)[question], actual, tolerance)) - INTENDED_CHANGES)
     assert not changes, "\n".join(changes)
 
 
