@@ -1,7 +1,6 @@
 """Defines a custom compressor, and plots accuracy against bytes for it and two built-in codecs. Downloads no data.
 
-A node sends an offer (blocks of 256 parameters), and its partner answers with the update that averages them.
-pip install matplotlib; python examples/compressor.py
+Needs matplotlib. A node sends an offer (blocks of 256 parameters), and its partner answers with the averaging update.
 """
 
 import tempfile
@@ -30,9 +29,9 @@ class Signs(Compressor):
         return np.abs(update).mean(axis=1).astype("<f4").tobytes() + np.packbits(update > 0).tobytes()
 
     def apply(self, answer, blocks):
-        magnitudes = np.frombuffer(answer, "<f4", blocks)[:, None]
-        is_positive = np.unpackbits(np.frombuffer(answer, np.uint8, offset=magnitudes.nbytes)).reshape(blocks, -1)
-        return np.where(is_positive, magnitudes, -magnitudes)
+        sizes = np.frombuffer(answer, "<f4", blocks)[:, None]
+        is_up = np.unpackbits(np.frombuffer(answer, np.uint8, offset=sizes.nbytes)).reshape(blocks, -1)
+        return np.where(is_up, sizes, -sizes)
 
 
 def curve(codec, samples=60_000, nodes=4):
@@ -40,14 +39,9 @@ def curve(codec, samples=60_000, nodes=4):
     experiment = {"data": {"recipe": "glyphs", "shards": nodes}, "model": {"preset": "mlp"}}
     overrides = {"train.samples": samples, "exchange.every_steps": 4, "exchange.blocks": 0.25}
     with tempfile.TemporaryDirectory() as folder:
+        rule = Rule(codec=codec)
         run = gossip.simulate(
-            experiment,
-            overrides,
-            nodes=nodes,
-            rule=Rule(codec=codec),
-            together=True,
-            step_s=0.02,
-            folder=f"{folder}/run",
+            experiment, overrides, nodes=nodes, rule=rule, together=True, step_s=0.02, folder=f"{folder}/run"
         )
         points = [(point["bytes_sent"] / nodes / 1e6, 100 * point["accuracy_mean"]) for point in run.moments()]
         return np.array(points).T

@@ -12,8 +12,8 @@ last member has the fault, the unusual data and the unusual condition. `accuracy
 members.
 
     fault       absent: it does not take part; rate: 100 times the learning rate; raw: inputs from 0 to 255;
-                fixed: 100 times the learning rate, but corrected after a third of the run; reset: loads random weights
-                    at 90 % of the run
+                fixed: 100 times the learning rate, but corrected after a third of the run;
+                reset: loads random weights at 90 % of the run
     split       skewed: each member has most samples of some classes; disjoint: each class is on only one member;
                 lone: the last member has only two classes, which no other member has
     condition   late: it joins after a third of the run; fast, slow: its steps are ten times faster or slower; link: all

@@ -37,10 +37,16 @@ def measure(is_capped: bool, warm_up_s: float, seconds: int) -> dict[str, float]
             counter_samples.append([time.monotonic(), *(host.tcp_bytes()[counter] for host in hosts)])
             time.sleep(1)
         deaths = sum(len(node.all("member_dead")) for node in nodes)
-    spans = (
-        np.subtract(counter_samples[length:], counter_samples[:-length]) for length in (min(WINDOW_S, seconds), seconds)
-    )
-    windows, overall = (np.round(span[:, 1:] / span[:, :1] / BYTES_PER_S, 3) for span in spans)
+
+    def utilisation(window_s: int) -> np.ndarray:
+        """Return each host's sending rate in every window of this length, as a fraction of BYTES_PER_S."""
+        differences = np.subtract(counter_samples[window_s:], counter_samples[:-window_s])
+        elapsed_s = differences[:, :1]
+        bytes_sent = differences[:, 1:]
+        return np.round(bytes_sent / elapsed_s / BYTES_PER_S, 3)
+
+    windows = utilisation(min(WINDOW_S, seconds))
+    overall = utilisation(seconds)
     return {"window_min": windows.min(), "window_max": windows.max(), "whole_min": overall.min(), "deaths": deaths}
 
 

@@ -75,10 +75,8 @@ def test_large_loop_resumes_with_its_stored_initial_weights(name: str) -> None:
         loop.save("again.pt", swarm)
 
     assert delta_bytes < 0.75 * full_bytes
-    assert (
-        list(Path(name, "run").glob("start-*")) == [initial_weights_file]
-        and initial_weights_file.stat().st_mtime == 1e9
-    )
+    assert list(Path(name, "run").glob("start-*")) == [initial_weights_file]
+    assert initial_weights_file.stat().st_mtime == 1e9
     expected_fields = {key: before[key] for key in ("node_key", "owner_key", "experiment")} | {
         "steps": before["steps"] + 2
     }

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from tests.released import readers
-from tests.released.archives import LOCAL_ADDRESS, RELEASES, recorded_answers, contents, unpacked, working_in
+from tests.released.archives import LOCAL_ADDRESS, RELEASES, contents, recorded_answers, unpacked, working_in
 from tests.released.comparing import changed_values
 
 BYTES_MAX = 3_000_000
