@@ -29,9 +29,9 @@ class Signs(Compressor):
         return np.abs(update).mean(axis=1).astype("<f4").tobytes() + np.packbits(update > 0).tobytes()
 
     def apply(self, answer, blocks):
-        sizes = np.frombuffer(answer, "<f4", blocks)[:, None]
-        is_up = np.unpackbits(np.frombuffer(answer, np.uint8, offset=sizes.nbytes)).reshape(blocks, -1)
-        return np.where(is_up, sizes, -sizes)
+        magnitudes = np.frombuffer(answer, "<f4", blocks)[:, None]
+        is_positive = np.unpackbits(np.frombuffer(answer, np.uint8, offset=magnitudes.nbytes)).reshape(blocks, -1)
+        return np.where(is_positive, magnitudes, -magnitudes)
 
 
 def curve(codec, samples=60_000, nodes=4):
