@@ -1,4 +1,4 @@
-"""Draws a run as one animated SVG: its events.jsonl, replayed through the console's own view.
+"""Renders a finished run as an animated SVG of the terminal display, by replaying the run's events.jsonl.
 
 The picture plays wherever an SVG image does, a README included. One CSS animation moves a strip of frames behind a
 window; there is no script and nothing to load. A viewer that does not animate shows the last frame.
@@ -21,7 +21,7 @@ from gossip.ui.console import SwarmConsole, SwarmView
 from gossip.ui.summary import print_summary
 
 HOLD_SHARE = 0.3  # the fraction of the animation for which the last frame stays
-JOINER_PROGRESS = 0.02  # a node that starts after this share of the run is a joiner
+JOINER_PROGRESS = 0.02  # a node that starts after this fraction of the run is announced as joining late
 # Sizes in pixels.
 CHAR_WIDTH = 8.43
 LINE_HEIGHT = 22
@@ -88,18 +88,18 @@ def make_frames(events: Iterable[Event], frames: int) -> list[Frame]:
     if not pending_events:
         raise click.ClickException("no events in this run; was it started by `gossip train` or `gossip demo`?")
     end = pending_events[-1]["t"]
-    begin = min(
+    start = min(
         (event["t"] for event in pending_events if event["event"] == "training"), default=pending_events[0]["t"]
     )
     view = SwarmView("")
     snapshots = []
     for number in range(frames):
-        now = begin + (end - begin) * number / max(1, frames - 1)
+        now = start + (end - start) * number / max(1, frames - 1)
         while pending_events and pending_events[0]["t"] <= now:
             replay(pending_events.pop(0), view)
         nodes = sorted(view.rows.values(), key=lambda node: (len(node.name), node.name))
         rows = [(node.name, node.state, format_metrics(node)) for node in nodes]
-        snapshots.append(Frame(rows, view.progress, now - begin, list(view.notes)))
+        snapshots.append(Frame(rows, view.progress, now - start, list(view.notes)))
     return snapshots
 
 

@@ -1,9 +1,10 @@
 """Measures the membership protocol's traffic and its time to detect a crash, with 10, 100 and 1,000 nodes.
 
-Runs the shipped protocol in virtual time, without training. All nodes know each other and exchange once a second; a
-message takes 10 ms.
+The membership protocol tracks which nodes of a run (a swarm) are alive. This script simulates it without training. All
+nodes know each other, and each starts one model exchange per second; a message takes 10 ms.
 
-    control    bytes per second that a node sends apart from exchanges: probes, news, heartbeats, changes of links
+    control    bytes per second that a node sends apart from exchanges: liveness probes, membership updates, heartbeats
+               and handshakes
     crash      seconds until 99 % of the living nodes consider a killed node dead, the median of several crashes
     deaths     living peers that a node wrongly declares dead per day, if every node pauses for 2 s once a minute
     storm      seconds until half, and all, of 100 newcomers are training, if they join 20 nodes within a second
@@ -27,7 +28,8 @@ WARMUP_S = 20.0
 MEASURED_S = 10.0
 CRASHES = 3
 DETECTED_FRACTION = 0.99
-CRASH_S_MAX = 200.0
+# The longest wait for a crash to be detected, or for all newcomers to join.
+WAIT_S_MAX = 200.0
 PAUSE_S = 2.0
 PAUSE_EVERY_S = 60.0
 # The pause test lasts PAUSE_TEST_NODE_S seconds divided by the number of nodes, but at least PAUSE_TEST_S_MIN,
@@ -90,7 +92,7 @@ def _crash_detection_s(swarm: SimSwarm, rng: random.Random) -> float:
         victim_states = [node.node.membership.members[victim.key].state for node in living]
         return victim_states.count(State.DEAD) >= DETECTED_FRACTION * len(living)
 
-    while not is_detected() and swarm.world.now() < start_time + CRASH_S_MAX:
+    while not is_detected() and swarm.world.now() < start_time + WAIT_S_MAX:
         swarm.run(0.25)
     return round(swarm.world.now() - start_time, 2)
 
@@ -123,7 +125,7 @@ def _false_deaths(swarm: SimSwarm, rng: random.Random) -> tuple[int, int]:
 
 
 def join_storm() -> tuple[float, float]:
-    """Let many newcomers join at once, and return the seconds until half of them, and all of them, are training."""
+    """Let many newcomers join together, and return the seconds until half of them, and all of them, are training."""
     swarm = connected_swarm(MEMBERS)
     rng = random.Random(1)
     start_time = swarm.world.now()
@@ -132,7 +134,7 @@ def join_storm() -> tuple[float, float]:
         newcomers.append(swarm.add(f"j{number}", tuple(rng.sample([f"n{n}" for n in range(MEMBERS)], 2)), Timing(0.01)))
         swarm.run(1 / NEWCOMERS)
     join_seconds: dict[str, float] = {}
-    while len(join_seconds) < NEWCOMERS and swarm.world.now() < start_time + CRASH_S_MAX:
+    while len(join_seconds) < NEWCOMERS and swarm.world.now() < start_time + WAIT_S_MAX:
         swarm.run(0.1)
         for node in newcomers:
             if node.node.phase == Phase.TRAINING:

@@ -1,13 +1,15 @@
 """Measures how much a busy communication thread slows the training thread, and how long it waits for the GIL.
 
-The trainer steps as in a node. A second thread works continuously. In each turn it encodes and decodes the messages
-of an exchange of blocks, without projections, and sends them through a pair of zmq sockets over loopback. Both threads
-need the GIL, which a training step releases while its kernels run.
+In an exchange, two nodes average part of their models: one sends an offer, and the other returns an answer.
 
-Cost: CPU time of a step with the busy thread, over that without. Periods with and without alternate, and the median of
-the paired ratios counts. Turns: the time from the end of one turn to the end of the next while the trainer steps, its
-99th percentile and its maximum. The same is measured without the trainer: gaps that remain then come from a busy
-machine. "spread" has the quartiles of the cost.
+The trainer steps as in a node. A second thread works continuously. In each turn it encodes and decodes the messages
+of one exchange (without the optional low-rank projections), and sends them through a pair of zmq sockets over loopback.
+Both threads need the GIL, which a training step releases while its kernels run.
+
+"cost" is the CPU time of a step with the busy thread, divided by the time without it. The two conditions alternate, and
+the median of the paired ratios is reported, with the quartiles in "spread". "gap_ms" is the time between the ends of
+two consecutive turns during training. "alone_gap_ms" is the same without training, so it shows the delays that other
+programs cause.
 """
 
 import time
@@ -26,7 +28,7 @@ from harness.usage import repeat_for
 from harness.workloads import random_replicas, random_trainer
 
 PERIOD_S = 0.3
-SHARE = 0.25  # fraction of the model in an exchange
+EXCHANGED_FRACTION = 0.25  # fraction of the model in an exchange
 EXCHANGE_ID = 1
 
 
@@ -34,7 +36,7 @@ EXCHANGE_ID = 1
 def communication(parameters: int) -> Iterator[Callable[[], None]]:
     """Yield a function that does one turn of the busy thread: encode, send and decode an offer and its answer."""
     offerer, responder = random_replicas(parameters)
-    offer = offerer.offer(EXCHANGE_ID, SHARE, with_projections=False)
+    offer = offerer.offer(EXCHANGE_ID, EXCHANGED_FRACTION, with_projections=False)
     answer, _ = responder.respond(responder.decode_offer(offerer.encode_offer(offer).body))
     with zmq.Context() as context, context.socket(zmq.PAIR) as sender, context.socket(zmq.PAIR) as receiver:
         receiver.connect(f"tcp://127.0.0.1:{sender.bind_to_random_port('tcp://127.0.0.1')}")

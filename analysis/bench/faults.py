@@ -1,17 +1,23 @@
 """Measures how one misconfigured member affects the others, and what the defence costs when all are healthy.
 
+A swarm is the group of nodes (its members) that train one model together. The defence is the set of checks that clip or
+reject harmful updates from peers.
+
     python analysis/bench/faults.py [--fault none rate ...] [--optimizer sgd adamw] [--data mnist cifar10-jpg]
         [--split skewed lone ...] [--condition equal late ...] [--members 3] [--steps 300] [--seed 1 2]
         [--streamed] [--undefended] [--json]
 
 Simulates PyTorch loops that share no samples: an MLP on MNIST, or a convnet with batch normalisation on CIFAR-10. The
-last member has the fault, the unusual data and the unusual condition. `accuracy` is that of the worst other member.
+last member has the fault, the unusual data and the unusual condition. `accuracy` is the lowest accuracy among the other
+members.
 
     fault       absent: it does not take part; rate: 100 times the learning rate; raw: inputs from 0 to 255;
-                fixed: as rate, in the first third only; reset: loads random weights at 90 % of the run
-    split       skewed: each member has most samples of some classes; disjoint: all of them;
-                lone: the last member alone has two classes, and no others
-    condition   late: it joins after a third of the run; fast, slow: ten times; link: 0.025 bits per parameter and step
+                fixed: 100 times the learning rate, but corrected after a third of the run;
+                reset: loads random weights at 90 % of the run
+    split       skewed: each member has most samples of some classes; disjoint: each class is on only one member;
+                lone: the last member has only two classes, which no other member has
+    condition   late: it joins after a third of the run; fast, slow: its steps are ten times faster or slower; link: all
+                uploads are limited to 0.025 bits per parameter and step
 """
 
 from __future__ import annotations
@@ -43,11 +49,12 @@ from harness.workloads import cached_dataset
 FAULTS = ("none", "absent", "rate", "raw", "fixed", "reset")
 SPLITS = ("skewed", "iid", "disjoint", "lone")
 CONDITIONS = ("equal", "late", "fast", "slow", "link")
-RATES = {"sgd": 0.03, "adamw": 0.001}
+LEARNING_RATES = {"sgd": 0.03, "adamw": 0.001}
 BATCH = 32
 STEP_S = 0.02
 SPEED_RATIO = 10
-LINK_BITS = 0.025
+LINK_BITS_PER_PARAMETER_AND_STEP = 0.025
+# Extra bandwidth for protocol messages that carry no parameters.
 CONTROL_BYTES_PER_S = 3000
 
 
@@ -103,7 +110,7 @@ class Member:
         self._shard = np.flatnonzero(sample_owners(run) == number)
         self._rng = np.random.default_rng([run.seed, number])
         make_optimizer = partial(torch.optim.SGD, momentum=0.9) if run.optimizer == "sgd" else torch.optim.AdamW
-        self._optimizer = make_optimizer(self._model.parameters(), RATES[run.optimizer])
+        self._optimizer = make_optimizer(self._model.parameters(), LEARNING_RATES[run.optimizer])
 
     def loop(self) -> UserLoop:
         hook = partial(hook_steps, self._model, self._optimizer, announces=False)
@@ -117,7 +124,7 @@ class Member:
             self._model.load_state_dict(new_model(self._run.data).state_dict())
             self._fault = "none"
         has_wrong_rate = self._fault == "rate" or (self._fault == "fixed" and progress < 1 / 3)
-        self._optimizer.param_groups[0]["lr"] = RATES[self._run.optimizer] * (100 if has_wrong_rate else 1)
+        self._optimizer.param_groups[0]["lr"] = LEARNING_RATES[self._run.optimizer] * (100 if has_wrong_rate else 1)
         batch = self._rng.choice(self._shard, BATCH)
         logits = self._logits(self._data.train_images[batch], 1 if self._fault == "raw" else 255)
         self._optimizer.zero_grad()
@@ -142,7 +149,11 @@ def figures(**fields: Any) -> dict[str, float]:
     policy = PolicyConfig(trust=TrustConfig(enabled=not run.undefended))
     with mock.patch.object(limits, "STREAMED_ABOVE", 0 if run.streamed else limits.STREAMED_ABOVE):
         loops = UserLoops(lambda number: Member(run, number).loop(), policy)
-        slow_link = Conditions(upload_bytes_per_s=LINK_BITS / 8 * loops.parameters / STEP_S + CONTROL_BYTES_PER_S)
+        slow_link = Conditions(
+            upload_bytes_per_s=LINK_BITS_PER_PARAMETER_AND_STEP / 8 * loops.parameters / STEP_S + CONTROL_BYTES_PER_S
+        )
+        # The time at which the other members have made a third of the run's steps.
+        late_join_s = run.steps * STEP_S * nodes / (nodes - 1) / 3 if run.condition == "late" else None
         with open_simulation(
             loop_experiment(loops.model, run.steps * nodes, "faults"),
             loops,
@@ -151,7 +162,7 @@ def figures(**fields: Any) -> dict[str, float]:
             conditions=slow_link if run.condition == "link" else Conditions(),
             step_s=STEP_S,
             together=True,
-            last_joins_at_s=run.steps * STEP_S * nodes / (nodes - 1) / 3 if run.condition == "late" else None,
+            last_joins_at_s=late_join_s,
             tuning=Tuning(policy=policy),
         ) as simulation:
             result = simulation.run()
@@ -172,15 +183,15 @@ def main() -> None:
     parser = ArgumentParser(
         __doc__,
         fault=Option(list(FAULTS), choices=FAULTS),
-        optimizer=Option(list(RATES), choices=list(RATES)),
+        optimizer=Option(list(LEARNING_RATES), choices=list(LEARNING_RATES)),
         data=Option(["mnist"], choices=["mnist", "cifar10-jpg"]),
         split=Option(["skewed"], choices=SPLITS),
         condition=Option(["equal"], choices=CONDITIONS),
         members=[3],
         steps=Option([300], "steps per member"),
         seed=[1],
-        streamed=Option(False, "with the parameter store of large models"),
-        undefended=Option(False, "members follow every update"),
+        streamed=Option(False, "average tensors in place, as for large models"),
+        undefended=Option(False, "members apply every update unchecked"),
         json=False,
     )
     options = vars(parser.parse_args())

@@ -1,8 +1,12 @@
 """Measures what freezing layers saves: bytes of a full exchange with momentum, and CPU time of a training step.
 
-Each network is built twice, with and without frozen layers. Both train in turns on random images; the time is the
-median of the thread's CPU time. Then two nodes of each kind, which differ only in trained parameters, exchange all
-blocks. Like a node's offer of all blocks with their momentum, this one has no projections.
+In an exchange, two nodes average part of their models: one sends an offer, and the other returns an answer. A block is
+256 consecutive parameters.
+
+Each network is built twice, with and without frozen layers. The two versions train alternately on random images; the
+time is the median of the thread's CPU time. Then two nodes of each kind, which differ only in trained parameters,
+exchange all blocks. Low-rank projections are left out, because a real node also omits them when it offers all blocks
+with their momentum.
 """
 
 from functools import partial
@@ -19,7 +23,7 @@ from harness.workloads import plain_replica, random_trainer
 FROZEN = {"cifar": ["conv"], "cifar10-quick": ["conv"], "resnet20": ["conv", "batchnorm"]}
 
 
-def whole_exchange(model: str, freeze: list[str]) -> tuple[int, int]:
+def exchange_all_blocks(model: str, freeze: list[str]) -> tuple[int, int]:
     """Exchange all trainable blocks between two replicas, and return the number of blocks and the bytes sent."""
     replicas = []
     for seed in (1, 2):
@@ -40,8 +44,8 @@ def measure(rounds: int, model: str) -> Row:
     row["step_ms"], row["step_ms_frozen"] = 1e3 * np.median(
         time_alternately(full_trainer.step, frozen_trainer.step, 1, rounds), 0
     )
-    row["blocks"], row["bytes"] = whole_exchange(model, [])
-    row["blocks_frozen"], row["bytes_frozen"] = whole_exchange(model, FROZEN[model])
+    row["blocks"], row["bytes"] = exchange_all_blocks(model, [])
+    row["blocks_frozen"], row["bytes_frozen"] = exchange_all_blocks(model, FROZEN[model])
     return row
 
 

@@ -1,10 +1,13 @@
 """Do twelve volunteers on home links, each online half of the time, learn as much as twelve undisturbed ones?
 
+A volunteer is a machine that donates compute time to somebody else's run.
+
 Each volunteer runs in a network namespace. The run "calm" is undisturbed. In the run "home", uploads are limited to 1
 to 10 mbit/s, round trips take 200 ms, and every second volunteer accepts no connections (as behind NAT). Simulated
 users alternate between typing, which pauses training, and idling, for 20 to 60 s each. Four volunteers have traffic
-caps that are low enough to be reached. In both runs the owner's node leaves once all have joined. Steps are stretched
-to 10 ms and have the normal priority, so that two cores are enough. Needs root, nft and MNIST.
+caps that are low enough to be reached. In both runs the node that started the run leaves once all volunteers have
+joined. Steps are slowed to 10 ms and have the normal priority, so that two cores are enough. Needs root, nft and
+MNIST.
 
     python analysis/bench/home_lines.py [--seed 1] [--only calm|home] [--keep FOLDER]
 """
@@ -46,7 +49,10 @@ GRACE_S = 15.0  # how long the other online members get to finish after the firs
 
 
 def volunteer(folder: str, address: str, cap: float) -> None:
-    """Run `gossip volunteer --when idle --traffic CAP --json`, with a file in `folder` as the machine's terminal."""
+    """Run `gossip volunteer --when idle --traffic CAP --json`, in this process.
+
+    The volunteer detects user activity from a fake terminal file in `folder`.
+    """
     home = Path(folder).absolute()
     for part in ("runs", "dev/pts"):
         (home / part).mkdir(parents=True)
@@ -58,13 +64,13 @@ def volunteer(folder: str, address: str, cap: float) -> None:
     Supervisor(address, RunStore(home / "runs"), policy, traffic_log, console, launch=launch).run()
 
 
-def simulate_typing(terminal: Path, rng: random.Random, begins_typing: bool) -> Iterator[None]:
+def simulate_typing(terminal: Path, rng: random.Random, starts_typing: bool) -> Iterator[None]:
     """Simulate a user who alternates between typing and idling. The caller must advance this generator often.
 
     Typing touches the terminal file. Idling deletes it, which skips the five minutes that a volunteer normally waits.
     """
     until = time.monotonic() + rng.random() * rng.uniform(*TYPING_PERIOD_S)
-    for is_typing in itertools.cycle([begins_typing, not begins_typing]):
+    for is_typing in itertools.cycle([starts_typing, not starts_typing]):
         while time.monotonic() < until:
             if is_typing:
                 terminal.touch()

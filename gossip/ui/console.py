@@ -1,6 +1,9 @@
 """Shows a swarm while it trains: a live table on a terminal, plain lines elsewhere.
 
-It reads nothing but events, so the same view serves one node, a launcher, and a replayed log.
+A swarm is the group of nodes (its members) that train one model. The view is built only from the nodes' events. It
+therefore works for a single node, for a launcher (a process that starts several local nodes), and for a replayed log. A
+"finding" event is a warning from the training diagnostics, and the state "settling" is the final averaging after the
+last step.
 """
 
 from __future__ import annotations
@@ -32,8 +35,10 @@ from gossip.ui.streams import printable
 
 JOIN_LINE = "gossip node --join "
 COMPILE_NOTICE_DELAY_S = 3.0  # kernel compilation is announced only if it takes longer than this
+# The final result lists the accuracy of at most this many classes.
 CLASSES_SHOWN = 12
-LINE_EVERY_S = 5.0  # between plain progress lines
+# The interval between progress lines when the output is not a terminal.
+LINE_EVERY_S = 5.0
 COLOURS = {
     "training": "green",
     "settling": "cyan",
@@ -44,7 +49,8 @@ COLOURS = {
     "left": "blue",
 }
 
-SWARM_WIDE_FINDINGS = ("too few steps", "link too slow")  # every node reports these, so each is printed once
+# Every node reports these warnings, so only the first report of each is printed.
+SWARM_WIDE_FINDINGS = ("too few steps", "link too slow")
 SCALING_SUGGESTION = (
     'tip: if learning_rate suits a single node, scaling = "members" under [train] reaches its accuracy sooner'
 )
@@ -60,7 +66,7 @@ class SwarmView:
         self.rows: dict[str, NodeHistory] = {}
         self.progress = 0.0
         self.notes: list[str] = []  # the latest messages, the newest last
-        self._began = time.perf_counter()
+        self._started_at = time.perf_counter()
 
     def on_event(self, event: Event) -> None:
         if event["node"] not in self.rows:
@@ -75,7 +81,7 @@ class SwarmView:
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[RenderableType]:
         rows = [_cells(row) for row in self.rows.values()]
         yield table_that_fits(self.title, COLUMNS, rows, COLUMN_DROP_ORDER, console, options.max_width)
-        text = f"{self.progress:4.0%} of the run, {time.perf_counter() - self._began:.0f} s"
+        text = f"{self.progress:4.0%} of the run, {time.perf_counter() - self._started_at:.0f} s"
         bar = Table.grid(padding=(0, 1))
         bar_width = min(40, max(4, options.max_width - len("swarm") - len(text) - 2))
         bar.add_row("swarm", ProgressBar(total=1.0, completed=self.progress, width=bar_width), text)
@@ -230,7 +236,7 @@ class SwarmConsole:
         self.console = console or Console(highlight=False)
         is_live = self.console.is_interactive  # false for a dumb terminal, which cannot overwrite lines
         self._live = Live(self.view, console=self.console, refresh_per_second=4) if is_live else None
-        self._line_at = 0.0
+        self._next_line_at = 0.0
         self._has_suggested_scaling = False
         self._printed_findings: set[str] = set()
 
@@ -250,14 +256,15 @@ class SwarmConsole:
             self._has_suggested_scaling = True
             self.say(SCALING_SUGGESTION)
         if self._live is not None and event["event"] == "status":
-            # Started late: the table hides the cursor, and an earlier signal could exit without restoring it.
+            # The table hides the cursor, so it is started only at the first status event. Before that, a signal could
+            # end the process without restoring the cursor.
             self._live.start()
-        if self._live is None and event["event"] == "status" and time.perf_counter() >= self._line_at:
-            self._line_at = time.perf_counter() + self.line_every_s
+        if self._live is None and event["event"] == "status" and time.perf_counter() >= self._next_line_at:
+            self._next_line_at = time.perf_counter() + self.line_every_s
             self.show()
 
     def show(self) -> None:
-        """Print the progress. Called every line_every_s where there is no live table."""
+        """Print the progress. Called every `line_every_s` seconds if there is no live table."""
         self.say(self.line())
 
     def line(self) -> str:
@@ -279,11 +286,10 @@ class SwarmConsole:
             width = min(78, self.console.width - 1)
             self.console.print(f"{line:<{width}.{width}}", end="\r", markup=False, highlight=False)
         elif done == 0:
-            self._line_at = (
-                time.perf_counter() + COMPILE_NOTICE_DELAY_S
-            )  # stay quiet if the kernels just load from the cache
-        elif line and time.perf_counter() >= self._line_at:
-            self._line_at = time.perf_counter() + self.line_every_s
+            # Delay the first line, so that nothing is printed if the kernels only load from the cache.
+            self._next_line_at = time.perf_counter() + COMPILE_NOTICE_DELAY_S
+        elif line and time.perf_counter() >= self._next_line_at:
+            self._next_line_at = time.perf_counter() + self.line_every_s
             self.say(line)
 
     def note(self, line: str) -> None:
@@ -306,7 +312,9 @@ class NodeConsole(SwarmConsole):
         super().on_event(event)
         if event["event"] == "finished" and not has_model(event):
             self.note(
-                "it did not train a single step" if self._has_started_training else "it never got the swarm's state"
+                "this node did not train a single step"
+                if self._has_started_training
+                else "this node never received the model"
             )
             return
         note = NODE_NOTES.get(event["event"], lambda _: "")(event)
@@ -344,7 +352,7 @@ def _address(event: Event) -> str:
     return describe_addresses(event.get("address") or "")
 
 
-def _by_class(event: Event) -> str:
+def _format_class_accuracies(event: Event) -> str:
     """Format the per-class accuracies, lowest first, of a run whose members have their own held-out samples."""
     counts = event.get("by_class")
     if not isinstance(counts, dict):
@@ -378,15 +386,17 @@ def _accuracy_caveats(event: Event) -> str:
 
 
 def command_note(event: Event) -> str:
+    """Describe a command, such as pause or ban, that the run's owner has sent."""
     name = event.get("name", "something")
     value = event.get("value", "")
-    return f"the owner says: {name} {value[:8] if name == 'ban' else value}".rstrip()
+    return f"command from the owner: {name} {value[:8] if name == 'ban' else value}".rstrip()
 
 
-# Event -> message. These problems are also shown for nodes that a launcher has started.
+# The message for each event that reports a problem. These problems are also shown for nodes that a launcher has
+# started.
 PROBLEM_NOTES: dict[str, Callable[[Event], str]] = {
     "alone": lambda e: (
-        "nobody else is here any more: training waits for somebody to come, and the last common model is kept"
+        "all other members have left: training waits until a member joins, and the last common model is kept"
         if e.get("has_trained")
         else "training begins as soon as somebody joins, with the command above and their own folder or table"
     ),
@@ -408,7 +418,8 @@ PROBLEM_NOTES: dict[str, Callable[[Event], str]] = {
         e, f"the last backup was not finished, the run itself is in {e.get('run', 'its folder')}"
     ),
 }
-# Event -> message, "" for none. Fields may be missing, as in events of another version: that must not stop a node.
+# The message for each event, or "" for no message. Events from another version of gossip may lack fields, so every
+# field is read with a default: a formatting error would crash the node.
 NODE_NOTES: dict[str, Callable[[Event], str]] = {
     "started": lambda e: f"{e.get('key', 'it')} listens at {_address(e) or '-'}, shard {e.get('shard', '-')}",
     "started_from": lambda e: _with_reason(
@@ -423,18 +434,18 @@ NODE_NOTES: dict[str, Callable[[Event], str]] = {
         f"{'split among the members' if e.get('are_divided') else 'of its own'}"
     ),
     "cooldown": lambda e: (
-        f"the common model has stopped improving: the learning rate comes down, and the run ends in "
+        f"the common model has stopped improving: the learning rate now decays, and the run ends in "
         f"{e.get('left_s', 0.0):.0f} s"
     ),
     "classes_absent": lambda e: (
         f"no member with {abbreviate_names(e['classes'])} is here any more: training tries not to forget these classes"
         if e.get("classes")
-        else "every class that had left is back"
+        else "every class is held by a member again"
     ),
     "no_donor": lambda e: f"no live member has had a model to send for {e.get('seconds', 0.0):.0f} s; waiting",
     "donor_distrusted": lambda e: f"{_peer(e)} sent a model that is unusable: discarded, asking other members",
     "donor_doubted": lambda e: f"the model is less accurate than members say: asking members other than {_peer(e)}",
-    "state_received": lambda e: f"state received from {', '.join(e.get('donors') or ['the swarm'])}",
+    "state_received": lambda e: f"model received from {', '.join(e.get('donors') or ['the swarm'])}",
     "member_alive": lambda e: f"{_peer(e)} is here",
     "member_dead": lambda e: _with_reason(e, f"{_peer(e)} is dead"),
     "member_left": lambda e: f"{_peer(e)} {'is banned' if 'banned' in e.get('why', '') else 'said goodbye'}",
@@ -446,7 +457,7 @@ NODE_NOTES: dict[str, Callable[[Event], str]] = {
     "peer_cut_off": lambda e: _with_reason(e, f"{_peer(e)} is cut off for {e.get('refused_s', 0.0):.0f} s"),
     "command": command_note,
     "partition_suspected": lambda e: (
-        f"{format_count(e.get('lost', 0), 'member')} lost at once, perhaps by a network split; looking for them"
+        f"{format_count(e.get('lost', 0), 'member')} lost together, perhaps by a network split; trying to reconnect"
     ),
     "partition_over": lambda e: (
         f"no longer looking for {format_count(e['given_up'], 'lost member')} after {e.get('after_s', 0.0):.0f} s"
@@ -455,26 +466,24 @@ NODE_NOTES: dict[str, Callable[[Event], str]] = {
     ),
     "views_differ": lambda e: (
         f"{_peer(e)} sees {format_count(e.get('theirs', 0), 'member')} and this node {e.get('mine', 0)}: "
-        "asking it for them"
+        "requesting its member list"
     ),
     "reachability": lambda e: e.get("advice", "checking whether others can reach this node"),
-    "address_changed": lambda e: (
-        f"this machine's address has changed: telling the others {_address(e) or 'its new address'}"
-    ),
+    "address_changed": lambda e: f"this machine's address has changed: announcing {_address(e) or 'its new address'}",
     "same_key_elsewhere": lambda e: _with_reason(e, f"{_peer(e)} keeps connecting from two places", "advice"),
     "disk_limit": lambda e: (
         f"data_disk is full with {format_count(e.get('held', 0), 'chunk')} of the data; "
         f"{e.get('missing', 0):,} are left out"
     ),
     "chunk_failed": lambda e: _with_reason(e, f"chunk {e.get('chunk', '-')} of the data is requested again"),
-    "far_behind": lambda e: "the swarm is far ahead: taking its state",
-    "replacing_model": lambda e: "the others ignore this member: taking their model",
+    "far_behind": lambda e: "the swarm is far ahead: downloading its current model",
+    "replacing_model": lambda e: "the other members reject this member's updates: downloading their model",
     "accepted_again": accepted_again_line,
     **PROBLEM_NOTES,
     "leaving": lambda e: _with_reason(e, "leaving"),
-    "shared_received": lambda e: f"{e.get('bytes', 0) / 1000:,.0f} kB of samples that another member shares",
+    "shared_received": lambda e: f"{e.get('bytes', 0) / 1000:,.0f} kB of shared samples received from another member",
     "finished": lambda e: (
         f"accuracy {e.get('accuracy', 0.0):.2%} on {e.get('looked_at', 0):,} held-out samples"
-        f"{_by_class(e)}{_accuracy_caveats(e)}"
+        f"{_format_class_accuracies(e)}{_accuracy_caveats(e)}"
     ),
 }

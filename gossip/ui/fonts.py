@@ -1,4 +1,4 @@
-"""Writes text of any script into pictures, with the fonts that this machine has.
+"""Draws text in any writing system onto images, using the fonts installed on this machine.
 
 Pillow's own font has little more than ASCII, and draws the same empty box for every other letter.
 """
@@ -19,7 +19,8 @@ Font = ImageFont.FreeTypeFont | ImageFont.ImageFont
 
 # Tried first, because each covers many scripts.
 PREFERRED_FONTS = ("dejavusans.", "notosans-regular", "arial unicode", "notosanscjk-regular", "segoeui.")
-STYLES = ("bold", "italic", "oblique", "light", "thin", "black", "condensed", "mono", "serif")  # tried last
+# Fonts with one of these words in their file name are tried last.
+STYLES = ("bold", "italic", "oblique", "light", "thin", "black", "condensed", "mono", "serif")
 EXCLUDED_FONT = "lastresort"  # macOS's fallback font, which draws only boxes
 MISSING_CHARACTER = "\U0010ffff"  # no font has this character, so it shows a font's missing-glyph box
 UNKNOWN = "?"
@@ -37,35 +38,35 @@ class Writer:
         self._size = size
         self._folders = folders
         self._default_font = ImageFont.load_default(size=size)
-        self._file = cache(self._find_file)
+        self._font_file_for = cache(self._find_file)
         self._covers = cache(self._has_letter)
         self._font = cache(self._load_font)
 
     def can_write(self, text: str) -> bool:
-        """Return whether every character has a font. Those without one are drawn as question marks."""
-        return all(letter.isascii() or self._file(letter) for letter in _cleaned(text))
+        """Return whether every character has a font. Characters without a font are drawn as question marks."""
+        return all(letter.isascii() or self._font_file_for(letter) for letter in _cleaned(text))
 
     def width(self, text: str) -> float:
         """Return the width of the text in pixels."""
-        return sum(font.getlength(run) for run, font in self._runs(text))
+        return sum(font.getlength(segment) for segment, font in self._segments(text))
 
     def write(self, pen: ImageDraw.ImageDraw, left: float, baseline: float, text: str, colour: str) -> None:
-        for run, font in self._runs(text):
-            pen.text((left, baseline), run, fill=colour, font=font, anchor="ls")
-            left += font.getlength(run)
+        for segment, font in self._segments(text):
+            pen.text((left, baseline), segment, fill=colour, font=font, anchor="ls")
+            left += font.getlength(segment)
 
-    def _runs(self, text: str) -> Iterator[tuple[str, Font]]:
+    def _segments(self, text: str) -> Iterator[tuple[str, Font]]:
         """Split text into segments of one font each, changing fonts only when needed so that words look uniform."""
         text = "".join(letter if self.can_write(letter) else UNKNOWN for letter in _cleaned(text))
-        file = next((self._file(letter) for letter in text if not letter.isascii()), None)
-        run = ""
+        file = next((self._font_file_for(letter) for letter in text if not letter.isascii()), None)
+        segment = ""
         for letter in text:
             if not (self._covers(file, letter) if file else letter.isascii()):
-                yield run, (file and self._font(file)) or self._default_font
-                file = None if letter.isascii() else self._file(letter)
-                run = ""
-            run += letter
-        yield run, (file and self._font(file)) or self._default_font
+                yield segment, (file and self._font(file)) or self._default_font
+                file = None if letter.isascii() else self._font_file_for(letter)
+                segment = ""
+            segment += letter
+        yield segment, (file and self._font(file)) or self._default_font
 
     def _find_file(self, letter: str) -> Path | None:
         if unicodedata.bidirectional(letter) in ("R", "AL") and not features.check("raqm"):
@@ -91,10 +92,11 @@ class Writer:
             name = file.name.lower()
             return not name.startswith(PREFERRED_FONTS), any(style in name for style in STYLES), name
 
+        # Path.expanduser would raise an error if the user has no home folder.
         font_files = (
             Path(directory, name)
             for folder in self._folders
-            for directory, _, names in os.walk(os.path.expanduser(folder))  # noqa: PTH111 - Path's raises without a home
+            for directory, _, names in os.walk(os.path.expanduser(folder))  # noqa: PTH111
             for name in names
             if name.lower().endswith((".ttf", ".otf", ".ttc")) and EXCLUDED_FONT not in name.lower()
         )

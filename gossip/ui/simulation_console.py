@@ -1,4 +1,7 @@
-"""Shows a simulated swarm: its progress, its virtual time, and the real time that is left."""
+"""Shows a simulated swarm: its progress, its virtual time, and the real time that is left.
+
+A swarm is the group of nodes that train one model. Virtual time is the time on the simulator's clock.
+"""
 
 from __future__ import annotations
 
@@ -23,17 +26,15 @@ class SimulationView(SwarmView):
 
     def begin(self) -> None:
         """Restart the timer, so that the time spent preparing the simulation does not count."""
-        self._began = time.perf_counter()
+        self._started_at = time.perf_counter()
 
     def progress_text(self) -> str:
-        """Format the progress, as in "37%, 12 s of the swarm's time in 4 s; about 7 s left"."""
-        elapsed_s = time.perf_counter() - self._began
+        """Format the progress, as in "37%, 12 s simulated in 4 s; about 7 s left"."""
+        elapsed_s = time.perf_counter() - self._started_at
         remaining_text = ""
         if self.progress > 0.01:
             remaining_text = f"; about {duration(elapsed_s * (1 - self.progress) / self.progress)} left"
-        return (
-            f"{self.progress:.0%}, {duration(self.now())} of the swarm's time in {duration(elapsed_s)}{remaining_text}"
-        )
+        return f"{self.progress:.0%}, {duration(self.now())} simulated in {duration(elapsed_s)}{remaining_text}"
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[RenderableType]:
         if len(self.rows) <= ROWS_MAX:

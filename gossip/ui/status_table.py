@@ -1,4 +1,8 @@
-"""The output of `gossip status`: a few lines about the swarm, and a table with a row per node."""
+"""The output of `gossip status`: a few lines about the swarm, and a table with a row per node.
+
+A swarm is the group of nodes (its members) that train one model together. A meeting point is a public rendezvous server
+that connects nodes behind NAT.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,8 @@ from gossip.protocol.interface.routes import parse_meeting_point
 from gossip.spec.units import duration
 from gossip.ui.console import COLOURS, Cell, format_count, format_percent, format_rate, printable, table_that_fits
 
-# "life" is a node's incarnation number, and "heard" the time since the last news of it.
+# "life" is a node's incarnation number, which grows when the node restarts or refutes a report of its death. "heard" is
+# the time since the last update about the node arrived.
 COLUMNS = (
     "node", "name", "state", "step", "loss", "accu-\nracy", "samples\n/s", "peers", "re-\nlayed", "MB\nsent",
     "MB re-\nceived", "life", "heard", "version", "address",
@@ -81,10 +86,11 @@ def _swarm_notes(swarm: Report) -> Iterator[str]:
     if note := accuracy_note(swarm):
         yield f"accuracy: {note}"
     if absent := swarm.get("absent_classes"):
-        yield f"no member here holds out samples of {abbreviate_names(absent)}"
+        yield f"no current member has held-out samples of {abbreviate_names(absent)}"
 
 
 def _ignored_notes(nodes: list[Report]) -> Iterator[str]:
+    """Yield a line for each node whose updates its peers reject."""
     live_nodes = [node for node in nodes if node["state"] in ("alive", "suspect")]
     ignoring_nodes = [node for node in live_nodes if node.get("ignores")]
     for node in live_nodes:
@@ -101,7 +107,7 @@ def _link_notes(nodes: list[Report]) -> Iterator[str]:
                 "its model is not the swarm's"
             )
     if any(node["state"] == UNHEARD for node in nodes):
-        yield f"{UNHEARD}: no news of these members arrives, so they are not counted"
+        yield f"{UNHEARD}: no status updates arrive from these members, so they are not counted"
     if relayed := [
         f"{n['relayed_links']} of {n['links']} at {n['name']}" for n in live_nodes if n.get("relayed_links")
     ]:

@@ -1,8 +1,7 @@
 """Makes standard output and error accept any text, and keeps their errors from ending a run.
 
-They may have ASCII or another code page as their encoding, or be a pipe without a reader, or a file on a full disk.
-`prepare` is the first call of the command line. This module uses the standard library only, because every start loads
-it.
+Either stream may use ASCII or a legacy code page, be a pipe without a reader, or be a file on a full disk. The `gossip`
+command calls `prepare` before anything else. This module imports only the standard library, to keep start-up fast.
 """
 
 from __future__ import annotations
@@ -22,15 +21,15 @@ from gossip.platforms.pipes import is_broken_pipe, redirect_to_null
 
 # Replacements for characters that gossip and rich print, each of the same width, so that tables stay aligned.
 _ASCII_LOOKALIKES = dict(zip("·…±×–—‘’“”", "..~x--''\"\"", strict=True))
-_ERRORS = "gossip_plain"
-_ASCII = "gossip_ascii"
+_ERROR_HANDLER_NAME = "gossip_plain"
+_ASCII_ALIAS = "gossip_ascii"
 
 
 class _Output(io.FileIO):
-    """An output stream on which a failed write ends the command, unless a node, swarm or sweep is running.
+    """An output stream on which a failed write ends the command, unless the command is training.
 
-    Those are recognised by their custom SIGINT handler. They keep running, and their output is lost. This matters for
-    `gossip node ... | tee log`: Ctrl-C also ends `tee`, while the node still has to save its model.
+    Training commands are recognised by their custom SIGINT handler. They keep running, and their output is lost. This
+    matters for `gossip node ... | tee log`: Ctrl-C also ends `tee`, while the node still has to save its model.
     """
 
     def write(self, data: Any, /) -> int:
@@ -59,23 +58,24 @@ def prepare() -> None:
 
     Characters that a stream cannot encode are replaced by ASCII look-alikes or escape sequences.
     """
-    codecs.register_error(_ERRORS, _replacement)
+    codecs.register_error(_ERROR_HANDLER_NAME, _replacement)
     codecs.register(_find_ascii_alias)
     for name in ("stdout", "stderr"):
         stream = getattr(sys, name)
         with contextlib.suppress(AttributeError, OSError, ValueError):  # the stream is closed, or has no file
             if IS_WINDOWS and stream.isatty():  # only Python's own stream writes Unicode to a console
-                stream.reconfigure(errors=_ERRORS)
+                stream.reconfigure(errors=_ERROR_HANDLER_NAME)
                 continue
             if IS_WINDOWS and not os.environ.get("PYTHONIOENCODING"):  # legacy code pages cannot encode all names
                 stream.reconfigure(encoding="utf-8")
             output = io.BufferedWriter(_Output(stream.fileno(), "w", closefd=False))
             is_ascii = codecs.lookup(stream.encoding).name == "ascii"
-            encoding = _ASCII if is_ascii else stream.encoding
+            encoding = _ASCII_ALIAS if is_ascii else stream.encoding
             # Line buffering leaves nothing to write when Python exits, where an error would print a traceback.
-            setattr(sys, name, io.TextIOWrapper(output, encoding, _ERRORS, line_buffering=True))
+            setattr(sys, name, io.TextIOWrapper(output, encoding, _ERROR_HANDLER_NAME, line_buffering=True))
     if isinstance(sys.stdin, io.TextIOWrapper):
-        sys.stdin.reconfigure(errors="replace")  # tickets are read from it, and the text around them may be anything
+        # Users paste join tickets into standard input, and the surrounding text may have any encoding.
+        sys.stdin.reconfigure(errors="replace")
     if os.environ.get("COLUMNS") == "0":  # some terminals and programs use 0 for an unknown width
         del os.environ["COLUMNS"]
     if os.environ.get("TERM", "").lower() in ("dumb", "unknown") and "COLUMNS" in os.environ:
@@ -99,7 +99,7 @@ def _replacement(error: UnicodeError) -> tuple[str, int]:
 
 def _find_ascii_alias(name: str) -> codecs.CodecInfo | None:
     """Provide the ASCII codec under an alias. click treats "ascii" as a misconfiguration and writes UTF-8."""
-    if name != _ASCII:
+    if name != _ASCII_ALIAS:
         return None
     codec = codecs.lookup("ascii")
     return codecs.CodecInfo(
@@ -107,5 +107,5 @@ def _find_ascii_alias(name: str) -> codecs.CodecInfo | None:
         codec.decode,
         incrementalencoder=codec.incrementalencoder,
         incrementaldecoder=codec.incrementaldecoder,
-        name=_ASCII,
+        name=_ASCII_ALIAS,
     )

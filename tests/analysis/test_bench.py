@@ -15,7 +15,7 @@ SOURCES = {
     path: path.read_text(encoding="utf-8") for path in sorted(BENCH.parent.rglob("*.py")) if not path.is_symlink()
 }
 # Runs each given script with --help, in a fork of a process that has already done the slow imports.
-HELP = """
+PRINT_HELP_SCRIPT = """
 import contextlib, os, runpy, sys
 import gossip, gossip.sim.simulation, gossip.deploy.local, gossip.ui.console
 with contextlib.suppress(ImportError):
@@ -35,7 +35,16 @@ for script in sys.argv[1:]:
     if os.wait()[1]:
         sys.exit(1)
 """
-KEYS = {"model", "batch", "threads", "ratio", "samples_per_s", "gflops", "peak_gflops", "gradient_error"}
+TRAINER_BENCHMARK_KEYS = {
+    "model",
+    "batch",
+    "threads",
+    "ratio",
+    "samples_per_s",
+    "gflops",
+    "peak_gflops",
+    "gradient_error",
+}
 
 
 @pytest.mark.slow
@@ -51,12 +60,12 @@ def test_missing_pytorch_prints_an_install_hint(script: str) -> None:
 
 @pytest.mark.slow
 def test_every_script_prints_help_from_any_folder(tmp_path: Path) -> None:
-    """No other test notices when a name that a script imports has moved."""
+    """This catches broken imports in scripts that no other test runs."""
     scripts = [path for path, source in SOURCES.items() if "ArgumentParser(" in source and "__main__" in source]
     assert len(scripts) > 40
     if importlib.util.find_spec("torch") is None:
         scripts = [path for path in scripts if "torch" not in SOURCES[path]]
-    args = [sys.executable, "-c", HELP, *scripts]
+    args = [sys.executable, "-c", PRINT_HELP_SCRIPT, *scripts]
     result = subprocess.run(args, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr
     assert all(f"usage: {script.name} " in result.stdout.lower() for script in scripts)
@@ -64,9 +73,10 @@ def test_every_script_prints_help_from_any_folder(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_simulator_benchmark_reports_speed_and_accuracy() -> None:
-    """The test uses a small swarm, since a thousand nodes take minutes."""
+    """The test uses few nodes, since a thousand nodes take minutes."""
     args = [sys.executable, BENCH / "simulator.py", "--quick", "--learn", "--json"]
     output = json.loads(subprocess.run(args, capture_output=True, text=True, check=True).stdout)
+    # "talk" holds the runs without training, and "learn" the runs with training.
     assert [row["are_invariants_checked"] for row in output["talk"]] == [False, True]
     assert all(row["events_per_s"] > 100 and row["exchanges_per_virtual_s"] > 50 for row in output["talk"])
     (training,) = output["learn"]
@@ -80,7 +90,7 @@ def test_trainer_benchmark_checks_the_gradient_and_reports_all_keys() -> None:
     args = ["--json", "--quick", "--models", "mlp", "--batches", "32"]
     result = subprocess.run([sys.executable, BENCH / "trainer.py", *args], capture_output=True, text=True, check=True)
     (row,) = json.loads(result.stdout)["rows"]
-    assert row.keys() >= KEYS
+    assert row.keys() >= TRAINER_BENCHMARK_KEYS
     assert (row["model"], row["batch"], row["threads"]) == ("mlp", 32, 1)
     assert row["gradient_error"] < 1e-5 and row["ratio"] > 0
 

@@ -1,4 +1,8 @@
-"""A PyTorch member of 0.5.0 and one of this version train together, whatever the model's size and whoever begins."""
+"""Tests that PyTorch nodes (members) of version 0.5.0 and of this version can train together.
+
+Either version may start the run (as the founder). An exchange is one averaging between the two members. The model size
+"streamed" is so large that gossip averages the tensors in place, without a copy.
+"""
 
 from __future__ import annotations
 
@@ -22,12 +26,12 @@ from tests.released.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("released-live")]
 
-RELEASE = "a4f7bdc"
+RELEASE = "a4f7bdc"  # the commit of version 0.5.0
 EXCHANGES = 10  # minimum number of completed exchanges per member
 # Each member trains half of the weight columns. At least this fraction of their change must reach the other member.
 # A short run exchanges only a few per cent of a streamed model.
 TRANSFER_FRACTION_MIN = {"small": 0.1, "medium": 0.1, "streamed": 0.005}
-FAULTS = ("message_refused", "message_ignored", "payload_unreadable", "peer_cut_off")
+PROTOCOL_ERROR_EVENTS = ("message_refused", "message_ignored", "payload_unreadable", "peer_cut_off")
 
 
 class Member:
@@ -78,7 +82,8 @@ class Members(contextlib.ExitStack):
 def members(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Members]:
     if importlib.util.find_spec("torch") is None:
         pytest.skip("needs PyTorch")
-    sources, folder = tmp_path_factory.mktemp(RELEASE), tmp_path_factory.mktemp("members")
+    sources = tmp_path_factory.mktemp(RELEASE)
+    folder = tmp_path_factory.mktemp("members")
     try:
         extract_sources(RELEASE, sources)
     except (OSError, subprocess.CalledProcessError):
@@ -101,17 +106,18 @@ def relative_error(values: Any, reference: Any) -> float:
     return float(np.linalg.norm(np.subtract(values, reference)) / np.linalg.norm(reference))
 
 
-def have_mixed(runs: list[Path], share: float) -> bool:
+def have_received_updates(runs: list[Path], share: float) -> bool:
     """Return whether each member has received at least `share` of the other member's weight changes."""
     logs = [run.with_suffix(".risen") for run in runs]
     if not all(log.exists() and log.stat().st_size for log in logs):
         return False
+    # Each line holds the growth of the columns that the founder trains, and of the columns that the joiner trains.
     first, second = (json.loads(log.read_text().splitlines()[-1]) for log in logs)
     return second[0] > share * first[0] > 0 and first[1] > share * second[1] > 0
 
 
 def train(pair: list[Member], runs: list[Path], size: str, optimizer: str) -> tuple[list[Any], list[Any]]:
-    """Runs until the models have mixed. Returns what both members report once they have joined, and at the end."""
+    """Train until each member has the other's updates. Return their reports after joining, and at the end."""
     joined: list[dict[str, Any]] = []
     for member, run in zip(pair, runs, strict=True):
         ticket = joined[0]["ticket"] if joined else ""
@@ -123,7 +129,7 @@ def train(pair: list[Member], runs: list[Path], size: str, optimizer: str) -> tu
     def have_exchanged() -> bool:
         assert all(member.process.poll() is None for member in pair), "a member has ended; see its standard error"
         counts = [len(events(run, "exchange_mixed")) for run in runs]
-        return min(counts) >= EXCHANGES and have_mixed(runs, TRANSFER_FRACTION_MIN[size])
+        return min(counts) >= EXCHANGES and have_received_updates(runs, TRANSFER_FRACTION_MIN[size])
 
     wait_until(have_exchanged, every_s=0.2, timeout_s=90.0)
     with gossip.connect(runs[0]) as swarm:
@@ -147,7 +153,8 @@ def test_members_of_0_5_0_train_with_new_ones(
 ) -> None:
     runs = [tmp_path / founder, tmp_path / joiner]
     with contextlib.ExitStack() as on_failure:
-        on_failure.callback(members.close)  # the next test must not find them in the middle of this run
+        # Stop the shared processes, so that the next test does not inherit an unfinished run.
+        on_failure.callback(members.close)
         running = members.start()
         joined, ended = train([running[founder], running[joiner]], runs, size, optimizer)
         on_failure.pop_all()
@@ -156,13 +163,13 @@ def test_members_of_0_5_0_train_with_new_ones(
 
     mixed, failed, faults = (
         [event for run in runs for event in events(run, *names)]
-        for names in (["exchange_mixed"], ["exchange_failed"], FAULTS)
+        for names in (["exchange_mixed"], ["exchange_failed"], PROTOCOL_ERROR_EVENTS)
     )
     assert not faults
     assert len(failed) <= 0.25 * len(mixed)
     assert sum(event["blocks_failed"] for event in mixed) <= 0.25 * sum(event["blocks"] for event in mixed)
 
-    if size == "small":  # averaging in pairs leaves rounding errors
+    if size == "small":  # small models end with pairwise averaging, which leaves rounding errors
         assert relative_error(ended[1]["sample"], ended[0]["sample"]) < 0.005
     else:
         assert ended[0]["digest"] == ended[1]["digest"]

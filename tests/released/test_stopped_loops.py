@@ -1,4 +1,8 @@
-"""Tests that PyTorch loops with a large model or with Opacus resume from an earlier release's run folder."""
+"""Tests that PyTorch loops with a large model or with Opacus resume from an earlier release's run folder.
+
+A member is one node of a run, and a newcomer is a node that joins and downloads the model. "medium" and "streamed" are
+model sizes (see torch_loop.py).
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ pytestmark = [
 
 @pytest.fixture
 def one_thread() -> None:
-    """On busy cores, OpenMP's threads mostly wait for each other."""
+    """Limit PyTorch to one thread, because on busy cores OpenMP's threads mostly wait for each other."""
     pytest.importorskip("torch").set_num_threads(1)
 
 
@@ -45,40 +49,41 @@ def test_large_loop_resumes_with_its_stored_initial_weights(name: str) -> None:
     expected.train(1)
     member = load(loop, name)
     before = read_json(f"{name}/loop.pt.member")
-    (start,) = Path(name, "run").glob("start-*.weights")
-    os.utime(start, (1e9, 1e9))
+    (initial_weights_file,) = Path(name, "run").glob("start-*.weights")
+    os.utime(initial_weights_file, (1e9, 1e9))  # a fixed time shows later that the file was not rewritten
 
     def relative_error(candidate: LargeLoop) -> float:
         reference = expected.model.weight.detach().float()
         return float((candidate.model.weight.detach() - reference).norm() / reference.norm())
 
-    def bytes_for_newcomer(ticket: str, *, has_same_start: bool) -> int:
+    def bytes_for_newcomer(ticket: str, *, has_same_initial_weights: bool) -> int:
         newcomer = LargeLoop(name)
-        if not has_same_start:
+        if not has_same_initial_weights:
             newcomer.model.weight.detach().neg_()
-        with newcomer.join(ticket, folder=f"newcomer-{has_same_start}") as newcomer_swarm:
-            assert relative_error(newcomer) < 0.01  # the start is 0.02 away
-            min_bytes = newcomer.model.weight.numel() / 100  # a status from before the download has less
+        with newcomer.join(ticket, folder=f"newcomer-{has_same_initial_weights}") as newcomer_swarm:
+            assert relative_error(newcomer) < 0.01  # the initial weights would have an error of 0.02
+            min_bytes = newcomer.model.weight.numel() / 100  # skip any status from before the download
             wait_until(lambda: newcomer_swarm.status()[0]["bytes_received"] > min_bytes)
             return int(newcomer_swarm.status()[0]["bytes_received"])
 
     with loop.join(member) as swarm:
         assert relative_error(loop) < 1e-6
         delta_bytes, full_bytes = (
-            bytes_for_newcomer(swarm.ticket, has_same_start=is_same) for is_same in (True, False)
+            bytes_for_newcomer(swarm.ticket, has_same_initial_weights=is_same) for is_same in (True, False)
         )
         loop.train(2)
         loop.save("again.pt", swarm)
 
     assert delta_bytes < 0.75 * full_bytes
-    assert list(Path(name, "run").glob("start-*")) == [start] and start.stat().st_mtime == 1e9
+    assert list(Path(name, "run").glob("start-*")) == [initial_weights_file]
+    assert initial_weights_file.stat().st_mtime == 1e9
     expected_fields = {key: before[key] for key in ("node_key", "owner_key", "experiment")} | {
         "steps": before["steps"] + 2
     }
     assert list(changed_values(expected_fields, read_json("again.pt.member"))) == []
 
 
-@pytest.mark.filterwarnings("ignore::UserWarning")  # the warning about the public seed
+@pytest.mark.filterwarnings("ignore::UserWarning")  # private training with a fixed random seed warns
 def test_private_loop_counts_steps_made_after_saving() -> None:
     """Only the run folder records these steps. Repeating them would exceed the privacy budget."""
     pytest.importorskip("opacus")

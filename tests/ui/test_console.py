@@ -1,4 +1,8 @@
-"""Tests the consoles that render events as a live table, as plain lines, or to a launcher's pipe."""
+"""Tests the consoles that render events as a live table, as plain lines, or to a launcher's pipe.
+
+A swarm is the group of nodes (its members) that train one model. A launcher is a process that starts local nodes and
+reads their events. An accuracy of -1 in a status event means that the node has not been evaluated yet.
+"""
 
 from __future__ import annotations
 
@@ -96,7 +100,7 @@ def test_names_are_printed_literally() -> None:
     assert out.getvalue().splitlines()[-1] == "[bold]a ?[2J :smile: ?"
 
 
-def test_rates_come_from_two_reports() -> None:
+def test_traffic_rates_are_computed_from_consecutive_statuses() -> None:
     console, _ = plain_console()
     console.on_event(status(t=1.0, bytes_sent=1_000, bytes_received=5_000))
     console.on_event(status(t=3.0, bytes_sent=5_000, bytes_received=6_000))
@@ -171,17 +175,17 @@ def test_node_line_shows_member_count_and_own_accuracy() -> None:
 
 
 def test_node_that_never_trained_claims_no_accuracy() -> None:
-    """A randomly initialised model gets 10 % right, which is not a result."""
+    """A randomly initialised model gets 10 % right, which must not be shown as a training result."""
     console, out = node_console()
     end = finished("node", "left") | {"steps": 0, "accuracy": 0.0975, "looked_at": 2_000}
     console.on_event(status("node", phase="joining", accuracy=-1.0))
     console.on_event(end)
-    assert out.getvalue().splitlines()[-1] == "it never got the swarm's state"
+    assert out.getvalue().splitlines()[-1] == "this node never received the model"
     assert "9.8%" not in render(console)
     console, out = node_console()
     console.on_event({"t": 1.0, "node": "node", "event": "training", "progress": 0.0})
     console.on_event(end)
-    assert out.getvalue().splitlines()[-1] == "it did not train a single step"
+    assert out.getvalue().splitlines()[-1] == "this node did not train a single step"
     console.on_event(end | {"steps": 3})
     assert out.getvalue().splitlines()[-1] == "accuracy 9.75% on 2,000 held-out samples"
 
@@ -198,7 +202,7 @@ def test_node_console_handles_every_event_of_a_simulated_swarm() -> None:
     swarm.run(8)
     swarm.add("n4", ("n0",))
     swarm.run(3)
-    swarm.add("n5", ("n1", "n4"))  # one of its two seed nodes is dead
+    swarm.add("n5", ("n1", "n4"))  # n1, one of the two nodes that it contacts first, is dead
     swarm.run(600, lambda: not swarm.alive())
     event_names = set()
     for node in swarm.nodes.values():

@@ -1,4 +1,4 @@
-"""Times workers on slow links, gossip's or PyTorch's, from the first training step until all reach a target."""
+"""Measures the time and the traffic until all training workers (gossip or PyTorch) reach a target accuracy."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ from harness.live.netlab import Machines
 from harness.live.processes import GossipProcess
 
 READ_EVERY_S = 0.1
-FINAL_EVALUATION_S = 6.0  # for a stopped worker's evaluation on all held-out samples
+# How long a stopped worker may take for its final evaluation on all held-out samples.
+FINAL_EVALUATION_S = 6.0
 Curve = Sequence[tuple[float, float]]  # (time, value)
 
 
@@ -27,9 +28,9 @@ Curve = Sequence[tuple[float, float]]  # (time, value)
 class TimedRun:
     """The measurements of a finished run. Times are seconds since the first training step."""
 
-    start_s: float  # from the first process to the first step
+    start_s: float  # the time from launching the first process to the first step
     evaluations: Sequence[Curve]  # accuracies of every worker that was not killed
-    sent: Curve  # bytes, mean of all machines
+    sent: Curve  # cumulative bytes sent, averaged over the machines
     end_s: float
     # Why the run ended: "enough" (target reached), "done", "out of time", or "stopped" (workers exited early).
     ending: str
@@ -50,7 +51,7 @@ class TimedRun:
 
 
 def bytes_between(sent: Curve, start_time: float, end_time: float) -> float:
-    """Return the bytes sent between two times, interpolated between the readings in `sent`."""
+    """Return the bytes sent between two times, interpolated between the points of `sent`."""
     before, after = np.interp([start_time, end_time], *np.transpose(sent))
     return float(after - before)
 
@@ -69,18 +70,18 @@ def worst_accuracy_curve(evaluations: Sequence[Curve]) -> Iterator[tuple[float, 
 @contextlib.contextmanager
 def record_traffic(hosts: Machines) -> Iterator[Curve]:
     """Yield a list of (Unix time, mean bytes sent per machine), which a thread extends until the block ends."""
-    readings = []
+    curve = []
     is_over = threading.Event()
 
     def read() -> None:
         while not is_over.is_set():
-            readings.append((time.time(), statistics.fmean(hosts.bytes_sent())))
+            curve.append((time.time(), statistics.fmean(hosts.bytes_sent())))
             is_over.wait(READ_EVERY_S)
 
     reader = threading.Thread(target=read)
     reader.start()
     try:
-        yield readings
+        yield curve
     finally:
         is_over.set()
         reader.join()
@@ -91,24 +92,24 @@ def timed_run(workers: list[GossipProcess], sent: Curve, target: float, limit_s:
 
     Args:
         workers: The processes, already training. A killed worker is removed from this list.
-        sent: The readings of `record_traffic`.
+        sent: The curve that `record_traffic` yields.
         target: The accuracy that all workers must reach.
         limit_s: The time limit.
         kill_at_s: When to kill the last worker, or infinity for never.
     """
     first_step = "resumed" if workers[0].all("paused") else "training"
-    began_at = min(event["t"] for worker in workers for event in _events(worker, first_step))
+    started_at = min(event["t"] for worker in workers for event in _events(worker, first_step))
     ending = ""
     while not ending:
         time.sleep(READ_EVERY_S)
-        now_s = time.time() - began_at
+        now_s = time.time() - started_at
         if now_s >= kill_at_s:
             workers.pop().close()
             kill_at_s = math.inf
         running = [psutil.Process(worker.process.pid) for worker in workers if worker.process.poll() is None]
         evaluations = [_events(worker, "evaluated", "finished") for worker in workers]
         curves = [
-            [(event["t"] - began_at, event["accuracy"]) for event in events if event["t"] > began_at]
+            [(event["t"] - started_at, event["accuracy"]) for event in events if event["t"] > started_at]
             for events in evaluations
         ]
         if any(worst >= target for _, worst in worst_accuracy_curve(curves)):
@@ -122,8 +123,8 @@ def timed_run(workers: list[GossipProcess], sent: Curve, target: float, limit_s:
     psutil.wait_procs(running, FINAL_EVALUATION_S)
     final_accuracies = [event["accuracy"] for worker in workers for event in _events(worker, "finished")]
     final = min(final_accuracies) if len(final_accuracies) == len(workers) else None
-    sent = [(at - began_at, total) for at, total in sent]
-    return TimedRun(began_at - workers[0].began_at, curves, sent, now_s, ending, final)
+    sent = [(at - started_at, total) for at, total in sent]
+    return TimedRun(started_at - workers[0].began_at, curves, sent, now_s, ending, final)
 
 
 def _events(worker: GossipProcess, *names: str) -> list[Event]:

@@ -1,4 +1,7 @@
-"""Measures training on more data than fits into memory, for bench/data.py. Needs root for a control group."""
+"""Measures training on more data than fits into memory, for bench/data.py. Needs root for a control group.
+
+A chunk is one file of a prepared data set.
+"""
 
 import hashlib
 import math
@@ -29,7 +32,8 @@ TIMED_S = 10.0
 def _write_noise_dataset(folder: Path, size: int) -> None:
     """Write a prepared data set of random greyscale images, with at least `size` bytes."""
     rng = np.random.default_rng(1)
-    side, samples = (28, 5_000)
+    side = 28  # in pixels
+    samples = 5_000  # per chunk
     (folder / "chunks").mkdir()
     chunks = []
     for number in range(size // (samples * side * side) + 2):
@@ -54,13 +58,13 @@ def steps_per_s(seconds: float, memory_bytes: float) -> float:
     manifest = parse_manifest(content, MANIFEST)
     files = ChunkFiles(experiment.recipe, manifest, content, [Path()])
     data = ArrivingData(manifest, experiment.recipe.mean, memory_bytes)
-    *train, test = range(len(manifest.chunks))
-    data.add_tests(test, files.read(test))
-    sampler = ChunkSampler(data, train, files.read, 32, 1)
+    *train_chunks, test_chunk = range(len(manifest.chunks))
+    data.add_tests(test_chunk, files.read(test_chunk))
+    sampler = ChunkSampler(data, train_chunks, files.read, 32, 1)
     trainer = Trainer(experiment.train, 1, build_experiment_model(experiment), data, sampler, order_seed=1)
     ChunkWorkers(files, data, sampler, lambda event: None)
     trainer.step()
-    while math.isinf(memory_bytes) and len(sampler._slots) < len(train):  # load all chunks before timing
+    while math.isinf(memory_bytes) and len(sampler._slots) < len(train_chunks):  # load all chunks before timing
         sampler._next_order()
         sampler.load()
     return 1 / repeat_for(trainer.step, seconds).mean()
