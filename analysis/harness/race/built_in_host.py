@@ -47,7 +47,3 @@ def run_host(settings: Settings) -> None:
     options = ["--run-dir", f"n{settings.number}", "--shard", str(shard), "--listen", f"tcp://{settings.ip}:0"]
     sys.argv = ["gossip", "node", *source, *options]
     main()
-
-
-if __name__ == "__main__":
-    run_host(Settings.from_command_line())

@@ -64,7 +64,3 @@ def run_host(settings: Settings) -> None:
 def is_listening(ip: str) -> bool:
     with socket.socket() as probe:
         return probe.connect_ex((ip, PORT)) == 0
-
-
-if __name__ == "__main__":
-    run_host(Settings.from_command_line())

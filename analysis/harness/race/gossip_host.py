@@ -17,7 +17,3 @@ def run_host(settings: Settings) -> None:
         learner.recorder.wait_for_start()
         while True:
             learner.step()
-
-
-if __name__ == "__main__":
-    run_host(Settings.from_command_line())

@@ -74,7 +74,3 @@ def run_host(settings: Settings) -> None:
             # The next step would wait for the average too. Waiting here lets the runner evaluate the average itself.
             learner.optimizer.state_averager.step(wait_for_delayed_updates=True)
             learner.save_snapshot()
-
-
-if __name__ == "__main__":
-    run_host(Settings.from_command_line())

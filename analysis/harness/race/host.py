@@ -6,8 +6,6 @@ traffic of the tool being measured.
 
 from __future__ import annotations
 
-import json
-import sys
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,13 +20,13 @@ START_TIMEOUT_S = 600.0  # generous, because gossip may have to compile its kern
 BATCH = 64
 MOMENTUM = 0.9
 STEP_S = 0.02  # the duration of a step on a host of normal speed
-SNAPSHOT_EVERY_S = 0.25
+SNAPSHOT_EVERY_S = 0.5
 POLL_EVERY_S = 0.01
 
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """The settings of one host. The runner passes them as JSON in the program's first argument.
+    """The settings of one host.
 
     Attributes:
         method: The training method.
@@ -51,10 +49,6 @@ class Settings:
     step_s: float = STEP_S
     period: float = 0
     rank: float = 0
-
-    @classmethod
-    def from_command_line(cls) -> Settings:
-        return cls(**json.loads(sys.argv[1]))
 
     @property
     def local_steps(self) -> int:

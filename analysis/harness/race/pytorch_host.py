@@ -84,7 +84,3 @@ def run_host(settings: Settings) -> None:
         start_method="fork",
     )
     elastic_launch(config, run_worker)(learner)
-
-
-if __name__ == "__main__":
-    run_host(Settings.from_command_line())

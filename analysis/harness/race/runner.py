@@ -32,7 +32,7 @@ from harness.race.scoring import TargetCheck, longest_stall_s, score_snapshots
 
 LAYERS = ["dense 256", "relu", "dense 128", "relu", "dense classes"]  # 235,146 parameters
 LIMIT_S = 60.0
-POLL_EVERY_S = 0.1
+POLL_EVERY_S = 0.2
 LAST_HOST = HOSTS - 1  # this host is the slow one, or the one that is killed
 HOST_MODULES = {
     "gossip": "gossip_host",
@@ -78,34 +78,33 @@ def start_hosts(lab: Lab, hosts: Machines, method: str, scenario: Scenario, seed
     experiment = write_experiment(lab, scenario, seed, tuned["rate"])
     trainers = [*range(HOSTS), NEWCOMER] if scenario.has_churn else [*range(HOSTS)]
     numbers = [SERVER, *trainers] if method == "flower" else trainers
-    program = (str(python_for(method)), "-m", f"harness.race.{HOST_MODULES[method]}")
-    environment = {
-        "PYTHONPATH": f"{ANALYSIS}{os.pathsep}{CHECKOUT}",
-        "TMPDIR": str(lab.folder),
-        "FLWR_HOME": str(lab.folder),
-        "FLWR_TELEMETRY_ENABLED": "0",
-        "FLWR_DISABLE_UPDATE_CHECK": "1",
-    }
-    processes = {}
+    common = {"method": method, "first_ip": hosts[numbers[0]].ip, "seed": seed, **tuned}
+    settings = {}
     for number in numbers:
         host = hosts[number]
         host.run("ip", "route", "del", "default")  # so that name lookups fail immediately, and not after a timeout
         save_shard(lab.folder / f"{number}.npz", experiment, min(number, LAST_HOST))
         step_s = STEP_S * scenario.slowdown if number == LAST_HOST else STEP_S
-        first_ip = hosts[numbers[0]].ip
-        settings = Settings(
-            method=method, number=number, ip=host.ip, first_ip=first_ip, seed=seed, step_s=step_s, **tuned
-        )
-        arguments = json.dumps(asdict(settings))
-        processes[number] = lab.start(f"n{number}", arguments, host=host, program=program, **environment)
+        settings[host.name] = asdict(Settings(number=number, ip=host.ip, step_s=step_s, **common))
         lab.callback(kill_processes, host.name)
+    launcher = lab.start(
+        method,
+        HOST_MODULES[method],
+        json.dumps(settings),
+        host=hosts[0],
+        program=(str(python_for(method)), "-m", "harness.race.launcher"),
+        PYTHONPATH=f"{ANALYSIS}{os.pathsep}{CHECKOUT}",
+        TMPDIR=str(lab.folder),
+        FLWR_HOME=str(lab.folder),
+        FLWR_TELEMETRY_ENABLED="0",
+        FLWR_DISABLE_UPDATE_CHECK="1",
+    )
     if method == "built-in":
-        write_message(str(lab.folder / "ticket"), processes[0].wait_for_text("gossip node --join ", START_TIMEOUT_S))
+        write_message(str(lab.folder / "ticket"), launcher.wait_for_text("gossip node --join ", START_TIMEOUT_S))
 
     def are_ready() -> bool:
-        for process in processes.values():
-            if process.process.poll() is not None:
-                raise GossipError(f"{method}: a host ended before the race started\n{process.diagnostics()}")
+        if launcher.process.poll() is not None:
+            raise GossipError(f"{method}: a host ended before the race started\n{launcher.diagnostics()}")
         return all((lab.folder / f"{number}.ready").exists() for number in trainers)
 
     wait_until(are_ready, START_TIMEOUT_S, f"the hosts of {method} are connected")
