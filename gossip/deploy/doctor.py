@@ -21,6 +21,7 @@ import zmq
 from gossip.backbones.catalog import BACKBONES, Backbone
 from gossip.kernels.cache_folder import find_folder, is_temporary
 from gossip.net.findings import BAD, OK, UNKNOWN, WARN, Finding
+from gossip.net.sockets import OPEN_FILES_WANTED
 from gossip.net.tcp import missing_guards, source_address
 from gossip.observe import sync
 from gossip.platforms import IS_WINDOWS, shell
@@ -246,11 +247,13 @@ def _data(experiment: Experiment | None) -> Finding:
 
 
 def _open_files() -> Finding:
+    """Check the limit on open files. A node raises its soft limit by itself, so only the hard limit can be too low."""
     soft, hard = open_files_limits()
-    detail = f"{soft} at most"
-    if soft < OPEN_FILES_WARNING:
-        wanted = min(hard, OPEN_FILES_WARNING)
-        return Finding("open files", BAD if soft < OPEN_FILES_ERROR else WARN, detail, f"ulimit -n {wanted}")
+    limit = max(soft, min(hard, OPEN_FILES_WANTED))
+    detail = f"{limit} at most"
+    if limit < OPEN_FILES_WARNING:
+        fix = f"raise the hard limit (ulimit -Hn) to {OPEN_FILES_WARNING}, which needs an administrator"
+        return Finding("open files", BAD if limit < OPEN_FILES_ERROR else WARN, detail, fix)
     return Finding("open files", OK, detail)
 
 

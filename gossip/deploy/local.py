@@ -25,7 +25,7 @@ from gossip.errors import GossipError, cause
 from gossip.history import COMPLETED, NodeHistory
 from gossip.identity.owner import OwnerKey
 from gossip.observe import Event, EventFile, parse_event, strict_json
-from gossip.platforms.limits import available_cores
+from gossip.platforms.limits import available_cores, training_cores
 from gossip.platforms.processes import terminate
 from gossip.platforms.signals import on_signals
 from gossip.process.attached import AttachedProcesses, send_line
@@ -274,7 +274,7 @@ class Launcher:
             command += [str(self._joiners_spec), "--join", "-"]
         else:
             command += [str(self.run_folder.path / "spec.toml")]
-        threads = max(1, available_cores() // self.nodes)
+        threads = max(1, training_cores() // self.nodes)
         process = self._processes.start(name, command, folder / "stderr.log", threads)
         self.children[name] = LocalNode(name, shard, time.time(), process=process, folder=folder)
         if is_late:

@@ -7,7 +7,6 @@ import gzip
 import hashlib
 import io
 import os
-import socket
 import struct
 import tempfile
 import threading
@@ -21,6 +20,7 @@ import msgspec
 import numpy as np
 import PIL
 import pytest
+from loopback import closed_address
 from PIL import Image
 
 from gossip.data.glyphs import GENERATOR_VERSION
@@ -110,11 +110,9 @@ def test_files_are_found_in_all_documented_folders(tmp_path: Path, monkeypatch: 
 
 
 @pytest.fixture
-def refusing_url() -> Iterator[str]:
-    """Yield the URL of a reserved local port that refuses connections."""
-    with socket.socket() as reserved:
-        reserved.bind(("127.0.0.1", 0))
-        yield f"http://127.0.0.1:{reserved.getsockname()[1]}"
+def refusing_url() -> str:
+    """Return the URL of a reserved local port that refuses connections."""
+    return f"http://{closed_address()}"
 
 
 def test_missing_file_error_names_the_folders_and_url(tmp_path: Path, cache: Path, refusing_url: str) -> None:

@@ -34,3 +34,11 @@ def test_doctor_warns_about_a_temporary_kernel_cache(tmp_path: Path, monkeypatch
     monkeypatch.setenv("NUMBA_CACHE_DIR", str(tmp_path / f"{TEMPORARY_NAME}-0-0"))
     result = finding("kernel cache", tmp_path)
     assert result.verdict == WARN and "NUMBA_CACHE_DIR" in result.fix
+
+
+@pytest.mark.parametrize(("hard_limit", "is_enough"), [(256, False), (10**6, True)])
+def test_low_soft_limit_on_open_files_matters_only_if_it_cannot_be_raised(
+    monkeypatch: pytest.MonkeyPatch, hard_limit: int, is_enough: bool
+) -> None:
+    monkeypatch.setattr(doctor, "open_files_limits", lambda: (256, hard_limit))
+    assert (doctor._open_files() == doctor.Finding("open files", doctor.OK, "2048 at most")) is is_enough

@@ -53,7 +53,7 @@ def test_one_node_alone_sends_nothing() -> None:
 
 def test_nodes_that_share_a_machine_share_its_cores(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without --slots each node has one core. A thread count in the experiment file overrides the equal share."""
-    monkeypatch.setattr(estimate, "available_cores", lambda: 8)
+    monkeypatch.setattr(estimate, "training_cores", lambda: 8)
     experiment = load(FOLDER / "two-machines.toml")
     assert [trainer_threads(experiment, slots) for slots in (0, 1, 3, 16)] == [1, 8, 2, 1]
     pinned = msgspec.structs.replace(experiment, node=msgspec.structs.replace(experiment.node, threads=3))

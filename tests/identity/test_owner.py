@@ -12,7 +12,6 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -20,6 +19,7 @@ import pytest
 from click.testing import CliRunner
 from hypothesis import given
 from hypothesis import strategies as st
+from loopback import closed_address
 
 from gossip.cli import cli
 from gossip.errors import NetworkError
@@ -90,13 +90,11 @@ def test_invalid_or_missing_key_file_raises(tmp_path: Path) -> None:
 
 
 @pytest.fixture
-def stop_args(tmp_path: Path) -> Iterator[list[str]]:
-    """Yield the arguments of `gossip stop --run`, with a ticket for a local port at which nothing listens."""
+def stop_args(tmp_path: Path) -> list[str]:
+    """Return the arguments of `gossip stop --run`, with a ticket for a local port at which nothing listens."""
     KEY.save(tmp_path / "owner.key")
-    with socket.socket() as sock:
-        sock.bind(("127.0.0.1", 0))
-        ticket = mint(b"s" * 32, [(f"127.0.0.1:{sock.getsockname()[1]}", b"k" * 32)], now=time.time()).text()
-        yield ["stop", "--run", ticket, "--owner-key", str(tmp_path / "owner.key")]
+    ticket = mint(b"s" * 32, [(closed_address(), b"k" * 32)], now=time.time()).text()
+    return ["stop", "--run", ticket, "--owner-key", str(tmp_path / "owner.key")]
 
 
 def run_in_terminal(answer: str, args: list[str], stdout: int | None = None) -> tuple[str, int]:

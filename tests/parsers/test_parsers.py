@@ -12,6 +12,7 @@ TABLE = Path(__file__).with_name("parser_table.py")
 SEED = 2
 
 
+@pytest.mark.linux("/proc")
 @pytest.mark.parametrize(
     "count", [pytest.param(100, marks=pytest.mark.slow), pytest.param(400, marks=pytest.mark.soak)]
 )

@@ -95,5 +95,5 @@ def test_doctor_output_fits_a_terminal(start: Start) -> None:
     assert process.wait(60) == 1
     lines = process.out.read_text().splitlines()
     assert next(line for line in lines if "open files" in line).startswith("BAD")
-    assert any(line.strip().startswith("-> ulimit -n") for line in lines)
+    assert any(line.strip().startswith("-> raise the hard limit") for line in lines)
     assert max(map(len, lines)) <= 100, "a line is too long"

@@ -25,7 +25,7 @@ from gossip.errors import SpecError
 from gossip.models.model import Model
 from gossip.net.ledger import message_bytes
 from gossip.observe import EVENTS_PER_S_MAX, FILE_BYTES_MAX, OLDER_KEPT
-from gossip.platforms.limits import available_cores, load_average, thread_time
+from gossip.platforms.limits import available_cores, load_average, thread_time, training_cores
 from gossip.protocol.exchanging.exchange import OPEN_MAX
 from gossip.protocol.exchanging.rate_scale import ceiling
 from gossip.runs.checkpoint import KEPT
@@ -138,7 +138,7 @@ def trainer_threads(experiment: Experiment, slots: int) -> int:
     if not slots:
         return 1
     wanted = experiment.node.threads
-    return max(1, available_cores() // slots) if wanted == "auto" else wanted
+    return max(1, training_cores() // slots) if wanted == "auto" else wanted
 
 
 def _trainer(experiment: Experiment, model: Model, dataset: Dataset, index: int) -> Trainer:
