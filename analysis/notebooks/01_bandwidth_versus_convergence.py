@@ -1,167 +1,284 @@
 # %% [markdown]
 # # Bandwidth versus convergence
 #
-# How much bandwidth does a swarm need, and what is a byte worth? Four simulated nodes hold three of the ten digits
-# each, so alone none of them reaches more than 30 % accuracy. The nodes, their training and every byte are real.
-# Links and clocks are modelled.
+# How much bandwidth does a swarm need, and how is it best spent? This notebook first shows what one run sent and what
+# it learned; that run can be your own. It then compares link speeds, exchange sizes and bit widths.
+#
+# In the examples, four simulated nodes train a small network on synthetic digits. Each holds three of the ten digits,
+# so alone it could reach only about 30 % accuracy. The training and the messages are real, while links and clocks are
+# modelled. Each simulation has one seed, so a difference of a point or two may be chance.
 
-# %%
+# %% tags=["hide-input"]
 import contextlib
 import io
 import os
 import sys
-from tempfile import TemporaryDirectory, mkdtemp
+from pathlib import Path
+from typing import Any
 
-from IPython.display import display
 from matplotlib import pyplot
 
 import gossip
+from gossip.errors import GossipError
+from gossip.runs.timeline import moments_of
+from gossip.sim.tuning import DEFAULT_TUNING
+from gossip.util.overrides import with_overrides
 
 sys.path.insert(0, "..")
-from harness.tables.documents import plot
+import convergence
+import traffic
+
+from harness import CHECKOUT
+from harness.cli import text_table
+from harness.finished_runs import Run, read_run
+from harness.simulation import open_simulation
 from harness.tasks.time_to_accuracy import GOSSIP, RunSearch, Swarm
 
 pyplot.style.use("gossip.plots")
 IS_SMALL = os.environ.get("GOSSIP_NOTEBOOKS") == "small"  # the tests run this notebook with small swarms
 MBIT = 125_000  # bytes
+NODES = 2 if IS_SMALL else 4
 DIGITS = {
-    "name": "digits",
     "data": {"recipe": "glyphs", "partition": "classes(3)", "shards": 4},
     "model": {"preset": "mlp"},
-    "train": {"samples": 16_000 if IS_SMALL else 160_000, "learning_rate": 0.03},
-    "exchange": {"every_steps": "auto", "blocks": "auto"},  # as often, and as much, as the link carries
+    "train": {"samples": 2_000 if IS_SMALL else 80_000, "learning_rate": 0.03},
 }
-folder = TemporaryDirectory()  # keeps the runs while this notebook is open
 
 
-def simulate(conditions: gossip.Conditions, changes: dict[str, object] | None = None) -> gossip.Run:
-    return gossip.simulate(
-        DIGITS, changes, nodes=4, preset=conditions, step_s=0.02, together=True, folder=mkdtemp(dir=folder.name)
-    )
+def simulate(name: str, exchange: dict[str, Any], mbit_per_s: float = 1000, **plan: Any) -> Run:
+    """Simulate the example with these settings of [exchange]. A step takes 20 ms, and so does the network's delay."""
+    rate = mbit_per_s * MBIT
+    links = gossip.Conditions(upload_bytes_per_s=rate, download_bytes_per_s=rate, delay_s=0.02)
+    experiment = gossip.experiment(DIGITS | {"exchange": exchange})
+    plan |= {"nodes": NODES, "seed": 1, "conditions": links, "step_s": 0.02, "together": True}
+    with open_simulation(experiment, **plan) as simulation:
+        simulation.run()
+        return read_run(simulation.run_folder.path, name)
 
 
-def megabytes(run: gossip.Run) -> float:
+def megabytes(run: Run) -> float:
     """Return the megabytes that all nodes sent together."""
-    return sum(node["bytes_sent"] for node in run.nodes) / 1e6
+    return sum(node["bytes_sent"] for node in run.result["nodes"]) / 1e6
+
+
+def print_results(runs: list[Run]) -> None:
+    rows = []
+    for run in runs:
+        worst, samples, seconds = (run.result[key] for key in ("accuracy_min", "samples", "seconds"))
+        sent = megabytes(run)
+        rate = 8 * sent / NODES / seconds
+        rows.append((run.name, f"{worst:.1%}", f"{samples:,}", f"{seconds:.1f}", f"{sent:.1f}", f"{rate:.2f}"))
+    print(text_table(("run", "worst node", "samples", "seconds", "MB sent", "mbit/s a node"), rows))
+
+
+def plot_curves(runs: list[Run]) -> None:
+    """Plot the mean accuracy and that of the worst node, or the mean loss of runs that recorded no accuracy."""
+    has_accuracy = all(run.moments for run in runs)
+    curves = [moments_of(run.events, "accuracy" if has_accuracy else "held_out_loss") for run in runs]
+    if not any(curves):
+        print("There is no learning curve, because no evaluation was recorded.")
+        return
+    scale = 100 if has_accuracy else 1
+    _, panels = pyplot.subplots(1, 3, figsize=(9, 3), sharey=True)
+    for panel, (label, key, unit) in zip(panels, convergence.AXES, strict=True):
+        for number, (run, curve) in enumerate(zip(runs, curves, strict=True)):
+            x = [getattr(moment, key) / unit for moment in curve]
+            mean = [scale * moment.accuracy_mean for moment in curve]
+            panel.plot(x, mean, f"C{number}o-", markevery=[-1], label=run.name)
+            if has_accuracy:
+                panel.plot(x, [scale * moment.accuracy_min for moment in curve], f"C{number}--", linewidth=0.8)
+        panel.set(xlabel=label, xlim=(0, None))
+    panels[0].set(ylabel="test accuracy, %" if has_accuracy else "held-out loss", ylim=(0, None))
+    panels[-1].legend()
+    pyplot.show()
+
+
+def lz4_savings(run: Run) -> float:
+    """Return the megabytes that lz4 saved all nodes together."""
+    return sum(part["raw"] - part["stored"] for part in run.result["lz4_gain_by_kind"].values()) / 1e6
+
+
+def report(run: Run) -> None:
+    """Show a run's learning curves and its traffic."""
+    plot_curves([run])
+    if run.moments:
+        print(convergence.milestones([run]), end="\n\n")
+    print(traffic.kind_table(run), end="\n\n")
+    print(f"In all, {megabytes(run):,.1f} MB were sent, and lz4 saved {lz4_savings(run):,.1f} MB.")
+    if bits := traffic.bits_per_parameter(run):
+        print(f"An exchange cost {bits:.1f} bits per offered parameter, both ways together.")
 
 
 # %% [markdown]
-# ## Bandwidth decides how often nodes can average
+# ## One run: yours, or an example
 #
-# The same experiment on ever faster links, with a delay of 20 ms from one node to another. Nobody tells the nodes how
-# fast their link is. They measure it, and exchange as much as it carries.
+# To see your own run, open this notebook from `analysis/notebooks/` in Jupyter, set `RUN_FOLDER`, and run the first two
+# code cells. It takes the folder of a finished `gossip train`, `gossip node` or `gossip simulate`. A relative path
+# starts at the root of the repository. The later sections do not depend on it.
 
 # %%
-by_link = {
-    f"{rate:g} mbit/s": simulate(
-        gossip.Conditions(upload_bytes_per_s=rate * MBIT, download_bytes_per_s=rate * MBIT, delay_s=0.02)
-    )
-    for rate in ((0.3, 10) if IS_SMALL else (0.1, 0.3, 1, 10))
-}
-print("link        worst node  mean model  seconds  MB sent  exchanges")
-for link, run in by_link.items():
-    worst, mean, seconds = (run.result[key] for key in ("accuracy_min", "accuracy_of_mean_model", "seconds"))
-    exchanges = sum(node["exchanges"] for node in run.nodes)
-    print(f"{link:11} {worst:10.1%} {mean:11.1%} {seconds:8.1f} {megabytes(run):8.1f} {exchanges:10,}")
+RUN_FOLDER = ""  # such as "runs/mnist"; leave it empty for the example
 
-# %%
-figure, panels = pyplot.subplots(1, 3, figsize=(11, 3.4), sharey=True)
-for panel, key, unit, label in zip(
-    panels,
-    ("samples", "seconds", "bytes_sent"),
-    (1e6, 1, 1e6),
-    ("million samples, all nodes", "seconds", "MB sent, all nodes"),
-    strict=True,
-):
-    for number, (link, run) in enumerate(by_link.items()):
-        moments = run.moments()
-        x = [moment[key] / unit for moment in moments]
-        panel.plot(x, [100 * moment["accuracy_mean"] for moment in moments], color=f"C{number}", label=link)
-        panel.plot(x, [100 * moment["accuracy_min"] for moment in moments], "--", color=f"C{number}", linewidth=0.8)
-    panel.set(xlabel=label, xlim=(0, None), ylim=(0, 101))
-panels[0].set_ylabel("test accuracy, %")
-panels[0].legend(loc="lower right")
-pyplot.show()
+if RUN_FOLDER:
+    try:
+        report(read_run(CHECKOUT / Path(RUN_FOLDER).expanduser()))
+    except (GossipError, OSError) as error:
+        print(f"RUN_FOLDER: {error}", file=sys.stderr)
+else:
+    report(simulate("example", {"every_steps": 8, "blocks": 0.25}))
 
 # %% [markdown]
-# **What to see:** solid lines are the mean of all nodes, dashed ones the worst node. By samples and by seconds each
-# faster link learns faster than the one before. The step from 1 to 10 mbit/s is worth less than that from 0.1 to 1. By
-# bytes (right) it is the other way round: rare exchanges gain more per byte. On the slowest link the run goes on
-# beyond the samples it was given, because the nodes hear late how far the others are.
+# **What to see:** the solid line is the mean accuracy of the nodes, and the dashed line is that of the worst node. Both
+# are measured on a part of the test samples, and the final dot on all of them. Samples and megabytes are totals over
+# all nodes. The first table shows what it took for the worst node to reach each accuracy, and the second shows where
+# the bytes went. In the example, nearly all of them belong to exchanges, and offers take about twice as many as
+# answers.
 
 # %% [markdown]
-# ## What a byte is worth
+# ## Slower and faster links
 #
-# Now the link is fast, and the experiment says how often nodes exchange and how much of the model: from everything
-# every 8 steps to a quarter every 128.
+# Here the nodes choose how often they exchange and how much, which is the default. Nobody tells them how fast their
+# links are; they measure it. For comparison, the last row fixes the exchanges at 5 % of the model every 8 steps.
 
 # %%
-periods, shares = ((8, 32), (1.0,)) if IS_SMALL else ((8, 32, 128), (0.25, 1.0))
-figure, panel = pyplot.subplots(figsize=(6.5, 3.6))
-for number, share in enumerate(shares):
-    runs = [
-        simulate(gossip.Conditions(), {"exchange.every_steps": period, "exchange.blocks": share}) for period in periods
-    ]
-    x = [megabytes(run) for run in runs]
-    y = [100 * run.result["accuracy_min"] for run in runs]
-    panel.plot(x, y, "o-", label=f"{share:.0%} of the model each time")
-    above = number == 0  # the labels of one curve stand above it, those of the other one below
-    for period, *point in zip(periods, x, y, strict=True):
-        panel.annotate(
-            f"every {period}",
-            point,
-            (-6, 5) if above else (7, -9),
-            textcoords="offset points",
-            fontsize=8,
-            ha="right" if above else "left",
-        )
-panel.set(xlabel="MB sent by all nodes", ylabel="worst node, %", xscale="log", xlim=(0.5, 150))
+rates = (1,) if IS_SMALL else (0.1, 0.3, 1, 10)
+by_link = [simulate(f"{rate:g} mbit/s", {}, rate) for rate in rates]
+fixed = simulate("1 mbit/s, fixed", {"every_steps": 8, "blocks": 0.05}, 1)
+print_results([*by_link, fixed])
+plot_curves(by_link)
+
+# %% [markdown]
+# **What to see:** each faster link gives a better model from the same number of samples, but the gain per byte falls.
+# The nodes use about three quarters of a slow link, and only about a fifth of the fastest one. At 1 mbit/s, the fixed
+# setting is about as accurate as the automatic one, but takes longer and sends more.
+#
+# A link of 0.1 mbit/s is too slow for a run this short. The nodes stay near 30 % while they train, and owe almost all
+# of their further gain to the final averaging, which takes longer than the training itself.
+
+# %% [markdown]
+# ## Frequent exchanges, or large ones?
+#
+# Now the links are fast, and the experiment fixes the number of steps between exchanges (`exchange.every_steps`) and
+# the share of the model in each (`exchange.blocks`).
+
+# %% tags=["hide-input"]
+periods, shares = ((8,), (0.25,)) if IS_SMALL else ((8, 32, 128), (0.25, 1.0))
+figure, panel = pyplot.subplots(figsize=(6.5, 3.4))
+by_size = []
+for share in shares:
+    runs = [simulate(f"{share:.0%} every {period}", {"every_steps": period, "blocks": share}) for period in periods]
+    by_size += runs
+    points = [(megabytes(run), 100 * run.result["accuracy_min"]) for run in runs]
+    (line,) = panel.plot(*zip(*points, strict=True), "o-", label=f"{share:.0%} of the model each time")
+    for period, point in zip(periods, points, strict=True):
+        panel.annotate(f"every {period}", point, (6, -9), textcoords="offset points", size=8, color=line.get_color())
+panel.set(xlabel="MB sent by all nodes", ylabel="accuracy of the worst node, %", xscale="log")
+panel.margins(0.12)
 panel.legend(loc="lower right")
+print_results(by_size)
 pyplot.show()
 
 # %% [markdown]
-# **What to see:** more bytes make better nodes, but both curves bend. The first megabytes are worth many points each,
-# the last ones a fraction of one (each step to the right is ten times as many).
+# **What to see:** at equal bytes, small and frequent exchanges beat large and rare ones. With an exchange every 8 or 32
+# steps, a quarter of the model does at least as well as the whole model, for less than half the bytes. The whole model
+# is better only at 128 steps, where both results are poor.
+#
+# The automatic choice is not always the cheapest. A quarter of the model every 8 steps ends within a point of the
+# automatic run at 10 mbit/s above, for half its bytes.
+
+# %% [markdown]
+# ## Bit widths, and what lz4 saves
+#
+# `exchange.method` sets the bits per parameter in an offer to 3, 4 or 8. The default of 4 bits has two forms. A node
+# whose exchanges take less than 2 MB/s uses the *compact* form, which spends CPU time to save bytes. Otherwise it uses
+# the *plain* form, which one of these runs enforces. All of them exchange a quarter of the model every 8 steps.
+
+# %% tags=["hide-input"]
+quarter = {"every_steps": 8, "blocks": 0.25}
+never_compact = with_overrides(DEFAULT_TUNING, {"exchange.pace.compact_below_bytes_per_s": 0.0})
+by_width = {
+    "3 bits": simulate("3 bits", quarter | {"method": "3-bit"}),
+    "4 bits, compact": by_size[0],
+    "4 bits, plain": simulate("4 bits", quarter, tuning=never_compact),
+    "8 bits": simulate("8 bits", quarter | {"method": "8-bit"}),
+}
+sent = [megabytes(run) for run in by_width.values()]
+saved = [lz4_savings(run) for run in by_width.values()]
+rows = []
+for (name, run), sent_mb, saved_mb in zip(by_width.items(), sent, saved, strict=True):
+    costs = f"{sent_mb:.1f}", f"{traffic.bits_per_parameter(run):.1f}", f"{saved_mb / (sent_mb + saved_mb):.1%}"
+    rows.append((name, f"{run.result['accuracy_min']:.1%}", *costs))
+print(text_table(("offers", "worst node", "MB sent", "bits per parameter", "lz4 saved"), rows))
+
+figure, (curves, bars) = pyplot.subplots(1, 2, figsize=(9, 3))
+for name, run in by_width.items():
+    x = [moment.bytes_sent / 1e6 for moment in run.moments]
+    curves.plot(x, [100 * moment.accuracy_mean for moment in run.moments], "o-", markevery=[-1], label=name)
+curves.set(xlabel="MB sent by all nodes", ylabel="mean test accuracy, %", xlim=(0, None), ylim=(0, 101))
+curves.legend(loc="lower right")
+bars.barh(list(by_width), sent, color="C7", label="sent")
+bars.barh(list(by_width), saved, left=sent, color="C5", label="saved by lz4")
+bars.set(xlabel="MB of all nodes")
+bars.invert_yaxis()
+bars.legend(loc="upper right")
+pyplot.show()
+
+# %% [markdown]
+# **What to see:** all four runs end within a point of each other. On this task, 8 bits double the bytes of the compact
+# form and gain nothing, while 3 bits are the cheapest. The bits per parameter in the table include offers, answers,
+# headers and low-rank projections; sending float32 both ways would take 64.
+#
+# lz4 saves about an eighth of the traffic, except in the compact form. There it saves only about 3 %, because the
+# answers already have a Huffman code. The next table shows which parts of the messages lz4 shrinks in the plain 4-bit
+# run.
+
+# %%
+print(traffic.compression_table(by_width["4 bits, plain"]))
+
+# %% [markdown]
+# **What to see:** the largest part is the offers' `symbols`. They look random, so lz4 is not even tried on them. Nearly
+# all of its savings come from the answers, where `plane_0` holds the lowest bit of each update's magnitude, `plane_1`
+# the next bit, and so on. Most updates are small, so the high planes are mostly zeros. Planes 3 to 6 belong to the
+# final averaging, which uses 8 bits here. [Anatomy of an exchange](03_anatomy_of_an_exchange.ipynb) takes such a
+# message apart.
+
+# %% [markdown]
+# ## How much bandwidth does a speed-up need?
+#
+# Now each of the four nodes has samples of all ten digits, and the aim is to finish sooner than one node with all the
+# data. With `scaling = "members"`, the nodes raise their learning rate for as long as exchanges keep their models
+# close. For each upload cap (`node.upload`), we search for the shortest run that ends at the single node's accuracy.
+
+# %% tags=["hide-input"]
+IID_DIGITS = {
+    "model": {"preset": "mlp"},
+    "train": {"samples": 600 if IS_SMALL else 12_000, "batch": 8, "learning_rate": 0.02, "scaling": "members"},
+}
+rows = []
+with contextlib.redirect_stderr(io.StringIO()):  # hide the progress messages
+    for cap in ("10 mbit/s",) if IS_SMALL else ("0.3 mbit/s", "1 mbit/s", "3 mbit/s", "10 mbit/s"):
+        search = RunSearch(IID_DIGITS | {"node": {"upload": cap}}, gossip.Conditions(), step_s=0.02)
+        alone = search.single_node_result(1.0)
+        if result := search.shortest_run(alone.accuracy, Swarm(GOSSIP, NODES)):
+            speedup = alone.seconds / result.seconds
+            rows.append((cap, f"{result.seconds:.1f}", f"{speedup:.1f}", f"{result.bytes_sent / 1e6:.1f}"))
+        else:
+            rows.append((cap, "longer", "-", "-"))
+print(f"One node reaches {alone.accuracy:.1%} in {alone.seconds:.1f} seconds.\n")
+print(text_table(("upload cap", "seconds", "speed-up", "MB sent by each node"), rows))
+
+# %% [markdown]
+# **What to see:** at 0.3 mbit/s, four nodes are only a little faster than one. At 3 mbit/s they are about twice as
+# fast. A cap of 10 mbit/s nearly doubles the bytes again, and saves hardly any more time.
 
 # %% [markdown]
 # ## Beside other methods
 #
-# This plot is drawn from the committed rows of `python analysis/run.py bytes`. Each line joins the settings of one
-# method, from rare to frequent exchanges. [RESULTS.md](../RESULTS.md#bytes-against-accuracy) has the ranges.
-
-# %%
-display(plot())
-
-# %% [markdown]
-# ## Bytes buy time
+# `python analysis/run.py bytes` draws this plot, for MNIST. Each line joins several settings of one method. The other
+# methods are our own implementations. [Results](../RESULTS.md#bytes-against-accuracy) has the numbers and their ranges.
 #
-# Now every node has all ten digits, so one node can do the job alone, and more nodes are there to finish sooner. With
-# `scaling = "members"` they raise the learning rate as far as their exchanges keep their models close. Each point is
-# the shortest run that ends at the single node's accuracy, under an upload cap.
-
-# %%
-IID_DIGITS = {
-    "name": "digits",
-    "model": {"preset": "mlp"},
-    "train": {"samples": 3_000 if IS_SMALL else 24_000, "batch": 8, "learning_rate": 0.01, "scaling": "members"},
-}
-nodes, caps = (2, ("10 mbit/s",)) if IS_SMALL else (8, ("0.3 mbit/s", "1 mbit/s", "3 mbit/s", "10 mbit/s"))
-figure, panel = pyplot.subplots(figsize=(6.5, 3.6))
-points = {}
-with contextlib.redirect_stderr(io.StringIO()):  # hide the progress messages
-    for cap in caps:
-        runs = RunSearch(
-            IID_DIGITS | {"node": {"upload": cap}}, gossip.Conditions(), step_s=0.02, seeds=(1,) if IS_SMALL else (1, 2)
-        )
-        single_node = runs.single_node_result(1.0)
-        if result := runs.shortest_run(single_node.accuracy, Swarm(GOSSIP, nodes)):
-            points[cap] = result.bytes_sent / 1e6, single_node.seconds / result.seconds
-panel.plot(*zip(*points.values(), strict=True), "o-")
-for cap, point in points.items():
-    panel.annotate(cap, point, (6, -12), textcoords="offset points", fontsize=8)
-panel.set(xlabel="MB sent by each node", ylabel=f"times sooner, {nodes} nodes", xlim=(0, 14), ylim=(1, 4))
-pyplot.show()
-
-# %% [markdown]
-# **What to see:** at 0.3 mbit/s the swarm is no faster than one node, and above 3 mbit/s it gains little more. Each
-# point is from two seeds, and uncertain by about a tenth. The setting `upload` caps a node's bandwidth.
+# ![Accuracy against bytes sent, for gossip and four other methods](../results/frontier.png)
+#
+# **What to see:** at equal bytes, gossip is within about half a point of local SGD with 4 bits: mostly behind it with
+# IID data, and mostly ahead with non-IID data. With frequent exchanges, both come within a point of all-reduce for
+# about a fiftieth of its bytes.

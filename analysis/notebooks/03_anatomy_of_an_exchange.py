@@ -1,8 +1,12 @@
 # %% [markdown]
 # # Anatomy of an exchange
 #
-# Two nodes hold different digits. They train, and average part of their models every eight steps, with the same code
-# that a live node runs. Then we stop them and take the next exchange apart.
+# Two nodes hold different digits. They train, and average parts of their models every eight steps. Then we stop them
+# and take the next exchange apart. The trainer and the exchange are those of a live node, but we call them directly,
+# without a network.
+#
+# The messages here have the plain 4-bit form. A node whose exchanges take less than 2 MB/s uses a more compact form;
+# [Bandwidth versus convergence](01_bandwidth_versus_convergence.ipynb) compares the two.
 
 # %%
 import os
@@ -63,7 +67,8 @@ print(f"accuracy on all ten digits: {accuracy(a.x)} for the first node, {accurac
 # %% [markdown]
 # ## 1. Which blocks are offered
 #
-# A model travels in blocks. The first node offers half of them: those that moved most since they were last averaged.
+# A model travels in blocks, and the first node offers half of them. It ranks them mainly by their *drift*, which is how
+# far they have moved since they were last averaged.
 
 # %%
 drift = np.sqrt(np.mean((a.x - a.store.ref).reshape(-1, BLOCK) ** 2, axis=1))
@@ -80,15 +85,16 @@ panel.legend()
 pyplot.show()
 
 # %% [markdown]
-# **What to see:** the offered blocks are the left half, those with the largest drift. The others wait: they drift on,
-# and are offered next time.
+# **What to see:** nearly all offered blocks are in the left half, where the drift is largest. There are a few
+# exceptions, because drift is not the only thing that [the update rule](../../docs/algorithm.md) weighs. The other
+# blocks keep drifting until a later exchange takes them.
 
 # %% [markdown]
 # ## 2. What is sent about them
 #
-# Each value is rounded to a lattice, and only its index modulo 16 is sent: four bits per parameter. The receiver
-# resolves the ambiguity by taking the candidate nearest to its own value. The lattice spacing is chosen per block,
-# from how much the nodes have differed there.
+# Each value is rounded to a lattice of evenly spaced points, and only the point's index modulo 16 is sent. This
+# *symbol* takes four bits. Of all the points with that symbol, the receiver takes the one nearest to its own value. The
+# lattice spacing is chosen for each block, from how much the nodes have differed there.
 #
 # The offer also carries projections of each layer and of its momentum, on the few directions in which the layer moves
 # fastest. They cover the whole layer, whichever of its blocks are offered.
@@ -111,9 +117,9 @@ levels.set(title="the answer's steps", xlabel="half steps both sides move by", y
 pyplot.show()
 
 # %% [markdown]
-# **What to see:** on the left all sixteen symbols are about as frequent, so a compressor finds nothing in them. On the
-# right most parameters move by nothing or by half a step of the lattice, and hardly any by more than three half steps.
-# A magnitude has three bits, and the highest one compresses well.
+# **What to see:** on the left, all sixteen symbols are about equally frequent, so they cannot be compressed. On the
+# right, most parameters move by at most half a step of the lattice, and hardly any by more than three half steps. The
+# answer sends each magnitude in three bits, so the highest bit is nearly always zero.
 
 # %% [markdown]
 # ## 3. Both sides move, and their sum stays
@@ -122,9 +128,8 @@ pyplot.show()
 # blocks towards the first node's projections. Its answer says by how much, and the first node moves by the same amount
 # in the opposite direction.
 #
-# So an exchange preserves the sum of both models, unless the answer is lost, or either side's defence drops or reverts
-# its update. The sum also changes when an undecodable block is replaced, running variances are widened, or a newcomer
-# refines a coarse block. None of that happens here.
+# So an exchange preserves the sum of both models. There are [exceptions](../../ARCHITECTURE.md#how-an-exchange-flows),
+# such as a lost answer or an update that the defence rejects, but none occurs here.
 
 # %%
 encoded_answer = b.replica.encode_answer(answer)
@@ -187,6 +192,7 @@ panel.legend()
 pyplot.show()
 
 # %% [markdown]
-# **What to see:** the symbols of the offer are most of it, and lz4 cannot shrink them. In the answer lz4 saves most on
-# the plane that says which parameters move by four half steps or more: hardly any does. The projections add about an
-# eighth to the bytes, most of it in the offer, which carries their directions too.
+# **What to see:** the offer's symbols are about half of all bytes, and are sent uncompressed. Each *plane* of the
+# answer holds one bit of every magnitude. lz4 saves most on plane 2, which marks the few parameters that move by four
+# half steps or more. The projections add about an eighth to the bytes. Most of that is in the offer, which also carries
+# their directions.

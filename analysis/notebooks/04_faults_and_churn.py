@@ -1,12 +1,15 @@
 # %% [markdown]
 # # Faults and churn
 #
-# What do lost messages, killed nodes, a cut network and unequal machines cost? Eight simulated nodes, three of the
-# ten digits each, one fault at a time, compared with a run without faults. The command line has the same faults:
-# `gossip simulate SPEC --nodes 8 --preset wan --loss 20%`, or `--churn 60%/min`, `--partition 10s@10s` and
-# `--speed-spread 10x`.
+# What do lost messages, crashes, a split network and unequal machines cost? Eight simulated nodes each hold three of
+# the ten digits. We add one fault at a time, and compare the result with a calm run, which has none. Each run has one
+# seed, so a difference of a point or two may be chance.
+#
+# To try these faults on your own experiment, give `gossip simulate` one of the options `--loss 20%`,
+# `--churn 100%/min`, `--partition 10s@8s` and `--speed-spread 10x`. Churn is the average share of the nodes that crash
+# in a minute. Each of them restarts later, or is replaced by [a newcomer](05_a_newcomer_catches_up.ipynb).
 
-# %%
+# %% tags=["hide-input"]
 import os
 from tempfile import TemporaryDirectory, mkdtemp
 from typing import Any
@@ -14,6 +17,7 @@ from typing import Any
 from matplotlib import pyplot
 
 import gossip
+from gossip.observe import read_events
 from gossip.sim.conditions import Partition
 
 pyplot.style.use("gossip.plots")
@@ -22,14 +26,14 @@ DIGITS = {
     "name": "faults",
     "data": {"recipe": "glyphs", "partition": "classes(3)", "shards": 8},
     "model": {"preset": "mlp"},
-    "train": {"samples": 30_000 if IS_SMALL else 200_000, "learning_rate": 0.03},
+    "train": {"samples": 8_000 if IS_SMALL else 140_000, "learning_rate": 0.03},
     "exchange": {"every_steps": 8, "blocks": 0.5},
 }
-PARTITION = Partition(seconds=1, at_s=1) if IS_SMALL else Partition(seconds=10, at_s=10)
+PARTITION = Partition(seconds=1, at_s=1) if IS_SMALL else Partition(seconds=10, at_s=8)
 FAULTS: dict[str, dict[str, Any]] = {
     "calm": {},
     "20% lost": {"loss": 0.2},
-    "churn 60%/min": {"churn_per_min": 0.6},
+    "churn 100%/min": {"churn_per_min": 1.0},
     "cut in two": {"partitions": (PARTITION,)},
     "speeds 1 to 10": {"speed_spread": 10.0},
 }
@@ -56,9 +60,11 @@ for name, run in runs.items():
     worst, mean, seconds = (run.result[key] for key in ("accuracy_min", "accuracy_of_mean_model", "seconds"))
     megabytes = sum(node["bytes_sent"] for node in run.nodes) / 1e6
     print(f"{name:15} {worst:10.1%} {mean:11.1%} {seconds:8.1f} {megabytes:8.1f} {exchanges_failed(run):17.1%}")
+crashes = sum(event["event"] == "killed" for event in read_events(runs["churn 100%/min"].folder / "events.jsonl"))
+print(f"\nCrashes in the run with churn: {crashes}")
 
-# %%
-figure, panels = pyplot.subplots(1, 4, figsize=(11, 3), sharey=True)
+# %% tags=["hide-input"]
+figure, panels = pyplot.subplots(1, 4, figsize=(9, 2.8), sharey=True)
 for number, (panel, name) in enumerate(zip(panels, list(runs)[1:], strict=True), 1):
     for run_name, colour in (("calm", "C7"), (name, f"C{number}")):
         moments = runs[run_name].moments()
@@ -72,20 +78,23 @@ panels[0].set_ylabel("test accuracy, %")
 pyplot.show()
 
 # %% [markdown]
-# **What to see:** grey is the fault-free run, dashed lines are worst nodes. No fault stops the swarm, and each run ends
-# within a few points of that run. With a fifth of the messages lost it is behind from early on. While the network
-# is cut (shaded) both halves keep training, and the run ends as accurate as the fault-free one.
+# **What to see:** solid lines show the mean of the nodes and dashed lines the worst node; the calm run is grey. No
+# fault stops the swarm. Lost messages, churn and unequal speeds each cost about three points. Crashes come at random
+# times, and this short run happens to have only one. While the network is cut in two (shaded), the swarm falls behind.
+# It then catches up, and ends within a point of the calm run.
 
 # %% [markdown]
 # ## Lost messages
 #
-# A lost offer changes nothing. A lost answer means that only one side has moved, by a bounded amount. The next runs
-# lose more and more messages.
+# If an offer is lost, no averaging takes place. If an answer is lost, only one of the two partners has moved. The next
+# runs lose more and more of these messages.
 
-# %%
-losses = (0.0, 0.4) if IS_SMALL else (0.0, 0.1, 0.2, 0.4, 0.6)
-by_loss = [simulate(loss=loss) for loss in losses]
-percent = [100 * loss for loss in losses]
+# %% tags=["hide-input"]
+percent = (0, 20, 40) if IS_SMALL else (0, 20, 40, 60)
+by_loss = [runs["calm"], runs["20% lost"], *(simulate(loss=lost / 100) for lost in percent[2:])]
+print("messages lost  worst node  exchanges failed")
+for lost, run in zip(percent, by_loss, strict=True):
+    print(f"{lost:12}% {run.result['accuracy_min']:11.1%} {exchanges_failed(run):17.1%}")
 
 figure, (accuracy, failed) = pyplot.subplots(1, 2, figsize=(8, 2.8))
 accuracy.plot(percent, [100 * run.result["accuracy_min"] for run in by_loss], "o-")
@@ -95,5 +104,6 @@ failed.set(xlabel="messages lost, %", ylabel="exchanges failed, %", ylim=(0, 101
 pyplot.show()
 
 # %% [markdown]
-# **What to see:** an exchange is two messages, so more of them fail than messages are lost. Where two exchanges in
-# three fail the worst node is some points behind. Where five in six fail the swarm still learns.
+# **What to see:** an exchange needs two messages, so the share of failed exchanges is higher than that of lost
+# messages. With 40 % of the messages lost, three exchanges in five fail, and the worst node is about five points behind
+# the calm run. With 60 % lost, nearly nine in ten fail, and it is more than 25 points behind.
