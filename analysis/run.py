@@ -2,7 +2,7 @@
 
     python analysis/run.py NAME ...     measure what is missing or older than the code; with --again, everything
     python analysis/run.py              only rewrite the documents from the rows
-    python analysis/run.py --stale      list the tables that are older than the code which they measure
+    python analysis/run.py --stale      list the tables and notebooks that are older than the code which they measure
     python analysis/run.py --confirm    after a refactoring: keep the stale cells that one seed reproduces exactly
     python analysis/run.py --repeat 3   run three random rows again, of NAME if given, and compare
 
@@ -10,6 +10,7 @@
 argument are left out, and several values of one argument are alternatives.
 
 An interrupted benchmark keeps its finished cells. Live runs need an idle machine, and run one at a time.
+--stale leaves out the notebooks if NAME or --only is given. `make notebooks` brings them up to date.
 """
 
 from __future__ import annotations
@@ -20,6 +21,8 @@ from collections.abc import Sequence
 from concurrent.futures import as_completed
 from functools import partial
 from pathlib import Path
+
+from notebooks.stored import stale_notebooks
 
 from harness.cli import Argument, ArgumentParser, Option, format_row, log_progress, process_pool, run_script
 from harness.plots import save_figure
@@ -90,7 +93,7 @@ def main() -> None:
         again=Option(False, "also measure what is up to date"),
         confirm=Option(False, "keep cells that one seed reproduces; measure the others and live ones again"),
         keep_rates=Option(False, "do not tune learning rates again, which halves the time"),
-        stale=Option(False, "list outdated tables; the exit status is 1 if there are any"),
+        stale=Option(False, "list outdated tables and notebooks; the exit status is 1 if there are any"),
         repeat=Option(None, "rerun random rows; the exit status is 1 if one differs", type=int, metavar="ROWS"),
         only=Option([], "cells with this argument", action="append", nargs=None, metavar="ARGUMENT=VALUE"),
         processes=Option(0, "simulations at a time; 0 is one for each core"),
@@ -115,6 +118,8 @@ def main() -> None:
         parser.error(f"--only {' '.join(options.only)}: no cell has that; expected arguments such as {example}")
     if options.stale:
         stale = [table.name + "\n" for table in benchmarks_to_run if selected(table.stale_cases())]
+        if not options.names and not options.only:
+            stale += [f"analysis/notebooks/{path.name}\n" for path in stale_notebooks()]
         sys.stdout.writelines(stale)
         sys.exit(1 if stale else 0)
     if options.repeat:

@@ -27,7 +27,6 @@ from harness import ANALYSIS, finished_runs
 from harness.cli import run_script
 from harness.tasks.time_to_accuracy import RunResult, interpolate_run
 
-NOTEBOOKS = ANALYSIS / "notebooks"
 SPEC = """
 [data]
 partition = "classes(3)"
@@ -248,7 +247,7 @@ def test_speedup_verdict_says_whether_more_nodes_help() -> None:
     )
 
 
-# -- Plots and notebooks ------------------------ ----------------------------------------------------
+# -- Plots ---------------------------------------------------------------------------------------------
 
 
 def test_matplotlib_style_matches_the_svg_colours() -> None:
@@ -294,18 +293,3 @@ def test_convergence_and_traffic_write_json_and_plots(tmp_path: Path) -> None:
         output = subprocess.run(args, capture_output=True, text=True, check=True).stdout
         assert json.loads(output.splitlines()[-1])
         assert "<svg" in (tmp_path / f"{script}.svg").read_text(encoding="utf-8")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("source", sorted(NOTEBOOKS.glob("[0-9]*.py")), ids=lambda path: path.stem)
-def test_every_notebook_runs(source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The notebooks run with small swarms. Each .ipynb must match its source: run `make notebooks` after a change."""
-    for name in ("matplotlib", "jupytext", "nbclient", "ipykernel"):
-        pytest.importorskip(name)
-    from notebooks.build import build
-
-    monkeypatch.setenv("GOSSIP_NOTEBOOKS", "small")
-    built, committed = (
-        json.loads(path.read_text("utf-8")) for path in (build(source, tmp_path), source.with_suffix(".ipynb"))
-    )
-    assert [cell["source"] for cell in built["cells"]] == [cell["source"] for cell in committed["cells"]]
