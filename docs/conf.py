@@ -24,11 +24,14 @@ import gossip
 
 project = "gossip"
 release = gossip.__version__
-extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
+extensions = ["myst_nb", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
 root_doc = "docs/index"
-include_patterns = ["*.md", "docs/**.md", "analysis/*.md", "datasets/*.md", "deploy/*.md"]
+include_patterns = ["*.md", "docs/**.md", "analysis/*.md", "analysis/notebooks/*.ipynb", "datasets/*.md", "deploy/*.md"]
 exclude_patterns = [".*", "build", "runs"]
 
+nb_execution_mode = "off"  # notebooks appear with their stored outputs
+nb_code_prompt_show = "Show the code"
+nb_code_prompt_hide = "Hide the code"
 myst_heading_anchors = 4
 smartquotes = False  # it would turn --option into a dash
 default_role = "literal"
@@ -51,7 +54,7 @@ html_css_files = ["site.css"]
 def navigation(index: str) -> Iterator[str]:
     """Yield a hidden toctree for each section of the index, with the pages that the section lists."""
     for section in index.split("\n## ")[1:]:
-        links = re.findall(r"^- \[(.+?)\]\((.+?)\.md\)", section, re.MULTILINE)
+        links = re.findall(r"^- \[(.+?)\]\((.+?)\.(?:md|ipynb)\)", section, re.MULTILINE)
         entries = "\n".join(f"{title} <{target}>" for title, target in links)
         yield f"```{{toctree}}\n:hidden:\n:caption: {section.splitlines()[0]}\n\n{entries}\n```"
 
