@@ -8,7 +8,7 @@
 # The messages here have the plain 4-bit form. A node whose exchanges take less than 2 MB/s uses a more compact form;
 # [Bandwidth versus convergence](01_bandwidth_versus_convergence.ipynb) compares the two.
 
-# %%
+# %% tags=["hide-input"]
 import os
 
 import numpy as np
@@ -70,7 +70,7 @@ print(f"accuracy on all ten digits: {accuracy(a.x)} for the first node, {accurac
 # A model travels in blocks, and the first node offers half of them. It ranks them mainly by their *drift*, which is how
 # far they have moved since they were last averaged.
 
-# %%
+# %% tags=["hide-input"]
 drift = np.sqrt(np.mean((a.x - a.store.ref).reshape(-1, BLOCK) ** 2, axis=1))
 offer = a.replica.offer(EXCHANGE, 0.5)
 order = np.argsort(-drift)
@@ -99,7 +99,7 @@ pyplot.show()
 # The offer also carries projections of each layer and of its momentum, on the few directions in which the layer moves
 # fastest. They cover the whole layer, whichever of its blocks are offered.
 
-# %%
+# %% tags=["hide-input"]
 encoded_offer = a.replica.encode_offer(offer)
 received_offer = b.replica.decode_offer(encoded_offer.body)
 
@@ -131,7 +131,7 @@ pyplot.show()
 # So an exchange preserves the sum of both models. There are [exceptions](../../ARCHITECTURE.md#how-an-exchange-flows),
 # such as a lost answer or an update that the defence rejects, but none occurs here.
 
-# %%
+# %% tags=["hide-input"]
 encoded_answer = b.replica.encode_answer(answer)
 a.replica.apply(EXCHANGE, a.replica.decode_answer(EXCHANGE, encoded_answer.body), B)
 
@@ -159,7 +159,7 @@ pyplot.show()
 # lies along their directions. In both, the first node's updates are the mirror image, so the sum is kept. Each panel
 # has its own scale, and shows a sample of the parameters that moved.
 
-# %%
+# %% tags=["hide-input"]
 error = np.abs((a.x + b.x) - (before_a + before_b)).max()
 print(f"blocks left alone, because the second node could not read them: {statistics.failed} of {statistics.blocks}")
 print(f"distance of the two models: {np.linalg.norm(gap):.3f} before, {np.linalg.norm(a.x - b.x):.3f} after")
@@ -169,7 +169,7 @@ print(f"accuracy now: {accuracy(a.x)} for the first node, {accuracy(b.x)} for th
 # %% [markdown]
 # ## 4. What it cost
 
-# %%
+# %% tags=["hide-input"]
 parts = [("offer", part) for part in encoded_offer.parts] + [("answer", part) for part in encoded_answer.parts]
 parameters = offer.part.blocks.size * BLOCK
 print("part                    raw bytes    sent  bits per offered parameter")
@@ -181,7 +181,7 @@ print(f"\n{total:,} bytes both ways, {8 * total / parameters:.2f} bits per offer
 projections = sum(part.wire_bytes for _, part in parts if part.kind == "projections")
 print(f"projections add {projections:,} bytes, or {projections / (total - projections):.0%}, to those of the blocks")
 
-# %%
+# %% tags=["hide-input"]
 figure, panel = pyplot.subplots(figsize=(9, 2.8))
 names = [f"{part.kind} ({message})".replace("_", " ") for message, part in parts]
 panel.barh(names, [part.raw_bytes / 1e3 for _, part in parts], color="C5", alpha=0.45, label="raw")

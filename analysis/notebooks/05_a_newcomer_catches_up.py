@@ -25,7 +25,7 @@ pyplot.style.use("gossip.plots")
 IS_SMALL = os.environ.get("GOSSIP_NOTEBOOKS") == "small"  # the tests run this notebook with few steps
 MBIT = 125_000  # bytes
 
-# %%
+# %% tags=["hide-input"]
 DIGITS = {
     "data": {"recipe": "glyphs", "partition": "iid", "shards": 4},
     "model": {"preset": "mlp"},
