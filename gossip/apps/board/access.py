@@ -1,4 +1,6 @@
-"""Access control for the board: every request needs its key, and changes must come from its own page.
+"""Access control for the web dashboard ("board").
+
+Every request needs the board's access key, and requests that change state must come from the board's own page.
 
 The key is part of the URL that `gossip board` prints, and the browser stores it in a cookie. Other sites may link to
 the board, but they can neither read its responses nor send the header that state-changing requests require.
@@ -19,7 +21,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from gossip.identity.key_files import create_secret, read_secret
 
-KEY_FILE = ".board.key"  # in the folder of runs: the address stays the same after a restart
+KEY_FILE = ".board.key"  # the key is saved in the folder of runs, so the board's URL survives a restart
 KEY_FILE_PREFIX = "gossip board key 1: "
 COOKIE_MAX_AGE_S = 180 * 86_400
 HEADER = "x-gossip-board"  # required on state-changing requests, against cross-site request forgery
@@ -51,7 +53,8 @@ class RequireKeyMiddleware:
     def __init__(self, app: ASGIApp, key: str) -> None:
         self._app = app
         self._key = key
-        # Cookies are shared by all ports of a host, and several boards may be open through ssh.
+        # Each board needs a distinct cookie name: all ports of a host share their cookies, and several boards may be
+        # forwarded to localhost through ssh.
         self._cookie = f"gossip-{hashlib.sha256(key.encode()).hexdigest()[:8]}"
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:

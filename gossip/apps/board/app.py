@@ -1,4 +1,4 @@
-"""The board's web application, which serves data from run folders and the job queue to the browser."""
+"""The server of the web dashboard ("board"), which sends data from run folders and the job queue to the browser."""
 
 from __future__ import annotations
 
@@ -33,6 +33,7 @@ from gossip.runs.listing import Listing, mark, marks, shown_state
 
 PAGE = Path(__file__).parent / "page"
 LIVE_EVERY_S = 1.0
+# The maximum number of runs that one request may compare.
 COMPARED_MAX = 20
 PICTURE_BYTES_MAX = 400 << 20  # 90 megapixels without compression
 NOTE_CHARS_MAX = 4_000
@@ -85,13 +86,14 @@ class Board:
         return {
             **self._run_state(run, name),
             "id": name,
+            # The user's annotations of the run, such as tags and a note.
             "marks": marks(run),
             "spec": spec.read_text(encoding="utf-8", errors="replace") if spec.is_file() else "",
-            "may_tell": buttons.has_owner_key(run),  # whether the board can send owner commands
+            "may_tell": buttons.has_owner_key(run),  # whether the board has the key to pause or stop the run
             "has_model": (run / "model.safetensors").is_file(),
             "is_of_table": row["is_of_table"],  # whether the data is tabular
             "backbone": row["backbone"],
-            # The batch size of a user's loop is unknown to us.
+            # A user's own PyTorch loop does not report its batch size, so its progress is counted in steps.
             "unit": "steps" if row["settings"].get("model.torch") else "samples",
         }
 
@@ -159,7 +161,7 @@ class Board:
                 store.set_priority(int(params["id"]), int(params["value"]))
             else:
                 raise SpecError("expected cancel, again or priority")
-        ensure_scheduler()  # the scheduler ends with the last job
+        ensure_scheduler()  # the scheduler exits when the queue is empty, so it may need restarting
         return self._queue({})
 
     async def _live(self, request: Request) -> Response:
@@ -177,9 +179,8 @@ class Board:
             previous_state = ""
             while not await request.is_disconnected():
                 state = await run_in_threadpool(self._run_state, run, name, last_time)
-                if state["last"] > last_time or (
-                    previous_state and state["state"] != previous_state
-                ):  # a run can end without logging an event
+                # Compare the state too, because a run can end without logging an event.
+                if state["last"] > last_time or (previous_state and state["state"] != previous_state):
                     last_time = max(last_time, state["last"])
                     yield f"id: {last_time}\ndata: {strict_json(state)}\n\n"
                 else:
@@ -251,6 +252,6 @@ class _Json(JSONResponse):
 
 def application(folder: Path, key: str) -> ASGIApp:
     """Build the board's ASGI application for the runs in `folder`, protected by `key`."""
-    # Compressing a stream of events would hold them back.
+    # GZipMiddleware skips server-sent events, which compression would delay.
     compress = Middleware(GZipMiddleware, minimum_size=2_000, compresslevel=4)
     return Starlette(routes=Board(folder).routes, middleware=[Middleware(RequireKeyMiddleware, key=key), compress])

@@ -23,7 +23,8 @@ from gossip.runs.listing import Listing
 
 SETTING_CHARS_MAX = 500  # longer values are truncated
 MLFLOW_TAG = "gossip.run"
-MLFLOW_STATES = {"finished": "FINISHED", "cut off": "FINISHED", "failed": "FAILED"}  # other ended runs were killed
+# Any other final state is exported as KILLED.
+MLFLOW_STATES = {"finished": "FINISHED", "cut off": "FINISHED", "failed": "FAILED"}
 
 
 class Point(NamedTuple):
@@ -81,7 +82,7 @@ def send(run: Path, to: str, destination: str = "") -> str:
         return senders[to](run_data, destination)
     except ModuleNotFoundError as error:
         raise MissingExtraError(f"--to {to} needs its package ({error}): pip install {to}") from error
-    except Exception as error:  # each program has exceptions of its own
+    except Exception as error:  # each tracker raises its own exception classes
         reason = (str(error).strip() or type(error).__name__).splitlines()[0][:300]
         raise GossipError(f"{to} did not accept the run: {reason}") from error
 
@@ -99,8 +100,8 @@ def _load_run(run: Path) -> Run:
 def _points(log: RunHistory, last_exported: LastExported) -> Iterator[Point]:
     """Yield every point in the log.
 
-    Metric names end in the node's name if there are several nodes. A node that was alone during an earlier export keeps
-    its names without that suffix.
+    If the run has several nodes, each metric name ends in the node's name. The exception is the first node: if an
+    earlier export wrote its metrics without that suffix, the names stay the same so that its curves continue.
     """
     for number, node in enumerate(log.nodes.values()):
         for curve in node_curves(node, 0.0, 2 * POINTS_MAX):
@@ -147,7 +148,7 @@ def _tensorboard_folder(destination: Path, run: Run) -> Path:
     for number in itertools.count(1):
         folder = destination / (run.name if number == 1 else f"{run.name}-{number}")
         keys = {path.suffix[1:] for path in folder.glob("*tfevents*") if len(path.suffix) == len(run.key) + 1}
-        if not keys or run.key in keys:  # versions before 0.3.0 put no key there
+        if not keys or run.key in keys:  # versions before 0.3.0 did not put the run's key in the file name
             return folder
     raise AssertionError
 
@@ -185,9 +186,8 @@ def _to_mlflow(run: Run, destination: str) -> str:
         name: max((metric.timestamp, metric.step) for metric in client.get_metric_history(mlflow_run.info.run_id, name))
         for name in mlflow_run.data.metrics
     }
-    params = [
-        Param(key, value) for key, value in run.settings_as_text.items()
-    ]  # logging the same parameters again is harmless
+    # Logging the same parameters again is harmless.
+    params = [Param(key, value) for key, value in run.settings_as_text.items()]
     metrics = [Metric(point.name, point.value, point.ms, point.step) for point in run.new_points(last_exported)]
     # MLflow splits this into requests within the server's size limit.
     client.log_batch(mlflow_run.info.run_id, metrics, params)

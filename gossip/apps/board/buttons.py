@@ -1,4 +1,7 @@
-"""Sends the commands behind the board's buttons to a run's nodes, signed with the owner's key."""
+"""Sends a command to a run's nodes when the user clicks a button in the web dashboard.
+
+A run's owner is whoever holds the private key that signs commands such as pause and stop.
+"""
 
 from __future__ import annotations
 

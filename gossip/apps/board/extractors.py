@@ -1,4 +1,7 @@
-"""Caches the feature extractors for images uploaded to the board, so that no request blocks on a download."""
+"""Loads and caches pretrained feature extractors for images that are uploaded to the web dashboard.
+
+Loading happens in the background, so that no request blocks while weights are downloaded.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,9 @@ from gossip.backbones.catalog import Backbone
 from gossip.backbones.extractor import Extractor
 from gossip.errors import DataError, GossipError
 
-WAIT_S = 1.0  # enough to load weights from disk; after that the page shows a waiting message and polls again
+# How long a request waits for an extractor. This is enough to load weights from disk; if loading takes longer, the page
+# shows a waiting message and polls again.
+WAIT_S = 1.0
 
 
 class Extractors:
@@ -29,7 +34,7 @@ class Extractors:
             future = self._loading.get(backbone)
             if future is None:
                 future = self._loading[backbone] = Future()
-                # A daemon, unlike a pool's thread, does not keep the board from ending during a download.
+                # Use a daemon thread: a thread pool would keep the server from exiting during a download.
                 threading.Thread(target=_load, args=(backbone, future), name="backbone", daemon=True).start()
         if not wait([future], WAIT_S).done:
             return None

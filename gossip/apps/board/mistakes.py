@@ -1,7 +1,8 @@
-"""Finds the held-out samples that a run's newest model misclassifies, for the run's page.
+"""Finds the held-out samples that a run's newest model misclassifies, for display in the web dashboard.
 
 The evaluation runs in a subprocess, `python -m gossip.apps.board.mistakes RUN`, so its memory is released afterwards.
-Only one runs at a time, on one core and at low priority, so that it barely slows training on the same machine.
+Only one evaluation runs at a time, on one core and at low priority, so that it barely slows training on the same
+machine.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ class Examiner:
         self._evaluate_run = evaluate or _evaluate_run
         self._lock = threading.Lock()
         self._reports: dict[Path, _CachedReport] = {}
-        self._waiting: dict[Path, ModelVersion] = {}  # the first one is being examined
+        self._waiting: dict[Path, ModelVersion] = {}  # the queue of runs; the first is being evaluated
 
     def poll(self, run: Path, *, is_under_way: bool) -> dict[str, Any]:
         """Return the latest report, and start an evaluation if the model has changed since.
@@ -136,7 +137,7 @@ def _evaluate_run(run: Path) -> dict[str, Any]:
         return {"said": f"The model's mistakes cannot be shown: {error_lines[-1][:300]}"}
 
 
-# -- In a process of its own -----------------------------------------------------------------------------------------
+# -- Evaluation subprocess -- -----------------------------------------------------------------------------------------
 
 
 def mistakes_report(run: Path) -> dict[str, Any]:

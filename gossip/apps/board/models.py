@@ -61,6 +61,7 @@ def serialize_model(run: Path) -> dict[str, Any]:
         "is_light_on_dark": recipe is not None and not model.is_of_table and expects_light_digits(model),
         "is_of_table": model.is_of_table,
         "columns": model.columns,
+        # How far a scaled table value may lie outside [0, 1]; see util/table_scale.py.
         "reach": REACH if model_file.dtype == "float32" else 0,
         "bits": bits,
         "numbers": base64.b64encode(weights.tobytes()).decode(),
@@ -105,7 +106,7 @@ def saved_page(page: Path, models: list[dict[str, Any]]) -> str:
     """
     style = (page / "board.css").read_text(encoding="utf-8")
     scripts = "\n".join((page / name).read_text(encoding="utf-8") for name in SCRIPTS)
-    data = strict_json(models).replace("<", "\\u003c")  # a class's name must not end the script
+    data = strict_json(models).replace("<", "\\u003c")  # a class name containing </script> must not close the tag
     return f"""<!doctype html>
 <html lang="en">
 <meta charset="utf-8">

@@ -1,4 +1,8 @@
-"""Builds the data for one run's page: its nodes, its curves, and its events since the last refresh."""
+"""Builds the data for one run's page in the web dashboard: its nodes, curves and recent events.
+
+In the JSON that the browser receives, a "figure" is a metric, and "moments" are the notable events on the run's
+timeline, such as a node's failure or a command.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +21,9 @@ from gossip.platforms.limits import available_cores, available_memory, load_aver
 from gossip.runs.forecast import forecast
 from gossip.runs.listing import has_iid_shards
 
-POINTS_MAX = 300  # per curve; a chart is not many more pixels wide
-ALL_POINTS_MAX = 6_000  # per metric, over all nodes; full curves of fifty nodes would take seconds to draw
+POINTS_MAX = 300  # maximum points per curve, which is roughly a chart's width in pixels
+# Maximum points per metric over all nodes; full curves of fifty nodes would take seconds to draw.
+ALL_POINTS_MAX = 6_000
 AXES = ("t", "step", "samples", "bytes_sent")
 NON_METRIC_FIELDS = {"t", "node", "event", "left_out", "looked_at", "swarm_samples", *AXES}
 STATUS_METRICS = ("loss", "samples_per_s")
@@ -26,11 +31,12 @@ NODE_METRICS = (
     "step", "loss", "samples", "bytes_sent", "bytes_received", "accuracy", "exchanges", "exchanges_failed",
     "samples_per_s", "distance",
 )  # fmt: skip
-LOGS = ("output.log", "node.log", "stderr.log")  # written by a job, a background node and a launcher's node
+# The logs of a queued job, of a background node, and of a node started by `gossip train`.
+LOGS = ("output.log", "node.log", "stderr.log")
 LOG_BYTES = 64 << 10
 ACTIVE_STATES = ("running", "paused", "preparing")
 STOPPED_NODE_FIELDS: dict[str, Any] = {"samples_per_s": None, "sent_per_s": 0.0, "links": [], "relayed": []}
-OPEN_MAX = 50  # runs whose events are kept in memory
+OPEN_MAX = 50  # the maximum number of runs whose events are kept in memory
 
 
 class OpenRuns:

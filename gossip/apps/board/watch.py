@@ -1,6 +1,8 @@
-"""Monitors the board's runs, sends notifications about them, and intervenes when a run becomes unhealthy.
+"""Monitors the runs in the web dashboard, sends notifications, and intervenes when training goes wrong.
 
-Messages go through Apprise, to mail, chats or phones: one URL each (https://github.com/caronc/apprise has them all).
+Notifications are sent with Apprise, which identifies each email, chat or phone destination by a URL. See
+https://github.com/caronc/apprise for the formats. A run's owner is whoever holds the private key that signs commands
+such as pause and stop.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from gossip.util.web import proxy_for
 
 POLL_EVERY_S = 5.0
 SILENCE_TIMEOUT_S = 300.0  # a node that is silent for this long is reported
-HALVINGS_MAX = 3  # times that an unhealthy run's learning rate is halved
+HALVINGS_MAX = 3  # an unhealthy run's learning rate is halved at most this many times
 
 Notifier = Callable[[str, str], None]  # takes a title and a body; may raise any error of the service's client
 
@@ -82,7 +84,7 @@ class Watch:
             time.sleep(POLL_EVERY_S)
             try:
                 self.poll(time.perf_counter())
-            except Exception as error:  # one run with strange files must not leave all others unwatched
+            except Exception as error:  # one run's malformed files must not stop the monitoring thread
                 print(f"the watch could not check all runs: {error}", flush=True)
 
     def poll(self, now: float) -> None:
@@ -93,9 +95,8 @@ class Watch:
                 continue
             is_new = name not in self._logs
             log = self._logs.get(name) or RunHistory(self._listing.folder / name / "events.jsonl")
-            seen_events = {
-                _event_key(event) for event in log.moments
-            }  # a cut-off time would miss events if the clock is set back
+            # Identify new events by key. Comparing timestamps would miss events if the clock is set back.
+            seen_events = {_event_key(event) for event in log.moments}
             try:
                 log.update()
             except OSError:
@@ -170,7 +171,7 @@ class Watch:
     def _try_notify(self, title: str, text: str) -> None:
         try:
             self._notify(title, text or title)
-        except Exception as error:  # whatever a service's client raises must not end the watch
+        except Exception as error:  # a failing notification service must not stop the monitoring thread
             print(f"a message was not delivered ({title}): {error}", flush=True)
 
 

@@ -1,1 +1,4 @@
-"""Public listings of runs: signed entries, in a folder or on a web server, through which volunteers find a swarm."""
+"""Public listings ("directories") of training runs that anybody can join.
+
+A directory is a folder or a web server with one signed entry per run.
+"""

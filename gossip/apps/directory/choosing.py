@@ -1,4 +1,4 @@
-"""Chooses the run that one more machine helps most."""
+"""Chooses the publicly listed training run that would gain most from one more machine."""
 
 from __future__ import annotations
 
@@ -32,7 +32,8 @@ def best_run_to_help(
     best_entry = None
     best_saving = 0.0
     for entry in sorted(entries, key=attrgetter("members")):
-        if hours < best_saving * entry.members:  # larger runs cannot gain more
+        # A run saves at most hours / members, so no run with this many members or more can beat the best so far.
+        if hours < best_saving * entry.members:
             break
         if (
             entry.memory_bytes <= memory_bytes
@@ -52,8 +53,9 @@ def best_run_to_help(
 def hours_saved(entry: Entry, now: float, hours: float) -> float:
     """Return how many hours earlier the run ends if one more typical machine helps for `hours`.
 
-    With n members and T hours to go, n T hours of work are left. The new machine does `hours` of them, but at most an
-    equal share, n T / (n + 1). Each existing member saves 1/n of that.
+    With n members and T hours to go, n * T machine-hours of work remain. The new machine contributes `hours` of work,
+    but at most an equal share, n * T / (n + 1). The n existing members divide the saved work among them, so the run
+    ends earlier by the new machine's contribution divided by n.
     """
     members = entry.members or 1
     if entry.until is None:

@@ -1,4 +1,8 @@
-"""Reads a directory of runs, and trusts only what the runs' owners have signed."""
+"""The client that reads from and publishes to a directory of runs.
+
+A directory is a public listing of training runs that anybody can join. It holds one entry per run, signed by the run's
+owner. Entries without a valid signature are rejected.
+"""
 
 from __future__ import annotations
 
@@ -29,8 +33,8 @@ from gossip.util.web import WebClient, describe_untrusted
 
 __all__ = ["Entry", "trainings"]
 
-TIMEOUT_S = 20.0  # for one connect or read
-SHOWN_MAX = 5  # rejected entries that are reported individually
+TIMEOUT_S = 20.0  # the timeout of each connection attempt and each read
+SHOWN_MAX = 5  # at most this many rejected entries are reported individually
 RESPONSE_BYTES_MAX = 64 << 10  # limit for every response except the list of runs
 READ_BYTES = 64 << 10
 

@@ -1,8 +1,11 @@
-"""Stores the current addresses of a run's members, because the addresses in its ticket may be out of date.
+"""Stores the current addresses ("contacts") of the members of publicly listed runs.
 
-Contacts are unsigned: anybody can join a published run, so a member's signature would prove nothing. They do not alter
-what the owner has signed. A joining node tries them after the ticket's addresses, and verifies the experiment that it
-receives.
+A node joins a run with a ticket: an invitation string that contains some members' addresses. Those addresses may be out
+of date, so a node that cannot reach them tries the contacts next.
+
+Contacts are unsigned: anybody can join a published run, so a member's signature would prove nothing. Contacts cannot
+alter the listing that the run's owner has signed, and a joining node checks the training settings that it receives
+against that listing.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ from gossip.spec.addresses import ADDRESS_EXPECTED, are_addresses
 
 REFRESH_S = 600.0  # how often members report their addresses, and owners republish their entries
 CONTACT_TTL_S = 3 * REFRESH_S
-CONTACTS_MAX = 16  # per run
+CONTACTS_MAX = 16  # the maximum number of contacts stored per run
 
 
 class Contact(msgspec.Struct, frozen=True):

@@ -2,6 +2,9 @@
 
 The signature covers every other field, so an entry can be mirrored anywhere. Unknown fields from later versions are
 preserved and verified too.
+
+A directory is a public listing of training runs that anybody can join. A ticket is the secret invitation string that a
+node needs to join a run. A swarm is the group of nodes (its members) that train one model together.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from msgspec import Meta
 from gossip.errors import PeerError
 from gossip.identity.owner import OwnerKey, is_signed_entry
 
-ENTRY_BYTES_MAX = 128 << 10  # the experiment alone may have 48 kB
+ENTRY_BYTES_MAX = 128 << 10  # the embedded experiment settings alone can take 48 kB
 TITLE_MAX, DESCRIPTION_MAX = 120, 2_000  # characters
 VALID_MAX_S = 31 * 86_400.0
 CLOCK_SKEW_MAX_S = 3_600.0  # the largest tolerated difference between two machines' clocks
@@ -60,21 +63,22 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
     title: Annotated[str, Meta(min_length=1, max_length=TITLE_MAX, pattern=rf"^{_NO_CONTROL}+\Z")]
     description: Annotated[str, Meta(max_length=DESCRIPTION_MAX, pattern=rf"^({_NO_CONTROL}|[\n\t])*\Z")]
     ticket: Annotated[str, Meta(max_length=4_096, pattern=r"^[A-Z2-7]+\Z")]  # for gossip node --join
-    memory_bytes: Count  # required per member
+    memory_bytes: Count  # the memory that each member needs
     disk_bytes: Count
-    members: Count  # currently active
+    members: Count  # the number of currently active members
     until: Time | None  # the estimated end of the run, or None if unknown
     samples_per_s: Rate = 0.0  # the median member's speed, or 0 if unknown; slower members help too
     upload_bytes_per_s: Rate = 0.0  # the median member's upload rate, or 0 if unknown
     needs_own_data: bool = False  # members bring data of their own, so not everybody can help
-    owner: Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z")] = ""  # public key; the swarm's spec has the same one
+    # The owner's public key, which also appears in the run's experiment settings.
+    owner: Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z")] = ""
     swarm: Annotated[str, Meta(pattern=r"^([0-9a-f]{16})?\Z")] = ""  # the swarm's id
     made: Time = 0.0  # when the entry was created
     expires: Time = 0.0  # the ticket expires at the same time
     accuracy: Share | None = None  # on held-out samples
     curve: Annotated[tuple[tuple[Time, Share], ...], Meta(max_length=POINTS_MAX)] = ()  # (seconds trained, accuracy)
-    parameters: Count = 0  # of the model
-    samples: Count = 0  # in the training data
+    parameters: Count = 0  # the number of model parameters
+    samples: Count = 0  # the number of training samples
     classes: Count = 0
     dataset: Annotated[tuple[DataFile, ...], Meta(max_length=64)] = ()
     experiment_sha256: str = ""  # not serialised: `read_entry` computes it
@@ -90,8 +94,8 @@ def signed_entry_json(entry: Entry, experiment: dict[str, Any], key: OwnerKey) -
 
     Args:
         entry: The entry. Its id and owner are replaced by those derived from `key`.
-        experiment: The experiment in the form that members share. It is embedded, and the "configuration" field links
-            to it relative to the directory's URL.
+        experiment: The run's settings, in the canonical form that members send to each other. They are embedded in the
+            entry, and the "configuration" field links to them relative to the directory's URL.
         key: The owner's signing key.
     """
     document = msgspec.to_builtins(entry) | {"id": directory_entry_id(key.public, entry.swarm), "owner": key.public}
@@ -133,7 +137,7 @@ def read_entry(document: dict[str, Any], now: float) -> Entry:
 
 
 def experiment_digest(experiment: dict[str, Any]) -> str:
-    """Return the hex SHA-256 of an experiment, given in the form that members share."""
+    """Return the hex SHA-256 of a run's settings, given in the canonical form that members send to each other."""
     return hashlib.sha256(as_json(experiment)).hexdigest()
 
 

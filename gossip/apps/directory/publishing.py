@@ -1,4 +1,8 @@
-"""Publishes an active run in directories of swarms. An entry describes the experiment and the current progress."""
+"""Publishes a run's settings and current progress in directories.
+
+A directory is a public listing of training runs that anybody can join. It holds one entry per run, signed by the run's
+owner. A ticket is the secret invitation string that a node needs to join a run.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +42,9 @@ from gossip.ui.streams import printable
 from gossip.util.text import parse_json
 
 DISK_BYTES = 300e6  # disk space for a node's event log and a small model, excluding data
-MODEL_COPIES = 36  # bytes on the disk for each parameter: three checkpoints of the model, its momentum and a reference
+# Bytes of disk space per model parameter: three checkpoints, each with three float32 vectors (the weights, the momentum
+# and a reference copy).
+MODEL_COPIES = 36
 
 
 class Publisher:
@@ -117,7 +123,8 @@ class Publisher:
         disk = sum(file.bytes for file in recipe.files) or recipe.pixel_bytes
         if backbone := backbone_to_run(experiment):
             disk += backbone.bytes
-        if recipe.is_chunked:  # a member holds as much of the training data as it has room for
+        # With chunked data, a member loads only what fits, so the full training set need not fit in memory.
+        if recipe.is_chunked:
             memory -= recipe.train_samples * (recipe.image_bytes + 1)
         files = (
             DataFile(url=next(iter(file.urls), ""), file_name=file.name, dataset_name=recipe.name, size=file.bytes)
@@ -137,7 +144,8 @@ class Publisher:
 def report_members(run: RunFolder, destinations: Iterable[str]) -> str:
     """Send the members' current addresses to directory servers, and return the run's id. Any member may do this.
 
-    Raises GossipError, which says where that failed.
+    Raises:
+        GossipError: If the report fails. The message names the servers that failed.
     """
     member_contacts = [Contact(member.address, member.key.hex()) for member in _survey(run)[1] if member.address]
     run_id = directory_entry_id(run.experiment().owner, swarm_of_run(run).swarm_id.hex())
@@ -146,7 +154,7 @@ def report_members(run: RunFolder, destinations: Iterable[str]) -> str:
 
 
 def _survey(run: RunFolder) -> tuple[dict[str, Any], list[Update]]:
-    """Return the swarm's totals and its living members. Raises GossipError where nobody could join."""
+    """Return the run's overall statistics and its live members. Raises GossipError if the run cannot be joined."""
     location = swarm_of_run(run)
     if location.permit is None:
         raise SpecError(f"{run.path}: no node has begun to train there yet, so nobody could join")
@@ -188,7 +196,7 @@ def speed_of(members: Iterable[Status]) -> dict[str, Any]:
 
 
 def is_local(address: str) -> bool:
-    """Return whether HOST:PORT surely cannot be reached from the internet."""
+    """Return True if HOST:PORT is certainly unreachable from the internet."""
     host = (parse_meeting_point(address) or address).rpartition(":")[0].strip("[]")
     try:
         return not ipaddress.ip_address(host).is_global
@@ -215,7 +223,8 @@ def curve_of(run: RunFolder) -> tuple[tuple[float, float], ...]:
 
 def _points(node: NodeHistory) -> list[tuple[float, float]]:
     began = node.joined_at or node.began_at
-    # A private node measures its final accuracy on real samples, so no final accuracy is published.
+    # A node with differential privacy measures its final accuracy on its real, private samples. Final accuracies are
+    # therefore never published.
     points = [point for point in node.points if "accuracy" in point and point.get("event") != "finished"]
     values = [(point["t"], point["accuracy"]) for point in points]
     return [(round(max(0.0, timestamp - began)), round(accuracy, 4)) for timestamp, accuracy in values]

@@ -1,6 +1,9 @@
 """Reads and verifies the directory entries in a folder, and follows changes to its files. Thread-safe.
 
 A *.json file holds one entry. A file named `list` holds many, in the format that directory servers return.
+
+A directory is a public listing of training runs that anybody can join. It holds one entry per run, signed by the run's
+owner.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ from gossip.errors import PeerError, SpecError, cause
 from gossip.observe import write_atomically
 
 LIST = "list"
-LIST_BYTES_MAX = 256 << 20  # 10,000 entries take some 40 MB
+LIST_BYTES_MAX = 256 << 20  # 10,000 entries take about 40 MB
 FILES_MAX = 20_000  # anybody may submit entries to an open directory, so limit its disk use
 
 

@@ -1,6 +1,8 @@
 """The backends that run a job's command: this machine, a host reached by ssh, or a Slurm cluster.
 
 With every backend, a local process represents the command: it relays the output and exits with the same status.
+
+A job's supervisor is the process that starts the job's command and records its result.
 """
 
 from __future__ import annotations
@@ -25,9 +27,11 @@ from gossip.process.remote_process import (
 )
 
 SLURM_MAX = 64  # limits the jobs submitted at once, because each needs local processes
-SLURM_ENDS_WITHIN_S = 60.0  # after SIGKILL; a compute node that is lost may keep a job for longer
+# How long to wait for a job to end after SIGKILL; Slurm may list the job for longer if its compute node is unreachable.
+SLURM_ENDS_WITHIN_S = 60.0
 POLL_EVERY_S = 1.0
-# Our ssh client times out later than the host does, so the remote command has ended by then.
+# The remote host ends the command when the connection is lost. With these options the local ssh client times out later
+# than the host does, so the remote command has ended by the time ssh exits.
 SSH_KEEPALIVE_OPTIONS = ("ServerAliveInterval=10", "ServerAliveCountMax=6")
 
 
@@ -38,9 +42,8 @@ class LocalBackend:
     slots = 0  # limit on concurrent jobs; unused locally, where cores and memory set the limit
     is_local = True  # whether jobs use this machine's cores and memory
     shares_file_system = True  # whether jobs see this machine's file system
-    enforces_time_limit = (
-        False  # whether the backend applies the time limit itself, counted from the job's actual start
-    )
+    # Whether the backend applies the time limit itself, counted from the job's actual start.
+    enforces_time_limit = False
 
     def command_line(self, job: Job) -> list[str]:
         """Return the command line of the local process. That process and the job always end together."""
@@ -106,7 +109,7 @@ class SlurmBackend(LocalBackend):
     enforces_time_limit = True
 
     def command_line(self, job: Job) -> list[str]:
-        # Without --ntasks, srun starts as many copies as fit into what it is given: a whole core, or a whole node.
+        # Without --ntasks, srun fills its allocation, which may be a whole core or node, with copies of the command.
         argv = [*SYSTEMS["slurm"].run, "--nodes=1", "--ntasks=1", f"--cpus-per-task={job.cores}"]
         argv.append(f"--job-name={_slurm_name(job)}")
         if job.memory:

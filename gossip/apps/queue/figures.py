@@ -61,8 +61,8 @@ _SCOPE = re.compile(
     r"\b(?:(train(?:ing)?)|val(?:id(?:ation)?)?|test(?:ing)?|eval(?:uation)?|dev|held-out|holdout)\b(?!\.\w)",
     re.IGNORECASE,
 )
-_CONTEXT_CHARS = 60  # characters before a name that are searched
-# Such lines quote metrics of an earlier run.
+_CONTEXT_CHARS = 60  # how many characters before a metric's name are searched for qualifying words
+# A line with one of these words quotes an earlier run's metrics, so it is skipped.
 _RESUME_WORDS = re.compile(r"\b(?:loading|loaded|resum\w+|restor\w+)\b", re.IGNORECASE)
 
 
@@ -106,7 +106,8 @@ def _deduplicate(metrics: Iterable[tuple[str, float, bool]]) -> dict[str, float]
 
 
 def _parse_text(text: str, heading: str) -> Iterator[tuple[str, float, bool]]:
-    # "Test set: average loss: 0.16, accuracy: ...", or "Epoch 1 [val] loss 0.16"
+    # Find the positions at which the line switches between training and held-out metrics, as in "Test set: average
+    # loss: 0.16, accuracy: ..." or "Epoch 1 [val] loss 0.16".
     scopes = [(0, is_heading(heading) and _is_about_held_out(heading))]
     scopes += [(scope.end(), scope[1] is None) for scope in _SCOPE.finditer(text)]
     for match in (*_PAIR.finditer(text), *_SPACED_PAIR.finditer(text)):
@@ -135,7 +136,7 @@ def _is_held_out(name: str, preceding: Sequence[str] = ()) -> bool:
 def _parse_value(name: str, value: str, total: str | None, is_percent: bool) -> float | None:
     """Convert a matched value to a number, or None if it is ambiguous. `total` is the 50 in "45/50"."""
     if "," in value and name not in COUNTERS:
-        return None  # 1,234 may be a thousand, or a little more than one
+        return None  # the comma in 1,234 could be a thousands separator or a decimal comma
     number = float(value.replace(",", ""))
     if name in COUNTERS:
         return number
@@ -176,7 +177,7 @@ def _numbers(table: Mapping[str, Any]) -> Iterator[tuple[str, float, bool]]:
         key = _canonical_name(str(name))
         if key == "accuracy" and number is not None:
             number = _as_fraction(number)
-        # The planned total, not the current step.
+        # In a record without a loss, "steps" is the planned total rather than the current step.
         if name == "steps" and not any("loss" in str(other) for other in table):
             continue
         if key == "loss" and "train_runtime" in table:  # Hugging Face's last line has the mean of the whole run

@@ -1,4 +1,4 @@
-"""Saves a command's output, and logs the metrics in it as events of a run."""
+"""Saves a queued job's output, and writes the metrics that it prints to the run's event log."""
 
 from __future__ import annotations
 
@@ -40,7 +40,8 @@ class Output:
         self._output_bytes = 0
         self._partial_line = b""
         self._metric_lines = 0
-        self._step = self._epoch = self._newest_epoch = -1.0  # the last step, its epoch, and the last epoch named
+        # The last printed step, the epoch that this step belongs to, and the last printed epoch. -1 means none yet.
+        self._step = self._epoch = self._newest_epoch = -1.0
         self._step_offset = 0.0  # total steps of earlier epochs
         self._previous_line = ""
         self._events_written = 0

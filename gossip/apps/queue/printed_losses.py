@@ -14,12 +14,13 @@ from collections.abc import Mapping
 
 from gossip.training.loss_watch import Finding, above_start, not_finite
 
-EMA_WEIGHT = 0.05  # weight of a new loss in the moving average: about the last 20 count
+EMA_WEIGHT = 0.05  # weight of a new loss in the moving average, which spans about 20 losses
 BASELINE_LOSSES = 5  # the mean of this many initial losses is the baseline
-NON_FINITE_STREAK = 10  # consecutive non-finite losses that are reported; mixed precision causes a few
-HIGH_STREAK = 100  # consecutive losses that must be too high, without falling, to be reported
-# A loss has exploded if it goes from NORMAL_FACTOR to EXPLODED_FACTOR times the baseline within EXPLOSION_WINDOW
-# losses. Harder data starts at a few times the baseline, and a running sum over an epoch grows more slowly.
+NON_FINITE_STREAK = 10  # report after this many consecutive non-finite losses; a few are normal in mixed precision
+HIGH_STREAK = 100  # report an explosion after the loss has stayed too high, without falling, for this many values
+# A loss has exploded if it rises from NORMAL_FACTOR to EXPLODED_FACTOR times the baseline within EXPLOSION_WINDOW
+# values. This excludes two harmless cases: a switch to harder data raises the loss only a few times, and a loss that is
+# printed as a running sum over an epoch takes longer to rise that far.
 NORMAL_FACTOR = 3.0
 EXPLODED_FACTOR = 30.0
 EXPLOSION_WINDOW = 60
@@ -36,7 +37,7 @@ class PrintedLosses:
         self._mean = 0.0
         self._baseline = 0.0
         self._high_means: deque[float] = deque(maxlen=HIGH_STREAK)  # averages since the loss has been too high
-        self._non_finite: list[tuple[float, float]] = []  # steps and losses in a row that were not finite
+        self._non_finite: list[tuple[float, float]] = []  # (step, loss) for the current streak of non-finite losses
         self._last_normal_index = BASELINE_LOSSES  # index of the last loss that was near the baseline
         self._may_rise = False
         self._reported_kinds: set[str] = set()

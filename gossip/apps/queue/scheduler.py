@@ -1,6 +1,9 @@
 """Starts queued jobs as cores, memory and GPUs become free. A lock ensures one scheduler process per queue.
 
 The scheduler exits when no job is waiting or running. Adding a job, or listing the queue after a reboot, restarts it.
+
+A job's supervisor is the process that starts the job's command and records its result. A job is orphaned if its
+supervisor has died, and open if it is unfinished or still holds resources.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ from gossip.process.processes import is_alive, process_identity, start_in_backgr
 from gossip.util.shipped import PACKAGE
 
 POLL_EVERY_S = 0.5
-RESCAN_EVERY_S = 30.0  # between scans of all jobs, even if nothing is known to have changed
+RESCAN_EVERY_S = 30.0  # all jobs are scanned at least this often, even if no change was detected
 LOST_POLL_EVERY_S = 2.0  # interval for polling an orphaned remote job; long, because all users share Slurm's controller
 PAUSE_S = 10.0  # back-off after a supervisor died before starting its job, since an immediate retry would fail too
 
@@ -57,7 +60,7 @@ class Capacity:
         return cls(available_cores(), granted_memory(), _count_gpus())
 
 
-Machine = Capacity  # its name in earlier versions
+Machine = Capacity  # an alias for compatibility with earlier versions
 
 
 def _count_gpus() -> int:
@@ -77,7 +80,8 @@ class Scan:
     has_work: bool = True
     until: float = 0.0  # monotonic time at which the scan expires
     processes: set[tuple[int, str]] = field(default_factory=set)  # (pid, identity token) of each active supervisor
-    disks: dict[str, int] = field(default_factory=dict)  # {folder: fewest bytes that a job there waits for}
+    # Folder -> the least free space, in bytes, that would let a waiting job start there.
+    disks: dict[str, int] = field(default_factory=dict)
 
     def is_current(self, version: tuple[int, int]) -> bool:
         return (
@@ -130,7 +134,7 @@ class Scheduler:
         if self._store.version() != self._last_scan.version:
             jobs = self._store.jobs(is_open=True)
         jobs_by_id = {job.id: job for job in jobs}
-        full_backends = set()  # a job waits for capacity on these, and later jobs must not overtake it
+        full_backends = set()  # backends on which a job is waiting for capacity; later jobs must not overtake that job
         for job in jobs:
             if job.state != WAITING or time.perf_counter() < self._starts_after or not self._is_ready(job, jobs_by_id):
                 continue
@@ -163,7 +167,7 @@ class Scheduler:
         """If the job's supervisor has died, mark the job as interrupted, or requeue it if it never started."""
         if job.state != CLAIMED and _holds_resources(job) and not is_alive(job.pid, job.process):
             if self._has_ended(job):
-                self._store.end(job.id, INTERRUPTED, why=INTERRUPTED_REASON)  # a job that was cancelled stays so
+                self._store.end(job.id, INTERRUPTED, why=INTERRUPTED_REASON)  # a cancelled job remains cancelled
         elif job.state == CLAIMED and not process_identity(self._claims.get(job.id, 0)):
             if self._claims.pop(job.id, 0) and self._store.job(job.id).state == CLAIMED:
                 self._starts_after = time.perf_counter() + PAUSE_S
@@ -232,7 +236,7 @@ class Scheduler:
 def _holds_resources(job: Job) -> bool:
     """Return whether the job occupies resources.
 
-    A cancelled job does until its command has ended, and a remote command can outlive its supervisor.
+    A cancelled job keeps its resources until its command has ended. A remote command can outlive its supervisor.
     """
     is_ending = job.pid != 0 and not get_backend(job.place).is_local
     return job.state in (CLAIMED, RUNNING) or is_ending or is_alive(job.pid, job.process)
@@ -331,14 +335,14 @@ def run_here(stays: bool = False) -> bool:
                 lock.release()
             # Check again: a job that was added while we held the lock did not start another scheduler.
             if store.is_deleted():
-                ensure_scheduler()  # for a new queue of the same name
+                ensure_scheduler()  # a new queue may have been created at the same path
                 return True
             if not _has_work(store):
                 return True
 
 
 def ensure_scheduler() -> None:
-    """Start a scheduler in the background, if there is something to do and none runs."""
+    """Start a scheduler in the background if the queue has unfinished jobs and no scheduler is running."""
     if not queue_file().exists() or is_running():
         return
     with Store() as store:

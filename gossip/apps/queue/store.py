@@ -2,6 +2,8 @@
 
 Every state change is a transaction, and starting a job takes two: the scheduler claims it, then its supervisor marks it
 as running. After a crash, a job therefore either never ran and is requeued, or is marked as interrupted.
+
+A job's supervisor is the process that starts the job's command and records its result.
 """
 
 from __future__ import annotations
@@ -58,12 +60,12 @@ class Job:
     id: int
     name: str
     command: tuple[str, ...]
-    folder: str  # where it runs
-    origin: str  # the folder in which it was added; runs/ there gets its output
+    folder: str  # the command's working directory
+    origin: str  # the directory from which the job was submitted; the output is saved in its runs/ subfolder
     place: str  # the backend: "" for this machine, "slurm", or an ssh host
-    priority: int  # higher ones first
+    priority: int  # jobs with a higher priority start first
     after: tuple[int, ...]  # the ids of the jobs that must succeed first
-    retries: int  # how often it may be tried again
+    retries: int  # the maximum number of retries after a failure
     tries: int
     limit_s: float
     cores: int
@@ -77,7 +79,7 @@ class Job:
     began: float
     ended: float
     status: int | None  # the exit status
-    pid: int  # of the supervisor; 0 once the command has ended
+    pid: int  # the supervisor's process id; 0 once the command has ended
     process: str  # a token that distinguishes the supervisor from a later process with the same pid
     run: str  # the folder with its output
 
@@ -130,7 +132,7 @@ class Store:
         except (FileNotFoundError, NotADirectoryError):
             return True
 
-    # -- User actions -- ------------------------------------------------------------------------------
+    # -- User actions ---------------------------------------------------------------------------------
 
     def add(
         self,
@@ -184,7 +186,10 @@ class Store:
         return name
 
     def environment(self, job_id: int) -> dict[str, str] | None:
-        """Return a job's environment variables. They are kept out of Job, which every user of the board can see."""
+        """Return a job's environment variables.
+
+        They may hold secrets, so they are not a field of Job, which the web dashboard shows to all its users.
+        """
         rows = self._db.execute(
             "select variables from environments, jobs where hash = environment and id = ?", [job_id]
         ).rows
@@ -220,7 +225,7 @@ class Store:
         return _job(rows[0])
 
     def cancel(self, job_id: int) -> str:
-        """Take a job out of the queue; its supervisor ends it if it runs. Returns the state that it had."""
+        """Cancel a job and return its previous state. If the job is running, its supervisor terminates it."""
         previous_state = self.job(job_id).state
         self._change(job_id, (WAITING, CLAIMED, RUNNING), state=CANCELLED, ended=time.time(), why=CANCELLED_REASON)
         return previous_state
@@ -237,7 +242,7 @@ class Store:
         if not self._change(job_id, (WAITING,), priority=priority):
             raise SpecError(f"job {job_id} is {state}; expected one that waits")
 
-    # -- Scheduler and supervisor actions ---- -------------------------------------------------------
+    # -- Scheduler and supervisor actions ------------------------------------------------------------
 
     def claim(self, job_id: int, gpu_indices: Sequence[int] = ()) -> bool:
         """Claim a waiting job and reserve the GPUs in `gpu_indices` for it.

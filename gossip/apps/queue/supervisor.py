@@ -1,7 +1,7 @@
 """Supervises one job. The scheduler starts it as `python -m gossip.apps.queue.supervisor JOB_ID`.
 
 The job's command cannot outlive this process, and only this process records its result in the queue. The output is
-saved in output.log, and the metrics in it become the curves of a run.
+saved in output.log, and the metrics in it are logged so that the dashboard can plot them.
 """
 
 from __future__ import annotations
@@ -80,7 +80,11 @@ def main() -> None:
 
 
 def new_folder(job: Job, fallback: Path) -> Path:
-    """Make runs/NAME, or else NAME-2, ... where the job was added; in `fallback` if that is gone or read-only."""
+    """Create and return the job's output folder: runs/NAME, or runs/NAME-2 and so on if that name is taken.
+
+    The folder is created in the directory from which the job was submitted, or in `fallback` if that directory is
+    missing or read-only.
+    """
     for runs in (Path(job.origin, "runs"), fallback / "runs"):
         with contextlib.suppress(OSError):
             runs.mkdir(exist_ok=True)
@@ -102,16 +106,15 @@ def write_run_metadata(run: Path, job: Job, result: dict[str, Any] | None) -> No
 
 
 def _run(store: Store, job: Job, run: Path) -> tuple[str, int | None, str]:
-    """Run the command to its end. Returns (state, exit status, reason). Raises OSError where it cannot be started."""
+    """Run the command to its end. Returns (state, exit status, reason). Raises OSError if it cannot be started."""
     backend = get_backend(job.place)
     folder = job.folder if backend.shares_file_system and job.folder else None
     with ChildGuard() as guard, contextlib.closing(Output(run, job.name)) as output:
         process = guard.start(backend.command_line(job), keeps_output=True, cwd=folder, env=_environment(store, job))
         reason = _follow(store, job, guard, process, output)
     status = process.returncode
-    reason = reason or (
-        INTERRUPTED_REASON if _signals else ""
-    )  # the command received the signal too, so its exit status is meaningless
+    # At shutdown the command receives SIGTERM too, so its exit status is meaningless.
+    reason = reason or (INTERRUPTED_REASON if _signals else "")
     if reason:
         backend.make_sure_it_ended(job, after_grace=True)
         return {INTERRUPTED_REASON: INTERRUPTED, CANCELLED_REASON: CANCELLED}.get(reason, FAILED), None, reason
@@ -172,7 +175,7 @@ def _environment(store: Store, job: Job) -> dict[str, str]:
     """
     backend = get_backend(job.place)
     saved_env = store.environment(job.id) if backend.shares_file_system else None
-    overrides = {"PYTHONUNBUFFERED": "1"}  # what is printed should be seen at once
+    overrides = {"PYTHONUNBUFFERED": "1"}  # so that output reaches the log immediately
     if job.cards:
         overrides["CUDA_VISIBLE_DEVICES"] = ",".join(map(str, job.cards))
     base_env = dict(os.environ) if saved_env is None else saved_env

@@ -1,8 +1,9 @@
 """Decides which trials are stopped early, by the median rule.
 
-From a third of its samples on, a trial must be at least as good as the median of the others was at the same point
-(Golovin et al., "Google Vizier: A Service for Black-Box Optimization", KDD 2017). The rule can stop a trial that would
-have won in the end: a low learning rate looks worst in the middle. This module does no I/O.
+Once a trial is a third complete, it is stopped if its best accuracy is below the median of the other trials' best
+accuracies at the same stage (Golovin et al., "Google Vizier: A Service for Black-Box Optimization", KDD 2017). The rule
+can stop a trial that would have won: a low learning rate, for example, lags behind in mid-training. This module does no
+I/O.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from collections.abc import Iterable, Sequence
 
 EVALUATIONS = 12  # evaluations per trial, evenly spaced; the last one is at its end
 EVALUATIONS_MIN = EVALUATIONS // 3  # the first evaluation after which a trial may be stopped
-OTHERS_MIN = 4  # other trials needed for a meaningful median
+OTHERS_MIN = 4  # the minimum number of other trials for a meaningful median
 
 
 def early_stop_reason(curve: Sequence[float], other_curves: Iterable[Sequence[float]]) -> str:

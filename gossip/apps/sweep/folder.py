@@ -3,6 +3,8 @@
 sweep.json holds the experiment and the rows of the results table, spec.toml the experiment's text, and trials.jsonl one
 line per ended trial. Each line is synced to disk, so a crash loses no ended trial. A lock allows only one sweep at a
 time in a folder.
+
+A point is one combination of hyperparameter values, and a trial trains one point with one random seed.
 """
 
 from __future__ import annotations
@@ -29,11 +31,12 @@ class SweepFolder:
 
     path: Path
     base: Base
-    rows: list[tuple[int, Point]]  # (number, point); numbers never change, a larger sweep appends rows
+    rows: list[tuple[int, Point]]  # (row number, point); extending a sweep appends rows and never renumbers them
     records: dict[str, Progress]  # the ended trials, by key
-    identity: str = ""  # `Base.identity` when its trials were trained
+    identity: str = ""  # the hash of the configuration (`Base.identity`) with which the saved trials were trained
     _lock: RunLock | None = None
-    # Whether promotion adds train.scaling; False for sweeps begun before 0.4.0, to keep their output unchanged.
+    # Whether `gossip sweep promote`, which writes a trial's values into an experiment file, also sets train.scaling.
+    # False for sweeps started before version 0.4.0, so that their output does not change.
     adds_scaling: bool = True
 
     def add_points(self, points: list[Point]) -> list[tuple[int, Point]]:
@@ -55,7 +58,7 @@ class SweepFolder:
         return [(number, point) for number, point in self.rows if point in points]
 
     def add(self, trial: Progress) -> None:
-        """Save the record of a trial that has ended. Raises SpecError where it cannot be written."""
+        """Save the record of a trial that has ended. Raises SpecError if it cannot be written."""
         path = self.path / "trials.jsonl"
         with writing_to(path, "make room"), path.open("ab") as file:
             file.write(strict_json(trial.record()).encode() + b"\n")
@@ -85,7 +88,8 @@ def open_folder(path: Path, base: Base) -> SweepFolder:
         if not (path / "sweep.json").exists():
             return SweepFolder(path, base, [], {}, base.identity(), lock)
         saved = read_folder(path)
-        # Compare with the saved identity instead of recomputing it, since a recipe or model file may have changed.
+        # Use the saved hash instead of recomputing it from the saved settings, because the data description or model
+        # file that those settings refer to may have changed since.
         if saved.identity != base.identity():
             raise SpecError(
                 f"{path}: holds a sweep of another experiment, --sample or --samples; choose another --folder, "

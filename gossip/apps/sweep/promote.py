@@ -1,4 +1,4 @@
-"""Writes a trial's values into the experiment file that was swept, and keeps the file's comments."""
+"""Writes ("promotes") a trial's hyperparameters into the swept experiment file, keeping the file's comments."""
 
 from __future__ import annotations
 
@@ -27,7 +27,8 @@ def promoted_spec(base: Base, point: Point, out: Path, *, adds_scaling: bool = F
         base: The swept experiment. The sweep's own options, such as --sample, are not included.
         point: The trial's hyperparameters.
         out: Where the file will be written. Relative paths are adjusted to it.
-        adds_scaling: Add `train.scaling = "members"` unless that key is set, because trials run on one node.
+        adds_scaling: Add `train.scaling = "members"` unless that key is set. Trials are tuned on a single node, and
+            this setting adapts their hyperparameters to the number of nodes in a real run.
 
     Returns:
         The text of the file, and whether the original's comments were preserved.
@@ -41,7 +42,7 @@ def promoted_spec(base: Base, point: Point, out: Path, *, adds_scaling: bool = F
         changes.setdefault("train.scaling", "members")
     for section, name in PATHS:
         path = changes.get(f"{section}.{name}") or table.get(section, {}).get(name, "")
-        is_path = name == "init" or path.endswith(".toml")  # else it is the name of a shipped recipe
+        is_path = name == "init" or path.endswith(".toml")  # otherwise it names a built-in data set
         if path and is_path and not Path(path).is_absolute():
             file = (base.path.parent / path).absolute()
             if file.drive == out.absolute().drive:
@@ -49,7 +50,8 @@ def promoted_spec(base: Base, point: Point, out: Path, *, adds_scaling: bool = F
             changes[f"{section}.{name}"] = file.as_posix()
     for key, value in changes.items():
         _set(table, key, value)
-    # Experiments are read with tomllib. If it reads tomlkit's output differently, drop the comments instead.
+    # tomlkit preserves comments, but experiments are read with tomllib. If tomllib does not read the intended values
+    # from tomlkit's output, fall back to a file without comments.
     with contextlib.suppress(TOMLKitError, tomllib.TOMLDecodeError):
         text = edit_toml(base.text, changes)
         if tomllib.loads(text) == table:
@@ -67,7 +69,7 @@ def edit_toml(text: str, changes: Mapping[str, Any]) -> str:
     """
     document = tomlkit.parse(text.replace("\r\n", "\n").rstrip("\n") + "\n")
     for key, value in changes.items():
-        # Through `toml_value`: tomlkit's own strings may use escapes of TOML 1.1, which tomllib refuses.
+        # Format the value with `toml_value`, because tomlkit may write TOML 1.1 escapes, which tomllib rejects.
         _set(document, key, tomlkit.value(toml_value(value)))
     return tomlkit.dumps(document)
 

@@ -1,4 +1,7 @@
-"""Ranks the trials of a sweep. Trials that differ only in their seed share a row."""
+"""Ranks the trials of a sweep. Trials that differ only in their seed share a row.
+
+A point is one combination of hyperparameter values, and a trial trains one point with one random seed.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ class Progress(msgspec.Struct, rename={"number": "trial", "state": "end", "accur
     point: Point
     seed: int
     state: str = "running"  # one of ORDER
-    why: str = ""  # the reason, where it was stopped, diverged or failed
+    why: str = ""  # the reason, if the trial was stopped, diverged or failed
     accuracies: list[float] = msgspec.field(default_factory=list)  # one per evaluation
     loss: float | None = None
     samples: int = 0
@@ -52,7 +55,7 @@ class Row:
 
     number: int
     point: Point
-    state: str  # that of the worst seed
+    state: str  # the worst state among the row's trials, according to ORDER
     accuracy: float | None
     spread: float  # standard deviation over seeds; 0 for one seed
     loss: float | None

@@ -188,7 +188,10 @@ def grid(choices: Choices) -> list[Point]:
 
 
 def draw(choices: Choices, count: int, seed: int) -> list[Point]:
-    """Draw `count` different points, or as many as there are. With the same seed, a larger count adds to the points."""
+    """Draw `count` distinct points at random, or fewer if the search space is smaller.
+
+    With the same seed, a larger `count` returns the same points followed by new ones.
+    """
     rng = random.Random(f"gossip sweep {seed}")
     points: list[Point] = []
     for _ in range(100 * count):

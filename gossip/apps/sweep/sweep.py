@@ -1,4 +1,7 @@
-"""Runs a sweep: gives waiting trials to free worker processes, and saves each result as soon as the trial ends."""
+"""Runs a sweep: gives waiting trials to free worker processes, and saves each result as soon as the trial ends.
+
+A point is one combination of hyperparameter values, and a trial trains one point with one random seed.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,7 @@ class Sweep:
     stop_early: bool = False
     on_change: Callable[[Sweep, Progress | None], None] = lambda sweep, trial: None
     stopped_by: int = 0  # the number of the signal that stopped it
-    _progress: dict[str, Progress] = field(default_factory=dict)  # by key, of trials that have begun
+    _progress: dict[str, Progress] = field(default_factory=dict)  # the started trials, by trial key
     _waiting: deque[Trial] = field(default_factory=deque)
 
     def __post_init__(self) -> None:
@@ -113,8 +116,8 @@ class Sweep:
     def _other_curves(self, trial: Trial) -> Iterator[list[float]]:
         """Yield the accuracy curves of the trials with other hyperparameters.
 
-        A trial that was stopped early counts with its last accuracy from then on. Otherwise only good trials would be
-        left for comparison, and each trial would have to beat half of those.
+        The curve of a trial that was stopped early is padded with its last accuracy. Without padding, only good trials
+        would reach the later evaluations, so the median there would be too hard to beat.
         """
         for other in self._progress.values():
             if other.point != trial.point:

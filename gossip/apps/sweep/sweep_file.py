@@ -1,4 +1,7 @@
-"""Reads what to sweep, from a sweep file, or from an experiment file and options. Options replace a file's values.
+"""Reads a hyperparameter sweep's settings from a sweep file, or from an experiment file and command-line options.
+
+Command-line options override the file. A point is one combination of hyperparameter values, and a trial trains one
+point with one random seed.
 
 A sweep file is TOML:
 
@@ -53,7 +56,7 @@ class SweepRequest:
     seed: int
     seeds: int
     stop_early: bool
-    note: str = ""  # for the user: `Experiment.note`
+    note: str = ""  # a message for the user about automatic changes to the experiment
 
 
 def read_sweep(
@@ -91,7 +94,9 @@ def read_sweep(
     seed = table.get("seed", 1)
     points = draw(choices, settings["random"], seed) if settings.get("random") else grid(choices)
     note = ""
-    if backbone:  # it goes into the text, because `promote` must write it too
+    # Edit the experiment's text, so that the file that `gossip sweep promote` writes from this text includes the
+    # backbone.
+    if backbone:
         model_changes = {key: value for key, value in points[0].items() if key.startswith("model.")}
         experiment = parse(text, path, model_changes | {"model.backbone": backbone})
         note = experiment.note
@@ -104,7 +109,7 @@ def read_sweep(
 
 
 def _read(path: Path) -> tuple[str, dict[str, Any]]:
-    """Return a file's normalised TOML text, which promotion edits later, and its content. Raises SpecError."""
+    """Return a file's normalised TOML text and its parsed content. Raises SpecError if the file is invalid."""
     try:
         text = plain_toml(read_text(path))
         return text, tomllib.loads(text)

@@ -1,6 +1,9 @@
-"""Trains one trial: one node alone, evaluated on validation samples that are split off the training data.
+"""Trains one trial of a hyperparameter sweep on a single node, and evaluates it on a validation split.
 
 The test set is not used. Settings chosen by their test accuracy would no longer have an independent test.
+
+The setting `data.sample` selects a random subset of the training data, such as "10%". The setting `train.samples` is
+the length of training: the total number of samples processed.
 """
 
 from __future__ import annotations
@@ -46,7 +49,7 @@ class TrialEvaluation:
 
     accuracy: float
     loss: float
-    samples: int  # trained on so far
+    samples: int  # the number of training samples processed so far
     is_last: bool
 
 
@@ -86,7 +89,7 @@ def split(experiment: Experiment, dataset: Dataset) -> Split:
 
 
 def training_set_size(experiment: Experiment) -> int:
-    """Return the size of a trial's training set: data.sample of what the validation split leaves.
+    """Return the size of a trial's training set: the `data.sample` subset of the data outside the validation split.
 
     Raises:
         SpecError: If data.sample does not fit the data.
@@ -100,7 +103,8 @@ def budget(experiment: Experiment, original: Experiment) -> int:
 
     Args:
         experiment: The trial's experiment.
-        original: The experiment as in the file, whose train.samples was chosen for its own data.sample.
+        original: The experiment as written in the file. Its training length and subset size define the number of
+            epochs.
     """
     recipe = original.recipe
     original_size = original.sample.size(recipe.train_samples, len(recipe.classes))
@@ -108,13 +112,13 @@ def budget(experiment: Experiment, original: Experiment) -> int:
 
 
 def training_set_indices(experiment: Experiment, data_split: Split, seed: int) -> NDArray[np.int64]:
-    """Return the indices of a trial's training set. `seed` draws data.sample, and is the same for all trials."""
+    """Return the indices of a trial's training set. `seed` selects the subset, and is the same for all trials."""
     labels = data_split.dataset.train_labels[data_split.train_indices]
     return data_split.train_indices[experiment.sample.take(labels, len(experiment.recipe.classes), seed)]
 
 
 def build_trial_trainer(experiment: Experiment, data_split: Split, seed: int) -> Trainer:
-    """Build the trainer for a trial. `seed` draws data.sample, and is the same for all trials."""
+    """Build the trainer for a trial. `seed` selects the training subset, and is the same for all trials."""
     return lone_trainer(experiment, data_split.dataset, training_set_indices(experiment, data_split, seed))
 
 

@@ -1,4 +1,8 @@
-"""Prepares a sweep: makes and checks every trial's experiment, and identifies sweeps with comparable trials."""
+"""Builds and validates the configuration of each trial of a hyperparameter sweep.
+
+A point is one combination of hyperparameter values, and a trial trains one point with one random seed. The setting
+`data.sample` selects a subset of the training data, and `train.samples` is the total number of samples to process.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,8 @@ class Base:
     path: Path  # names the file in errors; paths in the file are relative to its folder
     changes: Mapping[str, Any] = field(default_factory=dict)
     samples: int = 0  # samples that each trial trains on; 0: as many epochs as the file asks for
-    first: Mapping[str, Any] = field(default_factory=dict)  # the first point: the file may be incomplete without one
+    # The sweep's first point, which supplies any required settings that the file leaves to the sweep.
+    first: Mapping[str, Any] = field(default_factory=dict)
 
     def experiment(self, point: Mapping[str, Any], seed: int | None = None) -> Experiment:
         """Return the experiment with a point's values applied. Raises SpecError if it is invalid."""
@@ -60,7 +65,7 @@ class Base:
         return self.samples or budget(experiment, self._original_experiment())
 
     def _original_experiment(self) -> Experiment:
-        """Return the experiment with the file's own data.sample, for which its train.samples was chosen."""
+        """Return the experiment with the subset size from the file, which together with train.samples sets the epochs."""
         return parse(self.text, self.path, {k: v for k, v in self.first.items() if k != "data.sample"})
 
     def identity(self) -> str:
@@ -91,7 +96,7 @@ class Trial:
 
     @property
     def key(self) -> str:
-        """Identifies the trial in the sweep's folder: the same whenever the command runs."""
+        """The key of the trial's saved result. It stays the same when the sweep is resumed."""
         return trial_key(self.point, self.seed)
 
 

@@ -1,8 +1,8 @@
 """A sweep's worker process, which trains one trial at a time on one core. `pool.py` starts it.
 
-It reads JSON lines from standard input: first what all trials share, then one line per trial, and {"give_up": key} to
-stop the current one. It writes one line per evaluation, and one when a trial ends. When standard input ends, the
-process ends at once, because it has nothing to save.
+The worker reads JSON lines from standard input: first the configuration that all trials share, then one line per trial,
+or {"give_up": key} to stop the current trial. It writes one line per evaluation, and one when a trial ends. When
+standard input closes, the process exits immediately, because it has nothing to save.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ def serve() -> None:
     except Exception:
         traceback.print_exc()
         sys.stderr.flush()
-        os._exit(1)  # an ordinary exit would abort, because a thread still reads standard input, and hide the error
+        # A thread is still reading standard input, so a normal exit would abort the interpreter and hide the error.
+        os._exit(1)
 
 
 def _serve() -> None:

@@ -1,1 +1,1 @@
-"""Lends this machine to other people's runs while nobody here needs it."""
+"""`gossip volunteer`: donates this machine's spare compute to other people's training runs."""

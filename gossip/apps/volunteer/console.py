@@ -1,4 +1,7 @@
-"""Shows a volunteer's status: as one updating line on a terminal, elsewhere as a line per change of state."""
+"""Prints the status of `gossip volunteer`.
+
+On a terminal, a single line is updated in place. Otherwise a new line is printed whenever the state changes.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ class StatusConsole:
 
     Args:
         as_json: Print a JSON object for each change instead of text.
-        folder: Where to save the status line for the board.
+        folder: Where to save the status line for the web dashboard.
     """
 
     def __init__(self, *, as_json: bool, folder: Path | None = None) -> None:

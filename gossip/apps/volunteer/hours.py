@@ -1,4 +1,4 @@
-"""Hours of the day in which a volunteer may train, such as 22-7."""
+"""Parses the daily time window in which `gossip volunteer` may train, such as 22-7 for 22:00 to 07:00."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def parse_hours(text: str) -> Hours:
     """Parse a time window such as "22-7" or "18:30-23". Raises SpecError if it is invalid."""
     match = re.fullmatch(rf"\s*{_TIME}\s*[-–]\s*{_TIME}\s*", text, re.ASCII)
     if match is not None:
-        with contextlib.suppress(ValueError):  # no such time
+        with contextlib.suppress(ValueError):  # the hour or minute is out of range
             begin = time(int(match[1]), int(match[2] or 0))
             end = time.max if match[3] == "24" and not int(match[4] or 0) else time(int(match[3]), int(match[4] or 0))
             if begin != end:

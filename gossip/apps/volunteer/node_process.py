@@ -1,4 +1,8 @@
-"""A volunteer's node process: starts it at the lowest priority, follows its events, and stops it."""
+"""Starts a volunteer's training process ("node") at the lowest priority, reads its events, and stops it.
+
+A volunteer is a machine that runs `gossip volunteer` to donate spare compute to other people's training runs. A ticket
+is the secret invitation string that a node needs to join a run.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,9 @@ from gossip.platforms.processes import ask_to_stop
 from gossip.process.attached import AttachedProcesses, send_line
 from gossip.process.processes import last_gossip_error, last_lines
 
-LEAVE_WITHIN_S = 15.0  # a node needs 2 s plus the time to save its model; killing it loses a minute's work
+# How long a node may take to shut down before it is killed. It needs 2 s plus the time to save its model, and killing
+# it loses about a minute of training.
+LEAVE_WITHIN_S = 15.0
 EXIT_GRACE_S = 0.5  # time for a finished node to send its last messages
 ALONE_TIMEOUT_S = 600.0  # a node without any peer for this long gives up on the run
 # The shorter timeout for a node that resumes without a ticket, since its run may have ended or moved meanwhile.
@@ -33,11 +39,11 @@ EXIT_ALREADY_FINISHED = 3  # the node's exit status if the run in its folder has
 
 
 class Launch(NamedTuple):
-    """How the supervisor starts its nodes."""
+    """The options with which a node process is started."""
 
     options: tuple[str, ...] = ()  # more options of `gossip node`
     has_lowest_priority: bool = True
-    prefix: tuple[str, ...] = ()  # a program that runs the command after it
+    prefix: tuple[str, ...] = ()  # a wrapper command that is prepended to the node's command line
     share: float = 1.0  # the fraction of the machine's cores to use
 
 
@@ -69,11 +75,10 @@ class NodeProcess:
         self.run = run
         self.samples = self.exchanges = self.members = 0
         self.is_training = False
-        self.is_paused = False  # by the run's owner
+        self.is_paused = False  # whether the run's owner has paused the run
         self.began_at = time.perf_counter()
-        self.queue_delays_s = deque[float](
-            maxlen=SATURATED_REPORTS
-        )  # queueing delay of our connection, in its latest reports
+        # The queueing delay of this machine's internet connection, from the node's latest status events.
+        self.queue_delays_s = deque[float](maxlen=SATURATED_REPORTS)
         self._alone_timeout_s = ALONE_TIMEOUT_S if use_long_timeout else FIRST_PEER_TIMEOUT_S
         self.leave_reason = ""  # "" until it is asked to leave
         self.result: Event = {}
@@ -93,7 +98,7 @@ class NodeProcess:
         if launch.has_lowest_priority:
             set_lowest_priority(process)
         self._throttle = CpuThrottle(process, cores)
-        if run.ticket:  # through standard input, so that no list of processes shows it
+        if run.ticket:  # pass the secret ticket on standard input, because `ps` would show it in the arguments
             send_line(self._process, run.ticket.encode())
 
     def on_event(self, event: Event) -> None:
@@ -135,8 +140,8 @@ class NodeProcess:
             self._kill_at = time.perf_counter() + LEAVE_WITHIN_S
             self._throttle.end()
             restore_session_priority(self.pid)
-            with contextlib.suppress(PermissionError):  # on macOS, if it has just ended
-                ask_to_stop(self.pid, with_group=True)  # and its compiler processes
+            with contextlib.suppress(PermissionError):  # macOS raises this if the process has just exited
+                ask_to_stop(self.pid, with_group=True)  # also stops the node's compiler subprocesses
 
     @property
     def state(self) -> State:
@@ -160,6 +165,8 @@ class NodeProcess:
         """Return one sentence that explains why the node exited on its own."""
         lines = last_lines(self._log)
         reason = last_gossip_error(lines) or self.result.get("why") or (lines or [""])[-1]
-        if self.run.entry_id:  # drop the advice to ask a member, since a volunteer from a directory knows none
+        # The error may advise asking another participant. Remove that advice, because a user who found the run in a
+        # public listing does not know the participants.
+        if self.run.entry_id:
             reason = reason.partition(ADVICE.removeprefix("."))[0]
         return reason or f"its node ended with exit status {self._process.returncode}"

@@ -1,4 +1,4 @@
-"""Keeps a volunteer's status line in a file, from which the board shows it."""
+"""Saves the status line of `gossip volunteer` in a file, so that the web dashboard can show it."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ NAME = "status.txt"
 
 
 def write_notice(folder: Path, line: str) -> None:
-    """Save the status line. Skips fsync, which could delay the supervisor's reaction to user input."""
+    """Save the status line. Skips fsync, which could delay pausing the training when the user returns."""
     temporary = folder / f".{NAME}"
-    with contextlib.suppress(OSError):  # a full disk does not stop a volunteer
+    with contextlib.suppress(OSError):  # a full disk must not stop the training
         temporary.write_text(line, encoding="utf-8")
         replace_file(temporary, folder / NAME)
 
 
 def read_notice(folder: Path) -> str:
-    """Return the status line of the supervisor that runs in this folder, or "" if there is none."""
+    """Return the status line of the `gossip volunteer` process that uses this folder, or "" if none is running."""
     try:
         return (folder / NAME).read_text(encoding="utf-8", errors="replace") if running_pid(folder) else ""
     except OSError:

@@ -1,4 +1,7 @@
-"""Decides when a volunteer has to pause, and until when."""
+"""Decides when a volunteer has to pause, and until when.
+
+A volunteer is a machine that runs `gossip volunteer` to donate spare compute to other people's training runs.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +54,7 @@ class PausePolicy:
             traffic_log: The traffic used so far.
             root: The folder that contains dev, proc and sys.
             runtime: The user's runtime folder, which holds the desktop's sockets.
-            buses: The system bus and the session bus.
+            buses: Functions that call methods on the D-Bus system bus and session bus.
             warn: Called once for each condition that this machine cannot detect.
         """
         self._limits = limits
@@ -69,7 +72,8 @@ class PausePolicy:
         Args:
             now: The local time.
             bytes_per_s: The node's current traffic.
-            is_running: Whether the node is already running. Starting one needs more spare traffic.
+            is_running: Whether the training process is already running. Starting it requires more of the traffic cap to
+                be left than continuing does.
         """
         return (
             self._check_hours(now)
@@ -95,7 +99,8 @@ class PausePolicy:
         period_end = cap.next_period_start(now.date())
         if self._traffic_log.usage(cap.period, now.date()).total + reserve_bytes >= cap.bytes:
             self._capped_until = period_end
-        if self._capped_until != period_end:  # != also ends the pause if a wrong clock was set back
+        # Compare with != rather than <, so that the pause also ends if the clock is set back to an earlier period.
+        if self._capped_until != period_end:
             return None
         return Pause(f"the traffic cap for the {cap.period} is reached", f"{period_end:%d %B}")
 

@@ -15,12 +15,13 @@ from gossip.platforms.dbus import Call, get
 from gossip.platforms.desktop import is_marked_metered
 
 NETWORK_MANAGER = "org.freedesktop.NetworkManager"
-METERED = {1: True, 2: False, 3: True, 4: False}  # yes, no, and two guesses (NMMetered); 0 is unknown
-# The queueing delay at which our connection counts as saturated. A node keeps its own queue at a quarter of this, so
-# the rest must be other traffic.
+# Maps NetworkManager's NMMetered values: 1 = yes, 2 = no, 3 = guessed yes, 4 = guessed no. 0 means unknown.
+METERED = {1: True, 2: False, 3: True, 4: False}
+# The queueing delay at which the internet connection counts as saturated. The training process limits the delay that it
+# causes to a quarter of this value, so the rest must come from other traffic.
 SATURATED_DELAY_S = 0.5
-# The number of consecutive reports, one a second, that must show this delay. A single late answer from a busy peer
-# affects three (see queueing_delay.py).
+# The number of consecutive status reports (one per second) that must show this delay. It must exceed three, because a
+# single late reply from a busy peer raises the delay in three reports (see queueing_delay.py).
 SATURATED_REPORTS = 5
 
 
@@ -43,7 +44,7 @@ def on_battery(root: Path) -> bool | None:
 
 
 def is_metered(call: Call) -> bool | None:
-    """Return whether the connection is billed by volume, like a phone's. `call` is the system bus."""
+    """Return whether the connection is billed by volume, like mobile data. `call` queries the D-Bus system bus."""
     try:
         return METERED.get(get(call, NETWORK_MANAGER, "/org/freedesktop/NetworkManager", NETWORK_MANAGER, "Metered"))
     except OSError:

@@ -1,7 +1,7 @@
 """Measures how long the user has been idle, from keyboard and mouse input and never from CPU load.
 
-Each source returns the seconds since the last input, or None if it is unavailable. There are several because none
-exists on every machine.
+Several sources are queried (terminals, GNOME, Wayland, X11 and logind), because no single source exists on every
+machine. Each returns the seconds since the last input, or None if it is unavailable.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ IDLE_AFTER_S = 300.0  # about as long as desktops wait before they turn off the 
 LOGIND = "org.freedesktop.login1"
 MUTTER = "org.gnome.Mutter.IdleMonitor"
 IN_USE = 0.0
-TERMINALS = ("pts/[0-9]*", "tty[1-9]*", "ttys[0-9][0-9][0-9]")  # in /dev; the last are those of macOS
+TERMINALS = ("pts/[0-9]*", "tty[1-9]*", "ttys[0-9][0-9][0-9]")  # patterns in /dev; the last one is for macOS
 
 
 class Terminals:
@@ -34,7 +34,8 @@ class Terminals:
     def __init__(self, root: Path) -> None:
         """Watch the terminals in `root`/dev."""
         self._folder = root / "dev"
-        self._seen: dict[Path, tuple[float, float, float]] = {}  # (access time, its age when first seen, when that was)
+        # Terminal -> (access time, age of that access when first seen, monotonic time when first seen).
+        self._seen: dict[Path, tuple[float, float, float]] = {}
 
     def since_input(self, now: float) -> float | None:
         """Return the seconds since the last terminal input, or None without terminals. `now` is the Unix time."""

@@ -1,4 +1,8 @@
-"""Keeps a run reachable after its ticket's members have left: volunteers report their addresses to the directory."""
+"""Keeps a publicly listed run joinable after its original members have left.
+
+A node joins with a ticket, an invitation string that contains some members' addresses. Those members may leave, so
+nodes also report their current addresses to the directory, the server that lists the run.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +23,8 @@ from gossip.util.text import parse_json
 
 
 def report(address: str, key: str, run: OpenRun, run_dir: Path) -> None:
-    """Report the address of the node in `run_dir` to the directory, if it has one. May block on the network."""
-    # A static directory accepts no reports, and the run works without them.
+    """Report the address of the node in `run_dir`, if the node is reachable. May block on the network."""
+    # Ignore failures: a directory hosted as a static site accepts no reports, and the run works without them.
     with contextlib.suppress(GossipError, ValueError):
         swarm = read_swarm_file(run_dir)
         if swarm is not None and swarm.address:
@@ -28,7 +32,7 @@ def report(address: str, key: str, run: OpenRun, run_dir: Path) -> None:
 
 
 def with_reported_contacts(address: str, key: str, run: OpenRun) -> OpenRun:
-    """Return the run with a ticket for the members that recently reported their address, if there are any."""
+    """Return the run with the addresses in its ticket replaced by recently reported ones, if there are any."""
     try:
         members = contacts(address, run.entry_id, key) if is_url(address) else []
     except GossipError:
@@ -44,7 +48,7 @@ def with_reported_contacts(address: str, key: str, run: OpenRun) -> OpenRun:
 
 
 def has_published_experiment(run: OpenRun, run_dir: Path) -> bool:
-    """Return whether the node received the experiment that the owner signed. A member could send another."""
+    """Return whether the node received the settings that the run's owner signed, since a peer could send others."""
     if not run.experiment_sha256:
         return True
     try:

@@ -1,4 +1,9 @@
-"""Lists the runs that a volunteer can join, chooses one, and remembers the ones it has joined."""
+"""Lists the runs that a volunteer can join, chooses one, and remembers the ones it has joined.
+
+A volunteer is a machine that runs `gossip volunteer` to donate spare compute to other people's training runs. A
+directory is a public listing of training runs that anybody can join. It holds one entry per run, signed by the run's
+owner. A ticket is the secret invitation string that a node needs to join a run.
+"""
 
 from __future__ import annotations
 
@@ -88,7 +93,7 @@ def run_source_id(address: str) -> str:
 
 
 def choose(candidates: Iterable[OpenRun], joined_runs: Iterable[OpenRun], memory: int, disk: int) -> OpenRun | None:
-    """Choose a run that fits this machine: one joined before, or else the one that it helps most.
+    """Choose a run that fits this machine. Prefers a run joined before, then the run that would be shortened most.
 
     Args:
         candidates: The runs that can be joined now.
@@ -120,7 +125,7 @@ class RunStore:
         return self.path / run.id
 
     def show_title(self, run: OpenRun) -> None:
-        """Save the run's title as its note on the board, where its name is only an id."""
+        """Save the run's title as its note in the web dashboard, which would otherwise show only the run's id."""
         with contextlib.suppress(OSError):
             if not marks(self.run_path(run)).get("note"):
                 mark(self.run_path(run), note=run.title)

@@ -1,11 +1,12 @@
-"""A volunteer's status: one line for a person, one JSON object for a program."""
+"""Formats the status of `gossip volunteer`, which donates spare compute to training runs, as text or JSON."""
 
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass
 from typing import Any, Literal
 
-# "looking": searching for a run. "paused": by the run's owner. "resting": by this machine's limits, or a back-off.
+# "looking" means searching for a run to join. "paused" means that the run's owner has paused it. "resting" means that
+# this machine is waiting, because of its user's limits or before a retry.
 State = Literal["looking", "joining", "training", "paused", "leaving", "resting", "over"]
 MEGABYTE = 1e6
 
@@ -14,7 +15,8 @@ MEGABYTE = 1e6
 class VolunteerStatus:
     """A snapshot of the volunteer's activity.
 
-    `samples` and `exchanges` are this machine's contribution to the run. The byte counts cover the current month.
+    `samples` counts the samples that this machine has trained on, and `exchanges` how often it has averaged weights
+    with a peer. The byte counts cover the current month.
     """
 
     state: State = "looking"

@@ -1,4 +1,8 @@
-"""The main loop of `gossip volunteer`: finds a run, trains in it while the pause policy allows, and resumes later."""
+"""The main loop of `gossip volunteer`: finds a run, trains in it while the pause policy allows, and resumes later.
+
+The command donates this machine's spare compute to other people's training runs. It is given either a directory, which
+is a public listing of runs, or a ticket, which is the secret invitation to a single run.
+"""
 
 from __future__ import annotations
 
@@ -36,15 +40,20 @@ from gossip.platforms.signals import on_signals
 from gossip.process.attached import AttachedProcesses
 from gossip.protocol.run_state.commands import BANNED
 
-POLL_EVERY_S = 0.25  # the node must exit within two seconds of the user's key press
-RETRY_S = 600.0  # before a saturated connection, or a directory without open runs, is tried again
+POLL_EVERY_S = 0.25  # short, because training must stop within two seconds of the user's key press
+RETRY_S = 600.0  # the wait before retrying when the connection is saturated or the directory has no open run
 ALONE = "nobody else is there"
-BACKOFF_S, BACKOFF_MAX_S = 60.0, 3600.0  # before a run that failed is tried again; doubles each time
-UNLISTED_TRIES = 12  # these retries span hours, after which an unlisted run has probably ended
+# The first and the longest wait before rejoining a run after a failure. The wait doubles with each failure.
+BACKOFF_S, BACKOFF_MAX_S = 60.0, 3600.0
+# The number of attempts to rejoin a run that the directory no longer lists. They span hours, so the run has probably
+# ended if all fail.
+UNLISTED_TRIES = 12
 WRONG_EXPERIMENT = "a member has sent an experiment other than the published one"
 REPORT_AFTER_S = 20.0  # delay before the first address report; by then the node knows whether it is reachable
 REPORT_BYTES = ByteCounts(3_000, 12_000)  # a generous estimate for one directory request with its TLS handshake
-HEADERS_SHARE = 0.05  # overhead of a download for packet headers, and at most the same for acknowledgements
+# Packet headers add this fraction to a download's size, and the acknowledgements sent back are at most the same
+# fraction.
+HEADERS_SHARE = 0.05
 SLOW_START_S = 60.0  # if joining takes longer than this, the user is told why
 NO_PAUSE = Pause("", "")
 
@@ -68,13 +77,13 @@ class Supervisor:
         self._previous_node: NodeProcess | None = None
         self._wait_reason = ""
         self._wait_until = 0.0  # monotonic time
-        self._failures: dict[str, tuple[int, float]] = {}  # by run: how many, and when to try again
+        self._failures: dict[str, tuple[int, float]] = {}  # run id -> (failure count, time of the next attempt)
         self._report_at = 0.0
         self._has_read_directory = False  # the directory has answered once, so its address is right
         self._has_explained = self._is_stopping = False
 
     def run(self) -> None:
-        """Loop until a signal comes, or until the one run that a ticket names is over. Raises GossipError."""
+        """Loop until a stop signal arrives or, if given a ticket, until that run ends. Raises GossipError."""
         try:
             with on_signals(self._on_signal, signal.SIGINT, signal.SIGTERM):
                 while not self._is_stopping or self.node:
@@ -86,7 +95,7 @@ class Supervisor:
             self.traffic_log.write()
 
     def end(self) -> None:
-        """Stop for good, once the node has saved its work."""
+        """Stop permanently, once the node has saved its work."""
         self._is_stopping = True
 
     def _on_signal(self, number: int, frame: object) -> None:
@@ -94,10 +103,10 @@ class Supervisor:
             raise SystemExit(128 + number)  # a second signal exits immediately
         self.end()
 
-    # -- Polling ----------- ---------------------------------------------------------------------------
+    # -- Polling ---------------------------------------------------------------------------------------
 
     def _poll(self) -> None:
-        reload_time_zone()  # a laptop changes its time zone while we run
+        reload_time_zone()  # a laptop's time zone can change while this process runs
         now = datetime.now()
         node = self.node
         pause = Pause("you stopped it", "you start it again") if self._is_stopping else self._pause_reason(now)
@@ -200,8 +209,8 @@ class Supervisor:
         ]
         free_bytes = available_memory(), shutil.disk_usage(self.store.path).free
         if run := choose(ready_runs, joined_runs, *free_bytes):
-            # Alternate between the ticket's addresses and the reported ones, so that bad addresses in either cannot
-            # lock us out.
+            # Alternate between the peer addresses in the ticket and the addresses that members have reported to the
+            # directory, so that joining works even if one of the two lists is bad.
             use_reported_contacts = self._failures.get(run.id, (0, 0.0))[0] % 2 == 1
             return with_reported_contacts(self.address, self.key, run) if use_reported_contacts else run
         listed_ids = {candidate.id for candidate in listed_runs}

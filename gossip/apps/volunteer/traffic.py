@@ -1,4 +1,4 @@
-"""Counts what a volunteer has sent and received, across restarts, and says when a cap is reached."""
+"""Counts the network traffic of `gossip volunteer` across restarts, so that a daily or monthly cap can be enforced."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from gossip.runs.early_traffic import EarlyTraffic
 from gossip.spec.units import parse_byte_size
 
 EXPECTED = 'a size for each month or day, such as "5GB/month" or "200MB/day"'
-LEAVING_TRAFFIC_S = 3.0  # seconds of traffic that a node may still cause while it leaves
-RUNNING_MARGIN = 0.002  # share of a cap that is kept as a margin
+LEAVING_TRAFFIC_S = 3.0  # a node may keep sending and receiving for this long after it is asked to stop
+RUNNING_MARGIN = 0.002  # a running node is stopped when only this fraction of the cap is left
 START_MARGIN = 0.02  # share of a cap that must be left to start a node; with less, joining alone could use it up
 CAP_MIN = 5e6  # bytes
 RETENTION_DAYS = 62
@@ -121,7 +121,8 @@ class Meter:
 
     def on_event(self, event: Event) -> ByteCounts:
         """Return the traffic since the previous event. "line_sent" and "line_received" are totals on the wire."""
-        if event["event"] == "started" and self._has_status:  # after a rollback the node counts from 0
+        # A rollback to a checkpoint restarts the node, which resets its byte counters.
+        if event["event"] == "started" and self._has_status:
             self._counted = ByteCounts()
         if "line_sent" not in event:
             return ByteCounts()

@@ -14,11 +14,12 @@ from pathlib import Path
 
 from gossip.platforms.network import unix_socket
 
-DISPLAY, REGISTRY, SYNCED, SEAT, NOTIFIER, NOTICE = range(1, 7)  # our object ids; the protocol fixes the first
+# The ids of the Wayland objects that this client uses. The protocol requires DISPLAY to be 1.
+DISPLAY, REGISTRY, SYNCED, SEAT, NOTIFIER, NOTICE = range(1, 7)
 INTERFACE_IDS = {"wl_seat": SEAT, "ext_idle_notifier_v1": NOTIFIER}
-ANSWER_WITHIN_S = 0.3  # a slower reply is read during a later call
-# KWin creates its socket before it serves it. That happens just after login, so an unresponsive compositor counts as
-# user activity for this long.
+ANSWER_WITHIN_S = 0.3  # the socket timeout; a reply that takes longer is read during a later call
+# Just after login, KDE's compositor (KWin) has created its socket but does not respond yet. A user who has just logged
+# in is active, so an unresponsive compositor counts as user activity for this many seconds.
 START_S = 60.0
 MESSAGES_BYTES_MAX = 1 << 16
 
@@ -141,6 +142,7 @@ class WaylandIdleMonitor:
             self._unread = self._unread[size:]
 
     def _on_message(self, sender: int, opcode: int, body: bytes) -> None:
+        # Event 0 of the display is wl_display.error.
         if sender == DISPLAY and opcode == 0:
             raise _UnsupportedError
         if sender == REGISTRY and opcode == 0:  # global: name, interface, version
@@ -151,7 +153,7 @@ class WaylandIdleMonitor:
         elif sender == SYNCED:
             self._subscribe()
         elif sender == NOTICE:
-            self._is_idle = opcode == 0  # idled, or else resumed
+            self._is_idle = opcode == 0  # event 0 is "idled" and event 1 is "resumed"
 
     def _close(self) -> None:
         if self._socket is not None:

@@ -43,7 +43,7 @@ def cookie_for(display: bytes, authority: bytes) -> bytes:
         authority: The content of ~/.Xauthority, a sequence of (family, address, number, name, data) records.
     """
     file = io.BytesIO(authority)
-    while file.read(2):  # the family; each other field follows its length
+    while file.read(2):  # skip the 2-byte family; each remaining field has a 2-byte length prefix
         _, number, name, data = (file.read(int.from_bytes(file.read(2), "big")) for _ in range(4))
         if name == COOKIE and number in (display, b"") and data:
             return data
@@ -61,26 +61,30 @@ def _query_idle_time(server: socket.socket, cookie: bytes) -> float | None:
     """Query the idle seconds in little-endian X11: connection setup, QueryExtension, then QueryInfo."""
     name = COOKIE if cookie else b""
     padded = name + bytes(-len(name) % 4) + cookie + bytes(-len(cookie) % 4)
+    # Connection setup: "l" selects little-endian, and the protocol version is 11.0.
     server.sendall(struct.pack("<BxHHHHxx", ord("l"), 11, 0, len(name), len(cookie)) + padded)
     is_open, _, size = struct.unpack("<B5sH", _receive(server, 8))
     setup = _receive(server, 4 * size)
     if is_open != 1:
         return None
     vendor_bytes, formats = struct.unpack_from("<16xH3xB", setup)
+    # The screens follow a 32-byte header, the vendor name padded to 4 bytes, and 8 bytes per pixmap format.
     first_screen = 32 + -(-vendor_bytes // 4) * 4 + 8 * formats
     (root,) = struct.unpack_from("<I", setup, first_screen)  # the first screen's root window
     extension = b"MIT-SCREEN-SAVER"
+    # Request 98 is QueryExtension. Request lengths are counted in 4-byte words.
     reply = _request(server, struct.pack("<BxHHxx", 98, 2 + len(extension) // 4, len(extension)) + extension)
     is_present = reply[8]
     opcode = reply[9]
     if not is_present:
         return None
+    # The extension's request 1 is QueryInfo, which is 2 words long.
     reply = _request(server, struct.pack("<BBHI", opcode, 1, 2, root))
     return float(struct.unpack_from("<16xI", reply)[0]) / 1000  # ms since the last input
 
 
 def _request(server: socket.socket, data: bytes) -> bytes:
-    """Send a request, and return its answer of 32 bytes. Raises EOFError for an error."""
+    """Send a request and return its 32-byte reply. Raises EOFError if the server reports an error."""
     server.sendall(data)
     while True:
         reply = _receive(server, 32)

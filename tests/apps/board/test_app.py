@@ -1,4 +1,9 @@
-"""Tests the board's HTTP API and run monitor: access control, responses, and damaged run files."""
+"""Tests the board's HTTP API and run monitor: access control, responses, and damaged run files.
+
+The board is the web dashboard that `gossip board` serves. In its JSON, a "figure" is a metric and "moments" are notable
+events. A "finding" is a warning about training, with what was observed ("saw"), its explanation ("means") and advice
+("try").
+"""
 
 from __future__ import annotations
 
@@ -38,7 +43,8 @@ def write_run(folder: Path, name: str, *events: dict[str, Any], **metadata: Any)
     run.mkdir(parents=True)
     lines = [json.dumps({"t": time.time(), "node": "n0", **event}, separators=(",", ":")) for event in events]
     (run / "events.jsonl").write_text("\n".join(lines) + "\n")
-    # Written last, because events much newer than the result would look like a restart.
+    # Write run.json last. If the event log were much newer than the result in run.json, the board would assume that the
+    # run had been restarted.
     (run / "run.json").write_text(json.dumps({"spec": {"train": {"learning_rate": 0.1}}, **metadata}))
     return run
 
@@ -144,7 +150,7 @@ def test_only_runs_of_the_folder_are_shown(client: TestClient, tmp_path: Path) -
     elsewhere = write_run(tmp_path.parent, f"{tmp_path.name}-disk", status())
     (tmp_path / "linked").symlink_to(elsewhere)
     [row] = client.get("/api/runs").json()["runs"]
-    assert client.get("/api/run", params={"id": row["id"]}).status_code == 200, "what is listed can be opened"
+    assert client.get("/api/run", params={"id": row["id"]}).status_code == 200, "a listed run must be accessible"
 
 
 def test_notes_and_tags_are_stored_verbatim(client: TestClient, tmp_path: Path) -> None:
@@ -170,7 +176,7 @@ def test_page_is_small_and_self_contained() -> None:
         ):
             text = path.read_text(encoding="utf-8").replace("http://www.w3.org/2000/svg", "")
             assert "http://" not in text and "https://" not in text, path
-            assert "innerHTML" not in text, f"{path}: text of runs must stay text"
+            assert "innerHTML" not in text, f"{path}: untrusted text must not be inserted as HTML"
 
 
 @pytest.mark.slow
@@ -295,7 +301,7 @@ def test_notification_error_names_the_proxy(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_watch_reports_finding_from_before_first_poll(tmp_path: Path) -> None:
-    """The last certain finding is reported, unless the owner has sent a command since."""
+    """The last finding marked `is_certain` is reported, unless the user has since sent the run a command."""
     certain_finding = {"event": "finding", "saw": "a", "means": "b", "try": "c", "is_certain": True}
     uncertain_finding = {"event": "finding", "saw": "a", "means": "b", "try": "c"}
     write_run(tmp_path, "sick", {"event": "started"}, certain_finding, uncertain_finding, status())
@@ -336,7 +342,7 @@ def test_apprise_notifier_delivers_and_reports_errors() -> None:
 
 
 def test_run_that_is_over_has_no_forecast(client: TestClient, tmp_path: Path) -> None:
-    """The nodes' last events can mislead: a killed node logs no end, and a job may print nothing."""
+    """The state must come from run.json, because a killed node logs no final event and a job may log nothing."""
     nodes = status(samples_per_s=90.0), {"event": "killed"}, status(node="n1", samples_per_s=80.0)
     write_run(tmp_path, "a", *nodes, result={"accuracy_mean": 0.9})
     run = client.get("/api/run", params={"id": "a"}).json()
@@ -352,7 +358,7 @@ def test_run_that_is_over_has_no_forecast(client: TestClient, tmp_path: Path) ->
 def test_board_shows_status_of_running_volunteer(
     client: TestClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A killed volunteer leaves its last status line behind, which must not be shown."""
+    """A killed `gossip volunteer` process leaves its last status line in a file, and the board must not show it."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     state_folder().mkdir(parents=True)
     write_notice(state_folder(), 'training "Bears"')

@@ -1,4 +1,4 @@
-"""Tests exports to TensorBoard, MLflow and W&B with their real packages, which are skipped if missing."""
+"""Tests exports to TensorBoard, MLflow and W&B with their real packages. A test is skipped without its package."""
 
 from __future__ import annotations
 
@@ -68,6 +68,7 @@ def test_tensorboard_gets_each_point_once(run: Path, tmp_path: Path) -> None:
     append_events(run, *metric_events(STEPS, 2 * STEPS))
     send(run, "tensorboard", str(destination))
     *_, last = sorted((destination / "a").iterdir())
+    # Truncate the last event file to simulate an interrupted export.
     last.write_bytes(last.read_bytes()[:-100])
     send(run, "tensorboard", str(destination))
     assert read_tensorboard(destination / "a")[0] == {"loss": [*range(2 * STEPS)]}

@@ -1,4 +1,8 @@
-"""Tests the board in Debian's Chromium: its views, drawing a digit, two browsers, and a server restart."""
+"""Tests the board in Debian's Chromium: its views, drawing a digit, two browsers, and a server restart.
+
+The board is the web dashboard that `gossip board` serves. The "saved page" is its drawing view, downloaded as one HTML
+file that runs the model without a server.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +53,7 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 def runs(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with one finished run of three nodes, of a model that reads digits."""
+    """A folder with one finished run, in which three nodes trained a digit classifier."""
     folder = tmp_path_factory.mktemp("board")
     (folder / "digits.toml").write_text(spec_text(data_shards=3, train_samples=150_000))
     command = [sys.executable, "-m", "gossip", "train", "digits.toml", "--nodes", "3", "--alone-steps", "0"]
@@ -133,7 +137,7 @@ def test_directory_page_escapes_untrusted_text(browser: Any) -> None:
 
 
 def test_drawn_digit_is_classified(address: str, browser: Any, tmp_path: Path) -> None:
-    """A stroke downwards is a 1, on the board and in the saved page, which needs no server."""
+    """A vertical stroke is classified as 1, both on the board and in the saved page."""
     page = browser.new_context(accept_downloads=True).new_page()
     page.goto(address)
     page.click("text=Draw")
@@ -147,7 +151,7 @@ def test_drawn_digit_is_classified(address: str, browser: Any, tmp_path: Path) -
 
 
 def stroke(page: Any) -> str:
-    """Draw from top to bottom. Returns the first guess."""
+    """Draw a vertical line on the drawing pad, and return the predicted class."""
     box = page.wait_for_selector(".pad").bounding_box()
     x, top, bottom = (box["x"] + box["width"] / 2, box["y"] + 0.2 * box["height"], box["y"] + 0.8 * box["height"])
     page.mouse.move(x, top)
@@ -254,7 +258,7 @@ def test_browser_inference_matches_kernels(preset: str, browser: Any, tmp_path: 
 
 
 def test_uploaded_picture_gives_same_result_as_predict(runs: Path, address: str, browser: Any, tmp_path: Path) -> None:
-    """This also holds for the saved page, which rejects files that a browser would decode differently."""
+    """The saved page also matches `gossip predict`, and rejects files that a browser would decode differently."""
     image = Image.new("RGBA", (300, 120))
     ImageDraw.Draw(image).line((90, 20, 110, 100), fill="navy", width=12)
     image.save(tmp_path / "a.png")
@@ -318,7 +322,8 @@ def test_backbone_model_classifies_uploaded_photo(
     client = TestClient(application(tmp_path, "key"), base_url="http://localhost:7780")
     client.get("/?key=key")
 
-    def handle_route(route: Any) -> None:  # served in this process, the only one with the test backbone
+    # Serve requests in this process, because the test backbone is patched in only here.
+    def handle_route(route: Any) -> None:
         request = route.request
         if "api/live" in request.url:
             return route.abort()

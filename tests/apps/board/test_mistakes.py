@@ -1,4 +1,4 @@
-"""Tests the board's report of misclassified samples, which uses the newest model and only local data."""
+"""Tests the web dashboard's report of misclassified samples, which uses the newest model and only local data."""
 
 from __future__ import annotations
 

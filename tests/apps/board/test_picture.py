@@ -1,4 +1,4 @@
-"""Tests that `gossip predict`, the board's server and the page's JavaScript preprocess images identically."""
+"""Tests that `gossip predict`, the web dashboard ("board") and its JavaScript preprocess images identically."""
 
 from __future__ import annotations
 
@@ -64,6 +64,7 @@ def pictures() -> dict[str, bytes]:
     ImageDraw.Draw(white).line((10, 10, 50, 40), fill="white", width=5)
     photo = Image.fromarray(np.random.default_rng(1).integers(0, 255, (13, 17, 3), np.uint8)).resize((301, 214))
     exif = Image.Exif()
+    # EXIF tag 274 is the orientation, and 6 means that the image must be rotated 90 degrees clockwise.
     exif[274] = 6
     return {
         "wide, on white": encode_image(wide),
@@ -81,7 +82,7 @@ def pictures() -> dict[str, bytes]:
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("fit", FITS)
 def test_saved_page_reads_files_as_python_does(page: Any, shape: tuple[int, int, int], fit: Fit) -> None:
-    """The saved page has no server, so it preprocesses images in JavaScript."""
+    """The downloadable copy of the drawing page has no server, so it preprocesses images in JavaScript."""
     for name, content in pictures().items():
         pixels = read_image(content, shape, fit=fit)
         expected = 255 - pixels if fit == "digit" and is_dark_on_light(pixels) else pixels

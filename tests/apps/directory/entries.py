@@ -1,4 +1,8 @@
-"""Builds directory entries for tests, signed with fixed keys."""
+"""Builds directory entries for tests, signed with fixed keys.
+
+A directory is a public listing of training runs that anybody can join. It holds one entry per run, signed by the run's
+owner.
+"""
 
 from __future__ import annotations
 

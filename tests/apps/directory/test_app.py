@@ -1,4 +1,8 @@
-"""Tests that the directory server conforms to openapi.json and escapes untrusted text."""
+"""Tests that the directory server conforms to openapi.json and escapes untrusted text.
+
+A directory is a public listing of training runs that anybody can join. It holds one entry per run, signed by the run's
+owner.
+"""
 
 from __future__ import annotations
 
@@ -83,6 +87,7 @@ def test_server_matches_openapi_spec(tmp_path: Path) -> None:
     assert request("get", "/members", 200, params=query) == members
     assert request("get", "/members", 200, params={"model_id": large}) == []
     request("post", "/members", 400, params=query, json=[members[0] | {"address": "eth0;*:1"}])
+    # 17 is one more than the maximum number of addresses per run.
     request("post", "/members", 400, params=query, json=members * 17)
     request("post", "/members", 413, params=query, content=b"x" * 200_000)
     for method in ("get", "post"):
@@ -137,6 +142,6 @@ def test_page_shows_speed_and_traffic_if_known() -> None:
 
 
 def test_generated_clients_keep_a_path_prefix() -> None:
-    """A server's url is relative to the document, and "/" where none is given."""
+    """The OpenAPI server URL must be relative. Its default, "/", would drop a reverse proxy's path prefix."""
     (server,) = API["servers"]
     assert urljoin("https://host.example/gossip/openapi.json", server["url"]) == "https://host.example/gossip/"

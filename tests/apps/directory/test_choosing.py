@@ -1,4 +1,4 @@
-"""Tests the choice of the run that a machine helps most."""
+"""Tests choosing the publicly listed training run that would gain most from one more machine."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from gossip.apps.directory.choosing import best_run_to_help, hours_saved
 
 
 def test_hours_saved_divides_help_among_members() -> None:
-    """Helping one member halves its 2 remaining hours. Giving 2 hours to four members saves each half an hour."""
+    """A second machine halves a one-machine run's remaining 2 h, and 2 h of help saves a four-machine run 0.5 h."""
     assert hours_saved(entry(members=1, until=NOW + 2 * HOUR), NOW, hours=5) == 1
     assert hours_saved(entry(members=4, until=NOW + 10 * HOUR), NOW, hours=2) == 0.5
     assert hours_saved(entry(members=4, until=None), NOW, hours=2) == 0.5

@@ -1,4 +1,8 @@
-"""Tests the directory client: reading and sending entries, and its error messages."""
+"""Tests the directory client: reading and sending entries, and its error messages.
+
+A directory is a public listing of training runs that anybody can join. It holds one entry per run, signed by the run's
+owner.
+"""
 
 from __future__ import annotations
 
@@ -188,7 +192,7 @@ def test_errors_name_the_proxy(scheme: str, status: int, monkeypatch: pytest.Mon
     "proxy", ["http://user:hunter2", "http:/user:hunter2@", "user:a@b:hunter2/c@{}", "user:hunter2@{}"]
 )
 def test_no_error_shows_the_password_of_a_proxy(proxy: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """urllib quotes an address that it cannot parse."""
+    """urllib's own error quotes a malformed proxy address, including its password, so it must not be shown."""
     with serve(fixed_response_server(503)) as address:
         monkeypatch.setenv("http_proxy", proxy.format(urlsplit(address).netloc))
         with pytest.raises(NetworkError, match=r"(?i)http_proxy") as error:

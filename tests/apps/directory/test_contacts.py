@@ -1,4 +1,4 @@
-"""Tests the addresses that members report to a directory."""
+"""Tests the addresses ("contacts") that a run's nodes report to the server that lists public runs."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from gossip.protocol.interface.routes import meeting_point_address
 
 
 def test_contacts_are_capped_and_expire() -> None:
-    """Anybody may report addresses, and members can leave without notice."""
+    """The cap is needed because anybody may report addresses, and expiry because nodes can leave without notice."""
     contacts = Contacts()
     reported = [Contact(f"127.0.0.1:{port}", "ab" * 32) for port in range(1, 40)]
     contacts.add("a", reported, now=0.0)
@@ -18,7 +18,7 @@ def test_contacts_are_capped_and_expire() -> None:
 
 
 def test_is_local_detects_private_addresses() -> None:
-    """Publishing uses this to warn an owner whose addresses are all private."""
+    """`gossip publish` uses `is_local` to warn the user if no node of a run is reachable from the internet."""
     assert all(map(is_local, ("127.0.0.1:1", "192.168.1.4:1", "[fd00::1]:1", "laptop:1", "laptop.local:1")))
     assert not is_local("host.example:7700")
     assert is_local(meeting_point_address("192.168.1.4:7701")) and is_local(meeting_point_address("[fd00::1]:7701"))

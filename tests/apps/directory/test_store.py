@@ -1,4 +1,8 @@
-"""Tests reading a folder of entries, exporting it as a static site, and following its changes."""
+"""Tests reading a folder of entries, exporting it as a static site, and following its changes.
+
+A directory is a public listing of training runs that anybody can join. It holds one entry per run, signed by the run's
+owner.
+"""
 
 from __future__ import annotations
 

@@ -55,7 +55,8 @@ def test_wal_database_of_earlier_version_loses_no_jobs(tmp_path: Path) -> None:
     old_connection.close()
     assert add(path) == 4 and journal_mode(path) != "wal"
     with Store(path) as store:
-        second_old_connection = open_in_wal_mode(path)  # another terminal still has that version
+        # Simulates an earlier version that is still in use in another terminal.
+        second_old_connection = open_in_wal_mode(path)
         second_old_connection.execute(insert)
         assert [(job.id, job.state) for job in store.jobs()] == [(number, WAITING) for number in range(1, 6)]
         second_old_connection.close()

@@ -1,4 +1,8 @@
-"""Tests the queue's scheduling order, its resource limits, and recovery from interruptions."""
+"""Tests the queue's scheduling order, its resource limits, and recovery from interruptions.
+
+A job's supervisor is the process that starts the job's command and records its result. "Claiming" a job reserves it
+just before its supervisor is started.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +67,7 @@ def test_higher_priorities_run_first(queue: QueueHarness) -> None:
 
 
 def test_job_waits_for_its_dependencies(queue: QueueHarness) -> None:
-    """Later jobs may overtake it. If a dependency fails, the job becomes impossible."""
+    """Later jobs may overtake a job that waits for a dependency. If the dependency fails, the job can never run."""
     first = queue.add()
     second = queue.add(after=[first])
     third = queue.add()
@@ -91,7 +95,7 @@ def test_remote_job_uses_no_local_resources(queue: QueueHarness) -> None:
 
 
 def test_job_waits_for_free_disk(queue: QueueHarness) -> None:
-    """Later jobs may overtake it, since they might free the space."""
+    """Later jobs may overtake a job that waits for disk space, since they might free that space."""
     disk = shutil.disk_usage("/")
     job = queue.add(disk=disk.free + (disk.total - disk.free) // 2)
     other_job = queue.add()
@@ -124,7 +128,7 @@ def test_job_with_dead_supervisor_is_interrupted(queue: QueueHarness) -> None:
 
 
 def test_orphaned_remote_job_ends_only_after_host_timeout(queue: QueueHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its command may run until the host ends it. Only then is the job retried, or its cancellation completed."""
+    """A remote command can outlive its supervisor, so a retry or cancellation must wait for the host's timeout."""
     job, cancelled = (queue.add(place=place, retries=1) for place in ("lab1", "lab2"))
     for job_id in (job, cancelled):
         queue.store.claim(job_id)
@@ -162,7 +166,7 @@ def test_cancelled_job_does_not_begin(queue: QueueHarness) -> None:
 
 
 def test_cancelled_job_holds_resources_until_it_exits(queue: QueueHarness) -> None:
-    """It may still be saving. If it is requeued meanwhile, the two copies must not overlap."""
+    """A cancelled job may still be saving its state. If it is requeued meanwhile, the two copies must not overlap."""
     job = queue.add(cores=4)
     other_job = queue.add(cores=4)
     assert queue.states(job) == [RUNNING]
@@ -170,7 +174,7 @@ def test_cancelled_job_holds_resources_until_it_exits(queue: QueueHarness) -> No
     assert queue.states(job, other_job) == [CANCELLED, WAITING]
     queue.store.requeue(job)
     assert queue.states(job, other_job) == [WAITING, WAITING]
-    queue.store.end(job, FAILED, why="cancelled")  # its supervisor says that it has ended
+    queue.store.end(job, FAILED, why="cancelled")  # the supervisor reports that the command has exited
     assert queue.states(job, other_job) == [RUNNING, WAITING]
 
 
@@ -183,7 +187,7 @@ def test_set_priority_requires_a_waiting_job(queue: QueueHarness) -> None:
 
 
 def test_job_environment_is_kept_secret(queue: QueueHarness) -> None:
-    """The environment may hold passwords, so it is hidden from the board and from other users."""
+    """The environment may hold passwords, so it is hidden from the web dashboard and from other users."""
     job = queue.add(environment={"TOKEN": "hidden"})
     assert "hidden" not in str(queue.store.job(job).to_dict())
     assert queue.store.environment(job) == {"TOKEN": "hidden"}
@@ -198,7 +202,7 @@ def test_corrupt_queue_file_raises_spec_error(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_polling_a_long_dependency_chain_is_fast(queue: QueueHarness) -> None:
-    """The scheduler polls twice a second, even if each job depends on the previous one."""
+    """The scheduler polls twice a second, so a poll must be fast even if each job depends on the previous one."""
     previous_job = queue.add(cores=4)
     for _ in range(300):
         previous_job = queue.add(after=[previous_job])
@@ -224,7 +228,7 @@ def test_unchanged_queue_is_not_rescanned(queue: QueueHarness, monkeypatch: pyte
 
 
 def test_dead_supervisor_or_freed_disk_triggers_a_rescan(queue: QueueHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Neither of these changes the database."""
+    """Neither event changes the database, so the scheduler has to detect both separately."""
     running = queue.add(cores=4)
     waiting = queue.add(cores=4, disk=1000)
     free = [500]

@@ -1,4 +1,7 @@
-"""Tests the queue with real commands, including simulated shutdowns and power cuts."""
+"""Tests the queue with real commands, including simulated shutdowns and power cuts.
+
+A job's supervisor is the process that starts the job's command and records its result.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +63,7 @@ def test_job_output_is_saved_and_parsed(tmp_path: Path) -> None:
 
 
 def test_job_keeps_its_environment_and_folder(tmp_path: Path) -> None:
-    """This holds even if the scheduler was started from another terminal."""
+    """A job uses the environment from which it was added, even if the scheduler was started with a different one."""
     (tmp_path / "random.py").write_text("raise SystemExit('the standard library was shadowed')")
     (tmp_path / "below").mkdir()
     add_result = gossip(tmp_path, "add", "--cores", "1", 'echo "$MINE in $PWD"; sleep 1', MINE="one")
@@ -81,7 +84,7 @@ def test_leftover_child_processes_end_with_the_job(tmp_path: Path) -> None:
 
 
 def test_cancelled_job_gets_time_to_save(tmp_path: Path) -> None:
-    """The shell exits immediately and its child later. The job ends only when both have."""
+    """The shell exits immediately and its child later. The job ends only when both have exited."""
     save_on_term = "trap 'sleep 1.5; echo saved >> log; exit' TERM; touch ready; while true; do sleep 0.1; done"
     gossip(tmp_path, "add", "--name", "two", f'sh -c "{save_on_term}" > /dev/null 2>&1; echo over')
     wait_until((tmp_path / "ready").exists, 30.0, "it runs")
@@ -106,7 +109,7 @@ def test_shutdown_interrupts_and_retries_the_job(tmp_path: Path) -> None:
 
 
 def test_scheduler_starts_under_its_old_module_name(tmp_path: Path) -> None:
-    """A board that keeps running through an upgrade uses that name."""
+    """A dashboard process that was started before an upgrade still launches the scheduler by its old name."""
     with Store(tmp_path / "queue.sqlite") as store:
         store.add(["true"], folder=str(tmp_path), cores=1)
     command = [sys.executable, "-P", "-c", BOOTSTRAP_CODE, str(PACKAGE.parent), "gossip.queue.scheduler"]
@@ -184,9 +187,8 @@ def test_power_cuts_lose_no_job(tmp_path: Path) -> None:
         executions = read_if_exists(tmp_path / "ran")
         command = [sys.executable, "-m", "gossip", "queue", "run"]
         scheduler = subprocess.Popen(command, cwd=tmp_path, env=env, start_new_session=True)
-        while (
-            read_if_exists(tmp_path / "ran") == executions and scheduler.poll() is None
-        ):  # cut only once jobs are running
+        # Wait until a job has started before simulating the power cut.
+        while read_if_exists(tmp_path / "ran") == executions and scheduler.poll() is None:
             time.sleep(0.01)
         time.sleep(rng.uniform(0.0, 0.6))
         switch_off(tmp_path)
@@ -232,7 +234,7 @@ def test_deleted_queue_leaves_no_process(tmp_path: Path, is_made_again: bool) ->
 
 
 def test_job_added_right_after_the_file_was_deleted_runs(tmp_path: Path) -> None:
-    """The scheduler of the deleted file still has the lock, so `add` starts no other."""
+    """The deleted queue's scheduler still holds the lock, so it must start a new scheduler when it exits."""
     path = tmp_path / "state" / "queue.sqlite"
     gossip(tmp_path, "add", "until [ -e end ]; do sleep 0.1; done", GOSSIP_QUEUE=str(path))
     with Store(path) as store:

@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.root, pytest.mark.slow]
 
 
 class Queue:
-    """A queue on one of the machines."""
+    """Runs `gossip queue` commands on one simulated machine, and inspects that machine's queue."""
 
     def __init__(self, machine: Machine, folder: Path, **variables: str) -> None:
         self._machine = machine
@@ -53,7 +53,7 @@ class Queue:
             raise
 
 
-# A program that saves when it is asked to end, started by a shell that does not wait for it.
+# A program that saves its state on SIGTERM. Its parent shell exits on SIGTERM without waiting for the program.
 SAVE_ON_TERM = (
     'sh -c \'trap "sleep 1; echo saved >> log; exit" TERM; echo $$ > pid.new; mv pid.new pid; '
     "while true; do sleep 0.1; done'; echo over"
@@ -64,7 +64,7 @@ def test_ssh_jobs_run_in_order_and_save_before_ending(tmp_path: Path) -> None:
     """Metrics reach the local run. A remote job saves and ends when it is cancelled or the connection drops."""
     if SSHD is None:
         pytest.skip("needs sshd (openssh-server)")
-    Path("/run/sshd").mkdir(exist_ok=True)  # where sshd gives its privileges up
+    Path("/run/sshd").mkdir(exist_ok=True)  # sshd's privilege separation directory
     key = make_key(tmp_path / "key")
     (tmp_path / "lab" / "home" / "my work").mkdir(parents=True)
     (tmp_path / "ssh_config").write_text(
@@ -92,9 +92,8 @@ def test_ssh_jobs_run_in_order_and_save_before_ending(tmp_path: Path) -> None:
             assert not is_running(pid) and (host.home / "log").read_text() == "saved\n"
 
             (host.home / "pid").unlink()
-            queue(
-                *add_remote, f"cd; exec >/dev/null 2>&1; {SAVE_ON_TERM}"
-            )  # output to a closed connection would be SIGPIPE
+            # Discard the job's output, because writing to the closed connection would kill it with SIGPIPE.
+            queue(*add_remote, f"cd; exec >/dev/null 2>&1; {SAVE_ON_TERM}")
             wait_until((host.home / "pid").exists, 60.0, "the third job runs there")
             pid = int((host.home / "pid").read_text())
             host.end_sshd()  # tests/process/test_remote_process.py covers a connection that goes silent
@@ -106,7 +105,7 @@ def test_ssh_jobs_run_in_order_and_save_before_ending(tmp_path: Path) -> None:
 
 
 def test_slurm_job_ends_with_the_queue_job(tmp_path: Path) -> None:
-    """Covers both cancellation and the death of the local supervisor."""
+    """The Slurm job must end if the queued job is cancelled, and also if the local process that watches it dies."""
     with machines(2) as (login, node), slurm(tmp_path / "slurm", login, [node]) as cluster:
         folder = tmp_path / "work"
         folder.mkdir()
@@ -114,7 +113,8 @@ def test_slurm_job_ends_with_the_queue_job(tmp_path: Path) -> None:
         add_remote = ("add", "--on", "slurm", "--cores")
         queue(*add_remote, "2", "--name", "one", "echo loss=0.5 on $SLURM_CPUS_PER_TASK in $PWD")
         queue.wait_for({1: "done"})
-        assert queue("log", "1").splitlines()[-1] == f"loss=0.5 on 2 in {folder}"  # srun may have said that it waits
+        # Check only the last line, because srun may first print that it is waiting for resources.
+        assert queue("log", "1").splitlines()[-1] == f"loss=0.5 on 2 in {folder}"
         assert '"loss":0.5' in (folder / "runs/one/events.jsonl").read_text()
 
         queue(*add_remote, "1", SAVE_ON_TERM)
@@ -129,7 +129,7 @@ def test_slurm_job_ends_with_the_queue_job(tmp_path: Path) -> None:
 
 
 def test_job_added_inside_slurm_allocation_does_not_inherit_it(tmp_path: Path) -> None:
-    """A Slurm job gets its own allocation, and a local job does not see the variables of an ended one."""
+    """A queued Slurm job gets a new allocation, and a local job does not see the old allocation's SLURM_* variables."""
     with machines(2) as (login, node), slurm(tmp_path / "slurm", login, [node]) as cluster:
         folder = tmp_path / "work"
         folder.mkdir()
@@ -142,6 +142,6 @@ def test_job_added_inside_slurm_allocation_does_not_inherit_it(tmp_path: Path) -
         queue.wait_for({1: "done", 2: "running", 3: "waiting"})
         (folder / "go").touch()
         queue.wait_for({1: "done", 2: "done", 3: "done"})
-        job_id, name, partition = queue("log", "1").splitlines()[-1].split()  # before it, srun may say that it waits
+        job_id, name, partition = queue("log", "1").splitlines()[-1].split()  # earlier lines may be srun's messages
         assert int(job_id) > 1 and name != "outer" and partition == "cpu"
         assert queue("log", "3") == "none none cpu\n"

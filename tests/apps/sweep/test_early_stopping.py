@@ -1,4 +1,4 @@
-"""Tests the median rule that stops poor trials early."""
+"""Tests early stopping in sweeps: a trial is stopped if its best accuracy is below the other trials' median."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def test_stop_reason_names_accuracy_and_median() -> None:
 
 
 def test_trial_is_compared_by_its_best_accuracy() -> None:
-    """One bad evaluation is noise."""
+    """A single bad evaluation may be noise, so it must not stop a trial that did well earlier."""
     assert early_stop_reason([0.1, 0.5, 0.4, 0.1], OTHER_CURVES) == ""
 
 

@@ -1,4 +1,7 @@
-"""Tests that a sweep's folder keeps every ended trial across crashes, and never mixes two sweeps."""
+"""Tests that a sweep's folder keeps every ended trial across crashes, and never mixes two sweeps.
+
+A point is one combination of hyperparameter values, and a trial trains one point with one random seed.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +17,7 @@ from gossip.errors import SpecError
 
 TEXT = '[data]\nrecipe = "glyphs"\n[model]\npreset = "mlp"  # small\n'
 POINTS = [{"train.batch": 16}, {"train.batch": 32}]
+# One line of trials.jsonl. "end" is the trial's final state, and "looks" holds its accuracy at each evaluation.
 RECORD = {"trial": 1, "point": POINTS[0], "seed": 1, "end": "finished", "why": "", "accuracy": 0.9, "loss": 0.3,
           "samples": 10, "seconds": 1.0, "looks": [0.5, 0.9]}  # fmt: skip
 
@@ -23,7 +27,7 @@ def base(tmp_path: Path, text: str = TEXT, samples: int = 0) -> Base:
 
 
 def test_reopening_keeps_records_and_skips_a_torn_line(tmp_path: Path) -> None:
-    """After a crash during a write, that trial is repeated and the next record starts on a new line."""
+    """A trial whose record was cut short by a crash is repeated, and the next record starts on a new line."""
     folder = open_folder(tmp_path / "s", base(tmp_path))
     folder.add_points(POINTS)
     folder.add(progress_from_record(RECORD))
@@ -39,7 +43,7 @@ def test_reopening_keeps_records_and_skips_a_torn_line(tmp_path: Path) -> None:
 
 
 def test_extending_a_sweep_keeps_row_numbers(tmp_path: Path) -> None:
-    """Somebody may have written down that trial 2 was good."""
+    """Users refer to trials by row number, so adding points must not renumber the existing rows."""
     folder = open_folder(tmp_path / "s", base(tmp_path))
     assert folder.add_points(POINTS) == [(1, POINTS[0]), (2, POINTS[1])]
     folder.close()
@@ -61,7 +65,7 @@ def test_another_sweep_is_refused(tmp_path: Path, text: str, samples: int) -> No
 
 
 def test_changed_recipe_counts_as_a_different_sweep(tmp_path: Path) -> None:
-    """The experiment file is unchanged, but the recipe that it refers to is not."""
+    """The experiment file is unchanged, but the data set description ("recipe") that it refers to has changed."""
     recipe = tmp_path / "own.toml"
     glyphs = (Path(__file__).parents[3] / "datasets" / "glyphs.toml").read_text()
     recipe.write_text(glyphs)
@@ -91,12 +95,17 @@ def test_read_folder_rejects_missing_or_damaged_file(tmp_path: Path, content: st
 
 
 def test_every_row_has_its_first_seed_before_any_has_its_second() -> None:
-    """This gives every row a first result early."""
+    """Trials are ordered seed by seed, so that every hyperparameter combination gets a first result early."""
+    # Seeds wrap around at 2**32.
     trials = list_trials(list(enumerate(POINTS, 1)), first_seed=2**32 - 1, seeds=2)
     assert [(trial.number, trial.seed) for trial in trials] == [(1, 2**32 - 1), (2, 2**32 - 1), (1, 0), (2, 0)]
 
 
 def test_legacy_sweep_never_gains_adds_scaling(tmp_path: Path) -> None:
+    """A sweep saved by an earlier version, without the `adds_scaling` flag, must not get the flag when it resumes.
+
+    The flag makes `gossip sweep promote` add train.scaling to its output, so setting it would change that output.
+    """
     folder = open_folder(tmp_path / "s", base(tmp_path))
     folder.add_points(POINTS)
     folder.close()

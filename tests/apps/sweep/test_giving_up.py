@@ -1,4 +1,4 @@
-"""Tests that early stopping compares a trial with all others, not only with the survivors."""
+"""Tests that a sweep's early stopping compares a trial with all other trials, including those already stopped."""
 
 from __future__ import annotations
 
@@ -16,7 +16,11 @@ TRIALS = 100
 
 
 def test_half_of_many_trials_finish(tmp_path: Path) -> None:
-    """Trials run one at a time with flat curves. The median of survivors alone would let only a quarter finish."""
+    """Stopping trials below the median should let about half of them finish.
+
+    The trials run one at a time, each with a constant accuracy. If stopped trials were left out of the median, the
+    median would be too high and only a quarter would finish.
+    """
     rates = [number / TRIALS for number in range(TRIALS)]
     random.Random(1).shuffle(rates)
     base = Base('[data]\nrecipe = "glyphs"\n[model]\npreset = "mlp"\n', tmp_path / "small.toml", {}, 0)
@@ -26,6 +30,7 @@ def test_half_of_many_trials_finish(tmp_path: Path) -> None:
     sweep = Sweep(folder, rows, trials, Pool({}, 1, tmp_path), stop_early=True)
     outcomes = []
     for trial in trials:
+        # The learning rate doubles as the trial's accuracy.
         message = {"key": trial.key, "accuracy": trial.point["train.learning_rate"], "loss": 1.0, "samples": 1}
         sweep._progress[trial.key] = progress = Progress(trial.number, trial.point, trial.seed)
         while len(progress.accuracies) < EVALUATIONS and not progress.why:

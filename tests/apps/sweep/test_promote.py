@@ -1,4 +1,4 @@
-"""Tests writing a trial's hyperparameters into the experiment file, preserving comments where possible."""
+"""Tests "promotion": writing a sweep trial's hyperparameters into the experiment file, keeping its comments."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ def test_comments_survive_any_toml_layout_and_encoding(tmp_path: Path, text: str
 
 
 def test_incorrect_edit_falls_back_to_a_generated_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The experiment is then written out in full, without comments."""
+    """If editing the text gives the wrong values, the experiment is written from scratch, without comments."""
     monkeypatch.setattr("gossip.apps.sweep.promote.edit_toml", lambda text, changes: text)
     text, has_comments = promote(tmp_path, TEXT, {"train.batch": 8})
     assert not has_comments and parse(text, tmp_path / "x.toml").train.batch == 8
@@ -147,7 +147,7 @@ values = st.integers(-9, 9) | st.text(max_size=9) | st.lists(st.text(max_size=5)
 
 @given(st.dictionaries(st.sampled_from(["a", "b.x", "b.y", "c.z"]), values), values, st.text("# \t'\"", max_size=6))
 def test_edited_toml_parses_to_the_expected_values(changes: dict[str, Any], old: Any, comment: str) -> None:
-    """This must hold for arbitrary values and comments."""
+    """Editing must set exactly the requested keys, for arbitrary values and comments."""
     text = f"a = {json.dumps(old, ensure_ascii=False)} #{comment}\n# [b]\n[b]\nx = 1 #{comment}\n[c] #{comment}\n"
     if any(ord(char) < 32 or ord(char) == 127 or 0xD800 <= ord(char) <= 0xDFFF for char in str(old)):
         return

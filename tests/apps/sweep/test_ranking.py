@@ -10,7 +10,8 @@ ROWS = [(number, {"train.batch": number}) for number in range(1, 8)]
 
 
 def trial(number: int, state: str, *accuracies: float, seed: int = 1, why: str = "") -> Progress:
-    return Progress(number, {"train.batch": number}, seed, state, why, list(accuracies), 0.5, 100, 1.0)
+    point = {"train.batch": number}
+    return Progress(number, point, seed, state, why, list(accuracies), loss=0.5, samples=100, seconds=1.0)
 
 
 def test_ranking_sorts_by_state_then_accuracy() -> None:
@@ -29,7 +30,7 @@ def test_ranking_sorts_by_state_then_accuracy() -> None:
 
 
 def test_row_averages_seeds_and_takes_the_worst_state() -> None:
-    """A learning rate that diverges with any seed should not be promoted."""
+    """A setting that diverges with any seed must rank low, even if another seed reached a high accuracy."""
     good, bad = ranking(
         ROWS[:2],
         [

@@ -77,7 +77,7 @@ def test_invalid_grid_argument_gives_a_helpful_error(argument: str, message: str
 
 
 def test_key_given_twice_is_refused() -> None:
-    """Silently taking the later one would halve the grid."""
+    """Silently using only the second list would drop values that the user asked for."""
     with pytest.raises(SpecError, match="given twice"):
         parse_grid_arguments(["train.batch=1", "train.batch=2"])
 

@@ -14,6 +14,7 @@ ROWS = [
     (1, {"train.learning_rate": 0.1, "model.preset": "mlp"}),
     (2, {"train.learning_rate": 0.003, "train.batch": 64}),
 ]
+# The fields are: row number, hyperparameters, seed, state, reason, accuracies, loss, samples and seconds.
 TRIALS = [
     Progress(
         1, ROWS[0][1], 1, "stopped", "61.2% after 33%, where the median of 5 was 88.0%", [0.612], 1.2, 20_000, 1.0

@@ -1,4 +1,8 @@
-"""Tests a single trial: its validation split, its sample budget, and its possible outcomes."""
+"""Tests one trial of a hyperparameter sweep: its validation split, training length and possible outcomes.
+
+The setting `data.sample` selects a subset of the training data. A trial's "budget" is the total number of samples that
+it processes.
+"""
 
 from __future__ import annotations
 
@@ -23,10 +27,12 @@ from gossip.data.store import Dataset, load_dataset
 from gossip.errors import SpecError
 from gossip.spec import Experiment, load
 
+# The size of the training set of "glyphs", a synthetic data set of digits.
 GLYPH_COUNT = 12_000
 
 
 def experiment(tmp_path: Path, **changes: object) -> Experiment:
+    """Load a small experiment with overrides. A keyword such as `train__batch` sets the key train.batch."""
     path = tmp_path / "small.toml"
     path.write_text('[data]\nrecipe = "glyphs"\n[model]\npreset = "mlp"\n[train]\nsamples = 120_000\n')
     return load(path, {key.replace("__", "."): value for key, value in changes.items()})
@@ -39,7 +45,7 @@ def dataset() -> Dataset:
 
 
 def test_validation_split_is_stratified_and_never_trained_on(tmp_path: Path, dataset: Dataset) -> None:
-    """This must hold for any data.sample and seed."""
+    """No trial may train on validation samples, whatever its subset and seed."""
     base = experiment(tmp_path)
     data_split = split(base, dataset)
     assert len(data_split.dataset.test_labels) == validation_size(base) == GLYPH_COUNT // 10
@@ -68,7 +74,11 @@ def test_trials_with_other_seeds_train_on_the_same_samples(tmp_path: Path, datas
 
 
 def test_trial_runs_as_many_epochs_as_the_file_asks_for(tmp_path: Path) -> None:
-    """The budget shrinks with the sweep's data.sample, but not with one that the file itself sets."""
+    """If the sweep selects a subset, the budget shrinks in proportion, so the number of epochs stays the same.
+
+    If the experiment file itself selects the subset, the file's train.samples already accounts for it. In both cases,
+    the validation split removes a further 10%.
+    """
     full_experiment = experiment(tmp_path)
     assert budget(full_experiment, full_experiment) == 120_000 * 9 // 10
     assert budget(experiment(tmp_path, data__sample="10%"), full_experiment) == 10_800
@@ -88,6 +98,7 @@ def test_trial_is_evaluated_twelve_times_and_last_on_all_samples(tmp_path: Path,
     evaluations, end, samples = train()
     assert (end, samples, len(evaluations)) == ("finished", 12_050, EVALUATIONS)
     assert [evaluation.is_last for evaluation in evaluations] == [False] * (EVALUATIONS - 1) + [True]
+    # The final accuracy is a multiple of 1/1200, because it is measured on all 1,200 validation samples.
     assert evaluations[-1].accuracy > 0.7 and round(evaluations[-1].accuracy * 1200, 6).is_integer()
     assert train() == (evaluations, end, samples)
 
@@ -117,6 +128,7 @@ def test_trial_can_be_stopped_between_steps(tmp_path: Path, dataset: Dataset) ->
     outcome = run_trial(
         build_trial_trainer(base, split(base, dataset), 1), 120_000, lambda evaluation: None, lambda: next(stop_flags)
     )
+    # Two steps ran, with the default batch size of 32.
     assert (outcome.end, outcome.samples) == ("stopped", 64)
 
 

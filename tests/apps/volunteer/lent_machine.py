@@ -1,4 +1,7 @@
-"""Fakes of a volunteer's machine for tests: /dev and /sys in a folder, and D-Bus with canned replies."""
+"""Fakes of a volunteer's machine for tests: /dev and /sys in a folder, and D-Bus with canned replies.
+
+A volunteer is a machine that runs `gossip volunteer` to donate spare compute to other people's training runs.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ def fake_bus(**replies: Any) -> Callable[..., Any]:
         name = (args or (method,))[-1].rpartition(".")[2]
         if name not in replies:
             raise OSError("org.freedesktop.DBus.Error.ServiceUnknown")
-        return ("v", replies[name]) if args else replies[name]  # a property comes with its signature
+        return ("v", replies[name]) if args else replies[name]  # D-Bus returns a property as (signature, value)
 
     return ask
 
@@ -47,7 +50,7 @@ def add_power_supply(root: Path, name: str, **properties: str) -> None:
 
 
 def publish(directory: Path, ticket: str, **changes: Any) -> None:
-    """Add a signed entry for a run to a directory."""
+    """Write a signed listing of a run into the folder `directory`. `ticket` is the invitation to join the run."""
     fields = {"id": "0" * 32, "title": "a run", "description": "", "ticket": ticket, "members": 3, "until": None}
     fields |= {"memory_bytes": 1, "disk_bytes": 2, "expires": time.time() + 3600} | changes
     key = OwnerKey.new()

@@ -1,4 +1,8 @@
-"""Tests the options and installation of `gossip volunteer`, without starting to train."""
+"""Tests the options and installation of `gossip volunteer`, without starting to train.
+
+A volunteer is a machine that runs `gossip volunteer` to donate spare compute to other people's training runs. A ticket
+is the secret invitation string that a node needs to join a run.
+"""
 
 from __future__ import annotations
 
@@ -75,7 +79,7 @@ def test_invalid_option_gives_a_clear_error(tmp_path: Path, args: tuple[str, ...
 
 
 def test_options_without_an_address_are_a_mistake(tmp_path: Path) -> None:
-    """They would look as if they changed what is installed."""
+    """Accepting options without an address would wrongly suggest that they change the installed service."""
     result = Home(tmp_path).invoke("--hours", "22-7")
     assert result.exit_code == 2 and "these options go with ADDRESS or a TICKET" in result.output
 
@@ -159,13 +163,14 @@ def install(home: Home, *args: str) -> tuple[list[str], str]:
 
 @pytest.mark.linux("systemd")
 def test_unit_allows_writing_the_identity_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The identity may be created later, and the sandbox allows writing only to folders that the unit lists."""
+    """The systemd sandbox allows writing only to listed folders, and the user may create identity keys later."""
     home = Home(tmp_path)
     lines, _ = install(home)
     (writable,) = [line.partition("=")[2].split() for line in lines if line.startswith("ReadWritePaths=")]
     assert f"Environment=XDG_CONFIG_HOME={tmp_path}/config" in lines
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
     before = set(tmp_path.rglob("*"))
+    # Reserving a node number writes a file into the identity folder, as a starting node does.
     NodeNumber(Person.new(), bytes(8)).release()
     (written,) = set(tmp_path.rglob("*")) - before
     assert str(written.parent) in writable
@@ -173,7 +178,7 @@ def test_unit_allows_writing_the_identity_folder(tmp_path: Path, monkeypatch: py
 
 @pytest.mark.linux("systemd")
 def test_unit_has_the_requested_priority(tmp_path: Path) -> None:
-    """An idle unit yields only to the other units of its own slice, so it must be beside app.slice."""
+    """CPUWeight=idle yields only to sibling cgroups, so the unit must be a sibling of app.slice, the user's apps."""
     lines, _ = install(Home(tmp_path))
     assert "Slice=-.slice" in lines and [line for line in lines if "CPUWeight=" in line][-1] == "CPUWeight=idle"
     lines, _ = install(Home(tmp_path), "--priority", "normal")
@@ -193,7 +198,7 @@ def test_unit_omits_sandbox_without_user_namespaces(tmp_path: Path, sysctls: Pat
 
 @pytest.mark.linux("systemd")
 def test_proxy_is_not_written_into_the_unit(tmp_path: Path) -> None:
-    """Units are world-readable. The user is warned instead, since the service may need the proxy."""
+    """A proxy URL may hold a password, and unit files are world-readable. The user gets a warning instead."""
     home = Home(tmp_path)
     home.environment["https_proxy"] = "http://user:hunter2@proxy.invalid:3128"
     lines, output = install(home)

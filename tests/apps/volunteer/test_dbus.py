@@ -1,4 +1,4 @@
-"""D-Bus calls, against a private dbus-daemon and against servers that hang."""
+"""Tests D-Bus calls against a private dbus-daemon, and against servers that hang."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_missing_bus_is_an_os_error(tmp_path: Path) -> None:
 
 
 def test_metered_connection_is_read_from_a_service(bus_address: str) -> None:
-    """A stand-in for NetworkManager replies with a variant, as the real one does. Asking must not start a service."""
+    """A fake NetworkManager replies with a variant, like the real one. The query must not auto-start a service."""
     with open_dbus_connection(bus_address, auth_timeout=20.0) as service:
         service.send_and_get_reply(message_bus.RequestName(NETWORK_MANAGER))
         requests = []
@@ -50,6 +50,7 @@ def test_metered_connection_is_read_from_a_service(bus_address: str) -> None:
             while (request := service.receive(timeout=20.0)).header.message_type != MessageType.method_call:
                 pass
             requests.append(request)
+            # The reply is a variant that holds the uint32 1, which means "metered".
             service.send(new_method_return(request, "v", (("u", 1),)))
 
         thread = threading.Thread(target=serve)
@@ -65,7 +66,10 @@ def test_metered_connection_is_read_from_a_service(bus_address: str) -> None:
 @pytest.mark.parametrize("greeting", [b"", b"OK 1234\r\n", b"REJECTED EXTERNAL\r\n"], ids=["mute", "hung", "refusing"])
 @pytest.mark.linux("Unix sockets with long paths")
 def test_unusable_bus_times_out_and_backs_off(tmp_path: Path, greeting: bytes) -> None:
-    """The supervisor must keep watching for key presses, but jeepney would wait forever after authentication."""
+    """A hung bus must not block `gossip volunteer`, which has to keep watching for user input.
+
+    The D-Bus library, jeepney, would by default wait forever after authentication.
+    """
     with socket.socket(socket.AF_UNIX) as server:
         server.bind(str(tmp_path / "bus"))
         server.listen()

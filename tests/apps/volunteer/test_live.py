@@ -1,4 +1,9 @@
-"""A volunteer in a real swarm on this machine: it joins, leaves at a key press, comes back, and finishes."""
+"""End-to-end tests of `gossip volunteer` with real nodes: joining, pausing on user input, resuming and finishing.
+
+A volunteer is a machine that runs `gossip volunteer` to donate spare compute to other people's training runs. It finds
+runs in a directory, which is a public listing, or is given a ticket, which is the invitation to one run. In an
+exchange, two nodes average part of their weights.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +37,7 @@ from harness.live.processes import GossipProcess, wait_until
 
 pytestmark = pytest.mark.slow
 LOOPBACK = "tcp://127.0.0.1:0"
-# At the lowest priority a node gets no time at all while other tests keep the cores busy.
+# Use normal priority: at the lowest priority, a node gets no CPU time while other tests keep the cores busy.
 OPTIONS = ("--json", "--priority", "normal")
 Start = Callable[..., GossipProcess]
 
@@ -84,7 +89,7 @@ def wait_for_exchange(volunteer: GossipProcess, title: str = "", within_s: float
 
 
 def test_volunteer_joins_resumes_and_moves_to_the_next_run(start: Start, tmp_path: Path) -> None:
-    """It joins the run that it helps most, resumes there after a restart, and takes the next when that is over."""
+    """The volunteer joins the smaller run, resumes it after a restart, and joins the other run when the first ends."""
     folder = tmp_path / "directory"
     folder.mkdir()
     for title, members in (("Bears", 1), ("Birds", 9)):
@@ -111,7 +116,7 @@ def test_volunteer_joins_resumes_and_moves_to_the_next_run(start: Start, tmp_pat
 
 
 def test_volunteer_joins_through_reported_addresses(start: Start, tmp_path: Path) -> None:
-    """The entry's ticket names only the owner's node, which has gone."""
+    """The only node named in the published ticket has stopped, so another member's reported address must be used."""
     (tmp_path / "public").mkdir()
     ticket = start_run(start, tmp_path)
     with socket.create_server(("127.0.0.1", 0)) as probe:
@@ -131,6 +136,7 @@ def test_volunteer_joins_through_reported_addresses(start: Start, tmp_path: Path
 
 
 def test_volunteer_gets_features_and_needs_no_weights(start: Start, tmp_path: Path) -> None:
+    """The volunteer downloads precomputed features, so it does not need the pretrained backbone's weights."""
     args = ("node", write_experiment(tmp_path / "user"), "--listen", LOOPBACK, "--run-dir", "owner")
     owner = start(*args, name="owner", GOSSIP_CACHE=str(tmp_path / "user" / "cache"))
     args = ("volunteer", owner.wait_for_text("gossip node --join ", 90.0), *OPTIONS, "--listen", LOOPBACK)
@@ -143,7 +149,7 @@ def test_node_reports_its_traffic_without_events(start: Start, tmp_path: Path) -
     run = OpenRun(id="run", title="", ticket=start_run(start, tmp_path))
     traffic_log = TrafficLog(tmp_path / "traffic.json")
     processes = AttachedProcesses()
-    launch = Launch(("--listen", LOOPBACK), False, PACED)
+    launch = Launch(("--listen", LOOPBACK), has_lowest_priority=False, prefix=PACED)
     try:
         node = NodeProcess(run, processes, tmp_path / "run", traffic_log, launch._replace(share=1 / available_cores()))
         wait_until(
@@ -176,7 +182,9 @@ class ScriptedUser:
 
 
 def test_key_press_frees_the_machine_until_it_is_idle_again(start: Start, tmp_path: Path) -> None:
-    """The node is told to leave at the next poll. A ticket names one run: once that is over, the supervisor ends too.
+    """A key press stops the node at the next poll, and five idle minutes restart it.
+
+    The volunteer was given a ticket for a single run, so it exits when that run ends.
 
     analysis/bench/first_exchange.py measures how long leaving takes.
     """
@@ -199,7 +207,7 @@ def test_key_press_frees_the_machine_until_it_is_idle_again(start: Start, tmp_pa
 
     def supervise(user: ScriptedUser) -> None:
         traffic_log = TrafficLog(tmp_path / "traffic.json")
-        launch = Launch(("--listen", LOOPBACK), False, PACED)
+        launch = Launch(("--listen", LOOPBACK), has_lowest_priority=False, prefix=PACED)
         policy = PausePolicy(
             Limits(only_idle=True), traffic_log, tmp_path, tmp_path, (missing_bus, missing_bus), user.say
         )
@@ -247,5 +255,7 @@ def test_cap_is_not_exceeded_by_more_than_one_percent(start: Start, tmp_path: Pa
         f"{wire_bytes:,} bytes on the wire, "
         f"{last_status['bytes_sent'] + last_status['bytes_received']:,} counted, {cap:,} allowed"
     )
-    assert 0 < wire_bytes <= 1.01 * cap  # the node stops 3 s of traffic early, an amount that depends on the machine
+    # There is no tighter lower bound: the node stops when 3 s of traffic remain under the cap, and that amount depends
+    # on the machine's speed.
+    assert 0 < wire_bytes <= 1.01 * cap
     assert 0.95 * wire_bytes < last_status["bytes_sent"] + last_status["bytes_received"] < 1.5 * wire_bytes

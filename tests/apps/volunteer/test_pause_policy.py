@@ -1,4 +1,7 @@
-"""Tests when a volunteer pauses, and the reason that it gives."""
+"""Tests when a volunteer pauses, and the reason that it gives.
+
+A volunteer is a machine that runs `gossip volunteer` to donate spare compute to other people's training runs.
+"""
 
 from __future__ import annotations
 
@@ -62,6 +65,7 @@ def test_battery_and_metered_connection_pause(tmp_path: Path) -> None:
     add_power_supply(tmp_path, "BAT0", type="Battery", status="Discharging")
     assert Machine(tmp_path).pause() == Pause("this machine is on battery", "you plug it in")
     add_power_supply(tmp_path, "BAT0", type="Battery", status="Charging")
+    # In NetworkManager's Metered property, 2 means "no" and 3 means "guessed yes".
     assert Machine(tmp_path, system=fake_bus(Metered=2)).pause() is None
     assert Machine(tmp_path, system=fake_bus(Metered=3)).pause() == Pause(
         "this connection is metered", "an unmetered one is available"
@@ -76,14 +80,14 @@ def test_pauses_outside_allowed_hours(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("bytes_per_s", [0, 10_000, 1_000_000])
 def test_traffic_cap_is_exceeded_by_at_most_one_percent(tmp_path: Path, bytes_per_s: float) -> None:
-    """A node reports its traffic once a second and takes two seconds to leave. The margin must cover that."""
+    """The pause must start before the cap is hit: traffic is reported once a second, and stopping takes two seconds."""
     cap = parse_traffic_cap("100MB/month")
     machine = Machine(tmp_path, traffic=cap)
     step = int(bytes_per_s or 50_000)
     while (pause := machine.pause(bytes_per_s=bytes_per_s)) is None:
         machine.traffic_log.add(ByteCounts(step // 4, step - step // 4), NOW.date())
     assert pause == Pause("the traffic cap for the month is reached", "01 January")
-    machine.traffic_log.add(ByteCounts(0, int(2 * bytes_per_s)), NOW.date())  # while it leaves
+    machine.traffic_log.add(ByteCounts(0, int(2 * bytes_per_s)), NOW.date())  # traffic during shutdown
     assert 0.95 * cap.bytes < machine.traffic_log.usage("month", NOW.date()).total <= 1.01 * cap.bytes
     machine.traffic_log.write()
     assert machine.pause(is_running=False) == pause, "too little is left to start a node again"

@@ -35,8 +35,8 @@ def test_is_metered_maps_network_manager_values() -> None:
 def test_saturation_needs_sustained_high_delay() -> None:
     """The connection is saturated if five reports in a row show a queueing delay of half a second."""
     assert is_saturated([0.7] * 5)
-    assert not is_saturated([0.12] * 5)  # the delay that the node itself causes
-    assert not is_saturated([0.0, 0.0, 0.7, 0.7, 0.7])  # one late answer
+    assert not is_saturated([0.12] * 5)  # the normal delay caused by training traffic
+    assert not is_saturated([0.0, 0.0, 0.7, 0.7, 0.7])  # a single late reply raises three reports
     assert not is_saturated([0.7])
 
 

@@ -71,7 +71,10 @@ def session(**properties: Any) -> Callable[..., Any]:
 
 
 def test_logind_hint_is_used_only_if_the_desktop_sets_it() -> None:
-    """Misreading this hint made BOINC never start on some desktops, and always start on others."""
+    """Some desktops never set logind's idle hint, so an unset hint must count as unknown.
+
+    BOINC misread this hint, and so never started on some desktops and always started on others.
+    """
     idle_for_s = 60
     since_us = int((NOW - 60) * 1e6)
     hint = session(Type="wayland", IdleHint=True, IdleSinceHint=since_us)
@@ -116,7 +119,7 @@ def x_display(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]
 
 
 def test_x_server_reports_idle_time(x_display: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It answers only clients with the right cookie."""
+    """The X server answers only clients with the right authentication cookie."""
     idle_s = since_x_input(x_display)
     assert idle_s is not None and 0 <= idle_s < 600
     monkeypatch.setenv("XAUTHORITY", str(x_display / "none"))
@@ -128,7 +131,10 @@ def test_x_server_reports_idle_time(x_display: Path, monkeypatch: pytest.MonkeyP
 def test_x11_tries_own_display_first_then_others(
     tmp_path: Path, display: str, expected: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Display :0 refuses us. A dead Wayland socket must not disable the X11 query."""
+    """$DISPLAY is queried first, then the other displays in order. A dead Wayland socket must not prevent that.
+
+    Each fake display reports its own number as the idle time, except :0, which refuses the query.
+    """
     monkeypatch.setenv("DISPLAY", display)
     monkeypatch.setattr(
         "gossip.apps.volunteer.x11._query_idle_time", lambda server, cookie: int(server.getpeername()[-1]) or None
@@ -153,6 +159,15 @@ def listening(path: Path) -> socket.socket:
 # -- A Wayland compositor ---------------------------------------------------------------------------
 
 
+# The Wayland object ids that the monitor uses, and the opcodes of their messages.
+REGISTRY_ID, SYNC_CALLBACK_ID, SEAT_ID, NOTIFIER_ID, NOTIFICATION_ID = range(2, 7)
+GLOBAL = 0
+DONE = 0
+IDLED = 0
+RESUMED = 1
+GET_IDLE_NOTIFICATION = 1
+
+
 def event(sender: int, opcode: int, body: bytes = b"") -> bytes:
     return struct.pack("=II", sender, (8 + len(body)) << 16 | opcode) + body
 
@@ -160,7 +175,9 @@ def event(sender: int, opcode: int, body: bytes = b"") -> bytes:
 def global_event(name: int, interface: bytes) -> bytes:
     """Encode the wl_registry event that announces a global."""
     text = interface + b"\0"
-    return event(2, 0, struct.pack("=II", name, len(text)) + text + bytes(-len(text) % 4) + struct.pack("=I", 1))
+    return event(
+        REGISTRY_ID, GLOBAL, struct.pack("=II", name, len(text)) + text + bytes(-len(text) % 4) + struct.pack("=I", 1)
+    )
 
 
 @pytest.mark.linux("Unix sockets with long paths")
@@ -174,7 +191,7 @@ def test_wayland_monitor_follows_idle_notifications(tmp_path: Path) -> None:
             global_event(1, b"wl_compositor")
             + global_event(7, b"wl_seat")
             + global_event(9, b"ext_idle_notifier_v1")
-            + event(3, 0)
+            + event(SYNC_CALLBACK_ID, DONE)
         )
         accepted: list[socket.socket] = []
 
@@ -187,12 +204,14 @@ def test_wayland_monitor_follows_idle_notifications(tmp_path: Path) -> None:
         assert monitor.since_input() == 0
         thread.join()
         (compositor,) = accepted
-        compositor.sendall(event(6, 0))
+        compositor.sendall(event(NOTIFICATION_ID, IDLED))
         assert monitor.since_input() == 300
-        compositor.sendall(event(6, 1))
+        compositor.sendall(event(NOTIFICATION_ID, RESUMED))
         assert monitor.since_input() == 0
         requests = compositor.recv(4096)
-        assert requests.endswith(event(5, 1, struct.pack("=III", 6, 300_000, 4)))
+        assert requests.endswith(
+            event(NOTIFIER_ID, GET_IDLE_NOTIFICATION, struct.pack("=III", NOTIFICATION_ID, 300_000, SEAT_ID))
+        )
         compositor.close()
         assert monitor.since_input() is None
 
@@ -202,7 +221,10 @@ def test_wayland_monitor_follows_idle_notifications(tmp_path: Path) -> None:
 def test_wayland_monitor_waits_for_a_slow_compositor(
     tmp_path: Path, has_notifier: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """At login, KWin's socket exists before KWin answers. Only a compositor without the protocol is dropped."""
+    """At login, KDE's compositor creates its socket before it responds, so the monitor must keep waiting.
+
+    The monitor gives up on a compositor only if that compositor does not support idle notifications.
+    """
     monkeypatch.setattr("gossip.apps.volunteer.wayland.ANSWER_WITHIN_S", 0.01)
     path = tmp_path / "wayland-0"
     monitor = WaylandIdleMonitor(tmp_path, 300)
@@ -213,10 +235,10 @@ def test_wayland_monitor_waits_for_a_slow_compositor(
             assert monitor.since_input() is None
         with server.accept()[0] as compositor:
             notifier = global_event(9, b"ext_idle_notifier_v1") if has_notifier else b""
-            compositor.sendall(global_event(7, b"wl_seat") + notifier + event(3, 0))
+            compositor.sendall(global_event(7, b"wl_seat") + notifier + event(SYNC_CALLBACK_ID, DONE))
             assert monitor.since_input() == (0 if has_notifier else None)
             if has_notifier:
-                compositor.sendall(event(6, 0))
+                compositor.sendall(event(NOTIFICATION_ID, IDLED))
             assert monitor.since_input() == (300 if has_notifier else None) and monitor.has_compositor
     path.unlink()
     with listening(path):

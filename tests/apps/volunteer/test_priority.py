@@ -31,7 +31,7 @@ def test_lowest_priority_sets_nice_scheduler_and_io_class() -> None:
 
 @pytest.mark.skipif(not Path("/proc/self/autogroup").exists(), reason="needs Linux with autogroups")
 def test_lowest_priority_lowers_the_autogroup_until_leaving() -> None:
-    """Otherwise the node's session would get as much CPU time as any other session."""
+    """Linux autogroups divide CPU time equally among sessions, so the whole session's priority must be lowered."""
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, start_new_session=True) as process:
         set_lowest_priority(psutil.Process(process.pid))
         assert Path(f"/proc/{process.pid}/autogroup").read_text().split()[-2:] == ["nice", "19"]
@@ -44,9 +44,10 @@ def test_lowest_priority_lowers_the_autogroup_until_leaving() -> None:
 
 @pytest.mark.skipif(not Path("/proc/self/autogroup").exists(), reason="needs Linux with autogroups")
 def test_shared_session_keeps_its_autogroup_priority() -> None:
-    """Lowering it would slow all the user's programs in that session. The file is empty in init's session."""
+    """Lowering a shared session's priority would slow all the user's programs in that session."""
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
         file = Path(f"/proc/{process.pid}/autogroup")
+        # The file is empty if the tests run in init's session.
         before = file.read_text()
         set_lowest_priority(psutil.Process(process.pid))
         assert file.read_text() == before

@@ -1,4 +1,8 @@
-"""Tests how a volunteer lists, chooses and remembers runs."""
+"""Tests how a volunteer lists, chooses and remembers runs.
+
+A volunteer is a machine that runs `gossip volunteer` to donate spare compute to other people's training runs. A ticket
+is the secret invitation string that a node needs to join a run.
+"""
 
 from __future__ import annotations
 
@@ -43,6 +47,7 @@ def test_available_runs_skips_unjoinable_entries(tmp_path: Path) -> None:
     publish(tmp_path, ticket(2), needs_own_data=True)
     publish(tmp_path, "ABCDEFG")
     (run,) = available_runs(str(tmp_path))
+    # A day of help, divided among the run's 3 members, saves 8 hours.
     assert (run.title, run.hours_saved, run.memory_bytes, run.disk_bytes) == ("Bears", 8, 1, 2)
     assert available_runs(ticket(1))[0].id == run.id
 

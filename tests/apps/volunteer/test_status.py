@@ -1,4 +1,7 @@
-"""Tests a volunteer's status line and its JSON output."""
+"""Tests a volunteer's status line and its JSON output.
+
+A volunteer is a machine that runs `gossip volunteer` to donate spare compute to other people's training runs.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Tests how the volunteer's supervisor reacts to its node. A small script stands in for the node."""
+"""Tests the main loop ("supervisor") of `gossip volunteer`, with a small script in place of the training node.
+
+A volunteer is a machine that runs `gossip volunteer` to donate spare compute to other people's training runs. A
+directory is a public listing of such runs.
+"""
 
 from __future__ import annotations
 
@@ -97,7 +101,7 @@ def test_banned_volunteer_does_not_try_again(tmp_path: Path) -> None:
 
 
 def test_failing_node_is_retried_with_backoff(tmp_path: Path) -> None:
-    """Every start downloads the whole model again."""
+    """Every start downloads the whole model, so after one immediate retry the supervisor must wait."""
     scenario = Scenario(tmp_path)
     scenario.supervise(STATUS, then="sys.exit(1)")
     assert len(scenario.messages) == 2
@@ -123,7 +127,7 @@ def test_router_and_meeting_point_notices_are_shown(tmp_path: Path) -> None:
 
 
 def test_run_is_tried_again_without_its_directory(tmp_path: Path) -> None:
-    """The run's members may still be training."""
+    """A run may still be training although its directory is unreachable, so the supervisor retries it."""
     scenario = Scenario(tmp_path)
     scenario.public.rename(tmp_path / "gone")
     scenario.supervise(STATUS, then="sys.exit(1)")
@@ -131,14 +135,14 @@ def test_run_is_tried_again_without_its_directory(tmp_path: Path) -> None:
 
 
 def test_only_the_published_experiment_is_trained(tmp_path: Path) -> None:
-    """Anybody can report the address of a node that hands out a different experiment."""
+    """A malicious peer could send different training settings, so the node must leave if their hash is wrong."""
     scenario = Scenario(tmp_path, experiment_sha256="0" * 64)
     scenario.supervise({"event": "started"}, then="sys.stdin.read()", until=lambda supervisor: scenario.messages)
     assert scenario.messages[0] == f'"Bears": {WRONG_EXPERIMENT}' and not (scenario.run / "run.json").exists()
 
 
 def test_status_shows_pause_by_owner(tmp_path: Path) -> None:
-    """The status line must not say that it trains."""
+    """While the run's owner has paused the run, the status line must not say "training"."""
     scenario = Scenario(tmp_path)
     scenario.supervise(
         STATUS | {"phase": "paused"}, then="sys.stdin.read()", until=lambda supervisor: scenario.statuses[-1].members
@@ -147,7 +151,7 @@ def test_status_shows_pause_by_owner(tmp_path: Path) -> None:
 
 
 def test_saturated_connection_pauses_the_volunteer(tmp_path: Path) -> None:
-    """Saturation is read from the regular status reports, whether or not the exchange rate changes."""
+    """Five status events in a row with a high queueing delay are enough to pause the volunteer."""
     scenario = Scenario(tmp_path)
     scenario.supervise(*[STATUS | {"queue_s": 0.8}] * 5, then="sys.stdin.read()")
     assert scenario.statuses[-1].why == "the connection is saturated"
@@ -216,7 +220,10 @@ def test_retry_delay_is_independent_of_time_zone_changes(tmp_path: Path, monkeyp
 
 
 def test_directory_download_counts_as_traffic(tmp_path: Path) -> None:
-    """Interface counters are unsuitable: they include other programs, count VPN traffic twice, and can vanish."""
+    """The supervisor must count its own downloads, because the network interfaces' byte counters are unsuitable.
+
+    Those counters include other programs, count VPN traffic twice, and disappear with their interface.
+    """
     (tmp_path / "list").write_text("[" + " " * 1_000_000 + "]")
     with HTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=str(tmp_path))) as server:
         thread = threading.Thread(target=server.handle_request)

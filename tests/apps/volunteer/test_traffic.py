@@ -1,4 +1,4 @@
-"""Tests traffic caps, and the counting of traffic against them."""
+"""Tests the network traffic caps of `gossip volunteer`, and how a node's traffic is counted against them."""
 
 from __future__ import annotations
 
@@ -51,11 +51,12 @@ def test_traffic_log_persists_across_restarts(tmp_path: Path) -> None:
 
 
 def status(t: float, sent: int, received: int) -> dict[str, Any]:
+    """Return a node's status event. "line_sent" and "line_received" are its total bytes on the wire."""
     return {"t": t, "node": "node", "event": "status", "line_sent": sent, "line_received": received}
 
 
 def test_meter_converts_totals_to_increments(tmp_path: Path) -> None:
-    """A node reports running totals, which restart from zero after a rollback."""
+    """A node reports running totals, which restart from zero when it is rolled back to a checkpoint."""
     meter = Meter(tmp_path / "run")
     assert meter.on_event(status(1, 100, 1_000)) == ByteCounts(100, 1_000)
     assert meter.on_event(status(2, 150, 5_000)) == ByteCounts(50, 4_000)
@@ -66,7 +67,10 @@ def test_meter_converts_totals_to_increments(tmp_path: Path) -> None:
 
 
 def test_download_before_the_first_report_is_counted(tmp_path: Path) -> None:
-    """Otherwise a large download that is restarted every evening would never count against the cap."""
+    """A node emits no status events while it downloads data, so it reports that traffic through `EarlyTraffic`.
+
+    Otherwise a large download that is interrupted and restarted every evening would never count against the cap.
+    """
     meter = Meter(tmp_path / "run")
     totals = [0, 0]
     with EarlyTraffic(tmp_path / "run").reporting(lambda: tuple(totals)):
@@ -92,7 +96,11 @@ def test_negative_count_does_not_raise_the_cap(tmp_path: Path) -> None:
 
 
 def test_meter_rate_ignores_clock_set_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A tenfold overestimate could trigger the cap for the rest of the month."""
+    """Setting the clock back must not inflate the measured rate.
+
+    The safety margin below the cap grows with the rate, so an inflated rate could pause training for the rest of the
+    month.
+    """
     meter = Meter(tmp_path / "run")
     for second, unix_s in enumerate((5_000, 5_001, 1_402)):
         monkeypatch.setattr("time.perf_counter", lambda second=second: float(second))
