@@ -1,6 +1,6 @@
 """Peer-to-peer gossip SGD: train one neural network together, with no server.
 
-`import gossip` is light on purpose: numpy and numba load only when something of api.py is used.
+`import gossip` is deliberately fast: NumPy and Numba are imported only when a name from api.py is first used.
 """
 
 from pathlib import Path

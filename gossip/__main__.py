@@ -18,18 +18,19 @@ from gossip.util.name_clash import refuse_foreign_files
 def main() -> None:
     """Run the command line and exit.
 
-    Exit status: 0 done, or stopped gracefully with everything saved; 1 an error the user can act on; 2 wrong usage;
-    3 the run to resume has finished already; 130 (SIGINT) or 143 (SIGTERM) stopped at once, because there was nothing
-    to save or the signal came twice.
+    The exit status is 0 after success or a graceful stop with everything saved, 1 after an error that the user can fix,
+    2 after wrong usage, and 3 if the run to resume has already finished. It is 130 (SIGINT) or 143 (SIGTERM) if a
+    signal stopped the process immediately, because there was nothing to save or the signal came twice.
     """
     streams.prepare()
-    atexit.register(gc.freeze)  # or Python spends 0.3 s at its exit on collecting Numba's objects
+    atexit.register(gc.freeze)  # otherwise Python spends 0.3 s garbage-collecting Numba's objects at exit
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
-        signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C ends the process at once, even inside the compiler
+        signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C ends the process immediately, even inside the compiler
     if os.getpid() == 1:  # a container's first process gets only those signals that it handles itself
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, lambda number, frame: os._exit(128 + number))
-    # An unrelated package is also called `gossip`, and may have overwritten the __init__.py that checks for it.
+    # An unrelated package is also called `gossip`. Our __init__.py detects that package's files, but installing it may
+    # have overwritten our __init__.py, so the check is repeated here.
     refuse_foreign_files(Path(__file__).parent)
     from gossip.errors import GossipError, InvariantError
 
@@ -52,7 +53,7 @@ def main() -> None:
         )
         sys.exit(1)
     except RuntimeError as error:
-        if str(error) != "can't start new thread":  # Python has no class of its own for this
+        if str(error) != "can't start new thread":  # Python has no specific exception class for this error
             raise
         print(
             "gossip: no thread can be started; raise the limit on processes (ulimit -u, or the container's)",

@@ -1,6 +1,9 @@
 """The `gossip` command. Each subcommand checks its options, calls the library and prints the result.
 
 Heavy imports happen inside the commands, so that --help is instant.
+
+A swarm is the group of nodes (its members) that train one model together. A ticket is the secret invitation string that
+a node needs to join a run. SPEC is an experiment file, which holds the settings of a run.
 """
 
 from __future__ import annotations
@@ -333,7 +336,7 @@ def demo(run_dir: Path | None) -> None:
 )
 @option(
     "--mistakes FILE",
-    "Write the surest mistakes to a picture (FILE.png), or all mistakes to a list (FILE.csv).",
+    "Write the most confident mistakes to a picture (FILE.png), or all mistakes to a list (FILE.csv).",
     type=FILE,
 )
 @options.data_dir
@@ -342,9 +345,10 @@ def evaluate(run: str, recipe: str, mistakes: Path | None, data_dir: str) -> Non
     """Evaluate a model on held-out samples.
 
     Prints the accuracy, the confusion matrix, and the samples that the model gets wrong with the highest probability.
-    The model can be that of a run, or any model file: the file describes its own layers. A model of a table can
-    also be evaluated on all rows of another one: --data-dir test.csv; a model with a backbone on a folder of new
-    photos. Where members had their own data, only the samples that a member would hold out count.
+    The model can be a run's model or any model file, since the file describes its own layers. With --data-dir, a model
+    for tabular data can also be evaluated on all rows of another table (--data-dir test.csv), and a model with a
+    backbone on a folder of new photos. If members trained on their own data, only the samples that a member would hold
+    out are evaluated.
     """
     from gossip.commands.evaluate import evaluate_run
 
@@ -365,9 +369,9 @@ def evaluate(run: str, recipe: str, mistakes: Path | None, data_dir: str) -> Non
 def predict(run: str, image: Path, more: tuple[Path, ...], out: Path | None, invert: bool | None) -> None:
     """Classify pictures, or the rows of a table, with a trained model.
 
-    IMAGE is a picture of any size. Prints the most likely classes; for several pictures, a folder of them or a table of
-    new rows, the most likely class of each. Pictures that cannot be read are named and left out. Rows with unknown
-    words, unreadable cells or numbers in another unit are counted and marked.
+    IMAGE is a picture of any size. For one picture, the most likely classes are printed. For several pictures, a folder
+    or a table, the most likely class of each picture or row is printed. Unreadable pictures are reported and skipped.
+    Rows with unknown categories, unreadable cells or numbers in a different unit are counted and marked.
     """
     from gossip.commands.evaluate import predict_image
     from gossip.commands.predict_many import is_batch_input, predict_many
@@ -396,7 +400,7 @@ def _print_model_location(run: str) -> None:
 
 
 def _report(result: dict[str, Any]) -> None:
-    """Print a swarm's result for --json. Raises GossipError if a node failed by itself, even if others finished."""
+    """Print a swarm's result for --json. Raises GossipError if any node failed, even if the other nodes finished."""
     print_json(result)
     if failed := result["failed"]:
         raise GossipError(

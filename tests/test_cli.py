@@ -38,7 +38,7 @@ def test_invalid_node_name_is_rejected(name: str) -> None:
 
 
 def test_empty_ticket_is_rejected() -> None:
-    """An unset shell variable must not start a new swarm."""
+    """`--join "$TICKET"` with an unset variable must fail, instead of starting a new run."""
     result = run("node", "--join", "")
     assert result.exit_code == 2 and "the ticket is empty" in result.output
 
@@ -86,7 +86,7 @@ def test_train_exits_with_zero_on_success(monkeypatch: pytest.MonkeyPatch, tmp_p
 
 def test_node_prints_its_model_path_and_the_eval_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     cli._print_model_location(str(tmp_path))
-    assert not capsys.readouterr().out, "it never trained"
+    assert not capsys.readouterr().out, "nothing is printed if there is no model"
     (tmp_path / "model.safetensors").touch()
     cli._print_model_location(str(tmp_path))
     assert capsys.readouterr().out.splitlines() == [
@@ -97,7 +97,7 @@ def test_node_prints_its_model_path_and_the_eval_command(tmp_path: Path, capsys:
 
 
 def test_confusion_matrix_escapes_class_names(capsys: pytest.CaptureFixture[str]) -> None:
-    """Class names come from the swarm's founder, and may contain markup or terminal escapes."""
+    """Class names may come from an untrusted peer, and may contain markup or terminal escapes."""
     _print_confusion(np.array([[3, 0], [1, 0]]), ("[/x]", "b\x1b[2J"))
     text = click.unstyle(capsys.readouterr().out)
     assert "[/x]" in text

@@ -1,6 +1,7 @@
-"""Installs the minimum supported versions of the dependencies, and checks that training and the board work.
+"""Installs the minimum supported dependency versions, and checks that training and the web dashboard work.
 
-PyTorch is too large for this. Its minimum, 2.3, was checked with tests/torch: it is the first to support NumPy 2.
+PyTorch is left out because it is too large to install here. Its minimum version, 2.3, is the first to support NumPy 2,
+and was checked separately with tests/torch.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ def test_startup_is_fast_and_imports_no_heavy_packages(words: tuple[str, ...], t
     """`--help` must not wait for numba. CPU time is measured, because the machine may be busy."""
     resource = pytest.importorskip("resource", reason="needs POSIX")
     times_s = []
-    for _ in range(2):  # the first may have to write the bytecode
+    for _ in range(2):  # run twice, because the first run may have to compile bytecode
         before = resource.getrusage(resource.RUSAGE_CHILDREN)
         result = run_python("-X", "importtime", *words, cwd=tmp_path)
         after = resource.getrusage(resource.RUSAGE_CHILDREN)
@@ -47,7 +47,7 @@ def package(tmp_path: Path) -> Path:
 
 @pytest.mark.parametrize("name", ["hooks.py", "registry.py"])
 def test_import_fails_if_unrelated_gossip_package_shares_folder(package: Path, name: str) -> None:
-    """PyPI's `gossip` (hooks and signals) was installed first, then ours over it."""
+    """Simulates installing this package over the unrelated PyPI package `gossip`, a library of hooks and signals."""
     (package / name).touch()
     result = run_python("-c", "import gossip", cwd=package.parent, PYTHONPATH=str(package.parent))
     assert result.returncode != 0
@@ -57,7 +57,7 @@ def test_import_fails_if_unrelated_gossip_package_shares_folder(package: Path, n
 
 
 def test_command_fails_if_unrelated_gossip_package_replaced_init(package: Path) -> None:
-    """PyPI's `gossip` was installed after ours."""
+    """Simulates installing the unrelated PyPI package `gossip` over this package."""
     (package / "hooks.py").touch()
     (package / "__init__.py").write_text('"""Somebody else\'s."""\n', encoding="utf-8")
     result = run_python("-m", "gossip", "--help", cwd=package.parent, PYTHONPATH=str(package.parent))
@@ -74,7 +74,7 @@ def test_a_clean_copy_imports(package: Path) -> None:
 
 
 def test_nothing_but_gossip_is_importable_from_the_checkout(tmp_path: Path) -> None:
-    """A top-level `datasets` would break Hugging Face's; `tests` and `analysis` would break somebody else's."""
+    """The repository's other folders must not shadow installed packages, such as Hugging Face's `datasets`."""
     code = (
         "import importlib.util as u\n"
         "for name in ('datasets', 'deploy', 'analysis', 'tests'):\n"
@@ -89,7 +89,10 @@ def test_nothing_but_gossip_is_importable_from_the_checkout(tmp_path: Path) -> N
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_an_sdist_installs_and_finds_its_recipes(tmp_path: Path) -> None:
-    """checkout -> sdist -> wheel -> a fresh environment that borrows only our dependencies."""
+    """Build an sdist and a wheel from it, install the wheel, and load a bundled data set description ("recipe").
+
+    The wheel goes into a fresh virtual environment, which takes only the dependencies from the test environment.
+    """
     source = tmp_path / "source"
     wheels = tmp_path / "wheels"
     tracked = subprocess.run(["git", "ls-files", "-z"], cwd=CHECKOUT, capture_output=True, text=True, check=False)
@@ -114,7 +117,9 @@ def test_an_sdist_installs_and_finds_its_recipes(tmp_path: Path) -> None:
     (wheel_path,) = wheels.glob("*.whl")
     with zipfile.ZipFile(wheel_path) as archive:
         wheel_files = archive.namelist()
-    assert all(name.startswith(("gossip/", "gossip_sgd-")) for name in wheel_files), "`datasets` is Hugging Face's"
+    assert all(name.startswith(("gossip/", "gossip_sgd-")) for name in wheel_files), (
+        "the wheel must add no other top-level package"
+    )
     recipes = {f"gossip/_datasets/{path.name}" for path in CHECKOUT.glob("datasets/*.toml")}
     assert {name for name in wheel_files if "_datasets/" in name} == recipes
     venv.create(tmp_path / "env", with_pip=False)
@@ -122,7 +127,8 @@ def test_an_sdist_installs_and_finds_its_recipes(tmp_path: Path) -> None:
     install = (*pip, "--python", str(python), "install", "--quiet", "--no-deps", "--no-compile", str(wheel_path))
     result = run_python(*install, cwd=tmp_path)
     assert result.returncode == 0, result.stderr
-    # PYTHONPATH provides the test environment's packages but not its .pth files, so an editable gossip stays out.
+    # PYTHONPATH provides the test environment's packages but not its .pth files, so an editable installation of gossip
+    # is not picked up.
     environment = os.environ | {"PYTHONPATH": str(Path(pytest.__file__).parents[1])}
     code = "import gossip; from gossip.data.recipes import find_recipe as f; print(gossip.__file__, f('glyphs').name)"
     for command, expected in (

@@ -1,7 +1,8 @@
-"""Checks that every system and Python in the table of docs/windows.md installs without a compiler.
+"""Checks that gossip installs without a compiler on every platform and Python version listed in docs/windows.md.
 
-uv does the resolving, because pip evaluates environment markers for this machine only. It may choose source releases,
-as a user's installer does. Only releases up to the date on that page count, so a new upload cannot change the result.
+Dependencies are resolved with uv, because pip evaluates environment markers only for the current machine. uv is allowed
+to choose source distributions, as a user's installer would. Only releases up to the date given in docs/windows.md are
+considered, so a new upload cannot change the result.
 """
 
 from __future__ import annotations
@@ -29,7 +30,8 @@ PLATFORMS = {
     "Linux on x86-64": "x86_64-manylinux_2_28",
     "Linux on 64-bit ARM": "aarch64-manylinux_2_28",
 }
-# `pip config` would show neither the default index nor which of several settings wins.
+# A script that prints pip's effective index URL and certificates. `pip config` shows neither the default index nor
+# which of several settings takes precedence.
 PRINT_PIP_SETTINGS = """
 import json
 from pip._internal.commands import create_command
@@ -39,7 +41,7 @@ print(json.dumps([options.index_url, options.cert]))
 
 
 class Resolver:
-    """Resolves requirements through pip's index, and fetches each of its pages only once."""
+    """Resolves requirements against pip's package index, with a cache so that each index page is fetched once."""
 
     def __init__(self, folder: Path) -> None:
         uv = pytest.importorskip("uv", reason="needs the extra `wheels`").find_uv_bin()
@@ -86,7 +88,7 @@ def test_every_documented_system_has_wheels(resolver: Resolver) -> None:
         return [f"{target}: {name}" for name in resolver.without_wheels(documented_requirements(), *target)]
 
     first, *others = [(system, python) for system in table for python in table[system].split(", ")]
-    assert not problems(first)  # fills the cache for the others
+    assert not problems(first)  # resolve one target first, to fill the cache for the parallel runs
     with ThreadPoolExecutor(4) as pool:
         assert not [problem for found in pool.map(problems, others) for problem in found]
 

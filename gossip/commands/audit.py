@@ -1,4 +1,8 @@
-"""`gossip audit` checks whether members have performed the training steps that they claim."""
+"""`gossip audit` checks whether members have performed the training steps that they claim.
+
+A member is one of the nodes that train a model together. A ticket is the secret invitation string that a node needs to
+join a run.
+"""
 
 from __future__ import annotations
 
@@ -42,8 +46,9 @@ def audit(where: str, member: str, data_dir: str) -> None:
     all members are checked. This machine repeats some of the steps that a member claims, on the same samples, and
     compares the results.
 
-    ok: it has made its steps. BAD: it has not. ?: it is too early to tell. -: it cannot be checked, for example because
-    its data are private. The exit status is 1 if a member is BAD. Results are saved in RUN, for `gossip thanks`.
+    The verdict is "ok" if the member performed its steps, "BAD" if it did not, "?" if it is too early to tell, and "-"
+    if the member cannot be checked, for example because its data are private. The exit status is 1 if a member is BAD.
+    Results are saved in RUN, where `gossip thanks` uses them to credit contributors.
 
     Example: gossip audit runs/mnist-mlp 3f9a01c2
     """
@@ -113,6 +118,7 @@ def _build_judge(client: Auditor, data_dir: str) -> Judge:
     judge = Judge(
         experiment, build_experiment_model(experiment), load_dataset(experiment.recipe, experiment.node.data_dir)
     )
+    # The registers hold the settings that the run's owner has changed during the run.
     if "lr" in client.registers:
         judge.learning_rate = float(client.registers["lr"].value)
     return judge

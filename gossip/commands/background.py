@@ -1,4 +1,7 @@
-"""`gossip node --detach`, and `gossip stop` for a node on this machine."""
+"""Starts a training node in the background (`gossip node --detach`), and stops a local node (`gossip stop`).
+
+A ticket is the secret invitation string that a node needs to join a run.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`gossip board`: a page to look at runs while they train."""
+"""`gossip board`: serves a web dashboard that shows runs while they train."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ from gossip.platforms.shell import install_extra
 def board(folder: Path, port: int, host: str, urls: tuple[str, ...], if_sick: str) -> None:
     """Show runs on a web page.
 
-    The page shows all runs in FOLDER, also while they train. FOLDER is runs/ by default; where there is none,
-    the runs of `gossip volunteer`.
+    The page shows all runs in FOLDER, including those that are still training. FOLDER is runs/ by default. If runs/
+    does not exist, the page shows the runs of `gossip volunteer`.
 
     The command prints an address with a key in it. Anyone who has it can see and control these runs. To open the page
     from another machine, run ssh -L 7780:localhost:7780 HOST there, and use the same address.

@@ -1,4 +1,8 @@
-"""`gossip data`: inspects a user's data, prepares them for training, and verifies a prepared data set."""
+"""`gossip data`: inspects a user's data, prepares them for training, and verifies a prepared data set.
+
+Preparing converts the data into shuffled files of fixed-size samples, called chunks. An experiment is the set of
+settings for a training run. A recipe describes a data set: its source, shape and classes.
+"""
 
 from __future__ import annotations
 
@@ -147,6 +151,7 @@ def look(source: Path, sheet: Path | None, label: str, schema: Path | None, grou
         "classes": counts,
         "held_out": held_out,
         "shape": recipe.shape,
+        # The JSON key "odd" holds the warnings about unusual data.
         "odd": data_set.warning_lines,
         "picture": picture,
     }
@@ -155,7 +160,7 @@ def look(source: Path, sheet: Path | None, label: str, schema: Path | None, grou
 
 
 def _save_schema(data_set: Prepared, source: Path) -> Path | None:
-    """Print the inferred schema, and write it into the working folder without replacing an edited one."""
+    """Print the inferred schema and save it in the working folder, without overwriting a file that the user edited."""
     from gossip.spec.experiment import name_of
     from gossip.spec.own_data import SCHEMA
 
@@ -260,7 +265,7 @@ def open_or_prepare(
     backbone: str = "none",
     reading: ReadOptions | None = None,
 ) -> Prepared:
-    """Return the prepared data set of a source. If there is none yet, prepare it, with progress on standard error."""
+    """Return the prepared copy of a data source, preparing it first if needed. Progress goes to standard error."""
     from gossip.data.sources.preparing import ImageOptions
     from gossip.spec.own_data import is_prepared, open_prepared, plan_preparation, refuse_options_for_prepared
 
@@ -315,7 +320,9 @@ def suggest_experiment(
         initial_model = read(model)
         options = image_options_for_model(initial_model)
         backbone = _initial_model_backbone(initial_model, backbone, init)
-    if backbone and is_prepared(source):  # the experiment's backbone is checked against it, or applied to it
+    # If the prepared data are features, the backbone must match them. If they are images, the backbone is applied to
+    # them later.
+    if backbone and is_prepared(source):
         changes = {**changes, "model.backbone": backbone}
     data_set = open_or_prepare(source, label, options, backbone=backbone, reading=reading)
     say(*_sample_report(data_set).lines(data_set.warning_lines))

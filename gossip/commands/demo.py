@@ -1,7 +1,8 @@
 """`gossip demo`: six nodes train together for a minute or two, while nodes join, crash and leave.
 
-Each node has images of three digits at most. Four nodes start. After a third of the run two more join. After half of it
-the first node is killed, and another leaves cleanly. The four that remain hold all ten digits together.
+Each node has images of at most three of the ten digits. Four nodes start, and two more join after a third of the run.
+Halfway through, the first node is killed and another leaves cleanly. Together, the four remaining nodes still cover all
+ten digits.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ momentum = 0.9
 every_steps = 8
 blocks = 0.25
 """
-ALONE_STEPS = 500  # to train each shard alone, for comparison
+ALONE_STEPS = 500  # as a baseline, a separate model is trained on each shard for this many steps
 
 
 def run_demo(run_dir: Path | None) -> dict[str, Any]:
@@ -51,7 +52,7 @@ def run_demo(run_dir: Path | None) -> dict[str, Any]:
         note(f"{' and '.join(newcomers)} join: they hold a ticket, nothing else")
 
     def can_remove_nodes() -> bool:
-        """Return whether half of the run is done and the newcomers, who hold n0's and n1's shards, have joined."""
+        """Return whether the run is half done and the two new nodes have joined to take over n0's and n1's shards."""
         have_joined = all(launcher.children[name].joined_at for name in newcomers)
         return launcher.progress >= 1 / 2 and have_joined
 

@@ -1,6 +1,9 @@
 """`gossip deploy` runs a swarm on cloud VMs, ssh hosts or a cluster.
 
 Each subcommand parses its options, calls one operation from gossip.deploy, and prints the result.
+
+A swarm is the group of nodes (its members) that train one model together. A run's owner is whoever holds the private
+key that signs commands such as pause and stop.
 """
 
 from __future__ import annotations
@@ -33,8 +36,8 @@ if TYPE_CHECKING:
 WATCH_EVERY_S = 2.0
 LOCK_TIMEOUT_S = 60.0  # how long `down` waits for a concurrent `up` to cancel itself
 MEASUREMENTS_FILE = "measured.json"  # in the deployment's state folder
-# Without listen=, a job script's first port is drawn from this range, so that two swarms on one machine rarely collide.
-# Linux uses the higher ports for outgoing connections.
+# If the user gives no listen= option, a job script's first port is drawn at random from this range, so that two swarms
+# on one machine rarely collide. The range ends below the ports that Linux uses for outgoing connections.
 PORTS = range(20_000, 32_000)
 
 name_option = text_option("--name", "Name of the deployment.  [default: the only one]")
@@ -48,7 +51,8 @@ class Commands(click.Group):
     """
 
     def invoke(self, ctx: click.Context) -> Any:
-        signal.signal(signal.SIGINT, signal.default_int_handler)  # raises KeyboardInterrupt: connections are closed
+        # Make Ctrl-C raise KeyboardInterrupt, so that connections are closed cleanly.
+        signal.signal(signal.SIGINT, signal.default_int_handler)
         try:
             return super().invoke(ctx)
         except KeyboardInterrupt:
@@ -58,7 +62,7 @@ class Commands(click.Group):
         except GossipError as error:
             text = str(error)
             status = error.exit_status
-        except OSError as error:  # on this machine: a full disk, or no permission
+        except OSError as error:  # a local error, such as a full disk or a missing permission
             location = error.filename2 or error.filename or _state_root()
             text = f"{location}: {error.strerror}; make room, or set GOSSIP_DEPLOY_STATE to another folder"
             status = 1
@@ -119,15 +123,16 @@ def up(
 ) -> None:
     """Install gossip on all hosts and start the swarm.
 
-    With DATA, a folder of pictures or a table on this machine, each host trains on data of its own: the folder that
-    data=FOLDER names in its line of the hostfile. DATA only serves as an example, and is not copied.
+    With DATA, a folder of pictures or a table on this machine, each host trains on its own local data, which
+    data=FOLDER specifies in the host's line of the hostfile. DATA serves only as an example of the format, and is not
+    copied.
 
     With a SPEC that has a backbone, the features are computed on this machine and copied to the hosts.
 
     If the hostfile lists machines to rent, they are rented first, after you confirm.
 
-    If a host fails, fix the problem and run the same command again. It does what is left to do, and resumes nodes that
-    died or left.
+    If a host fails, fix the problem and run the same command again. It completes the remaining steps, and restarts
+    nodes that died or left.
     """
     from msgspec.structs import replace
 
@@ -146,7 +151,9 @@ def up(
     state = StateFolder(_state_root(), name or experiment.name[:32])
     options = Options(wheelhouse=str(Path(wheelhouse).resolve()) if wheelhouse else "", **install_options)
     hosts = read_hostfile(hostfile)
-    if not dry_run or state.exists():  # a deployment's experiment is compared with this one
+    # Even a dry run needs the backbone features if a deployment exists, because the deployed experiment is compared
+    # with this one.
+    if not dry_run or state.exists():
         experiment = experiments.ready(experiment)
     with state.exclusive_lock():
         if dry_run:
@@ -237,7 +244,7 @@ def logs(what: str, follow: bool, lines: int, name: str) -> None:
 def pause(name: str, key_file: Path | None) -> None:
     """Pause training on every node.
 
-    Paused nodes still answer each other and let others join.
+    Paused nodes still respond to their peers and let new nodes join.
     """
     _send_command("pause", "", name, key_file)
 
@@ -256,7 +263,7 @@ def resume(name: str, key_file: Path | None) -> None:
 @key_file
 @as_json
 def stop(name: str, key_file: Path | None) -> None:
-    """End the run on every node, for good.
+    """End the run on every node permanently.
 
     The nodes average their models one last time, save and leave. A run can be continued after `down`, but not after
     `stop`.
@@ -339,7 +346,8 @@ def collect(folder: Path, name: str, checkpoints: bool) -> None:
     all_results = {node.name: fetched_result(folder / node.name) for node in operations.deployment.nodes}
     results = {node: result for node, result in all_results.items() if result.get("accuracy") is not None}
     accuracies = {node: result["accuracy"] for node, result in results.items()}
-    # A member that left early was tested only on its own samples, which often inflates its accuracy.
+    # Prefer nodes whose accuracy was measured on all members' data and that stayed connected. A node that left early
+    # was tested only on its own samples ("own_copy"), which often inflates its accuracy.
     best = max(
         results,
         key=lambda node: (
@@ -376,9 +384,9 @@ def collect(folder: Path, name: str, checkpoints: bool) -> None:
     "Also delete the environments, runs and models on the hosts, and the owner's key here. Run collect first.",
 )
 def down(name: str, purge: bool) -> None:
-    """Save and stop all nodes, and give back rented machines.
+    """Save and stop all nodes, and delete rented machines.
 
-    `up` continues the run. Before rented machines are given back, the runs on them are copied to this machine, where
+    `up` continues the run. Before rented machines are deleted, the runs on them are copied to this machine, where
     `collect` finds the models.
     """
     from gossip.commands.renting import release_machines
@@ -421,7 +429,8 @@ def script(system: str, spec: Path, words: tuple[str, ...], backbone: str, data_
     if experiments.is_data(spec):
         raise SpecError(f"{spec}: data, but a job script needs an experiment file; gossip plan {spec} writes one")
     experiment = experiments.ready(experiments.read(spec, backbone))
-    folder = local_features_folder(experiment)  # named in the script, because a job may have another cache
+    # The script names this folder explicitly, because a cluster job may use a different cache folder.
+    folder = local_features_folder(experiment)
     swarm = _new_swarm(system, experiment, words, data_dir or str(folder.absolute() if folder else ""))
     if folder:
         location = data_dir or "the cluster, and name the copy with --data-dir"

@@ -1,4 +1,8 @@
-"""`gossip doctor`: checks whether this machine and its network can run a node, and prints the findings."""
+"""`gossip doctor`: checks whether this machine and its network can run a node, and prints the findings.
+
+A node is one training process. A swarm is the group of nodes (its members) that train one model together. A ticket is
+the secret invitation string that a node needs to join a run.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,7 @@ def doctor(
     """Check whether this machine can run a node.
 
     Checks the machine and its network for a node of SPEC or of the ticket's swarm, and prints how to fix each problem.
-    The exit status is 1 if a node would not run, or would reach nobody.
+    The exit status is 1 if a node would not run, or could not reach any peer.
 
     Example: gossip doctor --join TICKET --listen 7700
     """

@@ -1,4 +1,7 @@
-"""`gossip eval` and `gossip predict`: a model's held-out accuracy and confusion matrix, and its class for an image."""
+"""`gossip eval` and `gossip predict`: a model's held-out accuracy and confusion matrix, and its class for an image.
+
+A recipe describes a data set: its source, shape and classes.
+"""
 
 from __future__ import annotations
 
@@ -26,15 +29,15 @@ from gossip.runs.trained_model import TrainedModel, is_dark_on_light, open_model
 from gossip.ui.console import printable
 from gossip.ui.contact_sheet import CAPTIONED_TILE, captioned_sheet, drawable_class_names
 
-# Mean brightness of the training images, 0 to 1, from the recipe. Below the first they are probably light on dark,
-# above the second dark on light.
+# Thresholds for the mean brightness (0 to 1) of the training images. Below DARK_MEAN_MAX, the images are probably light
+# on a dark background. Above BRIGHT_MEAN_MIN, they are probably dark on a light background.
 DARK_MEAN_MAX, BRIGHT_MEAN_MIN = 0.4, 0.6
 WRITTEN_WITHIN_S = 5.0  # maximum time between a node's final checkpoint and its model file
-MISTAKES_SHOWN = 3  # per class, where the whole confusion matrix does not fit
-TOP_MISTAKES_SHOWN = 10  # mistakes; --mistakes and --json give more
+MISTAKES_SHOWN = 3  # the number of confusions listed per class if the confusion matrix does not fit the terminal
+TOP_MISTAKES_SHOWN = 10  # the number of misclassified samples printed; --mistakes and --json give more
 PICTURES_SHOWN = 60
-MISSING_GREY = 224  # in place of a photo
-CSV_SUFFIX, IMAGE_SUFFIXES = ".csv", (".png", ".jpg", ".jpeg", ".webp")  # what --mistakes may write
+MISSING_GREY = 224  # the grey level of the placeholder for a missing photo
+CSV_SUFFIX, IMAGE_SUFFIXES = ".csv", (".png", ".jpg", ".jpeg", ".webp")  # the file types that --mistakes can write
 
 
 def evaluate_run(name: str, data_dir: str, recipe_name: str = "", mistakes: Path | None = None) -> dict[str, Any]:
@@ -91,10 +94,16 @@ def evaluate_run(name: str, data_dir: str, recipe_name: str = "", mistakes: Path
 
 
 def predict_image(name: str, image: Path, invert: bool | None = None) -> dict[str, Any]:
-    """Print and return the class probabilities of an image, the likeliest class first. name: as for `open_model`.
+    """Classify one image, preprocessed like the training images, and print the most likely classes.
 
-    The image is prepared like the training images. invert: swap dark and bright first; None: only where the image is
-    dark on light and the model was certainly trained on digits that are light on dark.
+    Args:
+        name: The run or model file, as for `open_model`.
+        image: The image file.
+        invert: Whether to invert the brightness first. None inverts only if the image is dark on light and the model
+            is known to be trained on light digits on a dark background.
+
+    Returns:
+        The result for --json, including every class's probability.
     """
     trained = open_model(name)
     _warn_if_model_is_stale(trained.path)
@@ -116,7 +125,7 @@ def predict_image(name: str, image: Path, invert: bool | None = None) -> dict[st
 
 
 def _should_invert(pixels: np.ndarray, trained: TrainedModel) -> tuple[bool, str]:
-    """Returns (whether to swap dark and bright, one line about it for the user or "")."""
+    """Return whether to invert the image's brightness, and a message for the user, which may be empty."""
     if trained.sees_inverted(pixels):
         return (
             True,
@@ -124,7 +133,9 @@ def _should_invert(pixels: np.ndarray, trained: TrainedModel) -> tuple[bool, str
         )
     is_dark = is_dark_on_light(pixels)
     mean = trained.found.mean[0] if trained.found.shape[2] == 1 else 0
-    if 0 < mean < DARK_MEAN_MAX if is_dark else BRIGHT_MEAN_MIN < mean < 1:  # a mean of 0 or 1 was not measured
+    # A mean of exactly 0 or 1 is a placeholder rather than a measurement.
+    differs_from_training = (0 < mean < DARK_MEAN_MAX) if is_dark else (BRIGHT_MEAN_MIN < mean < 1)
+    if differs_from_training:
         polarity = "dark on light" if is_dark else "light on dark"
         return False, f"the picture is {polarity}, the training images were probably not: if so, try --invert"
     return False, ""
@@ -152,7 +163,7 @@ def _latest_mtime(*files: Path) -> float:
 def _print_confusion(confusion: np.ndarray, classes: tuple[str, ...]) -> None:
     """Print the confusion matrix (rows: true class, columns: predicted class) and each class's accuracy.
 
-    Where the columns do not fit the terminal, each class's most frequent mistakes are printed instead.
+    If the columns do not fit the terminal, each class's most frequent mistakes are printed instead.
     """
     console = Console(highlight=False)
     table = Table(title="rows: true class, columns: predicted class", title_justify="left", pad_edge=False)
@@ -193,7 +204,7 @@ def _print_mistakes(mistakes: Sequence[Mistake], classes: tuple[str, ...]) -> No
 
 
 def _list_mistakes(out: Path, mistakes: Sequence[Mistake], classes: tuple[str, ...]) -> None:
-    """Write all mistakes, the surest first. Raises SpecError."""
+    """Write all mistakes to a CSV file, the most confident first. Raises SpecError if writing fails."""
     header = ("sample", "name", "class", "taken for", "probability")
     rows = [
         (

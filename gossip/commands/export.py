@@ -26,8 +26,8 @@ def export(model: str, out: Path, is_onnx: bool) -> None:
     A model of photos includes its pretrained backbone. Give it the central square of each upright photo, resized to
     the size that this command prints.
 
-    The input of a model of a table is "rows", float32[n, columns]: numbers as they are in the table, which the model
-    scales itself. The metadata names the columns.
+    For tabular data, the input is "rows", float32[n, columns]. It takes the table's raw values, which the model scales
+    itself. The column names are in the metadata.
 
     This needs the onnx package. If it is missing, the command says how to install it.
 
@@ -36,7 +36,7 @@ def export(model: str, out: Path, is_onnx: bool) -> None:
     from gossip.models.onnx import input_of, save_onnx
     from gossip.runs.trained_model import open_model
 
-    if out.exists() and out.suffix != ".onnx":  # it may be the model itself
+    if out.exists() and out.suffix != ".onnx":  # avoid overwriting the model file by mistake
         raise SpecError(f"{out}: exists already and is not an .onnx file; choose another name, or remove it")
     trained = open_model(model)
     portable = replace(trained.found, columns=trained.columns)  # older model files do not store their columns

@@ -1,4 +1,8 @@
-"""Finds the samples on which `gossip eval` evaluates a model, from its run, --recipe and --data-dir."""
+"""Finds the samples on which `gossip eval` evaluates a model, from its run, --recipe and --data-dir.
+
+A recipe describes a data set: its source, shape and classes. In some runs, each participant ("member") trains on its
+own private data and holds out a part of that data for testing.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +36,7 @@ class HeldOut:
     Attributes:
         dataset: The samples as model inputs, labelled with the model's class indices.
         notes: Messages that tell the user which samples are evaluated.
-        previews: The pictures behind the samples if those are backbone features, or else None.
+        previews: Thumbnails of the original photos if the samples are backbone features, otherwise None.
     """
 
     dataset: Dataset
@@ -83,7 +87,7 @@ def held_out_for(model: TrainedModel, name: str, data_dir: str, recipe_name: str
 
 
 def _held_out_member_data(model: TrainedModel, recipe: Recipe, data_path: Path) -> HeldOut:
-    """Split the data as a member of the model's swarm would, and return the held-out part."""
+    """Split the data in the same way as during training, and return the held-out part."""
     with progress() as report:
         prepared = in_form(Own(data=data_path, report=report, reading=_saved_read_options(model, data_path)), recipe)
     folder = str(prepared.folder)
@@ -99,6 +103,7 @@ def _held_out_member_data(model: TrainedModel, recipe: Recipe, data_path: Path) 
 def _saved_read_options(model: TrainedModel, data: Path) -> ReadOptions:
     """Return the --schema and --group with which the run read these data. Other values would change the split."""
     run_metadata = RunFolder(model.path).notes() if model.path.is_dir() else {}
+    # "brought" is the path of the data that the node was started with, and "own" holds the options for reading them.
     if run_metadata.get("node", {}).get("brought") != str(data.resolve()):
         return INFER
     saved_options = run_metadata.get("own", {})

@@ -1,4 +1,7 @@
-"""`gossip identity` shows or restores the user's recovery phrase, and sets their display name."""
+"""`gossip identity` shows or restores the user's recovery phrase, and sets their display name.
+
+A swarm is the group of nodes (its members) that train one model together. Each member is identified by a public key.
+"""
 
 from __future__ import annotations
 
@@ -21,12 +24,12 @@ if TYPE_CHECKING:
 def identity(name: str | None, restores: bool) -> None:
     """Show the phrase that recovers your keys.
 
-    The first call creates your identity. From then on, new nodes of yours derive their keys from it. If you lose your
-    disk, restore it with the twelve words and join with a ticket: the other members recognise your node.
+    The first call creates your identity, from which your new nodes derive their keys. If you lose your disk, restore
+    the identity from its twelve-word phrase and join again: the other members then recognise your node.
 
     Write the words on paper. Anyone who has them can run nodes in your name, in every swarm that you have joined or
-    will join. They reveal neither your data nor owner.key, which controls your own runs. Do not use one phrase on two
-    machines at once: two running nodes with the same key push each other out.
+    will join. The words reveal neither your data nor owner.key, which controls your own runs. Do not use one phrase on
+    two machines at the same time: two running nodes with the same key displace each other from the swarm.
 
     Example: gossip identity --name "Anna"
     """

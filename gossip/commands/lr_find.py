@@ -59,7 +59,7 @@ def lr_find(
     from gossip.training.range_test import growing_rates, range_test, suggest
     from gossip.ui.learning_rate_plot import rate_picture
 
-    changes = {**changes, "train.learning_rate": highest}  # the file may have none yet
+    changes = {**changes, "train.learning_rate": highest}  # the experiment file may not set a learning rate yet
     experiment = experiments.read(spec, backbone, changes).on_this_machine(data_dir=data_dir)
     rates = growing_rates(lowest, highest, steps)
     experiment = experiments.ready(experiment)

@@ -1,4 +1,4 @@
-"""`gossip meet`: runs a meeting point, at which nodes behind routers find each other."""
+"""`gossip meet`: runs a rendezvous and relay server ("meeting point") that connects nodes behind NAT routers."""
 
 from __future__ import annotations
 
@@ -63,9 +63,9 @@ def relay_options(command: Callable[..., Any]) -> Callable[..., Any]:
 def meet(port: int, host: str, relay_rate: float | None, relay_per_day: float | None) -> None:
     """Run a meeting point for nodes behind routers.
 
-    Run it on a machine that all can reach, and start a swarm with: gossip node SPEC --meet HOST:7701. The point
-    introduces nodes, which then link directly. Where that fails, it relays their encrypted bytes. It does not train,
-    stores nothing, and serves any number of swarms.
+    Run it on a machine that every node can reach, and start a swarm with: gossip node SPEC --meet HOST:7701. The
+    meeting point tells nodes each other's addresses so that they can connect directly. If that fails, it relays their
+    encrypted traffic. It does not train, stores nothing, and serves any number of swarms.
     """
     with contextlib.suppress(KeyboardInterrupt), meeting_point(port, host, relay_rate, relay_per_day) as point:
         try:

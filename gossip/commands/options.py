@@ -1,4 +1,8 @@
-"""Helpers shared by commands: option declarations and parsers, a listening socket, and kernel compilation."""
+"""Helpers shared by commands: option declarations and parsers, a listening socket, and kernel compilation.
+
+A ticket is the secret invitation string that a node needs to join a run. A meeting point is a publicly reachable host
+that connects nodes behind NAT routers.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +64,7 @@ def flag(usage: str, help: str, **kwargs: Any) -> Decorator:
 
 
 def json_flag(help: str) -> Decorator:
-    """--json. The command gets no parameter for it: see `output.print_json` and `output.wants_json`."""
+    """Declare --json. The command receives no parameter for it, and calls `output.wants_json` or `print_json`."""
     return flag("--json", help, expose_value=False, callback=lambda context, _, on: context.meta.update(as_json=on))
 
 
@@ -69,7 +73,7 @@ def is_given(name: str) -> bool:
     return click.get_current_context().get_parameter_source(name) == ParameterSource.COMMANDLINE
 
 
-# Readers import gossip.spec only when they are called, so that --help is instant. They raise SpecError.
+# The parsers below import gossip.spec lazily, so that --help is instant. They raise SpecError for invalid text.
 
 
 def seconds(text: str) -> float:
@@ -91,7 +95,7 @@ def fraction(text: str) -> float:
 
 
 def checked_by(reader: Callable[[str], object]) -> Callable[[str], str]:
-    """Return a reader that only checks the text, and keeps it as it was typed."""
+    """Wrap a parser so that it only validates the option's text, and returns the text unchanged."""
 
     def check(text: str) -> str:
         reader(text)
@@ -101,7 +105,7 @@ def checked_by(reader: Callable[[str], object]) -> Callable[[str], str]:
 
 
 def part(text: str) -> str | int:
-    """Return the option's text as a value of data.sample: an int where it is a number of samples, else the text."""
+    """Parse the value of --sample: a sample count becomes an int, and anything else, such as "10%", stays a string."""
     return int(text) if text.isascii() and text.isdigit() else text
 
 
@@ -121,7 +125,7 @@ sample = text_option(
     "--sample PART",
     'Train on a part of the data: "10%", or a number of samples such as 2000. Each class keeps its share; the '
     "seed decides which samples. Overrides data.sample in the file.",
-    name="changes",  # to the experiment, for `spec.load`
+    name="changes",  # the command receives a dict of experiment overrides for `spec.load`
     callback=lambda context, option, text: {"data.sample": part(text)} if text else {},
 )
 meet = option(

@@ -15,7 +15,7 @@ LINE_EVERY_S = 5.0  # interval between progress lines when there is no terminal 
 
 
 def say(*lines: str, err: bool = False) -> None:
-    """Print the lines that are not empty. They may quote peers and files, so control characters are replaced."""
+    """Print the non-empty lines. Control characters are replaced, because the text may come from peers or files."""
     for line in filter(None, lines):
         click.echo(printable(line), err=err)
 
@@ -56,7 +56,7 @@ def progress(description: str = "preparing your data") -> Iterator[Callable[...,
         bar.update(task, completed=done, total=total, description=detail)
         if not bar.live.is_started:
             bar.start()  # started late, because a download may show its own bar first
-            console.show_cursor()  # Ctrl-C ends the process at once, which would leave the cursor hidden
+            console.show_cursor()  # Ctrl-C ends the process immediately, which would leave the cursor hidden
 
     try:
         yield report

@@ -1,4 +1,8 @@
-"""Options and prompts of `gossip node DATA`, for swarms whose members train on their own data."""
+"""Options and prompts of `gossip node DATA`, for swarms whose members train on their own data.
+
+A swarm is the group of nodes (its members) that train one model together. With differential privacy, a member trains on
+a "release": synthetic samples generated from noised statistics of its data.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,10 @@ def _validate_class_names(text: str) -> str:
 
 
 def _split_class_mapping(pair: str) -> tuple[str, str]:
-    """Split a value of --as, YOURS=THEIRS. The = of a comparison is part of the name, as in <=50K=low."""
+    """Split a value of --as, YOURS=THEIRS, into the local label and the swarm's class.
+
+    An "=" within a comparison operator is not a separator, so "<=50K=low" maps "<=50K" to "low".
+    """
     match = re.fullmatch(r"(.*?[^<>!=])=(.*)", pair, re.DOTALL)
     local_label, swarm_class = match.groups() if match else pair.rpartition("=")[::2]
     return local_label.strip(), swarm_class.strip()
@@ -45,12 +52,12 @@ def _validate_class_mappings(pairs: tuple[str, ...]) -> tuple[str, ...]:
 
 classes = text_option(
     "--classes NAME,...",
-    "With DATA that begins a swarm: classes that others will bring.  [default: only those in DATA]",
+    "With DATA that starts a swarm: classes that others will bring.  [default: only those in DATA]",
     read=_validate_class_names,
 )
 time = text_option(
     "--time DURATION",
-    "With DATA that begins a swarm: how long it trains.  [default: until it stops improving, 2 to 10 min]",
+    "With DATA that starts a swarm: how long it trains.  [default: until it stops improving, 2 to 10 min]",
 )
 epsilon = option(
     "--epsilon E",
@@ -60,20 +67,21 @@ epsilon = option(
 delta = option("--delta D", "With --epsilon: its delta.  [default: 1e-6]", type=float)
 total_epsilon = option(
     "--total-epsilon E",
-    "With --epsilon: make a new release of data that were released before, if all together stay within this epsilon.",
+    "With --epsilon: allow another release of data that were released before, if the combined privacy loss of all "
+    "releases stays within this epsilon.",
     type=float,
 )
 same_as = option(
     "--as YOURS=THEIRS",
-    'With --join and DATA: which of the swarm\'s classes one of yours is; "YOURS=" leaves it out.',
+    'With --join and DATA: map one of your classes to a class of the swarm; "YOURS=" leaves your class out.',
     name="same_as",
     multiple=True,
     read=_validate_class_mappings,
 )
 share = text_option(
     "--share PERCENT",
-    'With DATA: part of your samples that goes to all members, such as "1%". With a backbone, their features '
-    "go, which can reveal what a photo shows.  [default: none]",
+    'With DATA: percentage of your samples to send to all members, such as "1%". With a backbone, their features '
+    "are sent, which can reveal what a photo shows.  [default: none]",
     read=checked_by(fraction),
 )
 
@@ -115,7 +123,7 @@ def experiment_for_new_swarm(
 
 
 def release_synthetic_data(data: Path, label_column: str, backbone: str, budget: Budget, reading: ReadOptions) -> Path:
-    """Release the data for `gossip train`, and return the folder of their synthetic samples. Raises GossipError."""
+    """Generate differentially private synthetic samples from the data, and return their folder. Raises GossipError."""
     from gossip.data.sources.account import load_file_summary
     from gossip.spec.members_data import Own, prepare_founder_data
     from gossip.spec.private_data import read_guarantee
@@ -153,13 +161,14 @@ def data_for_joining(
 
 
 def find_unfinished_run(data: Path) -> Path | None:
-    """Return the newest unfinished run in runs/ that was founded with this data path, even if the data have changed."""
+    """Return the newest unfinished run in runs/ that was started with this data path, even if the data have changed."""
     from gossip.runs import RunFolder
 
     data_path = str(data.expanduser().resolve())
     for run_file in sorted(Path("runs").glob("*/run.json"), key=lambda path: -path.stat().st_mtime):
         run = RunFolder(run_file.parent)
         with contextlib.suppress(GossipError, KeyError, TypeError):
+            # "brought" is the node's data path. Only the node that started the swarm has the owner's key.
             if run.notes()["node"]["brought"] == data_path and run.owner_key.exists() and not run.is_finished:
                 return run.path
     return None
@@ -171,7 +180,8 @@ def _ask_for_class(label: str, suggestion: str, classes: Sequence[str]) -> str:
 
     class_list = ", ".join(map(printable, classes[:20]))
     click.echo(f"the swarm's classes are {class_list}{' ...' if len(classes) > 20 else ''}")
-    is_numeric = label.isdecimal()  # no default then, since 1 may mean the opposite in another member's data
+    # Numeric labels get no default answer, because class 1 may mean the opposite in another member's data.
+    is_numeric = label.isdecimal()
     no_class_answer = "no class" if "-" in classes else "-"
     while True:
         question = f"which of them is your {printable(label)}? ({no_class_answer} for none)"

@@ -1,4 +1,9 @@
-"""The owner's commands to a running swarm: `gossip pause`, `resume`, `stop`, `set`, `ban`; and `gossip owner-key`."""
+"""The owner's commands to a running swarm: `gossip pause`, `resume`, `stop`, `set`, `ban`; and `gossip owner-key`.
+
+A swarm is the group of nodes (its members) that train one model together. A run's owner is whoever holds the private
+key that signs commands such as pause and stop. A ticket is the secret invitation string that a node needs to join a
+run.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +46,7 @@ key_file = option(
 def pause(where: str, key_file: Path | None) -> None:
     """Pause training on every node.
 
-    Paused nodes still answer each other and let others join.
+    Paused nodes still respond to their peers and let new nodes join.
     """
     send_owner_command("pause", "", where, key_file)
 
@@ -69,7 +74,7 @@ def stop(here: str, where: str | None, yes: bool, key_file: Path | None, kill: b
     `gossip stop RUN` stops this machine's node of a run. It saves and leaves the swarm, and can resume later; the
     others continue. Without RUN, it stops the only node that runs in runs/.
 
-    `gossip stop --run RUN` ends the run on every node, for good. Only the owner can do this. The nodes average their
+    `gossip stop --run RUN` ends the run on every node permanently. Only the owner can do this. The nodes average their
     models one last time, save and leave.
 
     Example: gossip stop runs/mnist-mlp
@@ -113,18 +118,18 @@ def parse_setting(setting: str) -> tuple[str, str]:
 @key_file
 @as_json
 def ban(where: str, member: str, key_file: Path | None) -> None:
-    """Throw a member out of a running swarm, for good.
+    """Permanently remove a member from a running swarm.
 
-    NAME or KEY is what `gossip status` shows for it under "node" or "name". Its node ends, and no other member connects
-    to it any more, even after a restart. This cannot be undone.
+    NAME or KEY identifies the member, as shown by `gossip status` under "node" or "name". The member's node stops, and
+    no other member connects to it again, even after a restart. This cannot be undone.
 
     Members choose their names themselves. If a name could mean several members, nobody is banned: give the key.
 
-    The swarm also gets a new secret key, so nobody can join with an earlier ticket, or with what the banned node knows.
-    All other members go on, and those that are away now can come back. To let others join, give them the new ticket
+    The swarm also gets a new secret key, which invalidates earlier tickets and the banned node's credentials. All other
+    members continue, and members that are currently offline can return. To let new members join, give them the ticket
     that this command prints.
 
-    Ban all nodes of that person: those that had joined before the ban stay members.
+    If the person runs several nodes, ban each one: nodes that joined before the ban remain members.
 
     Members older than version 0.3.0 ignore bans.
 

@@ -1,4 +1,4 @@
-"""`gossip plan`: estimates what a run will cost, before it begins."""
+"""`gossip plan`: estimates the memory, disk space, traffic and time that a run will need."""
 
 from __future__ import annotations
 
@@ -54,12 +54,14 @@ def plan(
 ) -> None:
     """Estimate the memory, disk, traffic and time of a run.
 
-    Measures real steps and exchanges of SPEC on this machine for a few seconds; nothing else should run here meanwhile.
-    The estimate is for --nodes machines like this one. With --measured, time and traffic are those of the machines in
-    that file. DATA is your own data: it is prepared as by `gossip train`, which then finds it ready.
+    Times real training steps and weight exchanges of the experiment SPEC on this machine for a few seconds, so keep the
+    machine otherwise idle. The estimate is for --nodes machines like this one. With --measured, time and traffic are
+    estimated for the machines in that file. DATA is your own data: it is preprocessed and cached, and `gossip train`
+    reuses the result.
 
-    With IID data it also says how much sooner the nodes reach the accuracy that one node has after train.samples, how
-    many samples they need for that, and when another machine stops helping. With a backbone there is no speed-up.
+    With IID data, the command also estimates the speed-up: how much sooner the nodes reach the accuracy that a single
+    node has after train.samples samples, how many samples they need, and at what size more machines stop helping. With
+    a backbone there is no speed-up.
 
     Example: gossip plan experiment.toml --nodes 16 --upload "2 mbit/s"
     """

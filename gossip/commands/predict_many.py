@@ -29,11 +29,12 @@ from gossip.runs.prediction import Prediction
 from gossip.runs.trained_model import TrainedModel, open_model
 from gossip.util.atomic_files import write_atomically
 
-SHOWN = 20  # lines; --out and --json give all
-PICTURES_PER_BATCH = 256  # pictures in memory
+SHOWN = 20  # the number of predictions printed; --out and --json give all of them
+PICTURES_PER_BATCH = 256  # the number of pictures held in memory at a time
 
 Files = dict[str, Callable[[], bytes]]  # file name -> function that reads the file
-Answers = tuple[list[str], Prediction, dict[str, str]]  # names, their answers, and the error of each unreadable picture
+# (sample names, their predictions, the error message of each unreadable picture).
+Answers = tuple[list[str], Prediction, dict[str, str]]
 
 
 def is_batch_input(path: Path) -> bool:
@@ -207,7 +208,7 @@ def _reader(trained: TrainedModel, files: Files, invert: bool | None) -> Callabl
 
 
 def write_csv(out: Path, rows: Iterable[Iterable[str]]) -> None:
-    """Write a table that a spreadsheet opens as it is. Raises SpecError."""
+    """Write a CSV file that spreadsheet programs open correctly. Raises SpecError if writing fails."""
     text = io.StringIO()
     csv.writer(text, lineterminator="\n").writerows([*map(_escape_formula, row)] for row in rows)
     # Without a byte order mark, Excel reads the legacy code page.

@@ -1,4 +1,8 @@
-"""`gossip publish` lists an active run in directories, where volunteers can find and join it."""
+"""`gossip publish` lists an active run in directories, where volunteers can find and join it.
+
+A directory is a public listing of training runs that anybody can join. It holds one entry per run, signed by the run's
+owner. A ticket is the secret invitation string that a node needs to join a run.
+"""
 
 from __future__ import annotations
 
@@ -59,8 +63,8 @@ def publish(
     directory of runs: the model, the data, the progress, a member's requirements, and a ticket. So ANYBODY who
     reads the directory can join until the entry expires.
 
-    Publish again to refresh the entry or to change it. A member without the owner's key leaves out --title: it tells a
-    served directory where the members are now.
+    Publish again to refresh or change the entry. A member without the owner's key can run this command without --title,
+    which only reports the members' current addresses to a directory server.
 
     Example: gossip publish runs/traps --title "Camera traps of the Bear Valley" --into ~/public --keep
     """

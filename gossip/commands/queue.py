@@ -87,7 +87,7 @@ def add(command: tuple[str, ...], name: str, cores: int | None, place: str, fold
     COMMAND is a program with its options, or a shell command line in quotes. It runs in this folder, with this
     terminal's environment variables. Processes that it leaves running are ended with it.
 
-    The output is kept. Metrics in it, such as "loss=0.3" or lines of JSON, become curves on the board.
+    The output is kept. Metrics in it, such as "loss=0.3" or lines of JSON, are plotted by `gossip board`.
 
     --on takes a host as in a line of a hostfile: "ada@lab1 slots=2" runs up to two jobs at a time there.
 

@@ -1,4 +1,4 @@
-"""`gossip rollback`: takes a whole swarm back to an earlier state, from its members' checkpoints."""
+"""`gossip rollback`: restores all nodes of a running training group ("swarm") to earlier checkpoints."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from gossip.commands.owner import is_terminal, key_file, send_owner_command
 def rollback(run: str, to: str, yes: bool, key_file: Path | None) -> None:
     """Take a running swarm back to an earlier state.
 
-    Every node loads its newest checkpoint from before TIME and trains on from there. The training since then is lost on
-    all nodes, and this cannot be undone.
+    Every node loads its newest checkpoint from before TIME and continues from there. All later training is lost on all
+    nodes, and this cannot be undone.
 
-    Use it after a bad member has spoilt the model, and ban that member first. RUN is the folder of a run on this
-    machine. If it has no checkpoint that old, this command lists those it has.
+    Use it after a faulty or malicious member has damaged the model, and ban that member first. RUN is the folder of a
+    run on this machine. If RUN has no checkpoint from before TIME, the available checkpoints are listed.
 
-    Members older than version 0.3.0 ignore this: stop them first.
+    Members older than version 0.3.0 ignore a rollback, so stop them first.
 
     Example: gossip rollback runs/mnist-mlp --to "20 min ago"
     """

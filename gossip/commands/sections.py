@@ -25,7 +25,7 @@ NEED_POSIX = {
 
 
 class SectionedGroup(click.Group):
-    """A group whose help has a heading for each of SECTIONS, and which refuses NEED_POSIX on Windows."""
+    """A command group that lists its commands under SECTIONS, and rejects the NEED_POSIX commands on Windows."""
 
     def resolve_command(
         self, context: click.Context, args: list[str]

@@ -1,4 +1,8 @@
-"""`gossip simulate`: runs an experiment on simulated machines, or random trials that test gossip itself."""
+"""`gossip simulate`: runs an experiment on simulated machines, or random trials that test gossip itself.
+
+A swarm is the group of nodes (its members) that train one model together. In an exchange, two nodes average part of
+their weights.
+"""
 
 from __future__ import annotations
 
@@ -153,13 +157,14 @@ def simulate(
     --preset sets the speeds, network and failures of the machines. The other options override single values of it.
 
     \b
-    lan      in one room
-    wan      rented, on two continents
+    lan      machines in one room
+    wan      cloud machines on two continents
     home     volunteers behind routers
-    hostile  everything that can go wrong does
+    hostile  very unreliable machines and connections
 
-    Without SPEC, gossip tests itself. The seed draws a random trial, with nodes, connections and faults of every kind,
-    and invariants are checked after every event. A failed trial prints what happened and how to replay it.
+    Without SPEC, the command runs a randomised test of gossip itself. The seed determines the trial's nodes,
+    connections and faults, and invariants are checked after every event. A failed trial prints what happened and how to
+    replay it.
 
     Example: gossip simulate experiment.toml --nodes 100 --seed 7 --preset home --bandwidth 20mbit
     """
@@ -218,7 +223,7 @@ def _run_trials(first_seed: int, count: int) -> None:
     from gossip.training.warmup import warm_up
     from gossip.ui.console import format_count
 
-    warm_up()  # once here, or every process of the pool would compile
+    warm_up()  # compile the Numba kernels once here, instead of in every process of the pool
     signal.signal(signal.SIGINT, signal.default_int_handler)  # raises KeyboardInterrupt, which ends the pool as well
     try:
         with get_context("spawn").Pool(available_cores()) as pool:
@@ -233,6 +238,7 @@ def _run_trials(first_seed: int, count: int) -> None:
     exchanges = sum(report.exchanges for report in reports)
     half_finished = sum(report.half_finished for report in reports)
     drift = max(report.drift for report in reports)
+    # The seeds of trials in which the checks against malicious updates wrongly isolated an honest node.
     isolating_seeds = [report.seed for report in reports if report.kept_apart]
     kinds = dict(sorted(Counter(report.kind.value for report in reports).items()))
     if wants_json():

@@ -1,4 +1,8 @@
-"""`gossip status` shows the state of the whole swarm, as known to the first member that answers."""
+"""`gossip status` shows the state of the whole swarm, as known to the first member that answers.
+
+A swarm is the group of nodes (its members) that train one model together. A ticket is the secret invitation string that
+a node needs to join a run.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ if TYPE_CHECKING:
     from gossip.live.find_swarm import FoundSwarm
     from gossip.net.client import SwarmClient
 
-WATCH_EVERY_S = 2.0  # between two reports with --watch
+WATCH_EVERY_S = 2.0  # the refresh interval of --watch
 
 
 @click.command()
@@ -29,7 +33,8 @@ def status(where: str, watch: bool) -> None:
 
     "name" is what a member calls itself, with `gossip identity --name` or `gossip node --name`. Nobody verifies it.
 
-    Without an argument, shows the newest run in runs/. A member's address needs a run of that swarm in runs/.
+    Without an argument, shows the newest run in runs/. HOST:PORT works only if runs/ holds a run of the same swarm,
+    which provides the credentials.
     """
     from rich.console import Console
     from rich.live import Live
@@ -58,7 +63,8 @@ def status(where: str, watch: bool) -> None:
             if client is None or not watch or is_over(report):
                 return
             client.listen(WATCH_EVERY_S)
-            if not client.is_linked:  # after a ban, members disconnect every client that is not a member
+            # Reconnect: when a member is banned, the others disconnect all observers such as this client.
+            if not client.is_linked:
                 with contextlib.suppress(GossipError):
                     client = stack.enter_context(_connect(swarm.reloaded())[0] or client)
 

@@ -129,7 +129,8 @@ def run(
         request = replace(request, base=replace(request.base, changes=changes))
     base = request.base.with_features(lambda source: experiments.ready(source.on_this_machine(data_dir=data_dir)))
     experiment = base.shared().on_this_machine(data_dir=data_dir)
-    data_dir = experiment.node.data_dir if base is request.base else ""  # features are in the cache
+    # Backbone features are read from the cache rather than from --data-dir.
+    data_dir = experiment.node.data_dir if base is request.base else ""
     load_dataset(experiment.recipe, data_dir)
     with closing(open_folder(folder or Path("runs") / f"{experiment.name}-sweep", base)) as sweep_folder:
         if not request.stop_early:  # trials that an earlier command stopped early are trained to their end
@@ -144,7 +145,7 @@ def run(
             runner = Sweep(sweep_folder, rows, trials, pool, request.stop_early, console.on_change)
             console.show_plan(runner)
             if runner.unsaved:
-                warm_up("sweep")  # once here, or every worker would compile
+                warm_up("sweep")  # compile the Numba kernels once here, instead of in every worker
                 runner.run()
         console.show(runner.standings(), f"{experiment.name}, best first")
         console.show_best(runner)
@@ -166,7 +167,8 @@ def promote(folder: Path, out: Path, trial: int | None) -> None:
 
     FOLDER is the folder of the sweep. OUT is a copy of the swept experiment file, comments included, with the settings
     of the best trial, or of --trial. The sweep's --sample is left out: OUT trains on all the data that the file names.
-    Trials run on one node, so OUT gets scaling = "members" unless the file has that key.
+    Trials are tuned on a single node, so OUT gets scaling = "members", which adapts the settings to the number of
+    nodes, unless the file already sets scaling.
     """
     from gossip.apps.sweep.folder import read_folder
     from gossip.apps.sweep.promote import promoted_spec

@@ -1,4 +1,8 @@
-"""Shows a sweep: a live table on a terminal, elsewhere a line per trial that ends, and all rows at the end."""
+"""Prints a hyperparameter sweep's progress and final ranking.
+
+On a terminal, progress is a live table. Otherwise one line is printed whenever a trial ends. A point is one combination
+of hyperparameter values, and a trial trains one point with one random seed.
+"""
 
 from __future__ import annotations
 
@@ -128,7 +132,7 @@ def format_point(point: dict[str, Any]) -> str:
 
 
 def short_key(key: str) -> str:
-    """Strip a key's section. The rest is unique among the keys that can be swept."""
+    """Shorten a key such as "train.batch" to "batch". The short names of sweepable keys are unique."""
     return key.rpartition(".")[2]
 
 

@@ -27,8 +27,8 @@ PLAIN_NAME = re.compile(r"(?:[^\W_]|[ '’-]|\. )+")
 def thanks(run: str, out: Path | None) -> None:
     """Show who has helped a run, while it trains and afterwards.
 
-    A member is credited with the work that its peers or your audits vouch for. People appear under the names that they
-    chose with `gossip identity --name`.
+    A member is credited only with work that its peers have confirmed, or that you have verified with `gossip audit`.
+    People appear under the names that they chose with `gossip identity --name`.
 
     Example: gossip thanks runs/mnist-mlp --out THANKS.md
     """
@@ -77,6 +77,7 @@ def run_contributors(run: RunFolder) -> list[Contributor]:
     audits = read_audits(folders)
     swarms = [swarm for folder in folders if (swarm := read_swarm_file(folder))]
     banned = {bytes.fromhex(value) for swarm in swarms for _, name, value, _ in swarm.history.commands if name == BAN}
+    # `unsound` holds the members that failed an audit, and `sound` the members that passed one.
     return rank_contributors(records, audits.unsound | banned, audits.sound)
 
 

@@ -1,4 +1,4 @@
-"""`gossip ticket`: makes a ticket with which others can join, from a run's folder on this machine."""
+"""`gossip ticket`: creates a ticket, the secret invitation string that other nodes need to join a run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""`gossip unit`: makes a systemd user unit that keeps a node running."""
+"""`gossip unit`: makes a systemd user unit that keeps a node running.
+
+A node is one training process. A ticket is the secret invitation string that a node needs to join a run.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""`gossip volunteer`: lends this machine to a run that needs help, while nobody here needs it."""
+"""`gossip volunteer`: donates this machine's spare compute to other people's training runs.
+
+A ticket is the secret invitation string that a node needs to join a run.
+"""
 
 from __future__ import annotations
 
@@ -47,9 +50,9 @@ RESTART_S = 60
 def volunteer(address: str, is_installed: bool, is_removed: bool, **option_values: Any) -> None:
     """Lend this machine to a run that needs help.
 
-    ADDRESS is that of a directory, https://..., where people list open runs. gossip picks one that this machine
-    can help, joins it, and goes on with the next one when it is over. Or name one run by its ticket, or - to read
-    that from standard input.
+    ADDRESS is the URL of a directory, a public listing of open runs. gossip joins a run that this machine can help, and
+    moves on to another when that run ends. To join one specific run, give its TICKET instead, or - to read the ticket
+    from standard input.
 
     The node runs at the lowest priority. It pauses on battery and on a metered connection, and with --when idle as soon
     as somebody types.
@@ -61,7 +64,7 @@ def volunteer(address: str, is_installed: bool, is_removed: bool, **option_value
     from gossip.apps.volunteer.settings import Settings, forget_settings, load_volunteer_settings, state_folder
 
     folder = state_folder()
-    is_startup_app = IS_WINDOWS and sys.stdout is None and folder.is_dir()  # it has no console
+    is_startup_app = IS_WINDOWS and sys.stdout is None and folder.is_dir()  # a Windows startup app has no console
     if is_startup_app:
         sys.stdout = sys.stderr = (folder / LOG_NAME).open("w", encoding="utf-8", errors="replace", buffering=1)
     if is_removed:
@@ -71,7 +74,7 @@ def volunteer(address: str, is_installed: bool, is_removed: bool, **option_value
     if address == "-":
         address = sys.stdin.read(8192).strip()
     if is_directory(address) and Path(address).is_dir():
-        address = str(Path(address).absolute())  # a service begins in another folder
+        address = str(Path(address).absolute())  # the installed service has a different working directory
     if not address and (any(option_values.values()) or option_values["open_port"] is False):
         raise click.UsageError("these options go with ADDRESS or a TICKET: gossip volunteer https://HOST/ ...")
     settings = (
@@ -95,7 +98,8 @@ def _supervise_while_installed(folder: Path) -> None:
     from gossip.apps.volunteer.settings import load_volunteer_settings
 
     while True:
-        settings = load_volunteer_settings(folder)  # raises after --remove
+        # Raises, and so ends the loop, once --remove has deleted the settings.
+        settings = load_volunteer_settings(folder)
         try:
             return _supervise(settings, folder, as_json=False)
         except GossipError as error:
@@ -137,7 +141,7 @@ def _supervise(settings: Settings, folder: Path, as_json: bool) -> None:
     launch = Launch(settings.node_options(), has_lowest_priority=settings.priority != "normal", share=limits.share)
     store = RunStore(folder / "runs")
     try:
-        with PidFile(folder):  # tells the board that the saved status line is current
+        with PidFile(folder):  # tells the web dashboard that the saved status line is current
             Supervisor(settings.address, store, policy, traffic_log, console, launch, settings.key).run()
     finally:
         console.close()

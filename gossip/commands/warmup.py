@@ -13,8 +13,8 @@ def warmup(is_helper: bool) -> None:
     """Compile the kernels before the first run.
 
     Kernels are gossip's numerical code. Compiling takes about a minute on two cores, and the result is kept on disk.
-    Otherwise, the first command that needs them compiles them: once per machine, after an upgrade, and on another kind
-    of CPU.
+    Without this command, the kernels are compiled when they are first needed. That happens once per machine, and again
+    after an upgrade or a change of CPU type.
 
     Example, while building a machine image: gossip warmup
     """

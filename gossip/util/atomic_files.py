@@ -12,8 +12,9 @@ from typing import BinaryIO
 
 from gossip.platforms.files import long_path, open_descriptor, replace_file
 
-# Errors of fsync(2) where a file system does not support it. Some shared and network file systems support it for files
-# only (EINVAL; BSDs: EBADF). EIO, ENOSPC and EDQUOT are not in this list, because then data may be lost.
+# The errors that fsync(2) returns if a file system does not support it. Some shared and network file systems can sync
+# files but not folders, and return EINVAL (EBADF on BSD). EIO, ENOSPC and EDQUOT are not listed, because they mean that
+# data may have been lost.
 NO_SYNC = (errno.EINVAL, errno.EBADF, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS)
 
 

@@ -1,4 +1,4 @@
-"""The part of a table's schema that travels with prepared data, experiments and model files."""
+"""Parsing settings for a table's columns, which are stored with prepared data and trained models."""
 
 from __future__ import annotations
 
@@ -12,13 +12,15 @@ DecimalMark = Literal[".", ","]
 class ColumnFormat:
     """How a column was read for training, so that new rows are read in the same way.
 
-    Only columns with a setting have one. The settings are those of `gossip.data.sources.schema.Field`.
+    Columns that use only the defaults have no ColumnFormat. `gossip.data.sources.schema.Field` describes the settings
+    in detail.
     """
 
     column: str
     decimal: DecimalMark = "."
     unit: str = ""
-    marks: bool = False
+    marks: bool = False  # whether annotated numbers such as <5, ~5 and 5* are read as 5
+    # Cell texts that mean a missing value.
     missing: tuple[str, ...] = ()
 
 

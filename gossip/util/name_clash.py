@@ -1,7 +1,7 @@
-"""Refuses to start if PyPI's unrelated package `gossip` is installed too: both overwrite files in the same folder.
+"""Refuses to start if the unrelated PyPI package `gossip` is installed alongside this one, `gossip-sgd`.
 
-Recognises that package by a few file names. Runs at every start, so it uses the standard library only, and looks up two
-files.
+Both packages install into the same folder and overwrite each other's files. The check runs at every start, so it uses
+only the standard library and just tests for two of the other package's files.
 """
 
 from __future__ import annotations

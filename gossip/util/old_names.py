@@ -1,4 +1,4 @@
-"""Lets programs written for earlier versions go on importing modules by their old names."""
+"""Lets programs written for earlier versions keep importing modules by their old names."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from types import CodeType, ModuleType
 from typing import TYPE_CHECKING, cast
 
 if TYPE_CHECKING:
-    from importlib.abc import Loader  # not at run time: it would take longer to load than all the rest
+    from importlib.abc import Loader  # imported only for type checking, because it is slow to import
 
 # Old module name -> new one.
 MOVED = {
@@ -251,7 +251,8 @@ MOVED = {
     "gossip.workloads": "gossip.sim.workloads",
 }
 
-# Old package -> the one that has its modules now, except those in MOVED. The old one is imported as an empty package.
+# Old package name -> the package that now holds its modules, except for the modules listed in MOVED. Importing the old
+# package itself gives an empty package.
 MOVED_PACKAGES = {
     "gossip.directory": "gossip.apps.directory",
     "gossip.places": "gossip.process",

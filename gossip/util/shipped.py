@@ -10,7 +10,8 @@ PACKAGE = Path(__file__).resolve().parents[1]
 def shipped_folder(name: str, in_checkout: str) -> Path:
     """Return the package's folder `name`, which setup.py adds to wheels, or else `in_checkout` in the repository.
 
-    The package is tried first: next to an installed package, a folder such as `datasets` belongs to another project.
+    The package is tried first, because an installed package's parent is site-packages, where a folder such as
+    `datasets` would belong to another project.
     """
     inside = PACKAGE / name
     return inside if inside.is_dir() else PACKAGE.parent / in_checkout

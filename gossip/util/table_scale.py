@@ -1,9 +1,10 @@
-"""The constants by which a table's numbers are scaled: in data/sources/scaling.py, and in an exported model.
+"""Constants for scaling tabular features, shared by data/sources/scaling.py and exported models.
 
 Stored models depend on them, so they never change.
 """
 
 # A column's typical range is scaled to 0..1, and values outside it are squashed into (-REACH, 1 + REACH). A larger
-# value gives outliers more weight. A smaller one loses resolution for members whose values lie outside the range.
+# REACH gives outliers more weight. A smaller REACH loses resolution for a participant whose data lie outside the
+# typical range.
 REACH = 3.0
 SHARE_MAX = 1e9  # scaled values are clipped to this magnitude before squashing, to keep them finite

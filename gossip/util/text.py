@@ -1,4 +1,4 @@
-"""Decodes text files as editors, spreadsheets and mail programs save them, and repairs TOML that was pasted from them.
+"""Decodes text files in common encodings, and repairs typographic quotes and spaces in pasted TOML.
 
 All of the user's text files are read through this module. It works on bytes and strings only, so callers interpret
 the content and report errors.
@@ -36,7 +36,8 @@ _ASCII_REPLACEMENTS = (
 # Matches implausibly long sequences of combining marks or symbols. Halfwidth katakana marks are listed separately,
 # because they count as letters but normalise to combining marks.
 _ACCENTS = re.compile(r"(?:[^\w\s\x00-\x7f]|[\uff9e\uff9f]){31,}")
-# Matches strings and comments. Unclosed strings match too, or each quote would start a new search to the end.
+# Matches strings and comments. Unclosed strings match too; otherwise every unmatched quote would scan to the end of the
+# text, which takes quadratic time.
 _QUOTED = r"""\"\"\"(?:\\.|[^\\])*?(?:\"\"\"|\\?\Z) | \'\'\'.*?(?:\'\'\'|\Z) | "(?:\\.|[^"\\\n])*"? | \#[^\n]*"""
 _TOML = re.compile(
     rf"""

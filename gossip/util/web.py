@@ -52,10 +52,14 @@ def proxy_for(scheme: str) -> str:
 
 
 def _fallback_tls_context() -> ssl.SSLContext | None:
-    """Return a context with the system's root certificates if Python has none, as after its installer for macOS."""
+    """Return a TLS context with the system's root certificates if Python has none, and otherwise None.
+
+    Python has no root certificates after a default installation with its macOS installer.
+    """
     paths = ssl.get_default_verify_paths()
     is_configured = "SSL_CERT_FILE" in os.environ or "SSL_CERT_DIR" in os.environ
-    if platforms.IS_WINDOWS or is_configured or paths.cafile:  # on Windows, any user could create the file
+    # Skip Windows, where any user could create SYSTEM_CERTIFICATES and so add trusted certificates.
+    if platforms.IS_WINDOWS or is_configured or paths.cafile:
         return None
     context = ssl.create_default_context()
     with contextlib.suppress(OSError):
@@ -104,7 +108,7 @@ class _Proxies(urllib.request.ProxyHandler):
     def proxy_open(self, req: urllib.request.Request, proxy: str, type: str) -> Any:
         if req.has_proxy():  # urllib reopens the request if the proxy has a different scheme
             return None
-        # To a proxy, localhost is the proxy's own machine.
+        # Bypass the proxy for localhost, which the proxy would resolve to its own machine.
         if _is_this_machine(urlsplit(req.full_url).hostname or "") or urllib.request.proxy_bypass(req.host):
             return None
         self.last_proxy = proxy_for(type)
@@ -135,6 +139,6 @@ class _Redirects(urllib.request.HTTPRedirectHandler):
             if default_request is None:
                 return None
             redirected = default_request
-        # Urllib would forward it, even to a host that is reached without the proxy.
+        # urllib would forward the proxy's credentials, even to a host that is reached without the proxy.
         redirected.remove_header("Proxy-authorization")
         return redirected

@@ -1,4 +1,8 @@
-"""Tests that a change of options or data between two starts is applied, or refused with a command that works.
+"""Tests restarting a command with changed options or data.
+
+Each change must either take effect, or be refused with an error that suggests a working command. "garden" and "yard"
+are two folders of pictures. The founder is the node that starts a run, and other nodes join it with a ticket, an
+invitation string. A recipe describes a data set: its source, shape and classes.
 
 The commands run in this process, and are stopped just before training would begin.
 """
@@ -69,7 +73,7 @@ def workspace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossip.live.node._TrainingNode", node)
     monkeypatch.setattr("gossip.live.node_start.BehindRouter", Mock())
     monkeypatch.setattr("gossip.live.node_start.join_swarm", welcome)
-    monkeypatch.setattr("gossip.runs.folder._environment", dict)  # slow
+    monkeypatch.setattr("gossip.runs.folder._environment", dict)  # skip collecting environment details, which is slow
     monkeypatch.setattr("gossip.data.sources.preparing.CHUNKS", 1)
     draw(Path("garden"), {"red": 6, "green": 6})
     draw(Path("yard"), {"red": 5, "grey": 5}, seed=2)
@@ -104,6 +108,7 @@ def start(command: str) -> Any:
 
 
 def call(function: Callable[..., object], *arguments: Any, **options: Any) -> Any:
+    """Call a function of the Python API, and return the settings that training would use."""
     with pytest.raises(TrainingStartedError) as raised:
         function(*arguments, **options)
     return SimpleNamespace(**raised.value.args[0])
@@ -150,6 +155,7 @@ TRAIN_OPTION_CHECKS: dict[str, Callable[[Any], object]] = {
     "--backbone tiny": lambda started: started.experiment.recipe.backbone == "tiny",
 }
 PRIVATE = "garden --backbone tiny --epsilon 8"
+# The output shows the combined privacy loss of all uses of the data, including the first start with epsilon 8.
 PRIVACY_OPTION_CHECKS: dict[str, Callable[[Any], object]] = {
     "--epsilon 4 --total-epsilon 10": lambda started: "epsilon 9.3" in started.output,
     "--delta 1e-5 --total-epsilon 13": lambda started: "delta 1e-05" in started.output,
@@ -157,25 +163,34 @@ PRIVACY_OPTION_CHECKS: dict[str, Callable[[Any], object]] = {
 }
 CHANGES = [
     *(Change(f"{command} {PRIVATE}", *case) for command in ("node", "train") for case in PRIVACY_OPTION_CHECKS.items()),
-    Change("node garden --backbone tiny", "--epsilon 8", lambda started: started.data.guarantee.epsilon == 8, True),
+    Change(
+        "node garden --backbone tiny",
+        "--epsilon 8",
+        lambda started: started.data.guarantee.epsilon == 8,
+        is_refused=True,
+    ),
     *(Change(first, *case) for first in (FOUNDER, JOINER) for case in NODE_OPTION_CHECKS.items()),
     *(Change(first, *case) for first in ("train garden", "train garden.toml") for case in TRAIN_OPTION_CHECKS.items()),
-    Change(FOUNDER, "--classes blue,pink", lambda started: "pink" in started.experiment.recipe.classes, True),
-    Change(FOUNDER, "--classes red", lambda started: started.experiment.recipe.classes == ("green", "red"), True),
+    Change(
+        FOUNDER, "--classes blue,pink", lambda started: "pink" in started.experiment.recipe.classes, is_refused=True
+    ),
+    Change(
+        FOUNDER, "--classes red", lambda started: started.experiment.recipe.classes == ("green", "red"), is_refused=True
+    ),
     Change(FOUNDER, "--classes Blue,reds --time '70 s'", lambda started: started.run == "garden"),
-    Change(FOUNDER, "--time '10 min'", lambda started: started.experiment.train.time == "10 min", True),
+    Change(FOUNDER, "--time '10 min'", lambda started: started.experiment.train.time == "10 min", is_refused=True),
     Change(
         "node garden --run-dir a",
         "--time '10 min'",
         lambda started: not started.experiment.train.early_stop_after,
-        True,
+        is_refused=True,
     ),
-    Change(FOUNDER, "--backbone tiny", lambda started: started.experiment.recipe.backbone == "tiny", True),
-    Change(FOUNDER, "--key new.key", lambda started: Path("new.key").exists(), True),
-    Change(f"{FOUNDER} --secret a", "--secret b", lambda started: Path("b").exists(), True),
+    Change(FOUNDER, "--backbone tiny", lambda started: started.experiment.recipe.backbone == "tiny", is_refused=True),
+    Change(FOUNDER, "--key new.key", lambda started: Path("new.key").exists(), is_refused=True),
+    Change(f"{FOUNDER} --secret a", "--secret b", lambda started: Path("b").exists(), is_refused=True),
     Change(FOUNDER, "--as green=blue", lambda started: started.counts == {"red": 6, "blue": 6}),
     Change(f"{FOUNDER} --share 50%", "--share ''", lambda started: not started.data.shared),
-    Change("node t.csv", "--label ward", lambda started: started.experiment.recipe.label == "ward", True),
+    Change("node t.csv", "--label ward", lambda started: started.experiment.recipe.label == "ward", is_refused=True),
     Change(JOINER, "--as grey=blue", lambda started: started.counts == {"red": 5, "blue": 5}),
     Change(JOINER, "--join OTHER_TICKET", lambda started: started.run == "yard-2"),
     Change(
@@ -183,16 +198,16 @@ CHANGES = [
         "--key new.key",
         lambda started: started.run == "yard-2" and f"--run-dir {Path('runs/yard')}" in started.output,
     ),
-    Change(f"{FROM_FILE} --shard 0", "--shard 1", lambda started: started.options.shard == 1, True),
+    Change(f"{FROM_FILE} --shard 0", "--shard 1", lambda started: started.options.shard == 1, is_refused=True),
     Change(FROM_FILE, "--data-dir yard", lambda started: started.experiment.node.data_dir == "yard"),
     Change(
         f"{FROM_FILE} --run-dir a",
         "--backbone tiny",
         lambda started: started.experiment.recipe.backbone == "tiny",
-        True,
+        is_refused=True,
     ),
     Change("train t.csv", "--label ward", lambda started: local_table_columns(started.experiment.recipe)[1] == "ward"),
-    Change("node t.csv", "--group age", lambda started: "groups by age" in started.output, True),
+    Change("node t.csv", "--group age", lambda started: "groups by age" in started.output, is_refused=True),
     Change("train t.csv", "--group age", lambda started: "groups by age" in started.output),
     Change("node t.csv", "--schema schema.toml", lambda started: "codes for a missing value" in started.output),
     Change("train t.csv", "--schema schema.toml", lambda started: "codes for a missing value" in started.output),
@@ -244,6 +259,7 @@ def test_data_cannot_be_named_twice(command: str) -> None:
 
 @pytest.mark.parametrize("restart", ["node garden", "node --run-dir runs/garden", "node runs/garden/spec.toml --fresh"])
 def test_private_member_stays_private(restart: str) -> None:
+    """A node that was started with differential privacy keeps it after a restart without --epsilon."""
     before = start(f"node {PRIVATE}").data.shared
     assert start(restart).data.shared == start(restart).data.shared == before != ()
     with pytest.raises(GossipError, match="began with --epsilon"):

@@ -1,4 +1,4 @@
-"""The hostfiles that users copy to rent cloud machines are valid. No test here calls a cloud's program."""
+"""Tests that the example hostfiles for renting cloud machines are valid, without calling any provider's CLI."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Tests `gossip eval` and `gossip predict` with a run's model and with a standalone model file."""
+"""Tests `gossip eval` and `gossip predict` with a run's model and with a standalone model file.
+
+A recipe describes a data set: its source, shape and classes. "glyphs" is a synthetic data set of digits.
+"""
 
 from __future__ import annotations
 
@@ -121,7 +124,7 @@ def test_predict_inverts_dark_digit_for_a_digit_model(run: RunFolder, tmp_path: 
 
 @pytest.mark.parametrize(("mean", "advice"), [(0.9, False), (0.1, True)])
 def test_predict_does_not_invert_for_other_models(tmp_path: Path, mean: float, advice: bool) -> None:
-    """Such a model may be trained on dark ink. The recipe's mean brightness is used only for a hint."""
+    """An unknown model may expect dark ink, so its training data's mean brightness only triggers a hint."""
     layers = resolve_layers(("dense classes",), RECIPE.shape, 2)
     model = build_model(layers, (mean,), (1,))
     x = model.init(1)
@@ -135,7 +138,7 @@ def test_predict_does_not_invert_for_other_models(tmp_path: Path, mean: float, a
 
 
 def test_eval_lists_the_most_confident_mistakes(run: RunFolder, tmp_path: Path) -> None:
-    """The terminal shows ten, the JSON a hundred, the PNG a selection, and the CSV all of them."""
+    """The terminal shows 10 mistakes, the JSON 100, the PNG file a selection, and the CSV file all mistakes."""
     report = json_result("eval", run.path, "--mistakes", tmp_path / "wrong.csv")
     confidences = [mistake["probability"] for mistake in report["mistakes"]]
     assert len(confidences) == 100 and confidences == sorted(confidences, reverse=True)

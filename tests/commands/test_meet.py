@@ -1,4 +1,7 @@
-"""Tests `gossip meet`, the meeting point of `gossip directory`, and the files in deploy/ that start one."""
+"""Tests `gossip meet`, the meeting point of `gossip directory`, and the files in deploy/ that start one.
+
+A meeting point is a publicly reachable host that connects nodes behind NAT routers.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +39,7 @@ def start_gossip(*args: str) -> Iterator[subprocess.Popen[str]]:
 
 @contextlib.contextmanager
 def registered_at(port: int) -> Iterator[None]:
+    """Keep a client registered with the meeting point on `port` for the duration of the block."""
     woken = threading.Event()
     session = MeetingSession(f"127.0.0.1:{port}", KeyPair.new(), wake=woken.set, registers=True)
     with contextlib.closing(session):

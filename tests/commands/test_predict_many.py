@@ -73,7 +73,11 @@ def test_rows_unlike_the_training_data_are_counted_and_marked(table_run: RunFold
 
 
 def test_legacy_pixel_format_model_gets_clipped_rows(table_run: RunFolder, tmp_path: Path) -> None:
-    """Earlier versions stored table rows as pixels. Feature models have a new format, which those versions reject."""
+    """A model in the old format clips table values to the training range, and a model in the new format does not.
+
+    The old format ("gossip-2") stored rows as pixels. Models with float features use "gossip-3", which earlier versions
+    reject.
+    """
     model_file = read(table_run.model)
     legacy_path = tmp_path / "old.safetensors"
     legacy_path.write_bytes(
@@ -122,7 +126,7 @@ def test_standalone_model_file_predicts_new_rows(
 
 
 def without_columns(run: RunFolder) -> None:
-    """Write the run's model as earlier versions did."""
+    """Rewrite the run's model file without column names, as earlier versions wrote it."""
     model_file = read(run.model)
     run.model.write_bytes(
         pack(model_file.layers, model_file.classes, model_file.mean, model_file.std, model_file.x, model_file.spec)

@@ -1,4 +1,8 @@
-"""Rules of the architecture, checked in the source: what each folder may import, and that the core is pure."""
+"""Checks the architecture's rules in the source code, such as what each folder may import.
+
+The "core" is gossip/protocol. It must be deterministic and free of I/O, so that the same code can run in real nodes and
+in the simulator.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ MAY_IMPORT = {
     "platforms": "",
     "errors": "",
     "history": "",
-    "process": "",  # it runs on hosts where gossip is not installed yet
+    "process": "",  # this code runs on hosts where gossip is not installed yet
     "util": "",
     "protocol": "",
     "kernels": "",
@@ -78,7 +82,8 @@ MAY_DEPEND_ON = {
     "mixing": ("numpy", "msgspec"),
 }
 TERMINAL_PACKAGES = {"click", "rich"}
-MAY_USE_THE_TERMINAL = {"cli", "__main__", "commands", "ui", "deploy", "data"}  # data: a download's progress
+# `data` is included because it shows a progress bar for downloads.
+MAY_USE_THE_TERMINAL = {"cli", "__main__", "commands", "ui", "deploy", "data"}
 IMPURE = {"time", "threading", "socket", "os", "logging", "numpy", "asyncio", "datetime", "secrets", "uuid"}
 
 
@@ -136,7 +141,7 @@ def test_there_are_no_circular_imports() -> None:
     names |= {name.removesuffix(".__init__"): path for name, path in names.items()}
     files: dict[Path, set[Path]] = {}
     for path in FILES:
-        if path.name != "__init__.py":  # those only re-export names
+        if path.name != "__init__.py":  # __init__.py files only re-export names
             imported = [names.get(module) or names.get(module.rpartition(".")[0]) for module in imports(path)]
             files[path] = {other for other in imported if other and other.name != "__init__.py"}
     for group_key in (
@@ -154,7 +159,7 @@ def test_there_are_no_circular_imports() -> None:
 
 
 def test_lower_layers_import_only_allowed_third_party_packages() -> None:
-    """The core runs on the standard library, the kernels on arrays alone."""
+    """For example, the core may use only the standard library, and the kernels only NumPy and Numba."""
     assert not [
         f"{relative_path(path)} imports {package}"
         for path in FILES
@@ -165,14 +170,14 @@ def test_lower_layers_import_only_allowed_third_party_packages() -> None:
 
 
 def test_only_the_user_interface_uses_the_terminal() -> None:
-    """Everything else emits named events, which the console prints."""
+    """Other components must emit events, and leave the printing to the user interface."""
     assert {
         component_name(path) for path in FILES if imported_packages(path) & TERMINAL_PACKAGES
     } <= MAY_USE_THE_TERMINAL
 
 
 def test_the_core_is_pure() -> None:
-    """No clock, no global random numbers and no I/O: that is why the simulator can run the shipped code."""
+    """The core must use no clock, global random state or I/O, so that the simulator can run it unchanged."""
     for path in PROTOCOL:
         assert not IMPURE & imported_packages(path), path
         for node in ast_nodes(path):
@@ -185,7 +190,7 @@ def test_the_core_is_pure() -> None:
 
 
 def test_the_core_iterates_over_no_set() -> None:
-    """The order of a set of bytes changes with every process, so a seed would not replay a run."""
+    """A set of bytes has a different order in each process, so iterating over one would make runs irreproducible."""
     for path in PROTOCOL:
         sets = {
             target.id
@@ -209,7 +214,7 @@ def _is_set(node: ast.expr, sets: set[str]) -> bool:
 
 
 def test_the_core_and_the_simulator_never_wait() -> None:
-    """Their time is virtual, so waiting in real time is a bug, however it is spelled."""
+    """The core and the simulator run in virtual time, so any call to sleep, wait or select in them is a bug."""
     assert not [
         f"{relative_path(path)}:{node.lineno}"
         for path in FILES
@@ -221,7 +226,7 @@ def test_the_core_and_the_simulator_never_wait() -> None:
 
 
 def test_every_module_has_a_docstring() -> None:
-    """A file has one job, and its first line names it."""
+    """Each module must state its purpose."""
     assert not [relative_path(path) for path in FILES if not ast.get_docstring(parse_file(path))]
 
 
@@ -237,7 +242,7 @@ def test_cores_and_memory_are_read_in_one_place() -> None:
 
 
 def test_importing_the_core_loads_no_heavy_packages() -> None:
-    """`import gossip` takes milliseconds: numba alone would take a second."""
+    """`import gossip` should take milliseconds, and importing Numba alone takes a second."""
     heavy = "[name for name in ('numpy', 'numba', 'zmq', 'torch') if name in sys.modules]"
     code = f"import sys, gossip, gossip.protocol.node, gossip.engine; print({heavy})"
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

@@ -1,4 +1,8 @@
-"""The worked example in docs/algorithm.md agrees with the real codec."""
+"""Tests that the worked example in docs/algorithm.md agrees with the real weight compression codec.
+
+Two nodes, i and j, average one block of 256 weights. Node i sends an "offer" with its quantised weights. Node j updates
+its own weights and sends that update back as the "answer", which i subtracts.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,9 @@ from gossip.kernels.blocks import BLOCK
 
 PAGE = Path(__file__).parents[2].joinpath("docs/algorithm.md").read_text(encoding="utf-8")
 SECTION = PAGE.partition("## The codec, by example")[2].partition("\n## ")[0]
+# The largest difference between the two nodes' weights at which j can still decode the offer.
 RANGE = 1.0
+# The quantisation step: 4 bits give 16 levels, which span plus or minus RANGE.
 SPACING = RANGE / 8
 
 
@@ -32,6 +38,7 @@ def exchange(x_i: Vector, x_j: Vector) -> tuple[Offer, Answer]:
     for coder in i, j:
         coder.ranges[:] = RANGE
         coder.on_surveyed()
+    # Offer block 0 with 4 bits per weight.
     offer = j.decode_offer(i.encode_offer(i.offer(x_i, np.zeros(1, np.int32), 4, None)).body)
     applied = j.respond(x_j, offer, np.zeros(1, np.bool_))
     answer = i.decode_answer(j.encode_answer(j.answer(x_j, offer, applied, None, b"i")).body, offer.offered)
@@ -40,6 +47,7 @@ def exchange(x_i: Vector, x_j: Vector) -> tuple[Offer, Answer]:
 
 
 def test_table_matches_the_codec() -> None:
+    # The arguments of `row` are the first words of the row labels in the page's table.
     x_i, x_j = row("`i` has"), row("`j` has")
     assert row("it rounds") == pytest.approx(np.round(x_i / SPACING))
     assert row("it computes") == pytest.approx(x_j / SPACING)

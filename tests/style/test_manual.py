@@ -1,4 +1,4 @@
-"""README stays short, the manual's index is complete, and its reference follows the code."""
+"""Tests that the README stays short, the manual's index is complete, and the generated reference is up to date."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_the_index_lists_every_page() -> None:
 @pytest.mark.parametrize("name", generate.PAGES)
 def test_the_committed_reference_is_current(name: str) -> None:
     committed = (generate.FOLDER / f"{name}.md").read_text(encoding="utf-8")
-    assert committed.splitlines() == generate.page(name).splitlines(), "make reference writes it again"
+    assert committed.splitlines() == generate.page(name).splitlines(), "run `make reference` to regenerate it"
 
 
 def test_key_table_reports_key_without_description() -> None:

@@ -1,4 +1,4 @@
-"""Every command and option that the manual quotes exists."""
+"""Tests that every command and option quoted in the manual exists."""
 
 from __future__ import annotations
 
@@ -38,14 +38,15 @@ def option_names(command: click.Command) -> set[str]:
 def unknown_words(line: str) -> list[str]:
     """Return the unknown subcommand or options in `line`, the arguments of a `gossip` command."""
     command: click.Command = cli
-    words = line.partition(" -- ")[0].split()  # the rest is another program's
+    words = line.partition(" -- ")[0].split()  # arguments after -- belong to another program
     while isinstance(command, click.Group) and words and not words[0].startswith("-"):
         if words[0] in command.commands:
             command = command.commands[words.pop(0)]
         elif command.name == "sweep":
-            command = command.commands["run"]  # its default
+            command = command.commands["run"]  # `gossip sweep` defaults to `gossip sweep run`
         else:
-            return words[:1] if re.fullmatch(r"[a-z][a-z-]*", words[0]) else []  # or a placeholder, such as COMMAND
+            # A lower-case word is an unknown subcommand. Anything else is a placeholder, such as COMMAND.
+            return words[:1] if re.fullmatch(r"[a-z][a-z-]*", words[0]) else []
     return [option for option in OPTION.findall(" ".join(words)) if option not in option_names(command)]
 
 
@@ -58,7 +59,8 @@ def all_options() -> set[str]:
         return option_names(command).union(*map(options_with_subcommands, children))
 
     scripts = [path for folder in ("analysis", "deploy", "examples") for path in (CHECKOUT / folder).rglob("*.py")]
-    scripts.append(CHECKOUT / "tests/released/interface/scripts.json")  # for options that are declared as keywords
+    # This file also lists the options that scripts declare as keyword arguments, without a "--name" string.
+    scripts.append(CHECKOUT / "tests/released/interface/scripts.json")
     source = "".join(path.read_text(encoding="utf-8") for path in scripts)
     return options_with_subcommands(cli) | set(re.findall(r'"(--[a-z0-9-]+)"', source)) | THIRD_PARTY_OPTIONS
 
@@ -92,6 +94,6 @@ def test_quoted_commands_and_options_exist(page: Path) -> None:
     ],
 )
 def test_misspelled_command_or_option_is_reported(text: str, word: str) -> None:
-    """The test above would also pass if it found no commands at all."""
+    """Checks `find_errors` itself, since the test above would also pass if no commands were detected at all."""
     (error,) = find_errors(text)
     assert error.endswith(f": no {word}")

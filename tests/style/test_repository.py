@@ -102,7 +102,7 @@ def make(folder: Path, *words: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.mark.parametrize("goal", ["demo", "test", "check", "docs", "soak", "recording", "notebooks"])
 def test_make_without_python_prints_one_line_install_hint(tmp_path: Path, goal: str) -> None:
-    """A missing Python, an old one and one without venv all give this hint, and leave no partial .venv."""
+    """Without a usable Python (missing, too old or lacking venv), make prints a hint and leaves no partial .venv."""
     result = make(tmp_path, goal, "PYTHON=no-such-python")
     (line,) = result.stderr.splitlines()
     assert "sudo apt-get install git make python3 python3-venv" in line
@@ -124,7 +124,7 @@ def test_make_reinstalls_only_when_requirements_change(tmp_path: Path) -> None:
 
 
 def test_all_tests_with_pytorch_are_marked_slow() -> None:
-    """`make test` does not collect their folder, and `make check` runs only marked tests."""
+    """An unmarked test in tests/torch would never run: `make test` skips that folder, and `make check` needs a mark."""
     files = sorted((CHECKOUT / "tests" / "torch").rglob("test_*.py"))
     assert files
     assert not [path for path in files if not re.search(r"\npytestmark = .*mark\.slow", path.read_text("utf-8"))]

@@ -1,4 +1,4 @@
-"""Counts the handwritten words of the repository's Markdown. Run it to see them by page."""
+"""Counts the words in the repository's Markdown, excluding generated text. Run this file for a count per page."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ GENERATED = re.compile(
 
 
 def handwritten_words(text: str) -> int:
-    """Count the tokens with a letter or digit outside generated blocks. A generated page is one such block."""
+    """Count the tokens that contain a letter or digit, skipping generated blocks, which may span a whole page."""
     return sum(any(map(str.isalnum, token)) for token in GENERATED.sub(" ", text).split())
 
 

@@ -1,4 +1,4 @@
-"""Tests that independent nodes on one machine divide its cores among them."""
+"""Tests that independent training processes ("nodes") on one machine divide its cores among them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ import pytest
 from gossip.platforms.limits import Cores
 from gossip.util import limits
 
-NAME = f"test-{os.getpid()}"  # other nodes may run on this machine
+# Nodes find each other by process name. A unique name keeps unrelated nodes on this machine from being counted.
+NAME = f"test-{os.getpid()}"
 needs_linux = pytest.mark.skipif(not Path("/proc/self/comm").exists(), reason="needs Linux's /proc")
 
 
@@ -63,7 +64,10 @@ def test_cores_are_divided_among_running_nodes() -> None:
 
 @needs_linux
 def test_cores_are_divided_without_a_shared_folder(tmp_path: Path) -> None:
-    """A systemd unit has a private /tmp, and XDG_RUNTIME_DIR disappears at logout."""
+    """Counting nodes must not rely on a shared folder, because there may be none.
+
+    A systemd unit has a private /tmp, and XDG_RUNTIME_DIR disappears at logout.
+    """
     (tmp_path / "runtime").mkdir()
     with (
         Cores("auto", NAME) as cores,

@@ -10,6 +10,7 @@ import pytest
 
 from gossip.platforms.limits import available_cores, available_memory
 
+# Lines of /proc/self/mountinfo. `top` is the cgroup at the root of the mount.
 MOUNT_1 = "30 25 0:26 {top} /sys/fs/cgroup/{name} ro,nosuid shared:9 - cgroup cgroup rw,{name}\n"
 MOUNT_2 = "31 25 0:27 {top} /sys/fs/cgroup ro,nosuid - cgroup2 cgroup2 rw,nsdelegate\n"
 SYSFS_MOUNT = "22 28 0:21 / /sys rw,nosuid,nodev shared:7 - sysfs sysfs rw\n"
@@ -35,7 +36,7 @@ def _many_cores(monkeypatch: pytest.MonkeyPatch) -> None:
     [("max", 64), ("50000", 1), ("100000", 1), ("140000", 1), ("150000", 2), ("250000", 3), ("10000000", 64)],
 )
 def test_fraction_of_a_core_is_rounded_to_the_nearest(tmp_path: Path, quota: str, cores: int) -> None:
-    """With a quota of 1.5 cores, 64 threads would be throttled for most of each period."""
+    """The thread count must follow the CPU quota: 64 threads on a quota of 1.5 cores would mostly be throttled."""
     root = machine(tmp_path, group="0::/\n", mounts=MOUNT_2.format(top="/"), cpu_dot_max=f"{quota} 100000\n")
     assert available_cores(root) == cores
 
@@ -55,6 +56,7 @@ def test_tightest_ancestor_cgroup_limit_applies(tmp_path: Path) -> None:
         user_dot_slice__memory_dot_stat="anon 5\ninactive_file 50000\n",
     )
     assert available_cores(root) == 3
+    # The limit minus the usage, where reclaimable page cache (inactive_file) does not count as used.
     assert available_memory(root) == 500_000 - (300_000 - 50_000)
 
 

@@ -33,7 +33,7 @@ def test_every_module_of_a_released_version_can_be_imported() -> None:
 
 
 def test_old_imports_return_the_same_objects() -> None:
-    """If a class existed twice, an `except` clause could miss the other copy."""
+    """Old and new names must give the same class, or an `except` clause with one name would miss the other."""
     from gossip.launcher import Launcher  # type: ignore[import-not-found]
     from gossip.protocol.pace import decide  # type: ignore[import-not-found]
     from gossip.story import Story  # type: ignore[import-not-found]

@@ -81,7 +81,7 @@ def test_repair_preserves_string_content() -> None:
     ],
 )
 def test_toml_error_names_the_line_and_mistake(tmp_path: Path, old: str, new: str, expected: list[str]) -> None:
-    """This also holds if an earlier line was repaired."""
+    """The line number must also be right if a typographic character in an earlier line was repaired."""
     path = tmp_path / "test.toml"
     for text in (SPEC, SPEC.replace("name =", "name\u00a0=")):
         path.write_text(text.replace(old, new), encoding="utf-8")
@@ -148,7 +148,7 @@ def test_excessive_nesting_is_rejected() -> None:
 
 
 def test_normalising_drops_only_excessive_accents() -> None:
-    """unicodedata takes eleven seconds for 64,000 combining marks in a row."""
+    """Very long runs of combining marks are dropped, because unicodedata takes 11 s to normalise 64,000 of them."""
     assert normalised("NFC", "e\u0301" + "x" * 99) == "\u00e9" + "x" * 99
     assert normalised("NFC", "a" + "\u0301\u0316" * 60_000 + "b") == "ab"
 
