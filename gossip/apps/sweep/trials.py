@@ -65,7 +65,7 @@ class Base:
         return self.samples or budget(experiment, self._original_experiment())
 
     def _original_experiment(self) -> Experiment:
-        """Return the experiment with the subset size from the file, which together with train.samples sets the epochs."""
+        """Return the experiment with the file's own subset size, from which the number of epochs is derived."""
         return parse(self.text, self.path, {k: v for k, v in self.first.items() if k != "data.sample"})
 
     def identity(self) -> str:

@@ -1,5 +1,5 @@
 "use strict";
-// Draw something, drop a picture, or enter the numbers of a row: each model says what it sees. Also works as one saved
+// Shows each model's prediction for a drawing, an uploaded picture or a table row. Also works as one saved
 // file, without a server.
 
 const Draw = {
@@ -114,7 +114,7 @@ const Draw = {
     wipe.addEventListener("click", () => clear());
     file.addEventListener("change", () => { if (file.files[0]) open(file.files[0]); });
     file.addEventListener("click", () => { file.value = ""; }); // allows choosing the same file again
-    place.addEventListener("dragover", (event) => event.preventDefault()); // beside the pad too, or the browser would leave the page
+    place.addEventListener("dragover", (event) => event.preventDefault()); // also outside the pad, where a drop would otherwise navigate away
     place.addEventListener("drop", (event) => { event.preventDefault(); if (networks.length && event.dataTransfer.files[0]) open(event.dataTransfer.files[0]); });
     clear();
     use(models);
@@ -128,7 +128,7 @@ const Draw = {
     return pad;
   },
 
-  /** Shows a picture on the pad, whole, on the colour of its border. */
+  /** Shows a picture uncropped on the drawing pad, padded with its border colour. */
   fill(context, image) {
     const scale = Math.min(Draw.SIDE / image.width, Draw.SIDE / image.height), [width, height] = [image.width * scale, image.height * scale];
     const small = new OffscreenCanvas(Math.max(1, Math.round(width)), Math.max(1, Math.round(height))), drawn = small.getContext("2d");
@@ -140,7 +140,7 @@ const Draw = {
     context.drawImage(small, (Draw.SIDE - width) / 2, (Draw.SIDE - height) / 2, width, height);
   },
 
-  /** Puts an image of picture.js on a canvas of its size. */
+  /** Draws an image (see picture.js) on a canvas of the same size. */
   put(context, {data, width, height, channels}) {
     const rgba = new ImageData(width, height);
     for (let at = 0; at < width * height; at++) {
@@ -271,7 +271,7 @@ const Draw = {
 
   /** Scales a row to 0..255 like gossip/data/sources/scaling.py. values maps columns to values, or null if missing. */
   row({columns, reach, shape: [height, width]}, values) {
-    const pixels = new (reach ? Float32Array : Uint8ClampedArray)(height * width); // the latter rounds halves as numpy does
+    const pixels = new (reach ? Float32Array : Uint8ClampedArray)(height * width); // Uint8ClampedArray rounds half to even, like NumPy
     const names = new Set(columns.map(([name]) => name));
     columns.forEach(([feature, low, high], at) => {
       const {name, of} = Draw.origin(feature, names), value = of(values.get(name));

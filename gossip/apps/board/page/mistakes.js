@@ -11,7 +11,7 @@ function mistakes(id) {
       const report = document.hidden ? null : await ask(`api/mistakes?${query({id})}`);
       if (report && !isClosed) draw(report);
       if (report?.is_working) wait = 1;
-    } catch { /* the page says already that the board does not answer */ }
+    } catch { /* the page already shows a connection error */ }
     if (!isClosed) timer = setTimeout(load, 1000 * wait);
   }
   function draw(report) {

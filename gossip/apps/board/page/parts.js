@@ -4,7 +4,7 @@
 const COLOURS = ["#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#7b4fa3", "#6b7280"];
 const DASHES = [[], [8, 4], [2, 4], [10, 4, 2, 4]]; // for colour-blind users, and for more than eight curves
 
-/** element("p.soft", {title: "..."}, "text", child, ...); on...: a listener. */
+/** Creates a DOM element: element("p.soft", {title: "..."}, "text", child). Attributes named on... add listeners. */
 function element(kind, attributes = {}, ...children) {
   const [tag, ...classes] = kind.split(".");
   const node = document.createElement(tag || "div");
@@ -67,6 +67,6 @@ function connected(isConnected) {
   if (place) place.textContent = isConnected ? "" : "no connection";
 }
 
-const UNDER_WAY = ["running", "paused", "preparing"]; // states of runs
+const UNDER_WAY = ["running", "paused", "preparing"]; // the states of an active run
 const state = (name) => element(`span.state.${String(name).replace(/\W/g, "")}`, {}, String(name));
 const query = (params) => new URLSearchParams(params).toString();

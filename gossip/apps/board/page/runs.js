@@ -11,7 +11,7 @@ const COMPARED_MAX = 20, SHOWN_MAX = 200;
 /** Returns a run's metric, or a setting by its full name. */
 const figure = (run, name) => run[name] ?? run.settings[name] ?? null;
 
-/** Whether a run fits words such as: resnet lr>0.01 tag:best state:finished. */
+/** Whether a run matches a search query such as: resnet lr>0.01 tag:best state:finished. */
 function fits(run, words) {
   return words.every((word) => {
     const [, field, sign, value] = word.match(/^([\w.]+)(>=|<=|>|<|=|:)(.+)$/) || [];
@@ -52,7 +52,7 @@ async function runsView(view, params) {
     try {
       await navigator.clipboard.writeText(location.href);
       link.textContent = "Copied";
-    } catch { // browsers allow it at https and localhost only
+    } catch { // browsers allow clipboard access only on https and localhost
       prompt("The link to this view:", location.href);
     }
   }
@@ -81,7 +81,7 @@ async function runsView(view, params) {
     order.value = sort;
     const columns = settings.includes(sort) ? COLUMNS.toSpliced(2, 0, [sort, sort, (value) => String(value ?? "–")]) : COLUMNS;
     const fitting = inOrder(runs.filter((run) => fits(run, search.value.split(/\s+/).filter(Boolean))), sort, isDown);
-    const kind = (name, at) => at > 2 && (name !== sort || name === "began") ? ".wide" : ""; // not on a phone
+    const kind = (name, at) => at > 2 && (name !== sort || name === "began") ? ".wide" : ""; // .wide columns are hidden on phones
     const heads = columns.map(([name, label], at) => element(`th${kind(name, at)}`, {"aria-sort": sort === name ? (isDown ? "descending" : "ascending") : "none"},
       element("button", {name: `by ${name}`, onclick: () => sortBy(name)}, label + (sort === name ? (isDown ? " ↓" : " ↑") : ""))));
     const rows = fitting.slice(0, SHOWN_MAX).map((run) => element("tr", {},
@@ -119,7 +119,7 @@ async function runsView(view, params) {
     message.textContent = `${chosen.size} chosen${chosen.size < COMPARED_MAX ? "" : ", more cannot be compared"}`;
     try {
       const answer = ids ? await ask(`api/compare?${query({ids})}`) : {};
-      if (ids !== [...chosen].join("|")) return; // one more was chosen meanwhile
+      if (ids !== [...chosen].join("|")) return; // the selection changed during the request
       curvesByRun = answer;
     } catch (error) { message.textContent = error.message; }
     drawCompared();
