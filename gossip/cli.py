@@ -179,7 +179,7 @@ def node(
         raise click.UsageError("--backbone goes with DATA or SPEC; a node without photos of its own needs none")
     experiment = experiments.read(spec, backbone) if spec and not data_path else None
     if experiment and experiment.lacks_features and not ticket:  # a joining node downloads the features
-        experiment = experiments.ready(experiment.on_this_machine(data_dir=data_dir))
+        experiment = experiments.ensure_features(experiment.on_this_machine(data_dir=data_dir))
         data_dir = ""
     context = click.get_current_context()
     if detach:
@@ -310,7 +310,7 @@ def train(
         raise click.UsageError("--label and --init work only with DATA; in an experiment file, set model.init instead")
     else:
         experiment = experiments.read(spec, backbone, changes)
-    experiment = experiments.ready(experiment.on_this_machine(data_dir=data_dir, upload=upload))
+    experiment = experiments.ensure_features(experiment.on_this_machine(data_dir=data_dir, upload=upload))
     launcher = Launcher(experiment, nodes=nodes, host=host, run_dir=run_dir)
     _report(launcher.run(alone_steps=alone_steps) | load_file_summary(Path(experiment.data.recipe).parent).as_json())
 

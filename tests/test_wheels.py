@@ -90,7 +90,7 @@ def test_every_documented_system_has_wheels(resolver: Resolver) -> None:
     first, *others = [(system, python) for system in table for python in table[system].split(", ")]
     assert not problems(first)  # resolve one target first, to fill the cache for the parallel runs
     with ThreadPoolExecutor(4) as pool:
-        assert not [problem for found in pool.map(problems, others) for problem in found]
+        assert not [problem for target_problems in pool.map(problems, others) for problem in target_problems]
 
 
 def test_check_finds_a_python_that_is_too_new(resolver: Resolver) -> None:

@@ -85,7 +85,7 @@ def start(argv: list[str], ticket: str) -> None:
     print_json({"run": str(node.run), "pid": node.pid, "ticket": node.ticket, "began": node.began})
 
 
-def stop_here(target: str, timeout_s: float, kill: bool) -> None:
+def stop_local_node(target: str, timeout_s: float, kill: bool) -> None:
     """Stop a node on this machine, and print how it ended.
 
     Args:

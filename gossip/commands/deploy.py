@@ -154,7 +154,7 @@ def up(
     # Even a dry run needs the backbone features if a deployment exists, because the deployed experiment is compared
     # with this one.
     if not dry_run or state.exists():
-        experiment = experiments.ready(experiment)
+        experiment = experiments.ensure_features(experiment)
     with state.exclusive_lock():
         if dry_run:
             print_rent_commands(state, state.build_plan(state.with_owner_key(experiment), options, hosts))
@@ -428,7 +428,7 @@ def script(system: str, spec: Path, words: tuple[str, ...], backbone: str, data_
 
     if experiments.is_data(spec):
         raise SpecError(f"{spec}: data, but a job script needs an experiment file; gossip plan {spec} writes one")
-    experiment = experiments.ready(experiments.read(spec, backbone))
+    experiment = experiments.ensure_features(experiments.read(spec, backbone))
     # The script names this folder explicitly, because a cluster job may use a different cache folder.
     folder = local_features_folder(experiment)
     swarm = _new_swarm(system, experiment, words, data_dir or str(folder.absolute() if folder else ""))

@@ -32,10 +32,10 @@ def read(spec: Path, backbone: str = "", changes: Mapping[str, Any] = {}) -> Exp
     """Load an experiment file or a built-in experiment, without computing backbone features. Raises GossipError."""
     from gossip.spec import load
 
-    return current(load(spec, {**changes, "model.backbone": backbone} if backbone else changes))
+    return refresh_if_data_changed(load(spec, {**changes, "model.backbone": backbone} if backbone else changes))
 
 
-def current(experiment: Experiment) -> Experiment:
+def refresh_if_data_changed(experiment: Experiment) -> Experiment:
     """Update the experiment if its source data have changed, and report that on stderr. Raises GossipError."""
     if not experiment.recipe.is_chunked:
         return experiment
@@ -54,7 +54,7 @@ def read_or_suggest(spec: Path, backbone: str, nodes: int, changes: Mapping[str,
     return read(spec, backbone, changes)
 
 
-def ready(experiment: Experiment) -> Experiment:
+def ensure_features(experiment: Experiment) -> Experiment:
     """Compute the experiment's backbone features if needed, with progress on stderr. Raises GossipError."""
     if not experiment.lacks_features:
         return experiment

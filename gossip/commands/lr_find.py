@@ -62,7 +62,7 @@ def lr_find(
     changes = {**changes, "train.learning_rate": highest}  # the experiment file may not set a learning rate yet
     experiment = experiments.read(spec, backbone, changes).on_this_machine(data_dir=data_dir)
     rates = growing_rates(lowest, highest, steps)
-    experiment = experiments.ready(experiment)
+    experiment = experiments.ensure_features(experiment)
     picture = picture or Path("runs") / f"{experiment.name}-lr-find.svg"
     dataset = load_dataset(experiment.recipe, experiment.node.data_dir)
     indices = selected_sample_indices(experiment, dataset)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from gossip.commands.background import STOP_TIMEOUT_S, stop_here
+from gossip.commands.background import STOP_TIMEOUT_S, stop_local_node
 from gossip.commands.options import PATH, as_json, flag, option
 from gossip.commands.output import print_json
 from gossip.errors import SpecError
@@ -80,7 +80,7 @@ def stop(here: str, where: str | None, yes: bool, key_file: Path | None, kill: b
     Example: gossip stop runs/mnist-mlp
     """
     if where is None:
-        stop_here(here, patience_s, kill)
+        stop_local_node(here, patience_s, kill)
     elif here:
         raise click.UsageError(
             "expected either RUN, to stop this machine's node, or --run, to end the run on the whole swarm"

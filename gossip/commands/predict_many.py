@@ -29,12 +29,12 @@ from gossip.runs.prediction import Prediction
 from gossip.runs.trained_model import TrainedModel, open_model
 from gossip.util.atomic_files import write_atomically
 
-SHOWN = 20  # the number of predictions printed; --out and --json give all of them
+PREDICTIONS_SHOWN = 20  # the number of predictions printed; --out and --json give all of them
 PICTURES_PER_BATCH = 256  # the number of pictures held in memory at a time
 
 Files = dict[str, Callable[[], bytes]]  # file name -> function that reads the file
 # (sample names, their predictions, the error message of each unreadable picture).
-Answers = tuple[list[str], Prediction, dict[str, str]]
+NamedPredictions = tuple[list[str], Prediction, dict[str, str]]
 
 
 def is_batch_input(path: Path) -> bool:
@@ -76,16 +76,16 @@ def predict_many(
     problems = prediction.problems
     confidences = probabilities.max(axis=1).tolist()
     if out is not None:
-        write_csv(out, _answer_rows(names, prediction, trained.classes))
+        write_csv(out, _prediction_rows(names, prediction, trained.classes))
     for sample_name, label, probability, row_problems in islice(
-        zip(names, labels, confidences, problems, strict=True), SHOWN
+        zip(names, labels, confidences, problems, strict=True), PREDICTIONS_SHOWN
     ):
         mark = f"  ! {'; '.join(row_problems)}" if row_problems else ""
         say(f"{probability:6.1%}  {label}  {sample_name}{mark}")
-    if len(names) > SHOWN:
-        print(f"and {len(names) - SHOWN:,} more" + ("" if out else "; --out FILE.csv writes them all"))
-    account = data_issues.file_summary(len(names))
-    say(*prediction.report(), *account.lines(data_issues.lines()))
+    if len(names) > PREDICTIONS_SHOWN:
+        print(f"and {len(names) - PREDICTIONS_SHOWN:,} more" + ("" if out else "; --out FILE.csv writes them all"))
+    file_summary = data_issues.file_summary(len(names))
+    say(*prediction.report(), *file_summary.lines(data_issues.lines()))
     if out is not None:
         print(f"wrote    {out}")
     answers = [
@@ -98,11 +98,11 @@ def predict_many(
         "answers": answers,
         "problems": prediction.counts(),
         "unreadable": [{"name": sample_name, "error": error} for sample_name, error in unreadable.items()],
-        **account.as_json(),
+        **file_summary.as_json(),
     }
 
 
-def _answer_rows(names: Sequence[str], prediction: Prediction, classes: Sequence[str]) -> Iterator[list[str]]:
+def _prediction_rows(names: Sequence[str], prediction: Prediction, classes: Sequence[str]) -> Iterator[list[str]]:
     """Yield the header and rows for --out, with a column of problems if any row has one."""
     has_problems = any(difference.rows for difference in prediction.differences)
     header = ["name", "class", *classes]
@@ -116,7 +116,7 @@ def _answer_rows(names: Sequence[str], prediction: Prediction, classes: Sequence
         yield row
 
 
-def _predict_rows(trained: TrainedModel, paths: Sequence[Path]) -> Answers:
+def _predict_rows(trained: TrainedModel, paths: Sequence[Path]) -> NamedPredictions:
     path, *others = paths
     if others or (path.exists() and not (path.is_dir() or is_table(path))):
         raise DataError(
@@ -128,7 +128,7 @@ def _predict_rows(trained: TrainedModel, paths: Sequence[Path]) -> Answers:
 
 def _predict_pictures(
     trained: TrainedModel, paths: Sequence[Path], invert: bool | None, data_issues: DataDiagnostics
-) -> Answers:
+) -> NamedPredictions:
     if trained.is_of_table:
         raise DataError(
             f"{trained.path}: this model was trained on a table, and the names of its columns are not on this machine; "

@@ -191,9 +191,9 @@ def run(stay: bool) -> None:
 
     You rarely need this, because the queue runs in the background by itself.
     """
-    from gossip.apps.queue.scheduler import run_here
+    from gossip.apps.queue.scheduler import run_scheduler
 
-    if not run_here(stay):
+    if not run_scheduler(stay):
         click.echo("another process is running the queue already")
 
 

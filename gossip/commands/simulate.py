@@ -189,7 +189,7 @@ def simulate(
     plan_fields = {field.name: changes.pop(field.name) for field in fields(Plan) if field.name in changes}
     plan = Plan(conditions=_with_overrides(PRESETS[preset], **changes), **plan_fields)
     experiment = experiments.read_or_suggest(spec, backbone, plan.nodes)
-    experiment = experiments.ready(experiment.on_this_machine(data_dir=data_dir))
+    experiment = experiments.ensure_features(experiment.on_this_machine(data_dir=data_dir))
     console = SimulationConsole(f"{experiment.name}: {plan.nodes} simulated nodes")
     simulation = Simulation(experiment, plan, run_dir=run_dir, console=console)
     with console:

@@ -124,10 +124,12 @@ def run(
     )
     say(request.note, err=True)
     saved = request.base.shared()
-    if (current := experiments.current(saved)) is not saved:
+    if (current := experiments.refresh_if_data_changed(saved)) is not saved:
         changes = {**request.base.changes, "data.recipe": current.data.recipe}
         request = replace(request, base=replace(request.base, changes=changes))
-    base = request.base.with_features(lambda source: experiments.ready(source.on_this_machine(data_dir=data_dir)))
+    base = request.base.with_features(
+        lambda source: experiments.ensure_features(source.on_this_machine(data_dir=data_dir))
+    )
     experiment = base.shared().on_this_machine(data_dir=data_dir)
     # Backbone features are read from the cache rather than from --data-dir.
     data_dir = experiment.node.data_dir if base is request.base else ""

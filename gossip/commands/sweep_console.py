@@ -16,7 +16,7 @@ from rich.live import Live
 from rich.text import Text
 
 from gossip.apps.sweep.early_stopping import EVALUATIONS
-from gossip.apps.sweep.ranking import Progress, Row
+from gossip.apps.sweep.ranking import Row, TrialProgress
 from gossip.apps.sweep.sweep import Sweep
 from gossip.apps.sweep.trial import training_set_size, validation_size
 from gossip.platforms import shell
@@ -71,7 +71,7 @@ class SweepConsole:
                 "the classes are weighted: if they are imbalanced, each accuracy is the balanced one (mean per class)"
             )
 
-    def on_change(self, sweep: Sweep, ended: Progress | None) -> None:
+    def on_change(self, sweep: Sweep, ended: TrialProgress | None) -> None:
         """Update the display after a trial has started, been evaluated, or ended. `ended` is set in the last case."""
         self._sweep = sweep
         if self._live is not None:
@@ -113,7 +113,7 @@ class SweepConsole:
             )
 
 
-def format_result(trial: Progress, with_seed: bool) -> str:
+def format_result(trial: TrialProgress, with_seed: bool) -> str:
     """Format an ended trial as one line: its hyperparameters and its accuracy, or why it ended early."""
     accuracy = f"{trial.accuracies[-1]:.2%}" if trial.accuracies and trial.state == "finished" else trial.state
     seed = f", seed {trial.seed}" if with_seed else ""
@@ -121,7 +121,7 @@ def format_result(trial: Progress, with_seed: bool) -> str:
     return f"trial {trial.number}, {format_point(trial.point)}{seed}: {accuracy}{reason}"
 
 
-def format_progress(trial: Progress) -> str:
+def format_progress(trial: TrialProgress) -> str:
     """Format a running trial's progress and accuracy."""
     accuracy = f" with {trial.accuracies[-1]:.1%}" if trial.accuracies else ""
     return f"trial {trial.number} at {len(trial.accuracies) / EVALUATIONS:.0%}{accuracy}"

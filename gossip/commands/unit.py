@@ -12,7 +12,7 @@ from pathlib import Path
 
 import click
 
-from gossip.commands.background import STOP_TIMEOUT_S, stop_here
+from gossip.commands.background import STOP_TIMEOUT_S, stop_local_node
 from gossip.commands.options import flag, join, meet, open_port, text_option
 from gossip.errors import SpecError
 
@@ -59,7 +59,7 @@ def unit(
         run = RunFolder(node.run)
         unit_text(run)  # validate now, so that an error does not leave the node stopped
         with contextlib.redirect_stdout(sys.stderr):  # standard output is for the unit alone
-            stop_here(str(run.path), STOP_TIMEOUT_S, kill=False)
+            stop_local_node(str(run.path), STOP_TIMEOUT_S, kill=False)
     else:
         if not what:
             raise SpecError("expected a run's folder, an experiment file, or --join TICKET")

@@ -252,7 +252,7 @@ def test_changed_option_is_applied_or_refused_with_advice(change: Change) -> Non
 
 
 @pytest.mark.parametrize("command", ["node", "train"])
-def test_data_cannot_be_named_twice(command: str) -> None:
+def test_data_argument_conflicts_with_data_dir_option(command: str) -> None:
     with pytest.raises(click.UsageError, match=f"gossip {command} FOLDER"):
         start(f"{command} garden --data-dir yard")
 

@@ -90,7 +90,7 @@ def test_eval_matches_classes_by_name(run: RunFolder, tmp_path: Path) -> None:
     assert "the model knows the classes 0, 1, 2, 3, 4 ..., recipe glyphs has a, b, 2, 3, 4 ..." in error
 
 
-def test_recipe_of_other_images_is_refused(tmp_path: Path) -> None:
+def test_eval_rejects_data_set_with_different_image_shape(tmp_path: Path) -> None:
     layers = resolve_layers(("dense classes",), (8, 8, 1), 2)
     x = build_model(layers, (0.5,), (1,)).init(1)
     model_file = tmp_path / "bare.safetensors"

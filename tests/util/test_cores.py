@@ -89,7 +89,7 @@ def test_each_node_gets_at_least_one_thread(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.posix("process names")
-def test_without_proc_nodes_are_known_by_their_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nodes_are_detected_by_command_line_without_procfs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """macOS has no /proc. Without this fallback, every node would use all cores."""
     commands = (["/env/Python", "-m", "gossip", "node"], ["python3", "/env/gossip", "node", "--join", "-"])
     other_commands = (["python3", "-m", "gossip", "board"], ["time", "gossip", "node"], None)

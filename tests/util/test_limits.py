@@ -11,8 +11,8 @@ import pytest
 from gossip.platforms.limits import available_cores, available_memory
 
 # Lines of /proc/self/mountinfo. `top` is the cgroup at the root of the mount.
-MOUNT_1 = "30 25 0:26 {top} /sys/fs/cgroup/{name} ro,nosuid shared:9 - cgroup cgroup rw,{name}\n"
-MOUNT_2 = "31 25 0:27 {top} /sys/fs/cgroup ro,nosuid - cgroup2 cgroup2 rw,nsdelegate\n"
+CGROUP_V1_MOUNT = "30 25 0:26 {top} /sys/fs/cgroup/{name} ro,nosuid shared:9 - cgroup cgroup rw,{name}\n"
+CGROUP_V2_MOUNT = "31 25 0:27 {top} /sys/fs/cgroup ro,nosuid - cgroup2 cgroup2 rw,nsdelegate\n"
 SYSFS_MOUNT = "22 28 0:21 / /sys rw,nosuid,nodev shared:7 - sysfs sysfs rw\n"
 
 
@@ -37,7 +37,7 @@ def _many_cores(monkeypatch: pytest.MonkeyPatch) -> None:
 )
 def test_fraction_of_a_core_is_rounded_to_the_nearest(tmp_path: Path, quota: str, cores: int) -> None:
     """The thread count must follow the CPU quota: 64 threads on a quota of 1.5 cores would mostly be throttled."""
-    root = machine(tmp_path, group="0::/\n", mounts=MOUNT_2.format(top="/"), cpu_dot_max=f"{quota} 100000\n")
+    root = machine(tmp_path, group="0::/\n", mounts=CGROUP_V2_MOUNT.format(top="/"), cpu_dot_max=f"{quota} 100000\n")
     assert available_cores(root) == cores
 
 
@@ -46,7 +46,7 @@ def test_tightest_ancestor_cgroup_limit_applies(tmp_path: Path) -> None:
     root = machine(
         tmp_path,
         group="0::/user.slice/a.service\n",
-        mounts=MOUNT_2.format(top="/"),
+        mounts=CGROUP_V2_MOUNT.format(top="/"),
         user_dot_slice__a_dot_service__cpu_dot_max="max 100000\n",
         user_dot_slice__cpu_dot_max="300000 100000\n",
         user_dot_slice__a_dot_service__memory_dot_max="900000\n",
@@ -67,7 +67,7 @@ def test_cgroup_v1_limits_are_read(tmp_path: Path, top: str) -> None:
     root = machine(
         tmp_path,
         group="4:memory:/docker/ab12\n2:cpu,cpuacct:/docker/ab12\n1:name=systemd:/docker/ab12\n0::/\n",
-        mounts=MOUNT_1.format(top=top, name="cpu,cpuacct") + MOUNT_1.format(top=top, name="memory"),
+        mounts=CGROUP_V1_MOUNT.format(top=top, name="cpu,cpuacct") + CGROUP_V1_MOUNT.format(top=top, name="memory"),
         **{
             f"cpu,cpuacct__{prefix}cpu_dot_cfs_quota_us": "200000\n",
             f"cpu,cpuacct__{prefix}cpu_dot_cfs_period_us": "100000\n",
@@ -85,7 +85,7 @@ def test_unlimited_cgroup_gives_the_whole_machine(tmp_path: Path) -> None:
     root = machine(
         tmp_path,
         group="4:memory:/\n2:cpu:/\n",
-        mounts=MOUNT_1.format(top="/", name="cpu") + MOUNT_1.format(top="/", name="memory"),
+        mounts=CGROUP_V1_MOUNT.format(top="/", name="cpu") + CGROUP_V1_MOUNT.format(top="/", name="memory"),
         cpu__cpu_dot_cfs_quota_us="-1\n",
         cpu__cpu_dot_cfs_period_us="100000\n",
         memory__memory_dot_limit_in_bytes="9223372036854771712\n",

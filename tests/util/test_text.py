@@ -32,7 +32,7 @@ train.learning_rate = [0.03, 0.1]
 """
 ENCODINGS = ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"]
 # (original, replacement) pairs: the changes that editors, word processors and browsers make.
-SPELLINGS = [
+SUBSTITUTIONS = [
     ("\n", "\r\n"),
     ("\n", "\r"),
     (" = ", "\u00a0=\u00a0"),
@@ -56,7 +56,7 @@ def test_experiment_and_sweep_load_in_every_encoding(tmp_path: Path, encoding: s
         assert [point["train.learning_rate"] for point in points] == [0.03, 0.1]
 
 
-@pytest.mark.parametrize(("old", "new"), SPELLINGS)
+@pytest.mark.parametrize(("old", "new"), SUBSTITUTIONS)
 def test_typographic_characters_are_repaired(tmp_path: Path, old: str, new: str) -> None:
     (tmp_path / "plain.toml").write_text(SPEC, encoding="utf-8")
     assert old in SPEC
@@ -103,23 +103,23 @@ def test_unsupported_encoding_error_names_the_line(tmp_path: Path) -> None:
         parse_toml("“")
 
 
-HEAD = "gossip test key 1 "
+KEY_FILE_PREFIX = "gossip test key 1 "
 SECRET = bytes(range(32))
 
 
 @pytest.mark.parametrize("encoding", ENCODINGS)
 def test_key_file_survives_email_formatting(tmp_path: Path, encoding: str) -> None:
     path = tmp_path / "test.key"
-    create_secret(path, HEAD, SECRET)
+    create_secret(path, KEY_FILE_PREFIX, SECRET)
     text = path.read_text(encoding="utf-8").strip()
     spaced = text.replace(" ", "\u00a0")
     for pasted in (text, f"  {text}\r\n\r\n", f"> {text[:40]}\r\n> {text[40:]}\r\n", f"“{text}”", text.upper(), spaced):
         path.write_bytes(pasted.encode(encoding, errors="replace"))
-        assert read_secret(path, HEAD, "a key") == SECRET
-    for damaged in (text[:-1], text + "0", text.replace("test", "rest"), text[len(HEAD) :], ""):
+        assert read_secret(path, KEY_FILE_PREFIX, "a key") == SECRET
+    for damaged in (text[:-1], text + "0", text.replace("test", "rest"), text[len(KEY_FILE_PREFIX) :], ""):
         path.write_bytes(damaged.encode(encoding))
         with pytest.raises(NetworkError, match=r"test\.key: not a key"):
-            read_secret(path, HEAD, "a key")
+            read_secret(path, KEY_FILE_PREFIX, "a key")
 
 
 def test_swarm_file_loads_in_every_encoding(tmp_path: Path) -> None:

@@ -21,20 +21,20 @@ from starlette.types import ASGIApp
 from gossip.apps.board import buttons, models
 from gossip.apps.board.access import RequireKeyMiddleware
 from gossip.apps.board.extractors import Extractors
-from gossip.apps.board.mistakes import Examiner
+from gossip.apps.board.mistakes import BackgroundEvaluator
 from gossip.apps.board.run_state import ACTIVE_STATES, OpenRuns, log_texts, with_state
 from gossip.apps.queue.scheduler import ensure_scheduler
 from gossip.apps.queue.store import Store, queue_file
-from gossip.apps.volunteer.notice import read_notice
+from gossip.apps.volunteer.notice import read_status_line
 from gossip.apps.volunteer.settings import state_folder
 from gossip.errors import GossipError, SpecError
 from gossip.observe import strict_json
 from gossip.runs.listing import Listing, mark, marks, shown_state
 
 PAGE = Path(__file__).parent / "page"
-LIVE_EVERY_S = 1.0
+LIVE_UPDATE_INTERVAL_S = 1.0
 # The maximum number of runs that one request may compare.
-COMPARED_MAX = 20
+COMPARED_RUNS_MAX = 20
 PICTURE_BYTES_MAX = 400 << 20  # 90 megapixels without compression
 NOTE_CHARS_MAX = 4_000
 TAGS_MAX = 20  # per run
@@ -46,7 +46,7 @@ class Board:
     def __init__(self, folder: Path) -> None:
         self._listing = Listing(folder)
         self._open_runs = OpenRuns()
-        self._examiner = Examiner()
+        self._evaluator = BackgroundEvaluator()
         self._extractors = Extractors()
         self.routes = [
             Route("/", self._page),
@@ -71,7 +71,7 @@ class Board:
 
     def _runs(self, params: dict[str, Any]) -> Any:
         rows = [row | {"state": shown_state(row)} for row in self._listing.rows()]
-        return {"folder": str(self._listing.folder), "runs": rows, "volunteer": read_notice(state_folder())}
+        return {"folder": str(self._listing.folder), "runs": rows, "volunteer": read_status_line(state_folder())}
 
     def _run(self, params: dict[str, Any]) -> Any:
         """Return a run's full state, or only what is newer than the `since` parameter."""
@@ -104,7 +104,7 @@ class Board:
     def _compare(self, params: dict[str, Any]) -> Any:
         """Return the curves of the runs in `ids`, which are separated by "|". Deleted runs get an empty list."""
         curves = {}
-        for name in [name for name in str(params.get("ids", "")).split("|") if name][:COMPARED_MAX]:
+        for name in [name for name in str(params.get("ids", "")).split("|") if name][:COMPARED_RUNS_MAX]:
             run = self._listing.path(name)
             curves[name] = self._open_runs.refresh(run)["curves"] if run else []
         return curves
@@ -119,7 +119,7 @@ class Board:
 
     def _mistakes(self, params: dict[str, Any]) -> Any:
         run = self._folder(params)
-        return self._examiner.poll(run, is_under_way=shown_state(self._listing.row(params["id"])) in ACTIVE_STATES)
+        return self._evaluator.poll(run, is_run_active=shown_state(self._listing.row(params["id"])) in ACTIVE_STATES)
 
     def _annotate(self, params: dict[str, Any]) -> Any:
         """Store a run's tags, note and `if_sick`, the action to take if its training becomes unhealthy."""
@@ -186,7 +186,7 @@ class Board:
                 else:
                     yield ": nothing new\n\n"
                 previous_state = state["state"]
-                await asyncio.sleep(LIVE_EVERY_S)
+                await asyncio.sleep(LIVE_UPDATE_INTERVAL_S)
 
         return StreamingResponse(stream(), media_type="text/event-stream", headers={"X-Accel-Buffering": "no"})
 
@@ -195,7 +195,7 @@ class Board:
 
         The response maps each run id to the result of `models.preprocess_picture`, or to {"error": message}.
         """
-        names = request.query_params.getlist("id")[:COMPARED_MAX]
+        names = request.query_params.getlist("id")[:COMPARED_RUNS_MAX]
         content = bytearray()
         async for part in request.stream():
             content += part
@@ -212,7 +212,7 @@ class Board:
 
     def _download_drawing_page(self, request: Request) -> Response:
         """Return the drawing page with the requested models embedded, as one downloadable file."""
-        names = request.query_params.getlist("id")[:COMPARED_MAX]
+        names = request.query_params.getlist("id")[:COMPARED_RUNS_MAX]
         try:
             browser_models = [models.serialize_model(self._folder({"id": name})) for name in names]
         except GossipError as error:

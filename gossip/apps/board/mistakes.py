@@ -45,7 +45,7 @@ class _CachedReport:
     valid_until: float  # seconds, monotonic
 
 
-class Examiner:
+class BackgroundEvaluator:
     """Evaluates models on request in the background, and caches the reports. Thread-safe."""
 
     def __init__(self, evaluate: Callable[[Path], dict[str, Any]] | None = None) -> None:
@@ -55,12 +55,12 @@ class Examiner:
         self._reports: dict[Path, _CachedReport] = {}
         self._waiting: dict[Path, ModelVersion] = {}  # the queue of runs; the first is being evaluated
 
-    def poll(self, run: Path, *, is_under_way: bool) -> dict[str, Any]:
+    def poll(self, run: Path, *, is_run_active: bool) -> dict[str, Any]:
         """Return the latest report, and start an evaluation if the model has changed since.
 
         Args:
             run: The run's folder.
-            is_under_way: Whether the run is still active, so that a checkpoint can be expected.
+            is_run_active: Whether the run is still active, so that a checkpoint can be expected.
 
         Returns:
             A dict with "is_working", which is true while an evaluation is pending. Once available, it also holds the
@@ -70,7 +70,7 @@ class Examiner:
         if newest is None:
             return {
                 "is_working": False,
-                "said": NO_CHECKPOINT_MESSAGE if is_under_way and _uses_builtin_trainer(run) else "",
+                "said": NO_CHECKPOINT_MESSAGE if is_run_active and _uses_builtin_trainer(run) else "",
             }
         version = str(newest), newest.stat().st_mtime_ns
         with self._lock:

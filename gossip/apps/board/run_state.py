@@ -36,14 +36,14 @@ LOGS = ("output.log", "node.log", "stderr.log")
 LOG_BYTES = 64 << 10
 ACTIVE_STATES = ("running", "paused", "preparing")
 STOPPED_NODE_FIELDS: dict[str, Any] = {"samples_per_s": None, "sent_per_s": 0.0, "links": [], "relayed": []}
-OPEN_MAX = 50  # the maximum number of runs whose events are kept in memory
+CACHED_RUNS_MAX = 50  # the maximum number of runs whose events are kept in memory
 
 
 class OpenRuns:
     """Caches the event logs of runs that are open in a browser. Thread-safe."""
 
     def __init__(self) -> None:
-        self._cached_history = functools.lru_cache(OPEN_MAX)(lambda run: RunHistory(run / "events.jsonl"))
+        self._cached_history = functools.lru_cache(CACHED_RUNS_MAX)(lambda run: RunHistory(run / "events.jsonl"))
         self._lock = threading.Lock()
 
     def refresh(self, run: Path, since: float = 0.0) -> dict[str, Any]:

@@ -71,7 +71,7 @@ class Watch:
         """
         self._listing = Listing(folder)
         self._notify = notify
-        self._if_sick = if_sick
+        self._unhealthy_action = if_sick
         self._logs: dict[str, RunHistory] = {}  # by run
         # (run, node) -> timestamp of the node's last status, and the monotonic time at which it was seen.
         self._last_status: dict[tuple[str, str], tuple[float, float]] = {}
@@ -133,7 +133,7 @@ class Watch:
     def _intervene(self, name: str) -> str:
         """Apply the configured action to an unhealthy run, and return a sentence to append to the notification."""
         run = self._listing.folder / name
-        action = marks(run).get("if_sick") or self._if_sick
+        action = marks(run).get("if_sick") or self._unhealthy_action
         if action == "tell" or not buttons.has_owner_key(run):
             return ""
         try:

@@ -53,7 +53,7 @@ class Snapshot(NamedTuple):
 
     entries: Entries  # the entries that it was built from
     built_at: float
-    hold_s: float  # minimum age before a change of entries causes a rebuild
+    min_age_s: float  # minimum age before a change of entries causes a rebuild
     text: bytes
     gzipped: bytes
     page: str
@@ -93,15 +93,15 @@ class Directory:
             now = time.time()
             cached = self._snapshot
             if cached is not None and 0 <= now - cached.built_at < (
-                cached.hold_s if entries is not cached.entries else SNAPSHOT_MAX_AGE_S
+                cached.min_age_s if entries is not cached.entries else SNAPSHOT_MAX_AGE_S
             ):
                 return cached
             started_at = time.perf_counter()
             text = open_entries_json(entries, now)
             gzipped = gzip.compress(text, compresslevel=1)
             html = page([signed_entry.entry for signed_entry in entries.values()], now)
-            hold_s = max(0.0, time.perf_counter() - started_at - QUICK_REBUILD_S) / REBUILD_TIME_SHARE
-            self._snapshot = Snapshot(entries, now, hold_s, text, gzipped, html)
+            min_age_s = max(0.0, time.perf_counter() - started_at - QUICK_REBUILD_S) / REBUILD_TIME_SHARE
+            self._snapshot = Snapshot(entries, now, min_age_s, text, gzipped, html)
             return self._snapshot
 
     async def _add(self, request: Request) -> Response:

@@ -44,7 +44,7 @@ from gossip.util.text import parse_json
 DISK_BYTES = 300e6  # disk space for a node's event log and a small model, excluding data
 # Bytes of disk space per model parameter: three checkpoints, each with three float32 vectors (the weights, the momentum
 # and a reference copy).
-MODEL_COPIES = 36
+DISK_BYTES_PER_PARAMETER = 36
 
 
 class Publisher:
@@ -72,7 +72,7 @@ class Publisher:
         Raises:
             GossipError: If a destination fails. The other destinations still receive the entry.
         """
-        swarm, live_members = _survey(self._run)
+        swarm, live_members = _query_members(self._run)
         now = time.time()
         seeds = [(member.address, member.key) for member in live_members if member.address]
         accuracies = [member.status.accuracy for member in live_members if member.status.accuracy >= 0]
@@ -86,7 +86,7 @@ class Publisher:
             expires=int(now + valid_s),
             accuracy=round(sum(accuracies) / len(accuracies), 4) if accuracies else None,
             curve=curve_of(self._run),
-            **speed_of(member.status for member in live_members),
+            **median_speed_fields(member.status for member in live_members),
             **self._static_fields,
         )
 
@@ -132,7 +132,7 @@ class Publisher:
         )
         return {
             "memory_bytes": int(memory),
-            "disk_bytes": int(DISK_BYTES + disk + MODEL_COPIES * parameters),
+            "disk_bytes": int(DISK_BYTES + disk + DISK_BYTES_PER_PARAMETER * parameters),
             "needs_own_data": recipe.is_own,
             "parameters": parameters,
             "samples": recipe.train_samples,
@@ -147,13 +147,13 @@ def report_members(run: RunFolder, destinations: Iterable[str]) -> str:
     Raises:
         GossipError: If the report fails. The message names the servers that failed.
     """
-    member_contacts = [Contact(member.address, member.key.hex()) for member in _survey(run)[1] if member.address]
+    member_contacts = [Contact(member.address, member.key.hex()) for member in _query_members(run)[1] if member.address]
     run_id = directory_entry_id(run.experiment().owner, swarm_of_run(run).swarm_id.hex())
     _try_all(destinations, lambda destination: contacts(destination, run_id, report=member_contacts[:CONTACTS_MAX]))
     return run_id
 
 
-def _survey(run: RunFolder) -> tuple[dict[str, Any], list[Update]]:
+def _query_members(run: RunFolder) -> tuple[dict[str, Any], list[Update]]:
     """Return the run's overall statistics and its live members. Raises GossipError if the run cannot be joined."""
     location = swarm_of_run(run)
     if location.permit is None:
@@ -182,7 +182,7 @@ def _try_all(destinations: Iterable[str], action: Callable[[str], object]) -> No
         raise NetworkError("; ".join(failed + done))
 
 
-def speed_of(members: Iterable[Status]) -> dict[str, Any]:
+def median_speed_fields(members: Iterable[Status]) -> dict[str, Any]:
     """Return the entry's fields for median training speed and upload rate, to two significant digits."""
     working = [status for status in members if status.samples and status.samples_per_s > 0]
     rates = {
@@ -222,9 +222,9 @@ def curve_of(run: RunFolder) -> tuple[tuple[float, float], ...]:
 
 
 def _points(node: NodeHistory) -> list[tuple[float, float]]:
-    began = node.joined_at or node.began_at
+    started_at = node.joined_at or node.began_at
     # A node with differential privacy measures its final accuracy on its real, private samples. Final accuracies are
     # therefore never published.
     points = [point for point in node.points if "accuracy" in point and point.get("event") != "finished"]
     values = [(point["t"], point["accuracy"]) for point in points]
-    return [(round(max(0.0, timestamp - began)), round(accuracy, 4)) for timestamp, accuracy in values]
+    return [(round(max(0.0, timestamp - started_at)), round(accuracy, 4)) for timestamp, accuracy in values]

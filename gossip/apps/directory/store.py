@@ -33,7 +33,7 @@ class SignedEntry(NamedTuple):
 
 
 Entries = dict[str, SignedEntry]  # by id
-Stamp = tuple[int, int]  # a file's modification time in ns, and its size
+FileVersion = tuple[int, int]  # a file's modification time in ns, and its size
 
 
 class EntryStore:
@@ -47,7 +47,7 @@ class EntryStore:
             )
         self.folder = folder
         self.entries: Entries = {}  # includes expired entries; replaced as a whole, never mutated
-        self._files: dict[str, tuple[Stamp, Entries]] = {}
+        self._files: dict[str, tuple[FileVersion, Entries]] = {}
         self._lock = threading.Lock()
 
     def rescan(self, now: float) -> list[str]:
@@ -58,7 +58,7 @@ class EntryStore:
         """
         rejections: list[str] = []
         with self._lock:
-            files: dict[str, tuple[Stamp, Entries]] = {}
+            files: dict[str, tuple[FileVersion, Entries]] = {}
             try:
                 for file in os.scandir(self.folder):
                     with contextlib.suppress(FileNotFoundError):  # deleted just now
@@ -74,7 +74,7 @@ class EntryStore:
                 self.entries = latest
         return rejections
 
-    def _read(self, file: os.DirEntry[str], now: float, rejections: list[str]) -> tuple[Stamp, Entries]:
+    def _read(self, file: os.DirEntry[str], now: float, rejections: list[str]) -> tuple[FileVersion, Entries]:
         """Return a file's entries, from the cache if the file is unchanged."""
         stat = file.stat()
         stamp = stat.st_mtime_ns, stat.st_size

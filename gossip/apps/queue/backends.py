@@ -26,7 +26,7 @@ from gossip.process.remote_process import (
     supervised_shell_line,
 )
 
-SLURM_MAX = 64  # limits the jobs submitted at once, because each needs local processes
+SLURM_JOBS_MAX = 64  # limits the jobs submitted at once, because each needs local processes
 # How long to wait for a job to end after SIGKILL; Slurm may list the job for longer if its compute node is unreachable.
 SLURM_ENDS_WITHIN_S = 60.0
 POLL_EVERY_S = 1.0
@@ -54,7 +54,7 @@ class LocalBackend:
         ChildGuard.ask_to_end(process)
         return GRACE_S
 
-    def make_sure_it_ended(self, job: Job, after_grace: bool = False) -> None:
+    def ensure_terminated(self, job: Job, after_grace: bool = False) -> None:
         """Terminate a job that may still be running although its local process is gone.
 
         Args:
@@ -104,7 +104,7 @@ class SlurmBackend(LocalBackend):
     """
 
     name = "slurm"
-    slots = SLURM_MAX
+    slots = SLURM_JOBS_MAX
     is_local = False
     enforces_time_limit = True
 
@@ -125,7 +125,7 @@ class SlurmBackend(LocalBackend):
         _cancel(job, "--state=PENDING")
         return GONE_S  # the remote shell kills the command before this timeout
 
-    def make_sure_it_ended(self, job: Job, after_grace: bool = False) -> None:
+    def ensure_terminated(self, job: Job, after_grace: bool = False) -> None:
         if after_grace:
             _cancel(job, "--signal=KILL", "--state=RUNNING")
         _cancel(job)

@@ -18,8 +18,8 @@ from urllib.parse import quote
 from gossip.platforms.files import open_descriptor
 from gossip.platforms.locks import Lock, has_record_locks
 
-BUSY_S = 30.0  # how long to wait for another process's transaction
-TRY_EVERY_S = 0.01
+BUSY_TIMEOUT_S = 30.0  # how long to wait for another process's transaction
+LOCK_RETRY_INTERVAL_S = 0.01
 
 
 class QueryResult(NamedTuple):
@@ -43,7 +43,7 @@ class Database:
         self._has_locks = has_record_locks(path.parent)
         vfs_option = "" if self._has_locks else "?vfs=unix-none"
         file_uri = f"file:{quote(os.fsencode(path))}{vfs_option}"
-        self._db = sqlite3.connect(file_uri, uri=True, timeout=BUSY_S, isolation_level=None)
+        self._db = sqlite3.connect(file_uri, uri=True, timeout=BUSY_TIMEOUT_S, isolation_level=None)
         self._db.row_factory = sqlite3.Row
         with self._exclusive():
             self._choose_journal()
@@ -82,11 +82,11 @@ class Database:
             yield
 
     def _lock(self) -> Lock:
-        deadline = time.perf_counter() + BUSY_S
+        deadline = time.perf_counter() + BUSY_TIMEOUT_S
         while True:
             try:
                 return Lock(open_descriptor(self._path, os.O_RDWR))
             except BlockingIOError as error:
                 if time.perf_counter() > deadline:
                     raise sqlite3.OperationalError("database is locked") from error
-                time.sleep(TRY_EVERY_S)
+                time.sleep(LOCK_RETRY_INTERVAL_S)

@@ -42,8 +42,12 @@ from gossip.util.shipped import PACKAGE
 
 POLL_EVERY_S = 0.5
 RESCAN_EVERY_S = 30.0  # all jobs are scanned at least this often, even if no change was detected
-LOST_POLL_EVERY_S = 2.0  # interval for polling an orphaned remote job; long, because all users share Slurm's controller
-PAUSE_S = 10.0  # back-off after a supervisor died before starting its job, since an immediate retry would fail too
+ORPHAN_POLL_EVERY_S = (
+    2.0  # interval for polling an orphaned remote job; long, because all users share Slurm's controller
+)
+START_BACKOFF_S = (
+    10.0  # back-off after a supervisor died before starting its job, since an immediate retry would fail too
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,7 +174,7 @@ class Scheduler:
                 self._store.end(job.id, INTERRUPTED, why=INTERRUPTED_REASON)  # a cancelled job remains cancelled
         elif job.state == CLAIMED and not process_identity(self._claims.get(job.id, 0)):
             if self._claims.pop(job.id, 0) and self._store.job(job.id).state == CLAIMED:
-                self._starts_after = time.perf_counter() + PAUSE_S
+                self._starts_after = time.perf_counter() + START_BACKOFF_S
             self._store.release(job.id)
 
     def _has_ended(self, job: Job) -> bool:
@@ -180,8 +184,8 @@ class Scheduler:
         if now < poll_at:
             return False
         if since == now:
-            get_backend(job.place).make_sure_it_ended(job)
-        self._orphans[job.id] = since, time.perf_counter() + LOST_POLL_EVERY_S
+            get_backend(job.place).ensure_terminated(job)
+        self._orphans[job.id] = since, time.perf_counter() + ORPHAN_POLL_EVERY_S
         if not get_backend(job.place).has_ended(job, now - since):
             return False
         del self._orphans[job.id]
@@ -314,7 +318,7 @@ def is_running() -> bool:
         return False
 
 
-def run_here(stays: bool = False) -> bool:
+def run_scheduler(stays: bool = False) -> bool:
     """Run the scheduler in this process until the queue is empty.
 
     Args:
@@ -355,4 +359,4 @@ def _has_work(store: Store) -> bool:
 
 
 if __name__ == "__main__":
-    run_here()
+    run_scheduler()

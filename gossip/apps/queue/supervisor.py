@@ -116,7 +116,7 @@ def _run(store: Store, job: Job, run: Path) -> tuple[str, int | None, str]:
     # At shutdown the command receives SIGTERM too, so its exit status is meaningless.
     reason = reason or (INTERRUPTED_REASON if _signals else "")
     if reason:
-        backend.make_sure_it_ended(job, after_grace=True)
+        backend.ensure_terminated(job, after_grace=True)
         return {INTERRUPTED_REASON: INTERRUPTED, CANCELLED_REASON: CANCELLED}.get(reason, FAILED), None, reason
     if status == NOT_FOUND and output.last.startswith("cannot be run"):
         return FAILED, status, f"{job.command[0]}: {output.last}"

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 
 EVALUATIONS = 12  # evaluations per trial, evenly spaced; the last one is at its end
 EVALUATIONS_MIN = EVALUATIONS // 3  # the first evaluation after which a trial may be stopped
-OTHERS_MIN = 4  # the minimum number of other trials for a meaningful median
+OTHER_TRIALS_MIN = 4  # the minimum number of other trials for a meaningful median
 
 
 def early_stop_reason(curve: Sequence[float], other_curves: Iterable[Sequence[float]]) -> str:
@@ -27,7 +27,7 @@ def early_stop_reason(curve: Sequence[float], other_curves: Iterable[Sequence[fl
     if not EVALUATIONS_MIN <= evaluations < EVALUATIONS:
         return ""
     other_bests = [max(accuracies[:evaluations]) for accuracies in other_curves if len(accuracies) >= evaluations]
-    if len(other_bests) < OTHERS_MIN:
+    if len(other_bests) < OTHER_TRIALS_MIN:
         return ""
     median = statistics.median(other_bests)
     if max(curve) >= median:

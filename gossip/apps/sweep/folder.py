@@ -16,9 +16,9 @@ from typing import Any
 
 import msgspec
 
-from gossip.apps.sweep.ranking import Progress, progress_from_record
+from gossip.apps.sweep.ranking import TrialProgress, progress_from_record
 from gossip.apps.sweep.space import Point
-from gossip.apps.sweep.trials import Base, base_from_json, trial_key
+from gossip.apps.sweep.trials import BaseConfig, base_from_json, trial_key
 from gossip.errors import SpecError, cause, writing_to
 from gossip.observe import strict_json, sync, write_atomically
 from gossip.runs import RunLock
@@ -30,10 +30,10 @@ class SweepFolder:
     """A sweep's folder and its contents. `open_folder` opens one for writing, `read_folder` for reading."""
 
     path: Path
-    base: Base
+    base: BaseConfig
     rows: list[tuple[int, Point]]  # (row number, point); extending a sweep appends rows and never renumbers them
-    records: dict[str, Progress]  # the ended trials, by key
-    identity: str = ""  # the hash of the configuration (`Base.identity`) with which the saved trials were trained
+    records: dict[str, TrialProgress]  # the ended trials, by key
+    identity: str = ""  # the hash of the configuration (`BaseConfig.identity`) with which the saved trials were trained
     _lock: RunLock | None = None
     # Whether `gossip sweep promote`, which writes a trial's values into an experiment file, also sets train.scaling.
     # False for sweeps started before version 0.4.0, so that their output does not change.
@@ -57,7 +57,7 @@ class SweepFolder:
             write_atomically(self.path / "spec.toml", self.base.text.encode())
         return [(number, point) for number, point in self.rows if point in points]
 
-    def add(self, trial: Progress) -> None:
+    def add(self, trial: TrialProgress) -> None:
         """Save the record of a trial that has ended. Raises SpecError if it cannot be written."""
         path = self.path / "trials.jsonl"
         with writing_to(path, "make room"), path.open("ab") as file:
@@ -71,7 +71,7 @@ class SweepFolder:
             self._lock.release()
 
 
-def open_folder(path: Path, base: Base) -> SweepFolder:
+def open_folder(path: Path, base: BaseConfig) -> SweepFolder:
     """Lock and open a new folder, or the folder of an earlier sweep of the same experiment.
 
     Raises:
@@ -95,7 +95,7 @@ def open_folder(path: Path, base: Base) -> SweepFolder:
                 f"{path}: holds a sweep of another experiment, --sample or --samples; choose another --folder, "
                 "or remove it"
             )
-        _end_torn_line(path / "trials.jsonl")
+        _terminate_partial_line(path / "trials.jsonl")
         return SweepFolder(path, base, saved.rows, saved.records, saved.identity, lock, saved.adds_scaling)
     except SpecError:
         lock.release()
@@ -117,7 +117,7 @@ def read_folder(path: Path) -> SweepFolder:
     return SweepFolder(path, base, rows, records, identity, adds_scaling=document.get("adds_scaling") is True)
 
 
-def _read_records(path: Path) -> dict[str, Progress]:
+def _read_records(path: Path) -> dict[str, TrialProgress]:
     """Read the trial records, by key. Skips lines that a killed process left incomplete."""
     records = {}
     for line in path.read_bytes().splitlines() if path.exists() else []:
@@ -127,7 +127,7 @@ def _read_records(path: Path) -> dict[str, Progress]:
     return records
 
 
-def _end_torn_line(path: Path) -> None:
+def _terminate_partial_line(path: Path) -> None:
     """End an incomplete last line, so that the next record gets a line of its own. Raises SpecError."""
     with writing_to(path, "make room"):
         if path.exists() and (content := path.read_bytes()) and not content.endswith(b"\n"):

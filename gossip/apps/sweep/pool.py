@@ -43,7 +43,7 @@ class Pool:
     _processes: AttachedProcesses = field(default_factory=AttachedProcesses)
 
     @property
-    def has_room(self) -> bool:
+    def has_free_worker(self) -> bool:
         return len(self.busy) < self.size
 
     @property
@@ -51,7 +51,7 @@ class Pool:
         return [worker.trial for worker in self._workers.values() if worker.trial is not None]
 
     def start(self, trial: Trial) -> None:
-        """Have a worker train a trial. Call it only while `has_room`."""
+        """Have a worker train a trial. Call it only while `has_free_worker`."""
         worker = (
             next((candidate for candidate in self._workers.values() if candidate.trial is None), None)
             or self._start_worker()

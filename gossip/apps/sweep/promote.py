@@ -13,14 +13,14 @@ import tomlkit
 from tomlkit.exceptions import TOMLKitError
 
 from gossip.apps.sweep.space import Point
-from gossip.apps.sweep.trials import Base
+from gossip.apps.sweep.trials import BaseConfig
 from gossip.spec import parse, toml_value
 from gossip.spec.experiment import CONFLICTING_KEYS
 
 PATHS = (("data", "recipe"), ("model", "init"))  # keys whose values are paths relative to the experiment file
 
 
-def promoted_spec(base: Base, point: Point, out: Path, *, adds_scaling: bool = False) -> tuple[str, bool]:
+def promoted_spec(base: BaseConfig, point: Point, out: Path, *, adds_scaling: bool = False) -> tuple[str, bool]:
     """Return the experiment file with a trial's hyperparameters filled in.
 
     Args:

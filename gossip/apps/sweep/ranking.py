@@ -19,7 +19,7 @@ ORDER = ("finished", "stopped", "running", "waiting", "diverged", "failed")
 _WORST_FIRST = tuple(reversed(ORDER))
 
 
-class Progress(msgspec.Struct, rename={"number": "trial", "state": "end", "accuracies": "looks"}):
+class TrialProgress(msgspec.Struct, rename={"number": "trial", "state": "end", "accuracies": "looks"}):
     """The results of one trial so far.
 
     In trials.jsonl, `number` is stored as "trial", `state` as "end" and `accuracies` as "looks".
@@ -40,9 +40,9 @@ class Progress(msgspec.Struct, rename={"number": "trial", "state": "end", "accur
         return msgspec.to_builtins(self) | {"accuracy": self.accuracies[-1] if self.accuracies else None}
 
 
-def progress_from_record(record: Mapping[str, Any]) -> Progress:
+def progress_from_record(record: Mapping[str, Any]) -> TrialProgress:
     """Parse a record from trials.jsonl. Raises msgspec.ValidationError if it is malformed."""
-    return msgspec.convert(record, Progress)
+    return msgspec.convert(record, TrialProgress)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,16 +65,16 @@ class Row:
     why: str
 
 
-def ranking(rows: Iterable[tuple[int, Point]], trials: Iterable[Progress]) -> list[Row]:
+def ranking(rows: Iterable[tuple[int, Point]], trials: Iterable[TrialProgress]) -> list[Row]:
     """Return the rows, best first: sorted by state as in ORDER, then by accuracy."""
-    by_number: dict[int, list[Progress]] = {}
+    by_number: dict[int, list[TrialProgress]] = {}
     for trial in trials:
         by_number.setdefault(trial.number, []).append(trial)
     table = [_row(number, point, by_number.get(number, [])) for number, point in rows]
     return sorted(table, key=lambda row: (ORDER.index(row.state), -(row.accuracy or 0.0), row.loss or 0.0, row.number))
 
 
-def _row(number: int, point: Point, trials: list[Progress]) -> Row:
+def _row(number: int, point: Point, trials: list[TrialProgress]) -> Row:
     scored_trials = [trial for trial in trials if trial.accuracies and trial.state not in ("diverged", "failed")]
     state = min((trial.state for trial in trials), key=_WORST_FIRST.index, default="waiting")
     has_failed = state in ("diverged", "failed")

@@ -14,7 +14,7 @@ from typing import Any
 from gossip.apps.sweep.early_stopping import EVALUATIONS, early_stop_reason
 from gossip.apps.sweep.folder import SweepFolder
 from gossip.apps.sweep.pool import Pool
-from gossip.apps.sweep.ranking import Progress, Row, ranking
+from gossip.apps.sweep.ranking import Row, TrialProgress, ranking
 from gossip.apps.sweep.trial import training_set_size, validation_size
 from gossip.apps.sweep.trials import Trial
 from gossip.platforms.signals import on_signals
@@ -36,9 +36,9 @@ class Sweep:
     trials: list[Trial]
     pool: Pool
     stop_early: bool = False
-    on_change: Callable[[Sweep, Progress | None], None] = lambda sweep, trial: None
+    on_change: Callable[[Sweep, TrialProgress | None], None] = lambda sweep, trial: None
     stopped_by: int = 0  # the number of the signal that stopped it
-    _progress: dict[str, Progress] = field(default_factory=dict)  # the started trials, by trial key
+    _progress: dict[str, TrialProgress] = field(default_factory=dict)  # the started trials, by trial key
     _waiting: deque[Trial] = field(default_factory=deque)
 
     def __post_init__(self) -> None:
@@ -58,7 +58,7 @@ class Sweep:
         """The number of trials without a record: they have not ended, or have failed."""
         return sum(trial.key not in self.folder.records for trial in self.trials)
 
-    def running(self) -> list[Progress]:
+    def running(self) -> list[TrialProgress]:
         """Return the trials that are being trained."""
         return [self._progress[trial.key] for trial in self.pool.busy]
 
@@ -84,7 +84,7 @@ class Sweep:
         with on_signals(self._on_signal, signal.SIGINT, signal.SIGTERM):
             try:
                 while (self._waiting or self.pool.busy) and not self.stopped_by:
-                    while self._waiting and self.pool.has_room:
+                    while self._waiting and self.pool.has_free_worker:
                         self._start_trial(self._waiting.popleft())
                     for trial, message in self.pool.read(POLL_EVERY_S):
                         self._on_message(trial, message)
@@ -95,7 +95,7 @@ class Sweep:
                 self.pool.close()
 
     def _start_trial(self, trial: Trial) -> None:
-        self._progress[trial.key] = Progress(trial.number, trial.point, trial.seed)
+        self._progress[trial.key] = TrialProgress(trial.number, trial.point, trial.seed)
         self.pool.start(trial)
         self.on_change(self, None)
 
@@ -123,7 +123,7 @@ class Sweep:
             if other.point != trial.point:
                 yield other.accuracies + (other.accuracies[-1:] * EVALUATIONS if other.state == "stopped" else [])
 
-    def _finish_trial(self, progress: Progress, message: dict[str, Any]) -> None:
+    def _finish_trial(self, progress: TrialProgress, message: dict[str, Any]) -> None:
         progress.state = message["end"]
         if progress.state == "diverged":
             layer_note = f"; first in {message['broke_at']}" if message["broke_at"] else ""

@@ -26,7 +26,7 @@ from msgspec import Meta
 
 from gossip.apps.sweep.promote import edit_toml
 from gossip.apps.sweep.space import Choices, Point, draw, grid, parse_grid_arguments, read_table
-from gossip.apps.sweep.trials import Base, check_points
+from gossip.apps.sweep.trials import BaseConfig, check_points
 from gossip.data.sample import SAMPLE_EXPECTED
 from gossip.errors import SpecError
 from gossip.spec import find_experiment, parse, read_text
@@ -51,7 +51,7 @@ KEYS: dict[str, Any] = {
 class SweepRequest:
     """The validated settings of a sweep. Every point gives a valid experiment."""
 
-    base: Base
+    base: BaseConfig
     points: list[Point]
     seed: int
     seeds: int
@@ -101,7 +101,7 @@ def read_sweep(
         experiment = parse(text, path, model_changes | {"model.backbone": backbone})
         note = experiment.note
         text = experiment.to_toml() if note else edit_toml(text, {"model.backbone": experiment.model.backbone})
-    base = Base(text, path, changes, settings.get("samples", 0), points[0])
+    base = BaseConfig(text, path, changes, settings.get("samples", 0), points[0])
     check_points(base, points)
     return SweepRequest(
         base, points, base.shared().seed, settings.get("seeds", 1), bool(settings.get("stop_early")), note

@@ -23,7 +23,7 @@ from gossip.util.text import parse_toml
 
 
 @dataclass(frozen=True, slots=True)
-class Base:
+class BaseConfig:
     """The configuration that all trials share: the experiment file's text and the command line's overrides."""
 
     text: str
@@ -42,7 +42,7 @@ class Base:
         """Return the first point's experiment, whose name, seed, data and classes all trials share."""
         return self.experiment(self.first)
 
-    def with_features(self, compute_features: Callable[[Experiment], Experiment]) -> Base:
+    def with_features(self, compute_features: Callable[[Experiment], Experiment]) -> BaseConfig:
         """Return a copy that trains on precomputed backbone features, if the experiment still needs them.
 
         Features are computed only for data.sample, so the validation samples come from that subset too. If the sweep
@@ -82,8 +82,10 @@ class Base:
         return asdict(self) | {"path": str(self.path.absolute())}
 
 
-def base_from_json(document: Mapping[str, Any]) -> Base:
-    return Base(document["text"], Path(document["path"]), document["changes"], document["samples"], document["first"])
+def base_from_json(document: Mapping[str, Any]) -> BaseConfig:
+    return BaseConfig(
+        document["text"], Path(document["path"]), document["changes"], document["samples"], document["first"]
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +106,7 @@ def trial_key(point: Mapping[str, Any], seed: int) -> str:
     return json.dumps([point, seed], sort_keys=True)
 
 
-def check_points(base: Base, points: list[Point]) -> None:
+def check_points(base: BaseConfig, points: list[Point]) -> None:
     """Check every point's experiment before any training. Raises SpecError."""
     for point in points:
         experiment = base.experiment(point)

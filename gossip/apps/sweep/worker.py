@@ -17,7 +17,7 @@ from dataclasses import asdict
 from typing import Any, BinaryIO
 
 from gossip.apps.sweep.trial import Outcome, Split, TrialEvaluation, build_trial_trainer, run_trial, split
-from gossip.apps.sweep.trials import Base, Trial, base_from_json
+from gossip.apps.sweep.trials import BaseConfig, Trial, base_from_json
 from gossip.data.store import load_dataset
 from gossip.errors import GossipError
 from gossip.kernels.denormals import flush_denormals
@@ -55,7 +55,7 @@ def _serve() -> None:
             _send(trial, {"end": "failed", "why": str(error)})
 
 
-def _train(base: Base, trial: Trial, data_split: Split, stop_keys: list[str]) -> None:
+def _train(base: BaseConfig, trial: Trial, data_split: Split, stop_keys: list[str]) -> None:
     experiment = base.experiment(trial.point, trial.seed)
     trainer = build_trial_trainer(experiment, data_split, base.shared().seed)
     # Taken from the shared experiment, so that all trials are ranked by the same metric.

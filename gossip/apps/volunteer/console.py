@@ -10,7 +10,7 @@ import sys
 import time
 from pathlib import Path
 
-from gossip.apps.volunteer.notice import write_notice
+from gossip.apps.volunteer.notice import write_status_line
 from gossip.apps.volunteer.status import VolunteerStatus
 from gossip.observe import strict_json
 from gossip.ui.streams import printable
@@ -40,7 +40,7 @@ class StatusConsole:
         key = (status.state, status.title, status.why)
         if self._folder is not None and line != self._saved_line:
             self._saved_line = line
-            write_notice(self._folder, line)
+            write_status_line(self._folder, line)
         if line == self._printed_line or not (self._is_live or self._as_json or key != self._printed_key):
             return
         self._printed_line = line

@@ -30,7 +30,7 @@ from gossip.process.processes import last_gossip_error, last_lines
 
 # How long a node may take to shut down before it is killed. It needs 2 s plus the time to save its model, and killing
 # it loses about a minute of training.
-LEAVE_WITHIN_S = 15.0
+SHUTDOWN_TIMEOUT_S = 15.0
 EXIT_GRACE_S = 0.5  # time for a finished node to send its last messages
 ALONE_TIMEOUT_S = 600.0  # a node without any peer for this long gives up on the run
 # The shorter timeout for a node that resumes without a ticket, since its run may have ended or moved meanwhile.
@@ -137,7 +137,7 @@ class NodeProcess:
         """Ask the node to save and leave, and set a deadline for killing it. Further calls do nothing."""
         if not self.leave_reason:
             self.leave_reason = reason
-            self._kill_at = time.perf_counter() + LEAVE_WITHIN_S
+            self._kill_at = time.perf_counter() + SHUTDOWN_TIMEOUT_S
             self._throttle.end()
             restore_session_priority(self.pid)
             with contextlib.suppress(PermissionError):  # macOS raises this if the process has just exited

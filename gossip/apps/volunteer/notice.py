@@ -11,7 +11,7 @@ from gossip.runs.pidfile import running_pid
 NAME = "status.txt"
 
 
-def write_notice(folder: Path, line: str) -> None:
+def write_status_line(folder: Path, line: str) -> None:
     """Save the status line. Skips fsync, which could delay pausing the training when the user returns."""
     temporary = folder / f".{NAME}"
     with contextlib.suppress(OSError):  # a full disk must not stop the training
@@ -19,7 +19,7 @@ def write_notice(folder: Path, line: str) -> None:
         replace_file(temporary, folder / NAME)
 
 
-def read_notice(folder: Path) -> str:
+def read_status_line(folder: Path) -> str:
     """Return the status line of the `gossip volunteer` process that uses this folder, or "" if none is running."""
     try:
         return (folder / NAME).read_text(encoding="utf-8", errors="replace") if running_pid(folder) else ""

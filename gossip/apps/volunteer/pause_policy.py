@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 from gossip.apps.volunteer.hours import Hours
 from gossip.apps.volunteer.power_and_network import is_metered, on_battery
-from gossip.apps.volunteer.presence import IDLE_AFTER_S, Presence
-from gossip.apps.volunteer.traffic import LEAVING_TRAFFIC_S, RUNNING_MARGIN, START_MARGIN, Cap, TrafficLog
+from gossip.apps.volunteer.presence import IDLE_AFTER_S, UserIdleMonitor
+from gossip.apps.volunteer.traffic import RUNNING_MARGIN, SHUTDOWN_TRAFFIC_S, START_MARGIN, Cap, TrafficLog
 from gossip.platforms.dbus import Call
 
 
@@ -61,7 +61,7 @@ class PausePolicy:
         self._traffic_log = traffic_log
         self._root = root
         self._system = buses[0]
-        self._presence = Presence(root, runtime, *buses)
+        self._idle_monitor = UserIdleMonitor(root, runtime, *buses)
         self._warn = warn
         self._warned = set[str]()
         self._capped_until: datetime | None = None  # the end of the period whose cap is reached
@@ -94,7 +94,7 @@ class PausePolicy:
         if cap is None:
             return None
         reserve_bytes = max(
-            bytes_per_s * LEAVING_TRAFFIC_S, cap.bytes * (RUNNING_MARGIN if is_running else START_MARGIN)
+            bytes_per_s * SHUTDOWN_TRAFFIC_S, cap.bytes * (RUNNING_MARGIN if is_running else START_MARGIN)
         )
         period_end = cap.next_period_start(now.date())
         if self._traffic_log.usage(cap.period, now.date()).total + reserve_bytes >= cap.bytes:
@@ -119,8 +119,8 @@ class PausePolicy:
     def _check_user_activity(self, now: datetime) -> Pause | None:
         if not self._limits.only_idle:
             return None
-        idle_s = self._presence.since_input(now.timestamp())
-        if not self._presence.sees_desktop:
+        idle_s = self._idle_monitor.idle_seconds(now.timestamp())
+        if not self._idle_monitor.detects_desktop_input:
             self._warn_undetectable("when somebody uses its keyboard and mouse", "only terminals count as use")
         if idle_s is None or idle_s >= IDLE_AFTER_S:
             return None

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from gossip.apps.volunteer.wayland import WaylandIdleMonitor
-from gossip.apps.volunteer.x11 import since_x_input
+from gossip.apps.volunteer.x11 import x11_idle_seconds
 from gossip.platforms.dbus import Call, get
 from gossip.platforms.desktop import since_system_input
 
@@ -37,7 +37,7 @@ class Terminals:
         # Terminal -> (access time, age of that access when first seen, monotonic time when first seen).
         self._seen: dict[Path, tuple[float, float, float]] = {}
 
-    def since_input(self, now: float) -> float | None:
+    def idle_seconds(self, now: float) -> float | None:
         """Return the seconds since the last terminal input, or None without terminals. `now` is the Unix time."""
         previous = self._seen
         self._seen = {}
@@ -52,7 +52,7 @@ class Terminals:
         return min((age_s + (monotonic_now - seen_at) for _, age_s, seen_at in self._seen.values()), default=None)
 
 
-def since_gnome_input(call: Call) -> float | None:
+def gnome_idle_seconds(call: Call) -> float | None:
     """Return the idle seconds according to GNOME, under X or Wayland. `call` is the session bus."""
     try:
         return float(call(MUTTER, "/org/gnome/Mutter/IdleMonitor/Core", f"{MUTTER}.GetIdletime")) / 1000
@@ -60,7 +60,7 @@ def since_gnome_input(call: Call) -> float | None:
         return None
 
 
-def since_idle_hint(call: Call, now: float) -> float | None:
+def logind_idle_seconds(call: Call, now: float) -> float | None:
     """Return the idle seconds according to the idle hints that desktops send to logind.
 
     Sessions that have never sent a hint are ignored, because some desktops never do.
@@ -82,7 +82,7 @@ def since_idle_hint(call: Call, now: float) -> float | None:
     return min(idle_times, default=None)
 
 
-class Presence:
+class UserIdleMonitor:
     """Combines all sources to find the most recent user input."""
 
     def __init__(self, root: Path, runtime: Path, system: Call, session: Call) -> None:
@@ -99,24 +99,24 @@ class Presence:
         self._session = session
         self._terminals = Terminals(root)
         self._wayland = WaylandIdleMonitor(runtime, IDLE_AFTER_S)
-        self.sees_desktop = False  # whether any source reports keyboard and mouse input
+        self.detects_desktop_input = False  # whether any source reports keyboard and mouse input
 
-    def since_input(self, now: float) -> float | None:
+    def idle_seconds(self, now: float) -> float | None:
         """Return the seconds since the last input, or None if no source knows. `now` is the Unix time."""
-        desktop = self._since_desktop_input(now)
-        self.sees_desktop = desktop is not None
-        idle_times = [seconds for seconds in (self._terminals.since_input(now), desktop) if seconds is not None]
+        desktop = self._desktop_idle_seconds(now)
+        self.detects_desktop_input = desktop is not None
+        idle_times = [seconds for seconds in (self._terminals.idle_seconds(now), desktop) if seconds is not None]
         return min(idle_times, default=None)
 
-    def _since_desktop_input(self, now: float) -> float | None:
+    def _desktop_idle_seconds(self, now: float) -> float | None:
         """Query the most precise available source. logind's hint is last, since desktops may fail to clear it."""
         sources: tuple[Callable[[], float | None], ...] = (
             since_system_input,
-            lambda: since_gnome_input(self._session),
-            self._wayland.since_input,
+            lambda: gnome_idle_seconds(self._session),
+            self._wayland.idle_seconds,
             # Under Wayland, the X server sees only what is typed into X programs.
-            lambda: None if self._wayland.has_compositor else since_x_input(self._root / "tmp/.X11-unix"),
-            lambda: since_idle_hint(self._system, now),
+            lambda: None if self._wayland.has_compositor else x11_idle_seconds(self._root / "tmp/.X11-unix"),
+            lambda: logind_idle_seconds(self._system, now),
         )
         for source in sources:
             idle_s = source()

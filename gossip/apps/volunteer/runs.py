@@ -130,7 +130,7 @@ class RunStore:
             if not marks(self.run_path(run)).get("note"):
                 mark(self.run_path(run), note=run.title)
 
-    def forget_unless_trained(self, run: OpenRun) -> None:
+    def delete_if_no_checkpoint(self, run: OpenRun) -> None:
         if not RunFolder(self.run_path(run)).checkpoints.paths():
             shutil.rmtree(self.run_path(run), ignore_errors=True)
 

@@ -42,7 +42,7 @@ from gossip.protocol.run_state.commands import BANNED
 
 POLL_EVERY_S = 0.25  # short, because training must stop within two seconds of the user's key press
 RETRY_S = 600.0  # the wait before retrying when the connection is saturated or the directory has no open run
-ALONE = "nobody else is there"
+NO_PEERS_REASON = "nobody else is there"
 # The first and the longest wait before rejoining a run after a failure. The wait doubles with each failure.
 BACKOFF_S, BACKOFF_MAX_S = 60.0, 3600.0
 # The number of attempts to rejoin a run that the directory no longer lists. They span hours, so the run has probably
@@ -69,7 +69,7 @@ class Supervisor:
     console: StatusConsole
     launch: Launch
     key: str = ""  # the directory's access key
-    on_round: Callable[[Supervisor], object] = lambda supervisor: None  # called after each poll
+    on_poll: Callable[[Supervisor], object] = lambda supervisor: None  # called after each poll
 
     def __post_init__(self) -> None:
         self._processes = AttachedProcesses()
@@ -80,7 +80,7 @@ class Supervisor:
         self._failures: dict[str, tuple[int, float]] = {}  # run id -> (failure count, time of the next attempt)
         self._report_at = 0.0
         self._has_read_directory = False  # the directory has answered once, so its address is right
-        self._has_explained = self._is_stopping = False
+        self._has_explained_slow_start = self._is_stopping = False
 
     def run(self) -> None:
         """Loop until a stop signal arrives or, if given a ticket, until that run ends. Raises GossipError."""
@@ -88,7 +88,7 @@ class Supervisor:
             with on_signals(self._on_signal, signal.SIGINT, signal.SIGTERM):
                 while not self._is_stopping or self.node:
                     self._poll()
-                    self.on_round(self)
+                    self.on_poll(self)
                     self._read_events()
         finally:
             self._processes.kill()
@@ -114,7 +114,7 @@ class Supervisor:
             if pause is not None:
                 node.leave(pause.why)
             elif node.is_alone:
-                node.leave(ALONE)
+                node.leave(NO_PEERS_REASON)
             node.poll()
             self._explain_slow_start(node)
             self._report(node)
@@ -127,8 +127,8 @@ class Supervisor:
             self._show("resting", pause)
 
     def _explain_slow_start(self, node: NodeProcess) -> None:
-        if not (self._has_explained or node.members) and time.perf_counter() > node.began_at + SLOW_START_S:
-            self._has_explained = True
+        if not (self._has_explained_slow_start or node.members) and time.perf_counter() > node.began_at + SLOW_START_S:
+            self._has_explained_slow_start = True
             hint = ""
             if self.launch.has_lowest_priority:
                 hint = "; other programs come first unless you add --priority normal"
@@ -176,9 +176,9 @@ class Supervisor:
             return
         self.store.save(run, run_source_id(self.address))
         self.store.reset_network_options(run)
-        is_patient = bool(run.ticket) or run.id in self._failures
+        use_long_timeout = bool(run.ticket) or run.id in self._failures
         run_dir = self.store.run_path(run)
-        self.node = NodeProcess(run, self._processes, run_dir, self.traffic_log, self.launch, is_patient)
+        self.node = NodeProcess(run, self._processes, run_dir, self.traffic_log, self.launch, use_long_timeout)
 
     def _choose_run(self) -> OpenRun | None:
         """Return a previously joined run, which needs no directory, or else the directory's best run."""
@@ -278,7 +278,7 @@ class Supervisor:
         self._previous_node = node
         node.on_exit()
         if node.leave_reason == WRONG_EXPERIMENT:
-            self.store.forget_unless_trained(node.run)
+            self.store.delete_if_no_checkpoint(node.run)
             self._on_failure(node)
         elif node.result.get("why") == BANNED:
             if not is_directory(self.address):
@@ -288,7 +288,7 @@ class Supervisor:
         elif node.is_over:
             self.store.save(node.run, run_source_id(self.address), is_over=True)
             self._show("over")
-        elif node.leave_reason in ("", ALONE):
+        elif node.leave_reason in ("", NO_PEERS_REASON):
             self._on_failure(node)
         elif node.members > 1:
             self._failures.pop(node.run.id, None)

@@ -19,7 +19,7 @@ from gossip.runs.early_traffic import EarlyTraffic
 from gossip.spec.units import parse_byte_size
 
 EXPECTED = 'a size for each month or day, such as "5GB/month" or "200MB/day"'
-LEAVING_TRAFFIC_S = 3.0  # a node may keep sending and receiving for this long after it is asked to stop
+SHUTDOWN_TRAFFIC_S = 3.0  # a node may keep sending and receiving for this long after it is asked to stop
 RUNNING_MARGIN = 0.002  # a running node is stopped when only this fraction of the cap is left
 START_MARGIN = 0.02  # share of a cap that must be left to start a node; with less, joining alone could use it up
 CAP_MIN = 5e6  # bytes

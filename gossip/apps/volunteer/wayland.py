@@ -53,10 +53,10 @@ class WaylandIdleMonitor:
 
     @property
     def has_compositor(self) -> bool:
-        """Whether a compositor was running at the last `since_input`. A crash can leave a dead socket behind."""
+        """Whether a compositor was running at the last `idle_seconds`. A crash can leave a dead socket behind."""
         return self._socket is not None or bool(self._unsupported)
 
-    def since_input(self) -> float | None:
+    def idle_seconds(self) -> float | None:
         """Return `after_s` if the user is idle, 0 if active, and None if no compositor reports it."""
         try:
             if self._socket is None and not self._connect():

@@ -17,7 +17,7 @@ REPLY = 1
 COOKIE = b"MIT-MAGIC-COOKIE-1"
 
 
-def since_x_input(folder: Path) -> float | None:
+def x11_idle_seconds(folder: Path) -> float | None:
     """Return the idle seconds from the first X server that reports them, or None. $DISPLAY is tried first.
 
     Args:

@@ -23,7 +23,7 @@ from gossip.apps.board.access import HEADER, board_key
 from gossip.apps.board.app import PAGE, Board, application
 from gossip.apps.board.watch import Watch, apprise_notifier
 from gossip.apps.queue.store import Store
-from gossip.apps.volunteer.notice import write_notice
+from gossip.apps.volunteer.notice import write_status_line
 from gossip.apps.volunteer.settings import state_folder
 from gossip.commands.board import page_url
 from gossip.errors import GossipError, SpecError
@@ -260,36 +260,36 @@ def test_requeueing_a_job_restarts_the_scheduler(
     assert client.post("/api/job", json={"id": job_id, "do": "burn"}, headers={HEADER: "1"}).status_code == 400
 
 
-def test_watch_notifies_once_per_event(tmp_path: Path) -> None:
+def test_monitor_notifies_once_per_event(tmp_path: Path) -> None:
     """Findings, long-silent nodes and the end of the run each cause one notification."""
     notifications: list[str] = []
-    watch = Watch(tmp_path, lambda title, text: notifications.append(title))
+    monitor = Watch(tmp_path, lambda title, text: notifications.append(title))
     run = write_run(tmp_path, "a", {"event": "started"}, status())
-    watch.poll(time.time())
+    monitor.poll(time.time())
     with (run / "events.jsonl").open("a") as file:
         finding = {"event": "finding", "saw": "a", "means": "b", "try": "c"}
         file.write(json.dumps({"t": time.time() + 1, "node": "n0", **finding}) + "\n")
-    watch.poll(time.time())
-    watch.poll(time.time())
+    monitor.poll(time.time())
+    monitor.poll(time.time())
     assert notifications == ["a: training may be going wrong"]
-    watch.poll(time.time() + 1_000)
+    monitor.poll(time.time() + 1_000)
     (run / "run.json").write_text(json.dumps({"result": {"outcome": "finished"}}))
-    watch.poll(time.time())
-    watch.poll(time.time())
+    monitor.poll(time.time())
+    monitor.poll(time.time())
     assert notifications[1:] == ["a: n0 is silent", "a: finished"]
     mark(run, tags=["x"])
 
 
-def test_watch_misses_nothing_when_the_clock_is_set_back(tmp_path: Path) -> None:
+def test_monitor_misses_nothing_when_the_clock_is_set_back(tmp_path: Path) -> None:
     """Events with an earlier timestamp are still reported, and their node does not count as silent."""
     notifications: list[str] = []
-    watch = Watch(tmp_path, lambda title, text: notifications.append(title))
+    monitor = Watch(tmp_path, lambda title, text: notifications.append(title))
     run = write_run(tmp_path, "a", {"event": "started"}, status())
-    watch.poll(time.time())
+    monitor.poll(time.time())
     with (run / "events.jsonl").open("a") as file:
         for event in ({"event": "finding", "saw": "a", "means": "b", "try": "c"}, status()):
             file.write(json.dumps(event | {"t": time.time() - 3_600, "node": "n0"}) + "\n")
-    watch.poll(time.time())
+    monitor.poll(time.time())
     assert notifications == ["a: training may be going wrong"]
 
 
@@ -300,7 +300,7 @@ def test_notification_error_names_the_proxy(monkeypatch: pytest.MonkeyPatch) -> 
         apprise_notifier(["jsons://chat.invalid"])("title", "text")
 
 
-def test_watch_reports_finding_from_before_first_poll(tmp_path: Path) -> None:
+def test_monitor_reports_finding_from_before_first_poll(tmp_path: Path) -> None:
     """The last finding marked `is_certain` is reported, unless the user has since sent the run a command."""
     certain_finding = {"event": "finding", "saw": "a", "means": "b", "try": "c", "is_certain": True}
     uncertain_finding = {"event": "finding", "saw": "a", "means": "b", "try": "c"}
@@ -361,7 +361,7 @@ def test_board_shows_status_of_running_volunteer(
     """A killed `gossip volunteer` process leaves its last status line in a file, and the board must not show it."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     state_folder().mkdir(parents=True)
-    write_notice(state_folder(), 'training "Bears"')
+    write_status_line(state_folder(), 'training "Bears"')
     with PidFile(state_folder()):
         assert client.get("/api/runs").json()["volunteer"] == 'training "Bears"'
     assert client.get("/api/runs").json()["volunteer"] == ""

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from gossip.apps.board import mistakes
-from gossip.apps.board.mistakes import Examiner, mistakes_report, most_confused
+from gossip.apps.board.mistakes import BackgroundEvaluator, mistakes_report, most_confused
 from gossip.data.recipes import find_recipe
 from gossip.models.model import build_model
 from gossip.runs import RunFolder
@@ -37,10 +37,10 @@ def run(tmp_path: Path) -> RunFolder:
     )
 
 
-def wait_for_report(examiner: Examiner, run: Path) -> dict[str, Any]:
+def wait_for_report(evaluator: BackgroundEvaluator, run: Path) -> dict[str, Any]:
     """Poll until the evaluation has finished, and return its report."""
     deadline = time.perf_counter() + TIMEOUT_S
-    while (report := examiner.poll(run, is_under_way=True))["is_working"]:
+    while (report := evaluator.poll(run, is_run_active=True))["is_working"]:
         assert time.perf_counter() < deadline
         time.sleep(0.05)
     return report
@@ -57,34 +57,37 @@ def test_repeated_polls_start_only_one_evaluation(run: RunFolder, tmp_path: Path
         return {"said": path.name}
 
     other_run = make_run(run.experiment(), tmp_path / "other")
-    examiner = Examiner(evaluate)
+    evaluator = BackgroundEvaluator(evaluate)
     for _ in range(50):
         for path in (run.path, other_run.path):
-            assert examiner.poll(path, is_under_way=True) == {"is_working": True}
+            assert evaluator.poll(path, is_run_active=True) == {"is_working": True}
     assert sum(thread.name == "examiner" for thread in threading.enumerate()) == 1
     may_end.set()
     for _ in range(2):
-        assert [wait_for_report(examiner, path)["said"] for path in (run.path, other_run.path)] == ["run", "other"]
+        assert [wait_for_report(evaluator, path)["said"] for path in (run.path, other_run.path)] == ["run", "other"]
     assert evaluated_runs == [run.path, other_run.path]
 
 
 @pytest.mark.slow
-def test_examiner_evaluates_in_a_subprocess(run: RunFolder) -> None:
+def test_evaluation_runs_in_a_subprocess(run: RunFolder) -> None:
     """The first poll starts the evaluation, and later polls return its cached report."""
-    examiner = Examiner()
-    assert examiner.poll(run.path, is_under_way=False) == {"is_working": True}
-    report = wait_for_report(examiner, run.path)
+    evaluator = BackgroundEvaluator()
+    assert evaluator.poll(run.path, is_run_active=False) == {"is_working": True}
+    report = wait_for_report(evaluator, run.path)
     assert len(report["mistakes"]) == mistakes.MISTAKES_SHOWN and report["step"] is None
     assert sum(map(sum, report["confusion"])) == report["samples"] == find_recipe("glyphs").test_samples
-    assert examiner.poll(run.path, is_under_way=False) == report
+    assert evaluator.poll(run.path, is_run_active=False) == report
 
 
 def test_active_run_is_evaluated_from_newest_checkpoint(run: RunFolder) -> None:
     """Checkpoints in the node folders of `gossip train` count too. Without any, there is nothing to evaluate."""
     x = run.load_model(build_model(run.experiment().layers, (0.5,), (1.0,)))
     run.model.unlink()
-    assert Examiner().poll(run.path, is_under_way=True) == {"is_working": False, "said": mistakes.NO_CHECKPOINT_MESSAGE}
-    assert Examiner().poll(run.path, is_under_way=False) == {"is_working": False, "said": ""}
+    assert BackgroundEvaluator().poll(run.path, is_run_active=True) == {
+        "is_working": False,
+        "said": mistakes.NO_CHECKPOINT_MESSAGE,
+    }
+    assert BackgroundEvaluator().poll(run.path, is_run_active=False) == {"is_working": False, "said": ""}
     node = RunFolder(run.path / "nodes" / "n0")
     node.checkpoints.save(70, {"x": np.append(x, np.zeros(5, np.float32))}, {})
     assert mistakes_report(run.path)["step"] == 70
@@ -102,12 +105,12 @@ def test_report_does_not_download_missing_data(tmp_path: Path, monkeypatch: pyte
 @pytest.mark.slow
 def test_damaged_model_is_reported(run: RunFolder) -> None:
     run.model.write_bytes(run.model.read_bytes()[:-9])
-    assert "truncated" in wait_for_report(Examiner(), run.path)["said"]
+    assert "truncated" in wait_for_report(BackgroundEvaluator(), run.path)["said"]
 
 
 def test_external_job_has_no_report(tmp_path: Path) -> None:
     (tmp_path / "run.json").write_text(json.dumps({"job": {"command": "true"}}))
-    assert Examiner().poll(tmp_path, is_under_way=True) == {"is_working": False, "said": ""}
+    assert BackgroundEvaluator().poll(tmp_path, is_run_active=True) == {"is_working": False, "said": ""}
 
 
 def test_most_frequent_confusions_come_first() -> None:

@@ -14,12 +14,12 @@ from gossip.apps.queue.printed_losses import PrintedLosses
 
 def finding_kinds(lines: Iterable[str]) -> list[str]:
     """Feed a program's output to the monitor as the queue does, and return the kinds of its findings."""
-    watch = PrintedLosses()
+    monitor = PrintedLosses()
     findings = []
     for number, line in enumerate(lines):
         metrics = parse_metrics(line)
-        findings += watch.on_line(line, metrics, metrics.get("step", number))
-    return [finding.kind for finding in [*findings, *watch.on_end()]]
+        findings += monitor.on_line(line, metrics, metrics.get("step", number))
+    return [finding.kind for finding in [*findings, *monitor.on_end()]]
 
 
 def falling_losses(steps: int, rng: random.Random, start: float = 2.3) -> list[float]:

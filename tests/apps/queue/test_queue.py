@@ -142,7 +142,7 @@ def test_orphaned_remote_job_ends_only_after_host_timeout(queue: QueueHarness, m
     assert queue.store.job(job).tries == 2 and not queue.store.job(cancelled).pid
 
 
-def test_claimed_job_that_never_began_waits_again(queue: QueueHarness) -> None:
+def test_claimed_job_that_never_started_is_requeued(queue: QueueHarness) -> None:
     """The machine went down between the claim and the start: the command has not run."""
     job = queue.add()
     queue.store.claim(job)
@@ -150,7 +150,7 @@ def test_claimed_job_that_never_began_waits_again(queue: QueueHarness) -> None:
     assert queue.states(job) == [RUNNING]
 
 
-def test_job_begins_once(queue: QueueHarness) -> None:
+def test_job_starts_only_once(queue: QueueHarness) -> None:
     """A job can have two supervisors if the scheduler was killed after starting the first."""
     job = queue.add()
     queue.store.claim(job)
@@ -158,7 +158,7 @@ def test_job_begins_once(queue: QueueHarness) -> None:
     assert not queue.store.claim(job)
 
 
-def test_cancelled_job_does_not_begin(queue: QueueHarness) -> None:
+def test_cancelled_job_does_not_start(queue: QueueHarness) -> None:
     job = queue.add()
     queue.store.claim(job)
     queue.store.cancel(job)

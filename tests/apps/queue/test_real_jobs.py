@@ -191,7 +191,7 @@ def test_power_cuts_lose_no_job(tmp_path: Path) -> None:
         while read_if_exists(tmp_path / "ran") == executions and scheduler.poll() is None:
             time.sleep(0.01)
         time.sleep(rng.uniform(0.0, 0.6))
-        switch_off(tmp_path)
+        simulate_power_cut(tmp_path)
         scheduler.wait()
     gossip(tmp_path, "run")
     states = wait(tmp_path, 120.0)
@@ -202,7 +202,7 @@ def test_power_cuts_lose_no_job(tmp_path: Path) -> None:
         assert state == INTERRUPTED or executions[number] == 1, f"seed {seed}: job {number} is done, but never ran"
 
 
-def switch_off(folder: Path) -> None:
+def simulate_power_cut(folder: Path) -> None:
     """Kill all of this queue's processes at once, as a power cut would."""
     mark = f"GOSSIP_QUEUE={folder}".encode()
     for _ in range(3):  # a process may have just started another

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossip.apps.sweep.early_stopping import EVALUATIONS, EVALUATIONS_MIN, OTHERS_MIN, early_stop_reason
+from gossip.apps.sweep.early_stopping import EVALUATIONS, EVALUATIONS_MIN, OTHER_TRIALS_MIN, early_stop_reason
 
 # At the fourth evaluation, these curves are at 0.13, 0.23, 0.33, 0.43 and 0.53.
 OTHER_CURVES = [[0.1 * k + 0.01 * n for n in range(EVALUATIONS)] for k in range(1, 6)]
@@ -30,13 +30,13 @@ def test_trials_are_compared_at_the_same_evaluation() -> None:
 
 
 @pytest.mark.parametrize("evaluations", [*range(EVALUATIONS_MIN), EVALUATIONS])
-def test_no_trial_is_stopped_before_a_third_or_at_the_end(evaluations: int) -> None:
+def test_trial_is_not_stopped_in_its_first_third_or_at_its_last_evaluation(evaluations: int) -> None:
     assert early_stop_reason([0.0] * evaluations, OTHER_CURVES) == ""
 
 
 def test_stopping_needs_enough_other_trials() -> None:
-    assert early_stop_reason([0.0] * 6, OTHER_CURVES[-OTHERS_MIN + 1 :]) == ""
-    assert early_stop_reason([0.0] * 6, OTHER_CURVES[-OTHERS_MIN:]) != ""
+    assert early_stop_reason([0.0] * 6, OTHER_CURVES[-OTHER_TRIALS_MIN + 1 :]) == ""
+    assert early_stop_reason([0.0] * 6, OTHER_CURVES[-OTHER_TRIALS_MIN:]) != ""
 
 
 @given(

@@ -12,7 +12,7 @@ import pytest
 
 from gossip.apps.sweep.folder import open_folder, read_folder
 from gossip.apps.sweep.ranking import progress_from_record
-from gossip.apps.sweep.trials import Base, Trial, list_trials
+from gossip.apps.sweep.trials import BaseConfig, Trial, list_trials
 from gossip.errors import SpecError
 
 TEXT = '[data]\nrecipe = "glyphs"\n[model]\npreset = "mlp"  # small\n'
@@ -22,11 +22,11 @@ RECORD = {"trial": 1, "point": POINTS[0], "seed": 1, "end": "finished", "why": "
           "samples": 10, "seconds": 1.0, "looks": [0.5, 0.9]}  # fmt: skip
 
 
-def base(tmp_path: Path, text: str = TEXT, samples: int = 0) -> Base:
-    return Base(text, tmp_path / "small.toml", {"data.sample": "10%"}, samples)
+def base(tmp_path: Path, text: str = TEXT, samples: int = 0) -> BaseConfig:
+    return BaseConfig(text, tmp_path / "small.toml", {"data.sample": "10%"}, samples)
 
 
-def test_reopening_keeps_records_and_skips_a_torn_line(tmp_path: Path) -> None:
+def test_reopening_keeps_records_and_skips_a_truncated_line(tmp_path: Path) -> None:
     """A trial whose record was cut short by a crash is repeated, and the next record starts on a new line."""
     folder = open_folder(tmp_path / "s", base(tmp_path))
     folder.add_points(POINTS)
@@ -94,14 +94,14 @@ def test_read_folder_rejects_missing_or_damaged_file(tmp_path: Path, content: st
         read_folder(tmp_path)
 
 
-def test_every_row_has_its_first_seed_before_any_has_its_second() -> None:
+def test_list_trials_orders_by_seed_then_row() -> None:
     """Trials are ordered seed by seed, so that every hyperparameter combination gets a first result early."""
     # Seeds wrap around at 2**32.
     trials = list_trials(list(enumerate(POINTS, 1)), first_seed=2**32 - 1, seeds=2)
     assert [(trial.number, trial.seed) for trial in trials] == [(1, 2**32 - 1), (2, 2**32 - 1), (1, 0), (2, 0)]
 
 
-def test_legacy_sweep_never_gains_adds_scaling(tmp_path: Path) -> None:
+def test_resumed_legacy_sweep_keeps_scaling_flag_unset(tmp_path: Path) -> None:
     """A sweep saved by an earlier version, without the `adds_scaling` flag, must not get the flag when it resumes.
 
     The flag makes `gossip sweep promote` add train.scaling to its output, so setting it would change that output.

@@ -8,9 +8,9 @@ from pathlib import Path
 from gossip.apps.sweep.early_stopping import EVALUATIONS
 from gossip.apps.sweep.folder import open_folder
 from gossip.apps.sweep.pool import Pool
-from gossip.apps.sweep.ranking import Progress
+from gossip.apps.sweep.ranking import TrialProgress
 from gossip.apps.sweep.sweep import Sweep
-from gossip.apps.sweep.trials import Base, list_trials
+from gossip.apps.sweep.trials import BaseConfig, list_trials
 
 TRIALS = 100
 
@@ -23,7 +23,7 @@ def test_half_of_many_trials_finish(tmp_path: Path) -> None:
     """
     rates = [number / TRIALS for number in range(TRIALS)]
     random.Random(1).shuffle(rates)
-    base = Base('[data]\nrecipe = "glyphs"\n[model]\npreset = "mlp"\n', tmp_path / "small.toml", {}, 0)
+    base = BaseConfig('[data]\nrecipe = "glyphs"\n[model]\npreset = "mlp"\n', tmp_path / "small.toml", {}, 0)
     folder = open_folder(tmp_path / "s", base)
     rows = folder.add_points([{"train.learning_rate": rate} for rate in rates])
     trials = list_trials(rows, 1, 1)
@@ -32,7 +32,7 @@ def test_half_of_many_trials_finish(tmp_path: Path) -> None:
     for trial in trials:
         # The learning rate doubles as the trial's accuracy.
         message = {"key": trial.key, "accuracy": trial.point["train.learning_rate"], "loss": 1.0, "samples": 1}
-        sweep._progress[trial.key] = progress = Progress(trial.number, trial.point, trial.seed)
+        sweep._progress[trial.key] = progress = TrialProgress(trial.number, trial.point, trial.seed)
         while len(progress.accuracies) < EVALUATIONS and not progress.why:
             sweep._on_message(trial, message)
         outcomes.append("stopped" if progress.why else "finished")

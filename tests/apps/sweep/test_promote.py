@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from gossip.apps.sweep.promote import edit_toml, promoted_spec
 from gossip.apps.sweep.sweep_file import read_sweep
-from gossip.apps.sweep.trials import Base
+from gossip.apps.sweep.trials import BaseConfig
 from gossip.models.layers import preset_layers, resolve_layers
 from gossip.models.layout import parameter_layout
 from gossip.models.portable import pack
@@ -45,7 +45,7 @@ blocks = 0.25
 
 
 def promote(tmp_path: Path, text: str, point: dict[str, Any]) -> tuple[str, bool]:
-    base = Base(text, tmp_path / "mine.toml", {"data.sample": "10%"})
+    base = BaseConfig(text, tmp_path / "mine.toml", {"data.sample": "10%"})
     return promoted_spec(base, point, tmp_path / "best.toml", adds_scaling=True)
 
 
@@ -118,7 +118,7 @@ def test_recipe_path_is_made_relative_to_the_output(tmp_path: Path) -> None:
     (tmp_path / "there").mkdir()
     recipe = (Path(__file__).parents[3] / "datasets" / "glyphs.toml").read_text()
     (tmp_path / "here" / "own.toml").write_text(recipe)
-    base = Base('[data]\nrecipe = "own.toml"  # ours\n[model]\npreset = "mlp"\n', tmp_path / "here" / "mine.toml")
+    base = BaseConfig('[data]\nrecipe = "own.toml"  # ours\n[model]\npreset = "mlp"\n', tmp_path / "here" / "mine.toml")
     out = tmp_path / "there" / "best.toml"
     text, has_comments = promoted_spec(base, {"train.batch": 8}, out)
     out.write_text(text)
@@ -134,7 +134,7 @@ def test_init_path_is_made_relative_to_the_output(tmp_path: Path) -> None:
     for seed, name in enumerate(("a", "b")):
         content = pack(layers, [f"class {n}" for n in range(10)], (0.2,), (1.0,), weights + seed)
         (tmp_path / "here" / f"{name}.safetensors").write_bytes(content)
-    base = Base('[model]\npreset = "mlp"\ninit = "a.safetensors"  # ours\n', tmp_path / "here" / "mine.toml")
+    base = BaseConfig('[model]\npreset = "mlp"\ninit = "a.safetensors"  # ours\n', tmp_path / "here" / "mine.toml")
     out = tmp_path / "there" / "best.toml"
     for point, name in (({"train.batch": 8}, "a"), ({"model.init": "b.safetensors"}, "b")):
         text, has_comments = promoted_spec(base, point, out)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from gossip.apps.sweep.ranking import Progress, progress_from_record, ranking
+from gossip.apps.sweep.ranking import TrialProgress, progress_from_record, ranking
 
 ROWS = [(number, {"train.batch": number}) for number in range(1, 8)]
 
 
-def trial(number: int, state: str, *accuracies: float, seed: int = 1, why: str = "") -> Progress:
+def trial(number: int, state: str, *accuracies: float, seed: int = 1, why: str = "") -> TrialProgress:
     point = {"train.batch": number}
-    return Progress(number, point, seed, state, why, list(accuracies), loss=0.5, samples=100, seconds=1.0)
+    return TrialProgress(number, point, seed, state, why, list(accuracies), loss=0.5, samples=100, seconds=1.0)
 
 
 def test_ranking_sorts_by_state_then_accuracy() -> None:

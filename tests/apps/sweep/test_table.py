@@ -7,7 +7,7 @@ import io
 import pytest
 from rich.console import Console
 
-from gossip.apps.sweep.ranking import Progress, ranking
+from gossip.apps.sweep.ranking import TrialProgress, ranking
 from gossip.commands.sweep_console import SweepConsole, format_progress, format_result
 
 ROWS = [
@@ -16,11 +16,11 @@ ROWS = [
 ]
 # The fields are: row number, hyperparameters, seed, state, reason, accuracies, loss, samples and seconds.
 TRIALS = [
-    Progress(
+    TrialProgress(
         1, ROWS[0][1], 1, "stopped", "61.2% after 33%, where the median of 5 was 88.0%", [0.612], 1.2, 20_000, 1.0
     ),
-    Progress(2, ROWS[1][1], 1, "finished", "", [0.5, 0.96], 0.1, 60_000, 3.0),
-    Progress(2, ROWS[1][1], 2, "finished", "", [0.5, 0.98], 0.1, 60_000, 3.0),
+    TrialProgress(2, ROWS[1][1], 1, "finished", "", [0.5, 0.96], 0.1, 60_000, 3.0),
+    TrialProgress(2, ROWS[1][1], 2, "finished", "", [0.5, 0.98], 0.1, 60_000, 3.0),
 ]
 
 

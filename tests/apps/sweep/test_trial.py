@@ -132,6 +132,6 @@ def test_trial_can_be_stopped_between_steps(tmp_path: Path, dataset: Dataset) ->
     assert (outcome.end, outcome.samples) == ("stopped", 64)
 
 
-def test_sample_larger_than_what_validation_leaves_is_refused(tmp_path: Path) -> None:
+def test_subset_larger_than_training_split_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(SpecError, match="at most 10,800"):
         training_set_size(experiment(tmp_path, data__sample=11_000))

@@ -78,7 +78,7 @@ def test_invalid_option_gives_a_clear_error(tmp_path: Path, args: tuple[str, ...
         assert not (tmp_path / "config").exists()
 
 
-def test_options_without_an_address_are_a_mistake(tmp_path: Path) -> None:
+def test_options_without_an_address_are_rejected(tmp_path: Path) -> None:
     """Accepting options without an address would wrongly suggest that they change the installed service."""
     result = Home(tmp_path).invoke("--hours", "22-7")
     assert result.exit_code == 2 and "these options go with ADDRESS or a TICKET" in result.output
@@ -115,7 +115,7 @@ def test_install_enables_the_unit_and_remove_undoes_it(tmp_path: Path) -> None:
     assert "nothing was installed" in home.invoke("--remove").output
 
 
-def test_meeting_points_and_the_open_port_reach_the_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_meet_and_open_port_options_are_passed_to_the_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The options must arrive both from the command line and from the installed settings."""
     node_options = []
     monkeypatch.setattr(

@@ -22,7 +22,7 @@ from tiny_backbone import write_experiment
 
 from gossip.apps.directory.client import contacts
 from gossip.apps.volunteer.node_process import Launch, NodeProcess
-from gossip.apps.volunteer.notice import read_notice
+from gossip.apps.volunteer.notice import read_status_line
 from gossip.apps.volunteer.pause_policy import Limits, PausePolicy
 from gossip.apps.volunteer.rendezvous import report
 from gossip.apps.volunteer.runs import OpenRun, RunStore
@@ -98,7 +98,7 @@ def test_volunteer_joins_resumes_and_moves_to_the_next_run(start: Start, tmp_pat
     volunteer = start(*command, name="volunteer")
     first_status = wait_for_exchange(volunteer)
     assert (first_status["title"], first_status["members"]) == ("Bears", 2) and first_status["bytes_sent"] > 0
-    assert "Bears" in read_notice(tmp_path / "state/gossip/volunteer")
+    assert "Bears" in read_status_line(tmp_path / "state/gossip/volunteer")
     volunteer.interrupt()
     assert volunteer.wait() == 0, volunteer.diagnostics()
     stopped_status = statuses(volunteer)[-1]
@@ -201,7 +201,7 @@ def test_key_press_frees_the_machine_until_it_is_idle_again(start: Start, tmp_pa
     def check_that_it_leaves(supervisor: Supervisor) -> None:
         assert nodes[0].leave_reason == "you are using this machine"
 
-    def go_away(supervisor: Supervisor) -> None:
+    def become_idle(supervisor: Supervisor) -> None:
         assert not Path("/proc", str(nodes[0].pid)).exists()
         type_at_terminal(tmp_path, "pts/0", 301)
 
@@ -211,7 +211,7 @@ def test_key_press_frees_the_machine_until_it_is_idle_again(start: Start, tmp_pa
         policy = PausePolicy(
             Limits(only_idle=True), traffic_log, tmp_path, tmp_path, (missing_bus, missing_bus), user.say
         )
-        Supervisor(ticket, store, policy, traffic_log, user, launch=launch, on_round=user.poll).run()
+        Supervisor(ticket, store, policy, traffic_log, user, launch=launch, on_poll=user.poll).run()
         assert not user.script and user.statuses[-1].state == "over"
 
     type_at_terminal(tmp_path, "pts/0", 900)
@@ -221,7 +221,7 @@ def test_key_press_frees_the_machine_until_it_is_idle_again(start: Start, tmp_pa
         ScriptedUser(
             (has_exchanged, press_a_key),
             (lambda supervisor: True, check_that_it_leaves),
-            (lambda supervisor: supervisor.node is None, go_away),
+            (lambda supervisor: supervisor.node is None, become_idle),
             (has_exchanged, lambda supervisor: start("stop", "--run", tmp_path / "owner", "--yes", name="stop")),
         )
     )

@@ -18,13 +18,13 @@ from lent_machine import fake_bus, missing_bus, type_at_terminal
 
 from gossip.apps.volunteer.presence import (
     IDLE_AFTER_S,
-    Presence,
     Terminals,
-    since_gnome_input,
-    since_idle_hint,
+    UserIdleMonitor,
+    gnome_idle_seconds,
+    logind_idle_seconds,
 )
 from gossip.apps.volunteer.wayland import WaylandIdleMonitor
-from gossip.apps.volunteer.x11 import since_x_input
+from gossip.apps.volunteer.x11 import x11_idle_seconds
 
 NOW = 1_800_000_000.0
 
@@ -32,38 +32,38 @@ NOW = 1_800_000_000.0
 @pytest.mark.posix("terminals in /dev")
 def test_idle_time_uses_the_most_recent_terminal(tmp_path: Path) -> None:
     """A user may work over ssh while the desktop is idle."""
-    assert Terminals(tmp_path).since_input(NOW) is None
+    assert Terminals(tmp_path).idle_seconds(NOW) is None
     type_at_terminal(tmp_path, "tty1", 9_000, NOW)
     type_at_terminal(tmp_path, "pts/0", 700, NOW)
     type_at_terminal(tmp_path, "pts/12", 2, NOW)
     type_at_terminal(tmp_path, "pts/ptmx", 0, NOW)  # not a terminal, but read by every program that opens one
-    assert Terminals(tmp_path).since_input(NOW) == 2
+    assert Terminals(tmp_path).idle_seconds(NOW) == 2
 
 
 @pytest.mark.parametrize("jump_s", [-3_600, 3_600])
 @pytest.mark.posix("terminals in /dev")
 def test_idle_time_ignores_wall_clock_changes(tmp_path: Path, jump_s: float, monkeypatch: pytest.MonkeyPatch) -> None:
     type_at_terminal(tmp_path, "pts/0", 10, NOW)
-    presence = Presence(tmp_path, tmp_path, missing_bus, missing_bus)
+    presence = UserIdleMonitor(tmp_path, tmp_path, missing_bus, missing_bus)
     for elapsed_s, now in ((0.0, NOW), (100.0, NOW + 100 + jump_s)):
         monkeypatch.setattr("time.perf_counter", lambda elapsed_s=elapsed_s: elapsed_s)
-        assert presence.since_input(now) == 10 + elapsed_s
+        assert presence.idle_seconds(now) == 10 + elapsed_s
 
 
 @pytest.mark.posix("terminals in /dev")
 def test_macos_idle_time_uses_terminals_and_ioreg(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     type_at_terminal(tmp_path, "ttys003", 40, NOW)
     type_at_terminal(tmp_path, "ttys0", 0, NOW)  # an old kind of device, which no terminal program uses
-    assert Presence(tmp_path, tmp_path, missing_bus, missing_bus).since_input(NOW) == 40
+    assert UserIdleMonitor(tmp_path, tmp_path, missing_bus, missing_bus).idle_seconds(NOW) == 40
     monkeypatch.setattr("sys.platform", "darwin")
     monkeypatch.setattr("gossip.platforms.desktop.IOREG", ("echo", '  |   "HIDIdleTime" = 4500000000'))
-    presence = Presence(tmp_path, tmp_path, missing_bus, missing_bus)
-    assert presence.since_input(NOW) == 4.5 and presence.sees_desktop
+    presence = UserIdleMonitor(tmp_path, tmp_path, missing_bus, missing_bus)
+    assert presence.idle_seconds(NOW) == 4.5 and presence.detects_desktop_input
 
 
 def test_gnome_idle_time_is_converted_from_milliseconds() -> None:
-    assert since_gnome_input(fake_bus(GetIdletime=301_500)) == 301.5
-    assert since_gnome_input(missing_bus) is None
+    assert gnome_idle_seconds(fake_bus(GetIdletime=301_500)) == 301.5
+    assert gnome_idle_seconds(missing_bus) is None
 
 
 def session(**properties: Any) -> Callable[..., Any]:
@@ -78,23 +78,23 @@ def test_logind_hint_is_used_only_if_the_desktop_sets_it() -> None:
     idle_for_s = 60
     since_us = int((NOW - 60) * 1e6)
     hint = session(Type="wayland", IdleHint=True, IdleSinceHint=since_us)
-    assert since_idle_hint(hint, NOW) == IDLE_AFTER_S + idle_for_s
-    assert since_idle_hint(session(Type="x11", IdleHint=False, IdleSinceHint=since_us), NOW) == 0
-    assert since_idle_hint(session(Type="x11", IdleHint=False, IdleSinceHint=0), NOW) is None  # hint never set
-    assert since_idle_hint(session(Type="tty", IdleHint=False, IdleSinceHint=since_us), NOW) is None
-    assert since_idle_hint(missing_bus, NOW) is None
+    assert logind_idle_seconds(hint, NOW) == IDLE_AFTER_S + idle_for_s
+    assert logind_idle_seconds(session(Type="x11", IdleHint=False, IdleSinceHint=since_us), NOW) == 0
+    assert logind_idle_seconds(session(Type="x11", IdleHint=False, IdleSinceHint=0), NOW) is None  # hint never set
+    assert logind_idle_seconds(session(Type="tty", IdleHint=False, IdleSinceHint=since_us), NOW) is None
+    assert logind_idle_seconds(missing_bus, NOW) is None
 
 
 @pytest.mark.posix("terminals in /dev")
 def test_presence_uses_the_most_recent_source(tmp_path: Path) -> None:
     """First the terminal has the more recent input, then the desktop."""
     type_at_terminal(tmp_path, "pts/0", 30, NOW)
-    presence = Presence(tmp_path, tmp_path, missing_bus, fake_bus(GetIdletime=3_600_000))
-    assert presence.since_input(NOW) == 30 and presence.sees_desktop
+    presence = UserIdleMonitor(tmp_path, tmp_path, missing_bus, fake_bus(GetIdletime=3_600_000))
+    assert presence.idle_seconds(NOW) == 30 and presence.detects_desktop_input
     type_at_terminal(tmp_path, "pts/0", 3_000, NOW)
-    assert Presence(tmp_path, tmp_path, missing_bus, fake_bus(GetIdletime=1_000)).since_input(NOW) == 1
-    server = Presence(tmp_path, tmp_path, missing_bus, missing_bus)
-    assert server.since_input(NOW) == 3_000 and not server.sees_desktop
+    assert UserIdleMonitor(tmp_path, tmp_path, missing_bus, fake_bus(GetIdletime=1_000)).idle_seconds(NOW) == 1
+    server = UserIdleMonitor(tmp_path, tmp_path, missing_bus, missing_bus)
+    assert server.idle_seconds(NOW) == 3_000 and not server.detects_desktop_input
 
 
 # -- An X server ------------------------------------------------------------------------------------
@@ -120,10 +120,10 @@ def x_display(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]
 
 def test_x_server_reports_idle_time(x_display: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The X server answers only clients with the right authentication cookie."""
-    idle_s = since_x_input(x_display)
+    idle_s = x11_idle_seconds(x_display)
     assert idle_s is not None and 0 <= idle_s < 600
     monkeypatch.setenv("XAUTHORITY", str(x_display / "none"))
-    assert since_x_input(x_display) is None
+    assert x11_idle_seconds(x_display) is None
 
 
 @pytest.mark.parametrize(("display", "expected"), [("", 1.0), (":2.0", 2.0), (":0", 1.0), ("host:2", 1.0)])
@@ -145,7 +145,7 @@ def test_x11_tries_own_display_first_then_others(
         for number in range(3):
             stack.enter_context(listening(Path(f"tmp/.X11-unix/X{number}")))
         listening(Path("wayland-0")).close()
-        assert Presence(Path(), Path(), missing_bus, missing_bus).since_input(NOW) == expected
+        assert UserIdleMonitor(Path(), Path(), missing_bus, missing_bus).idle_seconds(NOW) == expected
 
 
 def listening(path: Path) -> socket.socket:
@@ -201,19 +201,19 @@ def test_wayland_monitor_follows_idle_notifications(tmp_path: Path) -> None:
 
         thread = threading.Thread(target=serve)
         thread.start()
-        assert monitor.since_input() == 0
+        assert monitor.idle_seconds() == 0
         thread.join()
         (compositor,) = accepted
         compositor.sendall(event(NOTIFICATION_ID, IDLED))
-        assert monitor.since_input() == 300
+        assert monitor.idle_seconds() == 300
         compositor.sendall(event(NOTIFICATION_ID, RESUMED))
-        assert monitor.since_input() == 0
+        assert monitor.idle_seconds() == 0
         requests = compositor.recv(4096)
         assert requests.endswith(
             event(NOTIFIER_ID, GET_IDLE_NOTIFICATION, struct.pack("=III", NOTIFICATION_ID, 300_000, SEAT_ID))
         )
         compositor.close()
-        assert monitor.since_input() is None
+        assert monitor.idle_seconds() is None
 
 
 @pytest.mark.parametrize("has_notifier", [True, False])
@@ -229,24 +229,24 @@ def test_wayland_monitor_waits_for_a_slow_compositor(
     path = tmp_path / "wayland-0"
     monitor = WaylandIdleMonitor(tmp_path, 300)
     with listening(path) as server:
-        assert monitor.since_input() == 0 and monitor.since_input() == 0
+        assert monitor.idle_seconds() == 0 and monitor.idle_seconds() == 0
         with monkeypatch.context() as patch:
             patch.setattr("gossip.apps.volunteer.wayland.START_S", -1.0)
-            assert monitor.since_input() is None
+            assert monitor.idle_seconds() is None
         with server.accept()[0] as compositor:
             notifier = global_event(9, b"ext_idle_notifier_v1") if has_notifier else b""
             compositor.sendall(global_event(7, b"wl_seat") + notifier + event(SYNC_CALLBACK_ID, DONE))
-            assert monitor.since_input() == (0 if has_notifier else None)
+            assert monitor.idle_seconds() == (0 if has_notifier else None)
             if has_notifier:
                 compositor.sendall(event(NOTIFICATION_ID, IDLED))
-            assert monitor.since_input() == (300 if has_notifier else None) and monitor.has_compositor
+            assert monitor.idle_seconds() == (300 if has_notifier else None) and monitor.has_compositor
     path.unlink()
     with listening(path):
         os.utime(path, (NOW, NOW))
-        monitor.since_input()  # finds the old connection closed
-        assert monitor.since_input() == 0
+        monitor.idle_seconds()  # finds the old connection closed
+        assert monitor.idle_seconds() == 0
         monitor._close()
 
 
 def test_wayland_monitor_returns_none_without_compositor(tmp_path: Path) -> None:
-    assert WaylandIdleMonitor(tmp_path, 300).since_input() is None
+    assert WaylandIdleMonitor(tmp_path, 300).idle_seconds() is None

@@ -25,7 +25,7 @@ def ticket(key: int = 1) -> str:
     return mint(bytes([key]) * 32, [("127.0.0.1:7700", bytes(32))], now=time.time()).text()
 
 
-def test_choose_picks_the_most_helped_run_that_fits() -> None:
+def test_choose_picks_the_fitting_run_with_most_hours_saved() -> None:
     """A run that was joined before takes precedence."""
     assert choose([BIRDS, BEARS], [], memory=2_000, disk=5_000) == BEARS
     assert choose([BIRDS, BEARS], [], memory=1_999, disk=5_000) == BIRDS

@@ -89,7 +89,7 @@ class Scenario:
             if until(supervisor) if until else self.statuses[-1].state == "resting":
                 supervisor.end()
 
-        Supervisor(str(self.public), self.folder, policy, traffic_log, self, launch=launch, on_round=poll).run()
+        Supervisor(str(self.public), self.folder, policy, traffic_log, self, launch=launch, on_poll=poll).run()
 
 
 def test_banned_volunteer_does_not_try_again(tmp_path: Path) -> None:
@@ -187,7 +187,7 @@ def test_node_that_is_a_zombie_on_macos_can_be_asked_to_leave(tmp_path: Path, mo
     assert scenario.statuses[-1].state == "leaving"
 
 
-def find_no_work(home: Path, address: str, *changes: Callable[[], object]) -> list[VolunteerStatus]:
+def run_on_empty_directory(home: Path, address: str, *changes: Callable[[], object]) -> list[VolunteerStatus]:
     """Run a volunteer on an empty directory, calling one of `changes` after each poll. Returns its statuses."""
     scenario = Scenario(home)
     traffic_log = TrafficLog(home / "traffic.json")
@@ -197,7 +197,7 @@ def find_no_work(home: Path, address: str, *changes: Callable[[], object]) -> li
     def poll(supervisor: Supervisor) -> None:
         (pending.pop(0) if pending else supervisor.end)()
 
-    Supervisor(address, scenario.folder, policy, traffic_log, scenario, launch=Launch(), on_round=poll).run()
+    Supervisor(address, scenario.folder, policy, traffic_log, scenario, launch=Launch(), on_poll=poll).run()
     return scenario.statuses
 
 
@@ -210,7 +210,7 @@ def test_retry_delay_is_independent_of_time_zone_changes(tmp_path: Path, monkeyp
             zone.setenv("TZ", "UTC0")
             started_at = time.time()
             zone_changes = [partial(zone.setenv, "TZ", name) for name in ("EAST-5", "WEST+5")]
-            statuses = find_no_work(tmp_path, str(tmp_path / "empty"), *zone_changes)
+            statuses = run_on_empty_directory(tmp_path, str(tmp_path / "empty"), *zone_changes)
     finally:
         time.tzset()
     assert [status.state for status in statuses] == ["looking", "resting", "resting", "resting"]
@@ -228,6 +228,6 @@ def test_directory_download_counts_as_traffic(tmp_path: Path) -> None:
     with HTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=str(tmp_path))) as server:
         thread = threading.Thread(target=server.handle_request)
         thread.start()
-        find_no_work(tmp_path, f"http://127.0.0.1:{server.server_port}")
+        run_on_empty_directory(tmp_path, f"http://127.0.0.1:{server.server_port}")
         thread.join()
     assert 1_000_000 < TrafficLog(tmp_path / "traffic.json").usage("month", date.today()).received < 1_100_000
