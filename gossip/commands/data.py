@@ -254,7 +254,7 @@ def verify(folder: Path) -> None:
         raise DataError(
             f"{folder}: {len(damaged)} chunks are damaged: {details}; copy them again, or prepare the data again"
         )
-    click.echo("every chunk is as it was")
+    click.echo("all chunks are intact")
 
 
 def open_or_prepare(

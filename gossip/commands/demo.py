@@ -67,6 +67,6 @@ def run_demo(run_dir: Path | None) -> dict[str, Any]:
     spec = launcher.run_folder.path / "spec.toml"
     launcher.console.say(
         f"\nAcross two machines: start the first with\n  gossip node {shell.quote(spec)} --listen 7700\n"
-        "and paste the line it prints, gossip node --join TICKET, on the second. In two homes, add --open-port."
+        "and paste the line it prints, gossip node --join TICKET, on the second. Behind a home router, add --open-port."
     )
     return result

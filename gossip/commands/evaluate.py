@@ -61,7 +61,7 @@ def evaluate_run(name: str, data_dir: str, recipe_name: str = "", mistakes: Path
     if mistakes is not None and not is_list:
         if trained.is_of_table:
             raise SpecError(
-                f"{mistakes}: the rows of a table make no picture; expected a name that ends in {CSV_SUFFIX}"
+                f"{mistakes}: table rows cannot be drawn as a picture; expected a name that ends in {CSV_SUFFIX}"
             )
         if mistakes.suffix.lower() not in IMAGE_SUFFIXES:
             raise SpecError(f"{mistakes}: expected a name that ends in {IMAGE_SUFFIXES[0]} or {CSV_SUFFIX}")

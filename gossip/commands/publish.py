@@ -151,4 +151,4 @@ def _print_published(entry: Entry, places: tuple[str, ...]) -> None:
     if is_lan_only or all(map(is_local, ",".join(seeds).split(","))):
         ipv6_note = ipv6_caveat(seeds) if is_lan_only else ""
         warning = f"nobody outside your network can connect there{ipv6_note}"
-        click.echo(f"{warning}; for them, start a node with {REACHABILITY_ADVICE}", err=True)
+        click.echo(f"{warning}; to allow that, start a node with {REACHABILITY_ADVICE}", err=True)

@@ -214,7 +214,7 @@ def unit(is_installed: bool) -> None:
     click.echo(f"wrote  {install(QUEUE_UNIT, queue_unit_text())}")
     click.echo(f"start  systemctl --user daemon-reload && systemctl --user enable --now {QUEUE_UNIT}")
     click.echo("keep   loginctl enable-linger    (or it ends when you log out)")
-    click.echo(f"stop   systemctl --user disable --now {QUEUE_UNIT}    (this interrupts what runs)")
+    click.echo(f"stop   systemctl --user disable --now {QUEUE_UNIT}    (this interrupts running jobs)")
     say(*install_warnings(is_sandboxed=False), err=True)
 
 

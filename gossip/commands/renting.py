@@ -31,7 +31,7 @@ def print_rent_commands(state: StateFolder, deployment: Deployment) -> None:
             f"cannot tell whether some of these machines are rented already: {'; '.join(sorted(lookup_errors))}"
         )
     if not hosts_to_rent:
-        click.echo("nothing to rent: up would go straight to the hosts", err=True)
+        click.echo("nothing to rent: up would use the existing hosts", err=True)
 
 
 def rent_missing(calls: Calls, is_confirmed: bool, only: tuple[str, ...]) -> dict[str, HostError]:

@@ -181,7 +181,7 @@ def promote(folder: Path, out: Path, trial: int | None) -> None:
     sweep_folder = read_folder(folder)
     rows = ranking(sweep_folder.rows, sweep_folder.records.values())
     if trial is None and not (rows and rows[0].state == "finished"):
-        raise SpecError(f"{folder}: no trial has finished yet; go on with the sweep, or give --trial N")
+        raise SpecError(f"{folder}: no trial has finished yet; continue the sweep, or give --trial N")
     chosen_row = next((row for row in rows if trial in (None, row.number)), None)
     if chosen_row is None:
         raise SpecError(f"--trial {trial}: this sweep has trials 1 to {len(rows)}")

@@ -52,7 +52,7 @@ def thanks(run: str, out: Path | None) -> None:
             f"{samples:>15,}  {exchanges:>9,}  {seconds / 3600:>7,.1f}  {contributor.key.hex()[:8]}  {name.strip()}"
         )
     if any(map(running_pid, (folder.path, *folder.path.glob("nodes/*/")))):
-        click.echo("the run goes on: the latest work is not counted yet", err=True)
+        click.echo("the run is still active: the latest work is not counted yet", err=True)
     print_json({"run": str(folder.path), "helpers": [_as_json(contributor) for contributor in contributors]})
 
 

@@ -85,7 +85,7 @@ class Watch:
             try:
                 self.poll(time.perf_counter())
             except Exception as error:  # one run's malformed files must not stop the monitoring thread
-                print(f"the watch could not check all runs: {error}", flush=True)
+                print(f"the monitor could not check all runs: {error}", flush=True)
 
     def poll(self, now: float) -> None:
         """Check every run that is active, or was at the last poll. `now` is in monotonic seconds."""

@@ -173,7 +173,7 @@ def _try_all(destinations: Iterable[str], action: Callable[[str], object]) -> No
     for destination in destinations:
         try:
             action(destination)
-            done.append(f"it has worked for {destination.partition('?')[0]}")
+            done.append(f"succeeded for {destination.partition('?')[0]}")
         except GossipError as error:
             failed.append(str(error))
         except OSError as error:

@@ -75,7 +75,7 @@ class Output:
     def _save_output(self, data: bytes) -> None:
         with contextlib.suppress(OSError):  # a full disk must not stop the command
             if self._output_bytes < OUTPUT_BYTES_MAX <= self._output_bytes + len(data):
-                data += b"\n[the rest was not kept]\n"
+                data += b"\n[further output was discarded]\n"
             if self._output_bytes < OUTPUT_BYTES_MAX:
                 self._log.write(data)
         self._output_bytes += len(data)

@@ -213,7 +213,7 @@ class Scheduler:
             return False
         if _job_disk_bytes(job, "free") < job.disk:
             self._last_scan.disks[job.folder] = min(job.disk, self._last_scan.disks.get(job.folder, job.disk))
-            self._store.explain(job.id, f"begins once {job.disk / 1e9:.1f} GB of its disk are free")
+            self._store.explain(job.id, f"starts once {job.disk / 1e9:.1f} GB of its disk are free")
             return False
         return all(dependency.state == DONE for dependency in dependencies) and not _holds_resources(job)
 
