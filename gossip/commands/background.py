@@ -1,4 +1,7 @@
-"""`gossip node --detach`, and `gossip stop` for a node on this machine."""
+"""Starts a training node in the background (`gossip node --detach`), and stops a local node (`gossip stop`).
+
+A ticket is the secret invitation string that a node needs to join a run.
+"""
 
 from __future__ import annotations
 
@@ -82,7 +85,7 @@ def start(argv: list[str], ticket: str) -> None:
     print_json({"run": str(node.run), "pid": node.pid, "ticket": node.ticket, "began": node.began})
 
 
-def stop_here(target: str, timeout_s: float, kill: bool) -> None:
+def stop_local_node(target: str, timeout_s: float, kill: bool) -> None:
     """Stop a node on this machine, and print how it ended.
 
     Args:

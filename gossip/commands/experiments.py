@@ -1,4 +1,8 @@
-"""Resolves a command's SPEC|DATA argument and --backbone option to an experiment."""
+"""Resolves a command's SPEC|DATA argument and --backbone option to an experiment.
+
+An experiment holds the settings of a training run. The argument is either an experiment file (SPEC) or a path to the
+user's data (DATA). A backbone is a frozen, pretrained network that turns photos into features.
+"""
 
 from __future__ import annotations
 
@@ -28,10 +32,10 @@ def read(spec: Path, backbone: str = "", changes: Mapping[str, Any] = {}) -> Exp
     """Load an experiment file or a built-in experiment, without computing backbone features. Raises GossipError."""
     from gossip.spec import load
 
-    return current(load(spec, {**changes, "model.backbone": backbone} if backbone else changes))
+    return refresh_if_data_changed(load(spec, {**changes, "model.backbone": backbone} if backbone else changes))
 
 
-def current(experiment: Experiment) -> Experiment:
+def refresh_if_data_changed(experiment: Experiment) -> Experiment:
     """Update the experiment if its source data have changed, and report that on stderr. Raises GossipError."""
     if not experiment.recipe.is_chunked:
         return experiment
@@ -50,7 +54,7 @@ def read_or_suggest(spec: Path, backbone: str, nodes: int, changes: Mapping[str,
     return read(spec, backbone, changes)
 
 
-def ready(experiment: Experiment) -> Experiment:
+def ensure_features(experiment: Experiment) -> Experiment:
     """Compute the experiment's backbone features if needed, with progress on stderr. Raises GossipError."""
     if not experiment.lacks_features:
         return experiment

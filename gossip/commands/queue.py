@@ -87,7 +87,7 @@ def add(command: tuple[str, ...], name: str, cores: int | None, place: str, fold
     COMMAND is a program with its options, or a shell command line in quotes. It runs in this folder, with this
     terminal's environment variables. Processes that it leaves running are ended with it.
 
-    The output is kept. Metrics in it, such as "loss=0.3" or lines of JSON, become curves on the board.
+    The output is kept. Metrics in it, such as "loss=0.3" or lines of JSON, are plotted by `gossip board`.
 
     --on takes a host as in a line of a hostfile: "ada@lab1 slots=2" runs up to two jobs at a time there.
 
@@ -191,9 +191,9 @@ def run(stay: bool) -> None:
 
     You rarely need this, because the queue runs in the background by itself.
     """
-    from gossip.apps.queue.scheduler import run_here
+    from gossip.apps.queue.scheduler import run_scheduler
 
-    if not run_here(stay):
+    if not run_scheduler(stay):
         click.echo("another process is running the queue already")
 
 
@@ -214,7 +214,7 @@ def unit(is_installed: bool) -> None:
     click.echo(f"wrote  {install(QUEUE_UNIT, queue_unit_text())}")
     click.echo(f"start  systemctl --user daemon-reload && systemctl --user enable --now {QUEUE_UNIT}")
     click.echo("keep   loginctl enable-linger    (or it ends when you log out)")
-    click.echo(f"stop   systemctl --user disable --now {QUEUE_UNIT}    (this interrupts what runs)")
+    click.echo(f"stop   systemctl --user disable --now {QUEUE_UNIT}    (this interrupts running jobs)")
     say(*install_warnings(is_sandboxed=False), err=True)
 
 

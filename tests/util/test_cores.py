@@ -1,4 +1,4 @@
-"""Tests that independent nodes on one machine divide its cores among them."""
+"""Tests that independent training processes ("nodes") on one machine divide its cores among them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ import pytest
 from gossip.platforms.limits import Cores
 from gossip.util import limits
 
-NAME = f"test-{os.getpid()}"  # other nodes may run on this machine
+# Nodes find each other by process name. A unique name keeps unrelated nodes on this machine from being counted.
+NAME = f"test-{os.getpid()}"
 needs_linux = pytest.mark.skipif(not Path("/proc/self/comm").exists(), reason="needs Linux's /proc")
 
 
@@ -63,7 +64,10 @@ def test_cores_are_divided_among_running_nodes() -> None:
 
 @needs_linux
 def test_cores_are_divided_without_a_shared_folder(tmp_path: Path) -> None:
-    """A systemd unit has a private /tmp, and XDG_RUNTIME_DIR disappears at logout."""
+    """Counting nodes must not rely on a shared folder, because there may be none.
+
+    A systemd unit has a private /tmp, and XDG_RUNTIME_DIR disappears at logout.
+    """
     (tmp_path / "runtime").mkdir()
     with (
         Cores("auto", NAME) as cores,
@@ -85,7 +89,7 @@ def test_each_node_gets_at_least_one_thread(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.posix("process names")
-def test_without_proc_nodes_are_known_by_their_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nodes_are_detected_by_command_line_without_procfs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """macOS has no /proc. Without this fallback, every node would use all cores."""
     commands = (["/env/Python", "-m", "gossip", "node"], ["python3", "/env/gossip", "node", "--join", "-"])
     other_commands = (["python3", "-m", "gossip", "board"], ["time", "gossip", "node"], None)

@@ -1,4 +1,4 @@
-"""The board's web application, which serves data from run folders and the job queue to the browser."""
+"""The server of the web dashboard ("board"), which sends data from run folders and the job queue to the browser."""
 
 from __future__ import annotations
 
@@ -21,19 +21,20 @@ from starlette.types import ASGIApp
 from gossip.apps.board import buttons, models
 from gossip.apps.board.access import RequireKeyMiddleware
 from gossip.apps.board.extractors import Extractors
-from gossip.apps.board.mistakes import Examiner
+from gossip.apps.board.mistakes import BackgroundEvaluator
 from gossip.apps.board.run_state import ACTIVE_STATES, OpenRuns, log_texts, with_state
 from gossip.apps.queue.scheduler import ensure_scheduler
 from gossip.apps.queue.store import Store, queue_file
-from gossip.apps.volunteer.notice import read_notice
+from gossip.apps.volunteer.notice import read_status_line
 from gossip.apps.volunteer.settings import state_folder
 from gossip.errors import GossipError, SpecError
 from gossip.observe import strict_json
 from gossip.runs.listing import Listing, mark, marks, shown_state
 
 PAGE = Path(__file__).parent / "page"
-LIVE_EVERY_S = 1.0
-COMPARED_MAX = 20
+LIVE_UPDATE_INTERVAL_S = 1.0
+# The maximum number of runs that one request may compare.
+COMPARED_RUNS_MAX = 20
 PICTURE_BYTES_MAX = 400 << 20  # 90 megapixels without compression
 NOTE_CHARS_MAX = 4_000
 TAGS_MAX = 20  # per run
@@ -45,7 +46,7 @@ class Board:
     def __init__(self, folder: Path) -> None:
         self._listing = Listing(folder)
         self._open_runs = OpenRuns()
-        self._examiner = Examiner()
+        self._evaluator = BackgroundEvaluator()
         self._extractors = Extractors()
         self.routes = [
             Route("/", self._page),
@@ -70,7 +71,7 @@ class Board:
 
     def _runs(self, params: dict[str, Any]) -> Any:
         rows = [row | {"state": shown_state(row)} for row in self._listing.rows()]
-        return {"folder": str(self._listing.folder), "runs": rows, "volunteer": read_notice(state_folder())}
+        return {"folder": str(self._listing.folder), "runs": rows, "volunteer": read_status_line(state_folder())}
 
     def _run(self, params: dict[str, Any]) -> Any:
         """Return a run's full state, or only what is newer than the `since` parameter."""
@@ -85,13 +86,14 @@ class Board:
         return {
             **self._run_state(run, name),
             "id": name,
+            # The user's annotations of the run, such as tags and a note.
             "marks": marks(run),
             "spec": spec.read_text(encoding="utf-8", errors="replace") if spec.is_file() else "",
-            "may_tell": buttons.has_owner_key(run),  # whether the board can send owner commands
+            "may_tell": buttons.has_owner_key(run),  # whether the board has the key to pause or stop the run
             "has_model": (run / "model.safetensors").is_file(),
             "is_of_table": row["is_of_table"],  # whether the data is tabular
             "backbone": row["backbone"],
-            # The batch size of a user's loop is unknown to us.
+            # A user's own PyTorch loop does not report its batch size, so its progress is counted in steps.
             "unit": "steps" if row["settings"].get("model.torch") else "samples",
         }
 
@@ -102,7 +104,7 @@ class Board:
     def _compare(self, params: dict[str, Any]) -> Any:
         """Return the curves of the runs in `ids`, which are separated by "|". Deleted runs get an empty list."""
         curves = {}
-        for name in [name for name in str(params.get("ids", "")).split("|") if name][:COMPARED_MAX]:
+        for name in [name for name in str(params.get("ids", "")).split("|") if name][:COMPARED_RUNS_MAX]:
             run = self._listing.path(name)
             curves[name] = self._open_runs.refresh(run)["curves"] if run else []
         return curves
@@ -117,7 +119,7 @@ class Board:
 
     def _mistakes(self, params: dict[str, Any]) -> Any:
         run = self._folder(params)
-        return self._examiner.poll(run, is_under_way=shown_state(self._listing.row(params["id"])) in ACTIVE_STATES)
+        return self._evaluator.poll(run, is_run_active=shown_state(self._listing.row(params["id"])) in ACTIVE_STATES)
 
     def _annotate(self, params: dict[str, Any]) -> Any:
         """Store a run's tags, note and `if_sick`, the action to take if its training becomes unhealthy."""
@@ -159,7 +161,7 @@ class Board:
                 store.set_priority(int(params["id"]), int(params["value"]))
             else:
                 raise SpecError("expected cancel, again or priority")
-        ensure_scheduler()  # the scheduler ends with the last job
+        ensure_scheduler()  # the scheduler exits when the queue is empty, so it may need restarting
         return self._queue({})
 
     async def _live(self, request: Request) -> Response:
@@ -177,15 +179,14 @@ class Board:
             previous_state = ""
             while not await request.is_disconnected():
                 state = await run_in_threadpool(self._run_state, run, name, last_time)
-                if state["last"] > last_time or (
-                    previous_state and state["state"] != previous_state
-                ):  # a run can end without logging an event
+                # Compare the state too, because a run can end without logging an event.
+                if state["last"] > last_time or (previous_state and state["state"] != previous_state):
                     last_time = max(last_time, state["last"])
                     yield f"id: {last_time}\ndata: {strict_json(state)}\n\n"
                 else:
                     yield ": nothing new\n\n"
                 previous_state = state["state"]
-                await asyncio.sleep(LIVE_EVERY_S)
+                await asyncio.sleep(LIVE_UPDATE_INTERVAL_S)
 
         return StreamingResponse(stream(), media_type="text/event-stream", headers={"X-Accel-Buffering": "no"})
 
@@ -194,7 +195,7 @@ class Board:
 
         The response maps each run id to the result of `models.preprocess_picture`, or to {"error": message}.
         """
-        names = request.query_params.getlist("id")[:COMPARED_MAX]
+        names = request.query_params.getlist("id")[:COMPARED_RUNS_MAX]
         content = bytearray()
         async for part in request.stream():
             content += part
@@ -211,7 +212,7 @@ class Board:
 
     def _download_drawing_page(self, request: Request) -> Response:
         """Return the drawing page with the requested models embedded, as one downloadable file."""
-        names = request.query_params.getlist("id")[:COMPARED_MAX]
+        names = request.query_params.getlist("id")[:COMPARED_RUNS_MAX]
         try:
             browser_models = [models.serialize_model(self._folder({"id": name})) for name in names]
         except GossipError as error:
@@ -251,6 +252,6 @@ class _Json(JSONResponse):
 
 def application(folder: Path, key: str) -> ASGIApp:
     """Build the board's ASGI application for the runs in `folder`, protected by `key`."""
-    # Compressing a stream of events would hold them back.
+    # GZipMiddleware skips server-sent events, which compression would delay.
     compress = Middleware(GZipMiddleware, minimum_size=2_000, compresslevel=4)
     return Starlette(routes=Board(folder).routes, middleware=[Middleware(RequireKeyMiddleware, key=key), compress])

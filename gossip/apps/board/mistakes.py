@@ -1,7 +1,8 @@
-"""Finds the held-out samples that a run's newest model misclassifies, for the run's page.
+"""Finds the held-out samples that a run's newest model misclassifies, for display in the web dashboard.
 
 The evaluation runs in a subprocess, `python -m gossip.apps.board.mistakes RUN`, so its memory is released afterwards.
-Only one runs at a time, on one core and at low priority, so that it barely slows training on the same machine.
+Only one evaluation runs at a time, on one core and at low priority, so that it barely slows training on the same
+machine.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ class _CachedReport:
     valid_until: float  # seconds, monotonic
 
 
-class Examiner:
+class BackgroundEvaluator:
     """Evaluates models on request in the background, and caches the reports. Thread-safe."""
 
     def __init__(self, evaluate: Callable[[Path], dict[str, Any]] | None = None) -> None:
@@ -52,14 +53,14 @@ class Examiner:
         self._evaluate_run = evaluate or _evaluate_run
         self._lock = threading.Lock()
         self._reports: dict[Path, _CachedReport] = {}
-        self._waiting: dict[Path, ModelVersion] = {}  # the first one is being examined
+        self._waiting: dict[Path, ModelVersion] = {}  # the queue of runs; the first is being evaluated
 
-    def poll(self, run: Path, *, is_under_way: bool) -> dict[str, Any]:
+    def poll(self, run: Path, *, is_run_active: bool) -> dict[str, Any]:
         """Return the latest report, and start an evaluation if the model has changed since.
 
         Args:
             run: The run's folder.
-            is_under_way: Whether the run is still active, so that a checkpoint can be expected.
+            is_run_active: Whether the run is still active, so that a checkpoint can be expected.
 
         Returns:
             A dict with "is_working", which is true while an evaluation is pending. Once available, it also holds the
@@ -69,7 +70,7 @@ class Examiner:
         if newest is None:
             return {
                 "is_working": False,
-                "said": NO_CHECKPOINT_MESSAGE if is_under_way and _uses_builtin_trainer(run) else "",
+                "said": NO_CHECKPOINT_MESSAGE if is_run_active and _uses_builtin_trainer(run) else "",
             }
         version = str(newest), newest.stat().st_mtime_ns
         with self._lock:
@@ -136,7 +137,7 @@ def _evaluate_run(run: Path) -> dict[str, Any]:
         return {"said": f"The model's mistakes cannot be shown: {error_lines[-1][:300]}"}
 
 
-# -- In a process of its own -----------------------------------------------------------------------------------------
+# -- Evaluation subprocess -- -----------------------------------------------------------------------------------------
 
 
 def mistakes_report(run: Path) -> dict[str, Any]:

@@ -1,6 +1,9 @@
 """Reads and verifies the directory entries in a folder, and follows changes to its files. Thread-safe.
 
 A *.json file holds one entry. A file named `list` holds many, in the format that directory servers return.
+
+A directory is a public listing of training runs that anybody can join. It holds one entry per run, signed by the run's
+owner.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ from gossip.errors import PeerError, SpecError, cause
 from gossip.observe import write_atomically
 
 LIST = "list"
-LIST_BYTES_MAX = 256 << 20  # 10,000 entries take some 40 MB
+LIST_BYTES_MAX = 256 << 20  # 10,000 entries take about 40 MB
 FILES_MAX = 20_000  # anybody may submit entries to an open directory, so limit its disk use
 
 
@@ -30,7 +33,7 @@ class SignedEntry(NamedTuple):
 
 
 Entries = dict[str, SignedEntry]  # by id
-Stamp = tuple[int, int]  # a file's modification time in ns, and its size
+FileVersion = tuple[int, int]  # a file's modification time in ns, and its size
 
 
 class EntryStore:
@@ -44,7 +47,7 @@ class EntryStore:
             )
         self.folder = folder
         self.entries: Entries = {}  # includes expired entries; replaced as a whole, never mutated
-        self._files: dict[str, tuple[Stamp, Entries]] = {}
+        self._files: dict[str, tuple[FileVersion, Entries]] = {}
         self._lock = threading.Lock()
 
     def rescan(self, now: float) -> list[str]:
@@ -55,7 +58,7 @@ class EntryStore:
         """
         rejections: list[str] = []
         with self._lock:
-            files: dict[str, tuple[Stamp, Entries]] = {}
+            files: dict[str, tuple[FileVersion, Entries]] = {}
             try:
                 for file in os.scandir(self.folder):
                     with contextlib.suppress(FileNotFoundError):  # deleted just now
@@ -71,7 +74,7 @@ class EntryStore:
                 self.entries = latest
         return rejections
 
-    def _read(self, file: os.DirEntry[str], now: float, rejections: list[str]) -> tuple[Stamp, Entries]:
+    def _read(self, file: os.DirEntry[str], now: float, rejections: list[str]) -> tuple[FileVersion, Entries]:
         """Return a file's entries, from the cache if the file is unchanged."""
         stat = file.stat()
         stamp = stat.st_mtime_ns, stat.st_size

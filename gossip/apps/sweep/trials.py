@@ -1,4 +1,8 @@
-"""Prepares a sweep: makes and checks every trial's experiment, and identifies sweeps with comparable trials."""
+"""Builds and validates the configuration of each trial of a hyperparameter sweep.
+
+A point is one combination of hyperparameter values, and a trial trains one point with one random seed. The setting
+`data.sample` selects a subset of the training data, and `train.samples` is the total number of samples to process.
+"""
 
 from __future__ import annotations
 
@@ -19,14 +23,15 @@ from gossip.util.text import parse_toml
 
 
 @dataclass(frozen=True, slots=True)
-class Base:
+class BaseConfig:
     """The configuration that all trials share: the experiment file's text and the command line's overrides."""
 
     text: str
     path: Path  # names the file in errors; paths in the file are relative to its folder
     changes: Mapping[str, Any] = field(default_factory=dict)
     samples: int = 0  # samples that each trial trains on; 0: as many epochs as the file asks for
-    first: Mapping[str, Any] = field(default_factory=dict)  # the first point: the file may be incomplete without one
+    # The sweep's first point, which supplies any required settings that the file leaves to the sweep.
+    first: Mapping[str, Any] = field(default_factory=dict)
 
     def experiment(self, point: Mapping[str, Any], seed: int | None = None) -> Experiment:
         """Return the experiment with a point's values applied. Raises SpecError if it is invalid."""
@@ -37,7 +42,7 @@ class Base:
         """Return the first point's experiment, whose name, seed, data and classes all trials share."""
         return self.experiment(self.first)
 
-    def with_features(self, compute_features: Callable[[Experiment], Experiment]) -> Base:
+    def with_features(self, compute_features: Callable[[Experiment], Experiment]) -> BaseConfig:
         """Return a copy that trains on precomputed backbone features, if the experiment still needs them.
 
         Features are computed only for data.sample, so the validation samples come from that subset too. If the sweep
@@ -60,7 +65,7 @@ class Base:
         return self.samples or budget(experiment, self._original_experiment())
 
     def _original_experiment(self) -> Experiment:
-        """Return the experiment with the file's own data.sample, for which its train.samples was chosen."""
+        """Return the experiment with the file's own subset size, from which the number of epochs is derived."""
         return parse(self.text, self.path, {k: v for k, v in self.first.items() if k != "data.sample"})
 
     def identity(self) -> str:
@@ -77,8 +82,10 @@ class Base:
         return asdict(self) | {"path": str(self.path.absolute())}
 
 
-def base_from_json(document: Mapping[str, Any]) -> Base:
-    return Base(document["text"], Path(document["path"]), document["changes"], document["samples"], document["first"])
+def base_from_json(document: Mapping[str, Any]) -> BaseConfig:
+    return BaseConfig(
+        document["text"], Path(document["path"]), document["changes"], document["samples"], document["first"]
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +98,7 @@ class Trial:
 
     @property
     def key(self) -> str:
-        """Identifies the trial in the sweep's folder: the same whenever the command runs."""
+        """The key of the trial's saved result. It stays the same when the sweep is resumed."""
         return trial_key(self.point, self.seed)
 
 
@@ -99,7 +106,7 @@ def trial_key(point: Mapping[str, Any], seed: int) -> str:
     return json.dumps([point, seed], sort_keys=True)
 
 
-def check_points(base: Base, points: list[Point]) -> None:
+def check_points(base: BaseConfig, points: list[Point]) -> None:
     """Check every point's experiment before any training. Raises SpecError."""
     for point in points:
         experiment = base.experiment(point)

@@ -1,8 +1,8 @@
 """A sweep's worker process, which trains one trial at a time on one core. `pool.py` starts it.
 
-It reads JSON lines from standard input: first what all trials share, then one line per trial, and {"give_up": key} to
-stop the current one. It writes one line per evaluation, and one when a trial ends. When standard input ends, the
-process ends at once, because it has nothing to save.
+The worker reads JSON lines from standard input: first the configuration that all trials share, then one line per trial,
+or {"give_up": key} to stop the current trial. It writes one line per evaluation, and one when a trial ends. When
+standard input closes, the process exits immediately, because it has nothing to save.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from dataclasses import asdict
 from typing import Any, BinaryIO
 
 from gossip.apps.sweep.trial import Outcome, Split, TrialEvaluation, build_trial_trainer, run_trial, split
-from gossip.apps.sweep.trials import Base, Trial, base_from_json
+from gossip.apps.sweep.trials import BaseConfig, Trial, base_from_json
 from gossip.data.store import load_dataset
 from gossip.errors import GossipError
 from gossip.kernels.denormals import flush_denormals
@@ -32,7 +32,8 @@ def serve() -> None:
     except Exception:
         traceback.print_exc()
         sys.stderr.flush()
-        os._exit(1)  # an ordinary exit would abort, because a thread still reads standard input, and hide the error
+        # A thread is still reading standard input, so a normal exit would abort the interpreter and hide the error.
+        os._exit(1)
 
 
 def _serve() -> None:
@@ -54,7 +55,7 @@ def _serve() -> None:
             _send(trial, {"end": "failed", "why": str(error)})
 
 
-def _train(base: Base, trial: Trial, data_split: Split, stop_keys: list[str]) -> None:
+def _train(base: BaseConfig, trial: Trial, data_split: Split, stop_keys: list[str]) -> None:
     experiment = base.experiment(trial.point, trial.seed)
     trainer = build_trial_trainer(experiment, data_split, base.shared().seed)
     # Taken from the shared experiment, so that all trials are ranked by the same metric.

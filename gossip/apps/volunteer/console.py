@@ -1,4 +1,7 @@
-"""Shows a volunteer's status: as one updating line on a terminal, elsewhere as a line per change of state."""
+"""Prints the status of `gossip volunteer`.
+
+On a terminal, a single line is updated in place. Otherwise a new line is printed whenever the state changes.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ import sys
 import time
 from pathlib import Path
 
-from gossip.apps.volunteer.notice import write_notice
+from gossip.apps.volunteer.notice import write_status_line
 from gossip.apps.volunteer.status import VolunteerStatus
 from gossip.observe import strict_json
 from gossip.ui.streams import printable
@@ -20,7 +23,7 @@ class StatusConsole:
 
     Args:
         as_json: Print a JSON object for each change instead of text.
-        folder: Where to save the status line for the board.
+        folder: Where to save the status line for the web dashboard.
     """
 
     def __init__(self, *, as_json: bool, folder: Path | None = None) -> None:
@@ -37,7 +40,7 @@ class StatusConsole:
         key = (status.state, status.title, status.why)
         if self._folder is not None and line != self._saved_line:
             self._saved_line = line
-            write_notice(self._folder, line)
+            write_status_line(self._folder, line)
         if line == self._printed_line or not (self._is_live or self._as_json or key != self._printed_key):
             return
         self._printed_line = line

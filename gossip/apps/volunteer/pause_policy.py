@@ -1,4 +1,7 @@
-"""Decides when a volunteer has to pause, and until when."""
+"""Decides when a volunteer has to pause, and until when.
+
+A volunteer is a machine that runs `gossip volunteer` to donate spare compute to other people's training runs.
+"""
 
 from __future__ import annotations
 
@@ -10,8 +13,8 @@ from typing import NamedTuple
 
 from gossip.apps.volunteer.hours import Hours
 from gossip.apps.volunteer.power_and_network import is_metered, on_battery
-from gossip.apps.volunteer.presence import IDLE_AFTER_S, Presence
-from gossip.apps.volunteer.traffic import LEAVING_TRAFFIC_S, RUNNING_MARGIN, START_MARGIN, Cap, TrafficLog
+from gossip.apps.volunteer.presence import IDLE_AFTER_S, UserIdleMonitor
+from gossip.apps.volunteer.traffic import RUNNING_MARGIN, SHUTDOWN_TRAFFIC_S, START_MARGIN, Cap, TrafficLog
 from gossip.platforms.dbus import Call
 
 
@@ -51,14 +54,14 @@ class PausePolicy:
             traffic_log: The traffic used so far.
             root: The folder that contains dev, proc and sys.
             runtime: The user's runtime folder, which holds the desktop's sockets.
-            buses: The system bus and the session bus.
+            buses: Functions that call methods on the D-Bus system bus and session bus.
             warn: Called once for each condition that this machine cannot detect.
         """
         self._limits = limits
         self._traffic_log = traffic_log
         self._root = root
         self._system = buses[0]
-        self._presence = Presence(root, runtime, *buses)
+        self._idle_monitor = UserIdleMonitor(root, runtime, *buses)
         self._warn = warn
         self._warned = set[str]()
         self._capped_until: datetime | None = None  # the end of the period whose cap is reached
@@ -69,7 +72,8 @@ class PausePolicy:
         Args:
             now: The local time.
             bytes_per_s: The node's current traffic.
-            is_running: Whether the node is already running. Starting one needs more spare traffic.
+            is_running: Whether the training process is already running. Starting it requires more of the traffic cap to
+                be left than continuing does.
         """
         return (
             self._check_hours(now)
@@ -90,12 +94,13 @@ class PausePolicy:
         if cap is None:
             return None
         reserve_bytes = max(
-            bytes_per_s * LEAVING_TRAFFIC_S, cap.bytes * (RUNNING_MARGIN if is_running else START_MARGIN)
+            bytes_per_s * SHUTDOWN_TRAFFIC_S, cap.bytes * (RUNNING_MARGIN if is_running else START_MARGIN)
         )
         period_end = cap.next_period_start(now.date())
         if self._traffic_log.usage(cap.period, now.date()).total + reserve_bytes >= cap.bytes:
             self._capped_until = period_end
-        if self._capped_until != period_end:  # != also ends the pause if a wrong clock was set back
+        # Compare with != rather than <, so that the pause also ends if the clock is set back to an earlier period.
+        if self._capped_until != period_end:
             return None
         return Pause(f"the traffic cap for the {cap.period} is reached", f"{period_end:%d %B}")
 
@@ -114,8 +119,8 @@ class PausePolicy:
     def _check_user_activity(self, now: datetime) -> Pause | None:
         if not self._limits.only_idle:
             return None
-        idle_s = self._presence.since_input(now.timestamp())
-        if not self._presence.sees_desktop:
+        idle_s = self._idle_monitor.idle_seconds(now.timestamp())
+        if not self._idle_monitor.detects_desktop_input:
             self._warn_undetectable("when somebody uses its keyboard and mouse", "only terminals count as use")
         if idle_s is None or idle_s >= IDLE_AFTER_S:
             return None

@@ -1,4 +1,8 @@
-"""Tests how a volunteer lists, chooses and remembers runs."""
+"""Tests how a volunteer lists, chooses and remembers runs.
+
+A volunteer is a machine that runs `gossip volunteer` to donate spare compute to other people's training runs. A ticket
+is the secret invitation string that a node needs to join a run.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ def ticket(key: int = 1) -> str:
     return mint(bytes([key]) * 32, [("127.0.0.1:7700", bytes(32))], now=time.time()).text()
 
 
-def test_choose_picks_the_most_helped_run_that_fits() -> None:
+def test_choose_picks_the_fitting_run_with_most_hours_saved() -> None:
     """A run that was joined before takes precedence."""
     assert choose([BIRDS, BEARS], [], memory=2_000, disk=5_000) == BEARS
     assert choose([BIRDS, BEARS], [], memory=1_999, disk=5_000) == BIRDS
@@ -43,6 +47,7 @@ def test_available_runs_skips_unjoinable_entries(tmp_path: Path) -> None:
     publish(tmp_path, ticket(2), needs_own_data=True)
     publish(tmp_path, "ABCDEFG")
     (run,) = available_runs(str(tmp_path))
+    # A day of help, divided among the run's 3 members, saves 8 hours.
     assert (run.title, run.hours_saved, run.memory_bytes, run.disk_bytes) == ("Bears", 8, 1, 2)
     assert available_runs(ticket(1))[0].id == run.id
 
