@@ -19,7 +19,7 @@ from gossip.mixing.device_store import DeviceStore
 from gossip.mixing.replica import Replica
 from gossip.training.interface import WorkerThread
 
-SAMPLE_EVERY_S = 2.0  # without an exchange, the model is sampled this often, so that invalid numbers are noticed
+FINITE_CHECK_EVERY_S = 2.0  # without an exchange, the model is sampled this often, so that invalid numbers are noticed
 
 
 class DeviceSync(LoopSteps):
@@ -42,9 +42,9 @@ class DeviceSync(LoopSteps):
         self.replica = Replica(self._store, seed, within_memory(policy, device.blocks * BLOCK))
         self.whole = StreamedModel(model, device, lambda: self.steps + self.replica.counts.exchanges, clock)
         self._is_finite = True
-        self._rule_applied_at = steps
-        self._reads = self._store.reads
-        self._read_at_s = -math.inf
+        self._rule_applied_at_step = steps
+        self._read_count_at_last_check = self._store.reads
+        self._last_read_at_s = -math.inf
 
     @property
     def is_finite(self) -> bool:
@@ -55,7 +55,7 @@ class DeviceSync(LoopSteps):
         # Before counting, because an answer frees the slot for the exchange that this step's report starts.
         self.do_jobs()
         self.count()
-        self._sample_if_due()
+        self._check_finite_if_due()
 
     def count(self) -> None:
         super().count()
@@ -66,33 +66,33 @@ class DeviceSync(LoopSteps):
     def sync_now(self, *, has_final_mean: bool = False) -> None:
         self._device.check()  # a mean may follow, which must read the tensors that the model has now
         self.do_jobs()
-        self._sample_if_due()
+        self._check_finite_if_due()
 
     def after_last_step(self) -> None:
         self.do_jobs()
 
     def apply_rule(self) -> None:
         with self.lock:
-            steps = self.steps - self._rule_applied_at
-            self._rule_applied_at = self.steps
+            steps = self.steps - self._rule_applied_at_step
+            self._rule_applied_at_step = self.steps
             if steps and self._store.is_finite():
                 self.replica.policy.on_steps(self._store.rule_values, steps, self.progress_at(self.steps))
 
     def on_download(self) -> None:
         self.whole.close()
-        self._read_at_s = -math.inf  # the rule's sample is of the old model
+        self._last_read_at_s = -math.inf  # the rule's sample is of the old model
 
     def _before_jobs(self) -> None:
         self._device.check()
         self._device.wait()
 
-    def _sample_if_due(self) -> None:
-        is_due = self.clock() > self._read_at_s + SAMPLE_EVERY_S and not self.whole.is_set_aside
-        if is_due and self._store.reads == self._reads:
+    def _check_finite_if_due(self) -> None:
+        is_due = self.clock() > self._last_read_at_s + FINITE_CHECK_EVERY_S and not self.whole.is_set_aside
+        if is_due and self._store.reads == self._read_count_at_last_check:
             with self.lock:
                 self._device.check()
                 self._store.read_sample()
-        if self._store.reads != self._reads:
-            self._reads = self._store.reads
-            self._read_at_s = self.clock()
+        if self._store.reads != self._read_count_at_last_check:
+            self._read_count_at_last_check = self._store.reads
+            self._last_read_at_s = self.clock()
             self._is_finite = self._is_finite and self._store.is_finite()

@@ -33,7 +33,7 @@ class MemberLinks:
 
     def __init__(self, transport: Sending, spec_hash: bytes) -> None:
         self._transport = transport
-        self._reply_in = partial(reply_from_event, spec_hash, PayloadKind.FRAGMENT)
+        self._parse_reply = partial(reply_from_event, spec_hash, PayloadKind.FRAGMENT)
         self._requests: queue.SimpleQueue[tuple[bytes, FragmentRequest, Deliver]] = queue.SimpleQueue()
         self._awaited: dict[bytes, dict[int, Deliver]] = {}  # by peer and fragment
 
@@ -60,7 +60,7 @@ class MemberLinks:
         if isinstance(event, LinkDown):
             for deliver in dict.fromkeys(self._awaited.pop(event.peer).values()):
                 deliver(event)
-        elif (reply := self._reply_in(event)) is not None and reply.number in awaited:
+        elif (reply := self._parse_reply(event)) is not None and reply.number in awaited:
             awaited.pop(reply.number)(reply)
             return True
         return False
