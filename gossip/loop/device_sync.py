@@ -1,6 +1,8 @@
-"""Applies exchanges directly to a streamed model's tensors, on the user's thread between two steps.
+"""Applies peers' updates directly to the tensors of a model that is too large to copy (a "streamed" model).
 
-The node's threads only encode and decode. So an offer or an answer waits for the end of the current step.
+Peers average parts of their models in pairwise exchanges, each made of one request and one reply. Background threads
+encode and decode these messages, but do not access the tensors. They queue each read or write as a job, which the
+training loop's thread runs between two optimizer steps. An exchange therefore waits until the current step has ended.
 """
 
 from __future__ import annotations
@@ -19,11 +21,26 @@ from gossip.mixing.device_store import DeviceStore
 from gossip.mixing.replica import Replica
 from gossip.training.interface import WorkerThread
 
-FINITE_CHECK_EVERY_S = 2.0  # without an exchange, the model is sampled this often, so that invalid numbers are noticed
+# If no exchange has read the model for this many seconds, a small subset of its parameters is read anyway, so that NaN
+# and infinity are detected.
+FINITE_CHECK_EVERY_S = 2.0
 
 
 class DeviceSync(LoopSteps):
-    """Syncs a streamed model, which is too large to copy, through a `DeviceStore`."""
+    """Runs the queued reads and writes of a streamed model between optimizer steps.
+
+    Args:
+        model: The description of the user's model.
+        device: Reads and writes the model's tensors on their device.
+        seed: The seed for stochastic rounding.
+        steps: The number of steps that were made before a restart.
+        policy: The settings of the averaging algorithm (the "update rule"), and of the checks on peers' updates.
+        clock: Returns monotonic seconds.
+
+    Attributes:
+        replica: The local model as exchanges see it, together with the state of the update rule.
+        whole: Reads and writes the whole model, for example when a peer downloads it.
+    """
 
     store_thread = WorkerThread.LOOP
 
@@ -52,19 +69,22 @@ class DeviceSync(LoopSteps):
 
     def on_step(self) -> None:
         self.wait_while_paused(math.inf)
-        # Before counting, because an answer frees the slot for the exchange that this step's report starts.
+        # Run the jobs before counting the step. Counting may start a new exchange, but only a limited number of
+        # exchanges can be open. A job that applies a peer's reply closes an exchange, and so makes room.
         self.do_jobs()
         self.count()
         self._check_finite_if_due()
 
     def count(self) -> None:
+        """Count a step, and wake the thread that reports steps: once in `self.every` steps, or after any slow step."""
         super().count()
         if self.steps >= self.period_ended_at + self.every or self.has_long_steps:
             self.period_ended_at = self.steps
             self.report_due.set()
 
     def sync_now(self, *, has_final_mean: bool = False) -> None:
-        self._device.check()  # a mean may follow, which must read the tensors that the model has now
+        # Look the tensors up again, because the caller may read them next to average the peers' models.
+        self._device.check()
         self.do_jobs()
         self._check_finite_if_due()
 
@@ -72,6 +92,7 @@ class DeviceSync(LoopSteps):
         self.do_jobs()
 
     def apply_rule(self) -> None:
+        """Inform the update rule of the optimizer steps that were made since the last call."""
         with self.lock:
             steps = self.steps - self._rule_applied_at_step
             self._rule_applied_at_step = self.steps
@@ -79,14 +100,21 @@ class DeviceSync(LoopSteps):
                 self.replica.policy.on_steps(self._store.rule_values, steps, self.progress_at(self.steps))
 
     def on_download(self) -> None:
+        """Prepare for the local model to be replaced by a model downloaded from peers."""
         self.whole.close()
-        self._last_read_at_s = -math.inf  # the rule's sample is of the old model
+        # Force a new read: the parameter subset that the update rule monitors was read from the old model.
+        self._last_read_at_s = -math.inf
 
     def _before_jobs(self) -> None:
         self._device.check()
         self._device.wait()
 
     def _check_finite_if_due(self) -> None:
+        """Check newly read parameters for NaN and infinity. If none were read recently, read a subset first.
+
+        Nothing is read while the local model is "set aside", which means that the tensors temporarily hold another
+        model.
+        """
         is_due = self.clock() > self._last_read_at_s + FINITE_CHECK_EVERY_S and not self.whole.is_set_aside
         if is_due and self._store.reads == self._read_count_at_last_check:
             with self.lock:

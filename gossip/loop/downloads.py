@@ -1,7 +1,10 @@
-"""Downloads the whole models of several members, in fragments, in order to average them.
+"""Downloads the complete models of several members of the swarm, in order to average them.
 
-Requests use the node's link to a member. A member without a link is dialed, and skipped if it cannot be reached. A
-newcomer's download needs each fragment from only one donor, and is in protocol/newcomers/joining.py.
+A model is sent in fragments, one for each message. Requests use the existing connection (link) to a member. If there is
+none, the member is dialed, and is skipped if it cannot be reached.
+
+A joining member downloads its first model differently, because it needs each fragment from only one peer. See
+protocol/newcomers/joining.py.
 """
 
 from __future__ import annotations
@@ -23,9 +26,13 @@ from gossip.protocol.newcomers.donating import DIFFERENCES_MAX, FOR_ONE_MAX
 # small upload cap, and the member would never send a fragment.
 BUSY_S = 0.1
 BUSY_MAX_S = 2.0
-RECONNECT_TIMEOUT_S = 3.0  # wait for the node's link to come back, if the member cannot be dialed
-REPLY_TIMEOUT_S = 20.0  # unanswered requests are then repeated, because a full queue drops messages
-SLOW_REPLY_S = 0.25  # a slower reply shrinks the request window, because liveness probes wait in the same queue
+# How long to wait for a lost link to be restored, if the member cannot be dialed.
+RECONNECT_TIMEOUT_S = 3.0
+# Requests are repeated if they stay unanswered for this long, because a full send queue drops messages.
+REPLY_TIMEOUT_S = 20.0
+# If a reply takes longer than this, fewer requests are kept in flight. Otherwise fragments would delay the liveness
+# probes, which wait in the same queue.
+SLOW_REPLY_S = 0.25
 NOTICE_EVERY_S = 10.0
 
 Endpoint = tuple[str, bytes]  # (comma-separated HOST:PORT addresses, which may be empty; public key)
@@ -74,7 +81,7 @@ class Progress:
 class _Source:
     """The state of the download from one member."""
 
-    addresses: str  # "" once they were dialed
+    addresses: str  # the member's addresses; set to "" after dialing, so that they are dialed only once
     missing: deque[int]
     # Send time of each unanswered request, by fragment index.
     requested_at: dict[int, float] = field(default_factory=dict)
@@ -110,6 +117,7 @@ class Download:
         self._on_fragment = on_fragment
         self._clock = clock
         self._requests = {request.index: request for request in requests}
+        # A request with `start` asks for the difference from the starting weights, which has its own in-flight limit.
         self._window_max = DIFFERENCES_MAX if requests[0].start else FOR_ONE_MAX
         self._sources: dict[bytes, _Source] = {}
 
@@ -120,7 +128,7 @@ class Download:
         """
         for number, (addresses, key) in enumerate(peers):
             self._sources[key] = source = _Source(addresses, deque(self._requests))
-            # Each member starts at another fragment, so that an incomplete download still covers the model.
+            # Each member starts at a different fragment, so that an incomplete download still covers the model.
             source.missing.rotate(number * len(self._requests) // len(peers))
         while self._sources and should_continue():
             for key, source in self._sources.items():

@@ -1,7 +1,8 @@
 """Checks that two members have compatible models, by comparing their settings and frozen parameters.
 
-A newcomer compares its fingerprint with one member's before its model is changed. Each member has passed that check
-itself, so one is enough. Entries that only one side has are skipped, since libraries add settings over time.
+A fingerprint summarises these properties. A process that joins the swarm compares its fingerprint with that of an
+existing member before it loads the swarm's weights. One comparison is enough, because every existing member has passed
+the same check. Entries that only one side has are skipped, since libraries add settings over time.
 """
 
 from __future__ import annotations
@@ -17,12 +18,12 @@ from gossip.protocol.interface.messages import BODY_BYTES_MAX
 
 FLOATS = "floating-point numbers"  # the `storage` of a tensor that is not quantized
 SAME_PREFIX = "same"  # prefix of the settings that come from `join(same=...)`
-PROJECTIONS = 4  # random projections for each segment of a tensor
-# Allowed distance, relative to a segment's norm. Rounding to bfloat16 gives 0.002, and replacing one of 256 rows gives
-# 0.09.
+PROJECTIONS = 4  # the number of random projections of each segment (group of rows) of a tensor
+# The allowed distance between two members' values of a segment, relative to its norm. Rounding to bfloat16 causes a
+# distance of 0.002, and replacing one of 256 rows causes 0.09.
 TOLERANCE = 0.01
-LISTED_MAX = 6  # differences listed in an error message
-VALUE_CHARS_MAX = 60  # longer values are truncated there
+LISTED_MAX = 6  # the maximum number of differences that an error message lists
+VALUE_CHARS_MAX = 60  # an error message truncates values to this length
 
 
 class FrozenTensor(msgspec.Struct, frozen=True, array_like=True):

@@ -1,9 +1,14 @@
-"""Tracks which initially frozen parameters are trained by now, and checks that members agree on the rest.
+"""Tracks which initially frozen parameters have been unfrozen, and checks that members agree on the frozen values.
 
-A swarm's experiment describes the model as it was then, and never changes. A member that unfreezes parameters starts
-its node again with a longer vector, and says in its status which ones it has added. The others do the same at their
-next step, whether or not they train these parameters yet. Until then the headers of their payloads differ, so nothing
-is mixed between vectors of different layouts. Parameters that are frozen again stay in the vector.
+The members of a swarm average one flat vector of their trained parameters. The vector's layout is the set of tensors in
+it. The swarm's settings describe the layout at the start of the run, and never change.
+
+A member that unfreezes parameters restarts its networking threads with a longer vector. It lists the added tensors in
+its status, the record that it publishes to its peers. Each peer adopts the new layout at its next step, even if it does
+not train these parameters yet. Message headers identify the layout, so vectors with different layouts are never
+averaged. Parameters that are frozen again stay in the vector.
+
+Frozen values are compared by a digest (an exact hash), or by a sketch (random projections, which tolerate rounding).
 """
 
 from __future__ import annotations
@@ -25,7 +30,7 @@ class FrozenPart:
     A mask has one bit for each of these tensors. If there are very many, adjacent tensors share a bit.
 
     Attributes:
-        unfrozen: The mask of the tensors that are exchanged by now.
+        unfrozen: The mask of the tensors that have been unfrozen, and are now exchanged with peers.
         full_mask: The mask of all tensors that could be unfrozen.
         newly_trained: Returns the mask of the tensors that the loop now trains, and that are not exchanged yet.
         sketch: Random projections of the tensors that are not exchanged.

@@ -1,9 +1,13 @@
-"""The three size classes of users' models, and the refusal of those that are too large, before memory is allocated.
+"""Divides users' models into three size classes, and rejects a model that is too large before allocating memory.
 
-class       exchanges work on                   transfers                           the run ends
-small       a copy, synced in one go            8 bits                              with exchanges
-medium      a copy, synced bucket by bucket       differences from starting weights   by download, in a small swarm
-streamed    the tensors themselves              coarse differences                  by download
+Small: peers' updates are applied to a CPU copy, which is synced with the model in a single pass. Downloads of the model
+are quantized to 8 bits. At the end of the run, the members reach a common model by pairwise averaging.
+
+Medium: updates are also applied to a CPU copy, but it is synced a part at a time. A download holds the difference from
+the starting weights. At the end, the members of a small swarm download and average each other's models.
+
+Streamed: there is no copy, and updates are written directly to the model's tensors. A download holds a coarsely
+quantized difference from the starting weights. At the end, the members download and average each other's models.
 """
 
 from __future__ import annotations
@@ -20,12 +24,15 @@ from gossip.rule import Rule
 from gossip.rule.low_rank import MODEL_MAX
 
 SMALL_MAX = 1 << 19  # the most values that a small model has
-STREAMED_ABOVE = MODEL_MAX  # larger models are streamed; the others are copied, which low-rank averaging needs
+# Models with more values than this are streamed. Smaller models get a CPU copy, because averaging with low-rank
+# compression needs one.
+STREAMED_ABOVE = MODEL_MAX
 STREAMED_MAX = 16_000_000_000
 COPIED_MAX = MODEL_BLOCKS_MAX * BLOCK
-STREAMED_BYTES = 0.5  # peak extra memory for each value of a streamed model
-COPIED_BYTES = 20  # the same for a copied model
-ANCHOR_BYTES = 2  # further memory for each value, if outer momentum is used
+STREAMED_BYTES = 0.5  # peak extra memory for a streamed model, in bytes per parameter
+COPIED_BYTES = 20  # peak extra memory for a model with a CPU copy, in bytes per parameter
+# Additional bytes per parameter for outer momentum, which is momentum on the model's change over many steps.
+ANCHOR_BYTES = 2
 ADVICE = "freeze some layers, or train adapters such as LoRA"
 
 
@@ -41,7 +48,8 @@ def is_streamed(values: int, rule: Rule | None) -> bool:
 
     Args:
         values: The number of exchanged values.
-        rule: The update rule. A custom rule or codec reads the whole vector, so it needs a copy. None forces one.
+        rule: The update rule. A custom rule or codec reads the whole vector, so it needs a copy. With None, the model
+            is always copied.
 
     Raises:
         SpecError: If the model exceeds a size limit or the free memory.

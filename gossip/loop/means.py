@@ -1,11 +1,15 @@
 """Averages members' models by downloading them, for `swarm.mean()` and at the end of a run.
 
 Pairwise averaging would take several passes over a large model, and rounding errors would leave members with different
-results. For the final mean, each member instead quantizes its own model exactly as its peers receive it. It then
-publishes a digest of the members in its mean, and stays until all peers have done so. A wait times out only when no
-more bytes arrive.
+results. For the final mean, each member instead downloads its peers' quantized models, and quantizes its own model in
+the same way, so that all members average identical values. It then publishes a hash of the list of members that it has
+averaged. It keeps serving downloads until all peers have published their hashes too. A wait times out only when no more
+bytes arrive.
 
 Slow operations are generators that yield the seconds to wait, so the simulator can run them in virtual time.
+
+A fragment is the part of a model that one message of a download carries. A status is the small record of its state that
+each member publishes to its peers.
 """
 
 from __future__ import annotations
@@ -28,9 +32,9 @@ from gossip.protocol.node import Node
 from gossip.transfer.files import FragmentBuffer
 from gossip.transfer.transfer import ModelTransfer
 
-MEAN_MODELS_MAX = 8  # models downloaded for a mean; more would hardly change it
-# A wait without progress times out after these seconds plus the duration of these steps. A peer may be in a long step,
-# or evaluating its model.
+MEAN_MODELS_MAX = 8  # the maximum number of models to download; more would hardly change the mean
+# A wait without progress times out after STALLED_S seconds plus the duration of STALLED_STEPS training steps. The
+# timeout is long because a peer may be in a slow step, or evaluating its model.
 STALLED_S = 120.0
 STALLED_STEPS = 10
 POLL_S = 0.1
@@ -40,7 +44,7 @@ Waits = Generator[float, None, Result]  # yields the seconds to wait before it g
 
 
 class MeanCounts(NamedTuple):
-    """How many models a mean has, and how many were left out because they are far from the others."""
+    """The number of models that were averaged, and the number that were left out as outliers."""
 
     models: int
     left_out: int = 0
@@ -112,7 +116,7 @@ def holding_mean(transfer: ModelTransfer, sync: LoopSteps, peers: Peers, within_
         transfer.decode(index, body)
         bodies.put(member, index, body)
 
-    # Our model is set aside first, so that members who ask for it meanwhile get it from the copy.
+    # Back up the local model first. Peers that download it while the tensors hold the mean are served from the backup.
     with closing(transfer.new_fragment_buffer()) as bodies, sync.whole.set_aside() as read_local:
         wait_for(peers.download(members, requests, on_fragment, lambda: sync.clock() < deadline))
         complete = [key for key in members if bodies.count(key) == len(requests)]
@@ -137,7 +141,7 @@ class FinalMean:
         self._requests = transfer.requests(Purpose.FINAL)
 
     def run(self) -> Waits[None]:
-        """End the node, and give the model the mean. Warns if the members' models may differ."""
+        """Stop the node, and load the mean into the model. Warns if the members' final models may differ."""
         transfer = self._transfer
         peers = self._peers
         sync = self._sync
@@ -172,7 +176,7 @@ class FinalMean:
             if has_mean := bool(complete) and not (differing and complete == [peers.key]):
                 sync.whole.write(transfer.mean_fragments(bodies, complete))
             else:
-                sync.sync_now()  # members of version 0.4.0 end with exchanges
+                sync.sync_now()  # peers that run version 0.4.0 finish by pairwise averaging, so apply their updates
         if not differing and others and len(complete) < len(sources):
             peers.notify(f"the final mean has only {len(complete)} of {len(sources)} members' models")
         if differing:
@@ -209,6 +213,7 @@ class FinalMean:
 
     def _wait(self, activity: str, is_done: Callable[[Status], bool]) -> Waits[None]:
         while pending := [status for status in self._peers.statuses().values() if not is_done(status)]:
+            # Any change of this tuple counts as progress. The received bytes are counted in units of 2 MiB.
             state = activity, len(pending), self._transfer.served, pending[0].bytes_received >> 21
             if not self._progress.should_continue(
                 state, f"final averaging: waiting for {len(pending)} of the members {activity}"

@@ -1,4 +1,13 @@
-"""Defines `LoopMember`, through which a user's training loop takes part in a swarm."""
+"""Defines `LoopMember`, through which a user's training loop takes part in a swarm.
+
+A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. A
+member's node is its networking part, which runs on background threads beside the user's training loop. A ticket is the
+secret string with which a process joins a swarm. A fragment is the part of a model that one message of a download
+carries. A streamed model is too large to keep a CPU copy of, so peers' updates are written directly to its tensors.
+
+A model's layout says which of its tensors are averaged. Its fingerprint summarises the settings and frozen weights that
+must be equal on all members.
+"""
 
 from __future__ import annotations
 
@@ -36,18 +45,19 @@ from gossip.spec.experiment import Experiment, from_canonical, from_table
 FRAGMENT_TIMEOUT_S = 600.0  # joining fails if no fragment of the swarm's model arrives for this long
 MEAN_WITHIN_S = 30.0  # default timeout for downloading peers' models in `mean`
 FINGERPRINT_TIMEOUT_S = 60.0  # long, because a fingerprint may be queued behind fragments
-FINGERPRINTS_ASKED = 3  # members asked for their fingerprints
+FINGERPRINTS_ASKED = 3  # the maximum number of members that are asked for their fingerprints
 STEP_COUNT_TIMEOUT_S = 1.0  # timeout for the node to count the loop's last steps
 COUNT_SHARE = 0.04  # fraction of a long step's duration that the loop may wait for the node to count it
-LOSS_EVERY_S = 1.0  # reading a loss may wait for a GPU
+LOSS_EVERY_S = 1.0  # minimum interval between reads of the loss tensor, because a read may wait for a GPU
 IDLE_POLLS_MAX = 1_000  # reads of `is_over` without a step, after which the loop counts as stuck
 OTHER_LAYOUT_S = 60.0  # warn if a peer has not adopted the unfrozen parameters after this long
 # Timeouts of `wait_for_end`.
-CUT_OFF_S = 60.0  # all links are lost
-IDLE_S = 600.0  # no member makes a step; long, because peers may be evaluating
-FIRST_STEP_S = 5.0  # no peer has reported a first step, which takes a moment to arrive
+CUT_OFF_S = 60.0  # how long to wait after all connections are lost
+IDLE_S = 600.0  # how long to wait while no member makes a step; long, because peers may be evaluating
+FIRST_STEP_S = 5.0  # how long to wait for any peer to report its first step
 
-Layout = tuple[tuple[str, ...], int]  # the swarm's description of the model, and the mask of frozen_part.py
+# The swarm's description of the model, and the bit mask of the unfrozen tensors (see frozen_part.py).
+Layout = tuple[tuple[str, ...], int]
 
 
 def check_scaling(scaling: str) -> None:
@@ -57,7 +67,7 @@ def check_scaling(scaling: str) -> None:
 
 
 def loop_experiment(model: UserModel, steps: int, name: str, scaling: str = "none", **machine: str) -> Experiment:
-    """Build the experiment for a swarm of users' loops, in which each step counts as one sample.
+    """Build the run's settings for a swarm of user-written loops. Their `samples` field counts optimizer steps.
 
     Args:
         model: The model to exchange.
@@ -117,16 +127,15 @@ class LoopMember:
             if resumable is not None:
                 past, lock = resumable
                 if previous_member is not None and previous_member.node_key == past.node_key:
-                    # Unlike the folder, it has the protocol state that matches the model in memory.
+                    # Prefer the state kept in memory. Unlike the run folder, it matches the model's current weights.
                     past = previous_member
                 options = replace(options, past=past if loaded_progress is None else loaded_progress.applied_to(past))
             elif loaded_progress is not None and previous_member is None and not (options.ticket or options.fresh):
                 options = replace(options, progress=loaded_progress.for_new_swarm(self._experiment))
                 if options.progress is not None:
                     options.on_notice("a new swarm continues from the checkpoint's progress; fresh=True starts at 0")
-        self.saved_on_exit: SavedMember | None = (
-            None  # the state for rejoining with this model; None if the run has ended
-        )
+        # The state for rejoining with this model, or None if the run has ended.
+        self.saved_on_exit: SavedMember | None = None
         self._next_loss_at = 0.0
         self._process = os.getpid()
         self._thread = threading.get_ident()
@@ -160,13 +169,15 @@ class LoopMember:
     def _may_change_model(self, names: tuple[str, ...]) -> bool:
         """Return whether the node's jobs may run while it joins. Raise ModelMismatchError for an incompatible model.
 
-        Jobs write to a streamed model's tensors, and a model that is refused must stay as it was.
+        Jobs are functions that the node queues for the user's thread. They write to a streamed model's tensors, so they
+        must wait for the compatibility check: a rejected model has to stay unchanged.
         """
         frozen = self._model.frozen
         others = self._node.others
         if not (others or self._trainer.transfer.is_loading):
             return True
-        if frozen.merged_mask(others) != frozen.unfrozen:  # sketches can be compared once the node has started again
+        # Peers have unfrozen more tensors. Frozen values can be compared only after a restart with their layout.
+        if frozen.merged_mask(others) != frozen.unfrozen:
             return False
         self._check_model_matches_swarm(names)
         return True
@@ -206,7 +217,7 @@ class LoopMember:
         return fingerprints
 
     def _join(self, model: UserModel, options: LoopOptions, lock: RunLock | None) -> None:
-        """Join the swarm. If it began with other parameters frozen than this model has, adopt its layout."""
+        """Join the swarm. If the swarm started with a different set of frozen parameters, adopt its layout."""
         may_begin = partial(self._may_change_model, model.names)
         if (past := options.past) is not None:
             names = from_canonical(past.experiment.encode()).model.torch
@@ -229,7 +240,7 @@ class LoopMember:
     ) -> None:
         """Start a node and wait until it has a model. Restart it whenever peers have unfrozen more parameters.
 
-        may_begin: see `LoopSteps.do_jobs`.
+        The node's queued jobs run only while `may_begin` returns True; see `LoopSteps.do_jobs`.
         """
         progress = Progress(options.on_notice, FRAGMENT_TIMEOUT_S)
         has_state = bool(options.past and options.past.notes)
@@ -238,7 +249,8 @@ class LoopMember:
             while True:
                 self._sync.do_jobs(0.1, may_begin)
                 is_ready = self._sync.may_step.is_set() or self._node.has_ended.is_set()
-                if self._node.is_over and self._node.ends_by_download:  # such a node waits for `finish`
+                # This node keeps running until `finish` is called.
+                if self._node.is_over and self._node.ends_by_download:
                     is_ready |= not self._trainer.transfer.is_loading
                 self._raise_failure()
                 if is_ready:
@@ -341,7 +353,10 @@ class LoopMember:
 
     @property
     def rate_scale(self) -> float:
-        """The factor by which the swarm can raise one member's learning rate: 1 alone, more when models mix well."""
+        """The factor by which the learning rate can be raised, compared with training on one machine.
+
+        It is 1 for a single member, and higher if several members average their models often enough.
+        """
         return self._node.rate_scale
 
     @property
@@ -351,7 +366,10 @@ class LoopMember:
 
     @property
     def step_share(self) -> float:
-        """The update rule's factor on the next step's learning rate, beyond that of `scaling`: 1 with IID data."""
+        """The factor that the averaging algorithm applies to the next step's learning rate; 1 with IID data.
+
+        It does not include the factor that `scaling="members"` applies.
+        """
         scale = self._trainer.rate_scale
         return self._trainer.policy.rate_factor(scale) / scale
 
@@ -397,7 +415,10 @@ class LoopMember:
             self._sync.after_last_step()
 
     def _serve_downloads(self) -> None:
-        """Serve newcomers while the loop only polls. Reading the model may need the user's thread."""
+        """Let joining members download the model while the loop reads properties but makes no steps.
+
+        A download may need a copy of the model, which only the user's thread can make.
+        """
         if (os.getpid(), threading.get_ident()) == (self._process, self._thread) and not self._node.has_ended.is_set():
             self._sync.whole.refresh_shared()
 
@@ -464,8 +485,8 @@ class LoopMember:
     def mean(self, within_s: float = MEAN_WITHIN_S) -> Iterator[int]:
         """Load the mean of the members' models for the duration of a `with` block, to evaluate or save it.
 
-        Make no steps inside the block. The mean covers up to nine members, and leaves out those that the defence
-        ignores. Warns if peers could not be reached.
+        Make no steps inside the block. The mean covers up to nine members, and leaves out members whose updates are
+        being rejected as faulty. Warns if peers could not be reached.
 
         Args:
             within_s: The timeout for the downloads, in seconds. Only what arrives in time is averaged.
@@ -498,7 +519,7 @@ class LoopMember:
         self, exc_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Leave the swarm. At the end of the run the members average a last time first, and the model gets the mean."""
-        # This comes first, because the final averaging waits for this sync.
+        # Sync the model first, because the node's final averaging waits for this sync.
         self._sync.leave(is_consistent=exc_type is None)
         if exc_type is None and not self._node.is_over:
             self._flush_step_count()
@@ -545,7 +566,8 @@ class LoopMember:
             and progress.should_continue(self.progress, "")
         ):
             self._sync.sync_now()
-            # A paused node cannot unfreeze.
+            # Declaring that this member has no steps left pauses its node, and a paused node cannot change its layout.
+            # So declare it only while no change of layout is pending.
             self._node.set_out_of_steps(self._node.unfrozen == self._model.frozen.unfrozen)
             self._follow_unfreezing()
             if not self._sync.is_alone:
@@ -569,9 +591,11 @@ class LoopMember:
 
     def _after_step(self) -> None:
         self._raise_failure()
-        if self._sync.has_long_steps:  # let the swarm count this one before the loop asks whether to make another
+        # Wait until the progress includes this step, so that `is_over` is current before the next slow step starts.
+        if self._sync.has_long_steps:
             self._node.wait_until_counted(COUNT_SHARE * self._sync.step_s)
-            self._sync.do_jobs()  # the offer that this count has begun need not wait for another step
+            # Counting may have started an exchange with a peer. Serve it now instead of after the next step.
+            self._sync.do_jobs()
         if not self._sync.is_finite:
             self._leave_as_invalid(self._model.first_invalid())
         was_alone = self._is_alone

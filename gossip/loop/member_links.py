@@ -1,6 +1,9 @@
-"""Lets the user's thread fetch fragments over the node's own links, which belong to the node's thread.
+"""Lets the training loop's thread download peers' models over connections that belong to the networking thread.
 
-A member behind a router cannot be dialed, so a link that is up already may be the only way to its model.
+The networking thread runs the node, whose connections to peers are called links. A peer behind a NAT router cannot be
+dialed, so an existing link may be the only way to reach it.
+
+A fragment is the part of a model that one message of a download carries.
 """
 
 from __future__ import annotations
@@ -35,7 +38,8 @@ class MemberLinks:
         self._transport = transport
         self._parse_reply = partial(reply_from_event, spec_hash, PayloadKind.FRAGMENT)
         self._requests: queue.SimpleQueue[tuple[bytes, FragmentRequest, Deliver]] = queue.SimpleQueue()
-        self._awaited: dict[bytes, dict[int, Deliver]] = {}  # by peer and fragment
+        # Callbacks of open requests, by peer key and fragment index.
+        self._awaited: dict[bytes, dict[int, Deliver]] = {}
 
     def request(self, peer: bytes, request: FragmentRequest, deliver: Deliver) -> None:
         """Queue a request, from any thread. The node's thread calls `deliver` with the reply, or with LinkDown."""
@@ -48,7 +52,7 @@ class MemberLinks:
             peer, request, deliver = self._requests.get()
             if self._transport.send(peer, (wire.encode_message(request),), wire.kind_of_message(request)):
                 self._awaited.setdefault(peer, {})[request.index] = deliver
-            elif self._transport.is_up(peer):  # its queue is full
+            elif self._transport.is_up(peer):  # the link's send queue is full
                 deliver(Reply(peer, request.index, refusal="BUSY"))
             else:
                 deliver(LinkDown(peer, "the link was closed"))
@@ -74,7 +78,8 @@ class LiveRoutes:
         self._links = links
         self._transport = transport
         self._is_closed = False
-        self._events: queue.SimpleQueue[Reply | WireEvent] = queue.SimpleQueue()  # also from the node's thread
+        # The node's thread also writes to this queue.
+        self._events: queue.SimpleQueue[Reply | WireEvent] = queue.SimpleQueue()
         self._fetcher = Fetcher(transport, spec_hash, PayloadKind.FRAGMENT, self._events.put)
 
     def dial(self, peer: bytes, addresses: str) -> None:

@@ -1,8 +1,9 @@
-"""Keeps a float32 copy of the user's tensors in CPU memory, which exchanges can change at any time.
+"""Keeps a float32 copy of the user's tensors in CPU memory, to which peers' updates can be added at any time.
 
 A sync adds the copy's changes to the tensors, and copies the sums back. It works on one bucket, a contiguous range of
-the flattened tensors, at a time. A GPU does this during the loop's next steps. Both partners of an exchange move by the
-same amount, so a bucket that is a few steps old does no harm.
+the flattened tensors, at a time. A GPU does this during the loop's next steps. The copy may therefore be a few steps
+old. This is harmless: when two peers average (an exchange), one adds an update and the other subtracts the same update,
+so the sum of their models is preserved.
 """
 
 from __future__ import annotations
@@ -17,13 +18,14 @@ from numpy.typing import NDArray
 from gossip.mixing.store import is_finite
 
 Vector = NDArray[np.float32]
-IN_FLIGHT_MAX = 8  # buckets that a GPU copies at once: each takes 2 MB of pinned memory
+IN_FLIGHT_MAX = 8  # the maximum number of concurrent bucket copies from a GPU; each takes 2 MB of pinned memory
 
 
 class FlatTensors(Protocol):
-    """The user's tensors, seen as one vector in buckets. `exact` and `rounded` are float32, as long as the bucket.
+    """The user's tensors, seen as one flat vector that is divided into buckets.
 
-    For tensors of lower precision, `exact` is what the values would be in float32, and `rounded` what they are.
+    The arguments `exact` and `rounded` are float32 arrays of the bucket's length. `exact` holds the values at full
+    precision, and `rounded` holds them after rounding to the tensors' dtype.
     """
 
     size: int
@@ -42,7 +44,7 @@ class FlatTensors(Protocol):
         """
 
     def begin(self, bucket: int, change: Vector) -> None:
-        """Add a change, and begin to copy the sum. `change` may be overwritten afterwards."""
+        """Add `change` to a bucket, and start copying the result to the CPU. The caller may then reuse `change`."""
 
     def is_ready(self, bucket: int) -> bool:
         """Return whether `end` would return without blocking."""
@@ -103,7 +105,7 @@ class Mirror:
         self.sync_some(blocking=True)
 
     def overwrite(self) -> None:
-        """Replace the tensors' values by the copy. Until then, `synced` may serve as scratch memory."""
+        """Replace the tensors' values by the copy. This resets `synced`, whose previous contents do not matter."""
         self._cancel()
         for index, bucket in enumerate(self._tensors.buckets):
             self._tensors.write(index, self.copy[bucket], self.synced[bucket])

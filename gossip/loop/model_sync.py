@@ -1,7 +1,12 @@
-"""Syncs a user's model with its CPU copy `x` (mirror.py), and applies the update rule to `x`.
+"""Keeps a user's model in sync with its flat CPU copy `x`, the mirror (mirror.py), which is averaged with peers.
 
-This runs on the user's thread, and never waits for exchanges. Syncs have a budget, a fraction of the loop's time. One
-is due in each exchange period. Extra syncs use the remaining budget, so that updates reach the model sooner.
+Syncs run on the training loop's thread, and never wait for the network. They have a budget, which is a fraction of the
+loop's time. One sync is required in each period, the number of steps between two exchanges. Extra syncs use the
+remaining budget, so that peers' updates reach the model sooner.
+
+In an exchange, two members of the swarm average a part of their models. The update rule is the algorithm that decides
+which parameters are averaged, and how far they move. It is applied to `x`. The trainer's thread is the background
+thread that reports the loop's steps.
 """
 
 from __future__ import annotations
@@ -28,12 +33,14 @@ from gossip.mixing.replica import Replica
 from gossip.protocol.exchanging.pacing import REPORT_S
 from gossip.training.interface import WorkerThread
 
-# This many syncs with a peer get the largest budget, which then decays over as many more. The rule cannot measure
-# heterogeneity until the whole model has been mixed three times.
+# The first FIRST_SYNCS syncs after a peer has connected get the maximum budget, which then decays over another
+# FIRST_SYNCS syncs. Later the budget depends on how non-IID the data are, but that cannot be measured until the whole
+# model has been averaged three times.
 FIRST_SYNCS = 100
-STALL_MAX = 0.25  # a sync delays a step by at most this fraction of its duration, plus one bucket
-# A sync is charged at most this multiple of the usual time. With PyTorch loaded, Python's garbage collector may take
-# half a second, which would otherwise end exchanges for many seconds.
+# A sync may delay a step by this fraction of the step's duration, plus the time to copy one bucket (about 1 MB).
+STALL_MAX = 0.25
+# At most this multiple of the usual sync time is deducted from the budget. With PyTorch loaded, a garbage collection
+# during a sync may take half a second. Deducting all of that would suspend exchanges for many seconds.
 OUTLIER_RATIO = 5.0
 SECOND_MOMENTS_EVERY = 6  # Adam's second moments change slowly, so only every sixth sync includes them
 ALONE_EVERY_S = 0.5  # interval between syncs while there is no peer
@@ -72,8 +79,8 @@ class ModelSync(LoopSteps):
         self.whole = CopiedModel(model, self.mirror, self.lock, lambda: self._must_overwrite)
         self._tensors = model.tensors
         self._has_norms = bool(model.running_variances)
-        # A small model is synced in one go, with the rule's step. For a larger one the trainer's thread makes that
-        # step, and what it changes arrives with the next sync.
+        # A small model is synced in a single pass, which also applies the update rule. For a larger model, the
+        # trainer's thread applies the rule, and the rule's changes reach the model with the next sync.
         self.is_small = size <= limits.SMALL_MAX
         self._must_overwrite = False  # x came from other members, and is to replace the model
         self._is_downloaded = False  # x is a newcomer's download, and not the final mean
@@ -148,8 +155,9 @@ class ModelSync(LoopSteps):
     def stop_steps(self) -> None:
         """Block the user's next step. Called on the trainer's thread with the lock, which is released for a last sync.
 
-        The final averaging begins with x. After an ordinary sync, some buckets are many steps older than others: three
-        members whose exact mean had 84 % accuracy ended at 51 to 64.
+        The averaging at the end of the run starts from x, so x must be a consistent snapshot. An ordinary sync is
+        spread over many steps, and leaves some parts of x older than others. Without the last sync, three members ended
+        at 51 to 64 % accuracy, although the exact mean of their models had 84 %.
         """
         if self.steps > self._completed_sync_start_step and self.may_step.is_set() and not self._has_left:
             self._last_sync_requested = True
@@ -202,7 +210,7 @@ class ModelSync(LoopSteps):
             if self._is_downloaded and self.is_small and self._has_norms:
                 self.whole.keep_statistics(self.store.x, self.mirror.read())
             self.store.variances.clip(self.store.x)
-            for mirror in filter(None, (self.mirror, self._momentum)):  # donors send no second moments
+            for mirror in filter(None, (self.mirror, self._momentum)):  # a download has no second moments
                 mirror.overwrite()
             self._must_overwrite = self._is_downloaded = False
             return
@@ -224,8 +232,8 @@ class ModelSync(LoopSteps):
         self._synced_at_s = self.clock()
         if self.is_small and with_rule:
             self._apply_rule()
-            # Write the rule's change to the model at once. Skip that if this sync spanned several steps, because it
-            # would block on a GPU.
+            # Write the rule's change to the model immediately. Skip the write if this sync spanned several steps,
+            # because it would block on a GPU.
             if self._sync_start_step == self.steps and not np.array_equal(self.mirror.copy, self.mirror.synced):
                 self.mirror.sync()
         if ends_period:

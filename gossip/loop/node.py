@@ -1,4 +1,10 @@
-"""Runs a node on a background thread beside the user's training loop."""
+"""Runs a node on a background thread beside the user's training loop.
+
+The node is the networking part of a swarm's member: it connects to peers, and averages the model with them. Its
+connections are called links, and the connected peers are its neighbours. A ticket is the secret string with which a
+process joins a swarm. It lists the addresses of some members, the seeds. A status is the small record of its state that
+each member publishes to its peers. A model's layout says which tensors are averaged.
+"""
 
 from __future__ import annotations
 
@@ -50,10 +56,10 @@ from gossip.spec import Experiment, from_canonical
 from gossip.spec.sections import NodeSpec
 from gossip.training.effect_stages import EffectStages
 
-CLOSE_TIMEOUT_S = 5.0  # wait for the node's thread at the end
+CLOSE_TIMEOUT_S = 5.0  # how long to wait for the node's thread to exit
 FINAL_AVERAGING_TIMEOUT_S = 120.0  # timeout for one exchange of the final averaging; the node itself gives up sooner
 CALL_TIMEOUT_S = 5.0  # timeout for a call on the node's thread
-# People pass a loop's ticket on, and expect it to admit others as long as anybody trains. No run takes a year.
+# Users share a ticket, and expect it to stay valid for the whole run. One year is longer than any run.
 TICKET_VALID_S = 365 * 24 * 3600.0
 RESTART_S = 15.0  # delay before reporting that all links are lost, if peers may be restarting to unfreeze parameters
 RESTART_REASON = "it restarts to exchange unfrozen parameters"
@@ -65,12 +71,12 @@ class LoopOptions(NodeOptions):
     """The options of a node beside a user's own loop."""
 
     past: SavedMember | None = None  # the saved member to resume as
-    progress: SavedProgress | None = None  # from the checkpoint that the model was loaded from
+    progress: SavedProgress | None = None  # the progress stored in the checkpoint that the model was loaded from
     rule: Rule = field(default_factory=Rule)
     fingerprint: Fingerprint = field(default_factory=Fingerprint)
 
 
-Wishes = LoopOptions  # its name up to version 0.3.0
+Wishes = LoopOptions  # a compatibility alias: the class had this name up to version 0.3.0
 
 
 def first_difference(local_names: Sequence[str], swarm_names: Sequence[str]) -> str:
@@ -138,7 +144,8 @@ class BackgroundNode:
         self._calls: queue.SimpleQueue[tuple[Callable[[Engine], Any], Future[Any]]] = queue.SimpleQueue()
         self._wake: Callable[[], None] = lambda: None
         self._lock = lock
-        self._swarm: tuple[bytes, SwarmKeys, MemberLinks] | None = None  # the hash in payloads, secret keys, our links
+        # The hash that identifies this run and layout in messages, the swarm's secret keys, and this node's links.
+        self._swarm: tuple[bytes, SwarmKeys, MemberLinks] | None = None
         self._ticket: Ticket | None = None
         self._ticket_at = 0.0  # when the ticket's addresses are next updated
         trainer.sync.is_over = lambda: self.is_over or self.has_ended.is_set()
@@ -208,9 +215,9 @@ class BackgroundNode:
         return has_ended
 
     def statuses(self, *, include_departed: bool = False) -> dict[bytes, Status]:
-        """Return the status of each peer with our layout, by key, neighbours first.
+        """Return the status of each peer that averages the same tensors as this member, by key, neighbours first.
 
-        `include_departed` adds departed peers.
+        With `include_departed`, peers that have left are included.
         """
 
         def find(engine: Engine) -> dict[bytes, Status]:
@@ -238,7 +245,7 @@ class BackgroundNode:
         with contextlib.closing(LiveRoutes(links, transport, spec_hash)) as routes:
             transport.use_permit(permit)
             for _ in Download(routes, requests, on_fragment, time.perf_counter).run(endpoints, should_continue):
-                yield 0.0  # polling the routes waits
+                yield 0.0  # no sleep is needed, because `routes.poll` blocks
 
     def records(self) -> list[dict[str, Any]]:
         """Return a status record for each known member, this one first."""
@@ -277,7 +284,7 @@ class BackgroundNode:
 
     def _run(self) -> None:
         with contextlib.ExitStack() as stack:
-            stack.callback(lambda: self._lock.release() if self._lock else None)  # `_start` may take it
+            stack.callback(lambda: self._lock.release() if self._lock else None)  # `_start` may acquire the lock later
             live = self._start(stack)
             if not self._open_trainer(live.folder.path):
                 return
@@ -427,7 +434,8 @@ class BackgroundNode:
         live.open_folder()
         self.folder = live.folder.path
         if self._lock is None:
-            with contextlib.suppress(OSError):  # a copy of this member trains there, as its user intended
+            # The folder may be locked by another process that the user has deliberately resumed as the same member.
+            with contextlib.suppress(OSError):
                 self._lock = RunLock.take(self.folder)
         live.folder.note(node={"listen": transport.endpoint, "unfrozen": f"{self._frozen.unfrozen:x}"})
         local_seeds = [(transport.address, transport.key)] if transport.address else []

@@ -1,4 +1,4 @@
-"""Shows the user of a training loop those events of its node that call for attention."""
+"""Shows the user of a training loop the swarm's events that need attention."""
 
 from __future__ import annotations
 
@@ -9,7 +9,11 @@ from gossip.observe import Event, Silent
 
 
 class Notices(Silent):
-    """A console that passes a line for each finding to `notify`."""
+    """An event handler that calls `notify` with a line of text for two kinds of event.
+
+    A "finding" describes a diagnosed problem and suggests a remedy. "accepted_again" reports that the updates of a
+    previously ignored member are being used again.
+    """
 
     def __init__(self, notify: Callable[[str], object]) -> None:
         self._notify = notify

@@ -1,7 +1,8 @@
 """Finds the run folder of an unfinished run, so that a restarted loop rejoins the same swarm.
 
-A notebook cell or script that runs again becomes the same member. Peers find it at its old address, and tickets that
-name it stay valid. The folder holds its keys and its known peers, but no model.
+A notebook cell or script that runs again keeps its identity as a member of the swarm. Peers find it at its old address,
+and tickets (the secret strings for joining) that contain this address stay valid. The run folder holds the member's
+keys and known peers, but no model.
 """
 
 from __future__ import annotations
@@ -36,8 +37,8 @@ def find_resumable_member(
     """Find an unfinished run of this model, and lock its folder.
 
     Args:
-        options: Name the folder to check; without one, all of runs/ is searched. With a ticket, the run must belong to
-            the ticket's swarm.
+        options: `options.run_dir` is the folder to check. If it is not set, all of runs/ is searched. With a ticket,
+            the run must belong to the ticket's swarm.
         experiment: Without a ticket, the run must have been started with this experiment.
         matches_model: Tests the run's model description.
 
@@ -64,7 +65,7 @@ def find_resumable_member(
         except BlockingIOError:
             locked_folder = locked_folder or folder
             continue
-        except (GossipError, OSError):  # another run, which is damaged or somebody else's
+        except (GossipError, OSError):  # skip a folder that is damaged or belongs to another user
             continue
         try:
             log = RunFolder(folder).events

@@ -1,6 +1,7 @@
 """Saves and loads the state with which a member rejoins its swarm. It is stored beside the user's checkpoint.
 
-It holds secret keys, so only the file's owner may read it. The model and the optimizer are in the user's own file.
+The saved state includes secret keys, so only the file's owner may read it. The model and the optimizer are in the
+user's own file.
 """
 
 from __future__ import annotations
@@ -30,14 +31,15 @@ class SavedMember(msgspec.Struct, frozen=True, kw_only=True):
 
     format: int = FORMAT
     node_key: str  # secret: anyone who has it can impersonate this member
-    owner_key: str = ""  # secret: signs the owner's commands, and only the swarm's founder has it
+    # Secret: signs commands such as pause and stop. Only the member that started the swarm has this key.
+    owner_key: str = ""
     swarm: SwarmFile
-    experiment: str  # the canonical spec
+    experiment: str  # the run's settings, in their canonical serialisation
     steps: int
     notes: dict[str, Any]  # the protocol's state, such as counters and progress
     folder: str  # the run folder
     port: int = 0  # the port that peers dial
-    policy: dict[str, Any] = {}  # from ExchangePolicy.state
+    policy: dict[str, Any] = {}  # the averaging algorithm's state, from `ExchangePolicy.state`
     unfrozen: Mask = "0"
 
     def write(self, path: Path) -> None:
@@ -45,7 +47,10 @@ class SavedMember(msgspec.Struct, frozen=True, kw_only=True):
         write_atomically(path, msgspec.json.encode(self), mode=0o600)
 
     def current_swarm_file(self, folder: Path) -> SwarmFile | None:
-        """Read the run folder's swarm file, which may list newer members. Return None if it is gone or not ours."""
+        """Read the run folder's swarm.json, whose list of members may be newer than the checkpoint's.
+
+        Returns None if the file is missing or belongs to another swarm.
+        """
         swarm = read_swarm_file(folder) if (folder / "run.json").exists() else None
         if swarm is None or swarm.key != self.swarm.key:
             return None
@@ -53,7 +58,10 @@ class SavedMember(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SavedProgress(msgspec.Struct, frozen=True, kw_only=True):
-    """The part of a SavedMember that belongs to its model. It has no secrets, since people publish checkpoints."""
+    """The training progress of a SavedMember.
+
+    It has no secrets, because it goes into checkpoints that may be shared.
+    """
 
     swarm_id: str
     total_steps: int  # the run's length when the swarm was started
@@ -63,7 +71,7 @@ class SavedProgress(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def of(cls, member: SavedMember) -> SavedProgress:
-        """Extract the progress from a saved member."""
+        """Extract the progress from a saved member, without its record of each peer's contributed work ("vouched")."""
         return cls(
             swarm_id=member.swarm.swarm_id,
             total_steps=from_canonical(member.experiment.encode()).train.samples,
@@ -93,7 +101,10 @@ class SavedProgress(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.structs.replace(member, steps=self.steps, notes=self.notes, unfrozen=unfrozen)
 
     def for_new_swarm(self, experiment: Experiment) -> SavedProgress | None:
-        """Return this progress without the old swarm's commands and member count, or None if the lengths differ."""
+        """Return this progress for use in a new swarm, or None if the new run has a different number of steps.
+
+        The old swarm's commands and its member count, which is stored as "company", are reset.
+        """
         if experiment.train.samples != self.total_steps:
             return None
         return msgspec.structs.replace(self, notes=self.notes | {"commands": {}, "company": 0})

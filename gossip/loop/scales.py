@@ -1,7 +1,8 @@
 """Warns a member whose learning rate or input scale differs from most peers' by an order of magnitude.
 
-The defence against bad updates may not notice such a mistake: Adam's steps are the same for inputs from 0 to 255. But
-the common model will not fit that member's data.
+The checks on the size of peers' updates may miss such a mistake. For example, Adam's steps have the same size whether
+pixels range from 0 to 1 or from 0 to 255. But the shared model will not fit the data of a member that scales its inputs
+differently.
 """
 
 from __future__ import annotations
@@ -15,8 +16,12 @@ from statistics import median_low
 # A checksum of the optimizer's name, then log2 of each of the peak rate, the inputs' root mean square and the current
 # rate. Unknown values are NaN.
 SCALES_FORMAT = struct.Struct("<Heee")
-RATE_RATIO = 9.0  # a mistyped digit gives 10, and scaling with the batch size rarely more than 8
-INPUT_RATIO = 16.0  # unscaled pixels give 100 or more, and members' ordinary data a few times
+# Learning rates that differ by this factor cause a warning. A misplaced decimal point changes a rate by a factor of 10,
+# whereas adapting it to the batch size rarely changes it by more than 8.
+RATE_RATIO = 9.0
+# Input scales that differ by this factor cause a warning. Unnormalised pixels are at least 100 times too large, whereas
+# correctly normalised datasets differ only by a small factor.
+INPUT_RATIO = 16.0
 
 
 class Scales:
@@ -34,7 +39,7 @@ class Scales:
         self._has_warned_of_rate = self._has_warned_of_inputs = False
 
     def on_inputs(self, size: float) -> None:
-        """Record the root mean square of a batch. Others learn only the nearest power of 2."""
+        """Record the root mean square of a batch. It is rounded to a power of 2 before peers see it."""
         self._log_inputs = round(_log2(size), 0)
 
     def encode(self, present_rate: float = 0.0) -> bytes:
@@ -73,9 +78,9 @@ def is_rate_too_high(peer_scales: bytes, local_scales: bytes) -> bool:
 
 
 def _deviating_peer_median(local_log: float, peer_logs: Iterable[float], ratio: float) -> float:
-    """Return the median of the peers that differ from us by `ratio`, if they are the majority, and otherwise 0.
+    """Return the median of the peers' values that differ from the local value by a factor of at least `ratio`.
 
-    The first two arguments are base-2 logarithms. The result is not.
+    Returns 0 unless most peers differ that much. The first two arguments are base-2 logarithms, but the result is not.
     """
     finite_logs = [value for value in peer_logs if abs(value) < 128]
     deviating_logs = [value for value in finite_logs if abs(value - local_log) >= math.log2(ratio)]

@@ -1,6 +1,7 @@
-"""Compares tensors that members do not exchange, by a few random projections of some of their values.
+"""Checks that peers hold the same values in tensors that are never sent, such as frozen weights.
 
-Unlike a digest, a sketch stays almost the same where a member keeps the values in a type of fewer bits.
+Peers compare sketches: a few random projections of a subset of the values. Unlike a hash, a sketch stays almost the
+same if a peer stores the values at a lower precision.
 """
 
 from __future__ import annotations

@@ -3,6 +3,12 @@
 No other thread touches the user's tensors through their library: a GPU's driver may not allow that, and the current
 device and autocast belong to one thread. A subclass brings the exchanges' updates to the tensors: through a copy of the
 model (model_sync.py), or in place (device_sync.py).
+
+In an exchange, two members of the swarm average a part of their models. A sync applies the resulting updates to the
+tensors. A member's node is its networking part, which runs on background threads beside the user's training loop. One
+of these threads, the trainer's thread, reports the loop's steps to the node once per period of several steps. The
+replica is the local model as exchanges see it, and the store holds the replica's parameters. The update rule is the
+algorithm that decides which parameters are averaged, and how far they move.
 """
 
 from __future__ import annotations
@@ -42,10 +48,10 @@ class LoopSteps(ABC):
         self.may_step = threading.Event()  # clear while the run is paused, or the swarm's model is being loaded
         self.is_over: Callable[[], bool] = lambda: False
         self.is_alone = True
-        self.scales_rate = False  # the swarm's learning rate grows with its members
+        self.scales_rate = False  # whether the learning rate grows with the number of members
         self.period = 1  # steps between two reports to the node
         self.progress_at: Callable[[int], float] = lambda steps: 0.0  # estimates the run's progress at a local step
-        self.report_at = math.inf  # steps at which to report at once, because the end of the run is near
+        self.report_at = math.inf  # the step count that triggers an immediate report, near the end of the run
 
         # The node's threads read these.
         self.report_due = threading.Event()  # wakes the trainer's thread
@@ -65,7 +71,10 @@ class LoopSteps(ABC):
 
     @property
     def every(self) -> int:
-        """The steps in a period, capped by time because the node does not know the step duration at first."""
+        """The number of steps between two reports: `period`, limited to about REPORT_S seconds of steps.
+
+        The limit is needed because the node chooses the first period before it knows how long a step takes.
+        """
         return min(self.period, max(1, math.ceil(REPORT_S / self.step_s))) if self.step_s else self.period
 
     @property
@@ -136,7 +145,8 @@ class LoopSteps(ABC):
     def post(self, job: Job) -> None:
         """Have the user's thread call `job` between two steps, with the lock. Any thread may post.
 
-        Ctrl-C waits for the end of the job. A second one interrupts it, and the job is then called again later.
+        A first Ctrl-C is deferred until the job has ended. A second Ctrl-C interrupts the job, which is run again
+        later.
         """
         self._jobs.append(job)
         self._is_posted.set()
@@ -145,11 +155,11 @@ class LoopSteps(ABC):
         """Do the jobs that are waiting, in order.
 
         Args:
-            timeout_s: How long to wait for the first one.
-            may_begin: Asked once there are jobs. They keep waiting if it returns False, or raises.
+            timeout_s: How long to wait for a job to arrive.
+            may_begin: Called before the first job runs. The jobs stay queued if it returns False, or raises.
         """
         self.whole.refresh_shared()
-        if self.whole.is_set_aside:  # the tensors hold another model
+        if self.whole.is_set_aside:  # the tensors temporarily hold another model, which jobs must not access
             self.may_step.wait(timeout_s)
             return
         if timeout_s:

@@ -1,6 +1,10 @@
 """Presents a user's loop to the node as a trainer (training/interface.py), whatever the size of its model.
 
 The user's thread makes the steps, as steps.py describes. The trainer's thread reports them to the node.
+
+A member's node is its networking part, which runs on background threads beside the user's training loop. A newcomer is
+a joining member, which downloads the current model from other members, its donors. A streamed model is too large to
+keep a CPU copy of, so peers' updates are written directly to its tensors.
 """
 
 from __future__ import annotations
@@ -35,13 +39,14 @@ TIMED_REPORTS = 3  # the step duration is the median over this many reports
 class LoopTrainer:
     """Adapts a user's model to the node's trainer interface. Create it on the user's thread.
 
-    Its defence has no common samples to try updates on, so it judges peers by their distance.
+    The node has no shared validation data on which to test a peer's update. It therefore detects faulty peers by the
+    distance between their parameters and the local parameters.
 
     Args:
         model: The user's model. Its size selects the parameter store and the encoding of downloads; see limits.py.
         seed: 0 to 2**63 - 1, for random rounding.
         steps: The steps that this member made before a restart.
-        policy: The update rule and the defence.
+        policy: The settings of the averaging algorithm, and of the checks on peers' updates.
         clock: Monotonic seconds.
     """
 
@@ -67,7 +72,9 @@ class LoopTrainer:
         self.lock = self.sync.lock
         self.store_thread = self.sync.store_thread
         self.exchange_cpu = ExchangeCpu()
-        self.meanwhile: Callable[[], None] = lambda: None  # never called: the user's steps are on another thread
+        # The interface's callback for work between steps. It is never called, because the user's thread makes the
+        # steps.
+        self.meanwhile: Callable[[], None] = lambda: None
         self.loss = 0.0  # as last logged by the user
         self.accuracy = -1.0  # negative until it is logged
         # The protocol sets these three, but a user's loop only uses `rate_scale`.
@@ -95,7 +102,7 @@ class LoopTrainer:
 
     @property
     def settings(self) -> dict[str, Any]:
-        """The fields of the node's NodeSettings that depend on the model's size, once it is open."""
+        """The fields of the node's NodeSettings that depend on the model's size, valid after `open`."""
         return {"start_digests": self.transfer.digests, "is_streamed": self.model.is_streamed}
 
     def compare_donors(self, donors: tuple[bytes, ...]) -> ev.DonorsCompared:
@@ -126,7 +133,7 @@ class LoopTrainer:
         """Stop the node at the end of the run, and load the members' mean into the model."""
         if peers.ends_by_download:
             yield from FinalMean(self.transfer, self.sync, peers).run()
-        else:  # the exchanges' mean lacks the steps that were made after the run's end
+        else:  # the result of pairwise averaging replaces the model, and so discards steps made after the run's end
             self.sync.sync_now(has_final_mean=(yield from peers.end_run()))
         if self.transfer.differences is not None:
             self.transfer.differences.start.path.unlink(missing_ok=True)
@@ -142,7 +149,7 @@ class LoopTrainer:
     def steps(self) -> int:
         return self.sync.steps
 
-    samples = steps  # a swarm of loops counts steps, whatever is in their batches
+    samples = steps  # the run's length is measured in steps, so each step counts as one sample
 
     @property
     def longest_gap_s(self) -> float:
@@ -192,8 +199,9 @@ class LoopTrainer:
     def _report(self) -> ev.StepsDone:
         """Report the steps so far. Their duration is wall time, because the loop's CPU time is unknown.
 
-        A loop also waits for others, evaluates and saves. The median keeps such a pause from counting as slow steps.
-        It is taken over reports, since a GPU's steps return at once until one of them waits for all.
+        A loop also spends time waiting, evaluating and saving. Using a median keeps these interruptions from counting
+        as slow steps. The median is over reports and not over single steps, because a GPU runs asynchronously: most
+        steps return immediately, and an occasional step waits for all the queued work.
         """
         now = self._clock()
         steps = self.steps
@@ -207,14 +215,15 @@ class LoopTrainer:
     def set_progress(self, progress: float, per_step: float) -> None:
         """Update the progress estimate, and schedule a report halfway to the run's end.
 
-        Only reported steps can end the run, and each report improves the estimate.
+        The node notices the end of the run only when steps are reported. Halving the remaining distance makes reports
+        more frequent near the end, and each report improves the estimate.
         """
         reported = self._reported_steps
         self.sync.progress_at = lambda steps: progress + per_step * (steps - reported)
         self.sync.report_at = reported + (1.0 - progress) / per_step / 2 if per_step > 0 else math.inf
 
     def take_shared(self, parcel: bytes) -> None:
-        """Ignore shared samples, because the user's loop loads its own data."""
+        """Ignore training samples that a peer has shared, because the user's loop loads its own data."""
 
     def state(self, into: TrainerState | None = None) -> TrainerState:
         """Return only the step count, because the user saves the model."""
@@ -224,7 +233,10 @@ class LoopTrainer:
         return self.state()
 
     def show_work(self, number: int) -> str:
-        """Refuse an audit, because the node knows neither the loop's samples nor how it trains."""
+        """Refuse a peer's request to verify this member's steps (an audit), and return the reason code.
+
+        The steps cannot be replayed, because the node knows neither the loop's data nor its training code.
+        """
         return "OWN_LOOP"
 
     def evaluate(self, *, full: bool) -> Evaluation:

@@ -1,4 +1,8 @@
-"""Describes a user's model to the swarm, independently of the library that trains it."""
+"""Describes a user's model to the swarm, independently of the library that trains it.
+
+The members of a swarm average their models as one flat vector, which is divided into blocks of 256 values. A streamed
+model is too large to keep a CPU copy of, so peers' updates are written directly to its tensors.
+"""
 
 from __future__ import annotations
 
@@ -31,18 +35,20 @@ class UserModel:
     momentum: FlatTensors | None = None  # the optimizer's momentum, if it may be averaged
     momentum_coefficient: float = 0.0
     second_moments: FlatTensors | None = None  # Adam's second moments, bounded below as in mixing/second_moments.py
-    running_variances: Sequence[tuple[slice, slice]] = ()  # where each batch normalisation has its means and variances
-    shared_buffers: Sequence[slice] = ()  # where `tensors` has other values that no optimizer trains
+    # The positions of each BatchNorm layer's running means and running variances in the flat vector.
+    running_variances: Sequence[tuple[slice, slice]] = ()
+    shared_buffers: Sequence[slice] = ()  # the positions of the other averaged buffers in the flat vector
     loss: Callable[[], float] | None = None  # evaluates the current model on held-out samples
     frozen: FrozenPart = field(default_factory=FrozenPart)
     # Rebuilds this model for a swarm's description and mask of unfrozen tensors. Returns None if the models differ in
     # more than which tensors are frozen.
     with_layout: Callable[[tuple[str, ...], int], UserModel | None] = lambda names, unfrozen: None
-    first_invalid: Callable[[], str] = str  # reads all tensors, and names one that is not finite; "" if all are
+    # Returns the name of the first tensor that holds NaN or infinity, or "" if there is none.
+    first_invalid: Callable[[], str] = str
     buffers_start: int | None = None  # offset of the buffers, which start a new block; None if there are none
     is_bfloat16: bool = False  # whether all tensors are bfloat16
     device: DeviceModel | None = None  # set for a streamed model, whose tensors exchanges access directly
-    differences: bool | None = None  # whether it is transferred as differences; None leaves that to its size
+    differences: bool | None = None  # overrides `sends_differences`; with None, the model's size decides
 
     @property
     def is_streamed(self) -> bool:
@@ -50,12 +56,13 @@ class UserModel:
 
     @property
     def sends_differences(self) -> bool:
-        """Whether it is transferred as its difference from the starting weights, and not in 8 bits."""
+        """Whether a download holds the difference from the starting weights, instead of the weights in 8 bits."""
         if self.is_streamed:
             return True
         return self.tensors.size > limits.SMALL_MAX if self.differences is None else self.differences
 
     @property
     def form(self) -> ModelForm:
+        """The model's total number of blocks, its number of trained blocks, and whether it is stored in bfloat16."""
         trained = self.tensors.size if self.buffers_start is None else self.buffers_start
         return ModelForm(-(-self.tensors.size // BLOCK), -(-trained // BLOCK), self.is_bfloat16)

@@ -1,7 +1,11 @@
-"""Reads and writes a user's whole model, to serve downloads and to load a mean or a donor's model temporarily.
+"""Reads and writes all of a user's model: to let peers download it, or to load another model into it temporarily.
 
-Downloads are served on the node's threads. These read tensors in CPU memory directly, and otherwise a copy that the
-user's thread has made.
+Background threads serve the downloads. They read tensors in CPU memory directly. For tensors on a GPU, they read a copy
+that the training loop's thread (the user's thread) has made.
+
+A block is 256 consecutive values of the flattened model. In an exchange, two members of the swarm average a part of
+their models. Exchanges normally work on a CPU copy of the model, the mirror. A streamed model is too large to keep a
+CPU copy of, so peers' updates are written directly to its tensors.
 """
 
 from __future__ import annotations
@@ -26,7 +30,8 @@ from gossip.transfer.files import Read, Snapshot
 from gossip.transfer.transfer import Fragments, assemble_into, rows_reader
 
 SNAPSHOT_SHARE = 0.02  # fraction of the loop's time that writing snapshots for downloads may take
-# A stale snapshot is deleted after this long without a request; a refused newcomer retries within 10 s.
+# An outdated snapshot is deleted after this long without a request. This exceeds the 10 s within which a joining peer
+# repeats a refused request.
 SNAPSHOT_IDLE_S = 15.0
 
 
@@ -36,7 +41,7 @@ class WholeModel(ABC):
     def __init__(self, model: UserModel) -> None:
         self._model = model
         self.is_set_aside = False  # the tensors hold another model for now
-        self._served_copy: Read | None = None  # a copy that is shared in place of the tensors
+        self._served_copy: Read | None = None  # if set, downloads read this copy instead of the tensors
         self._serving_lock = threading.Lock()  # held while `_served_copy` is replaced or read
 
     @abstractmethod
@@ -45,7 +50,7 @@ class WholeModel(ABC):
 
     @abstractmethod
     def write(self, fragments: Fragments) -> None:
-        """Put another model into the tensors. Exchanges do not notice."""
+        """Load another model into the tensors, without changing the state that exchanges keep."""
 
     def open(self, start: Snapshot) -> None:  # noqa: B027
         """Receive the file with the starting weights, once it is in the run folder."""
@@ -206,7 +211,10 @@ class StreamedModel(WholeModel):
             self._renew_at = now + (self._clock() - now) / SNAPSHOT_SHARE
 
     def close(self) -> None:
-        """Delete the snapshot. A later request creates a new one, so this also serves after the model is replaced."""
+        """Delete the snapshot.
+
+        This is also called when the model is replaced, so that the next download gets a new snapshot.
+        """
         self._requested_at = -math.inf
         self._delete_snapshot()
 
