@@ -2,7 +2,7 @@
 
 import gossip.torch as gossip
 
-with gossip.join(model, optimizer, "TICKET", steps=100_000) as swarm:  # no ticket: begins a swarm, swarm.ticket
+with gossip.join(model, optimizer, "TICKET", steps=100_000) as swarm:  # omit the ticket to start a swarm
     loader = DataLoader(data, 64, sampler=swarm.sampler(data))
     while not swarm.is_over:
         for x, y in loader:
@@ -11,6 +11,9 @@ with gossip.join(model, optimizer, "TICKET", steps=100_000) as swarm:  # no tick
             optimizer.step()  # peers' updates arrive here; never waits for the network
             optimizer.zero_grad()
             swarm.log(loss=loss)
+
+A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. A
+ticket is the secret string with which a process joins a swarm. The first member reads it from `swarm.ticket`.
 """
 
 from __future__ import annotations

@@ -45,7 +45,10 @@ class Moments(NamedTuple):
         return second_moment_bound(self.group, self.state)
 
     def quantize(self, squares: torch.Tensor) -> None:
-        """Store a changed copy of quantized second moments, which may be some steps old."""
+        """Quantize `squares`, and store them as the optimizer's second moments.
+
+        They may be a few steps old, so they are first clamped to the lower bound that the current first moments imply.
+        """
         squares = squares.clamp(min=self.means().square() * self.bound())
         stored = self.state[self.keys[1]]
         if stored.is_floating_point():
@@ -63,7 +66,7 @@ class Moments(NamedTuple):
         stored = self.state[self.keys[number]]
         if not self.is_quantized:
             return stored
-        if stored.is_floating_point():  # a tensor subclass, as torchao has them
+        if stored.is_floating_point():  # torchao stores quantized moments in a tensor subclass
             return stored.dequantize().float()
         levels = self.state[f"qmap{number + 1}"]  # bitsandbytes's format
         scales = self.state[f"absmax{number + 1}"]
@@ -72,7 +75,7 @@ class Moments(NamedTuple):
 
 
 def find_adam_optimizers(optimizers: Sequence[Optimizer]) -> Sequence[Optimizer]:
-    """Return the optimizers whose second moments are averaged.
+    """Return the optimizers whose second moments are averaged with those of peers.
 
     The result is empty unless the first optimizer is a variant of Adam. It is also empty with amsgrad, whose running
     maximum cannot be averaged.
@@ -111,7 +114,8 @@ def _moment_keys(optimizer: Optimizer) -> MomentKeys | None:
         return None
     if type(optimizer) not in _keys_by_class:
         _keys_by_class[type(optimizer)] = None
-        with contextlib.suppress(Exception), warnings.catch_warnings(action="ignore"):  # it may need other arguments
+        # The probe may fail, for example if the optimizer's constructor needs other arguments.
+        with contextlib.suppress(Exception), warnings.catch_warnings(action="ignore"):
             _keys_by_class[type(optimizer)] = _probe(optimizer)
     return _keys_by_class[type(optimizer)]
 

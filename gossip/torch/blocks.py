@@ -1,6 +1,8 @@
-"""Finds blocks of the vector in the tensors that make it up, and moves arrays to and from their devices.
+"""Maps blocks of the flattened model to positions in its tensors, and copies arrays to and from their devices.
 
-Uses only operations that CUDA and MPS both have, and none that makes the CPU wait for a result.
+All tensors together form one flat vector, and a block is 256 consecutive values of that vector. An upload is a copy
+from the CPU to a device, and a download is a copy back. The indexing uses only operations that both CUDA and MPS
+support, and that do not make the CPU wait for a result.
 """
 
 from __future__ import annotations
@@ -17,22 +19,24 @@ from numpy.typing import NDArray
 from gossip.codec.interface import Blocks
 from gossip.kernels.blocks import BLOCK
 
-PART_BLOCKS_MAX = 1024  # blocks in a part: 1 MB, which stays in a core's cache
-PENDING_BYTES_MAX = 1 << 27  # wait for the device once this much is being uploaded; an exchange needs at most 40 MB
+PART_BLOCKS_MAX = 1024  # the maximum number of blocks in a `Part`: 1 MB, which fits into a CPU core's cache
+# Wait for the device once this many bytes of uploads are pending. One update from a peer needs at most 40 MB.
+PENDING_BYTES_MAX = 1 << 27
 
-# Sources of uploads that a device may still read. MPS reads them in place, and some versions do not keep them alive
-# (pytorch/pytorch#189690). They belong to no model, since an upload may outlast it.
+# CPU tensors that a device may still be copying from. MPS reads them in place, and some PyTorch versions do not keep
+# them alive (pytorch/pytorch#189690). The references are global, because a model may be deleted before its upload ends.
 _pending_uploads: dict[torch.device, list[torch.Tensor]] = {}
 
 
 class Part(NamedTuple):
-    """Values of one tensor, counted in row-major order whatever its memory format."""
+    """A selection of one tensor's values. `first` and `end` are row-major indices, whatever the memory format."""
 
     tensor: int  # the tensor's index
     first: int
     end: int
     span_in_blocks: slice  # the values' position within the requested blocks, flattened
-    rows: Any = None  # int64[n]: only these blocks, counted from `first`. None for all values before `end`
+    # The indices of the selected blocks, int64[n], counted from `first`. None selects all values from `first` to `end`.
+    rows: Any = None
 
     def read(self, tensor: torch.Tensor, out: torch.Tensor | None = None) -> torch.Tensor:
         """Copy these values of a tensor to a vector: `out`, or a new one of the tensor's type."""
@@ -86,7 +90,7 @@ def locate_blocks(blocks: Blocks, starts: NDArray[np.int64], ends: NDArray[np.in
     Args:
         blocks: int32[n], ascending, with n > 0.
         starts: Where each tensor begins in the vector.
-        ends: Where each one ends.
+        ends: Where each tensor ends in the vector.
     """
     offsets = blocks.astype(np.int64) * BLOCK
     for index in range(np.searchsorted(ends, offsets[0], "right"), np.searchsorted(starts, offsets[-1] + BLOCK)):
@@ -94,7 +98,7 @@ def locate_blocks(blocks: Blocks, starts: NDArray[np.int64], ends: NDArray[np.in
         low, full_start, full_end, high = np.searchsorted(
             offsets, [start - BLOCK + 1, start, end - BLOCK + 1, end]
         ).tolist()
-        # A block at either end of the tensor may be cut off. Between them, all are whole.
+        # The first and the last block may lie only partly in this tensor. The blocks between them lie fully inside it.
         edges = (
             sorted({low, *range(full_start, full_end, PART_BLOCKS_MAX), max(full_start, full_end), high})
             if start < end

@@ -1,6 +1,7 @@
-"""Warns of buffers that are not exchanged and differ between members.
+"""Warns if the members of a swarm have different values in model buffers that they do not average.
 
-The swarm's parameters would not fit a model with, for example, another random projection or its own codebook.
+Examples are a fixed random projection or a codebook. Parameters that were trained with one member's buffer would not
+work with another member's. Buffers are compared by sketches, which are a few random projections of their values.
 """
 
 from __future__ import annotations
@@ -14,7 +15,8 @@ from gossip.loop.sketches import are_near, sketch
 from gossip.protocol.interface.messages import BUFFER_SKETCH_BYTES_MAX
 from gossip.torch.parameters import STATISTICS, sketch_sample
 
-GROUP_BYTES = 6  # sketch size for a group of buffers; it misses one random difference in 4,000
+# The size of the sketch of one group of buffers. Differing buffers go undetected in about 1 of 4,000 cases.
+GROUP_BYTES = 6
 LISTED_MAX = 6
 # Buffers that may differ: caches, and the vectors of spectral normalisation, which converge by themselves.
 HARMLESS = re.compile(r"cache|(^|\.)(weight)?_[uv]$")
@@ -23,7 +25,8 @@ HARMLESS = re.compile(r"cache|(^|\.)(weight)?_[uv]$")
 class Buffers:
     """Compares a model's buffers with peers' buffers, by one sketch for each group of buffers.
 
-    The same buffer of repeated layers forms a group. If there are too many groups, several share a sketch.
+    Buffers whose names differ only in their layer numbers form a group. If there are too many groups, several share a
+    sketch.
     """
 
     def __init__(self, model: nn.Module, shared: Sequence[str] = ()) -> None:

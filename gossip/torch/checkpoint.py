@@ -1,4 +1,8 @@
-"""Saves and loads checkpoints: the model and optimizer in one file, and the member's identity in a second."""
+"""Saves and loads checkpoints: the model and optimizer in one file, and the member's identity in a second.
+
+A member is one participant of a swarm. With its saved identity it can rejoin without a ticket, the secret string that
+new members need.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,7 @@ def save(path: str | Path, swarm: Swarm | Ranks, **others: Any) -> None:
     """Save a checkpoint from which this member can rejoin its swarm.
 
     `torch.load` reads the file as `{"model": ..., "optimizer": ...}`. A second file, PATH.member, holds secret keys.
-    Keep it private; the model can be shared without it. A crash leaves each file either old or new. With
+    Keep it private; the model can be shared without it. Each file is replaced atomically. With
     DistributedDataParallel any rank may call this, and the first rank writes.
 
     Args:
@@ -117,7 +121,8 @@ def restore(path: str | Path, **parts: Any) -> None:
 def _load_state(part: Any, state: Any) -> None:
     """Load a state_dict.
 
-    Keys that quantized layers save but do not load, such as bitsandbytes's scales, must already be equal.
+    Quantized layers save some entries that they cannot load, such as bitsandbytes's scales. Raises ValueError if such
+    an entry differs from the model's current value.
     """
     current_state = part.state_dict() if isinstance(part, nn.Module) else None
     if current_state is None or current_state.keys() != state.keys():
@@ -168,7 +173,7 @@ def _stateful_objects(model: nn.Module, optimizer: Optimizers, others: dict[str,
 def _without_numpy_scalars(state: Any) -> Any:
     """Replace NumPy scalars in a state_dict, such as a learning rate from np.logspace, by Python numbers.
 
-    torch.load refuses those by default.
+    torch.load refuses NumPy scalars by default.
     """
     if type(state) is dict:
         return {key: _without_numpy_scalars(value) for key, value in state.items()}

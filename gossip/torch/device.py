@@ -1,7 +1,10 @@
 """Implements `DeviceModel` (mixing/device_model.py) for PyTorch models that are too large to copy.
 
-The tensors' device only sketches, gathers and adds. `sketch` and `read` wait for one download from each device that
-holds some of their blocks. `add` and `add_to_squares` wait for nothing.
+Only three operations run on the tensors' device: computing sketches, gathering blocks, and adding updates. `sketch` and
+`read` wait for one copy to the CPU from each device involved. `add` and `add_to_squares` are asynchronous.
+
+A block is 256 consecutive values of the flattened model. A block's sketch is a few sums of its values with random
+signs, from which changes of the block are estimated. "Squares" are Adam's second moments.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ from gossip.torch.tensors import Tensors, preserve_float64
 
 DROPPED_BITS = {torch.bfloat16: 16, torch.float16: 13}  # mantissa bits lost when converting from float32
 NOISE_PERIOD = 1 << 16
-SKETCHED_MAX = 1 << 20  # blocks whose sketches a device holds at once: 32 MB
+SKETCHED_MAX = 1 << 20  # the maximum number of block sketches on a device at a time; they take 32 MB
 
 TensorLookup = Callable[[int], "torch.Tensor | None"]  # maps a tensor's index to the tensor, or to its second moments
 
@@ -71,7 +74,7 @@ class TorchModel:
         self._moments = adam_moments(self._adams, with_quantized=False)  # quantized moments would need a float32 copy
 
     def changed(self) -> list[torch.Tensor]:
-        """Return all tensors that exchanges write to."""
+        """Return all tensors that peers' updates are written to."""
         self.check()
         squares = map(self._squares, range(self._trained_count))
         return [*self._tensors.all(), *(moment for moment in squares if moment is not None)]
@@ -84,7 +87,7 @@ class TorchModel:
         result = np.zeros((end - first, SKETCH + 1 if with_squares else SKETCH), np.float32)
         tensor_indices = np.flatnonzero((self._ends > first * BLOCK) & (self._starts < end * BLOCK)).tolist()
         for index, device in enumerate(dict.fromkeys(self._values(i).device for i in tensor_indices)):
-            if index:  # a sketch is linear, so those of a block's parts add up
+            if index:  # sketches are linear, so the partial sketches from several devices can be summed
                 result += self._sketch_on(device, first, np.empty_like(result))
             else:
                 self._sketch_on(device, first, result)
@@ -200,7 +203,8 @@ class TorchModel:
             for row in range(0, len(target), PART_BLOCKS_MAX):
                 rows = scratch[: len(target) - row]
                 self._read_on(device, first + begin + row, rows.view(-1), self._values)
-                # Not a matrix product: in TensorFloat-32 its rounding error would exceed the drift.
+                # Avoid a matrix product: with TensorFloat-32, its rounding error would exceed the small parameter
+                # changes that the sketch has to measure.
                 torch.sum(rows.mul_(self._signs(device)), 2, out=sums[row : row + PART_BLOCKS_MAX, :SKETCH])
                 if out.shape[1] > SKETCH:
                     self._read_on(device, first + begin + row, rows.view(-1), self._squares)
@@ -222,7 +226,7 @@ class TorchModel:
 
 
 class _StochasticRounding:
-    """Rounds without bias, so that updates below the last digit add up.
+    """Rounds without bias, so that updates smaller than the dtype's precision still accumulate on average.
 
     The noise is a random permutation, read from a random offset. That is several times faster on a CPU than drawing
     each number, and leaves PyTorch's generators alone.
@@ -233,7 +237,7 @@ class _StochasticRounding:
         self._noise: dict[tuple[torch.device, torch.dtype], torch.Tensor] = {}
 
     def round(self, values: torch.Tensor, dtype: torch.dtype) -> None:
-        """Round float32[at most PART_BLOCKS_MAX * BLOCK] in place, to numbers that a type of two bytes can hold."""
+        """Round float32[at most PART_BLOCKS_MAX * BLOCK] in place, to numbers that the 16-bit `dtype` can hold."""
         unit = 1 << DROPPED_BITS[dtype]
         if (key := (values.device, dtype)) not in self._noise:
             period = self._random.permutation(NOISE_PERIOD).astype(np.int32) % unit

@@ -1,4 +1,8 @@
-"""Sketches all values of a frozen tensor on its own device, for the comparison of loop/fingerprint.py."""
+"""Summarises frozen tensors, so that loop/fingerprint.py can check that all peers have loaded the same weights.
+
+The summary, a sketch, holds the norm and a few random projections of each segment (group of rows) of a tensor. It
+covers all values, and is computed on the tensor's own device.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +19,11 @@ from gossip.loop.sketches import MAGNITUDE_MAX, MAGNITUDE_MIN
 # Tensors are sketched in segments, so that one changed row of an embedding stands out from rounding errors.
 SEGMENT_ROWS = 256
 SEGMENTS_MAX = 128
-QUANTIZED_SEGMENTS = 8  # fewer for quantized tensors, whose packed values may form a single column
-WIDTH = 1024  # values are laid out in rows of this width, and get one random sign by column and one by row
+# The segment limit for quantized tensors. It is lower because their packed values may form one very long column.
+QUANTIZED_SEGMENTS = 8
+# For a projection, values are reshaped into rows of this width. Each value is multiplied by a random sign for its
+# column and a random sign for its row.
+WIDTH = 1024
 CONVERTED_VALUES_MAX = 1 << 22  # values that are converted to float32 at a time
 PLAIN_TYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 

@@ -6,6 +6,10 @@
 Such a trainer plans a number of steps, over which its learning rate decays. In a swarm, all members make these steps
 together. So the learning rate follows the swarm's progress, and each member trains on its shard (sharding.py).
 With Accelerate, pass the results of `accelerator.prepare` to `join`.
+
+A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. A
+ticket is the secret string with which a process joins a swarm. The swarm's progress is the completed fraction of the
+run, counted over the steps of all members.
 """
 
 from __future__ import annotations
@@ -36,8 +40,8 @@ def trainer_callback(
 
     Args:
         ticket: The ticket of the swarm to join. Without one, a new swarm is started.
-        evaluates_mean: Evaluate and save the members' current mean instead of the local model. This includes the best
-            model.
+        evaluates_mean: Evaluate and save the members' current mean instead of the local model. The trainer's best
+            checkpoint then holds a mean too.
         has_own_data: No other member has this dataset, so it is not sharded.
         **wishes: Further keyword arguments for `join`.
 
@@ -101,11 +105,13 @@ def trainer_callback(
             self._had_peers |= self.swarm.members > 1
             self._advance_schedule(kwargs.get("lr_scheduler"), state)
             if self._membership.has_ended(state.global_step, state.global_step >= state.max_steps):
-                self._leave()  # now, so that the members' mean is what is evaluated and saved last
+                # Leaving loads the members' mean. Do it now, before the trainer's last evaluation and checkpoint.
+                self._leave()
                 control.should_training_stop = True
                 control.should_evaluate |= args.eval_strategy == "steps"
                 control.should_save |= args.save_strategy == "steps"
-                # A member's own held-out data favour a model that has not learnt the others' data yet.
+                # Do not load the "best" checkpoint. It is chosen on this member's validation data, which favour an
+                # early model that has not yet learnt from the other members' data.
                 if args.load_best_model_at_end and has_own_data and self._had_peers and not evaluates_mean:
                     args.load_best_model_at_end = False
                     self._skips_best = True
@@ -115,7 +121,8 @@ def trainer_callback(
         def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **kwargs: Any) -> None:
             if self.swarm is not None and logs and "loss" in logs:
                 self.swarm.log(loss=logs["loss"])
-                wandb = sys.modules.get("wandb")  # Trainer's own callback for it has logged already
+                # Log to wandb directly, because Trainer's own wandb callback has already run.
+                wandb = sys.modules.get("wandb")
                 if "wandb" in args.report_to and wandb is not None and wandb.run is not None:
                     wandb.log({**self._membership.metrics(), "train/global_step": state.global_step})
 

@@ -1,4 +1,8 @@
-"""Defines `join`, which makes a PyTorch model and its optimizer a member of a swarm."""
+"""Defines `join`, which makes a PyTorch model and its optimizer a member of a swarm.
+
+A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. A
+ticket is the secret string with which a process joins a swarm.
+"""
 
 from __future__ import annotations
 
@@ -67,19 +71,22 @@ def join(
         name: The name of a new run.
         listen: The address to listen on, as for `gossip node`.
         advertise: The address that peers should dial, as for `gossip node`.
-        meet: Meeting points through which peers can reach this member, as for `gossip node`.
+        meet: Publicly reachable hosts (meeting points) through which peers can reach this member behind a router, as
+            for `gossip node`.
         open_port: Ask the router to forward a port, as for `gossip node`.
         upload: A limit on the upload rate, such as `"1 mbit/s"`.
         folder: This node's run folder; runs/NAME by default. `gossip status FOLDER` and the owner's commands use it.
-        loss: Returns the model's loss on a few held-out samples. A newcomer uses it to check its donors' models.
+        loss: Returns the model's loss on a few held-out samples. A joining member uses it to check the models that it
+            downloads from peers.
         fresh: Do not resume an unfinished run.
         scaling: With `"members"`, give the optimizer the learning rate for a single machine; each step multiplies it by
             `swarm.rate_scale`. A joiner uses the swarm's setting.
-        renormalise: To the extent that the members' data are non-IID, train BatchNorm layers with the swarm's running
-            statistics, until the `with` block ends.
+        renormalise: If the members' data are non-IID, train BatchNorm layers with the swarm's running statistics (batch
+            renormalisation) until the `with` block ends. The more the data differ, the stronger the correction.
         shared_buffers: Names of buffers to average like parameters, the same on all members. Running statistics are
             always averaged.
-        rule: The update rule and its codec (docs/algorithm.md). Their names must be the same on all members.
+        rule: The averaging algorithm and its compression codec (docs/algorithm.md). Their names must be the same on all
+            members.
         private_steps: With Opacus, the most steps that this member makes in the run, across restarts.
         same: Further settings on which members must agree, such as `{"classes": dataset.classes}`. A member with other
             values is refused. Peers can read them.

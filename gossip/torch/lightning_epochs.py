@@ -1,8 +1,8 @@
 """Aligns a Lightning trainer's epochs with the swarm's progress, for validation, callbacks and user code.
 
-Each of four members makes a quarter of the run's steps. So a member ends its epoch early once the swarm has completed
-it, and skips the epochs that it has missed. This is done only for shuffled data, because the last samples of
-unshuffled data would never be read.
+The members of a swarm share the run's steps: with four members, each makes about a quarter of every epoch. So a member
+ends its epoch early once all members together have made an epoch's steps, and skips the epochs that it has missed.
+Epochs are ended early only for shuffled data, because the last samples of unshuffled data would never be read.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ class Epochs:
 
     Attributes:
         steps: The steps that the trainer plans, as the swarm counts them. Not positive, or infinite, without a limit.
-        is_by_steps: Whether `max_steps` ends the run. With manual optimisation, it counts each optimizer's steps
-            instead of batches.
+        is_by_steps: Whether `max_steps` ends the run. With manual optimisation, `max_steps` counts each optimizer's
+            steps instead of batches.
     """
 
     def __init__(self, trainer: Any) -> None:
@@ -81,12 +81,14 @@ class Epochs:
     def sync_with_swarm(self, progress: float, members: int, batches: int) -> None:
         """Skip or end epochs to keep up with the swarm, before a batch.
 
-        `batches` counts this epoch's batches, including that one.
+        `batches` counts this epoch's batches, including the batch that is about to start.
         """
         trainer = self._trainer
         swarm_epoch = self._swarm_epoch(progress)
-        self._skip_to(swarm_epoch if batches == 1 else swarm_epoch - 1)  # the end of this epoch will add one
-        if batches == trainer.num_training_batches:  # the next epoch is the one whose start is nearest
+        # Within an epoch, stop one short, because Lightning increments the counter when the epoch ends.
+        self._skip_to(swarm_epoch if batches == 1 else swarm_epoch - 1)
+        # After the last batch, continue with the epoch whose start is nearest to the swarm's progress.
+        if batches == trainer.num_training_batches:
             self._skip_to(min(round(progress * self.planned), self._swarm_epoch(1.0)) - 1)
         # Require about half of this member's share of the epoch. Otherwise a very large max_epochs would cause a
         # validation after each batch.

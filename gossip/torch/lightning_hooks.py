@@ -1,4 +1,9 @@
-"""The callback for Lightning, which `hooks.lightning_callback` makes. It can be pickled, as ddp_spawn needs."""
+"""The Lightning callback that `hooks.lightning_callback` creates. It is picklable, which ddp_spawn requires.
+
+A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. The
+swarm's progress is the completed fraction of the run, counted over the steps of all members. The callback advances the
+trainer's epochs and learning rate schedules to match that progress.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +42,7 @@ class _ManualSchedule:
 
     @property
     def interval(self) -> str:
-        """Either "step" or "epoch"; "" while it is neither."""
+        """The inferred interval, "step" or "epoch", or "" if the calls so far fit neither."""
         if self.steps == self.batches:
             return "step" if self.batches >= PER_STEP_BATCHES_MIN else ""
         return "epoch" if 0 < self.epochs <= self.steps <= self.epochs + 1 else ""
@@ -121,7 +126,8 @@ class GossipCallback(Callback):
             self._membership.load_mean()
 
     def on_train_batch_start(self, trainer: Any, module: Any, batch: Any, batch_index: int) -> None:
-        self._membership.restore_local_model()  # not at the validation's end: ModelCheckpoint saves after that
+        # Restore the local model only now, because ModelCheckpoint saves the members' mean after validation has ended.
+        self._membership.restore_local_model()
         self._sync_with_swarm(trainer, batch_index + 1)
 
     def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, batch: Any, batch_index: int) -> None:
@@ -137,7 +143,8 @@ class GossipCallback(Callback):
                 manual.on_batch(schedule_position(trainer.lr_scheduler_configs[index].scheduler))
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
         if isinstance(loss, Tensor):
-            swarm.log(loss=loss.detach().float().mean() * trainer.accumulate_grad_batches)  # Lightning has divided it
+            # Undo Lightning's division of the loss by the number of accumulated batches.
+            swarm.log(loss=loss.detach().float().mean() * trainer.accumulate_grad_batches)
         if trainer.log_every_n_steps and trainer.global_step % trainer.log_every_n_steps == 0:
             for logger in trainer.loggers:
                 logger.log_metrics(self._membership.metrics(), step=trainer.global_step)
@@ -147,7 +154,8 @@ class GossipCallback(Callback):
             epochs.end_run(swarm.progress)
         self._sync_with_swarm(trainer)
         if is_over:
-            self._membership.leave()  # now, so that the members' mean is what is validated and saved last
+            # Leaving loads the members' mean. Do it now, before the trainer's last validation and checkpoint.
+            self._membership.leave()
 
     def on_train_end(self, trainer: Any, module: Any) -> None:
         self._leave()
@@ -180,7 +188,8 @@ class GossipCallback(Callback):
     def _sync_with_swarm(self, trainer: Any, batches: int = 0) -> None:
         """Advance the schedules to the swarm's progress.
 
-        Before a batch, `batches` is set and the epoch advances too.
+        A call before a batch passes `batches`, the 1-based number of that batch in its epoch. The epoch counter is then
+        advanced too.
         """
         if (swarm := self.swarm) is None or (epochs := self._epochs) is None:
             return

@@ -1,7 +1,7 @@
 """Detects that a library's training loop has ended without notice, as after Ctrl-C or an error.
 
-Hugging Face's Trainer does not call its callbacks then. In a notebook the process lives on, so the member would stay in
-the swarm and keep a shard on which nobody trains.
+Hugging Face's Trainer does not call its callbacks then. In a notebook the process lives on, so it would remain a member
+of the swarm. Its shard of the data would stay assigned to it, and nobody would train on that shard.
 """
 
 from __future__ import annotations

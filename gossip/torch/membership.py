@@ -1,4 +1,9 @@
-"""Shared by the Hugging Face and Lightning callbacks: manages the swarm, and advances learning rate schedules."""
+"""Shared by the Hugging Face and Lightning callbacks: manages the swarm, and advances learning rate schedules.
+
+A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. The
+swarm's progress is the completed fraction of the run, counted over the steps of all members. A trainer is "extended" if
+it was given more epochs than its user had configured, so that it trains until the run ends.
+"""
 
 from __future__ import annotations
 
@@ -86,12 +91,13 @@ class Membership:
         return self._extended_from < math.inf
 
     def extend_to_run_length(self, planned: float, is_joiner: bool, extend: Callable[[int], bool]) -> None:
-        """Let a trainer with its own data train for the whole run, since the model forgets what nobody trains on.
+        """Add epochs to a trainer whose data no other member has, so that it trains until the run ends.
 
-        Spreading its few steps over the run does not help: with a tenth of the steps, its classes were not learnt.
+        If the trainer stopped early, the shared model would forget its data. Spreading the planned steps over the whole
+        run does not help: when a member made only a tenth of the steps, the model did not learn its classes.
 
         Args:
-            planned: The trainer's steps.
+            planned: The number of steps that the trainer is configured to make.
             is_joiner: Another member has set the run's length.
             extend: Adds epochs to cover a number of steps. Returns False if the trainer's length is fixed.
         """
@@ -115,7 +121,9 @@ class Membership:
     def has_ended(self, steps_done: int, is_last: bool) -> bool:
         """Return whether training is over. After the trainer's last step, wait for the end of the run first."""
         assert self.swarm is not None
-        is_budget_spent = steps_done >= self._extended_from and self.swarm.is_private  # Opacus was added after joining
+        # If Opacus was added after the trainer was extended, the privacy budget covers only the originally planned
+        # steps.
+        is_budget_spent = steps_done >= self._extended_from and self.swarm.is_private
         if (is_last or is_budget_spent) and not self.swarm.is_over:
             self.swarm.wait_for_end()
         return is_budget_spent or self.swarm.is_over

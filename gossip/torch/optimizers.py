@@ -70,7 +70,11 @@ def _with_hooks(wrapper: Any) -> Optimizer:
 
 
 def stepping_optimizer(optimizer: Optimizer) -> Optimizer:
-    """Return the optimizer whose `step` is called. SAM's own two steps call that of its base optimizer."""
+    """Return the innermost base optimizer, whose `step` updates the parameters.
+
+    For example, a sharpness-aware minimisation (SAM) wrapper has two step methods of its own, and calls
+    `base_optimizer.step` for the actual update.
+    """
     while isinstance(base := getattr(optimizer, "base_optimizer", None), Optimizer):
         optimizer = base
     return optimizer
@@ -84,7 +88,8 @@ def is_capturing() -> bool:
 def after_steps(optimizer: Optimizer, call: Callable[[], None]) -> ExitStack:
     """Call `call` once after each step, until the returned stack is closed.
 
-    Hooks run twice where a subclass's `step` calls that of its base. Capturing a CUDA graph is no step.
+    PyTorch runs step hooks twice if a subclass's `step` calls `super().step`, but `call` still runs only once. It does
+    not run while a CUDA graph is being captured.
     """
     is_due = False
 
@@ -116,9 +121,10 @@ def parameter_owners(optimizers: Sequence[Optimizer]) -> dict[nn.Parameter, tupl
 
 
 def second_moment_bound(group: Mapping[str, Any], state: Mapping[str, Any]) -> float | torch.Tensor:
-    """Return the lower-bound factor of mixing/second_moments.py for one parameter, without waiting for its device.
+    """Return the factor c of the bound `second moment >= c * first moment ** 2` for one parameter of Adam.
 
-    A fused or capturable Adam counts its steps on the device. The count is 0 while GradScaler has skipped all of them.
+    See mixing/second_moments.py. A fused or capturable Adam keeps its step count on the device, so the factor is then
+    computed there, to avoid waiting. The count is clamped to 1, because it is 0 if GradScaler has skipped every step.
     """
     steps = state["step"]
     betas = [beta if _is_on_device(beta) else float(beta) for beta in group["betas"]]

@@ -1,6 +1,8 @@
 """Detects changes to weights that do not come from gradients, by sampling each tensor.
 
-Version counters would not do: writes through `.data` leave them as they are.
+PyTorch's tensor version counters cannot detect these changes, because writes through `.data` do not increment them.
+
+A newcomer is a joining member, which downloads the swarm's current model before it trains.
 """
 
 from __future__ import annotations
@@ -13,14 +15,18 @@ import torch
 from gossip.errors import SpecError
 from gossip.torch.blocks import strided_sample
 
-CHECK_EVERY_S = 5.0  # checks also follow steps 1, 2, 4 and so on; each one waits for a GPU
+# The interval between checks, each of which waits for the GPU. Additional checks follow steps 1, 2, 4, 8 and so on.
+CHECK_EVERY_S = 5.0
 # A relative change counts if it exceeds both ROUNDINGS times the dtype's epsilon and CHANGE_MIN. Merging and unmerging
 # an adapter causes smaller rounding errors.
 ROUNDINGS = 4
 CHANGE_MIN = 1e-5
-WATCHED_STEPS = 12  # a newcomer's first steps that are checked; Lookahead writes its copy back after five or six
-VALUES_MIN = 64  # smaller models are not checked, because an ordinary step may undo the download by chance
-DOWNLOAD_MIN = 0.05  # nor are models whose download made a smaller relative change
+# The number of steps that `DownloadGuard` checks. Lookahead writes its slow weights back after five or six steps.
+WATCHED_STEPS = 12
+# Models with fewer values are not checked, because an ordinary step could happen to move them back to their old
+# weights.
+VALUES_MIN = 64
+DOWNLOAD_MIN = 0.05  # a model is checked only if the download changed its weights by more than this fraction
 
 
 class FrozenChanges:
@@ -29,9 +35,8 @@ class FrozenChanges:
     def __init__(self, parameters: Iterable[torch.Tensor]) -> None:
         self.changed: set[torch.Tensor] = set()
         dense_parameters = list(filter(_is_plain, parameters))
-        trained = {
-            tensor.data_ptr() for tensor in dense_parameters if tensor.requires_grad
-        }  # a frozen one may be tied to these
+        # A frozen parameter that shares memory with a trained parameter is expected to change, so it is not watched.
+        trained = {tensor.data_ptr() for tensor in dense_parameters if tensor.requires_grad}
         self._samples = {
             tensor: strided_sample(tensor) for tensor in dense_parameters if tensor.data_ptr() not in trained
         }
@@ -52,7 +57,8 @@ class FrozenChanges:
     def check(self) -> None:
         """Update `changed`.
 
-        Once any tensor has changed beyond rounding, all differing tensors are added, so that members restart only once.
+        Once any tensor has changed beyond rounding, all differing tensors are added, even those with tiny changes.
+        Every addition makes all members restart their networking, so adding the tensors together saves restarts.
         """
         self._check_at = time.perf_counter() + CHECK_EVERY_S
         changes = {}
@@ -74,7 +80,7 @@ class FrozenChanges:
 
 
 class DownloadGuard:
-    """Stops a newcomer whose loop restores the weights that it had before joining. Make it before the download."""
+    """Stops a newcomer whose loop restores the weights that it had before joining. Create it before the download."""
 
     def __init__(self, parameters: Iterable[torch.Tensor]) -> None:
         self._parameters = [tensor for tensor in parameters if tensor.requires_grad and _is_plain(tensor)]

@@ -1,4 +1,10 @@
-"""Presents a PyTorch model's trained parameters and running statistics as the flat vector that members exchange."""
+"""Presents a PyTorch model's trained parameters and running statistics as the flat vector that members exchange.
+
+A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. A
+model's description lists the names and shapes of the exchanged tensors. Members compare frozen parameters by a digest
+(an exact hash), or by a sketch (random projections, which tolerate rounding). A streamed model is too large to keep a
+CPU copy of, so peers' updates are written directly to its tensors.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +40,8 @@ from gossip.torch.trained_values import TrainedValues
 
 STATISTICS = ("running_mean", "running_var")  # buffers that training changes
 SAMPLE_SIZE = 1024  # values of a tensor that enter its digest or sketch
-NAMES_BYTES_MAX = 30_000  # a swarm's experiment is sent in one message of 64 KiB
+# The size limit of a model's description. It is part of the run's settings, which must fit into one 64 KiB message.
+NAMES_BYTES_MAX = 30_000
 
 
 def user_model(
@@ -202,7 +209,10 @@ class _ModelBuilder:
         )
 
     def _first_invalid(self, exchanged: Sequence[torch.Tensor]) -> str:
-        """See `UserModel.first_invalid`. The extremes show any NaN or infinity, and take no memory."""
+        """Return the name of the first tensor that holds NaN or infinity, or "" if there is none.
+
+        Testing only the minimum and maximum finds such values without allocating a mask of the tensor's size.
+        """
         names = {tensor: name for name, tensor in (*self.parameters.items(), *self.model.named_buffers())}
         for tensor in exchanged:
             if tensor.numel() and not (tensor.detach().min().isfinite() & tensor.detach().max().isfinite()):
@@ -249,7 +259,7 @@ def _momentum_lookup(
     Missing buffers are created as zeros, which SGD treats like no buffer unless it uses dampening.
     """
     optimizers = [optimizer for optimizer in optimizers if isinstance(optimizer, SGD)]
-    # An optimizer's state_dict fails where it has a state for parameters that it does not hold.
+    # An optimizer's state_dict fails if it has state for parameters that it does not hold.
     placeholders: dict[nn.Parameter, dict[str, torch.Tensor]] = {}
 
     def find() -> list[torch.Tensor]:
@@ -288,9 +298,8 @@ def _second_moments(adams: Sequence[Optimizer], trained: Sequence[nn.Parameter])
         return second_moments
 
     def lower_bound(rows: Rows) -> torch.Tensor | None:
-        if (
-            rows.tensor in placeholders or not (moments := moments_by_parameter[trained[rows.tensor]]).state
-        ):  # the user may have reset it
+        # The state is empty if the user has reset the optimizer.
+        if rows.tensor in placeholders or not (moments := moments_by_parameter[trained[rows.tensor]]).state:
             return None
         return rows.of(moments.means()).float().square().mul_(moments.bound())
 

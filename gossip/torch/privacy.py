@@ -1,6 +1,8 @@
 """Enforces Opacus's differential privacy: only noised steps may change the model, up to the planned number.
 
-Whatever exchanges compute from the model and the optimizer's state is then as private as these steps.
+The updates that this member of the swarm sends to its peers are computed from the model and the optimizer's state. They
+are post-processing of the noised steps, and so have the same privacy guarantee. A step is "spent" once it counts
+against the privacy budget.
 """
 
 from __future__ import annotations
@@ -26,8 +28,10 @@ from gossip.torch.parameters import STATISTICS
 from gossip.util.atomic_files import write_atomically
 
 STEP_COUNT_FILE = "private.steps"  # in the run folder
-RESERVED_FRACTION = 0.01  # steps reserved ahead, relative to those spent: 10,000 steps take fewer than 600 writes
-TWISTER_BYTES = slice(24, 24 + 624 * 8)  # where the state of PyTorch's CPU generator has its Mersenne Twister's words
+# Each write of the step count adds this fraction in advance, so that 10,000 steps need fewer than 600 writes.
+RESERVED_FRACTION = 0.01
+# The position of the Mersenne Twister's 624 words within the state of PyTorch's CPU generator.
+TWISTER_BYTES = slice(24, 24 + 624 * 8)
 
 _secret_seeds: set[int] = set()
 
@@ -35,7 +39,8 @@ _secret_seeds: set[int] = set()
 def seed_secretly() -> None:
     """Seed PyTorch's global generators from the operating system. Call it once the model is made.
 
-    The CPU generator uses only 32 bits of a seed, which others could search. So this replaces its whole state.
+    The CPU generator uses only 32 bits of a seed, which an attacker could find by brute force. So this replaces its
+    whole state.
     """
     seed = secrets.randbits(64)
     torch.manual_seed(seed)
@@ -49,7 +54,7 @@ class StepCountFile:
     """Stores a number of steps as the size of a file, so that not even a power failure lowers it.
 
     Waiting for the disk can take longer than a step. So each write also reserves some future steps, and `close`
-    returns the unused ones. After a crash they count as spent.
+    subtracts the reserved steps that were not made. After a crash, all reserved steps count as spent.
     """
 
     def __init__(self, path: Path) -> None:
@@ -186,7 +191,8 @@ class Privacy:
             self._notify(
                 f"with Opacus, this member {since}sends noised updates for {remaining}, and no losses or accuracies"
             )
-            if self._norms:  # a global hook, because copies of the model would keep a layer's own
+            # Use a global hook, because a hook on a layer would be inherited by deep copies of the model.
+            if self._norms:
                 self._hooks.enter_context(register_module_forward_pre_hook(self._before_forward))
             if self.spent and not self.planned:
                 self.warn(f"this member has spent {self.spent:,} steps before; limit the total with private_steps=")

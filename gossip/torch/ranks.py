@@ -1,7 +1,8 @@
 """Makes the ranks of a DistributedDataParallel model act as one member of a swarm.
 
-The first rank runs the node. At steps that all ranks know in advance, it broadcasts the model's tensors and the swarm's
-attributes. So all ranks end their loops after the same step.
+Only the first rank communicates with the swarm's other members, and averages the model with them. At steps that all
+ranks know in advance, it broadcasts the model's tensors and the swarm's attributes. So all ranks end their loops after
+the same step.
 """
 
 from __future__ import annotations
@@ -79,7 +80,7 @@ class Ranks:
         self._member: Swarm | None = None
         self._steps = 0
         self._broadcast_at = time.perf_counter()
-        self.is_first = self._rank == 0  # the rank that exchanges
+        self.is_first = self._rank == 0  # only this rank communicates with other members
         self._rendezvous = Rendezvous(group)
         self._joint_mean_s = JOINT_MEAN_S
         self._rendezvous.expect_all("join")
@@ -165,7 +166,7 @@ class Ranks:
     def _run_and_broadcast(self, action: Callable[[Any], None]) -> None:
         """Call `action` with the first rank's Swarm, and broadcast the new state.
 
-        Errors raise GossipError everywhere.
+        If `action` fails, all ranks raise GossipError.
         """
         state = None
         cause = None
@@ -187,7 +188,11 @@ class Ranks:
         self._broadcast_at = time.perf_counter()
 
     def _state(self, sync_s: float) -> Any:
-        """Return the state to broadcast, including the steps until the next broadcast, within the time budget."""
+        """Return the state to broadcast, including the number of steps until the next broadcast.
+
+        That number is chosen so that applying peers' updates, which took `sync_s` seconds, stays within its allowed
+        fraction of the loop's time.
+        """
         assert self._member is not None
         trainer = self._member._trainer
         elapsed_s = max(1e-6, time.perf_counter() - self._broadcast_at)
@@ -203,7 +208,7 @@ class Ranks:
         return objects[0]
 
     def _new_layout(self) -> Layout | None:
-        """Return the first rank's layout if it has changed since the last broadcast, and otherwise None."""
+        """Return the first rank's layout (its set of averaged tensors), or None if it was already broadcast."""
         current_layout = self._user_model.names, self._user_model.frozen.unfrozen
         return None if self._member is None or self._member.layout == current_layout else self._member.layout
 
@@ -217,8 +222,8 @@ class Ranks:
                 tensors.check()
                 changed += tensors.all()  # type: ignore[attr-defined]
         for tensor in changed:
-            # Each rank updates its optimizer's weight copies itself. They may be sharded, or offloaded to memory that
-            # NCCL cannot send from.
+            # Each rank updates its optimizer's weight copies, such as master weights, itself. The copies cannot be
+            # broadcast: they may be sharded, or offloaded to memory that NCCL cannot send from.
             with nullcontext() if self.is_first else self._values.copies.propagating_changes(tensor):
                 distributed.broadcast(tensor.data, source_rank, group=self._group)
         if isinstance(second_moments := model.second_moments, Tensors):

@@ -1,7 +1,7 @@
-"""Finds the ranks that train a model, and whether all of them have made a call, without a collective operation.
+"""Finds the ranks that train a model, and checks that they have all reached the same call.
 
-A collective that only some ranks enter hangs, or is paired with another one. So ranks count themselves in the key-value
-store of torch.distributed first.
+The check cannot use a collective operation: a collective that only some ranks enter hangs, or is matched with an
+unrelated collective. Instead, each rank increments a counter in the key-value store of torch.distributed.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ from torch.nn.parallel import DistributedDataParallel
 WARN_AFTER_S = 20.0
 POLL_S = 0.005
 
-_join_counts: Counter[tuple[int, ...]] = Counter()  # how often this process has joined, by the group's ranks
+# How often this process has joined a swarm, keyed by the ranks of the process group.
+_join_counts: Counter[tuple[int, ...]] = Counter()
 
 
 def find_process_group(model: nn.Module) -> Any:
@@ -29,7 +30,8 @@ def find_process_group(model: nn.Module) -> Any:
     for cls in classes:
         classes += cls.__subclasses__()
     trained = {parameter for parameter in model.parameters() if parameter.requires_grad}
-    for candidate in (*model.modules(), *gc.get_referrers(*classes)):  # a module does not know what wraps it
+    # A module has no reference to its wrapper, so the garbage collector is asked for all wrapper instances.
+    for candidate in (*model.modules(), *gc.get_referrers(*classes)):
         if (
             type(candidate) in classes
             and hasattr(candidate, "reducer")
@@ -50,7 +52,7 @@ class Rendezvous:
         self._world_size = len(ranks)
         self._is_first = distributed.get_rank(group) == 0
         self._steps = 0
-        self._calls: Counter[str] = Counter()  # since the last step
+        self._calls: Counter[str] = Counter()  # how often each call was made since the last step
 
     def on_step(self) -> None:
         """Count a step of all ranks."""

@@ -1,13 +1,14 @@
 """Batch renormalisation (Ioffe 2017, arXiv 1702.03275) for the BatchNorm layers of a member with non-IID data.
 
-The statistics of a batch tell a network which member's batch it is, and so which classes to expect. It learns to rely
-on that, and in evaluation the hint is gone. A renormalised layer gives what the running statistics would, which
-exchanges average, while its gradients still pass through the batch's own statistics.
+If the members of a swarm hold different classes, a batch's statistics reveal which classes to expect. The network
+learns to rely on this information, which is missing in evaluation mode. A renormalised layer instead produces the
+output that normalising with the running statistics would give, and those are averaged over all members. Its gradients
+still pass through the batch's own statistics.
 
 To renormalise a layer, its class is replaced by a subclass. Unlike a hook, this makes torch.compile recompile, and is
 not passed on to copies of the model. Until the next step, the layer reuses the running statistics of its first
 `forward`, because activation checkpointing repeats that call and needs equal results. A CUDA graph captures the plain
-layer, since replays would keep those statistics.
+layer, because its replays would otherwise reuse the same running statistics forever.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ class Renormalisation:
         """Start switched off. With `announces`, a line goes to standard error when it is first switched on."""
         self._model = model
         self._announces = announces
-        self._layers: list[Any] | None = None  # None while all are switched off
+        self._layers: list[Any] | None = None  # None while renormalisation is switched off
 
     def set_strength(self, strength: float, skipped: Container[Any] = ()) -> None:
         """Set the strength of renormalisation. Call this after each step.
@@ -124,7 +125,7 @@ def _renormalised_class(cls: Any) -> Any:
         "forward": forward,
         "_gossip_class": cls,
         "__reduce_ex__": as_plain,
-        "__module__": cls.__module__,  # by which torch.fx recognises PyTorch's own layers
+        "__module__": cls.__module__,  # torch.fx recognises PyTorch's own layers by this attribute
         # torch.jit.script gets the plain layer, which stays until the next step.
         "__prepare_scriptable__": lambda layer: _set_layer_strength(layer, 0.0),
     }
@@ -132,7 +133,7 @@ def _renormalised_class(cls: Any) -> Any:
 
 
 class _InterceptBatchNorm(TorchFunctionMode):
-    """Renormalises where a layer's own `forward` calls `batch_norm`, as that of timm's BatchNormAct2d does."""
+    """Intercepts `batch_norm` calls in a layer with a custom `forward`, such as timm's BatchNormAct2d."""
 
     def __init__(self, layer: Any) -> None:
         super().__init__()

@@ -1,6 +1,8 @@
 """Keeps the swarm's progress in an optimizer's state_dict, so that every trainer's own checkpoint has it.
 
-It is an entry of the first parameter group, which `load_state_dict` restores before the member has joined.
+The progress records how much of the swarm's training run is done. It is stored as an entry of the first parameter
+group, because `load_state_dict` restores such entries without any hook. So a checkpoint can be loaded before this
+process joins the swarm as a member.
 """
 
 from __future__ import annotations
@@ -23,7 +25,15 @@ def loaded_progress(optimizer: Optimizer) -> SavedProgress | None:
 
 
 def save_progress(optimizer: Optimizer, saved: Callable[[], SavedMember | None]) -> ExitStack:
-    """Add the progress of the member that `saved` returns to each state_dict, until the returned stack is closed."""
+    """Add the progress to every state_dict that the optimizer returns.
+
+    Args:
+        optimizer: The optimizer to hook into.
+        saved: Returns this member's current state, or None once it has left the swarm.
+
+    Returns:
+        A stack that removes the hook when it is closed.
+    """
 
     def add(_: Optimizer, state: dict[str, Any]) -> None:
         if (member := saved()) is not None:

@@ -1,4 +1,7 @@
-"""Multiplies an optimizer's learning rates by the swarm's factor, for the duration of each step."""
+"""Multiplies an optimizer's learning rates by a factor, for the duration of each step.
+
+The swarm uses this, for example, to raise the learning rate when more members train together.
+"""
 
 from __future__ import annotations
 
@@ -44,11 +47,12 @@ class ScaledRate:
             hook.remove()
 
     def _scale(self) -> None:
-        self._restore()  # in case the last step raised, or a subclass's step calls that of its base
+        # The rates are still scaled if the last step raised, or if `super().step()` runs this hook a second time.
+        self._restore()
         if (factor := self._factor()) == 1.0:
             return
         groups = [group for group in self._optimizer.param_groups if group.get("lr") is not None]
-        # `* 1` copies a tensor. All rates are copied first, because groups may share one.
+        # `* 1` copies a tensor. All rates are copied first, because groups may share a rate tensor.
         self._original_rates = [(group, group["lr"] * 1) for group in groups]
         for group, rate in self._original_rates:
             set_rate(group, rate * factor)
@@ -65,6 +69,6 @@ def _as_hook(call: Callable[[], None]) -> Any:
 def set_rate(group: dict[str, Any], rate: Any) -> None:
     """Give a parameter group this learning rate."""
     if isinstance(group["lr"], torch.Tensor):
-        group["lr"].data.copy_(rate)  # in place: a compiled step keeps reading the same one
+        group["lr"].data.copy_(rate)  # in place, because a compiled step keeps reading the same tensor
     else:
         group["lr"] = rate

@@ -1,4 +1,7 @@
-"""Finds a PyTorch loop's learning rate and the size of its inputs, which loop/scales.py compares between members."""
+"""Measures a PyTorch loop's learning rate and the magnitude of its inputs.
+
+loop/scales.py compares both with the values of the swarm's other members, to warn about configuration mistakes.
+"""
 
 from __future__ import annotations
 
@@ -34,9 +37,10 @@ def present_rate(optimizer: Optimizer) -> float:
 
 
 def watch_inputs(model: nn.Module, on_size: Callable[[float], None]) -> Callable[[], None]:
-    """Report the root mean square of the model's next input; 0 unless that holds floating-point numbers.
+    """Report the root mean square of the model's next input to `on_size`, or 0 if it is not floating-point.
 
-    Its children are watched too, since Lightning does not call the model itself. Compiled models report nothing.
+    The model's direct submodules are hooked too, because Lightning does not call the top-level module. Compiled models
+    report nothing.
 
     Returns:
         A function that removes the hooks. The first forward pass also removes them.
@@ -64,6 +68,6 @@ def _measure(model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) ->
     is_capturing = torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
     size = 0.0
     if isinstance(inputs, torch.Tensor) and inputs.is_floating_point() and not is_capturing:
-        with suppress(RuntimeError):  # sparse and nested tensors, and those inside vmap
+        with suppress(RuntimeError):  # raised for sparse tensors, nested tensors, and tensors inside vmap
             size = float(inputs.detach().float().square().mean().sqrt())
     on_size(size)

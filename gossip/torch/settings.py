@@ -26,7 +26,8 @@ Settings = Iterator[tuple[str, Any]]
 # Keys of a configuration that members may choose for themselves, as regular expressions.
 IRRELEVANT = re.compile(
     "|".join((
-        # Where a model came from, and how it is loaded and computed. Frozen values show their quantization themselves.
+        # Where a model came from, and how it is loaded and run. Quantization is compared separately, on the frozen
+        # tensors.
         "_.*", ".*(version|path|dir|dtype|implementation)", "revision", "architectures", "auto_map.*", ".*cache.*",
         "quantization_config", "gradient_checkpointing", "output_(attentions|hidden_states|router_logits|scores|past)",
         "return_dict.*", "torchscript", "chunk_size_feed_forward", "tokenizer_class", "unsloth.*", "reference_compile",
@@ -68,10 +69,10 @@ def collect_settings(model: nn.Module, same: Same = None) -> dict[str, Any]:
 
     Args:
         model: The module, without compile or data-parallel wrappers.
-        same: See `join`.
+        same: Additional values that the user requires to be equal on all members; see `join`.
 
     Raises:
-        SpecError: If `same` is no dict, or holds something that cannot be compared between processes.
+        SpecError: If `same` is not a dict, or holds something that cannot be compared between processes.
     """
     settings = dict(_preprocessor_settings(getattr(model, "tokenizer", None)))
     if isinstance(same, WithPreprocessor):
@@ -103,7 +104,7 @@ def _module_settings(prefix: str, module: nn.Module) -> Settings:
         for name, adapter in adapters.items():
             yield from _config_settings(f"{prefix}peft_config.{name}", vars(adapter))
         scales = [vars(layer).get("scaling") for layer in module.modules() if hasattr(layer, "lora_A")]
-        for name in adapters:  # `set_scale` changes these, and not the configuration
+        for name in adapters:  # PEFT's `set_scale` changes the layers' scales without updating the configuration
             yield (
                 f"{prefix}{name}.scaling",
                 _to_json({scale.get(name) for scale in scales if isinstance(scale, dict)} - {None}),
@@ -123,7 +124,9 @@ def _module_settings(prefix: str, module: nn.Module) -> Settings:
 def _layer_settings(prefix: str, layer: nn.Module) -> Settings:
     if type(layer).__module__ in TYPED_LAYERS or type(layer) is nn.Identity:
         yield f"the layer {prefix.removesuffix('.')}", type(layer).__name__
-    elif not prefix or next(layer.parameters(), None) is None:  # here `alpha` is more likely a loss weight
+    # Skip the top-level module and modules without parameters. In these, an attribute such as `alpha` is more likely a
+    # loss weight than a part of the architecture.
+    elif not prefix or next(layer.parameters(), None) is None:
         return
     for name in LAYER_ATTRIBUTES:
         if isinstance(value := vars(layer).get(name), int | float | str | tuple):

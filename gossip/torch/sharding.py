@@ -1,7 +1,8 @@
 """Shards the data of a trainer that makes its own DataLoader, such as Hugging Face's and Lightning's.
 
 Such a trainer draws the same order on every machine (its seed is the same everywhere), and plans its epochs and its
-schedule by the loader's length. So the loader stays, and only its sampler leaves out what other members train on.
+schedule by the loader's length. So the loader and its length are kept. Only its sampler is replaced, by one that skips
+the samples assigned to other members of the swarm.
 """
 
 from __future__ import annotations
@@ -23,13 +24,16 @@ from torch.utils.data import (
 
 from gossip.torch.sampler import SwarmSampler
 
-REPEAT_WINDOW = 64  # equal batches within this distance stay together; other ranks' batches lie between them
+# Identical batches that are at most this many batches apart go to the same member. Repetitions need not be adjacent,
+# because the batches of other ranks may lie between them.
+REPEAT_WINDOW = 64
 
 
 class ShardedSampler(Sampler[int]):
     """Filters a sampler to this member's shard, and repeats it until it has yielded its original length.
 
-    The shard changes as soon as members join or leave. If it contains none of the indices, all are yielded.
+    The shard changes as soon as members join or leave. If the shard contains none of the sampler's indices, the sampler
+    is used unfiltered.
     """
 
     def __init__(self, base_sampler: Any, shard: SwarmSampler) -> None:
@@ -114,7 +118,7 @@ def shard_loader(loader: Any, sampler: Callable[[Any], SwarmSampler]) -> Callabl
         A function that restores the loader.
     """
     batches: Any = getattr(loader, "batch_sampler", None)
-    while hasattr(batches, "batch_sampler"):  # as Accelerate wraps it to divide batches among ranks
+    while hasattr(batches, "batch_sampler"):  # Accelerate wraps the batch sampler to divide batches among ranks
         batches = batches.batch_sampler
     dataset = getattr(loader, "dataset", None)
     if isinstance(dataset, IterableDataset) or type(batches) is not BatchSampler or not hasattr(dataset, "__len__"):
@@ -125,7 +129,8 @@ def shard_loader(loader: Any, sampler: Callable[[Any], SwarmSampler]) -> Callabl
         )
         return lambda: None
     original = batches.sampler
-    if getattr(original.__iter__, "__module__", "").startswith(("torch.", "accelerate.")):  # they draw single samples
+    # The samplers of PyTorch and Accelerate do not group samples, so they can be filtered sample by sample.
+    if getattr(original.__iter__, "__module__", "").startswith(("torch.", "accelerate.")):
         batches.sampler = ShardedSampler(original, sampler(dataset))
     else:
         batches.sampler = BatchShardedSampler(original, sampler(dataset), batches.batch_size)

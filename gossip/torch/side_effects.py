@@ -30,7 +30,11 @@ def preserve_random_state(model: nn.Module) -> Iterator[None]:
 
 
 def evaluate(model: nn.Module, loss: Callable[[], float]) -> float:
-    """Call the user's `loss=` through `without_side_effects`. Raises SpecError if it fails in every mode."""
+    """Call the function that the user passed to `join` as `loss`, without side effects on the model.
+
+    Raises:
+        SpecError: If the function fails in every mode that `without_side_effects` tries.
+    """
 
     def loss_as_float() -> float:
         value = loss()
@@ -52,7 +56,8 @@ def without_side_effects(model: nn.Module, call: Callable[[], Result], name: str
     for is_training, has_gradients in (False, False), (False, True), (True, True):
         with _preserve_model_state(model), preserve_random_state(model), torch.set_grad_enabled(has_gradients):
             for module in model.modules():
-                module.training &= is_training  # `eval` may be overridden to do more, such as merging LoRA's weights
+                # Set the flag directly, because `eval()` may be overridden to do more, such as merging LoRA's weights.
+                module.training &= is_training
             try:
                 return call()
             except Exception as error:

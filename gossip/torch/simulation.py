@@ -1,4 +1,7 @@
-"""Simulates a swarm of a user's own PyTorch loops in one process, in virtual time."""
+"""Simulates a swarm of a user's own PyTorch loops in one process, in virtual time.
+
+A swarm is a group of processes, its members, that train one model together by averaging parameters with each other.
+"""
 
 from __future__ import annotations
 
@@ -54,35 +57,38 @@ def simulate(
 ) -> Run:
     """Train copies of your loop as a swarm on this machine, with simulated links and clocks.
 
-    Steps, exchanges, newcomers' downloads and the final averaging run the code of a live swarm, and every byte is
-    counted. Only the network and the durations are modelled. The same seed gives the same run, if your loop takes its
-    random numbers from PyTorch or seeds its own.
+    Training, averaging and the model downloads of joining members run the same code as in a real swarm, and every byte
+    is counted. Only the network and the durations are modelled. The same seed gives the same run, if your loop takes
+    its random numbers from PyTorch or seeds its own.
 
     Args:
         make_member: Takes a member's number, from 0, and returns a new `(model, optimizer, step, evaluate)`.
-            `step(progress)` trains on one batch, `optimizer.step()` included; progress is the swarm's, from 0 to 1.
-            `evaluate()` returns the loss on held-out samples, or a dict with `"loss"`, `"accuracy"` (0 to 1) or both.
-            It runs in evaluation mode and without gradients, and takes no virtual time.
+            `step(progress)` trains on one batch, `optimizer.step()` included; `progress` is the completed fraction of
+            the run, from 0 to 1. `evaluate()` returns the loss on held-out samples, or a dict with `"loss"`,
+            `"accuracy"` (0 to 1) or both. It runs in evaluation mode and without gradients, and takes no virtual time.
         members: The number of members; 1 is one machine alone.
         steps: The optimizer steps of all members together.
         step_s: The seconds that one call of `step` takes on the machines that you have in mind.
-        link: Each member's speed in both directions, such as `"10 mbit/s"`; the preset's unless given.
+        link: Each member's speed in both directions, such as `"10 mbit/s"`. Defaults to the preset's speed.
         preset: `"lan"`, `"wan"`, `"home"` or `"hostile"`. Without one, machines are equal and links have no limit.
         seed: Seeds the simulated network and PyTorch's generators, which are restored afterwards.
         time_s: Ends the run after this many virtual seconds.
-        together: All members begin at once. Otherwise they join within a second, and download the first one's model.
+        together: If True, all members start at the same time. Otherwise they join within a second, and download the
+            first member's model.
         scaling: As for `join`.
         renormalise: As for `join`.
         shared_buffers: As for `join`.
         rule: As for `join`.
-        folder: The run folder; a new one under runs/ unless given.
+        folder: The folder for the run's logs. Defaults to a new folder under runs/.
         on_progress: Called about once a second with a `gossip.Progress`, which has the worst member's `loss` and
             `accuracy`; pass `print` to see it.
-        **figures: Fields of `gossip.Conditions`, such as `delay_s=0.04` one way, or `upload_bytes_per_s`.
+        **figures: Overrides of the simulated `gossip.Conditions`, such as the one-way latency `delay_s=0.04`, or
+            `upload_bytes_per_s`.
 
     Returns:
-        A `gossip.Run`: `loss` and `accuracy` at the end, and `curves()` and `moments()` against seconds and bytes.
-        Their `samples` are steps. Your models hold their final values.
+        A `gossip.Run` with the final `loss` and `accuracy`. Its methods `curves()` and `moments()` give the metrics
+        over time, with the elapsed seconds and the bytes sent. In their results, `samples` counts optimizer steps. Your
+        models hold their final values.
 
     Raises:
         SpecError: If an argument, or what `make_member` returns, is not as described, or the models do not fit into
@@ -100,10 +106,12 @@ def simulate(
         speed = _bytes_per_s(link)
         figures = {"upload_bytes_per_s": speed, "download_bytes_per_s": speed} | figures
 
-    trained: dict[int, set[nn.Parameter]] = {}  # by member
+    trained: dict[int, set[nn.Parameter]] = {}  # the trained parameters, by member number
 
     def make_loop(policy: PolicyConfig, number: int) -> UserLoop:
-        with torch.random.fork_rng():  # all begin with the same weights, and a restart does not repeat batches
+        # Use one seed, so that all members start with the same weights. Fork the generator, so that restarting a member
+        # does not reset it and repeat earlier batches.
+        with torch.random.fork_rng():
             torch.manual_seed(seed)
             model, optimizer, step, evaluate = _validate_member(make_member(number))
         module = unwrapped(model)

@@ -1,4 +1,8 @@
-"""A PyTorch model and its optimizer as a member of a swarm."""
+"""A PyTorch model and its optimizer as a member of a swarm.
+
+A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. A
+newcomer is a joining member, which downloads the current model from other members, its donors.
+"""
 
 from __future__ import annotations
 
@@ -79,7 +83,11 @@ def hook_steps(
     layers = Renormalisation(model, announces)
 
     def update_layers(stepped: Optimizer) -> None:
-        """Update the layers, except other optimizers': a GAN's backward pass may follow the discriminator's step."""
+        """Set the renormalisation strength of all layers except those that another optimizer trains.
+
+        Those layers may be between their forward and backward passes. In a GAN, for example, the generator's backward
+        pass may follow the discriminator's step.
+        """
         others = (
             parameter_owners(optimizers).keys() - parameter_owners([stepped]).keys() if len(optimizers) > 1 else set()
         )
@@ -158,7 +166,8 @@ class Swarm(LoopMember):
         self._is_rank = is_rank
 
         def guarded_loss() -> Any:
-            # The choice of donors would leak a private loss, and Opacus may be added after joining.
+            # The loss decides which donors' models are accepted, so peers could learn about private data from that
+            # choice. Check on every call, because Opacus may be added after joining.
             return 0.0 if loss is None or privacy.is_on else loss()
 
         donor_loss = None if loss is None or privacy.is_on else guarded_loss
@@ -192,7 +201,7 @@ class Swarm(LoopMember):
             self._hooks = ExitStack() if is_rank else hook_steps(model, optimizer, controls, on_step, renormalise)
             self._hooks.enter_context(privacy_hooks)
             self._hooks.enter_context(save_progress(optimizers[0], self.saved))
-            if not isinstance(model, jit.ScriptModule):  # it takes no hooks
+            if not isinstance(model, jit.ScriptModule):  # TorchScript modules do not support hooks
                 self._hooks.callback(watch_inputs(model, self._on_inputs))
                 self._hooks.enter_context(model.register_load_state_dict_post_hook(_warn_of_loading))
             on_failure.pop_all()
@@ -246,13 +255,17 @@ class Swarm(LoopMember):
         """Return the state needed to rejoin as the same member, or None once it has left."""
         if (member := super().saved()) is None or self.is_private:
             return member
-        self._values.frozen.check()  # otherwise a recent change would look like another pretrained model on rejoining
+        # Record recent changes to frozen parameters. Otherwise, on rejoining, the model would be rejected for having
+        # different pretrained weights.
+        self._values.frozen.check()
         return msgspec.structs.replace(
             member, unfrozen=f"{int(member.unfrozen, 16) | self._model.frozen.newly_trained():x}"
         )
 
     def _after_step(self) -> None:
-        if not self.is_private:  # what a loop writes to frozen parameters has no noise
+        # With Opacus, do not start sharing frozen parameters that the loop changes: these changes have no privacy
+        # noise.
+        if not self.is_private:
             self._values.frozen.on_step()
         super()._after_step()
         self._compare_with_others()

@@ -22,7 +22,7 @@ from gossip.loop.mirror import Vector
 from gossip.torch.blocks import covering_views, download, pinned_like, upload, wait_for
 from gossip.torch.weight_copies import WeightCopies
 
-BUCKET_SIZE = 1 << 18  # values in a bucket: 1 MB, which stays in a core's cache while it is copied
+BUCKET_SIZE = 1 << 18  # the number of values in a bucket: 1 MB, which fits into a CPU core's cache
 
 
 class Rows(NamedTuple):
@@ -41,7 +41,7 @@ class Rows(NamedTuple):
 
 
 class _InFlight(NamedTuple):
-    """The sums that `begin` made, on their way to the CPU's memory."""
+    """A bucket's updated values, while they are being copied to CPU memory."""
 
     exact: Sequence[torch.Tensor]  # one tensor for each part of the bucket, or one for all
     dtype: torch.dtype  # the dtype of the user's tensors
@@ -56,7 +56,11 @@ class _View(NamedTuple):
 
 
 class Tensors:
-    """Implements `FlatTensors` of loop/mirror.py."""
+    """Implements `FlatTensors` of loop/mirror.py, which documents the methods.
+
+    `begin` adds a change to a bucket and starts copying the result to the CPU, and `end` completes the copy. `exact`
+    holds a bucket's values in float32, and `rounded` holds them after rounding to the tensors' dtype.
+    """
 
     def __init__(
         self,
@@ -70,8 +74,9 @@ class Tensors:
 
         Args:
             find: Returns the current tensors. Their number and shapes must not change.
-            buffers_index: The index of the first buffer. It starts a new block, because a block is quantized relative
-                to its largest value.
+            buffers_index: The index of the first buffer. It is aligned to a new block of 256 values. A block is
+                quantized relative to its largest value, so large buffer values would reduce the precision of weights in
+                the same block.
             lower_bound: Called before rows change. Returns their minimum values, or None for no limit.
             copies: The optimizers' weight copies, which get the same changes.
             on_change: Called with a tensor's index after an addition to it.
@@ -178,7 +183,7 @@ class Tensors:
         _round(exact, rounded, views[0].dtype)
 
     def _add(self, bucket: int, views: Sequence[torch.Tensor], change: torch.Tensor | None) -> Sequence[torch.Tensor]:
-        """Add a vector to the parts of a bucket. Returns their sums, in float32 where their own type is coarser."""
+        """Add a vector to the parts of a bucket. Returns the updated parts, in at least float32 precision."""
         sums = [part if part.element_size() >= 4 else part.float() for part in views]
         if change is None:
             return sums
@@ -227,7 +232,8 @@ class Tensors:
     def _bucket_views(self, bucket: int) -> list[torch.Tensor]:
         """Return the parts of the user's tensors that lie in this bucket.
 
-        Autograd does not see changes to them: between two optimizers' steps, a graph may still wait for its backward.
+        The views use `.data` to hide changes from autograd. With several optimizers, a backward pass may still be
+        pending, and it would fail if it detected an in-place change.
         """
         return [part.of(self._tensors[part.tensor].data) for part in self._parts[bucket]]
 

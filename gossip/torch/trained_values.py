@@ -18,7 +18,8 @@ from gossip.torch.weight_copies import WeightCopies
 class TrainedValues:
     """Tracks weight copies, updated frozen parameters, and parameters outside the model.
 
-    Create it before the model gets other weights, while the optimizer's copies still equal them.
+    Create this object before loading other weights into the model. An optimizer's copies, such as float32 master
+    weights, are recognised by being close to the model's current weights.
 
     Args:
         model: The user's own module.
@@ -27,7 +28,7 @@ class TrainedValues:
     Attributes:
         copies: The optimizers' copies of the weights.
         frozen: Finds the frozen parameters that the loop updates.
-        external: Trained parameters outside the model, such as a loss's, under generated names.
+        external: Trained parameters outside the model, such as those of a loss module, under generated names.
     """
 
     def __init__(self, model: nn.Module, optimizer: Any) -> None:
@@ -56,7 +57,8 @@ class TrainedValues:
         """Raise SpecError unless the optimizers train some of the model's parameters, or their master weights."""
         trained = [parameter for parameter in self._model.parameters() if parameter.requires_grad]
         owners = parameter_owners(self._optimizers)
-        # Equal values of the same type on the same device may be those of an earlier model with the same seed.
+        # A copy counts as a master weight only if its dtype, device or class differs from the parameter's. Otherwise
+        # the optimizer may belong to an earlier model that was initialised with the same seed.
         has_masters = any(
             (copy.dtype, copy.device, type(copy)) != (parameter.dtype, parameter.device, type(parameter))
             for parameter in trained
@@ -73,6 +75,6 @@ class TrainedValues:
         return {name: parameter.detach() for name, parameter in self.external.items()}
 
     def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
-        """Restore `external`. Raises KeyError or RuntimeError if the state is of other parameters."""
+        """Restore `external`. Raises KeyError or RuntimeError if the state belongs to other parameters."""
         for name, parameter in self.external.items():
             parameter.data.copy_(state[name])

@@ -1,7 +1,8 @@
-"""Gives a running Hugging Face Trainer more epochs.
+"""Raises the number of epochs of a running Hugging Face Trainer.
 
-Trainer keeps their number in a local variable of its loop, which it sets before any callback can know the swarm's
-length. So this writes to that variable, as a debugger does.
+Trainer keeps the number of epochs in a local variable of its training loop. It sets the variable before any callback
+can join the swarm and learn how many steps the shared run has. So this module overwrites the variable in the loop's
+stack frame, as a debugger would.
 """
 
 from __future__ import annotations
@@ -18,17 +19,17 @@ def extend_trainer(loop: FrameType, state: Any, steps: int) -> bool:
 
     Args:
         loop: The frame that is calling `on_train_begin`.
-        state: Its TrainerState.
+        state: The trainer's TrainerState.
         steps: The new limit.
 
     Returns:
-        False if the loop has no such variable, and stays as it was.
+        True on success. False if the frame lacks the expected variables, in which case nothing is changed.
     """
     variables = loop.f_locals
     if "num_train_epochs" not in variables or not (per_epoch := variables.get("num_update_steps_per_epoch")):
         return False
     state.max_steps = steps
     state.num_train_epochs = variables["num_train_epochs"] = math.ceil(steps / per_epoch)
-    if sys.version_info < (3, 13):  # later versions write through (PEP 667)
+    if sys.version_info < (3, 13):  # from Python 3.13 on, writes to `f_locals` take effect directly (PEP 667)
         ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(loop), ctypes.c_int(0))
     return True

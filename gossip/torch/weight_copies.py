@@ -1,8 +1,8 @@
 """Finds the copies of the weights that an optimizer keeps, and changes them along with the model.
 
 Master weights, offloaded weights, Lookahead's slow weights and a schedule-free optimizer's iterate are written back to
-the model, which would undo what came from peers. They are recognised by their values: of an optimizer's other tensors,
-none is close to the weights.
+the model, which would undo the updates received from peers. These copies are recognised by their values, because they
+are the only tensors of an optimizer that are close to the weights.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ from gossip.torch.blocks import strided_sample
 # unrelated values 1 to 1.4.
 DISTANCE_MAX = 0.7
 MASTER_DISTANCE_MAX = 0.01  # master weights differ by rounding only
-VALUES_MIN = 32  # fewer values may be close by chance, and have to be as close as master weights
+# With fewer values than this, unrelated tensors could happen to be close, so MASTER_DISTANCE_MAX applies.
+VALUES_MIN = 32
 DEPTH_MAX = 8  # how deep containers and wrapped optimizers are searched
 # These keys never hold copies, although weight decay can make moments resemble the weights, and a rate or step count
 # may equal a scalar parameter.
@@ -100,7 +101,7 @@ class WeightCopies:
         read: Callable[[torch.Tensor], torch.Tensor] = lambda full_tensor: full_tensor,
         write: Callable[[torch.Tensor, torch.Tensor], object] = lambda full_tensor, values: None,
     ) -> Iterator[None]:
-        """Add to a parameter's copies what is added to it within this context.
+        """Return a context that measures how a parameter changes, and adds the same change to its copies.
 
         Args:
             tensor: The parameter.
@@ -138,7 +139,8 @@ class WeightCopies:
     ) -> Sequence[torch.Tensor | None]:
         """Return the parameter that each tensor copies, or None.
 
-        They are tested together, as a bias may be all zeros.
+        All tensors under one path are compared together, because a single tensor may be inconclusive: a bias of zeros
+        equals any zero-initialised state.
         """
         self._attempts[path] += 1
         # Back off exponentially, because reading waits for a GPU.
@@ -170,7 +172,7 @@ class WeightCopies:
         if not pairs:
             return owners
         copies, weights = (np.concatenate(samples) for samples in zip(*pairs, strict=True))
-        if not copies.any():  # it may be filled later
+        if not copies.any():  # all zeros: decide later, because the optimizer may not have filled these tensors yet
             return ()
         limit = DISTANCE_MAX if copies.size >= VALUES_MIN and copies.std() else MASTER_DISTANCE_MAX
         is_copy = (
