@@ -2,6 +2,8 @@
 
 To add one, add an entry to BACKBONES, and a module with a class that implements `extractor.Network`. For
 `gossip export` it also needs a graph: see `onnx_graph`.
+
+A backbone is a frozen, pretrained network that turns photos into feature vectors.
 """
 
 from __future__ import annotations
@@ -11,7 +13,7 @@ from dataclasses import dataclass
 
 from gossip.errors import SpecError
 
-NONE = "none"  # in place of a name: train on pixels
+NONE = "none"  # the backbone name that means: use no backbone, and train directly on pixels
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -27,7 +29,8 @@ class Backbone:
     module: str  # the module that implements the forward pass, in a class `Network`
     side: int  # width and height of the input, in pixels
     features: int  # size of the feature vector
-    # Cost of one forward pass. For a memory-bound network, the matrix-product work that takes equally long.
+    # The cost of one forward pass, in GFLOP. For a network that is limited by memory bandwidth, this is the size of a
+    # matrix product that takes the same time.
     gflop: float
 
     @property
@@ -72,7 +75,7 @@ def find_backbone(name: str, sha256: str = "") -> Backbone:
     """Look up a backbone.
 
     Args:
-        name: Its name or Hugging Face repository, in any case.
+        name: Its name or Hugging Face repository, case-insensitive.
         sha256: The checksum that its weights must have, if any.
 
     Raises:

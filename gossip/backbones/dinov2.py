@@ -17,7 +17,7 @@ SIDE = GRID * PATCH
 
 
 class Network:
-    """See `extractor.Network`."""
+    """Computes DINOv2 features on the CPU. Implements `extractor.Network`."""
 
     def __init__(self, tensors: Tensors) -> None:
         weights = prepare(tensors)
@@ -61,7 +61,7 @@ class _Block:
         self._key = Dense(block.key)
         self._value = Dense(block.value)
         self._output = Dense(block.output)
-        # The hidden layer is computed in parts as wide as a token, so that its values stay in the second-level cache.
+        # The MLP's hidden layer is computed in slices of `width` units, so that its activations stay in the L2 cache.
         width, hidden = block.fc2.weight.shape
         self._parts = []
         for first in range(0, hidden, width):

@@ -18,7 +18,8 @@ def add_network(graph: Graph, tensors: Tensors) -> None:
     graph.add("Conv", *map(graph.constant, weights.patches), kernel_shape=[PATCH] * 2, strides=[PATCH] * 2)
     graph.add("Reshape", graph.integers(0, width, tokens - 1))
     graph.add("Transpose", perm=[0, 2, 1])
-    # The class token is added to a row of zeros, together with its position. Concat would need the batch size.
+    # Prepend a row of zeros, and then add the class token to it along with the position embeddings. Prepending the
+    # token with Concat would require knowing the batch size.
     graph.add("Pad", graph.integers(0, 1, 0, 0, 0, 0))
     positions = weights.positions.copy()
     positions[0] += weights.class_token

@@ -32,7 +32,7 @@ CACHES = ("HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE", "TRANSFORMERS_CACHE", "PYTORC
 # Overrides of huggingface_hub's constants during our downloads. Its Xet client writes to the home folder, which may be
 # read-only for a service.
 SETTINGS = {"HF_HUB_DISABLE_TELEMETRY": True, "HF_HUB_DISABLE_XET": True, "HF_HUB_OFFLINE": False}
-RETRIES = 5  # of a download, where huggingface_hub makes none
+RETRIES = 5  # how often a download is retried with versions of huggingface_hub that do not retry by themselves
 RATE_LIMIT_WINDOW_S = 300  # the hub counts requests over this period, so no wait needs to be longer
 
 
@@ -109,7 +109,8 @@ def download(backbone: Backbone, hub: str, folder: Path, on_answer: Callable[[],
         HubError: If the download fails.
         OSError: If the file cannot be written.
     """
-    token = os.environ.get("HF_TOKEN", "").strip() or False  # never a stored one: all backbones are public
+    # False stops huggingface_hub from sending a stored login token, which these public models do not need.
+    token = os.environ.get("HF_TOKEN", "").strip() or False
     try:
         from huggingface_hub import hf_hub_download
 
@@ -128,7 +129,7 @@ def download(backbone: Backbone, hub: str, folder: Path, on_answer: Callable[[],
                     endpoint=hub,
                     token=token,
                     local_dir=folder,
-                    cache_dir=folder,  # a copy in the usual cache has failed the checksum
+                    cache_dir=folder,  # bypass the usual cache: any copy there has already failed the checksum
                 )
             )
     except Exception as error:  # each major version of huggingface_hub uses another HTTP library's exceptions
@@ -145,7 +146,7 @@ def _uses_requests() -> bool:
 
 
 def _with_retries(fetch: Callable[[], str]) -> Path:
-    """Call `fetch`, with the retries that huggingface_hub lacks before version 1. It resumes its partial file."""
+    """Call `fetch`, with the retries that huggingface_hub lacks before version 1. A retry resumes the download."""
     has_waited = False
     for _ in range(RETRIES if _uses_requests() else 0):
         try:
@@ -187,8 +188,9 @@ def _temporary_settings() -> Iterator[None]:
 def _head_status(url: str, token: str | bool) -> int:
     """Return the HTTP status of a HEAD request. Without a response, raise TimeoutError or the HTTP library's error.
 
-    Behind a firewall that drops packets, a download would try each of the hub's addresses six times, for a minute each.
-    The request runs in a thread, because a socket's timeout covers neither all addresses nor the lookup of the name.
+    This request detects an unreachable hub quickly. Behind a firewall that drops packets, a download would try each of
+    the hub's addresses six times, for a minute each. The request runs in a thread, because a socket's timeout covers
+    neither all addresses nor the lookup of the name.
     """
     from huggingface_hub import constants, get_hf_file_metadata
 

@@ -19,7 +19,7 @@ SIDE = 224
 
 
 class Network:
-    """See `extractor.Network`."""
+    """Computes MobileNetV3 features on the CPU. Implements `extractor.Network`."""
 
     def __init__(self, tensors: Tensors) -> None:
         weights = prepare(tensors)

@@ -12,7 +12,8 @@ import numpy as np
 from gossip.backbones.kernels.layers import Floats, Layer, Tensors
 
 EPSILON = 1e-5  # epsilon of batch normalisation
-# (blocks, stride of the first one, whether the activation is hard-swish); all other sizes are those of the tensors.
+# For each stage: (number of blocks, stride of its first block, whether the activation is hard-swish). All other sizes
+# are read from the shapes of the weight tensors.
 STAGES = ((1, 1, False), (2, 2, False), (3, 2, False), (4, 2, True), (2, 1, True), (3, 2, True))
 
 
@@ -35,7 +36,11 @@ class Block:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Weights:
-    """The features are head(mean over the image of last(blocks(stem(image)))). Hard-swish follows the three layers."""
+    """The weights of the whole network.
+
+    The features are head(global_average_pool(last(blocks(stem(image))))). Each of `stem`, `last` and `head` is followed
+    by a hard-swish activation.
+    """
 
     stem: Layer  # float32[16, 3, 3, 3], with the stride 2
     blocks: tuple[Block, ...]

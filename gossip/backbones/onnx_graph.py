@@ -1,8 +1,8 @@
-"""Builds ONNX graphs node by node, and a backbone as such a graph. Its functions need the onnx package.
+"""Builds ONNX graphs node by node, and exports pretrained image networks (backbones). Requires the onnx package.
 
-The graph of the backbone in the module M is built by `add_network(graph, tensors)` in the module M_onnx. That reads
-normalised images, float32[n, 3, side, side], and adds the nodes that end in float32[n, features]. The module is
-optional: without it, a backbone does everything but `gossip export`.
+Each backbone's module has a companion with the suffix `_onnx`, such as dinov2_onnx.py for dinov2.py. The companion's
+`add_network(graph, tensors)` appends the nodes that map normalised images, float32[n, 3, side, side], to features,
+float32[n, features]. The companion is optional, and only `gossip export` needs it.
 """
 
 from __future__ import annotations

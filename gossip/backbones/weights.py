@@ -45,7 +45,7 @@ class WeightsError(DataError):
 
 class _VerifiedFile(NamedTuple):
     path: Path
-    content: bytes  # verified
+    content: bytes  # the file's bytes, whose checksum has been verified
 
 
 def resolve_backbone(text: str) -> Backbone | None:
@@ -125,7 +125,7 @@ def _cache_paths(backbone: Backbone) -> tuple[Path, Path]:
 
 def _local_files(backbone: Backbone) -> Iterator[Path]:
     yield from _cache_paths(backbone)
-    yield from _safetensors_in(cache_file(backbone).parent)  # copied there by hand
+    yield from _safetensors_in(cache_file(backbone).parent)  # files that the user has copied into the cache
     if backbone.sha256 in _UNCOPIED:
         yield _UNCOPIED[backbone.sha256]
     for folder in hub.cache_folders():

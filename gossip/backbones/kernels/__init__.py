@@ -1,7 +1,8 @@
-"""Numba kernels of the backbones, for one picture on one core. They call no BLAS, so its threads do not matter.
+"""Numba kernels for the pretrained image networks (backbones). Each call processes one image on one core.
 
-Values are float32[tokens or pixels, channels], and a vector (kernels/lanes.py) holds 16 channels. Channels are padded
-with zeros to a multiple of 16. All arrays are C-contiguous, and nothing is checked.
+The kernels do not use BLAS, so BLAS thread settings have no effect on them. Activations are float32[tokens or pixels,
+channels]. A SIMD vector (kernels/lanes.py) holds 16 channels, so channels are padded with zeros to a multiple of 16.
+All arrays must be C-contiguous, and the kernels do not validate their arguments.
 
-They are not in gossip/kernels/, so that a run without a backbone never compiles them.
+These kernels are kept apart from gossip/kernels/, so that a run without a backbone never compiles them.
 """

@@ -15,9 +15,12 @@ LINEAR, RELU, HARD_SIGMOID, HARD_SWISH, GELU = range(5)
 # The normal distribution's tail beyond x is 0.5 / polynomial(x) ** 16, within 1.5e-7 (Abramowitz and Stegun 26.2.19).
 _TAIL = (1.0, 0.0498673470, 0.0211410061, 0.0032776263, 0.0000380036, 0.0000488906, 0.0000053830)
 _TAIL_END = 8.0  # the tail is taken as constant from here, so that the power does not overflow
-_POWER = tuple(math.log(2) ** n / math.factorial(n) for n in range(6))  # 2 ** x within 4e-6, for |x| <= 0.5
+# Taylor coefficients of 2 ** x. The error is below 4e-6 for abs(x) <= 0.5.
+_POWER = tuple(math.log(2) ** n / math.factorial(n) for n in range(6))
 _EXPONENT_MIN = -64.0  # products with smaller powers could be denormals, which are slow
-_ROUNDER = 1.5 * 2**23 + 127  # adding it leaves a rounded number, plus float32's exponent bias, in the lowest bits
+# Adding this constant to a float32 x rounds x to an integer. The lowest bits of the sum then hold round(x) + 127, which
+# is the exponent field of 2 ** round(x).
+_ROUNDER = 1.5 * 2**23 + 127
 
 
 @intrinsic

@@ -17,7 +17,7 @@ def padded(channels: int) -> int:
 
 
 def aligned(*shape: int) -> Floats:
-    """Return zeros that start at a cache line, followed by spare memory for one more vector."""
+    """Return zeros that start at a cache line, followed by spare memory for one more SIMD vector."""
     size = math.prod(shape)
     memory = np.zeros(size + 2 * LANES, np.float32)
     start = -memory.ctypes.data // memory.itemsize % LANES
@@ -32,7 +32,7 @@ def with_padded_channels(values: Floats) -> Floats:
 
 
 class Scratch(threading.local):
-    """Each thread's arrays for intermediate values. They are kept, because new memory costs a page fault per 4 kB."""
+    """Reusable per-thread arrays for intermediate values. Newly allocated memory would cost a page fault per 4 kB."""
 
     def __init__(self) -> None:
         self._memory: dict[str, Floats] = {}

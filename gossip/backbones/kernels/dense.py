@@ -1,4 +1,8 @@
-"""Dense layers, which are also convolutions of size 1: a matrix product with its bias, activation and residual."""
+"""Dense layers and 1x1 convolutions: a matrix product fused with its bias, activation and residual connection.
+
+The product is blocked for the CPU's caches. A panel holds the weights of PANEL consecutive outputs. A tile is ROWS rows
+by PANEL columns of the result, and is computed in SIMD registers. A band is a group of BAND input rows.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ from gossip.backbones.kernels.layers import Floats, Layer
 from gossip.kernels.lanes import LANES, add, at, load, prefetch, ptr_add, store
 from gossip.kernels.tile import ADD, PLAIN, ROWS, VECTORS, ZEROS, multiply
 
-PANEL = VECTORS * LANES  # outputs of one tile
+PANEL = VECTORS * LANES  # the number of output columns in a tile
 # Rows processed together, which stay in the L2 cache across all panels. It is a multiple of ROWS, and covers DINOv2's
 # 257 tokens.
 BAND = 264
@@ -62,7 +66,7 @@ def _dense(x, panels, bias, activation, start, out):
             panel, biases = at(panels, first * inputs), at(bias, first)
             fetched = 0 if band == 0 else lines
             for row in range(band, min(band + BAND, rows), ROWS):
-                # The weights come from main memory, and the first tile of a panel would wait for them.
+                # Prefetch a part of the next panel. Otherwise its first tile would wait for main memory.
                 count = min(PREFETCHES_MAX, lines - fetched)
                 for line in range(count):
                     prefetch(panel, lines + fetched + line)

@@ -25,8 +25,10 @@ from gossip.kernels.lanes import (
     zeros,
 )
 
-COLUMNS = 7  # outputs that are summed at once: they fit into AVX2's registers, and divide 224 / 32
-SHAPES = ((3, 1), (3, 2), (5, 1), (5, 2))  # size and stride
+# The number of adjacent outputs that are computed together. Seven accumulators fit into AVX2's registers, and every
+# feature map's width is a multiple of 224 / 32 = 7.
+COLUMNS = 7
+SHAPES = ((3, 1), (3, 2), (5, 1), (5, 2))  # the supported (kernel size, stride) pairs
 
 
 @intrinsic

@@ -1,4 +1,7 @@
-"""Layer normalisation and attention."""
+"""Numba kernels for layer normalisation and attention.
+
+A vector is a SIMD vector of LANES floats, and a lane is one of its elements. A panel is a matrix with PANEL columns.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,8 @@ def attend(queries, keys, values, heads, scratch, out):
     """out = softmax(queries @ keys.T / sqrt(size)) @ values, for the `size` channels of each head.
 
     queries, out: float32[n, heads * size]. keys, values: float32[tokens, heads * size]. scratch: float32[tokens + size
-    + 1, PANEL]. A panel of queries is transposed, so that a lane is a query and the softmax needs no sum across lanes.
+    + 1, PANEL]. Queries are transposed into a panel, PANEL at a time. Each lane then belongs to one query, so the
+    softmax needs no sum across lanes.
     """
     tokens, channels = keys.shape
     size = channels // heads
@@ -83,7 +87,7 @@ def _exponentiate(scores, rows):
 
 @kernel
 def _product(left, left_row, left_step, rows, steps, right, vectors, out):
-    """out = left @ right, where left is [rows, steps] with these strides, and the others are panels."""
+    """out = left @ right, where left is [rows, steps] with the given strides, and `right` and `out` are panels."""
     for row in range(0, rows, ROWS):
         tile = ptr_add(out, row * PANEL)
         multiply(

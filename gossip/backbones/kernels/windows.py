@@ -38,7 +38,8 @@ class FirstConvolution:
 def _im2col(pixels, levels, size, stride, image, windows):
     """Normalise the pixels into `image`, and copy each window to a row of `windows`.
 
-    Whole vectors are copied, so both arrays need the spare memory that `aligned` leaves after them.
+    The copy moves whole SIMD vectors, and may run past the end of a row. So `image` and `windows` need the spare memory
+    that `aligned` leaves after them.
     """
     side = len(image)
     padding = (side - len(pixels)) // 2
