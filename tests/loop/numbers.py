@@ -21,7 +21,7 @@ class Weights:
         self.buckets = [slice(first, min(size, first + bucket)) for first in range(0, size, bucket)]
         self._delay = delay
         self._polls = 0
-        self._sums: dict[int, Vector] = {}
+        self._pending_copies: dict[int, Vector] = {}
 
     def check(self) -> None: ...
 
@@ -33,7 +33,7 @@ class Weights:
 
     def begin(self, bucket: int, change: Vector) -> None:
         self.w[self.buckets[bucket]] += change
-        self._sums[bucket] = self.w[self.buckets[bucket]].copy()
+        self._pending_copies[bucket] = self.w[self.buckets[bucket]].copy()
         self._polls = 0
 
     def is_ready(self, bucket: int) -> bool:
@@ -41,7 +41,7 @@ class Weights:
         return self._polls > self._delay
 
     def end(self, bucket: int, exact: Vector, rounded: Vector) -> None:
-        exact[:] = rounded[:] = self._sums.pop(bucket)
+        exact[:] = rounded[:] = self._pending_copies.pop(bucket)
 
     def write(self, bucket: int, exact: Vector, rounded: Vector) -> None:
         self.w[self.buckets[bucket]] = rounded[:] = exact

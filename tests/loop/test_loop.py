@@ -209,7 +209,7 @@ def test_report_interval_halves_towards_end_of_run() -> None:
 
 
 @pytest.mark.parametrize("gaps_s", [(30, 1, 1, 1), (1, 1, 30, 1)], ids=["waits for others", "evaluates"])
-def test_reported_step_time_leaves_out_a_pause(gaps_s: tuple[float, ...]) -> None:
+def test_reported_step_time_ignores_one_long_gap(gaps_s: tuple[float, ...]) -> None:
     now = 0.0
     reported = []
     loop = LoopTrainer(model(Weights()), seed=1, clock=lambda: now)
@@ -341,7 +341,7 @@ def test_loop_options_are_parsed_like_node_options(tmp_path: Path) -> None:
         LoopMember(model(Weights()), replace(node_options, upload="fast"), 1_000, "numbers")
 
 
-def test_join_and_mean_use_detour_address(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_join_and_mean_use_remapped_address(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The founder advertises a closed port, so it can be reached only through the address mapping `Detour`."""
     monkeypatch.setattr(MemberLinks, "request", lambda self, peer, index, deliver: deliver(LinkDown(peer, "no link")))
     closed_address = f"127.0.0.1:{closed_port()}"
@@ -630,7 +630,7 @@ def stepping_loop(weights: Weights, rule: Rule, **extra: Any) -> LoopTrainer:
 
 
 @pytest.mark.parametrize(("small_max", "expected"), [(1 << 19, [1.0, 1.0]), (0, [5.0, 1.0])])
-def test_rule_update_reaches_small_model_at_once_and_medium_model_at_next_sync(
+def test_rule_update_reaches_small_model_immediately_and_medium_model_at_next_sync(
     small_max: int, expected: list[float], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The rule sees x after the user's steps, and is told of each step exactly once."""
@@ -695,7 +695,7 @@ def test_mirror_can_be_read_and_written_during_partial_sync() -> None:
     loop.sync.sync_now(has_final_mean=True)
 
 
-def test_loop_ignores_a_peer_far_beyond_the_others() -> None:
+def test_update_from_outlier_peer_is_ignored() -> None:
     def moved_by(peer: bytes, offset: float) -> float:
         peer_replica = Replica(ArrayStore(loop.sync.store.x + np.float32(offset)))
         before = loop.sync.store.x.copy()

@@ -29,11 +29,11 @@ class Network:
         self.w = np.ones(1_400, np.float32)
         self.is_unfrozen = False
 
-    def exchanged(self, names: tuple[str, ...] = (), unfrozen: int = 0) -> UserModel:
+    def as_user_model(self, names: tuple[str, ...] = (), unfrozen: int = 0) -> UserModel:
         weights = Weights(1_400 if unfrozen else 700)
         weights.w = self.w[: weights.size]
         frozen = FrozenPart(unfrozen=unfrozen, full_mask=1, newly_trained=lambda: int(self.is_unfrozen))
-        return model(weights, "w 700", "frozen parameters 0", frozen=frozen, with_layout=self.exchanged)
+        return model(weights, "w 700", "frozen parameters 0", frozen=frozen, with_layout=self.as_user_model)
 
 
 def step_until(condition: Callable[[], bool], *loop_members: LoopMember) -> None:
@@ -59,9 +59,11 @@ def test_members_reconnect_after_unfreezing(
     monkeypatch.setattr(isolation, "GRACE_S", 0.0)  # as if the restart were slow
     networks = (Network(), Network())
     notices = []
-    with LoopMember(networks[0].exchanged(), options(tmp_path / "a", on_notice=notices.append), 10**7, "a") as first:
+    with LoopMember(
+        networks[0].as_user_model(), options(tmp_path / "a", on_notice=notices.append), 10**7, "a"
+    ) as first:
         peer_options = replace(options(tmp_path / "b", first.ticket), listen=listen, on_notice=notices.append)
-        with LoopMember(networks[1].exchanged(), peer_options, 0, "b") as other:
+        with LoopMember(networks[1].as_user_model(), peer_options, 0, "b") as other:
             step_until(lambda: first.members == other.members == 2, first, other)
             networks[unfreezing[0]].w[700:] += 0.01
             for number in unfreezing:
@@ -76,8 +78,8 @@ def test_warns_when_peer_keeps_old_layout(tmp_path: Path, monkeypatch: pytest.Mo
     monkeypatch.setattr(members, "OTHER_LAYOUT_S", 0.5)
     network = Network()
     with (
-        LoopMember(network.exchanged(), options(tmp_path / "a"), 10**7, "a") as first,
-        LoopMember(Network().exchanged(), options(tmp_path / "b", first.ticket), 0, "b"),
+        LoopMember(network.as_user_model(), options(tmp_path / "a"), 10**7, "a") as first,
+        LoopMember(Network().as_user_model(), options(tmp_path / "b", first.ticket), 0, "b"),
         pytest.warns(match="another member has exchanged nothing") as notices,
     ):
         network.is_unfrozen = True
