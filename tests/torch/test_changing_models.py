@@ -14,7 +14,7 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-sgd[torch]'")
 
-import gossip.torch as swarms  # noqa: E402
+import gossip.torch as gossip_torch  # noqa: E402
 from gossip.errors import GossipError  # noqa: E402
 from gossip.loop.mirror import Mirror  # noqa: E402
 from gossip.torch import blocks, ranks  # noqa: E402
@@ -40,7 +40,7 @@ def adam(model: Any) -> Any:
 
 def join(model: Any, folder: Path, ticket: Any = "", optimizer: Any = None, steps: int = 10**6, **options: Any) -> Any:
     location = {"listen": "tcp://127.0.0.1:0", "folder": folder}
-    return swarms.join(model, optimizer or adam(model), ticket, steps=steps, **location, **options)
+    return gossip_torch.join(model, optimizer or adam(model), ticket, steps=steps, **location, **options)
 
 
 def step(swarm: Any) -> None:
@@ -106,10 +106,10 @@ def test_newcomers_and_resumed_members_get_unfrozen_layer(tmp_path: Path) -> Non
                     assert models == 2
         with pytest.raises(GossipError, match="not the swarm's: ours has frozen parameters"):
             join(pretrained(seed=2), tmp_path / "e", first.ticket)
-        swarms.save(tmp_path / "run.pt", first)
+        gossip_torch.save(tmp_path / "run.pt", first)
     with join(first.model, tmp_path / "a", optimizer=first.optimizer) as rejoined:
         assert rejoined.key == first.key, "a notebook's cell that runs again"
-    member = swarms.load(tmp_path / "run.pt", first.model, first.optimizer)
+    member = gossip_torch.load(tmp_path / "run.pt", first.model, first.optimizer)
     with join(first.model, tmp_path / "a", member, first.optimizer) as rejoined:
         assert rejoined.key == first.key and rejoined.layout == first.layout
 
@@ -151,7 +151,7 @@ def test_adamw_over_a_part_of_the_model_can_be_saved(tmp_path: Path) -> None:
     model = pretrained().requires_grad_(True)
     with join(model, tmp_path / "a", optimizer=adam(model[4])) as swarm:
         step(swarm)
-        swarms.save(tmp_path / "run.pt", swarm)
+        gossip_torch.save(tmp_path / "run.pt", swarm)
     assert len(swarm.optimizer.state_dict()["state"]) == 2
 
 
@@ -168,9 +168,9 @@ def test_several_optimizers_are_scaled_counted_and_saved(tmp_path: Path) -> None
         for opt in optimizers:
             opt.step()
         assert rates == [0.0015, 0.0015] and swarm._trainer.steps == 1
-        swarms.save(tmp_path / "run.pt", swarm)
+        gossip_torch.save(tmp_path / "run.pt", swarm)
     fresh = [adam(model[:4]), adam(model[4])]
-    swarms.load(tmp_path / "run.pt", model, fresh)
+    gossip_torch.load(tmp_path / "run.pt", model, fresh)
     assert [len(opt.state) for opt in fresh] == [4, 2]
 
 

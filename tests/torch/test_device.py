@@ -129,10 +129,10 @@ def trained_model(seed: int, device: Any) -> tuple[Any, Any]:
 def check_every_call(tensors: Any) -> None:
     model = make_device_model(tensors)
     expected = as_blocks(tensors)
-    is_value = as_blocks([torch.ones(tensor.shape) for tensor in tensors])
+    non_padding_mask = as_blocks([torch.ones(tensor.shape) for tensor in tensors])
     for blocks in random_blocks(model.blocks), random_blocks(model.blocks), np.arange(1, model.blocks, dtype=np.int32):
         change = torch.randn(blocks.size, 256).numpy()
-        expected[blocks] += change * is_value[blocks]
+        expected[blocks] += change * non_padding_mask[blocks]
         model.add(blocks, change)
         subset, first = model.read([blocks, blocks[:1]])
         assert np.array_equal(subset, expected[blocks]) and np.array_equal(first, subset[:1])
@@ -183,7 +183,7 @@ def test_each_call_makes_a_fixed_number_of_transfers(gpu: Gpu) -> None:
 
 
 @pytest.mark.parametrize("with_moments", [False, True])
-def test_an_exchange_waits_four_times(gpu: Gpu, with_moments: bool) -> None:
+def test_exchange_waits_for_device_four_times(gpu: Gpu, with_moments: bool) -> None:
     """Each of three reads uploads indices. Each side then uploads indices and changes, for its moments too."""
     models = [user_model(*trained_model(1, torch.device(gpu.kind, 0)), rule=Rule()).device for _ in range(2)]
     a, b = (Replica(DeviceStore(model, seed), seed) for seed, model in enumerate(models))
@@ -218,7 +218,7 @@ def test_updates_below_16_bit_precision_accumulate(device: Any, dtype: Any) -> N
     assert torch.get_rng_state().equal(state)
 
 
-def test_running_variances_are_widened_and_stay_positive(device: Any) -> None:
+def test_running_variance_grows_with_shift_of_mean_and_is_never_negative(device: Any) -> None:
     layer = nn.BatchNorm1d(2).to(device)
     model = user_model(layer, torch.optim.SGD(layer.parameters()), rule=Rule()).device
     block = np.ones(1, np.int32)

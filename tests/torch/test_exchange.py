@@ -77,17 +77,21 @@ def test_bfloat16_members_exchange_with_few_failures(rate: float) -> None:
         module = torch.nn.Linear(255, 64, dtype=torch.bfloat16)
         optimizer = torch.optim.Adam(module.parameters(), rate)
         members.append((module, optimizer, Replica(make_store(module, optimizer, seed), seed)))
-    (first, _, i), (second, _, j) = members
-    failed = 0
+    (first, _, first_replica), (second, _, second_replica) = members
+    failed_blocks = 0
     for number in range(20):
         for module, optimizer, replica in members:
             for parameter in module.parameters():
                 parameter.grad = torch.randn_like(parameter)
             optimizer.step()
             replica.store.model.check()
-        result = exchange(*((i, j) if number % 2 else (j, i)), 1.0, with_square_means=True).offerer
+        result = exchange(
+            *((first_replica, second_replica) if number % 2 else (second_replica, first_replica)),
+            1.0,
+            with_square_means=True,
+        ).offerer
         assert result.momentum_mixed == result.blocks - result.failed
-        failed += result.failed
+        failed_blocks += result.failed
     difference = (first.weight - second.weight).detach().float().std()
-    assert failed < 0.05 * 20 * 64
+    assert failed_blocks < 0.05 * 20 * 64
     assert difference < max(rate, first.weight.detach().float().std() * 2**-8)

@@ -64,12 +64,12 @@ def test_join_refuses_other_classes_and_leaves_the_model_untouched(tmp_path: Pat
 
 
 @pytest.mark.parametrize(("same", "message"), [(["owl"], "expected a dict"), ({"f": [print]}, r'same\["f"\] holds a')])
-def test_same_refuses_what_cannot_be_compared(same: Any, message: str) -> None:
+def test_same_argument_rejects_values_that_cannot_be_compared(same: Any, message: str) -> None:
     with pytest.raises(SpecError, match=message):
         collect_settings(pretrained(), same)
 
 
-def test_same_compares_the_order_of_keys_only_where_they_are_passed_as_a_sequence() -> None:
+def test_same_argument_ignores_dict_order_but_compares_sequence_order() -> None:
     model = pretrained()
     local = {"a": 0, "b": 1}
     remote = {"b": 1, "a": 0}

@@ -57,7 +57,7 @@ def fit(module: Any, *callbacks: Any, **options: Any) -> Any:
     return trainer
 
 
-def test_the_callback_takes_a_rule(tmp_path: Path) -> None:
+def test_callback_accepts_custom_update_rule(tmp_path: Path) -> None:
     class ZeroRateRule(Rule):
         def controls(self, state: Any, progress: float) -> Any:
             return super().controls(state, progress)._replace(rate=0.0)
@@ -250,7 +250,7 @@ def test_epochs_follow_swarm_progress(fit_in_fake_swarm: Any, limits: Any, shuff
     assert (trainer.check_val_every_n_epoch, trainer.val_check_batch) == (4, 16)
 
 
-def test_a_latecomer_skips_epochs(fit_in_fake_swarm: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_late_joiner_skips_completed_epochs(fit_in_fake_swarm: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(FakeSwarm, "steps_before", 84)
     module = Scheduled()
     fit_in_fake_swarm(module, max_epochs=8)

@@ -314,7 +314,7 @@ def test_predictable_noise_gets_one_warning(tmp_path: Path) -> None:
             swarm.sampler(loop.x)
 
 
-def test_secret_noise_does_not_follow_from_a_seed() -> None:
+def test_seed_secretly_gives_noise_that_initial_seed_cannot_reproduce() -> None:
     gossip.seed_secretly()
     noise = torch.randn(100_000)
     assert abs(noise.std() - 1) < 0.05

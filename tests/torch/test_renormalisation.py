@@ -14,7 +14,7 @@ torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-
 
 from torch.utils.checkpoint import checkpoint  # noqa: E402
 
-import gossip.torch as swarms  # noqa: E402
+import gossip.torch as gossip_torch  # noqa: E402
 from gossip.models.layout import named_parameters  # noqa: E402
 from gossip.spec.experiment import from_table  # noqa: E402
 from gossip.torch.renormalisation import Renormalisation  # noqa: E402
@@ -172,7 +172,9 @@ def test_non_iid_data_enable_renormalisation_until_exit(tmp_path: Path) -> None:
     def member(number: int, ticket: str = "", **options: object):
         optimizer = torch.optim.AdamW(models[number].parameters(), lr=1e-4)
         folder = tmp_path / f"{number}"
-        return swarms.join(models[number], optimizer, ticket, listen="tcp://127.0.0.1:0", folder=folder, **options)
+        return gossip_torch.join(
+            models[number], optimizer, ticket, listen="tcp://127.0.0.1:0", folder=folder, **options
+        )
 
     with member(0, steps=10**9) as first, member(1, first.ticket, renormalise=False) as second:
         inputs = torch.randn(32, 8)
@@ -219,7 +221,7 @@ def test_all_ranks_switch_in_the_same_step_and_stay_equal(forks: ForkServer, tmp
     model = nn.Sequential(nn.Linear(8, 64), nn.BatchNorm1d(64), nn.ReLU(), nn.Linear(64, 2))
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4)
     inputs = torch.randn(32, 8)
-    with swarms.join(model, optimizer, steps=10**9, listen="tcp://127.0.0.1:0", folder=tmp_path / "a") as swarm:
+    with gossip_torch.join(model, optimizer, steps=10**9, listen="tcp://127.0.0.1:0", folder=tmp_path / "a") as swarm:
         ranks = [forks.start(RANK, tmp_path, swarm.ticket, str(tmp_path / "b"), rank) for rank in "01"]
         deadline = time.perf_counter() + 120.0
         has_seen_peer = False

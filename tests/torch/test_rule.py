@@ -45,7 +45,7 @@ class RoundRobinRule(Rule):
         return np.zeros_like(drift)
 
 
-class Unrounded(Group):
+class UnquantizedGroup(Group):
     """Sends projections in float32, because quantization would amplify rounding differences."""
 
     def __init__(self, *args: Any) -> None:
@@ -101,10 +101,10 @@ class TrainerPair:
 
 
 @pytest.mark.parametrize(("optimizer", "rate"), [("sgd", 0.002), ("adamw", 0.0002)])
-def test_both_trainers_follow_one_trajectory(optimizer: str, rate: float, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pytorch_loop_matches_built_in_trainer(optimizer: str, rate: float, monkeypatch: pytest.MonkeyPatch) -> None:
     """Two members have different classes. The loop is synced after each exchange, so that it has no delay either."""
     monkeypatch.setattr("gossip.loop.model_sync.SECOND_MOMENTS_EVERY", 1)
-    monkeypatch.setattr("gossip.rule.low_rank.Group", Unrounded)
+    monkeypatch.setattr("gossip.rule.low_rank.Group", UnquantizedGroup)
     # Makes the quantization of outer momentum negligible.
     monkeypatch.setattr("gossip.rule.outer_momentum.LEVEL_MAX", 2**30)
     images = np.random.default_rng(1).integers(0, 128, (200, 28, 28, 1), np.uint8)

@@ -10,7 +10,7 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-sgd[torch]'")
 
-import gossip.torch as swarms  # noqa: E402
+import gossip.torch as gossip_torch  # noqa: E402
 from gossip.errors import SpecError  # noqa: E402
 from gossip.torch.scaled_rate import ScaledRate  # noqa: E402
 
@@ -22,7 +22,7 @@ RATE = 1e-4
 def member(folder: Path, ticket: str = "", **options: Any) -> Any:
     model = torch.nn.Linear(4, 4)
     optimizer = torch.optim.SGD(model.parameters(), lr=RATE)
-    return swarms.join(model, optimizer, ticket, listen="tcp://127.0.0.1:0", folder=folder, **options)
+    return gossip_torch.join(model, optimizer, ticket, listen="tcp://127.0.0.1:0", folder=folder, **options)
 
 
 def record_rates(optimizer: Any) -> list[float]:
@@ -95,5 +95,7 @@ def test_invalid_scaling_is_refused_before_swarm_starts(tmp_path: Path) -> None:
     optimizer = torch.optim.SGD(model.parameters(), lr=RATE)
     optimizer.param_groups[0]["lr"] = None  # as in Hugging Face's Adafactor with relative steps
     with pytest.raises(SpecError, match='SGD has no "lr"'):
-        swarms.join(model, optimizer, steps=10, listen="tcp://127.0.0.1:0", folder=tmp_path / "a", scaling="members")
+        gossip_torch.join(
+            model, optimizer, steps=10, listen="tcp://127.0.0.1:0", folder=tmp_path / "a", scaling="members"
+        )
     assert not (tmp_path / "a").exists()

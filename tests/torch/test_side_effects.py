@@ -144,7 +144,7 @@ class PhysicsInformed(Plain):
         self.optimizer.step(lambda: self.backward(x))
 
 
-class OwnOptimizer(Plain):
+class SubclassedOptimizer(Plain):
     def prepare(self) -> Any:
         class Subclass(optim.SGD):
             def step(self) -> None:
@@ -159,7 +159,7 @@ class MediumSize(Plain):
         return super().prepare()
 
 
-class Private(Plain):
+class WithOpacus(Plain):
     def prepare(self) -> Any:
         opacus = pytest.importorskip("opacus")
         self.model[1] = nn.LayerNorm(8)
@@ -247,7 +247,7 @@ def test_single_member_swarm_matches_plain_training(
         states.append(loop.state())
         messages.append({str(warning.message) for warning in caught if issubclass(warning.category, UserWarning)})
     assert [name for name, value in states[0].items() if value != states[1][name]] == []
-    expected = 1 if loop_class is Private else 0  # Opacus adds a notice, and a warning about the seed
+    expected = 1 if loop_class is WithOpacus else 0  # Opacus adds a notice, and a warning about the seed
     assert len(messages[1] - messages[0]) == capsys.readouterr().err.count("gossip:") == expected
 
 
@@ -303,7 +303,7 @@ def test_join_reports_invalid_optimizer_lazy_model_and_failing_loss(tmp_path: Pa
         join(loop.model, loop.optimizer, swarm.ticket, loss=loop.loss, **join_options)
 
 
-def test_a_rate_that_groups_share_is_scaled_once() -> None:
+def test_learning_rate_tensor_shared_by_groups_is_scaled_once() -> None:
     weights = [nn.Parameter(torch.zeros(())) for _ in range(3)]
     rate = torch.tensor(0.5)
     optimizer = optim.SGD([{"params": weight} for weight in weights], rate)

@@ -61,7 +61,7 @@ class Member:
         """The names of its weight files, except the starting weights."""
         return [path.name for path in self.folder.glob("*.weights") if not path.name.startswith("start-")]
 
-    def shared(self) -> Any:
+    def served_block(self) -> Any:
         """Return the first block, as a download would get it now."""
         return self.swarm._sync.whole.shared(np.zeros(1, np.int32))
 
@@ -69,7 +69,7 @@ class Member:
     def is_streamed(self) -> bool:
         return self.swarm._model.is_streamed
 
-    def received(self) -> float:
+    def received_fraction(self) -> float:
         """Return the bytes received, as a fraction of the model's size in float32."""
         return self.swarm._node._call(lambda engine: engine._ledger.total_bytes("received")) / MODEL_BYTES
 
@@ -122,12 +122,12 @@ def test_newcomer_download_is_accurate_and_small_with_same_initial_weights(
     newcomer = make_member("b", seed)
     newcomer.join(donor.swarm.ticket, loss=lambda: (newcomer.weights - donor.weights).norm())
     assert (newcomer.weights - donor.weights).norm() < 0.25 * (donor.weights - donor.initial_weights).norm()
-    assert newcomer.received() < share_max + (0 if newcomer.is_streamed else 2 / 32)
+    assert newcomer.received_fraction() < share_max + (0 if newcomer.is_streamed else 2 / 32)
 
 
 @pytest.mark.filterwarnings("error:the final averaging")
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_three_members_end_with_the_very_same_model(make_member: MakeMember, dtype: Any) -> None:
+def test_three_members_end_with_identical_models(make_member: MakeMember, dtype: Any) -> None:
     first = make_member("a", dtype=dtype).join(steps=300)
     members = first, *(make_member(name, dtype=dtype).join(first.swarm.ticket) for name in "bc")
     for member in members:
@@ -211,7 +211,7 @@ def test_rejoining_member_downloads_difference_from_initial_weights(make_member:
     other.join(first.swarm.ticket)
     assert (other.weights - first.weights).norm() < 0.1 * (
         first.weights - first.initial_weights
-    ).norm() and other.received() < 0.25
+    ).norm() and other.received_fraction() < 0.25
 
 
 @pytest.mark.parametrize("copies_first", [True, False])
@@ -342,9 +342,9 @@ def test_a_snapshot_is_written_on_request_and_deleted_when_nobody_asks(
 ) -> None:
     member = make_member("a").join(steps=10**6).step(2)
     with member.swarm:
-        assert not member.snapshot_files and member.shared() is None
+        assert not member.snapshot_files and member.served_block() is None
         member.step(1)
-        assert member.snapshot_files and np.array_equal(member.shared()[0], member.weights[0, :256])
+        assert member.snapshot_files and np.array_equal(member.served_block()[0], member.weights[0, :256])
         with monkeypatch.context() as patch:
             patch.setattr("gossip.loop.whole_model.SNAPSHOT_IDLE_S", 0.0)
             assert not member.step(1).snapshot_files
@@ -356,7 +356,7 @@ def test_a_full_disk_ends_downloads_but_not_training(make_member: MakeMember, mo
     member = make_member("a").join(steps=10**6).step(2)
     full = shutil.disk_usage(member.folder)._replace(free=10**6)
     monkeypatch.setattr(shutil, "disk_usage", lambda path: full)
-    assert member.shared() is None
+    assert member.served_block() is None
     with pytest.warns(UserWarning, match="cannot download this member's model: .* GB free") as caught:
         member.step(3)
     assert len(caught) == 1 and not member.snapshot_files
@@ -371,14 +371,14 @@ def test_members_on_gpus_get_the_mean_and_end_with_the_same_model(make_member: M
     first.model.weight.data += 1e-3
     first.step(1).swarm.catch_up(0.0)
 
-    def mean_and_own() -> tuple[Any, Any]:
+    def mean_and_local_weights() -> tuple[Any, Any]:
         with other.swarm.mean() as models:
             assert models == 2
             mean = other.weights
         return mean, other.weights
 
     with ThreadPoolExecutor(1) as pool:
-        mean_future = pool.submit(mean_and_own)
+        mean_future = pool.submit(mean_and_local_weights)
         wait_until(lambda: first.swarm.members == 2 and mean_future.done())
     mean, local = mean_future.result()
     assert (mean - first.initial_weights).mean() == pytest.approx(5e-4, rel=0.2) and not other.snapshot_files

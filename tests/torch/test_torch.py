@@ -15,7 +15,7 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-sgd[torch]'")
 
-import gossip.torch as swarms  # noqa: E402
+import gossip.torch as gossip_torch  # noqa: E402
 from gossip.errors import GossipError  # noqa: E402
 from gossip.loop.mirror import Mirror  # noqa: E402
 from gossip.mixing.second_moments import STEP_MAX  # noqa: E402
@@ -34,7 +34,7 @@ def make_model(seed: int) -> Any:
 
 def join(model: Any, folder: Path, ticket: str = "", **options: Any) -> Any:
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-    swarm = swarms.join(model, optimizer, ticket, listen="tcp://127.0.0.1:0", folder=folder, **options)
+    swarm = gossip_torch.join(model, optimizer, ticket, listen="tcp://127.0.0.1:0", folder=folder, **options)
     return swarm, optimizer
 
 
@@ -73,10 +73,12 @@ def test_join_refuses_invalid_arguments(tmp_path: Path) -> None:
     with pytest.raises(GossipError, match="steps: expected the number"):
         join(model, tmp_path / "a")
     with pytest.raises(GossipError, match="steps: expected the number"):
-        swarms.join(model, torch.optim.SGD(model.parameters(), lr=0.1), None, steps=None)  # as argparse leaves them
+        gossip_torch.join(
+            model, torch.optim.SGD(model.parameters(), lr=0.1), None, steps=None
+        )  # as argparse leaves them
     frozen = make_model(1).requires_grad_(False)
     with pytest.raises(GossipError, match="no parameters that require a gradient"):
-        swarms.join(frozen, torch.optim.SGD(model.parameters(), lr=0.1), steps=10)
+        gossip_torch.join(frozen, torch.optim.SGD(model.parameters(), lr=0.1), steps=10)
     swarm, _ = join(model, tmp_path / "a", steps=1_000)
     with swarm:
         with pytest.raises(GossipError, match="in a swarm already"):
@@ -114,7 +116,7 @@ def test_steps_of_a_base_optimizer_count(tmp_path: Path) -> None:
     """If these steps were not counted, the run would never end."""
     network = torch.nn.Linear(2, 1)
     optimizer = Sam(network.parameters())
-    with swarms.join(network, optimizer, steps=3, listen="tcp://127.0.0.1:0", folder=tmp_path / "run") as swarm:
+    with gossip_torch.join(network, optimizer, steps=3, listen="tcp://127.0.0.1:0", folder=tmp_path / "run") as swarm:
         for _ in range(3):
             network(torch.ones(4, 2)).sum().backward()
             optimizer.second_step()
@@ -169,7 +171,7 @@ def test_small_tensors_share_a_bucket() -> None:
 
 def test_the_sampler_assigns_every_sample_once() -> None:
     keys = [bytes([number]) * 32 for number in range(3)]
-    shards = [list(swarms.sampler.SwarmSampler(range(1_000), lambda key=key: key, lambda: keys)) for key in keys]
+    shards = [list(gossip_torch.sampler.SwarmSampler(range(1_000), lambda key=key: key, lambda: keys)) for key in keys]
     assert sorted(index for shard in shards for index in shard) == list(range(1_000))
     assert all(len(shard) > 200 for shard in shards)
 
@@ -177,10 +179,10 @@ def test_the_sampler_assigns_every_sample_once() -> None:
 def test_sampler_resumes_within_epoch() -> None:
     """After a crash the samples that were not seen yet come first, whoever has joined meanwhile."""
     members = [bytes(32)]
-    before = swarms.sampler.SwarmSampler(range(1_000), lambda: bytes(32), lambda: members)
+    before = gossip_torch.sampler.SwarmSampler(range(1_000), lambda: bytes(32), lambda: members)
     seen = list(itertools.islice(before, 300))
     state = before.state_dict()
-    after = swarms.sampler.SwarmSampler(range(1_000), lambda: bytes(32), lambda: [bytes(32), b"1" * 32])
+    after = gossip_torch.sampler.SwarmSampler(range(1_000), lambda: bytes(32), lambda: [bytes(32), b"1" * 32])
     after.load_state_dict(state)
     rest = list(after)
     assert state["taken"] == 300 and sorted([*seen, *rest]) == list(range(1_000))
@@ -189,7 +191,7 @@ def test_sampler_resumes_within_epoch() -> None:
 
 def test_data_without_a_length_cannot_be_sharded() -> None:
     with pytest.raises(GossipError, match="no length"):
-        swarms.sampler.SwarmSampler(iter([]), lambda: b"", list)  # type: ignore[arg-type]
+        gossip_torch.sampler.SwarmSampler(iter([]), lambda: b"", list)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float64])
@@ -257,8 +259,8 @@ def test_mirror_syncs_with_real_cuda_device(tmp_path: Path) -> None:
 def test_unwrapped_removes_compile_and_data_parallel() -> None:
     """Both wrappers add prefixes to parameter names."""
     model = make_model(1)
-    assert swarms.joining.unwrapped(torch.nn.DataParallel(model)) is model
-    assert swarms.joining.unwrapped(torch.compile(model, backend="eager")) is model
+    assert gossip_torch.joining.unwrapped(torch.nn.DataParallel(model)) is model
+    assert gossip_torch.joining.unwrapped(torch.compile(model, backend="eager")) is model
 
 
 def test_different_frozen_backbone_is_refused(tmp_path: Path) -> None:
@@ -295,24 +297,24 @@ def test_save_and_load_restore_member(tmp_path: Path) -> None:
         for _ in range(20):
             model(torch.rand(4, 2)).sum().backward()
             optimizer.step()
-        swarms.save(file, swarm)
+        gossip_torch.save(file, swarm)
     assert torch.load(file)["model"].keys() == model.state_dict().keys()
     restored_model = make_model(2)
     second_optimizer = torch.optim.AdamW(restored_model.parameters(), lr=0.01)
-    member = swarms.load(file, torch.compile(restored_model, backend="eager"), second_optimizer)
+    member = gossip_torch.load(file, torch.compile(restored_model, backend="eager"), second_optimizer)
     assert torch.equal(restored_model[0].weight, model[0].weight)
-    with swarms.join(
+    with gossip_torch.join(
         restored_model, second_optimizer, member, listen="tcp://127.0.0.1:0", folder=tmp_path / "a"
     ) as rejoined:
         assert rejoined.key == swarm.key and rejoined._trainer.steps == 20
     with pytest.raises(GossipError, match=r"no scheduler in it"):
-        swarms.load(file, restored_model, second_optimizer, scheduler=second_optimizer)
+        gossip_torch.load(file, restored_model, second_optimizer, scheduler=second_optimizer)
     for damaged in (b"no", b"junk", b""):
         (tmp_path / "bad.pt").write_bytes(damaged)
         with pytest.raises(GossipError, match=r"bad.pt: cannot be loaded"):
-            swarms.load(tmp_path / "bad.pt", restored_model, second_optimizer)
+            gossip_torch.load(tmp_path / "bad.pt", restored_model, second_optimizer)
     with pytest.raises(GossipError, match=r"size mismatch for 0.weight"):
-        swarms.load(file, torch.nn.Sequential(torch.nn.Linear(3, 16), *restored_model[1:]), second_optimizer)
+        gossip_torch.load(file, torch.nn.Sequential(torch.nn.Linear(3, 16), *restored_model[1:]), second_optimizer)
 
 
 def test_data_loader_workers_run_inside_swarm(tmp_path: Path) -> None:
@@ -382,7 +384,7 @@ def test_two_ranks_are_one_member(forks: ForkServer, tmp_path: Path) -> None:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.5)
     forks.start("print([])", tmp_path).read_json()  # the server is ready, so the ranks join before the run ends
     # With scaling the ranks stay equal only if they step by the same factor.
-    swarm = swarms.join(
+    swarm = gossip_torch.join(
         model, optimizer, steps=1_200, listen="tcp://127.0.0.1:0", folder=tmp_path / "a", scaling="members"
     )
     environment = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": "2"}
@@ -412,18 +414,18 @@ def test_an_optimizer_of_another_model_is_refused(tmp_path: Path) -> None:
     """This happens when a notebook cell recreates only the model. Training would silently learn nothing."""
     optimizer = torch.optim.AdamW(make_model(1).parameters())
     with pytest.raises(GossipError, match="none of the parameters that this model trains"):
-        swarms.join(make_model(1), optimizer, steps=100, listen="tcp://127.0.0.1:0", folder=tmp_path / "a")
+        gossip_torch.join(make_model(1), optimizer, steps=100, listen="tcp://127.0.0.1:0", folder=tmp_path / "a")
 
 
 def test_sgd_over_part_of_model_can_be_saved(tmp_path: Path) -> None:
     """`state_dict` fails if an optimizer has momentum for parameters that it does not hold."""
     model = make_model(1)
     optimizer = torch.optim.SGD(model[2].parameters(), lr=0.01, momentum=0.9)
-    with swarms.join(model, optimizer, steps=1_000, listen="tcp://127.0.0.1:0", folder=tmp_path / "a") as swarm:
+    with gossip_torch.join(model, optimizer, steps=1_000, listen="tcp://127.0.0.1:0", folder=tmp_path / "a") as swarm:
         for _ in range(20):
             model(torch.rand(4, 2)).sum().backward()
             optimizer.step()
-        swarms.save(tmp_path / "run.pt", swarm)
+        gossip_torch.save(tmp_path / "run.pt", swarm)
     assert len(optimizer.state_dict()["state"]) == 2
 
 
@@ -432,21 +434,21 @@ def test_save_converts_numpy_scalars(tmp_path: Path) -> None:
     model = make_model(1)
     optimizer = torch.optim.AdamW(model.parameters(), lr=np.logspace(-3, -2, 3)[1])
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: np.float32(0.5) ** step)
-    with swarms.join(model, optimizer, steps=1_000, listen="tcp://127.0.0.1:0", folder=tmp_path / "a") as swarm:
+    with gossip_torch.join(model, optimizer, steps=1_000, listen="tcp://127.0.0.1:0", folder=tmp_path / "a") as swarm:
         optimizer.step()
         scheduler.step()
-        swarms.save(tmp_path / "run.pt", swarm, scheduler=scheduler)
+        gossip_torch.save(tmp_path / "run.pt", swarm, scheduler=scheduler)
     assert type(torch.load(tmp_path / "run.pt")["optimizer"]["param_groups"][0]["lr"]) is float
-    swarms.load(tmp_path / "run.pt", model, optimizer, scheduler=scheduler)
+    gossip_torch.load(tmp_path / "run.pt", model, optimizer, scheduler=scheduler)
     assert optimizer.param_groups[0]["lr"] == pytest.approx(0.5 * 10**-2.5)
 
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
     torch.save({"scheduler": {"last_epoch": np.int64(7), "rates": np.ones(3)}}, tmp_path / "earlier.pt")
-    swarms.restore(tmp_path / "earlier.pt", scheduler=scheduler)
+    gossip_torch.restore(tmp_path / "earlier.pt", scheduler=scheduler)
     assert scheduler.last_epoch == 7, "files of earlier versions hold NumPy's numbers"
     torch.save({"scheduler": {"it": Path("x")}}, tmp_path / "odd.pt")
     with pytest.raises(GossipError, match=r"holds a pathlib\.\w+, which PyTorch loads only with"):
-        swarms.restore(tmp_path / "odd.pt", scheduler=scheduler)
+        gossip_torch.restore(tmp_path / "odd.pt", scheduler=scheduler)
 
 
 def test_compiled_step_is_counted_without_warnings(tmp_path: Path) -> None:
@@ -466,7 +468,7 @@ def test_compiled_step_is_counted_without_warnings(tmp_path: Path) -> None:
 
 def join_with(model: Any, optimizer: Any, folder: Path, ticket: Any = "", **options: Any) -> Any:
     steps = {} if ticket else {"steps": 100_000}
-    return swarms.join(model, optimizer, ticket, listen="tcp://127.0.0.1:0", folder=folder, **steps, **options)
+    return gossip_torch.join(model, optimizer, ticket, listen="tcp://127.0.0.1:0", folder=folder, **steps, **options)
 
 
 def test_restore_resumes_sampler_and_scheduler(tmp_path: Path) -> None:
@@ -485,12 +487,12 @@ def test_restore_resumes_sampler_and_scheduler(tmp_path: Path) -> None:
         seen = list(itertools.islice(sampler, 24))
         optimizer.step()
         scheduler.step()
-        swarms.save(file, swarm, scheduler=scheduler, sampler=sampler)
+        gossip_torch.save(file, swarm, scheduler=scheduler, sampler=sampler)
     model, optimizer, scheduler = components(2)
-    member = swarms.load(file, model, optimizer)
+    member = gossip_torch.load(file, model, optimizer)
     with join_with(model, optimizer, tmp_path / "a", member) as swarm:
         sampler = swarm.sampler(data)
-        swarms.restore(file, scheduler=scheduler, sampler=sampler)
+        gossip_torch.restore(file, scheduler=scheduler, sampler=sampler)
         assert sorted([*seen, *sampler]) == list(range(64)) and scheduler.last_epoch == 1
 
 
@@ -522,7 +524,7 @@ def test_finished_run_is_not_resumed(tmp_path: Path, monkeypatch: pytest.MonkeyP
     model = make_model(1)
     optimizer = torch.optim.AdamW(model.parameters())
     for folder in "torch", "torch-2":
-        with swarms.join(model, optimizer, steps=50, listen="tcp://127.0.0.1:0") as swarm:
+        with gossip_torch.join(model, optimizer, steps=50, listen="tcp://127.0.0.1:0") as swarm:
             for _ in range(50):
                 optimizer.step()
         assert (tmp_path / "runs" / folder).exists() and swarm.progress == 1

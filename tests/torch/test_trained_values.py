@@ -11,7 +11,7 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-sgd[torch]'")
 
-import gossip.torch as swarms  # noqa: E402
+import gossip.torch as gossip_torch  # noqa: E402
 from gossip.errors import SpecError  # noqa: E402
 from gossip.loop import limits  # noqa: E402
 from gossip.loop.mirror import Mirror  # noqa: E402
@@ -76,7 +76,7 @@ class Anchoring:
 
 @pytest.mark.parametrize("is_streamed", [False, True])
 @pytest.mark.parametrize("optimizer_class", [Interpolating, Offloading, Anchoring])
-def test_exchange_survives_an_optimizers_copy(
+def test_peer_update_is_not_undone_by_optimizer_weight_copy(
     monkeypatch: pytest.MonkeyPatch, optimizer_class: Any, is_streamed: bool
 ) -> None:
     monkeypatch.setattr(limits, "STREAMED_ABOVE", 0)
@@ -98,22 +98,22 @@ def test_exchange_survives_an_optimizers_copy(
 
 @pytest.mark.parametrize("base", ["SGD", "AdamW", "NAdam", "Adamax", "Adagrad", "Adadelta", "RMSprop", "Rprop"])
 @pytest.mark.parametrize("steps", [1, 20])
-def test_ordinary_state_is_not_taken_for_a_copy(base: str, steps: int) -> None:
+def test_ordinary_optimizer_state_is_not_mistaken_for_weight_copy(base: str, steps: int) -> None:
     optimizer = type("Own", (getattr(optim, base),), {})((model := network()).parameters())
     step(model, optimizer, steps)
     assert not TrainedValues(model, optimizer).copies
 
 
-def test_master_weights_get_the_download_and_the_checkpoint(tmp_path: Path) -> None:
+def test_master_weights_are_updated_on_join_and_on_checkpoint_load(tmp_path: Path) -> None:
     model = network(2)
     optimizer = Offloading(model.parameters())
     with join(network(), tmp_path / "a") as first, join(model, tmp_path / "b", first.ticket, optimizer) as newcomer:
         step(model, optimizer, 3)
         assert distance(model, network()) < 0.1 and newcomer.saved().steps == 3
-        swarms.save(tmp_path / "run.pt", newcomer)
+        gossip_torch.save(tmp_path / "run.pt", newcomer)
     model = network(3)
     optimizer = Offloading(model.parameters())
-    swarms.load(tmp_path / "run.pt", model, optimizer)
+    gossip_torch.load(tmp_path / "run.pt", model, optimizer)
     step(model, optimizer)
     assert distance(model, network()) < 0.1
 
@@ -157,8 +157,8 @@ def test_parameters_outside_the_model_are_exchanged_and_saved(tmp_path: Path) ->
         join(b[1:], tmp_path / "b", first.ticket, optim.Adam(b.parameters())),
     ):
         assert distance(a, b) < 0.05
-        swarms.save(tmp_path / "run.pt", first)
-    swarms.load(tmp_path / "run.pt", c[1:], optim.Adam(c.parameters()))
+        gossip_torch.save(tmp_path / "run.pt", first)
+    gossip_torch.load(tmp_path / "run.pt", c[1:], optim.Adam(c.parameters()))
     assert distance(a, c) < 0.05
 
 
@@ -174,32 +174,32 @@ def test_swarm_without_outside_parameters_admits_a_member_with_a_warning(tmp_pat
         step(model, optimizer)
 
 
-def with_target() -> Any:
+def model_with_frozen_target() -> Any:
     return nn.ModuleList([network(), network().requires_grad_(False)])
 
 
-def test_frozen_parameters_that_change_reach_latecomers(tmp_path: Path) -> None:
-    model = with_target()
+def test_changed_frozen_parameters_reach_late_joiners(tmp_path: Path) -> None:
+    model = model_with_frozen_target()
     with join(model, tmp_path / "a") as first:
         model[1][0].weight.data.mul_(2)
         step(model[0], first.optimizer)
-        with join(with_target(), tmp_path / "b", first.ticket) as newcomer:
+        with join(model_with_frozen_target(), tmp_path / "b", first.ticket) as newcomer:
             assert distance(newcomer.model[1], model[1]) < 0.05
 
 
-def test_member_comes_back_when_frozen_parameters_changed_just_before_save(tmp_path: Path) -> None:
-    model = with_target()
+def test_member_rejoins_when_frozen_parameters_changed_just_before_save(tmp_path: Path) -> None:
+    model = model_with_frozen_target()
     with join(model, tmp_path / "a") as first:
         model[1][0].weight.data.mul_(2)
-        swarms.save(tmp_path / "run.pt", first)
-    model = with_target()
+        gossip_torch.save(tmp_path / "run.pt", first)
+    model = model_with_frozen_target()
     optimizer = optim.AdamW(model.parameters())
-    with join(model, tmp_path / "a", swarms.load(tmp_path / "run.pt", model, optimizer), optimizer) as rejoined:
+    with join(model, tmp_path / "a", gossip_torch.load(tmp_path / "run.pt", model, optimizer), optimizer) as rejoined:
         assert rejoined.key == first.key
 
 
-def test_casts_merges_and_ties_do_not_count_as_frozen_changes() -> None:
-    model = with_target()
+def test_dtype_casts_adapter_merges_and_tied_weights_do_not_count_as_frozen_changes() -> None:
+    model = model_with_frozen_target()
     model[1][3].weight.data = model[0][3].weight.data
     optimizer = optim.Adam(model.parameters())
     frozen = TrainedValues(model, optimizer).frozen
@@ -216,10 +216,10 @@ def test_load_accepts_keys_that_a_quantized_layer_only_saves(tmp_path: Path) -> 
         return model
 
     with join(quantized(1.0), tmp_path / "a") as swarm:
-        swarms.save(tmp_path / "run.pt", swarm)
-    assert swarms.load(tmp_path / "run.pt", swarm.model, swarm.optimizer) is not None
+        gossip_torch.save(tmp_path / "run.pt", swarm)
+    assert gossip_torch.load(tmp_path / "run.pt", swarm.model, swarm.optimizer) is not None
     with pytest.raises(SpecError, match=r"another 0\.weight\.scale"):
-        swarms.load(tmp_path / "run.pt", quantized(2.0), swarm.optimizer)
+        gossip_torch.load(tmp_path / "run.pt", quantized(2.0), swarm.optimizer)
 
 
 @pytest.mark.parametrize(("name", "is_adam"), [("NAdam", True), ("RAdam", True), ("Adamax", False), ("RMSprop", False)])

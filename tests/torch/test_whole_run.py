@@ -44,7 +44,7 @@ def test_optimizers_state_dict_restores_the_progress_and_has_no_secrets(tmp_path
             assert rejoined.progress == pytest.approx(progress, abs=0.02), name
 
 
-def test_newer_checkpoint_wins_when_its_member_returns_last(tmp_path: Path) -> None:
+def test_swarm_adopts_newer_checkpoint_even_if_its_member_rejoins_last(tmp_path: Path) -> None:
     with join(network(), tmp_path / "a", steps=20_000) as first:
         with join(network(), tmp_path / "b", first.ticket) as peer:
             old = checkpoint(peer)
