@@ -95,7 +95,7 @@ def test_only_new_and_damaged_features_are_computed_again(folder: Path, tmp_path
 
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt(), OSError(errno.ENOSPC, "No space left on device")])
-def test_ctrl_c_and_a_full_disk_lose_no_finished_photo(
+def test_cached_features_survive_ctrl_c_and_full_disk(
     folder: Path, monkeypatch: pytest.MonkeyPatch, error: BaseException
 ) -> None:
     write = cache.write_atomically
@@ -147,7 +147,7 @@ def test_features_ignore_exif_rotation_transparency_and_size(monkeypatch: pytest
     assert features(upright.transpose(Image.Transpose.ROTATE_90)) @ features(upright) < 0.9
 
 
-def test_a_joiner_takes_the_swarms_backbone_and_shares_only_features(tmp_path: Path) -> None:
+def test_joining_member_uses_swarm_backbone_and_shares_only_features(tmp_path: Path) -> None:
     recipe = begin_with(Own(data=write_photos(tmp_path / "first", ("red",))), ["green", "blue"]).recipe
     notices = []
     joiner_photos = write_photos(tmp_path / "second", ("green", "blue"))
@@ -214,7 +214,7 @@ def test_invalid_photo_list_raises_data_error(folder: Path) -> None:
             gossip.experiment(inputs, ["a", "b"])
 
 
-def test_the_forecast_counts_only_photos_that_are_not_cached(folder: Path) -> None:
+def test_time_estimate_counts_only_uncached_photos(folder: Path) -> None:
     preparation = plan_preparation(folder, backbone="tiny")
     assert preparation.forecast().startswith("30 photos; computing their features with tiny")
     assert f"the features of {30 - Network.calls} of them" in preparation.forecast(), "as after Ctrl-C"

@@ -78,7 +78,7 @@ def test_predict_accepts_all_photo_input_types(run: RunFolder, tmp_path: Path) -
     assert model.evaluate([RED, BLUE[:9], BLUE], [2, 0, 1]).accuracy == pytest.approx(2 / 3)
 
 
-def test_grey_arrays_are_photos_even_if_as_wide_as_the_features(run: RunFolder) -> None:
+def test_grayscale_image_with_width_of_feature_vector_is_not_mistaken_for_features(run: RunFolder) -> None:
     model = load_model(run.model)
     grey = np.random.RandomState(0).randint(0, 255, (40, TINY.features), np.uint8)
     expected = model.predict(np.dstack([grey] * 3))[1]
@@ -209,7 +209,7 @@ def test_eval_uses_all_photos_of_a_members_folder(tmp_path: Path, monkeypatch: p
     assert first_tile(tmp_path / "a.png") == first_tile(tmp_path / "b.png") == "green"
 
 
-def test_the_board_loads_a_backbone_once_and_never_waits_for_it(
+def test_dashboard_loads_backbone_once_without_blocking_requests(
     run: RunFolder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A failed download is reported, and retried for the next photo."""

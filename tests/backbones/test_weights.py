@@ -53,7 +53,7 @@ class FakeHub:
         self.headers = {"X-Repo-Commit": TINY.revision, "ETag": TINY.sha256, "RateLimit": '"resolvers";r=0;t=240'}
         self.disconnect_at: int | None = None
         self.before_answer: Callable[[], object] = lambda: None
-        self.on_pause: Callable[[float], object] = lambda seconds: None  # called in place of the client's sleep
+        self.on_client_sleep: Callable[[float], object] = lambda seconds: None  # called in place of the client's sleep
         self.requests: list[tuple[str, int]] = []  # path and first byte of each GET
         self.tokens: set[str | None] = set()
         fake_hub = self
@@ -113,7 +113,7 @@ def server(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[FakeHub]
     monkeypatch.setenv("USERPROFILE", str(tmp_path))
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "tmp"))
-    clock = SimpleNamespace(**vars(time) | {"sleep": lambda seconds: server.on_pause(seconds)})
+    clock = SimpleNamespace(**vars(time) | {"sleep": lambda seconds: server.on_client_sleep(seconds)})
     for module in (_http, file_download, hub):
         monkeypatch.setattr(module, "time", clock)
     monkeypatch.setattr(socket, "getaddrinfo", only_loopback)
@@ -168,7 +168,7 @@ def test_weights_are_downloaded_once(server: FakeHub, capsys: pytest.CaptureFixt
     assert capsys.readouterr().err.startswith("downloading the weights of tiny")
 
 
-def test_the_library_is_imported_only_for_a_download() -> None:
+def test_huggingface_hub_is_imported_only_for_a_download() -> None:
     program = "import sys, gossip.backbones.weights; sys.exit('huggingface_hub' in sys.modules)"
     subprocess.run([sys.executable, "-c", program], check=True)
 
@@ -183,9 +183,9 @@ def test_only_a_token_in_the_environment_is_sent(server: FakeHub, token: str, mo
     assert not constants.HF_HUB_DISABLE_XET, "the program's own settings come back"
 
 
-def test_a_rate_limit_is_waited_out(server: FakeHub) -> None:
+def test_download_is_retried_after_rate_limit_resets(server: FakeHub) -> None:
     server.files[PINNED] = 429
-    server.on_pause = lambda seconds: seconds >= 240 and server.files.update({PINNED: WEIGHTS})
+    server.on_client_sleep = lambda seconds: seconds >= 240 and server.files.update({PINNED: WEIGHTS})
     assert weights.fetch(TINY).read_bytes() == WEIGHTS
 
 
@@ -252,7 +252,7 @@ def test_a_broken_download_is_resumed_through_a_redirect(server: FakeHub) -> Non
     server.disconnect_at = 500
     assert "broke off" in fetch_error()
     server.requests = []
-    server.on_pause = lambda seconds: setattr(server, "disconnect_at", None)
+    server.on_client_sleep = lambda seconds: setattr(server, "disconnect_at", None)
     assert weights.fetch(TINY).read_bytes() == WEIGHTS
     assert server.requests == [("/cdn", 0), ("/cdn", 500)]
 
@@ -318,7 +318,7 @@ def test_unreachable_hub_fails_quickly_and_manual_copy_works(
 
 
 @pytest.mark.parametrize("name", ["HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"])
-def test_the_hub_can_be_switched_off(server: FakeHub, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_offline_variables_prevent_download(server: FakeHub, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for value in ("1", "on", "Yes", "TRUE"):
         monkeypatch.setenv(name, value)
         error = fetch_error()
@@ -426,7 +426,7 @@ def test_a_local_copy_works_on_a_full_disk(server: FakeHub) -> None:
     assert backbone == TINY and weights.fetch(TINY) == path and not server.requests
 
 
-def test_a_name_wins_over_an_unrelated_folder() -> None:
+def test_backbone_name_takes_precedence_over_unrelated_folder() -> None:
     write_file("tiny/model.safetensors", b"the result of a run")
     write_file("none/model.safetensors")
     assert (
