@@ -13,7 +13,17 @@ from gossip.loop.user_model import UserModel
 
 
 class Weights:
-    """Implements `FlatTensors` for the vector `w`. Like a GPU's copy, a bucket is ready only after `delay` polls."""
+    """Implements `FlatTensors` (gossip/loop/mirror.py) for the weight vector `w`.
+
+    The vector is copied in ranges called buckets. `begin` adds a change to a bucket and starts copying it. `end`
+    returns the copy, both in float32 (`exact`) and rounded to the model's dtype (`rounded`), which are equal here.
+
+    Args:
+        size: The number of weights.
+        start: The initial value of every weight.
+        bucket: The number of weights in a bucket.
+        delay: How often `is_ready` returns False after `begin`, to imitate an asynchronous GPU copy.
+    """
 
     def __init__(self, size: int = 700, start: float = 0.0, bucket: int = 300, delay: int = 0) -> None:
         self.size = size
@@ -52,4 +62,5 @@ def model(weights: Weights, *names: str, **overrides: Any) -> UserModel:
 
 
 def options(folder: Path, ticket: str = "", **overrides: Any) -> LoopOptions:
+    """Return the options for a member on localhost. It joins the swarm that `ticket` names, or starts a new swarm."""
     return LoopOptions(ticket=ticket, listen="tcp://127.0.0.1:0", run_dir=folder, **overrides)

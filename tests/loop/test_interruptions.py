@@ -1,4 +1,7 @@
-"""Ctrl-C during a job on the user's thread reaches the user, and the job is not lost: the loop may go on."""
+"""Tests Ctrl-C during a job, a function that background threads queue for the training loop's thread.
+
+The KeyboardInterrupt must reach the user. The job must not be lost, because the user may continue training.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +49,10 @@ def test_ctrl_c_is_deferred_until_job_ends_unless_pressed_twice(presses: int, ex
 
 
 def test_interrupted_donor_comparison_is_retried() -> None:
-    """A member that is far behind makes no steps until it has the result."""
+    """A member that has fallen behind downloads and compares the models of several peers, its donors.
+
+    It makes no steps until the comparison has finished, so losing this job would block it forever.
+    """
     weights = Weights(start=1.0)
     errors = [KeyboardInterrupt()]
 
@@ -68,7 +74,11 @@ def test_interrupted_donor_comparison_is_retried() -> None:
 
 @pytest.mark.parametrize("method", ["offered", "_apply_blocks"])
 def test_interrupted_answer_counts_as_failed_exchange(method: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Part of the answer may have been applied, so it cannot be retried. Its slot and blocks must be released."""
+    """An exchange averages blocks of two peers' parameters: one sends an offer, and applies the other's answer.
+
+    An interrupted answer may be partly applied, so it cannot be retried. The exchange must be reported as failed, so
+    that its blocks become available to later exchanges.
+    """
 
     def interrupt(*_: object) -> None:
         raise KeyboardInterrupt
@@ -76,6 +86,7 @@ def test_interrupted_answer_counts_as_failed_exchange(method: str, monkeypatch: 
     loop, other = (LoopTrainer(model(Weights(start=start)), seed=1) for start in (1.0, 1.001))
     replica = loop.replica
     peer = other.replica
+    # The exchange has the arbitrary id 7, and covers all three blocks of the model.
     answer, _ = peer.respond(peer.decode_offer(replica.encode_offer(replica.offer(7, 1.0)).body))
     effect = ev.Apply(b"peer", Header(PayloadKind.ANSWER, 0, 7, 0), peer.encode_answer(answer).body)
     decode, mix = EffectStages(loop).chain(effect)

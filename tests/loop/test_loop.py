@@ -1,4 +1,11 @@
-"""Tests `LoopMember` and `LoopTrainer` with NumPy training loops on threads of this process."""
+"""Tests `LoopMember` and `LoopTrainer` with NumPy training loops on threads of this process.
+
+A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. The
+founder starts the swarm, and newcomers join with its ticket, a secret string. A member's node is its networking part,
+which runs on background threads beside the user's training loop. The node averages a CPU copy of the model, `x`, with
+peers. A sync reconciles that copy with the loop's weights, one range (bucket) at a time. The update rule is the
+algorithm that decides which parameters are averaged, and how far they move.
+"""
 
 from __future__ import annotations
 
@@ -81,13 +88,13 @@ def test_two_members_converge_between_their_targets(tmp_path: Path) -> None:
 
 
 def test_progress_does_not_run_ahead_of_a_loop_that_stalls(tmp_path: Path) -> None:
-    """A schedule that follows the progress would skip steps."""
+    """If the progress kept rising during a stall, a learning rate schedule based on it would skip steps."""
     weights = Weights()
     with LoopMember(model(weights), options(tmp_path / "a"), 1_000, "a") as member:
         for _ in range(300):
             step(member, weights, 1.0)
         for _ in range(5):
-            time.sleep(0.05)  # the loop evaluates
+            time.sleep(0.05)  # simulates an evaluation
             member._node.recount()
             assert member.progress == pytest.approx(0.3)
 
@@ -128,7 +135,8 @@ def train_and_count_steps(members: list[LoopMember], steps_s: list[float], steps
 
 def test_slow_loop_makes_no_extra_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each slow step is counted before the loop reads `is_over`."""
-    monkeypatch.setattr("gossip.loop.member.COUNT_SHARE", 50.0)  # on a busy machine the count takes more than 8 ms
+    # Allow more time for counting a step, because a busy machine exceeds the default of 8 ms.
+    monkeypatch.setattr("gossip.loop.member.COUNT_SHARE", 50.0)
     member = LoopMember(model(Weights()), options(tmp_path / "a"), 4, "numbers")
     assert train_and_count_steps([member], [0.2], 4) == [4]
 
@@ -183,12 +191,12 @@ def test_killed_member_resumes_with_its_key_and_steps(tmp_path: Path) -> None:
 
 
 def test_a_newcomer_knows_the_progress_before_its_first_step(tmp_path: Path) -> None:
-    """Its schedule would begin with the warm-up otherwise."""
+    """Otherwise the newcomer's learning rate schedule would start from the warm-up."""
     weights = Weights()
     first = LoopMember(model(weights), options(tmp_path / "a"), 1_000, "numbers")
     while first.progress < 0.05:
         step(first, weights, 0.0)
-    first._node.wait_until_counted(30.0)  # others hear only of steps that the trainer has reported
+    first._node.wait_until_counted(30.0)  # peers learn only of steps that were reported to the node
     for number in range(3):
         with LoopMember(model(Weights()), options(tmp_path / f"{number}", first.ticket), 0, "numbers") as second:
             assert second.progress >= 0.04 and second.members == 2
@@ -196,7 +204,7 @@ def test_a_newcomer_knows_the_progress_before_its_first_step(tmp_path: Path) -> 
 
 
 def test_report_interval_halves_towards_end_of_run() -> None:
-    """This lets a run of fast steps end within a few steps of its length, instead of half a second late."""
+    """Frequent reports near the end stop a fast loop within a few steps of the target, not half a second late."""
     loop = LoopTrainer(model(Weights()), seed=1, clock=lambda: 0.0)
     reported = []
     loop.set_progress(0.0, 1 / 64)
@@ -287,7 +295,7 @@ def test_pause_requests_new_sync_after_multi_step_sync(monkeypatch: pytest.Monke
 
 
 def test_pause_does_not_wait_after_loop_has_left(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The last steps are in the copy, and the averaging begins at once."""
+    """Leaving has already synced the last steps to the CPU copy, so the final averaging can start immediately."""
     weights = Weights()
     loop = LoopTrainer(model(weights), seed=1)
     loop.begin(0)
@@ -302,7 +310,7 @@ def test_pause_does_not_wait_after_loop_has_left(monkeypatch: pytest.MonkeyPatch
 
 
 def test_one_slow_sync_does_not_exhaust_sync_budget(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Python's garbage collector begins while the model is copied, and takes as long as a hundred steps."""
+    """Simulates a garbage collection during one sync, which makes that sync as slow as a hundred steps."""
     clock = [0.0]
     weights = Weights(start=1.0)
     monkeypatch.setattr(model_sync, "FIRST_SYNCS", 1)
@@ -328,7 +336,7 @@ def test_one_slow_sync_does_not_exhaust_sync_budget(monkeypatch: pytest.MonkeyPa
 
     baseline = count_syncs(50, 0.0005)
     assert baseline >= 20
-    assert count_syncs(3, 1.0) >= 1, "the pause falls into a copy"
+    assert count_syncs(3, 1.0) >= 1, "at least one sync must be slow"
     assert count_syncs(50, 0.0005) > baseline / 2
 
 
@@ -395,7 +403,7 @@ def test_member_reports_once_that_all_peers_left(tmp_path: Path) -> None:
             wait_until(lambda: first.members == 2)
             first.step()
         wait_until(lambda: first.members == 1)
-        assert not notices, "not before it trains alone"
+        assert not notices, "the notice must wait for the first step without peers"
         first.step()
         first.step()
     assert len(notices) == 1 and "trains on alone" in notices[0]
@@ -409,7 +417,7 @@ def test_steps_must_be_positive_integer(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_member_with_stale_checkpoint_downloads_swarm_model(tmp_path: Path) -> None:
-    """An old checkpoint would pull the others back."""
+    """Averaging with an old checkpoint would undo some of the other members' training."""
     weights = Weights(start=5.0)
     first = LoopMember(model(weights), options(tmp_path / "a"), 4_000, "numbers")
     second = LoopMember(model(Weights()), options(tmp_path / "b", first.ticket), 0, "numbers")
@@ -461,7 +469,7 @@ def test_newcomer_downloads_momentum(tmp_path: Path) -> None:
 
 
 def test_mismatched_model_is_refused_with_the_difference(tmp_path: Path) -> None:
-    """The newcomer is told where the two differ, and the swarm goes on."""
+    """The error names the tensor that differs, and the existing swarm keeps running."""
     with LoopMember(model(Weights(), "a 3", "b 4"), options(tmp_path / "a"), 1_000, "numbers") as first:
         with pytest.raises(GossipError, match="this model is not the swarm's: ours has b 5, the swarm's b 4"):
             LoopMember(model(Weights(), "a 3", "b 5"), options(tmp_path / "b", first.ticket), 0, "numbers")
@@ -479,7 +487,7 @@ def test_nan_weights_raise_error(tmp_path: Path) -> None:
 
 
 def test_polling_is_over_without_steps_raises_error(tmp_path: Path) -> None:
-    """This happens when a shard is smaller than a batch, so that every epoch is empty."""
+    """A loop polls without stepping if its shard is smaller than a batch, so that every epoch is empty."""
     with pytest.raises(GossipError, match="made no step"):  # noqa: SIM117 - leaving may raise it
         with LoopMember(model(Weights()), options(tmp_path / "a"), 10_000, "numbers") as member:
             while not member.is_over:
@@ -488,10 +496,10 @@ def test_polling_is_over_without_steps_raises_error(tmp_path: Path) -> None:
 
 @pytest.mark.posix("fork")
 def test_step_in_forked_process_raises_error(tmp_path: Path) -> None:
-    """Its copy of the member has no node behind it, so its steps would reach nobody."""
+    """A forked child has no networking threads, so its steps would never reach a peer."""
     with LoopMember(model(Weights()), options(tmp_path / "a"), 10_000, "numbers") as member:
         child = os.fork()
-        if child == 0:
+        if child == 0:  # exit code 7 means the expected error, 8 another error, and 9 no error
             try:
                 member.step()
             except GossipError as error:
@@ -553,10 +561,10 @@ def test_restarted_founder_rejoins_its_swarm(tmp_path: Path, with_ticket: bool) 
     rejoined = LoopMember(
         model(restarted_weights), options(tmp_path / "a", first_ticket if with_ticket else ""), 100_000, "numbers"
     )
-    assert rejoined.key == first.key and rejoined._trainer.steps <= steps_before, "the same member"
-    assert np.abs(restarted_weights.w - 5.0).max() < 0.5, "with the swarm's model"
+    assert rejoined.key == first.key and rejoined._trainer.steps <= steps_before, "it rejoins as the same member"
+    assert np.abs(restarted_weights.w - 5.0).max() < 0.5, "the rejoined member has the swarm's model"
     newcomer = LoopMember(model(Weights()), options(tmp_path / "elsewhere" / "c", first_ticket), 0, "numbers")
-    assert newcomer.members >= 2, "and its first ticket admits others again"
+    assert newcomer.members >= 2, "the founder's original ticket works again"
     for member in (newcomer, rejoined):
         member.__exit__(None, None, None)
     assert rejoined.progress < 0.1, "no step counts twice"
@@ -575,7 +583,7 @@ def test_folder_of_another_run_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_ban_revokes_old_tickets(tmp_path: Path) -> None:
-    """`ticket` changes at once to a valid one, and joining with the old ticket reports the revocation."""
+    """After a ban, `ticket` returns a new valid ticket, and joining with the old ticket reports the revocation."""
     weights = [Weights(start=float(number)) for number in range(3)]
     first = LoopMember(model(weights[0]), options(tmp_path / "a"), 10**9, "numbers")
     old = first.ticket
@@ -611,7 +619,7 @@ def test_incremental_sync_copies_each_bucket_once(monkeypatch: pytest.MonkeyPatc
     loop = LoopTrainer(
         replace(model(Weights(bucket=100)), momentum=Weights(bucket=100)), seed=1, clock=lambda: next(clock)
     )
-    for _ in range(2 * 2 * 7):  # each bucket of both is begun, and ended
+    for _ in range(2 * 2 * 7):  # 2 vectors, 2 operations (begin and end) per bucket, 7 buckets
         loop.sync._sync_some()
     assert loop.sync._syncs == 1
 
@@ -654,6 +662,10 @@ def test_rule_update_reaches_small_model_immediately_and_medium_model_at_next_sy
 
 
 def test_sync_budget_starts_high_then_follows_heterogeneity() -> None:
+    """Syncs may take 15 % of the loop's time at first, then 2 %, and 15 % again once the data appear non-IID.
+
+    After step 250, every update from peers points in the same direction, which indicates non-IID data.
+    """
     weights = Weights(size=256)
     budgets = []
     loop = stepping_loop(weights, Rule())
@@ -681,7 +693,7 @@ def test_an_error_in_the_users_rule_reaches_its_loop(tmp_path: Path, method: str
 
 
 def test_mirror_can_be_read_and_written_during_partial_sync() -> None:
-    """This happens when peers end the run between two local steps."""
+    """A sync can be incomplete when the model is accessed, if peers end the run between two local steps."""
     weights = Weights(start=1.0)
     loop = LoopTrainer(model(weights), seed=1)
     loop.sync.store.x[:] += 1.0

@@ -1,4 +1,9 @@
-"""Tests that `Mirror` loses neither the loop's steps nor the exchanges' changes."""
+"""Tests `Mirror`, which keeps a model in sync with a CPU copy of its weights.
+
+Training steps change the model, and averaging with peers (exchanges) changes the copy. A sync must preserve both kinds
+of change. It works on one range of the weights, a bucket, at a time. The test model has 700 weights, and its copy is
+padded to 768.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +19,7 @@ from tests.loop.numbers import Weights
 @pytest.mark.parametrize("delay", [0, 3])
 @pytest.mark.parametrize("seed", range(8))
 def test_sync_applies_each_change_exactly_once(seed: int, delay: int) -> None:
-    """Steps of the loop, exchanges and syncs come in any order, also while a graphics card copies."""
+    """Interleaves steps, exchanges and syncs at random. `delay` imitates asynchronous GPU copies."""
     rng = random.Random(seed)
     weights = Weights(start=1.0, delay=delay)
     mirror = Mirror(weights, 768)
@@ -51,7 +56,7 @@ def test_sync_some_stops_when_time_is_up() -> None:
 def test_overwrite_replaces_tensors_during_partial_sync() -> None:
     weights = Weights(delay=2)
     mirror = Mirror(weights, 768)
-    mirror.sync_some()  # buckets are under way
+    mirror.sync_some()  # starts bucket copies without finishing them
     mirror.copy[:700] = 5.0
     mirror.overwrite()
     weights.w += 1.0

@@ -8,6 +8,7 @@ from gossip.loop.scales import Scales, is_rate_too_high
 
 
 def gets_warning(*members: Scales) -> list[bool]:
+    """Return, for each member of a swarm, whether comparing its scales with all other members' gives a new warning."""
     return [any(local.warnings(peer.encode() for peer in members if peer is not local)) for local in members]
 
 
@@ -37,6 +38,7 @@ def test_unscaled_pixels_are_reported_and_a_batch_of_zeros_is_not() -> None:
 
 
 def test_missing_and_infinite_scales_are_skipped() -> None:
+    """Peers send an empty value, a truncated value, and a valid optimizer id with three float16 infinities."""
     assert not list(Scales("SGD", 0.1).warnings([b"", b"\1", Scales("SGD", 1).encode()[:2] + b"\0\x7c" * 3]))
 
 

@@ -1,4 +1,8 @@
-"""Tests that members restart with a longer vector when one of them unfreezes parameters."""
+"""Tests that all members of a swarm start averaging a frozen parameter once one member unfreezes it.
+
+Members average one flat vector of parameters. To add parameters to it (to change its layout), each member restarts its
+networking threads and reconnects.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +60,7 @@ def test_members_reconnect_after_unfreezing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, listen: str, unfreezing: tuple[int, ...]
 ) -> None:
     """Covers both members unfreezing in the same step, and a member that only dials out, as behind NAT."""
-    monkeypatch.setattr(isolation, "GRACE_S", 0.0)  # as if the restart were slow
+    monkeypatch.setattr(isolation, "GRACE_S", 0.0)  # report lost connections without delay, as after a slow restart
     networks = (Network(), Network())
     notices = []
     with LoopMember(
@@ -87,6 +91,7 @@ def test_warns_when_peer_keeps_old_layout(tmp_path: Path, monkeypatch: pytest.Mo
 
 
 def test_a_sketch_survives_rounding_but_no_other_change() -> None:
+    """Members compare frozen weights by a sketch, which is a few random projections (6 bytes here)."""
     numbers = np.random.default_rng(1).normal(0, 0.05, 1024).astype(np.float32)
     reference = sketch([numbers], 6)
     assert are_near(reference, sketch([numbers.astype(np.float16).astype(np.float32)], 6))
