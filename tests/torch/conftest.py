@@ -11,6 +11,7 @@ from tests.torch.fork_server import ForkServer
 
 @pytest.fixture(scope="session")
 def forks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ForkServer]:
+    """Provide a server that starts scripts quickly, by forking a process that has already imported PyTorch."""
     server = ForkServer(tmp_path_factory.mktemp("forks"))
     yield server
     server.close()

@@ -1,6 +1,7 @@
-"""Runs scripts in processes of their own, each a fork of one that has imported PyTorch and the trainers already.
+"""Runs test scripts in separate processes, by forking a server that has already imported the large libraries.
 
-Those imports take longer than a test's training. The tests' own process cannot be forked instead: it has threads.
+Importing PyTorch, transformers and Lightning takes longer than a test's training. The pytest process cannot safely be
+forked instead, because it has threads.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ PRELOADED = ("gossip.torch.hooks", "torch._dynamo", "transformers.trainer", "pef
 
 
 class Process:
-    """The standard input and output of a script that runs."""
+    """The standard input and output of a running script."""
 
     def __init__(self, stdin: int, stdout: int) -> None:
         self.stdin = os.fdopen(stdin, "w", buffering=1)
@@ -77,11 +78,12 @@ class ForkServer:
 
 
 def _serve(requests: socket.socket) -> str:
-    """Fork for each request. Returns only in a fork, with the script that it is to run."""
+    """Fork a child for each request. Returns only in a child, with the source of the script to run."""
     for name in PRELOADED:
         with contextlib.suppress(ModuleNotFoundError):  # the tests that need it are skipped
             importlib.import_module(name)
-    gc.freeze()  # else each fork's collector copies all that was imported
+    # Without this, each child's garbage collector would touch all imported objects, and trigger copy-on-write.
+    gc.freeze()
     for seed in itertools.count(1):
         request, pipes, _, _ = socket.recv_fds(requests, 1 << 16, 2)
         if not request:
@@ -98,7 +100,7 @@ def _serve(requests: socket.socket) -> str:
             os.chdir(folder)
             os.environ.update(environment)
             sys.argv[:] = ["-c", *arguments]
-            sys.modules["torch"].manual_seed(seed)  # members must not begin with the same model
+            sys.modules["torch"].manual_seed(seed)  # each script must initialise its model differently
             return str(script)
     sys.exit()
 

@@ -1,4 +1,4 @@
-"""A small regression model and its steps, for tests whose members share one process."""
+"""A small regression model and training helpers, for tests that run several swarm members in one process."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ def network(seed: int = 1) -> Any:
 
 
 def join(model: Any, folder: Path, ticket: Any = "", optimizer: Any = None, steps: int = 10**6, **options: Any) -> Any:
+    """Join the swarm that `ticket` names, or start a new swarm on localhost. The optimizer defaults to AdamW."""
     optimizer = optimizer or torch.optim.AdamW(model.parameters())
     return gossip.torch.join(model, optimizer, ticket, steps=steps, listen=LISTEN, folder=folder, **options)
 

@@ -3,6 +3,8 @@
 The tensors report a CUDA or MPS device. PyTorch's C++ code sees the "lazy" device, which every build supports. The fake
 detects operands on different devices, missing synchronisation between CUDA streams, and upload sources that are freed
 or changed too early. A non-blocking download holds NaN until it has been waited for.
+
+An upload is a copy from the CPU to the device, and a download is a copy back.
 """
 
 from __future__ import annotations
@@ -24,12 +26,13 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map
 
 aten = torch.ops.aten
+# These operations make the CPU wait for the device, because the CPU needs their results.
 BLOCKING_OPERATIONS = {
     aten._local_scalar_dense,
     aten.nonzero,
     aten.equal,
     aten.masked_select,
-}  # the CPU needs their results
+}
 
 
 class OnGpu(torch.Tensor):
@@ -58,7 +61,11 @@ class OnGpu(torch.Tensor):
 
 
 class Stream:
-    """A fake CUDA stream. Its vector clock counts the operations of each stream that precede its next one."""
+    """A fake CUDA stream.
+
+    `clock` is a vector clock: `clock[other]` is the number of operations of the stream `other` that are guaranteed to
+    finish before this stream's next operation.
+    """
 
     def __init__(self, gpu: Gpu) -> None:
         self.gpu = gpu
@@ -250,11 +257,11 @@ def stand_in(kind: str) -> Iterator[Gpu]:
 
 
 def exists_on_mps(operation: Any) -> bool:
-    """Whether PyTorch's table of operations gives it a kernel for MPS, or composes it of other operations."""
+    """Return whether native_functions.yaml lists an MPS kernel or a composite implementation for an operation."""
     entry = _native_functions()[operation.name().removeprefix("aten::")]
     if delegate := re.search(r"structured_delegate: (\S+)", entry):
         entry = _native_functions()[delegate[1]]
-    is_generated = "ufunc_inner_loop" in entry  # for the CPU and CUDA only
+    is_generated = "ufunc_inner_loop" in entry  # such kernels are generated only for the CPU and CUDA
     return bool(re.search(r"\bMPS\b|Composite\w+Autograd\w*:", entry)) or not ("dispatch:" in entry or is_generated)
 
 

@@ -1,4 +1,9 @@
-"""Loops that unfreeze layers, have several optimizers, or keep buffers. Skipped where PyTorch is not installed."""
+"""Tests training loops that unfreeze layers, use several optimizers, or have buffers. Skipped without PyTorch.
+
+A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. A
+newcomer is a joining member, which downloads the swarm's current model before it trains. A ticket is the secret string
+with which a process joins a swarm.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +72,10 @@ def distance(first_layer: Any, other: Any) -> float:
 
 
 def test_members_agree_when_unfreezing_at_different_times(tmp_path: Path) -> None:
-    """All end with one model, and the layer that nobody unfreezes stays as it was."""
+    """All members end with the same model, and layer 0, which no member unfreezes, is unchanged.
+
+    Two members unfreeze layer 2 at 10 % and 30 % of the run. The third member never unfreezes it.
+    """
     first = join(pretrained(), tmp_path / "0", steps=1_200)
     members = [first, *(join(pretrained(), tmp_path / name, first.ticket) for name in "12")]
     start = threading.Barrier(3)
@@ -108,20 +116,20 @@ def test_newcomers_and_resumed_members_get_unfrozen_layer(tmp_path: Path) -> Non
             join(pretrained(seed=2), tmp_path / "e", first.ticket)
         gossip_torch.save(tmp_path / "run.pt", first)
     with join(first.model, tmp_path / "a", optimizer=first.optimizer) as rejoined:
-        assert rejoined.key == first.key, "a notebook's cell that runs again"
+        assert rejoined.key == first.key, "rerunning a notebook cell must rejoin as the same member"
     member = gossip_torch.load(tmp_path / "run.pt", first.model, first.optimizer)
     with join(first.model, tmp_path / "a", member, first.optimizer) as rejoined:
         assert rejoined.key == first.key and rejoined.layout == first.layout
 
 
 def test_a_model_that_was_never_frozen_is_refused(tmp_path: Path) -> None:
-    """Admitting it would make all members exchange their frozen backbones."""
+    """Admitting a fully trainable model would force all members to exchange their frozen backbones."""
     with join(pretrained(), tmp_path / "a") as first, pytest.raises(GossipError, match=r"ours has 0\.weight"):
         join(pretrained().requires_grad_(True), tmp_path / "b", first.ticket)
 
 
 def test_model_description_matches_released_versions() -> None:
-    """Peers and checkpoints of earlier versions compare these lines."""
+    """The description must not change, because it is compared with those of older peers and checkpoints."""
     model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
     model.register_buffer("waves", torch.ones(3))
     model[0].weight.data = torch.tensor([[0.1, 0.2], [0.3, 0.4]])
@@ -188,7 +196,7 @@ def test_sync_keeps_pending_backward_pass_valid() -> None:
 def model_with_buffers(seed: int) -> Any:
     """Return a model with the random buffer "waves", and with buffers that may differ between members.
 
-    Those are a loss's class weights, a counter, and the vectors of spectral normalisation.
+    The buffers that may differ are a loss's class weights, a counter, and the vectors of spectral normalisation.
     """
     torch.manual_seed(seed)
     model = nn.Sequential(nn.utils.parametrizations.spectral_norm(nn.Linear(8, 4)), nn.Linear(4, 1))
@@ -209,7 +217,7 @@ def test_differing_buffers_cause_warning_unless_shared(tmp_path: Path) -> None:
             join(matching_model, tmp_path / "c", first.ticket) as third,
         ):
             assert not [warning for warning in caught if "buffers" in str(warning.message)]
-            matching_model.waves += 1  # as a moving average does
+            matching_model.waves += 1  # imitates a buffer that training updates, such as a moving average
             step_until(lambda: any("buffers: waves. " in str(warning.message) for warning in caught), third)
     shared = {"shared_buffers": ["waves"]}
     with (

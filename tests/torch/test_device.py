@@ -1,6 +1,11 @@
-"""Models on a GPU: what is read and written, how often the CPU waits, and which operations and threads are used.
+"""Tests access to models on a GPU: the values read and written, the CPU's waits, and the operations and threads used.
 
-The tests run on the CPU, on stand-ins for CUDA and MPS, and on each of these that the machine really has.
+The tests run on the CPU, on fake CUDA and MPS devices (stand-ins), and on any real CUDA or MPS device.
+
+In an exchange, two members of the swarm average a part of their models. Smaller models are averaged through a CPU copy,
+the mirror, which is synced in ranges called buckets. A streamed model is too large to keep a CPU copy of, so peers'
+updates are written directly to its tensors. A block is 256 consecutive values of the flattened model. A sketch is a
+short summary of many values, made of a few random projections. "Squares" are Adam's second moments.
 """
 
 from __future__ import annotations
@@ -127,6 +132,7 @@ def trained_model(seed: int, device: Any) -> tuple[Any, Any]:
 
 
 def check_every_call(tensors: Any) -> None:
+    """Check the device model's `add`, `read`, `write` and `sketch` against NumPy."""
     model = make_device_model(tensors)
     expected = as_blocks(tensors)
     non_padding_mask = as_blocks([torch.ones(tensor.shape) for tensor in tensors])
@@ -164,7 +170,7 @@ def test_each_call_makes_a_fixed_number_of_transfers(gpu: Gpu) -> None:
     model = user_model(*trained_model(1, torch.device(gpu.kind, 0)), rule=Rule()).device
     subset = random_blocks(model.blocks)
     all_blocks = np.arange(model.blocks, dtype=np.int32)
-    model.sketch(0, 1)  # uploads the signs
+    model.sketch(0, 1)  # the first sketch uploads the random signs, which are then cached
     for call, uploads_downloads_waits in [
         (model.check, (0, 0, 0)),
         (model.wait, (0, 0, 1)),
@@ -184,7 +190,11 @@ def test_each_call_makes_a_fixed_number_of_transfers(gpu: Gpu) -> None:
 
 @pytest.mark.parametrize("with_moments", [False, True])
 def test_exchange_waits_for_device_four_times(gpu: Gpu, with_moments: bool) -> None:
-    """Each of three reads uploads indices. Each side then uploads indices and changes, for its moments too."""
+    """An exchange makes three reads, each of which uploads its block indices.
+
+    Both members then upload indices and changes for their parameters, which makes four more uploads. Averaging Adam's
+    second moments doubles these to eight.
+    """
     models = [user_model(*trained_model(1, torch.device(gpu.kind, 0)), rule=Rule()).device for _ in range(2)]
     a, b = (Replica(DeviceStore(model, seed), seed) for seed, model in enumerate(models))
     for model in models:
@@ -223,9 +233,9 @@ def test_running_variance_grows_with_shift_of_mean_and_is_never_negative(device:
     model = user_model(layer, torch.optim.SGD(layer.parameters()), rule=Rule()).device
     block = np.ones(1, np.int32)
     values = np.zeros((1, 256), np.float32)
-    values[0, :4] = 2, 0, 0, -5
+    values[0, :4] = 2, 0, 0, -5  # two running means, then two running variances
     model.add(block, values.copy())
-    assert layer.running_var.cpu().tolist() == [5.0, 0.5]
+    assert layer.running_var.cpu().tolist() == [5.0, 0.5]  # 1 + 2 ** 2, and the lower bound of half the old variance
     model.write(block, values)
     assert layer.running_var.cpu().tolist() == [0.0, 0.0]
 
@@ -234,7 +244,7 @@ def test_running_variance_grows_with_shift_of_mean_and_is_never_negative(device:
 
 
 def test_a_bucket_takes_one_upload_and_one_download(gpu: Gpu) -> None:
-    """On CUDA the loop waits for neither."""
+    """On CUDA, both transfers are asynchronous. On MPS, the CPU waits for the download."""
     tensors = assorted_tensors(torch.device(gpu.kind, 0))
     flat = Tensors(lambda: tensors)
     expected = as_blocks(tensors).ravel()
@@ -282,7 +292,7 @@ def test_peek_returns_none_for_dtype_that_numpy_lacks() -> None:
     assert Tensors(lambda: [torch.zeros(3).to(torch.float8_e5m2)]).peek(0, 3) is None
 
 
-# -- Both --------------------------------------------------------------------------------------------
+# -- Streamed and copied models ----------------------------------------------------------------------
 
 
 def test_float64_tensors_keep_their_precision(device: Any) -> None:
@@ -339,7 +349,7 @@ def test_16_bit_second_moments_are_rounded_without_bias(device: Any, dtype: Any,
 
 
 def test_a_first_step_that_overflows_in_float16_leaves_no_nan(device: Any) -> None:
-    """Fused AdamW then has a state, and counts 0 steps."""
+    """If GradScaler skips the first step, fused AdamW's step count is 0. This must not cause a division by 0."""
     model = nn.Linear(64, 64)
     scaler = torch.amp.GradScaler("cpu", init_scale=2.0**30)
     optimizer = torch.optim.AdamW(model.parameters(), fused=True)

@@ -1,4 +1,9 @@
-"""Runs the exchange tests of test_replica.py on a PyTorch `DeviceStore`, and adds tests specific to PyTorch."""
+"""Runs the exchange tests of test_replica.py on a PyTorch `DeviceStore`, and adds tests specific to PyTorch.
+
+In an exchange, two members of the swarm average a part of their models. A `Replica` is one member's side of an
+exchange. Its `DeviceStore` reads and writes the parameters directly in the model's tensors, in blocks of 256 values.
+The `new_*` fixtures make the imported tests use such a store.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +27,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch")]
 
 @pytest.fixture(autouse=True)
 def streamed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Use a `DeviceStore` for models of any size. Normally only very large ("streamed") models get one."""
     monkeypatch.setattr("gossip.loop.limits.STREAMED_ABOVE", 0)
 
 
@@ -85,6 +91,7 @@ def test_bfloat16_members_exchange_with_few_failures(rate: float) -> None:
                 parameter.grad = torch.randn_like(parameter)
             optimizer.step()
             replica.store.model.check()
+        # The members take turns to start the exchange, which also averages Adam's second moments.
         result = exchange(
             *((first_replica, second_replica) if number % 2 else (second_replica, first_replica)),
             1.0,
@@ -93,5 +100,5 @@ def test_bfloat16_members_exchange_with_few_failures(rate: float) -> None:
         assert result.momentum_mixed == result.blocks - result.failed
         failed_blocks += result.failed
     difference = (first.weight - second.weight).detach().float().std()
-    assert failed_blocks < 0.05 * 20 * 64
+    assert failed_blocks < 0.05 * 20 * 64  # under 5 % of the 64 blocks in 20 exchanges could not be decoded
     assert difference < max(rate, first.weight.detach().float().std() * 2**-8)

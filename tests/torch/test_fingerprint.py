@@ -1,4 +1,9 @@
-"""Tests that members with incompatible settings or frozen weights are refused or warned."""
+"""Tests that members with incompatible settings or frozen weights are refused or warned.
+
+A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. A
+fingerprint summarises a model's settings and frozen weights. The argument `same` of `join` adds user-defined values
+that must be equal on all members.
+"""
 
 from __future__ import annotations
 
@@ -162,7 +167,7 @@ def test_both_members_are_warned_of_different_rates_and_input_scales(
         join(model, tmp_path / "b", first.ticket, torch.optim.Adam(model[4].parameters(), 0.0003)) as second,
     ):
         pickle.loads(pickle.dumps(copy.deepcopy(model)))(X)
-        model[0](255 * X)  # as under Lightning, which calls only its children
+        model[0](255 * X)  # call a submodule directly, as Lightning modules do
         step_until(are_warned, first, second)
         with pytest.warns(match="load_state_dict inside a swarm"):
             model.load_state_dict(model.state_dict())

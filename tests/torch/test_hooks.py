@@ -1,4 +1,8 @@
-"""Tests the integration with Hugging Face's Trainer, Accelerate and Lightning. Skipped where these are missing."""
+"""Tests the integration with Hugging Face's Trainer, Accelerate and Lightning. Skipped where these are missing.
+
+A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. A
+ticket is the secret string with which a process joins a swarm.
+"""
 
 from __future__ import annotations
 
@@ -104,6 +108,8 @@ def test_lightning_stops_and_decays_rate_with_swarm(tmp_path: Path) -> None:
     assert trainer.lr_scheduler_configs[0].scheduler.get_last_lr()[0] < 0.002, "the schedule ends with the run"
 
 
+# A script that trains with Trainer. After its first step, it prints the ticket and waits for a line of input. At the
+# end it prints [sample indices, learning rates, final weights, best checkpoint's weights, step count].
 TRAINER = """
 import json, os, sys, time, torch, transformers
 from gossip.torch.hooks import trainer_callback
@@ -169,7 +175,8 @@ def test_two_trainers_share_the_work(forks: ForkServer, tmp_path: Path) -> None:
     second_seen, second_rates, second_weights, _, second_steps = other.read_json()
     assert not set(second_seen[8:]) & set(seen[len(seen) // 2 :]), "each trains on its own part"
     assert rates[-1] < 0.05 * rates[0] and second_rates[-1] < 0.05 * rates[0], "the schedule ends with the run"
-    # Each hears of the other's steps late: about 263 in all, and more on a busy machine. Unshared, they would be 512.
+    # Each trainer learns of the other's steps with a delay, so together they make about 263 steps instead of 256, and
+    # more on a busy machine. Without sharing the work, they would make 512.
     assert 240 <= steps + second_steps <= 300 and min(steps, second_steps) > 60
     assert weights == pytest.approx(second_weights, abs=0.01), "they end with the members' mean"
 
@@ -188,7 +195,7 @@ def test_load_best_model_at_end_is_not_overwritten(forks: ForkServer, tmp_path: 
 
 
 def test_ranks_of_a_trainer_are_one_member(forks: ForkServer, tmp_path: Path) -> None:
-    """torchrun starts one process for each GPU. They must join once, and all get the exchanges' updates."""
+    """torchrun starts one process for each GPU. They must join once, and all get the peers' updates."""
     pytest.importorskip("transformers")
     environment = {
         "MASTER_ADDR": "127.0.0.1",
@@ -214,7 +221,7 @@ def test_ranks_of_a_trainer_are_one_member(forks: ForkServer, tmp_path: Path) ->
     assert not set(seen[16:48]) & set(second_seen[16:48]), "the ranks split the member's shard"
     assert not set(peer_seen[8:]) & set(seen[len(seen) // 2 :]), "the members split the data"
     assert weights == pytest.approx(peer_weights, abs=0.01)
-    assert 300 <= steps + peer_steps <= 430, "a joint step counts once; 320 are planned"
+    assert 300 <= steps + peer_steps <= 430, "one step of both ranks counts once; 320 steps are planned"
 
 
 def free_port() -> int:
@@ -361,6 +368,7 @@ def test_lightning_validates_and_logs_the_swarms_model(tmp_path: Path) -> None:
     assert "swarm/members" in (tmp_path / "log" / "1" / "metrics.csv").read_text()
 
 
+# Like TRAINER, but with Lightning. It ends by printing [sample indices, weights, step count, last learning rate].
 LIGHTNING = """
 import json, sys, time, torch, lightning
 from gossip.torch.hooks import lightning_callback
@@ -402,7 +410,7 @@ print(json.dumps([seen, weights, trainer.global_step, rate]), flush=True)
 
 
 def test_ranks_of_lightning_are_one_member(forks: ForkServer, tmp_path: Path) -> None:
-    """DistributedDataParallel inside a machine, which Lightning starts, and a swarm between machines."""
+    """Two DistributedDataParallel ranks under Lightning join as one member, and train with a second member."""
     pytest.importorskip("lightning")
     options = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "NODE_RANK": "0"}
     ranks = [forks.start(LIGHTNING, tmp_path, "ranks", "", "2", **options, LOCAL_RANK=str(rank)) for rank in range(2)]
@@ -417,7 +425,7 @@ def test_ranks_of_lightning_are_one_member(forks: ForkServer, tmp_path: Path) ->
     assert not set(seen[16:48]) & set(second_seen[16:48]), "the ranks split the member's shard"
     assert not set(peer_seen[16:]) & set(seen[len(seen) // 2 :]), "the members split the data"
     assert weights == pytest.approx(peer_weights, abs=0.01), "all end with the members' mean"
-    assert 300 <= steps + peer_steps <= 375 and min(steps, peer_steps) > 30, "a joint step counts once"
+    assert 300 <= steps + peer_steps <= 375 and min(steps, peer_steps) > 30, "a DDP step counts once"
     assert max(rate, peer_rate) < 0.003, "the schedule ends with the run"
 
 
@@ -481,6 +489,7 @@ def test_only_adapters_are_exchanged(tmp_path: Path) -> None:
         assert torch.equal(tensor, before[name]), name
 
 
+# Runs an example, and pauses it after it prints the command for joining, which has the placeholder THEIR-TEXT.
 EXAMPLE = """
 import runpy, sys
 

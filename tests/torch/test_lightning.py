@@ -1,4 +1,9 @@
-"""Lightning's ways of training work with the callback as without it. Skipped where Lightning is not installed."""
+"""Tests that Lightning's training features keep working with the gossip callback. Skipped without Lightning.
+
+A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. The
+members share the run's steps, so the callback advances each trainer's epochs and schedules according to the steps of
+all members together.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +30,7 @@ LISTEN = "tcp://127.0.0.1:0"
 
 
 class Module(lightning.LightningModule):  # type: ignore[name-defined, misc]
-    """Learns to add, in 16 batches an epoch."""
+    """Learns to sum its inputs. An epoch has 16 batches."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -73,7 +78,7 @@ class SkipsBatches(Module):
 
 
 class ManualOptimization(Module):
-    """Steps two optimizers, a schedule after each batch, and another after each epoch."""
+    """Uses two optimizers. The first one's scheduler steps after each batch, and the second one's after each epoch."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -141,7 +146,10 @@ def test_reloaded_loaders_are_sharded(tmp_path: Path) -> None:
 
 
 def test_a_backbone_is_unfrozen_at_the_swarms_epoch(tmp_path: Path) -> None:
-    """The other member makes most of the steps, and unfreezes nothing. The trainer's epochs end far earlier."""
+    """Unfreezing at epoch 25 must follow the swarm's progress, and must reach the peer, which unfreezes nothing.
+
+    The peer makes most of the steps, so the trainer's own steps would never add up to 25 epochs.
+    """
     other, module = Module(), Module()
     other.backbone.requires_grad_(False)
     optimizer = other.configure_optimizers()
@@ -173,7 +181,10 @@ def test_a_backbone_is_unfrozen_at_the_swarms_epoch(tmp_path: Path) -> None:
 
 
 class FakeSwarm:
-    """Stands in for a swarm in which three others step as fast as this member. Its final mean has a bias of 7."""
+    """Imitates a swarm of four equally fast members, so that each local step counts as four.
+
+    Leaving the swarm sets the head's bias to 7, which marks that the members' final mean was loaded.
+    """
 
     members = 4
     steps_before = 0
@@ -251,7 +262,7 @@ def test_epochs_follow_swarm_progress(fit_in_fake_swarm: Any, limits: Any, shuff
 
 
 def test_late_joiner_skips_completed_epochs(fit_in_fake_swarm: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(FakeSwarm, "steps_before", 84)
+    monkeypatch.setattr(FakeSwarm, "steps_before", 84)  # 5.25 epochs of 16 steps
     module = Scheduled()
     fit_in_fake_swarm(module, max_epochs=8)
     assert module.validated == [5, 6, 7] and list(dict.fromkeys(module.rates)) == pytest.approx(COSINE[5:])
@@ -309,7 +320,7 @@ RUN_FILE = "import os, runpy; runpy.run_path(os.path.abspath('train.py'), run_na
 
 @pytest.mark.parametrize("strategy", ["ddp_fork", "ddp_spawn"])
 def test_callback_works_with_fork_and_spawn_strategies(forks: ForkServer, tmp_path: Path, strategy: str) -> None:
-    """ddp_notebook is ddp_fork by another name. The ranks unfreeze their backbone too."""
+    """Also covers ddp_notebook, an alias of ddp_fork. The script checks that unfreezing works with two ranks."""
     (tmp_path / "train.py").write_text(STRATEGY)
     assert forks.start(RUN_FILE, tmp_path, strategy).read_json() == [True]
     assert '"finished"' in (tmp_path / "run" / "run.json").read_text()

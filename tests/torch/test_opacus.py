@@ -1,4 +1,9 @@
-"""Members that train with Opacus send only noised updates, keep to their planned steps, and get the final model."""
+"""Members that train with Opacus send only noised updates, keep to their planned steps, and get the final model.
+
+A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. A
+newcomer is a joining member, which downloads the swarm's current model before it trains. A status is the small record
+of its state that each member publishes to its peers.
+"""
 
 from __future__ import annotations
 
@@ -101,7 +106,7 @@ def interrupted(swarm: Any) -> Iterator[Any]:
 @pytest.mark.parametrize(
     ("batch", "settings"),
     [
-        (1, {}),  # a third of its batches are empty
+        (1, {}),  # with Poisson sampling at batch size 1, a third of the batches are empty
         (4, {"target_epsilon": 8.0, "target_delta": 1e-5, "epochs": 2, "alphas": [4, 8]}),
         (8, {"grad_sample_mode": "ghost"}),
         (8, {"clipping": "per_layer", "max_grad_norm": [0.5] * 4}),
@@ -132,7 +137,7 @@ def test_steps_beyond_private_steps_are_skipped(tmp_path: Path, batch: int, sett
     assert torch.equal(loop.weights(), reference.weights())
     assert loop.engine.accountant.history == reference.engine.accountant.history
     loop.epoch()
-    assert loop.accounted_steps() == 3 * EPOCH, "the limit ends with the block"
+    assert loop.accounted_steps() == 3 * EPOCH, "the step limit must not apply after the `with` block"
 
 
 class InputAccumulator(nn.Module):
@@ -166,7 +171,10 @@ def received_from(loop: Loop, order: str) -> dict[str, Any]:
 
 @pytest.mark.parametrize("order", ["before", "after", "never"])
 def test_messages_depend_on_private_data_only_through_gradients(tmp_path: Path, monkeypatch: Any, order: str) -> None:
-    """`order` says when make_private is called, relative to `join`. With "never", the data must show."""
+    """`order` says when make_private is called, relative to `join`.
+
+    "never" is the control: without Opacus, different data must lead to different messages.
+    """
     monkeypatch.setattr("gossip.torch.swarm.COMPARE_EVERY_S", 0.0)
     first, second = (received_from(Loop(tmp_path / str(n), 4 * n, n, InputAccumulator()), order) for n in (1, 2))
     timing_fields = {"sequence", "samples_per_s", "swarm_samples", "run_s", "bytes_sent", "bytes_received"}
@@ -178,7 +186,10 @@ def test_messages_depend_on_private_data_only_through_gradients(tmp_path: Path, 
 
 @pytest.mark.parametrize("is_private", [True, False])
 def test_a_fast_member_waits_for_a_slow_one(tmp_path: Path, monkeypatch: Any, is_private: bool) -> None:
-    """The slow one begins after the fast one's last step. If both are private, the run ends short of its length."""
+    """The slow member starts training after the fast member's last step.
+
+    If both use Opacus, the run ends when both have stopped, although its total step count has not been reached.
+    """
     monkeypatch.setattr(final_averaging, "AVERAGING_TIMEOUT_S", TIMEOUT_S / 3)
     monkeypatch.setattr("gossip.protocol.run_state.clock.PROVISIONAL_S", 0.0)
     fast = Loop(tmp_path / "fast").private()
@@ -261,7 +272,7 @@ def test_step_count_is_synced_before_each_step_and_exact_after_exit(tmp_path: Pa
     with interrupted(loop.join()):
         for _ in range(13):
             loop.epoch()
-        assert count_file.stat().st_size > 13 * EPOCH, "a step is reserved"
+        assert count_file.stat().st_size > 13 * EPOCH, "the file's size must count some steps in advance"
     assert count_file.stat().st_size == 13 * EPOCH
 
 
@@ -281,7 +292,7 @@ def test_updates_without_noise_are_refused(tmp_path: Path) -> None:
     with pytest.raises(SpecError, match="shared_buffers would be sent"):
         Loop(tmp_path, middle_layer=InputAccumulator()).private().join(shared_buffers=["1.total"])
     norm = nn.BatchNorm1d(8).requires_grad_(False)
-    loop = Loop(tmp_path, middle_layer=norm).private()  # Opacus allows it
+    loop = Loop(tmp_path, middle_layer=norm).private()  # Opacus accepts a BatchNorm layer if it is frozen
     with loop.join():
         norm.eval()
         loop.epoch()

@@ -1,4 +1,4 @@
-"""Tests a member's other processes: its ranks, and the workers of its DataLoader."""
+"""Tests swarm members that consist of several processes: DistributedDataParallel ranks, or DataLoader workers."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.us
 
 
 def test_loader_workers_keep_neither_lock_nor_port(tmp_path: Path) -> None:
+    """Forked workers must not keep the run folder's lock or the listening port, or the member could not rejoin."""
     loader = torch.utils.data.DataLoader(X, 8, num_workers=1, persistent_workers=True)
     with join(network(), tmp_path / "a") as first:
         port = first.saved().port
@@ -54,7 +55,11 @@ print(json.dumps([swarm.key.hex(), model.module.weight.tolist(), store.get("warn
 
 
 def test_ranks_form_one_member_and_warn_when_waiting(forks: ForkServer, tmp_path: Path) -> None:
-    """Their model is compiled, only the first takes a mean, and the second is late for the end of the block."""
+    """Two ranks with a compiled model must end with the same member key and weights.
+
+    Only rank 0 calls `swarm.mean()`, which must not hang. Rank 1 reaches the end of the `with` block late, which must
+    make rank 0 warn.
+    """
     ranks = [forks.start(RANK, tmp_path, rank) for rank in "01"]
     first, second = (rank.read_json() for rank in ranks)
     assert first == second and "all ranks must get there" in first[2]

@@ -1,4 +1,8 @@
-"""Batch renormalisation, in PyTorch and in the kernels. Skipped where PyTorch is not installed."""
+"""Tests batch renormalisation (Ioffe 2017), in PyTorch and in gossip's own Numba kernels. Skipped without PyTorch.
+
+The members of a swarm switch it on when their data are non-IID. Its strength ranges from 0 (plain BatchNorm) to 1
+(outputs as if normalised with the running statistics). It works by replacing a layer's class with a subclass.
+"""
 
 from __future__ import annotations
 
@@ -98,6 +102,7 @@ def test_checkpointing_gives_the_same_gradients(layer_class: type, is_reentrant:
         torch.manual_seed(1)
         model = nn.Sequential(nn.Linear(3, 8), layer_class(8), nn.Tanh(), nn.Linear(8, 1))
         model_optimizer, other = (torch.optim.SGD(module.parameters()) for module in (model, nn.Linear(1, 1)))
+        # The callback returns the learning rate factor and the strength of renormalisation.
         with hook_steps(model, [model_optimizer, other], lambda: (1.0, 1.0), None):
             model_optimizer.step()
             assert type(model[1]) is not layer_class
@@ -233,5 +238,5 @@ def test_all_ranks_switch_in_the_same_step_and_stay_equal(forks: ForkServer, tmp
             optimizer.zero_grad()
             time.sleep(0.005)
     first, second = (rank.read_json() for rank in ranks)
-    assert first[0] == 1, "the layer is a plain one again"
+    assert first[0] == 1, "the layer must be a plain BatchNorm1d after leaving the swarm"
     assert first == second

@@ -1,4 +1,9 @@
-"""A PyTorch loop runs the built-in trainer's update rule, or its user's. Skipped where PyTorch is not installed."""
+"""Tests that a PyTorch loop uses the same update rule as gossip's built-in trainer, and accepts a custom rule.
+
+The update rule is the algorithm that decides which parameters are averaged, and how far they move. In an exchange, two
+members of the swarm average a part of their models. A block is 256 consecutive values of the flattened model. The tests
+are skipped without PyTorch.
+"""
 
 from __future__ import annotations
 
@@ -39,14 +44,18 @@ HIDDEN_2 = 32
 
 
 class RoundRobinRule(Rule):
-    """Gives all blocks equal priority. Otherwise rounding errors would break the ties after Adam's first step."""
+    """Gives all blocks the same priority for exchanges.
+
+    The default rule prefers the blocks that changed most. Adam's first step changes all blocks equally, so rounding
+    errors would decide, and the two trainers would select different blocks.
+    """
 
     def offer(self, state: Any, drift: np.ndarray) -> np.ndarray:
         return np.zeros_like(drift)
 
 
 class UnquantizedGroup(Group):
-    """Sends projections in float32, because quantization would amplify rounding differences."""
+    """Sends low-rank factors in float32, because quantization would amplify the trainers' rounding differences."""
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
@@ -102,7 +111,11 @@ class TrainerPair:
 
 @pytest.mark.parametrize(("optimizer", "rate"), [("sgd", 0.002), ("adamw", 0.0002)])
 def test_pytorch_loop_matches_built_in_trainer(optimizer: str, rate: float, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Two members have different classes. The loop is synced after each exchange, so that it has no delay either."""
+    """Two PyTorch members with disjoint classes must reach the same weights as two built-in trainers.
+
+    The built-in trainer applies an exchange immediately. To match it, each PyTorch model is synced after every
+    exchange.
+    """
     monkeypatch.setattr("gossip.loop.model_sync.SECOND_MOMENTS_EVERY", 1)
     monkeypatch.setattr("gossip.rule.low_rank.Group", UnquantizedGroup)
     # Makes the quantization of outer momentum negligible.
@@ -131,6 +144,7 @@ def test_pytorch_loop_matches_built_in_trainer(optimizer: str, rate: float, monk
         expected = member.built_in.x[: actual.size]
         # The kernels round the strength of renormalisation to hundredths.
         assert np.linalg.norm(actual - expected) < 5e-3 * np.linalg.norm(expected - start[: actual.size])
+    # Check that the run has exercised the corrections for non-IID data, outer momentum and learning rate scaling.
     assert corrected_steps > STEPS / 3 and max(momenta) > 0.1
     assert min(rates) < 1.0 and (max(rates) > 1.0) == (optimizer == "adamw")
 

@@ -1,4 +1,8 @@
-"""Tests `scaling="members"` in a user's own loop. Skipped where PyTorch is not installed."""
+"""Tests `scaling="members"` in a user's own loop. Skipped where PyTorch is not installed.
+
+With this option, the learning rate is multiplied by `rate_scale`, which grows with the number of members that train
+together in the swarm. The founder, which starts the swarm, chooses the option for all members.
+"""
 
 from __future__ import annotations
 
@@ -68,7 +72,8 @@ def test_scaled_rate_applies_to_step_but_is_hidden_from_scheduler(rate: Any) -> 
     weight = torch.nn.Parameter(torch.zeros(1))
     weight.grad = torch.ones(1)
     optimizer = torch.optim.SGD([weight], lr=torch.tensor(0.5) if rate == "tensor" else rate)
-    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)  # multiplies the rate that it finds
+    # This scheduler multiplies the optimizer's current rate, so it would pick up a factor that was left in place.
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
     scaled = ScaledRate(optimizer, lambda: 3.0)
     for _ in range(2):
         optimizer.step()

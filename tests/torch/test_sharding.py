@@ -14,6 +14,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.us
 
 
 def sharded_batches(order: list[int], member: int, members: int) -> list[list[int]]:
+    """Return the batches of four indices that one of a swarm's `members` gets from a sampler that yields `order`."""
     keys = [bytes([number]) * 32 for number in range(members)]
     loader = torch.utils.data.DataLoader(range(max(order) + 1), 4, sampler=order)
     shard_loader(loader, lambda data: SwarmSampler(data, lambda: keys[member], lambda: keys))
@@ -22,7 +23,11 @@ def sharded_batches(order: list[int], member: int, members: int) -> list[list[in
 
 @pytest.mark.parametrize("prompts", [2, 4])
 def test_repeated_batches_stay_together(prompts: int) -> None:
-    """Each prompt comes twice, and each group of prompts three times. With two ranks, a group fills two batches."""
+    """Imitates a sampler for reinforcement learning, which repeats prompts. All repetitions must go to one member.
+
+    Each prompt's index appears twice in a row, and each group of prompts appears three times. With four prompts, a
+    group fills two batches, as it would with two ranks.
+    """
     groups = [[first + n // 2 for n in range(2 * prompts)] * 3 for first in range(0, 120, prompts)]
     order = np.ravel(groups).tolist()
     first_shard, second_shard = (np.reshape(sharded_batches(order, member, 2), np.shape(groups)) for member in range(2))

@@ -1,4 +1,7 @@
-"""Joining a swarm changes nothing else in a PyTorch program."""
+"""Tests that joining a swarm has no side effects on a PyTorch program.
+
+A swarm with a single member has no peer to average with, so training in it must exactly match ordinary training.
+"""
 
 from __future__ import annotations
 
@@ -154,6 +157,8 @@ class SubclassedOptimizer(Plain):
 
 
 class MediumSize(Plain):
+    """Has a model large enough that gossip copies it in several parts."""
+
     def prepare(self) -> Any:
         self.model[4] = nn.Linear(8, 60_000)
         return super().prepare()
@@ -252,6 +257,8 @@ def test_single_member_swarm_matches_plain_training(
 
 
 class Detector(Plain):
+    """Imitates an object detection model, from which a loss can be computed only in training mode."""
+
     def predict(self, x: Any) -> Any:
         return self.model(x) if self.model.training else "boxes"
 

@@ -1,4 +1,8 @@
-"""`gossip.torch.simulate` runs a user's own loop as a swarm, in every size class."""
+"""Tests `gossip.torch.simulate`, which trains several copies of a user's loop (members) over a simulated network.
+
+Small, medium and very large ("streamed") models are averaged by different code, so these three size classes are
+covered. `run.moments()` returns the swarm's metrics at successive points in time.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,10 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.fi
 
 
 class MemberFactory:
-    """A `make_member` whose member n trains its outputs towards n. The held-out target is 1."""
+    """A `make_member` argument for `simulate`. Member n trains its model to output n.
+
+    The evaluation target is 1, the mean of three members' targets.
+    """
 
     def __init__(self, metrics: Any = lambda loss: loss) -> None:
         self.models: list[Any] = []
@@ -104,6 +111,7 @@ def test_output_shows_the_loss_and_counts_steps(has_accuracy: bool, tmp_path: Pa
 
 
 def test_deviations_count_steps(tmp_path: Path) -> None:
+    """A result's "deviations" say how the run differed from its plan. They must speak of steps, not samples."""
     deviations = run_simulation(MemberFactory(), tmp_path / "run", steps=6, step_s=0.001, together=True).result[
         "deviations"
     ]
@@ -122,6 +130,7 @@ def test_members_that_share_a_model_are_refused(tmp_path: Path) -> None:
 
 
 def factory_with_item(position: int, value: Any) -> Any:
+    """Return a `make_member` that replaces one item of `(model, optimizer, step, evaluate)` with `value`."""
     return lambda number: tuple(value if n == position else item for n, item in enumerate(MemberFactory()(number)))
 
 

@@ -1,4 +1,10 @@
-"""Tests live members with medium (copied) and large (streamed) models: joining, means, resuming and limits."""
+"""Tests live members with medium (copied) and large (streamed) models: joining, means, resuming and limits.
+
+A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. A
+copied model is averaged through a CPU copy. A streamed model is too large to keep a CPU copy of, so peers' updates are
+written directly to its tensors. A newcomer is a joining member, which downloads the current model from other members,
+its donors. A member's node is its networking part, which runs on background threads beside the user's training loop.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +59,7 @@ class Member:
         with self.swarm:
             while not self.swarm.is_over:
                 self.step(1)
-            self.swarm._sync.sync_now()  # else the model lacks its half of the last exchanges
+            self.swarm._sync.sync_now()  # apply the updates from the last averaging with peers
             self.weights_before_mean = self.weights
 
     @property
@@ -62,7 +68,7 @@ class Member:
         return [path.name for path in self.folder.glob("*.weights") if not path.name.startswith("start-")]
 
     def served_block(self) -> Any:
-        """Return the first block, as a download would get it now."""
+        """Return the first 256 weights as a downloading peer would get them now, or None if they are unavailable."""
         return self.swarm._sync.whole.shared(np.zeros(1, np.int32))
 
     @property
@@ -118,10 +124,12 @@ def test_newcomer_download_is_accurate_and_small_with_same_initial_weights(
     make_member: MakeMember, seed: int, share_max: float
 ) -> None:
     donor = make_member("a").join(steps=10**6).step(8)
-    donor.swarm._node.wait_until_counted(30.0)  # no offer follows
+    # Wait until all steps are reported, so that they start no averaging after the newcomer has joined.
+    donor.swarm._node.wait_until_counted(30.0)
     newcomer = make_member("b", seed)
     newcomer.join(donor.swarm.ticket, loss=lambda: (newcomer.weights - donor.weights).norm())
     assert (newcomer.weights - donor.weights).norm() < 0.25 * (donor.weights - donor.initial_weights).norm()
+    # The download of a copied model is quantized more finely, and may take 2 more bits per 32-bit value.
     assert newcomer.received_fraction() < share_max + (0 if newcomer.is_streamed else 2 / 32)
 
 
@@ -235,7 +243,8 @@ def test_nan_gradients_raise_error(make_member: MakeMember) -> None:
 
 def test_single_nan_is_reported_before_final_mean(make_member: MakeMember) -> None:
     member = make_member("a").join(steps=3)
-    member.model.weight.data.view(-1)[300] = torch.nan  # in a block that the rule's sample lacks
+    # This position is outside the subset that is checked during training.
+    member.model.weight.data.view(-1)[300] = torch.nan
     with pytest.raises(GossipError, match=r"invalid numbers.*first in weight"), member.swarm:
         member.step(3)
 
@@ -300,7 +309,7 @@ def test_a_loss_that_raises_leaves_the_model_as_it_was(make_member: MakeMember, 
 
 @pytest.mark.usefixtures("as_on_a_gpu")
 def test_a_founder_on_a_gpu_serves_newcomers_before_its_first_step(make_member: MakeMember) -> None:
-    """The founder's thread is idle meanwhile, so it cannot make a snapshot."""
+    """The first member's training thread is idle during the download, so it cannot write a snapshot of the weights."""
     first = make_member("a").join(steps=10**6)
     other = make_member("b", 1).join(first.swarm.ticket)
     assert (other.weights - first.weights).norm() < 0.01 * first.weights.norm() and not first.snapshot_files

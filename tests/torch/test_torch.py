@@ -1,4 +1,10 @@
-"""Tests `gossip.torch`: joining, the flat vector, the sampler and checkpoints. Skipped without PyTorch."""
+"""Tests `gossip.torch`: joining, the flat vector, the sampler and checkpoints. Skipped without PyTorch.
+
+A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. The
+founder starts the swarm, and newcomers join with its ticket, a secret string. In an exchange, two members of the swarm
+average a part of their models. Exchanges change a flat CPU copy of the model, the mirror, which is synced with the
+tensors in ranges called buckets. A block is 256 consecutive values of the flattened model.
+"""
 
 from __future__ import annotations
 
@@ -74,8 +80,12 @@ def test_join_refuses_invalid_arguments(tmp_path: Path) -> None:
         join(model, tmp_path / "a")
     with pytest.raises(GossipError, match="steps: expected the number"):
         gossip_torch.join(
-            model, torch.optim.SGD(model.parameters(), lr=0.1), None, steps=None
-        )  # as argparse leaves them
+            model,
+            torch.optim.SGD(model.parameters(), lr=0.1),
+            None,
+            steps=None,
+            # None is what argparse gives for an omitted ticket and step count.
+        )
     frozen = make_model(1).requires_grad_(False)
     with pytest.raises(GossipError, match="no parameters that require a gradient"):
         gossip_torch.join(frozen, torch.optim.SGD(model.parameters(), lr=0.1), steps=10)
@@ -137,7 +147,7 @@ def test_statistics_do_not_share_a_block_with_weights() -> None:
 
 
 def test_user_model_locates_running_means_and_variances() -> None:
-    """Exchanges need both, because they increase a variance according to the shift of its mean."""
+    """Averaging needs both positions, because it increases a running variance by the squared shift of its mean."""
     model = torch.nn.Sequential(torch.nn.BatchNorm1d(3), torch.nn.Linear(3, 2), torch.nn.BatchNorm1d(2))
     result = user_model(model, torch.optim.AdamW(model.parameters()))
     assert result.running_variances == [(slice(256, 259), slice(259, 262)), (slice(262, 264), slice(264, 266))]
@@ -145,10 +155,14 @@ def test_user_model_locates_running_means_and_variances() -> None:
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_stale_update_keeps_running_variance_positive(dtype: Any) -> None:
-    """Without the bound, a fifth of all syncs with non-IID data gave a negative variance, and so NaN outputs."""
+    """An update may at most halve a running variance.
+
+    Without this bound, a fifth of all syncs with non-IID data gave a negative variance, and so NaN outputs.
+    """
     model = torch.nn.BatchNorm1d(2, dtype=dtype)
     mirror = Mirror(user_model(model, torch.optim.AdamW(model.parameters())).tensors, 512)
-    mirror.copy[256:260] -= 0.375  # exchanges lower means and variances, while the user's steps lower one of them too
+    # An exchange lowers both means and both variances. Meanwhile, training lowers the first variance too.
+    mirror.copy[256:260] -= 0.375
     model.running_var[0] = 0.25
     mirror.sync()
     assert model.running_var.tolist() == mirror.copy[258:260].tolist() == [0.125, 0.625]
@@ -156,7 +170,7 @@ def test_stale_update_keeps_running_variance_positive(dtype: Any) -> None:
 
 
 def test_small_tensors_share_a_bucket() -> None:
-    """Each copy takes 0.1 ms, and a whole step of a small network only 4 ms."""
+    """Copying small tensors one by one would be slow: each copy takes 0.1 ms, and a small network's step only 4 ms."""
     tensors = [torch.zeros(3), torch.zeros(4, 2, 5, 5).to(memory_format=torch.channels_last), torch.zeros(())]
     tensors += [torch.zeros(300_000), torch.zeros(7, dtype=torch.bfloat16), torch.zeros(2, dtype=torch.bfloat16)]
     flat_tensors = Tensors(lambda: tensors)
@@ -177,7 +191,7 @@ def test_the_sampler_assigns_every_sample_once() -> None:
 
 
 def test_sampler_resumes_within_epoch() -> None:
-    """After a crash the samples that were not seen yet come first, whoever has joined meanwhile."""
+    """A restored sampler first finishes its interrupted epoch, even if another member has joined meanwhile."""
     members = [bytes(32)]
     before = gossip_torch.sampler.SwarmSampler(range(1_000), lambda: bytes(32), lambda: members)
     seen = list(itertools.islice(before, 300))
@@ -196,7 +210,7 @@ def test_data_without_a_length_cannot_be_sharded() -> None:
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float64])
 def test_small_changes_accumulate_in_any_dtype(dtype: Any) -> None:
-    """Exchanges move a parameter by less than a bfloat16 can hold. The copy keeps what the model rounds away."""
+    """Each update is too small for bfloat16 to represent. The float32 copy must accumulate the remainders."""
     parameter = torch.nn.Parameter(torch.ones(400, 3, dtype=dtype))
     mirror = Mirror(Tensors(lambda: [parameter]), 1280)
     for _ in range(100):
@@ -360,7 +374,7 @@ with gossip.join(model, optimizer, sys.argv[1], folder=sys.argv[2], listen="tcp:
     gossip.save(sys.argv[2] + ".pt", swarm)
     with swarm.mean():
         assert are_equal(), "all ranks hold the mean"
-    assert are_equal(), "and afterwards the member's own model"
+    assert are_equal(), "all ranks have restored the local model"
     loader = torch.utils.data.DataLoader(data, 16, sampler=swarm.sampler(data))
     while not swarm.is_over:
         for x, y in loader:
@@ -379,11 +393,12 @@ distributed.destroy_process_group()
 
 
 def test_two_ranks_are_one_member(forks: ForkServer, tmp_path: Path) -> None:
-    """DistributedDataParallel inside a machine, the swarm between machines: all end with one model."""
+    """Two DistributedDataParallel ranks join as one member. Both ranks and their peer must end with the same model."""
     model = torch.nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.5)
-    forks.start("print([])", tmp_path).read_json()  # the server is ready, so the ranks join before the run ends
-    # With scaling the ranks stay equal only if they step by the same factor.
+    # Wait until the fork server is ready, so that the ranks can join before the run ends.
+    forks.start("print([])", tmp_path).read_json()
+    # Enable learning rate scaling, to check that both ranks apply the same factor. Otherwise they would diverge.
     swarm = gossip_torch.join(
         model, optimizer, steps=1_200, listen="tcp://127.0.0.1:0", folder=tmp_path / "a", scaling="members"
     )
@@ -398,7 +413,7 @@ def test_two_ranks_are_one_member(forks: ForkServer, tmp_path: Path) -> None:
             time.sleep(0.002 if swarm.members == 2 else 0.02)
     lines = sorted(rank.stdout.read().strip() for rank in ranks)
     assert [line[0] for line in lines] == ["0", "1"]
-    assert (tmp_path / "b.pt.member").exists(), "the second rank knows no keys, and leaves the first one's file alone"
+    assert (tmp_path / "b.pt.member").exists(), "rank 1 must not delete the member file that rank 0 has saved"
     first, second = ([float(value) for value in line.split()[1:]] for line in lines)
     assert first == second, "both ranks hold the same numbers"
     assert first == pytest.approx([*model.weight[0].tolist(), model.bias.item()], abs=0.05)
@@ -445,7 +460,7 @@ def test_save_converts_numpy_scalars(tmp_path: Path) -> None:
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
     torch.save({"scheduler": {"last_epoch": np.int64(7), "rates": np.ones(3)}}, tmp_path / "earlier.pt")
     gossip_torch.restore(tmp_path / "earlier.pt", scheduler=scheduler)
-    assert scheduler.last_epoch == 7, "files of earlier versions hold NumPy's numbers"
+    assert scheduler.last_epoch == 7, "older checkpoints with NumPy scalars must still load"
     torch.save({"scheduler": {"it": Path("x")}}, tmp_path / "odd.pt")
     with pytest.raises(GossipError, match=r"holds a pathlib\.\w+, which PyTorch loads only with"):
         gossip_torch.restore(tmp_path / "odd.pt", scheduler=scheduler)
@@ -548,7 +563,7 @@ def test_ticket_stays_valid_after_founder_leaves(tmp_path: Path) -> None:
     (tmp_path / "elsewhere").mkdir()
     with pytest.raises(GossipError, match="ask one that trains now for a new ticket"):
         join_with(models[2], optimizers[2], tmp_path / "elsewhere" / "c", early_ticket)
-    # The early ticket works beside run folders that list other members.
+    # The early ticket names only the founder. It still works if a sibling run folder lists another member's address.
     for ticket, folder in (late_ticket, tmp_path / "elsewhere" / "d"), (early_ticket, tmp_path / "e"):
         with join_with(models[2], optimizers[2], folder, ticket) as third:
             assert third.members == 2

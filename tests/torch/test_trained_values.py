@@ -1,4 +1,10 @@
-"""Tests that everything a loop trains is exchanged, and that no optimizer's weight copy undoes an exchange."""
+"""Tests that everything a loop trains is exchanged, and that no optimizer's weight copy undoes an exchange.
+
+In an exchange, two members of the swarm average a part of their models. Some optimizers keep a copy of the weights,
+such as master weights, and write it back to the model in each step. A newcomer is a joining member, which downloads the
+swarm's current model before it trains. A streamed model is too large to keep a CPU copy of, so peers' updates are
+written directly to its tensors.
+"""
 
 from __future__ import annotations
 
@@ -62,7 +68,7 @@ class Offloading(optim.Optimizer):
 
 
 class Anchoring:
-    """Wraps an optimizer, and pulls the weights towards a list of earlier ones."""
+    """Wraps an optimizer, and pulls the weights towards a saved copy of their initial values, similar to Lookahead."""
 
     def __init__(self, parameters: Any) -> None:
         self.optimizer = optim.SGD(parameters, 0.001)
@@ -175,6 +181,7 @@ def test_swarm_without_outside_parameters_admits_a_member_with_a_warning(tmp_pat
 
 
 def model_with_frozen_target() -> Any:
+    """Return a trained network together with a frozen target network, as in reinforcement learning."""
     return nn.ModuleList([network(), network().requires_grad_(False)])
 
 

@@ -1,4 +1,8 @@
-"""Members take part in the whole run: with little data, and after a restart from their own checkpoints."""
+"""Tests that a member trains until the swarm's run ends, even with a small dataset or after a restart.
+
+A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. The
+swarm's progress is the completed fraction of the run, counted over the steps of all members.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +43,8 @@ def test_optimizers_state_dict_restores_the_progress_and_has_no_secrets(tmp_path
         states = checkpoint(swarm)
         member = swarm.saved()
     assert not any(key in str(states) for key in (member.node_key, member.owner_key, member.swarm.key))
+    # Each case is (run folder, options of `join`, expected progress). Folder "a" resumes the old swarm, and the other
+    # folders start new swarms. `fresh` or a different run length discards the saved progress.
     for name, options, progress in ("a", {}, 0.4), ("b", {}, 0.4), ("c", {"fresh": True}, 0), ("d", {"steps": 200}, 0):
         with resume(states, tmp_path / name, **{"steps": 100} | options) as rejoined:
             assert rejoined.progress == pytest.approx(progress, abs=0.02), name
@@ -136,7 +142,10 @@ def test_trainer_with_little_data_trains_to_the_end_across_a_restart(tmp_path: P
 
 
 def train_with_plain_peer(folder: Path, train: Any, **options: Any) -> float:
-    """Return the distance between the final models. The peer makes most of its steps after the trainer's eighth."""
+    """Run a trainer for eight steps with a peer that uses a plain loop, and return their final models' distance.
+
+    The peer makes most of its steps after the trainer has made its last step.
+    """
     peer = join(Regression(), folder / "other", steps=100)
     rates = []
     may_finish = threading.Event()
