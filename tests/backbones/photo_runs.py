@@ -1,4 +1,7 @@
-"""Creates a finished run on photos with the tiny backbone, without training."""
+"""Creates the folder of a finished photo classification run, without training.
+
+The model is a linear classifier on the features of the tiny test backbone (tiny_backbone.py).
+"""
 
 from __future__ import annotations
 
@@ -15,10 +18,14 @@ from gossip.training.building import build_experiment_model
 
 
 def make_photo_run(folder: Path, experiment: Experiment | None = None) -> RunFolder:
-    """Create folder/run, by default for folder/photos. Its model gets red and blue right, and green always wrong."""
+    """Create `folder/run`, whose model classifies red and blue photos correctly, but never predicts green.
+
+    Without `experiment` (the run's settings), sample photos are written to `folder/photos` and used as the dataset.
+    """
     changes = {"model.layers": ["dense classes"]}
     spec = experiment or experiment_for(write_photos(folder / "photos"), nodes=1, changes=changes, backbone="tiny")
     solid_images = [np.full(TINY.shape, COLOURS[name], np.uint8) for name in spec.recipe.classes]
+    # Each class's weights are the scaled features of an image of its colour, so that similar photos score highest.
     class_weights = Extractor(TINY).batch_features(solid_images).reshape(len(solid_images), -1) * spec.recipe.std[0] * 3
     biases = [-100 if name == "green" else 0 for name in spec.recipe.classes]
     run = RunFolder.create(spec, folder / "run")

@@ -1,4 +1,7 @@
-"""A fixture that provides the real weights. Import it as `from real_weights import real_weights as real_weights`."""
+"""A fixture that provides the real pretrained weights of an image backbone.
+
+Import it as `from real_weights import real_weights as real_weights`.
+"""
 
 from __future__ import annotations
 
@@ -19,9 +22,9 @@ def real_weights(
 ) -> Callable[[str], Backbone]:
     """Return a function that takes a backbone's name, and makes its weights available to this process and its children.
 
-    They are downloaded once for all tests, into $GOSSIP_CACHE or pytest's cache; the test is skipped if the hub cannot
-    be reached. The test gets an otherwise empty GOSSIP_CACHE, so it never reads the features of an earlier run. A child
-    with another GOSSIP_CACHE finds the weights through HF_HUB_CACHE.
+    The weights are downloaded once for all tests, into $GOSSIP_CACHE or pytest's cache; the test is skipped if the hub
+    cannot be reached. The test gets an otherwise empty GOSSIP_CACHE, so it never reads the features of an earlier run.
+    A child process with another GOSSIP_CACHE finds the weights through HF_HUB_CACHE.
     """
     shared_cache = os.environ.get("GOSSIP_CACHE") or str(pytestconfig.rootpath / ".pytest_cache" / "weights")
     test_folder = tmp_path_factory.mktemp("real-weights")

@@ -1,4 +1,4 @@
-"""A model with a backbone is exported as one file, which onnxruntime runs from pixels to classes."""
+"""Tests the ONNX export of a classifier and its pretrained backbone as one graph, from pixels to logits."""
 
 from __future__ import annotations
 

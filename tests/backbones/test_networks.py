@@ -74,9 +74,9 @@ def mobilenet(tensors: dict[str, Any], images: Any) -> Any:
 def test_features_match_pytorch_reference(
     name: str, reference: Callable, real_weights: Callable[[str], Backbone]
 ) -> None:
-    """The tolerance of 0.1 % means a cosine above 0.999999.
+    """The relative tolerance of 0.1 % implies a cosine similarity above 0.999999.
 
-    A wrong epsilon or interpolation could still reach 0.999.
+    It has to be this strict: a network with a wrong epsilon or interpolation could still reach a similarity of 0.999.
     """
     torch = pytest.importorskip("torch")
     backbone = real_weights(name)

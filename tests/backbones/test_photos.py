@@ -1,4 +1,9 @@
-"""Tests training on photos: the choice of backbone, the feature cache, and agreement between members."""
+"""Tests training on photos: the choice of backbone, the feature cache, and agreement between members.
+
+A backbone is a frozen, pretrained network that turns photos into feature vectors. An experiment holds a run's settings,
+and its recipe describes the dataset. `Own` describes the local data of one member of a swarm. `begin_with` builds a new
+swarm's experiment from such data, and `in_form` prepares a joining member's data to match the swarm's recipe.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +74,7 @@ def test_faster_backbone_is_chosen_when_extraction_would_be_slow(folder: Path, m
     monkeypatch.setattr(weights, "fetch", lambda backbone: None)
     monkeypatch.setattr(photos, "available_cores", lambda: 1)
     monkeypatch.setattr(photos, "gflops", lambda: 2.0)
-    assert photos.choose(open_source(folder)).backbone.name == "large"  # 30 photos of 15 s
+    assert photos.choose(open_source(folder)).backbone.name == "large"  # 30 photos take 15 s each
     monkeypatch.setattr(photos, "gflops", lambda: 1.0)
     choice = photos.choose(open_source(folder))
     assert choice.backbone == TINY and "large is more accurate, but would take 15 min" in choice.note
@@ -91,7 +96,7 @@ def test_only_new_and_damaged_features_are_computed_again(folder: Path, tmp_path
     damaged = next(path for path in (tmp_path / "cache" / "features").rglob("*") if path.is_file())
     damaged.write_bytes(bytes(damaged.stat().st_size))
     assert plan_preparation(moved, backbone="tiny").run().recipe.train_samples == 30
-    assert Network.calls == 30 + 6 + 1
+    assert Network.calls == 30 + 6 + 1  # the first run, six new photos, and one damaged cache entry
 
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt(), OSError(errno.ENOSPC, "No space left on device")])
@@ -137,7 +142,7 @@ def test_features_ignore_exif_rotation_transparency_and_size(monkeypatch: pytest
     transparent = np.array(upright.convert("RGBA"))
     transparent[36:, 48:] = 0
     exif = Image.Exif()
-    exif[images.ORIENTATION] = 6
+    exif[images.ORIENTATION] = 6  # display rotated by 90 degrees clockwise
     # The large photo exceeds this unless it is decoded at an eighth of its size.
     monkeypatch.setattr(images, "PIXELS_MAX", 100_000)
     rotated = features(upright.transpose(Image.Transpose.ROTATE_90), exif=exif)
@@ -154,7 +159,7 @@ def test_joining_member_uses_swarm_backbone_and_shares_only_features(tmp_path: P
     prepared = in_form(Own(data=joiner_photos, say=notices.append), recipe)
     assert (prepared.recipe.backbone, prepared.recipe.std) == ("tiny", recipe.std) and "20 photos" in notices[0]
     content, count = serialise_shared_samples(load_dataset(recipe, str(prepared.folder)), 0.5)
-    assert len(content) == count * (4 * TINY.features + 2)
+    assert len(content) == count * (4 * TINY.features + 2)  # float32 features and a 2-byte label per sample
     with pytest.raises(SpecError, match="this swarm's backbone is tiny, not none"):
         in_form(Own(data=joiner_photos, backbone="none"), recipe)
 
@@ -217,7 +222,7 @@ def test_invalid_photo_list_raises_data_error(folder: Path) -> None:
 def test_time_estimate_counts_only_uncached_photos(folder: Path) -> None:
     preparation = plan_preparation(folder, backbone="tiny")
     assert preparation.forecast().startswith("30 photos; computing their features with tiny")
-    assert f"the features of {30 - Network.calls} of them" in preparation.forecast(), "as after Ctrl-C"
+    assert f"the features of {30 - Network.calls} of them" in preparation.forecast(), "the cache is partly filled"
     preparation.run()
     assert "computing" not in preparation.forecast()
     forecast = plan_preparation(write_photos(folder, count=2, seed=1), backbone="tiny").forecast()

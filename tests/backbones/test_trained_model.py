@@ -1,4 +1,8 @@
-"""Tests a model with a backbone after its run: from Python, in gossip predict and gossip eval, and on the board."""
+"""Tests using a trained photo classifier from Python, `gossip predict`, `gossip eval` and the web dashboard.
+
+The classifier reads the features of a frozen network, the backbone. The test model classifies red and blue photos
+correctly, and never predicts green.
+"""
 
 from __future__ import annotations
 
@@ -148,7 +152,7 @@ def test_predict_skips_unreadable_photos_and_caches_features(run: RunFolder, tmp
 
 
 def test_only_a_few_photos_are_read_ahead() -> None:
-    """This bounds the memory, and lets Ctrl-C return without waiting for all photos."""
+    """Limited prefetching bounds the memory use, and lets Ctrl-C return without waiting for all photos."""
     started: list[Any] = []
     photos = read_all(lambda number: started.append(number) or RED, 100_000, lambda done, total: None)
     next(photos)
@@ -157,7 +161,7 @@ def test_only_a_few_photos_are_read_ahead() -> None:
 
 
 def first_tile(sheet: Path) -> str:
-    """Return the dominant colour of a contact sheet's first picture, or "" for grey."""
+    """Return the dominant colour of the first thumbnail in an image of thumbnails, or "" if it is grey."""
     colour = Image.open(sheet).getpixel((80, 80))
     return ("red", "green", "blue")[np.argmax(colour)] if len({*colour}) > 1 else ""
 

@@ -93,7 +93,7 @@ class FakeHub:
 
 
 def only_loopback(host: str, port: int, *_: object) -> list[tuple]:
-    assert host in ("127.0.0.1", "localhost"), f"a request for {host} has missed our hub"
+    assert host in ("127.0.0.1", "localhost"), f"a request for {host} did not go to the fake hub"
     return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", ("127.0.0.1", port))]
 
 
@@ -118,7 +118,7 @@ def server(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[FakeHub]
         monkeypatch.setattr(module, "time", clock)
     monkeypatch.setattr(socket, "getaddrinfo", only_loopback)
     monkeypatch.setattr(constants, "DOWNLOAD_CHUNK_SIZE", 100)
-    close_session()  # a session keeps the proxies that it began with
+    close_session()  # an HTTP session caches the proxy settings from when it was created
     monkeypatch.setattr(weights, "_UNCOPIED", {})
     monkeypatch.setitem(BACKBONES, TINY.name, TINY)
     monkeypatch.chdir(tmp_path)
@@ -180,7 +180,7 @@ def test_only_a_token_in_the_environment_is_sent(server: FakeHub, token: str, mo
     monkeypatch.setenv("HF_TOKEN", token)
     weights.fetch(TINY)
     assert server.tokens == {f"Bearer {token}" if token else None}
-    assert not constants.HF_HUB_DISABLE_XET, "the program's own settings come back"
+    assert not constants.HF_HUB_DISABLE_XET, "huggingface_hub's settings must be restored after the download"
 
 
 def test_download_is_retried_after_rate_limit_resets(server: FakeHub) -> None:
@@ -231,18 +231,19 @@ def test_untrusted_certificate_is_reported_and_the_advice_fixes_it(
 
 
 def test_progress_bar_keeps_cursor_visible(capsys: pytest.CaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Ctrl-C ends the process without any cleanup."""
+    """Ctrl-C ends the process without cleanup, so a hidden terminal cursor would stay hidden."""
     monkeypatch.setenv("FORCE_COLOR", "1")
     monkeypatch.setenv("TERM", "xterm")
     with download.progress_bar() as report:
         report("tiny", 1_000_000, 2_000_000)
         output = capsys.readouterr().err
+    # The last "show cursor" escape sequence must come after the last "hide cursor" sequence.
     assert output.rfind("\x1b[?25h") > output.rfind("\x1b[?25l")
     assert "1.0/2.0 MB" in output + capsys.readouterr().err
 
 
 def test_tensors_are_aligned_after_a_header_of_any_length() -> None:
-    assert (len(WEIGHTS) - MATRIX.nbytes) % 4, "this file would be aligned anyway"
+    assert (len(WEIGHTS) - MATRIX.nbytes) % 4, "the test needs a header length that misaligns the data"
     matrix = weights.tensors(TINY)["matrix"]
     assert np.array_equal(matrix, MATRIX) and matrix.flags.aligned and not matrix.flags.writeable
 
@@ -335,7 +336,7 @@ def test_malformed_endpoint_is_reported(text: str, monkeypatch: pytest.MonkeyPat
 
 
 def test_concurrent_fetches_download_once(server: FakeHub) -> None:
-    """Threads stand in for processes: flock excludes every other open file."""
+    """Threads can replace processes here, because flock also excludes other descriptors of the same process."""
     server.before_answer = lambda: time.sleep(0.05)
     with ThreadPoolExecutor(3) as pool:
         assert set(pool.map(weights.fetch, [TINY] * 3)) == {weights.cache_file(TINY)}

@@ -1,4 +1,7 @@
-"""A backbone for tests that need no download: the mean colours of a picture's quarters, times a random matrix."""
+"""A tiny stand-in for a pretrained image network (backbone), so that tests need no download.
+
+Its features are the mean colours of an image's four quadrants, multiplied by a fixed random matrix.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +20,7 @@ from gossip.spec.own_data import experiment_for
 COLOURS = {"red": (200, 40, 40), "green": (40, 200, 40), "blue": (40, 40, 200)}
 MATRIX = np.random.RandomState(0).standard_normal((12, 24)).astype("<f4")
 _HEADER = json.dumps({"matrix": {"dtype": "F32", "shape": MATRIX.shape, "data_offsets": [0, MATRIX.nbytes]}}).encode()
+# A safetensors file: the header's length, the JSON header, and the data.
 WEIGHTS = len(_HEADER).to_bytes(8, "little") + _HEADER + MATRIX.tobytes()
 TINY = Backbone(
     name="tiny",
@@ -58,7 +62,10 @@ def install(monkeypatch: pytest.MonkeyPatch, folder: Path) -> Backbone:
 
 
 def write_experiment(folder: Path) -> Path:
-    """Write an endless experiment on photo features. These are stored in folder/cache, outside any process's cache."""
+    """Write the settings file of a practically endless run on photos, and return its path.
+
+    The photos' features are stored in `folder/cache`, which is not the default cache of any process.
+    """
     folder.mkdir()
     with pytest.MonkeyPatch.context() as patch:
         install(patch, folder)

@@ -1,4 +1,4 @@
-"""The tiny backbone as ONNX nodes."""
+"""The ONNX graph of the test backbone in tiny_backbone.py."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from gossip.backbones.onnx_graph import Graph
 
 
 def add_network(graph: Graph, tensors: dict[str, np.ndarray]) -> None:
+    """Average each image quadrant, undo ImageNet's normalisation, subtract 0.5, and multiply by the weight matrix."""
     graph.add("AveragePool", kernel_shape=[16, 16], strides=[16, 16])
     graph.add("Transpose", perm=[0, 2, 3, 1])
     graph.add("Mul", graph.constant(STD))
