@@ -67,7 +67,7 @@ class Fingerprint(msgspec.Struct, frozen=True):
                 return body
             if not names:
                 return b""
-            names = names[1::2]
+            names = names[1::2]  # too large: retry with every second tensor
 
     @classmethod
     def decode(cls, body: bytes) -> Fingerprint | None:
@@ -86,13 +86,13 @@ class Fingerprint(msgspec.Struct, frozen=True):
         for name, (tensor, peer_tensor) in pairs.items():
             if tensor.storage != peer_tensor.storage:
                 return (
-                    f"ours keeps the frozen {name} as {_format_value(tensor.storage)}, "
-                    f"the swarm's as {_format_value(peer_tensor.storage)}. "
+                    f"this model stores the frozen {name} as {_format_value(tensor.storage)}, "
+                    f"but the swarm's model stores it as {_format_value(peer_tensor.storage)}. "
                     "Load the model with the same quantization as the others"
                 )
         if names := [name for name, (tensor, peer_tensor) in pairs.items() if not tensor.is_near(peer_tensor)]:
             is_quantized = self.frozen[names[0]].storage != FLOATS
-            advice = "quantize them from the same dtype" if is_quantized else "draw new ones with the same seed"
+            advice = "quantize them from the same dtype" if is_quantized else "initialise new layers with the same seed"
             return (
                 f"ours has frozen parameters with other values: {_format_list(names, ', ')}. "
                 f"Load the same weights as the others, and {advice}"

@@ -53,6 +53,7 @@ class FrozenPart:
 
     def status_fields(self) -> dict[str, bytes]:
         """Return the fields of this member's status that describe its frozen tensors."""
+        # The first byte is 1 if this member's digest is unstable, and otherwise 0.
         sketch = bytes([self.has_unstable_digest]) + self.sketch if self.sketch else b""
         return {"unfrozen": mask_bytes(self.unfrozen), "frozen_sketch": sketch}
 

@@ -196,14 +196,14 @@ class FinalMean:
         def on_fragment(member: bytes, index: int, body: bytes) -> None:
             nonlocal received
             if not is_difference(body):
-                raise malformed("a fragment in 8 bits, which would round away what was learnt")
+                raise malformed("a fragment quantized to 8 bits, which is too coarse for the final mean")
             self._transfer.decode(index, body)
             bodies.put(member, index, body)
             received += 1
 
         def should_continue() -> bool:
             share = received / len(others) / len(self._requests)
-            notice = f"{share:.0%} of the others' updates are here" if share else "waiting for the others' loops to end"
+            notice = f"{share:.0%} of the others' updates received" if share else "waiting for the others' loops to end"
             return self._progress.should_continue(share, f"final averaging: {notice}")
 
         yield from self._peers.download(others, self._requests, on_fragment, should_continue)

@@ -146,7 +146,7 @@ class LoopMember:
         try:
             self._check_model_matches_swarm(model.names)
             if scaling == "members" and not self.scales_rate:
-                warnings.warn('scaling="members" has no effect: this swarm was begun without it', stacklevel=4)
+                warnings.warn('scaling="members" has no effect: this swarm was started without it', stacklevel=4)
             self._sync.sync_now()
         except BaseException:
             self._abort_join()
@@ -192,11 +192,17 @@ class LoopMember:
             return
         self._has_compared = True
         if not (others := self._fetch_fingerprints(members[:FINGERPRINTS_ASKED])):
-            self._node.notify("no member has sent its model's settings, so they were not compared; 0.5.0 sends none")
+            self._node.notify(
+                "no member has sent its model's settings, so they were not compared; "
+                "gossip 0.5.0 does not send these settings"
+            )
         elif difference := next(filter(None, map(local.difference, others)), ""):
             raise ModelMismatchError(names, names, difference)
         elif unmatched := max(map(local.unmatched_keys, others)):
-            self._node.notify(f"not compared with all members, because only some pass it to join: {unmatched}")
+            self._node.notify(
+                "these settings were not compared with all members, because only some members pass them to join: "
+                f"{unmatched}"
+            )
 
     def _fetch_fingerprints(self, members: list[bytes]) -> list[Fingerprint]:
         """Download these members' fingerprints, until one has the same keys of `join(same=...)` as ours."""
@@ -262,7 +268,7 @@ class LoopMember:
                     return
                 else:
                     share = self._node.received
-                    if not progress.should_continue(share, f"{share:.0%} of the swarm's model is here"):
+                    if not progress.should_continue(share, f"{share:.0%} of the swarm's model has been downloaded"):
                         raise NetworkError(f"no part of the swarm's model has arrived for {FRAGMENT_TIMEOUT_S:.0f} s")
         except BaseException:  # including Ctrl-C, because the caller has no object with which to stop the node
             self._abort_join()
@@ -620,4 +626,4 @@ class LoopMember:
         if isinstance(failure, GossipError):
             raise failure
         if failure is not None:
-            raise GossipError(f"the node has failed ({failure!r}); the model is as it was") from failure
+            raise GossipError(f"the node has failed ({failure!r}); the model is unchanged") from failure

@@ -223,7 +223,7 @@ class ModelSync(LoopSteps):
         self._on_synced(ends_period=True, with_rule=with_rule)
 
     def _on_synced(self, ends_period: bool, with_rule: bool = True) -> None:
-        self._syncs = self._syncs + 1
+        self._syncs += 1
         self._exchanges_synced = self.replica.counts.exchanges
         if not self.is_alone:
             self._syncs_with_peers += 1

@@ -489,6 +489,9 @@ class BackgroundNode:
     def _check_same_model(self, experiment: Experiment) -> None:
         swarm_names = experiment.model.torch
         if not swarm_names:
-            raise NetworkError("this ticket is of a swarm that trains an experiment: gossip node --join TICKET")
+            raise NetworkError(
+                "this ticket belongs to a swarm that uses gossip's built-in trainer; "
+                "join it with: gossip node --join TICKET"
+            )
         if swarm_names != self._experiment.model.torch:
             raise ModelMismatchError(self._experiment.model.torch, swarm_names)

@@ -125,6 +125,6 @@ def read_saved_member(path: Path) -> SavedMember:
         raise SpecError(f"{path}: damaged ({error}); without it, join with a ticket") from error
     if member.format != FORMAT:
         raise SpecError(
-            f"{path}: of format {member.format}, expected {FORMAT}; use the version of gossip that wrote it"
+            f"{path}: has format {member.format}, expected {FORMAT}; use the version of gossip that wrote it"
         )
     return member

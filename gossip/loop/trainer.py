@@ -77,7 +77,7 @@ class LoopTrainer:
         self.meanwhile: Callable[[], None] = lambda: None
         self.loss = 0.0  # as last logged by the user
         self.accuracy = -1.0  # negative until it is logged
-        # The protocol sets these three, but a user's loop only uses `rate_scale`.
+        # The node sets the next three attributes on every trainer, but a user's loop uses only `rate_scale`.
         self.batch = 1
         self.learning_rate = 0.0
         self.rate_scale = 1.0

@@ -44,7 +44,7 @@ class UserModel:
     # more than which tensors are frozen.
     with_layout: Callable[[tuple[str, ...], int], UserModel | None] = lambda names, unfrozen: None
     # Returns the name of the first tensor that holds NaN or infinity, or "" if there is none.
-    first_invalid: Callable[[], str] = str
+    first_invalid: Callable[[], str] = lambda: ""
     buffers_start: int | None = None  # offset of the buffers, which start a new block; None if there are none
     is_bfloat16: bool = False  # whether all tensors are bfloat16
     device: DeviceModel | None = None  # set for a streamed model, whose tensors exchanges access directly
