@@ -145,7 +145,7 @@ def _reading(file: Path, parts: dict[str, Any]) -> Iterator[dict[str, Any]]:
     except (pickle.UnpicklingError, struct.error) as error:
         if unknown := re.search(r"GLOBAL ([\w.]+)", str(error)):
             raise SpecError(
-                f"{file}: the state_dict of something in it holds a {unknown[1]}, which PyTorch loads only with "
+                f"{file}: a saved state_dict holds a {unknown[1]}, which PyTorch loads only with "
                 "torch.load(..., weights_only=False)"
             ) from error
         raise SpecError(f"{file}: cannot be loaded; expected a file that gossip.torch.save wrote") from error

@@ -26,7 +26,7 @@ from gossip.torch.blocks import PART_BLOCKS_MAX, Part, download, locate_blocks, 
 from gossip.torch.tensors import Tensors, preserve_float64
 
 DROPPED_BITS = {torch.bfloat16: 16, torch.float16: 13}  # mantissa bits lost when converting from float32
-NOISE_PERIOD = 1 << 16
+NOISE_PERIOD = 1 << 16  # the length of the random sequence that stochastic rounding reuses
 SKETCHED_MAX = 1 << 20  # the maximum number of block sketches on a device at a time; they take 32 MB
 
 TensorLookup = Callable[[int], "torch.Tensor | None"]  # maps a tensor's index to the tensor, or to its second moments
@@ -129,6 +129,8 @@ class TorchModel:
         for tensor, part, part_values in _with_values(located, change):
             with self._updating_copies(part):
                 self._add(tensor, part, part_values)
+        # Pooling data with different means increases their variance, so add the squared shift of the running mean.
+        # An update may at most halve a running variance, which keeps it positive.
         for mean, variance, mean_before, half_variance in before:
             variance.add_((mean - mean_before).square_()).clamp_(min=half_variance)
 

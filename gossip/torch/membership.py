@@ -146,6 +146,7 @@ class Membership:
             self._saved_counters = [
                 (part, {name: n for name, n in vars(part).items() if type(n) is int}) for part in parts
             ]
+            # `* 1` copies a learning rate that is a tensor.
             self._saved_rates = [
                 (group, group["lr"] * 1) for scheduler in schedulers for group in scheduler.optimizer.param_groups
             ]

@@ -50,7 +50,7 @@ class FrozenChanges:
             self.check()
 
     def ignore(self, exchanged: Iterable[torch.Tensor]) -> None:
-        """Stop watching tensors that are now exchanged."""
+        """Stop watching tensors that are now averaged with peers."""
         for tensor in exchanged:
             self._samples.pop(tensor, None)
 
@@ -63,14 +63,13 @@ class FrozenChanges:
         self._check_at = time.perf_counter() + CHECK_EVERY_S
         changes = {}
         for tensor, old_sample in self._samples.items():
-            if (
-                not tensor.requires_grad
-                and _is_plain(tensor)
-                and (sample := strided_sample(tensor)).shape == old_sample.shape
-            ):
-                changes[tensor] = (
-                    sample - old_sample.to(sample.device, tensor.dtype).float()
-                ).norm() / sample.norm().clamp(min=1e-30)
+            if tensor.requires_grad or not _is_plain(tensor):
+                continue
+            sample = strided_sample(tensor)
+            if sample.shape == old_sample.shape:
+                # Round the old values to the current dtype, so that a cast of the model does not count as a change.
+                difference = sample - old_sample.to(sample.device, tensor.dtype).float()
+                changes[tensor] = difference.norm() / sample.norm().clamp(min=1e-30)
         sizes = dict(
             zip(changes, _concatenate_on_cpu([tensor.reshape(1) for tensor in changes.values()]).tolist(), strict=True)
         )

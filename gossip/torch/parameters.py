@@ -73,7 +73,7 @@ def user_model(
     parameters = dict(model.named_parameters()) | values.external
     trained = frozenset(name for name, parameter in parameters.items() if parameter.requires_grad)
     if trained <= values.external.keys():
-        raise SpecError("this model has no parameters that require a gradient; expected some to train")
+        raise SpecError("this model has no parameters that require a gradient; expected at least one")
     is_streamed(sum(parameters[name].numel() for name in trained), rule)  # raises if the model is too large
     for name, parameter in parameters.items():
         if parameter.is_meta:
@@ -81,7 +81,7 @@ def user_model(
         if name in trained and type(parameter).__name__ == "DTensor":
             raise SpecError(f"{name} is spread over processes, and a member of a swarm is one process")
         if name in trained and not parameter.is_floating_point():
-            raise SpecError(f"{name} is of {_dtype_name(parameter)}: expected parameters of floating-point numbers")
+            raise SpecError(f"{name} has dtype {_dtype_name(parameter)}: expected parameters of floating-point numbers")
     float_buffers = [name for name, buffer in model.named_buffers() if buffer.is_floating_point()]
     if isinstance(shared_buffers, str) or not {*shared_buffers} <= {*float_buffers}:
         raise SpecError(

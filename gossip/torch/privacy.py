@@ -60,7 +60,7 @@ class StepCountFile:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._steps = 0
-        self._reserved = 0  # the size of the last write
+        self._reserved = 0  # the count that was last written, including reserved steps
 
     def read(self, default: int = 0) -> int:
         """Return the stored count, or `default` if there is no file."""

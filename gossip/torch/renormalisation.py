@@ -107,9 +107,8 @@ def _renormalised_class(cls: Any) -> Any:
     def forward(layer: Any, *args: Any, **kwargs: Any) -> Any:
         if not _is_active(layer) or (not torch.compiler.is_compiling() and is_capturing()):
             return cls.forward(layer, *args, **kwargs)
-        if (
-            is_plain and args and isinstance(args[0], torch.Tensor)
-        ):  # older compilers cannot trace `_InterceptBatchNorm`
+        # Handle a standard layer directly, because older versions of torch.compile cannot trace `_InterceptBatchNorm`.
+        if is_plain and args and isinstance(args[0], torch.Tensor):
             layer._check_input_dim(args[0])
             layer.num_batches_tracked.add_(1)
             return _batch_norm(layer, args[0], layer.weight, layer.bias, True, layer.momentum, layer.eps)

@@ -1,4 +1,7 @@
-"""Divides the user's data among the members of a swarm, using only the list of members."""
+"""Divides a dataset among the members of a swarm, the processes that train one model together.
+
+Each member computes its own shard from the list of all members' public keys, so no coordination is needed.
+"""
 
 from __future__ import annotations
 

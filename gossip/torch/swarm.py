@@ -160,7 +160,7 @@ class Swarm(LoopMember):
         self._buffers = Buffers(model, shared_buffers)
         self._compare_at = 0.0
         if is_rank and private_steps is not None:
-            raise SpecError("private_steps: expected a member of one process; end the ranks' loops yourself")
+            raise SpecError("private_steps: not supported with several ranks; limit the steps in your own loop")
         privacy = Privacy(model, optimizers, shared_buffers, private_steps)
         self._privacy = privacy
         self._is_rank = is_rank
@@ -192,7 +192,7 @@ class Swarm(LoopMember):
             self._scales = optimizer_scales(stepping_optimizer(optimizers[0]), has_trained=self._trainer.steps > 0)
             self._compare_with_others()
             if (external := len(self._values.external)) > self._unexchanged_count:
-                self._node.notify(f"exchanging {external} of the optimizer's tensors too, which the model lacks")
+                self._node.notify(f"also exchanging {external} of the optimizer's tensors that are outside the model")
 
             def controls() -> tuple[float, float]:
                 return self._trainer.step_controls()  # unfreezing replaces the trainer
@@ -291,8 +291,8 @@ class Swarm(LoopMember):
         if unexchanged > self._unexchanged_count:
             self._unexchanged_count = unexchanged
             warnings.warn(
-                f"gossip does not exchange {unexchanged} of the optimizer's tensors, which the model lacks, "
-                "so members get different ones; let all members give them to their optimizers "
+                f"gossip does not exchange {unexchanged} of the optimizer's tensors, which are outside the model, "
+                "so their values will differ between members; all members should add them to their optimizers "
                 "before they join a new swarm",
                 stacklevel=6,
             )

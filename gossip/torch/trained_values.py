@@ -67,7 +67,7 @@ class TrainedValues:
         if trained and owners.keys().isdisjoint(trained) and not has_masters:
             raise SpecError(
                 "this optimizer has none of the parameters that this model trains, so nothing would be learnt; "
-                "expected one of model.parameters(), made after the model"
+                "create the optimizer from model.parameters(), after creating the model"
             )
 
     def state_dict(self) -> dict[str, torch.Tensor]:

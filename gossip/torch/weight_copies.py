@@ -126,9 +126,10 @@ class WeightCopies:
                 copy.data.view(parameter.shape).copy_(parameter.data)
 
     def on_final_model(self) -> None:
-        """Set the copies to the final model, so that an optimizer's `eval()` keeps it.
+        """Set the copies to the model that the run ends with, unless no peer's update has ever reached them.
 
-        Does nothing if no peer's update has reached the copies.
+        Otherwise a schedule-free optimizer's `eval()`, which recomputes the weights from its copy, would change that
+        model.
         """
         if self.were_updated:
             self.refresh()
