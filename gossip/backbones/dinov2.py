@@ -40,7 +40,7 @@ class Network:
         self._patches(pixels, x[1:], residual=True)
         for block in blocks[:-1]:
             block.update(x, len(x), self._scratch)
-        blocks[-1].update(x, 1, self._scratch)
+        blocks[-1].update(x, 1, self._scratch)  # only the class token of the last block is needed
         return self._norm(x[:1], np.empty_like(x[:1]))[0]
 
 

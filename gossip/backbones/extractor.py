@@ -1,4 +1,4 @@
-"""Turns photos into features with a backbone."""
+"""Turns photos into feature vectors with a frozen, pretrained network (a backbone)."""
 
 from __future__ import annotations
 

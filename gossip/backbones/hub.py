@@ -258,7 +258,7 @@ def _to_hub_error(error: BaseException, hub: str) -> HubError:
         remedy = "log in to this network, or check HF_ENDPOINT"
     elif status:
         remedies = {401: "check HF_TOKEN", 403: access_remedy, 404: "check HF_ENDPOINT"}
-        problem = f"does not send them (HTTP {status})"
+        problem = f"does not send the weights (HTTP {status})"
         remedy = remedies.get(status, "try again later")
     elif "SSLCertVerificationError" in type_names:
         problem = f"has a certificate that this machine does not trust ({detail})"

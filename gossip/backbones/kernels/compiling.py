@@ -13,7 +13,10 @@ SOURCES = hashlib.sha256(compiling.KERNEL_SOURCES_HASH.encode() + _LOCAL_SOURCES
 
 
 def kernel(function):
-    """Compile like `gossip.kernels.compiling.kernel`, caching the code until a source in either folder changes."""
+    """Compile a function with Numba, like `gossip.kernels.compiling.kernel`.
+
+    The machine code is cached until a source file in this folder or in gossip/kernels/ changes.
+    """
     compiled = compiling.kernel(function)
     cache = compiled._cache
     folder = shared_folder(SOURCES) or cache.cache_path
