@@ -17,7 +17,7 @@ SIDE = GRID * PATCH
 
 
 class Network:
-    """See `extractor.Network`."""
+    """Computes DINOv2 features on the CPU. Implements `extractor.Network`."""
 
     def __init__(self, tensors: Tensors) -> None:
         weights = prepare(tensors)
@@ -40,7 +40,7 @@ class Network:
         self._patches(pixels, x[1:], residual=True)
         for block in blocks[:-1]:
             block.update(x, len(x), self._scratch)
-        blocks[-1].update(x, 1, self._scratch)
+        blocks[-1].update(x, 1, self._scratch)  # only the class token of the last block is needed
         return self._norm(x[:1], np.empty_like(x[:1]))[0]
 
 
@@ -61,7 +61,7 @@ class _Block:
         self._key = Dense(block.key)
         self._value = Dense(block.value)
         self._output = Dense(block.output)
-        # The hidden layer is computed in parts as wide as a token, so that its values stay in the second-level cache.
+        # The MLP's hidden layer is computed in slices of `width` units, so that its activations stay in the L2 cache.
         width, hidden = block.fc2.weight.shape
         self._parts = []
         for first in range(0, hidden, width):

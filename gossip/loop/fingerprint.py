@@ -1,7 +1,8 @@
 """Checks that two members have compatible models, by comparing their settings and frozen parameters.
 
-A newcomer compares its fingerprint with one member's before its model is changed. Each member has passed that check
-itself, so one is enough. Entries that only one side has are skipped, since libraries add settings over time.
+A fingerprint summarises these properties. A process that joins the swarm compares its fingerprint with that of an
+existing member before it loads the swarm's weights. One comparison is enough, because every existing member has passed
+the same check. Entries that only one side has are skipped, since libraries add settings over time.
 """
 
 from __future__ import annotations
@@ -17,12 +18,12 @@ from gossip.protocol.interface.messages import BODY_BYTES_MAX
 
 FLOATS = "floating-point numbers"  # the `storage` of a tensor that is not quantized
 SAME_PREFIX = "same"  # prefix of the settings that come from `join(same=...)`
-PROJECTIONS = 4  # random projections for each segment of a tensor
-# Allowed distance, relative to a segment's norm. Rounding to bfloat16 gives 0.002, and replacing one of 256 rows gives
-# 0.09.
+PROJECTIONS = 4  # the number of random projections of each segment (group of rows) of a tensor
+# The allowed distance between two members' values of a segment, relative to its norm. Rounding to bfloat16 causes a
+# distance of 0.002, and replacing one of 256 rows causes 0.09.
 TOLERANCE = 0.01
-LISTED_MAX = 6  # differences listed in an error message
-VALUE_CHARS_MAX = 60  # longer values are truncated there
+LISTED_MAX = 6  # the maximum number of differences that an error message lists
+VALUE_CHARS_MAX = 60  # an error message truncates values to this length
 
 
 class FrozenTensor(msgspec.Struct, frozen=True, array_like=True):
@@ -66,7 +67,7 @@ class Fingerprint(msgspec.Struct, frozen=True):
                 return body
             if not names:
                 return b""
-            names = names[1::2]
+            names = names[1::2]  # too large: retry with every second tensor
 
     @classmethod
     def decode(cls, body: bytes) -> Fingerprint | None:
@@ -85,13 +86,13 @@ class Fingerprint(msgspec.Struct, frozen=True):
         for name, (tensor, peer_tensor) in pairs.items():
             if tensor.storage != peer_tensor.storage:
                 return (
-                    f"ours keeps the frozen {name} as {_format_value(tensor.storage)}, "
-                    f"the swarm's as {_format_value(peer_tensor.storage)}. "
+                    f"this model stores the frozen {name} as {_format_value(tensor.storage)}, "
+                    f"but the swarm's model stores it as {_format_value(peer_tensor.storage)}. "
                     "Load the model with the same quantization as the others"
                 )
         if names := [name for name, (tensor, peer_tensor) in pairs.items() if not tensor.is_near(peer_tensor)]:
             is_quantized = self.frozen[names[0]].storage != FLOATS
-            advice = "quantize them from the same dtype" if is_quantized else "draw new ones with the same seed"
+            advice = "quantize them from the same dtype" if is_quantized else "initialise new layers with the same seed"
             return (
                 f"ours has frozen parameters with other values: {_format_list(names, ', ')}. "
                 f"Load the same weights as the others, and {advice}"

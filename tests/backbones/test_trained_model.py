@@ -1,4 +1,8 @@
-"""Tests a model with a backbone after its run: from Python, in gossip predict and gossip eval, and on the board."""
+"""Tests using a trained photo classifier from Python, `gossip predict`, `gossip eval` and the web dashboard.
+
+The classifier reads the features of a frozen network, the backbone. The test model classifies red and blue photos
+correctly, and never predicts green.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +82,7 @@ def test_predict_accepts_all_photo_input_types(run: RunFolder, tmp_path: Path) -
     assert model.evaluate([RED, BLUE[:9], BLUE], [2, 0, 1]).accuracy == pytest.approx(2 / 3)
 
 
-def test_grey_arrays_are_photos_even_if_as_wide_as_the_features(run: RunFolder) -> None:
+def test_grayscale_image_with_width_of_feature_vector_is_not_mistaken_for_features(run: RunFolder) -> None:
     model = load_model(run.model)
     grey = np.random.RandomState(0).randint(0, 255, (40, TINY.features), np.uint8)
     expected = model.predict(np.dstack([grey] * 3))[1]
@@ -148,7 +152,7 @@ def test_predict_skips_unreadable_photos_and_caches_features(run: RunFolder, tmp
 
 
 def test_only_a_few_photos_are_read_ahead() -> None:
-    """This bounds the memory, and lets Ctrl-C return without waiting for all photos."""
+    """Limited prefetching bounds the memory use, and lets Ctrl-C return without waiting for all photos."""
     started: list[Any] = []
     photos = read_all(lambda number: started.append(number) or RED, 100_000, lambda done, total: None)
     next(photos)
@@ -157,7 +161,7 @@ def test_only_a_few_photos_are_read_ahead() -> None:
 
 
 def first_tile(sheet: Path) -> str:
-    """Return the dominant colour of a contact sheet's first picture, or "" for grey."""
+    """Return the dominant colour of the first thumbnail in an image of thumbnails, or "" if it is grey."""
     colour = Image.open(sheet).getpixel((80, 80))
     return ("red", "green", "blue")[np.argmax(colour)] if len({*colour}) > 1 else ""
 
@@ -209,7 +213,7 @@ def test_eval_uses_all_photos_of_a_members_folder(tmp_path: Path, monkeypatch: p
     assert first_tile(tmp_path / "a.png") == first_tile(tmp_path / "b.png") == "green"
 
 
-def test_the_board_loads_a_backbone_once_and_never_waits_for_it(
+def test_dashboard_loads_backbone_once_without_blocking_requests(
     run: RunFolder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A failed download is reported, and retried for the next photo."""

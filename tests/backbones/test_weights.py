@@ -53,7 +53,7 @@ class FakeHub:
         self.headers = {"X-Repo-Commit": TINY.revision, "ETag": TINY.sha256, "RateLimit": '"resolvers";r=0;t=240'}
         self.disconnect_at: int | None = None
         self.before_answer: Callable[[], object] = lambda: None
-        self.on_pause: Callable[[float], object] = lambda seconds: None  # called in place of the client's sleep
+        self.on_client_sleep: Callable[[float], object] = lambda seconds: None  # called in place of the client's sleep
         self.requests: list[tuple[str, int]] = []  # path and first byte of each GET
         self.tokens: set[str | None] = set()
         fake_hub = self
@@ -93,7 +93,7 @@ class FakeHub:
 
 
 def only_loopback(host: str, port: int, *_: object) -> list[tuple]:
-    assert host in ("127.0.0.1", "localhost"), f"a request for {host} has missed our hub"
+    assert host in ("127.0.0.1", "localhost"), f"a request for {host} did not go to the fake hub"
     return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", ("127.0.0.1", port))]
 
 
@@ -113,12 +113,12 @@ def server(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[FakeHub]
     monkeypatch.setenv("USERPROFILE", str(tmp_path))
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "tmp"))
-    clock = SimpleNamespace(**vars(time) | {"sleep": lambda seconds: server.on_pause(seconds)})
+    clock = SimpleNamespace(**vars(time) | {"sleep": lambda seconds: server.on_client_sleep(seconds)})
     for module in (_http, file_download, hub):
         monkeypatch.setattr(module, "time", clock)
     monkeypatch.setattr(socket, "getaddrinfo", only_loopback)
     monkeypatch.setattr(constants, "DOWNLOAD_CHUNK_SIZE", 100)
-    close_session()  # a session keeps the proxies that it began with
+    close_session()  # an HTTP session caches the proxy settings from when it was created
     monkeypatch.setattr(weights, "_UNCOPIED", {})
     monkeypatch.setitem(BACKBONES, TINY.name, TINY)
     monkeypatch.chdir(tmp_path)
@@ -168,7 +168,7 @@ def test_weights_are_downloaded_once(server: FakeHub, capsys: pytest.CaptureFixt
     assert capsys.readouterr().err.startswith("downloading the weights of tiny")
 
 
-def test_the_library_is_imported_only_for_a_download() -> None:
+def test_huggingface_hub_is_imported_only_for_a_download() -> None:
     program = "import sys, gossip.backbones.weights; sys.exit('huggingface_hub' in sys.modules)"
     subprocess.run([sys.executable, "-c", program], check=True)
 
@@ -180,12 +180,12 @@ def test_only_a_token_in_the_environment_is_sent(server: FakeHub, token: str, mo
     monkeypatch.setenv("HF_TOKEN", token)
     weights.fetch(TINY)
     assert server.tokens == {f"Bearer {token}" if token else None}
-    assert not constants.HF_HUB_DISABLE_XET, "the program's own settings come back"
+    assert not constants.HF_HUB_DISABLE_XET, "huggingface_hub's settings must be restored after the download"
 
 
-def test_a_rate_limit_is_waited_out(server: FakeHub) -> None:
+def test_download_is_retried_after_rate_limit_resets(server: FakeHub) -> None:
     server.files[PINNED] = 429
-    server.on_pause = lambda seconds: seconds >= 240 and server.files.update({PINNED: WEIGHTS})
+    server.on_client_sleep = lambda seconds: seconds >= 240 and server.files.update({PINNED: WEIGHTS})
     assert weights.fetch(TINY).read_bytes() == WEIGHTS
 
 
@@ -231,18 +231,19 @@ def test_untrusted_certificate_is_reported_and_the_advice_fixes_it(
 
 
 def test_progress_bar_keeps_cursor_visible(capsys: pytest.CaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Ctrl-C ends the process without any cleanup."""
+    """Ctrl-C ends the process without cleanup, so a hidden terminal cursor would stay hidden."""
     monkeypatch.setenv("FORCE_COLOR", "1")
     monkeypatch.setenv("TERM", "xterm")
     with download.progress_bar() as report:
         report("tiny", 1_000_000, 2_000_000)
         output = capsys.readouterr().err
+    # The last "show cursor" escape sequence must come after the last "hide cursor" sequence.
     assert output.rfind("\x1b[?25h") > output.rfind("\x1b[?25l")
     assert "1.0/2.0 MB" in output + capsys.readouterr().err
 
 
 def test_tensors_are_aligned_after_a_header_of_any_length() -> None:
-    assert (len(WEIGHTS) - MATRIX.nbytes) % 4, "this file would be aligned anyway"
+    assert (len(WEIGHTS) - MATRIX.nbytes) % 4, "the test needs a header length that misaligns the data"
     matrix = weights.tensors(TINY)["matrix"]
     assert np.array_equal(matrix, MATRIX) and matrix.flags.aligned and not matrix.flags.writeable
 
@@ -252,7 +253,7 @@ def test_a_broken_download_is_resumed_through_a_redirect(server: FakeHub) -> Non
     server.disconnect_at = 500
     assert "broke off" in fetch_error()
     server.requests = []
-    server.on_pause = lambda seconds: setattr(server, "disconnect_at", None)
+    server.on_client_sleep = lambda seconds: setattr(server, "disconnect_at", None)
     assert weights.fetch(TINY).read_bytes() == WEIGHTS
     assert server.requests == [("/cdn", 0), ("/cdn", 500)]
 
@@ -318,7 +319,7 @@ def test_unreachable_hub_fails_quickly_and_manual_copy_works(
 
 
 @pytest.mark.parametrize("name", ["HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"])
-def test_the_hub_can_be_switched_off(server: FakeHub, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_offline_variables_prevent_download(server: FakeHub, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for value in ("1", "on", "Yes", "TRUE"):
         monkeypatch.setenv(name, value)
         error = fetch_error()
@@ -335,7 +336,7 @@ def test_malformed_endpoint_is_reported(text: str, monkeypatch: pytest.MonkeyPat
 
 
 def test_concurrent_fetches_download_once(server: FakeHub) -> None:
-    """Threads stand in for processes: flock excludes every other open file."""
+    """Threads can replace processes here, because flock also excludes other descriptors of the same process."""
     server.before_answer = lambda: time.sleep(0.05)
     with ThreadPoolExecutor(3) as pool:
         assert set(pool.map(weights.fetch, [TINY] * 3)) == {weights.cache_file(TINY)}
@@ -426,7 +427,7 @@ def test_a_local_copy_works_on_a_full_disk(server: FakeHub) -> None:
     assert backbone == TINY and weights.fetch(TINY) == path and not server.requests
 
 
-def test_a_name_wins_over_an_unrelated_folder() -> None:
+def test_backbone_name_takes_precedence_over_unrelated_folder() -> None:
     write_file("tiny/model.safetensors", b"the result of a run")
     write_file("none/model.safetensors")
     assert (

@@ -13,7 +13,17 @@ from gossip.loop.user_model import UserModel
 
 
 class Weights:
-    """Implements `FlatTensors` for the vector `w`. Like a GPU's copy, a bucket is ready only after `delay` polls."""
+    """Implements `FlatTensors` (gossip/loop/mirror.py) for the weight vector `w`.
+
+    The vector is copied in ranges called buckets. `begin` adds a change to a bucket and starts copying it. `end`
+    returns the copy, both in float32 (`exact`) and rounded to the model's dtype (`rounded`), which are equal here.
+
+    Args:
+        size: The number of weights.
+        start: The initial value of every weight.
+        bucket: The number of weights in a bucket.
+        delay: How often `is_ready` returns False after `begin`, to imitate an asynchronous GPU copy.
+    """
 
     def __init__(self, size: int = 700, start: float = 0.0, bucket: int = 300, delay: int = 0) -> None:
         self.size = size
@@ -21,7 +31,7 @@ class Weights:
         self.buckets = [slice(first, min(size, first + bucket)) for first in range(0, size, bucket)]
         self._delay = delay
         self._polls = 0
-        self._sums: dict[int, Vector] = {}
+        self._pending_copies: dict[int, Vector] = {}
 
     def check(self) -> None: ...
 
@@ -33,7 +43,7 @@ class Weights:
 
     def begin(self, bucket: int, change: Vector) -> None:
         self.w[self.buckets[bucket]] += change
-        self._sums[bucket] = self.w[self.buckets[bucket]].copy()
+        self._pending_copies[bucket] = self.w[self.buckets[bucket]].copy()
         self._polls = 0
 
     def is_ready(self, bucket: int) -> bool:
@@ -41,7 +51,7 @@ class Weights:
         return self._polls > self._delay
 
     def end(self, bucket: int, exact: Vector, rounded: Vector) -> None:
-        exact[:] = rounded[:] = self._sums.pop(bucket)
+        exact[:] = rounded[:] = self._pending_copies.pop(bucket)
 
     def write(self, bucket: int, exact: Vector, rounded: Vector) -> None:
         self.w[self.buckets[bucket]] = rounded[:] = exact
@@ -52,4 +62,5 @@ def model(weights: Weights, *names: str, **overrides: Any) -> UserModel:
 
 
 def options(folder: Path, ticket: str = "", **overrides: Any) -> LoopOptions:
+    """Return the options for a member on localhost. It joins the swarm that `ticket` names, or starts a new swarm."""
     return LoopOptions(ticket=ticket, listen="tcp://127.0.0.1:0", run_dir=folder, **overrides)

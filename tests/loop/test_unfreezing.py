@@ -1,4 +1,8 @@
-"""Tests that members restart with a longer vector when one of them unfreezes parameters."""
+"""Tests that all members of a swarm start averaging a frozen parameter once one member unfreezes it.
+
+Members average one flat vector of parameters. To add parameters to it (to change its layout), each member restarts its
+networking threads and reconnects.
+"""
 
 from __future__ import annotations
 
@@ -29,11 +33,11 @@ class Network:
         self.w = np.ones(1_400, np.float32)
         self.is_unfrozen = False
 
-    def exchanged(self, names: tuple[str, ...] = (), unfrozen: int = 0) -> UserModel:
+    def as_user_model(self, names: tuple[str, ...] = (), unfrozen: int = 0) -> UserModel:
         weights = Weights(1_400 if unfrozen else 700)
         weights.w = self.w[: weights.size]
         frozen = FrozenPart(unfrozen=unfrozen, full_mask=1, newly_trained=lambda: int(self.is_unfrozen))
-        return model(weights, "w 700", "frozen parameters 0", frozen=frozen, with_layout=self.exchanged)
+        return model(weights, "w 700", "frozen parameters 0", frozen=frozen, with_layout=self.as_user_model)
 
 
 def step_until(condition: Callable[[], bool], *loop_members: LoopMember) -> None:
@@ -56,12 +60,14 @@ def test_members_reconnect_after_unfreezing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, listen: str, unfreezing: tuple[int, ...]
 ) -> None:
     """Covers both members unfreezing in the same step, and a member that only dials out, as behind NAT."""
-    monkeypatch.setattr(isolation, "GRACE_S", 0.0)  # as if the restart were slow
+    monkeypatch.setattr(isolation, "GRACE_S", 0.0)  # report lost connections without delay, as after a slow restart
     networks = (Network(), Network())
     notices = []
-    with LoopMember(networks[0].exchanged(), options(tmp_path / "a", on_notice=notices.append), 10**7, "a") as first:
+    with LoopMember(
+        networks[0].as_user_model(), options(tmp_path / "a", on_notice=notices.append), 10**7, "a"
+    ) as first:
         peer_options = replace(options(tmp_path / "b", first.ticket), listen=listen, on_notice=notices.append)
-        with LoopMember(networks[1].exchanged(), peer_options, 0, "b") as other:
+        with LoopMember(networks[1].as_user_model(), peer_options, 0, "b") as other:
             step_until(lambda: first.members == other.members == 2, first, other)
             networks[unfreezing[0]].w[700:] += 0.01
             for number in unfreezing:
@@ -76,8 +82,8 @@ def test_warns_when_peer_keeps_old_layout(tmp_path: Path, monkeypatch: pytest.Mo
     monkeypatch.setattr(members, "OTHER_LAYOUT_S", 0.5)
     network = Network()
     with (
-        LoopMember(network.exchanged(), options(tmp_path / "a"), 10**7, "a") as first,
-        LoopMember(Network().exchanged(), options(tmp_path / "b", first.ticket), 0, "b"),
+        LoopMember(network.as_user_model(), options(tmp_path / "a"), 10**7, "a") as first,
+        LoopMember(Network().as_user_model(), options(tmp_path / "b", first.ticket), 0, "b"),
         pytest.warns(match="another member has exchanged nothing") as notices,
     ):
         network.is_unfrozen = True
@@ -85,6 +91,7 @@ def test_warns_when_peer_keeps_old_layout(tmp_path: Path, monkeypatch: pytest.Mo
 
 
 def test_a_sketch_survives_rounding_but_no_other_change() -> None:
+    """Members compare frozen weights by a sketch, which is a few random projections (6 bytes here)."""
     numbers = np.random.default_rng(1).normal(0, 0.05, 1024).astype(np.float32)
     reference = sketch([numbers], 6)
     assert are_near(reference, sketch([numbers.astype(np.float16).astype(np.float32)], 6))

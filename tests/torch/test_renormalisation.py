@@ -1,4 +1,8 @@
-"""Batch renormalisation, in PyTorch and in the kernels. Skipped where PyTorch is not installed."""
+"""Tests batch renormalisation (Ioffe 2017), in PyTorch and in gossip's own Numba kernels. Skipped without PyTorch.
+
+The members of a swarm switch it on when their data are non-IID. Its strength ranges from 0 (plain BatchNorm) to 1
+(outputs as if normalised with the running statistics). It works by replacing a layer's class with a subclass.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-
 
 from torch.utils.checkpoint import checkpoint  # noqa: E402
 
-import gossip.torch as swarms  # noqa: E402
+import gossip.torch as gossip_torch  # noqa: E402
 from gossip.models.layout import named_parameters  # noqa: E402
 from gossip.spec.experiment import from_table  # noqa: E402
 from gossip.torch.renormalisation import Renormalisation  # noqa: E402
@@ -98,6 +102,7 @@ def test_checkpointing_gives_the_same_gradients(layer_class: type, is_reentrant:
         torch.manual_seed(1)
         model = nn.Sequential(nn.Linear(3, 8), layer_class(8), nn.Tanh(), nn.Linear(8, 1))
         model_optimizer, other = (torch.optim.SGD(module.parameters()) for module in (model, nn.Linear(1, 1)))
+        # The callback returns the learning rate factor and the strength of renormalisation.
         with hook_steps(model, [model_optimizer, other], lambda: (1.0, 1.0), None):
             model_optimizer.step()
             assert type(model[1]) is not layer_class
@@ -172,7 +177,9 @@ def test_non_iid_data_enable_renormalisation_until_exit(tmp_path: Path) -> None:
     def member(number: int, ticket: str = "", **options: object):
         optimizer = torch.optim.AdamW(models[number].parameters(), lr=1e-4)
         folder = tmp_path / f"{number}"
-        return swarms.join(models[number], optimizer, ticket, listen="tcp://127.0.0.1:0", folder=folder, **options)
+        return gossip_torch.join(
+            models[number], optimizer, ticket, listen="tcp://127.0.0.1:0", folder=folder, **options
+        )
 
     with member(0, steps=10**9) as first, member(1, first.ticket, renormalise=False) as second:
         inputs = torch.randn(32, 8)
@@ -219,7 +226,7 @@ def test_all_ranks_switch_in_the_same_step_and_stay_equal(forks: ForkServer, tmp
     model = nn.Sequential(nn.Linear(8, 64), nn.BatchNorm1d(64), nn.ReLU(), nn.Linear(64, 2))
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4)
     inputs = torch.randn(32, 8)
-    with swarms.join(model, optimizer, steps=10**9, listen="tcp://127.0.0.1:0", folder=tmp_path / "a") as swarm:
+    with gossip_torch.join(model, optimizer, steps=10**9, listen="tcp://127.0.0.1:0", folder=tmp_path / "a") as swarm:
         ranks = [forks.start(RANK, tmp_path, swarm.ticket, str(tmp_path / "b"), rank) for rank in "01"]
         deadline = time.perf_counter() + 120.0
         has_seen_peer = False
@@ -231,5 +238,5 @@ def test_all_ranks_switch_in_the_same_step_and_stay_equal(forks: ForkServer, tmp
             optimizer.zero_grad()
             time.sleep(0.005)
     first, second = (rank.read_json() for rank in ranks)
-    assert first[0] == 1, "the layer is a plain one again"
+    assert first[0] == 1, "the layer must be a plain BatchNorm1d after leaving the swarm"
     assert first == second

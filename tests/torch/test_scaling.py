@@ -1,4 +1,8 @@
-"""Tests `scaling="members"` in a user's own loop. Skipped where PyTorch is not installed."""
+"""Tests `scaling="members"` in a user's own loop. Skipped where PyTorch is not installed.
+
+With this option, the learning rate is multiplied by `rate_scale`, which grows with the number of members that train
+together in the swarm. The founder, which starts the swarm, chooses the option for all members.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-sgd[torch]'")
 
-import gossip.torch as swarms  # noqa: E402
+import gossip.torch as gossip_torch  # noqa: E402
 from gossip.errors import SpecError  # noqa: E402
 from gossip.torch.scaled_rate import ScaledRate  # noqa: E402
 
@@ -22,7 +26,7 @@ RATE = 1e-4
 def member(folder: Path, ticket: str = "", **options: Any) -> Any:
     model = torch.nn.Linear(4, 4)
     optimizer = torch.optim.SGD(model.parameters(), lr=RATE)
-    return swarms.join(model, optimizer, ticket, listen="tcp://127.0.0.1:0", folder=folder, **options)
+    return gossip_torch.join(model, optimizer, ticket, listen="tcp://127.0.0.1:0", folder=folder, **options)
 
 
 def record_rates(optimizer: Any) -> list[float]:
@@ -68,7 +72,8 @@ def test_scaled_rate_applies_to_step_but_is_hidden_from_scheduler(rate: Any) -> 
     weight = torch.nn.Parameter(torch.zeros(1))
     weight.grad = torch.ones(1)
     optimizer = torch.optim.SGD([weight], lr=torch.tensor(0.5) if rate == "tensor" else rate)
-    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)  # multiplies the rate that it finds
+    # This scheduler multiplies the optimizer's current rate, so it would pick up a factor that was left in place.
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
     scaled = ScaledRate(optimizer, lambda: 3.0)
     for _ in range(2):
         optimizer.step()
@@ -95,5 +100,7 @@ def test_invalid_scaling_is_refused_before_swarm_starts(tmp_path: Path) -> None:
     optimizer = torch.optim.SGD(model.parameters(), lr=RATE)
     optimizer.param_groups[0]["lr"] = None  # as in Hugging Face's Adafactor with relative steps
     with pytest.raises(SpecError, match='SGD has no "lr"'):
-        swarms.join(model, optimizer, steps=10, listen="tcp://127.0.0.1:0", folder=tmp_path / "a", scaling="members")
+        gossip_torch.join(
+            model, optimizer, steps=10, listen="tcp://127.0.0.1:0", folder=tmp_path / "a", scaling="members"
+        )
     assert not (tmp_path / "a").exists()

@@ -1,4 +1,7 @@
-"""Joining a swarm changes nothing else in a PyTorch program."""
+"""Tests that joining a swarm has no side effects on a PyTorch program.
+
+A swarm with a single member has no peer to average with, so training in it must exactly match ordinary training.
+"""
 
 from __future__ import annotations
 
@@ -144,7 +147,7 @@ class PhysicsInformed(Plain):
         self.optimizer.step(lambda: self.backward(x))
 
 
-class OwnOptimizer(Plain):
+class SubclassedOptimizer(Plain):
     def prepare(self) -> Any:
         class Subclass(optim.SGD):
             def step(self) -> None:
@@ -154,12 +157,14 @@ class OwnOptimizer(Plain):
 
 
 class MediumSize(Plain):
+    """Has a model large enough that gossip copies it in several parts."""
+
     def prepare(self) -> Any:
         self.model[4] = nn.Linear(8, 60_000)
         return super().prepare()
 
 
-class Private(Plain):
+class WithOpacus(Plain):
     def prepare(self) -> Any:
         opacus = pytest.importorskip("opacus")
         self.model[1] = nn.LayerNorm(8)
@@ -247,11 +252,13 @@ def test_single_member_swarm_matches_plain_training(
         states.append(loop.state())
         messages.append({str(warning.message) for warning in caught if issubclass(warning.category, UserWarning)})
     assert [name for name, value in states[0].items() if value != states[1][name]] == []
-    expected = 1 if loop_class is Private else 0  # Opacus adds a notice, and a warning about the seed
+    expected = 1 if loop_class is WithOpacus else 0  # Opacus adds a notice, and a warning about the seed
     assert len(messages[1] - messages[0]) == capsys.readouterr().err.count("gossip:") == expected
 
 
 class Detector(Plain):
+    """Imitates an object detection model, from which a loss can be computed only in training mode."""
+
     def predict(self, x: Any) -> Any:
         return self.model(x) if self.model.training else "boxes"
 
@@ -303,7 +310,7 @@ def test_join_reports_invalid_optimizer_lazy_model_and_failing_loss(tmp_path: Pa
         join(loop.model, loop.optimizer, swarm.ticket, loss=loop.loss, **join_options)
 
 
-def test_a_rate_that_groups_share_is_scaled_once() -> None:
+def test_learning_rate_tensor_shared_by_groups_is_scaled_once() -> None:
     weights = [nn.Parameter(torch.zeros(())) for _ in range(3)]
     rate = torch.tensor(0.5)
     optimizer = optim.SGD([{"params": weight} for weight in weights], rate)

@@ -1,4 +1,8 @@
-"""`gossip.torch.simulate` runs a user's own loop as a swarm, in every size class."""
+"""Tests `gossip.torch.simulate`, which trains several copies of a user's loop (members) over a simulated network.
+
+Small, medium and very large ("streamed") models are averaged by different code, so these three size classes are
+covered. `run.moments()` returns the swarm's metrics at successive points in time.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,10 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.fi
 
 
 class MemberFactory:
-    """A `make_member` whose member n trains its outputs towards n. The held-out target is 1."""
+    """A `make_member` argument for `simulate`. Member n trains its model to output n.
+
+    The evaluation target is 1, the mean of three members' targets.
+    """
 
     def __init__(self, metrics: Any = lambda loss: loss) -> None:
         self.models: list[Any] = []
@@ -65,7 +72,7 @@ def test_members_learn_together_and_end_with_one_model(size_class: str, tmp_path
     assert run.curves()[-1]["loss"] == pytest.approx(run.loss, abs=0.01)
 
 
-def test_a_seed_replays_the_run_and_leaves_the_generator_alone(tmp_path: Path) -> None:
+def test_same_seed_reproduces_run_and_global_rng_is_unchanged(tmp_path: Path) -> None:
     state = torch.get_rng_state()
     digests = [
         run_simulation(MemberFactory(), tmp_path / f"{n}", seed=seed).result["digest"]
@@ -74,7 +81,7 @@ def test_a_seed_replays_the_run_and_leaves_the_generator_alone(tmp_path: Path) -
     assert digests[0] == digests[1] != digests[2] and torch.get_rng_state().equal(state)
 
 
-def test_a_slow_link_limits_the_bytes(tmp_path: Path) -> None:
+def test_slow_link_limits_bytes_sent_per_second(tmp_path: Path) -> None:
     fast, slow = (run_simulation(MemberFactory(), tmp_path / link[0], link=link) for link in ("1 gbit/s", "64 kbit/s"))
     fast_rate, slow_rate = (max(n["bytes_sent"] for n in run.nodes) / run.result["seconds"] for run in (fast, slow))
     assert slow_rate <= 8_000 < fast_rate
@@ -104,6 +111,7 @@ def test_output_shows_the_loss_and_counts_steps(has_accuracy: bool, tmp_path: Pa
 
 
 def test_deviations_count_steps(tmp_path: Path) -> None:
+    """A result's "deviations" say how the run differed from its plan. They must speak of steps, not samples."""
     deviations = run_simulation(MemberFactory(), tmp_path / "run", steps=6, step_s=0.001, together=True).result[
         "deviations"
     ]
@@ -122,6 +130,7 @@ def test_members_that_share_a_model_are_refused(tmp_path: Path) -> None:
 
 
 def factory_with_item(position: int, value: Any) -> Any:
+    """Return a `make_member` that replaces one item of `(model, optimizer, step, evaluate)` with `value`."""
     return lambda number: tuple(value if n == position else item for n, item in enumerate(MemberFactory()(number)))
 
 

@@ -1,4 +1,10 @@
-"""Tests live members with medium (copied) and large (streamed) models: joining, means, resuming and limits."""
+"""Tests live members with medium (copied) and large (streamed) models: joining, means, resuming and limits.
+
+A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. A
+copied model is averaged through a CPU copy. A streamed model is too large to keep a CPU copy of, so peers' updates are
+written directly to its tensors. A newcomer is a joining member, which downloads the current model from other members,
+its donors. A member's node is its networking part, which runs on background threads beside the user's training loop.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +59,7 @@ class Member:
         with self.swarm:
             while not self.swarm.is_over:
                 self.step(1)
-            self.swarm._sync.sync_now()  # else the model lacks its half of the last exchanges
+            self.swarm._sync.sync_now()  # apply the updates from the last averaging with peers
             self.weights_before_mean = self.weights
 
     @property
@@ -61,15 +67,15 @@ class Member:
         """The names of its weight files, except the starting weights."""
         return [path.name for path in self.folder.glob("*.weights") if not path.name.startswith("start-")]
 
-    def shared(self) -> Any:
-        """Return the first block, as a download would get it now."""
+    def served_block(self) -> Any:
+        """Return the first 256 weights as a downloading peer would get them now, or None if they are unavailable."""
         return self.swarm._sync.whole.shared(np.zeros(1, np.int32))
 
     @property
     def is_streamed(self) -> bool:
         return self.swarm._model.is_streamed
 
-    def received(self) -> float:
+    def received_fraction(self) -> float:
         """Return the bytes received, as a fraction of the model's size in float32."""
         return self.swarm._node._call(lambda engine: engine._ledger.total_bytes("received")) / MODEL_BYTES
 
@@ -118,16 +124,18 @@ def test_newcomer_download_is_accurate_and_small_with_same_initial_weights(
     make_member: MakeMember, seed: int, share_max: float
 ) -> None:
     donor = make_member("a").join(steps=10**6).step(8)
-    donor.swarm._node.wait_until_counted(30.0)  # no offer follows
+    # Wait until all steps are reported, so that they start no averaging after the newcomer has joined.
+    donor.swarm._node.wait_until_counted(30.0)
     newcomer = make_member("b", seed)
     newcomer.join(donor.swarm.ticket, loss=lambda: (newcomer.weights - donor.weights).norm())
     assert (newcomer.weights - donor.weights).norm() < 0.25 * (donor.weights - donor.initial_weights).norm()
-    assert newcomer.received() < share_max + (0 if newcomer.is_streamed else 2 / 32)
+    # The download of a copied model is quantized more finely, and may take 2 more bits per 32-bit value.
+    assert newcomer.received_fraction() < share_max + (0 if newcomer.is_streamed else 2 / 32)
 
 
 @pytest.mark.filterwarnings("error:the final averaging")
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_three_members_end_with_the_very_same_model(make_member: MakeMember, dtype: Any) -> None:
+def test_three_members_end_with_identical_models(make_member: MakeMember, dtype: Any) -> None:
     first = make_member("a", dtype=dtype).join(steps=300)
     members = first, *(make_member(name, dtype=dtype).join(first.swarm.ticket) for name in "bc")
     for member in members:
@@ -211,7 +219,7 @@ def test_rejoining_member_downloads_difference_from_initial_weights(make_member:
     other.join(first.swarm.ticket)
     assert (other.weights - first.weights).norm() < 0.1 * (
         first.weights - first.initial_weights
-    ).norm() and other.received() < 0.25
+    ).norm() and other.received_fraction() < 0.25
 
 
 @pytest.mark.parametrize("copies_first", [True, False])
@@ -235,7 +243,8 @@ def test_nan_gradients_raise_error(make_member: MakeMember) -> None:
 
 def test_single_nan_is_reported_before_final_mean(make_member: MakeMember) -> None:
     member = make_member("a").join(steps=3)
-    member.model.weight.data.view(-1)[300] = torch.nan  # in a block that the rule's sample lacks
+    # This position is outside the subset that is checked during training.
+    member.model.weight.data.view(-1)[300] = torch.nan
     with pytest.raises(GossipError, match=r"invalid numbers.*first in weight"), member.swarm:
         member.step(3)
 
@@ -300,7 +309,7 @@ def test_a_loss_that_raises_leaves_the_model_as_it_was(make_member: MakeMember, 
 
 @pytest.mark.usefixtures("as_on_a_gpu")
 def test_a_founder_on_a_gpu_serves_newcomers_before_its_first_step(make_member: MakeMember) -> None:
-    """The founder's thread is idle meanwhile, so it cannot make a snapshot."""
+    """The first member's training thread is idle during the download, so it cannot write a snapshot of the weights."""
     first = make_member("a").join(steps=10**6)
     other = make_member("b", 1).join(first.swarm.ticket)
     assert (other.weights - first.weights).norm() < 0.01 * first.weights.norm() and not first.snapshot_files
@@ -342,9 +351,9 @@ def test_a_snapshot_is_written_on_request_and_deleted_when_nobody_asks(
 ) -> None:
     member = make_member("a").join(steps=10**6).step(2)
     with member.swarm:
-        assert not member.snapshot_files and member.shared() is None
+        assert not member.snapshot_files and member.served_block() is None
         member.step(1)
-        assert member.snapshot_files and np.array_equal(member.shared()[0], member.weights[0, :256])
+        assert member.snapshot_files and np.array_equal(member.served_block()[0], member.weights[0, :256])
         with monkeypatch.context() as patch:
             patch.setattr("gossip.loop.whole_model.SNAPSHOT_IDLE_S", 0.0)
             assert not member.step(1).snapshot_files
@@ -356,7 +365,7 @@ def test_a_full_disk_ends_downloads_but_not_training(make_member: MakeMember, mo
     member = make_member("a").join(steps=10**6).step(2)
     full = shutil.disk_usage(member.folder)._replace(free=10**6)
     monkeypatch.setattr(shutil, "disk_usage", lambda path: full)
-    assert member.shared() is None
+    assert member.served_block() is None
     with pytest.warns(UserWarning, match="cannot download this member's model: .* GB free") as caught:
         member.step(3)
     assert len(caught) == 1 and not member.snapshot_files
@@ -371,14 +380,14 @@ def test_members_on_gpus_get_the_mean_and_end_with_the_same_model(make_member: M
     first.model.weight.data += 1e-3
     first.step(1).swarm.catch_up(0.0)
 
-    def mean_and_own() -> tuple[Any, Any]:
+    def mean_and_local_weights() -> tuple[Any, Any]:
         with other.swarm.mean() as models:
             assert models == 2
             mean = other.weights
         return mean, other.weights
 
     with ThreadPoolExecutor(1) as pool:
-        mean_future = pool.submit(mean_and_own)
+        mean_future = pool.submit(mean_and_local_weights)
         wait_until(lambda: first.swarm.members == 2 and mean_future.done())
     mean, local = mean_future.result()
     assert (mean - first.initial_weights).mean() == pytest.approx(5e-4, rel=0.2) and not other.snapshot_files

@@ -1,4 +1,10 @@
-"""Tests `gossip.torch`: joining, the flat vector, the sampler and checkpoints. Skipped without PyTorch."""
+"""Tests `gossip.torch`: joining, the flat vector, the sampler and checkpoints. Skipped without PyTorch.
+
+A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. The
+founder starts the swarm, and newcomers join with its ticket, a secret string. In an exchange, two members of the swarm
+average a part of their models. Exchanges change a flat CPU copy of the model, the mirror, which is synced with the
+tensors in ranges called buckets. A block is 256 consecutive values of the flattened model.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +21,7 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-sgd[torch]'")
 
-import gossip.torch as swarms  # noqa: E402
+import gossip.torch as gossip_torch  # noqa: E402
 from gossip.errors import GossipError  # noqa: E402
 from gossip.loop.mirror import Mirror  # noqa: E402
 from gossip.mixing.second_moments import STEP_MAX  # noqa: E402
@@ -34,7 +40,7 @@ def make_model(seed: int) -> Any:
 
 def join(model: Any, folder: Path, ticket: str = "", **options: Any) -> Any:
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-    swarm = swarms.join(model, optimizer, ticket, listen="tcp://127.0.0.1:0", folder=folder, **options)
+    swarm = gossip_torch.join(model, optimizer, ticket, listen="tcp://127.0.0.1:0", folder=folder, **options)
     return swarm, optimizer
 
 
@@ -73,10 +79,16 @@ def test_join_refuses_invalid_arguments(tmp_path: Path) -> None:
     with pytest.raises(GossipError, match="steps: expected the number"):
         join(model, tmp_path / "a")
     with pytest.raises(GossipError, match="steps: expected the number"):
-        swarms.join(model, torch.optim.SGD(model.parameters(), lr=0.1), None, steps=None)  # as argparse leaves them
+        gossip_torch.join(
+            model,
+            torch.optim.SGD(model.parameters(), lr=0.1),
+            None,
+            steps=None,
+            # None is what argparse gives for an omitted ticket and step count.
+        )
     frozen = make_model(1).requires_grad_(False)
     with pytest.raises(GossipError, match="no parameters that require a gradient"):
-        swarms.join(frozen, torch.optim.SGD(model.parameters(), lr=0.1), steps=10)
+        gossip_torch.join(frozen, torch.optim.SGD(model.parameters(), lr=0.1), steps=10)
     swarm, _ = join(model, tmp_path / "a", steps=1_000)
     with swarm:
         with pytest.raises(GossipError, match="in a swarm already"):
@@ -114,7 +126,7 @@ def test_steps_of_a_base_optimizer_count(tmp_path: Path) -> None:
     """If these steps were not counted, the run would never end."""
     network = torch.nn.Linear(2, 1)
     optimizer = Sam(network.parameters())
-    with swarms.join(network, optimizer, steps=3, listen="tcp://127.0.0.1:0", folder=tmp_path / "run") as swarm:
+    with gossip_torch.join(network, optimizer, steps=3, listen="tcp://127.0.0.1:0", folder=tmp_path / "run") as swarm:
         for _ in range(3):
             network(torch.ones(4, 2)).sum().backward()
             optimizer.second_step()
@@ -135,7 +147,7 @@ def test_statistics_do_not_share_a_block_with_weights() -> None:
 
 
 def test_user_model_locates_running_means_and_variances() -> None:
-    """Exchanges need both, because they increase a variance according to the shift of its mean."""
+    """Averaging needs both positions, because it increases a running variance by the squared shift of its mean."""
     model = torch.nn.Sequential(torch.nn.BatchNorm1d(3), torch.nn.Linear(3, 2), torch.nn.BatchNorm1d(2))
     result = user_model(model, torch.optim.AdamW(model.parameters()))
     assert result.running_variances == [(slice(256, 259), slice(259, 262)), (slice(262, 264), slice(264, 266))]
@@ -143,10 +155,14 @@ def test_user_model_locates_running_means_and_variances() -> None:
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_stale_update_keeps_running_variance_positive(dtype: Any) -> None:
-    """Without the bound, a fifth of all syncs with non-IID data gave a negative variance, and so NaN outputs."""
+    """An update may at most halve a running variance.
+
+    Without this bound, a fifth of all syncs with non-IID data gave a negative variance, and so NaN outputs.
+    """
     model = torch.nn.BatchNorm1d(2, dtype=dtype)
     mirror = Mirror(user_model(model, torch.optim.AdamW(model.parameters())).tensors, 512)
-    mirror.copy[256:260] -= 0.375  # exchanges lower means and variances, while the user's steps lower one of them too
+    # An exchange lowers both means and both variances. Meanwhile, training lowers the first variance too.
+    mirror.copy[256:260] -= 0.375
     model.running_var[0] = 0.25
     mirror.sync()
     assert model.running_var.tolist() == mirror.copy[258:260].tolist() == [0.125, 0.625]
@@ -154,7 +170,7 @@ def test_stale_update_keeps_running_variance_positive(dtype: Any) -> None:
 
 
 def test_small_tensors_share_a_bucket() -> None:
-    """Each copy takes 0.1 ms, and a whole step of a small network only 4 ms."""
+    """Copying small tensors one by one would be slow: each copy takes 0.1 ms, and a small network's step only 4 ms."""
     tensors = [torch.zeros(3), torch.zeros(4, 2, 5, 5).to(memory_format=torch.channels_last), torch.zeros(())]
     tensors += [torch.zeros(300_000), torch.zeros(7, dtype=torch.bfloat16), torch.zeros(2, dtype=torch.bfloat16)]
     flat_tensors = Tensors(lambda: tensors)
@@ -169,18 +185,18 @@ def test_small_tensors_share_a_bucket() -> None:
 
 def test_the_sampler_assigns_every_sample_once() -> None:
     keys = [bytes([number]) * 32 for number in range(3)]
-    shards = [list(swarms.sampler.SwarmSampler(range(1_000), lambda key=key: key, lambda: keys)) for key in keys]
+    shards = [list(gossip_torch.sampler.SwarmSampler(range(1_000), lambda key=key: key, lambda: keys)) for key in keys]
     assert sorted(index for shard in shards for index in shard) == list(range(1_000))
     assert all(len(shard) > 200 for shard in shards)
 
 
 def test_sampler_resumes_within_epoch() -> None:
-    """After a crash the samples that were not seen yet come first, whoever has joined meanwhile."""
+    """A restored sampler first finishes its interrupted epoch, even if another member has joined meanwhile."""
     members = [bytes(32)]
-    before = swarms.sampler.SwarmSampler(range(1_000), lambda: bytes(32), lambda: members)
+    before = gossip_torch.sampler.SwarmSampler(range(1_000), lambda: bytes(32), lambda: members)
     seen = list(itertools.islice(before, 300))
     state = before.state_dict()
-    after = swarms.sampler.SwarmSampler(range(1_000), lambda: bytes(32), lambda: [bytes(32), b"1" * 32])
+    after = gossip_torch.sampler.SwarmSampler(range(1_000), lambda: bytes(32), lambda: [bytes(32), b"1" * 32])
     after.load_state_dict(state)
     rest = list(after)
     assert state["taken"] == 300 and sorted([*seen, *rest]) == list(range(1_000))
@@ -189,12 +205,12 @@ def test_sampler_resumes_within_epoch() -> None:
 
 def test_data_without_a_length_cannot_be_sharded() -> None:
     with pytest.raises(GossipError, match="no length"):
-        swarms.sampler.SwarmSampler(iter([]), lambda: b"", list)  # type: ignore[arg-type]
+        gossip_torch.sampler.SwarmSampler(iter([]), lambda: b"", list)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float64])
 def test_small_changes_accumulate_in_any_dtype(dtype: Any) -> None:
-    """Exchanges move a parameter by less than a bfloat16 can hold. The copy keeps what the model rounds away."""
+    """Each update is too small for bfloat16 to represent. The float32 copy must accumulate the remainders."""
     parameter = torch.nn.Parameter(torch.ones(400, 3, dtype=dtype))
     mirror = Mirror(Tensors(lambda: [parameter]), 1280)
     for _ in range(100):
@@ -257,8 +273,8 @@ def test_mirror_syncs_with_real_cuda_device(tmp_path: Path) -> None:
 def test_unwrapped_removes_compile_and_data_parallel() -> None:
     """Both wrappers add prefixes to parameter names."""
     model = make_model(1)
-    assert swarms.joining.unwrapped(torch.nn.DataParallel(model)) is model
-    assert swarms.joining.unwrapped(torch.compile(model, backend="eager")) is model
+    assert gossip_torch.joining.unwrapped(torch.nn.DataParallel(model)) is model
+    assert gossip_torch.joining.unwrapped(torch.compile(model, backend="eager")) is model
 
 
 def test_different_frozen_backbone_is_refused(tmp_path: Path) -> None:
@@ -295,24 +311,24 @@ def test_save_and_load_restore_member(tmp_path: Path) -> None:
         for _ in range(20):
             model(torch.rand(4, 2)).sum().backward()
             optimizer.step()
-        swarms.save(file, swarm)
+        gossip_torch.save(file, swarm)
     assert torch.load(file)["model"].keys() == model.state_dict().keys()
     restored_model = make_model(2)
     second_optimizer = torch.optim.AdamW(restored_model.parameters(), lr=0.01)
-    member = swarms.load(file, torch.compile(restored_model, backend="eager"), second_optimizer)
+    member = gossip_torch.load(file, torch.compile(restored_model, backend="eager"), second_optimizer)
     assert torch.equal(restored_model[0].weight, model[0].weight)
-    with swarms.join(
+    with gossip_torch.join(
         restored_model, second_optimizer, member, listen="tcp://127.0.0.1:0", folder=tmp_path / "a"
     ) as rejoined:
         assert rejoined.key == swarm.key and rejoined._trainer.steps == 20
     with pytest.raises(GossipError, match=r"no scheduler in it"):
-        swarms.load(file, restored_model, second_optimizer, scheduler=second_optimizer)
+        gossip_torch.load(file, restored_model, second_optimizer, scheduler=second_optimizer)
     for damaged in (b"no", b"junk", b""):
         (tmp_path / "bad.pt").write_bytes(damaged)
         with pytest.raises(GossipError, match=r"bad.pt: cannot be loaded"):
-            swarms.load(tmp_path / "bad.pt", restored_model, second_optimizer)
+            gossip_torch.load(tmp_path / "bad.pt", restored_model, second_optimizer)
     with pytest.raises(GossipError, match=r"size mismatch for 0.weight"):
-        swarms.load(file, torch.nn.Sequential(torch.nn.Linear(3, 16), *restored_model[1:]), second_optimizer)
+        gossip_torch.load(file, torch.nn.Sequential(torch.nn.Linear(3, 16), *restored_model[1:]), second_optimizer)
 
 
 def test_data_loader_workers_run_inside_swarm(tmp_path: Path) -> None:
@@ -358,7 +374,7 @@ with gossip.join(model, optimizer, sys.argv[1], folder=sys.argv[2], listen="tcp:
     gossip.save(sys.argv[2] + ".pt", swarm)
     with swarm.mean():
         assert are_equal(), "all ranks hold the mean"
-    assert are_equal(), "and afterwards the member's own model"
+    assert are_equal(), "all ranks have restored the local model"
     loader = torch.utils.data.DataLoader(data, 16, sampler=swarm.sampler(data))
     while not swarm.is_over:
         for x, y in loader:
@@ -377,12 +393,13 @@ distributed.destroy_process_group()
 
 
 def test_two_ranks_are_one_member(forks: ForkServer, tmp_path: Path) -> None:
-    """DistributedDataParallel inside a machine, the swarm between machines: all end with one model."""
+    """Two DistributedDataParallel ranks join as one member. Both ranks and their peer must end with the same model."""
     model = torch.nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.5)
-    forks.start("print([])", tmp_path).read_json()  # the server is ready, so the ranks join before the run ends
-    # With scaling the ranks stay equal only if they step by the same factor.
-    swarm = swarms.join(
+    # Wait until the fork server is ready, so that the ranks can join before the run ends.
+    forks.start("print([])", tmp_path).read_json()
+    # Enable learning rate scaling, to check that both ranks apply the same factor. Otherwise they would diverge.
+    swarm = gossip_torch.join(
         model, optimizer, steps=1_200, listen="tcp://127.0.0.1:0", folder=tmp_path / "a", scaling="members"
     )
     environment = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": "2"}
@@ -396,7 +413,7 @@ def test_two_ranks_are_one_member(forks: ForkServer, tmp_path: Path) -> None:
             time.sleep(0.002 if swarm.members == 2 else 0.02)
     lines = sorted(rank.stdout.read().strip() for rank in ranks)
     assert [line[0] for line in lines] == ["0", "1"]
-    assert (tmp_path / "b.pt.member").exists(), "the second rank knows no keys, and leaves the first one's file alone"
+    assert (tmp_path / "b.pt.member").exists(), "rank 1 must not delete the member file that rank 0 has saved"
     first, second = ([float(value) for value in line.split()[1:]] for line in lines)
     assert first == second, "both ranks hold the same numbers"
     assert first == pytest.approx([*model.weight[0].tolist(), model.bias.item()], abs=0.05)
@@ -412,18 +429,18 @@ def test_an_optimizer_of_another_model_is_refused(tmp_path: Path) -> None:
     """This happens when a notebook cell recreates only the model. Training would silently learn nothing."""
     optimizer = torch.optim.AdamW(make_model(1).parameters())
     with pytest.raises(GossipError, match="none of the parameters that this model trains"):
-        swarms.join(make_model(1), optimizer, steps=100, listen="tcp://127.0.0.1:0", folder=tmp_path / "a")
+        gossip_torch.join(make_model(1), optimizer, steps=100, listen="tcp://127.0.0.1:0", folder=tmp_path / "a")
 
 
 def test_sgd_over_part_of_model_can_be_saved(tmp_path: Path) -> None:
     """`state_dict` fails if an optimizer has momentum for parameters that it does not hold."""
     model = make_model(1)
     optimizer = torch.optim.SGD(model[2].parameters(), lr=0.01, momentum=0.9)
-    with swarms.join(model, optimizer, steps=1_000, listen="tcp://127.0.0.1:0", folder=tmp_path / "a") as swarm:
+    with gossip_torch.join(model, optimizer, steps=1_000, listen="tcp://127.0.0.1:0", folder=tmp_path / "a") as swarm:
         for _ in range(20):
             model(torch.rand(4, 2)).sum().backward()
             optimizer.step()
-        swarms.save(tmp_path / "run.pt", swarm)
+        gossip_torch.save(tmp_path / "run.pt", swarm)
     assert len(optimizer.state_dict()["state"]) == 2
 
 
@@ -432,21 +449,21 @@ def test_save_converts_numpy_scalars(tmp_path: Path) -> None:
     model = make_model(1)
     optimizer = torch.optim.AdamW(model.parameters(), lr=np.logspace(-3, -2, 3)[1])
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: np.float32(0.5) ** step)
-    with swarms.join(model, optimizer, steps=1_000, listen="tcp://127.0.0.1:0", folder=tmp_path / "a") as swarm:
+    with gossip_torch.join(model, optimizer, steps=1_000, listen="tcp://127.0.0.1:0", folder=tmp_path / "a") as swarm:
         optimizer.step()
         scheduler.step()
-        swarms.save(tmp_path / "run.pt", swarm, scheduler=scheduler)
+        gossip_torch.save(tmp_path / "run.pt", swarm, scheduler=scheduler)
     assert type(torch.load(tmp_path / "run.pt")["optimizer"]["param_groups"][0]["lr"]) is float
-    swarms.load(tmp_path / "run.pt", model, optimizer, scheduler=scheduler)
+    gossip_torch.load(tmp_path / "run.pt", model, optimizer, scheduler=scheduler)
     assert optimizer.param_groups[0]["lr"] == pytest.approx(0.5 * 10**-2.5)
 
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
     torch.save({"scheduler": {"last_epoch": np.int64(7), "rates": np.ones(3)}}, tmp_path / "earlier.pt")
-    swarms.restore(tmp_path / "earlier.pt", scheduler=scheduler)
-    assert scheduler.last_epoch == 7, "files of earlier versions hold NumPy's numbers"
+    gossip_torch.restore(tmp_path / "earlier.pt", scheduler=scheduler)
+    assert scheduler.last_epoch == 7, "older checkpoints with NumPy scalars must still load"
     torch.save({"scheduler": {"it": Path("x")}}, tmp_path / "odd.pt")
     with pytest.raises(GossipError, match=r"holds a pathlib\.\w+, which PyTorch loads only with"):
-        swarms.restore(tmp_path / "odd.pt", scheduler=scheduler)
+        gossip_torch.restore(tmp_path / "odd.pt", scheduler=scheduler)
 
 
 def test_compiled_step_is_counted_without_warnings(tmp_path: Path) -> None:
@@ -466,7 +483,7 @@ def test_compiled_step_is_counted_without_warnings(tmp_path: Path) -> None:
 
 def join_with(model: Any, optimizer: Any, folder: Path, ticket: Any = "", **options: Any) -> Any:
     steps = {} if ticket else {"steps": 100_000}
-    return swarms.join(model, optimizer, ticket, listen="tcp://127.0.0.1:0", folder=folder, **steps, **options)
+    return gossip_torch.join(model, optimizer, ticket, listen="tcp://127.0.0.1:0", folder=folder, **steps, **options)
 
 
 def test_restore_resumes_sampler_and_scheduler(tmp_path: Path) -> None:
@@ -485,12 +502,12 @@ def test_restore_resumes_sampler_and_scheduler(tmp_path: Path) -> None:
         seen = list(itertools.islice(sampler, 24))
         optimizer.step()
         scheduler.step()
-        swarms.save(file, swarm, scheduler=scheduler, sampler=sampler)
+        gossip_torch.save(file, swarm, scheduler=scheduler, sampler=sampler)
     model, optimizer, scheduler = components(2)
-    member = swarms.load(file, model, optimizer)
+    member = gossip_torch.load(file, model, optimizer)
     with join_with(model, optimizer, tmp_path / "a", member) as swarm:
         sampler = swarm.sampler(data)
-        swarms.restore(file, scheduler=scheduler, sampler=sampler)
+        gossip_torch.restore(file, scheduler=scheduler, sampler=sampler)
         assert sorted([*seen, *sampler]) == list(range(64)) and scheduler.last_epoch == 1
 
 
@@ -522,7 +539,7 @@ def test_finished_run_is_not_resumed(tmp_path: Path, monkeypatch: pytest.MonkeyP
     model = make_model(1)
     optimizer = torch.optim.AdamW(model.parameters())
     for folder in "torch", "torch-2":
-        with swarms.join(model, optimizer, steps=50, listen="tcp://127.0.0.1:0") as swarm:
+        with gossip_torch.join(model, optimizer, steps=50, listen="tcp://127.0.0.1:0") as swarm:
             for _ in range(50):
                 optimizer.step()
         assert (tmp_path / "runs" / folder).exists() and swarm.progress == 1
@@ -546,7 +563,7 @@ def test_ticket_stays_valid_after_founder_leaves(tmp_path: Path) -> None:
     (tmp_path / "elsewhere").mkdir()
     with pytest.raises(GossipError, match="ask one that trains now for a new ticket"):
         join_with(models[2], optimizers[2], tmp_path / "elsewhere" / "c", early_ticket)
-    # The early ticket works beside run folders that list other members.
+    # The early ticket names only the founder. It still works if a sibling run folder lists another member's address.
     for ticket, folder in (late_ticket, tmp_path / "elsewhere" / "d"), (early_ticket, tmp_path / "e"):
         with join_with(models[2], optimizers[2], folder, ticket) as third:
             assert third.members == 2
