@@ -4,10 +4,13 @@
              -> invalid hello -> refusal sent, closed
              -> no hello -> closed
 
-A ROUTER names its peers by routing ids, which they may choose. So the id only finds the connection; the peer's key is
-the message's `User-Id`, which our ZAP handler sets to the key that CURVE has proved. A ROUTER can neither close one
-connection nor report that one has closed. File descriptors fill both gaps (tcp.py): each message names the one it came
-through, and the socket's monitor names those accepted and closed.
+The hello is a peer's first message, which proves that it may join. A ROUTER identifies peers by routing ids, which the
+peers may choose freely. So the id is used only to look up the connection. The peer's identity is the message's
+`User-Id`, which our authentication (ZAP) handler sets to the public key verified by the CURVE handshake.
+
+A ROUTER can neither close a single connection nor report that a connection has closed. We do both through file
+descriptors (tcp.py): each message carries the descriptor that it arrived on, and the socket's monitor reports which
+descriptors were accepted and closed.
 """
 
 from __future__ import annotations
@@ -170,9 +173,9 @@ class Acceptor:
             yield LinkRefused(peer, "", verdict.code, verdict.reason, dialed=False)
 
     def _process_events_until_accept(self, fd: int, now: float) -> Iterator[WireEvent]:
-        """Act on events up to the last accept of `fd`, which may have belonged to another connection before.
+        """Process the monitor's events up to the latest accept of `fd`, since descriptor numbers are reused.
 
-        libzmq's only I/O thread reports an accept before it delivers a frame, so that event is there by now.
+        libzmq's single I/O thread reports an accept before it delivers a frame, so the accept event is already queued.
         """
         self._events.extend(monitor_events(self.monitor))
         open_events = (zmq.EVENT_ACCEPTED, fd), (zmq.EVENT_CONNECTED, fd)
@@ -237,7 +240,7 @@ class Acceptor:
         self._by_routing_id.pop(link.routing_id, None)
         if link.meter is not None:
             link.meter.count_heartbeats(now)
-        if not link.routing_id:  # noise, a failed handshake, or silence
+        if not link.routing_id:  # the peer sent garbage or nothing, or its handshake failed
             yield FramesDropped(None, "NO_HELLO", 1)
         if link.is_up:
             del self._links_by_peer[link.peer]

@@ -1,4 +1,7 @@
-"""Warnings to the user about the addresses that a node on this machine advertises."""
+"""Warnings to the user about the addresses that a node on this machine advertises.
+
+A ticket is the invitation string with which other nodes join. It lists these addresses.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """Dials a member at each of its addresses in turn. Used by code that polls a transport without an `Engine`.
 
-A member behind a router lists private addresses first, which fail from outside, and its meeting points last.
+A member behind NAT lists its private addresses first, which fail from outside its network. It lists its meeting points
+(rendezvous servers) last.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from gossip.net.transport import ZmqTransport
 from gossip.protocol.interface.routes import meeting_points_in, parse_meeting_point
 from gossip.protocol.interface.wire_events import DIAL_TIMEOUT_S, LinkRefused, LinkUp, WireEvent
 
-MEETING_POINT_TIMEOUT_S = 8.0  # for a dial through a meeting point: the call, hole punching, then the relay
+MEETING_POINT_TIMEOUT_S = 8.0  # timeout of a dial through a meeting point, including hole punching and relaying
 
 
 def meeting_points_timeout_s(addresses: str) -> float:

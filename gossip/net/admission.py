@@ -1,4 +1,7 @@
-"""Decides who may open a link to this node: by its key during the handshake (ZAP), then by its hello.
+"""Decides which peers may connect to this node.
+
+A peer's public key is checked during the handshake, through ZAP (the ZeroMQ Authentication Protocol). Then its first
+message, the hello, must prove that it may join the swarm.
 
 One Admission serves all the ROUTER sockets of a ZeroMQ context, which has a single ZAP address.
 """
@@ -63,7 +66,7 @@ class Admission:
         del self._expected[domain]
 
     def answer_zap(self, now: float) -> None:
-        """Accept every key that is not banned and has not flooded us; the hello decides later.
+        """Answer pending ZAP requests. Accept any key that is not banned or blocked; `verify` checks the hello later.
 
         The key becomes the connection's `User-Id`.
         """

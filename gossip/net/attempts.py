@@ -1,4 +1,4 @@
-"""The TCP connections that one dial tries, one after the other, each with a DEALER socket of its own."""
+"""Connects to a peer by trying its IP addresses and routes in turn, each with a new ZeroMQ DEALER socket."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ class Attempts:
         self._context = context
         self._detour = detour
         self._source = source
-        self._has_begun = False  # the system has accepted the current attempt
+        self._has_begun = False  # whether the operating system has started to connect for the current attempt
         self._untried: list[tuple[str, Detour | None]] = []
         self.socket, self.monitor = self._open(self.plan)
 

@@ -1,8 +1,9 @@
 """Connects peers through meeting points (rendezvous servers), in both directions.
 
-The caller asks the meeting point for a peer, and the point introduces the two. They then try TCP hole punching, and
-fall back to the point's relay. This module keeps a MeetingSession for each point and decides which connections to open.
-The transport opens them.
+In a call, a node asks the meeting point for a peer, and the meeting point tells each side the other's address (an
+introduction). Both sides then try TCP hole punching, and fall back to relaying through the meeting point. This module
+keeps a MeetingSession for each meeting point ("point" for short) and decides which connections to open. The transport
+opens them.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from gossip.protocol.interface.wire_events import AddressTried, LinkRefused
 
 POINT_FAILED = "POINT_FAILED"  # the code of a dial that fails because the point is down, busy or has no relay
 NO_NETWORK = "NO_NETWORK"  # the code of a dial that fails because this machine has no network access
-# dial codes for call failures that the meeting point did not cause
+# Maps call failures that are not the meeting point's fault to the error code that the dial reports.
 _CODES = {"NOT_THERE": "UNREACHABLE", NO_NETWORK: NO_NETWORK}
 SESSIONS_MAX = 16  # limited because each session has a thread, and other members choose the meeting points
 CALLERS_MAX = 256  # most introductions that are remembered in case the caller requests a relay
@@ -53,7 +54,10 @@ class Connect(NamedTuple):
 
 
 class Accept(NamedTuple):
-    """Tells the transport to accept a caller's link. `observed_address` is its IP:PORT at the meeting point, or ""."""
+    """Tells the transport to accept a caller's link.
+
+    `observed_address` is the caller's IP:PORT as seen by the meeting point, or "" if unknown.
+    """
 
     peer: bytes
     plan: ConnectPlan
@@ -262,8 +266,8 @@ class Calls:
 def _answer_deadline(now: float) -> float:
     """Return the deadline for a meeting point's answer.
 
-    It is slightly later than the session's own timeout, which reports the cause. It is needed because the session
-    silently ignores a relay request with an expired token.
+    The deadline is slightly later than the session's own timeout, so that the session can report the exact cause first.
+    A separate deadline is needed because the session silently ignores a relay request with an expired token.
     """
     return now + CALL_TIMEOUT_S + 0.5
 

@@ -1,7 +1,10 @@
 """Connects to a swarm without joining it: asks for the member list, and sends the owner's commands.
 
-A client announces no status of its own. So no member counts it, exchanges with it, or suspects it when it is gone. It
-learns about the swarm from the members it is linked with, and dials more members when it needs to.
+A client announces no status of its own. So the members do not count it, average with it, or report it as failed when it
+disconnects. It learns about the swarm from the members it is linked with, and dials more members when it needs to.
+
+A welcome is the reply with which a member admits a connection. A greeting holds a member's software version and display
+name. An `Update` is a membership record, not a model update.
 """
 
 from __future__ import annotations
@@ -51,7 +54,8 @@ ASK_EVERY_S = 0.3  # interval between requests for the member list while a comma
 DIALS_AT_ONCE = 4  # concurrent dials to members that have not confirmed a command; each also reports on its neighbours
 # Timeout for collecting versions and names. A member behind a firewall must not delay `gossip status` for long.
 NAMES_TIMEOUT_S = 1.5
-# Members dialed to collect names, concurrently and in total. Each lists about eight peers.
+# Limits on the members dialed to collect names, concurrently and in total. Each member reports the names of about eight
+# peers.
 NAME_DIALS_AT_ONCE = 8
 NAME_DIALS_MAX = 64
 MEMBERS_MAX = 4_096
@@ -145,10 +149,10 @@ class SwarmClient:
         return [record for record in self.members.values() if record.is_alive and record.update.key.hex() not in banned]
 
     def refresh(self, timeout_s: float = ANSWER_TIMEOUT_S) -> None:
-        """Ask all linked members for their member lists, and wait for one.
+        """Ask all linked members for their member lists, and wait for the first answer.
 
         Raises:
-            NetworkError: If none comes.
+            NetworkError: If no member answers in time.
         """
         asked_at = time.perf_counter()
         self._request_members()
@@ -182,7 +186,8 @@ class SwarmClient:
                 return False
             alive_keys = [record.update.key for record in self.alive_members()]
             missing = [key for key in alive_keys if self.names.lookup(key) is None]
-            for key in (*missing, *alive_keys) if missing else ():  # a member behind NAT is known to its peers only
+            # Also dial members whose names are known: they can report the names of neighbours that NAT hides from us.
+            for key in (*missing, *alive_keys) if missing else ():
                 if (
                     len(self._name_dials) < NAME_DIALS_AT_ONCE
                     and len(self._dialed_for_names) < len(dialed_before) + NAME_DIALS_MAX
@@ -242,7 +247,7 @@ class SwarmClient:
     # -- Connecting ----------------------------------------------------------------------------------
 
     def _connect(self, endpoints: Sequence[Endpoint]) -> None:
-        """Dial all members at once, each at its addresses in turn, until the first lets us in. Raises NetworkError."""
+        """Dial all members concurrently until one admits this client. Raises NetworkError if none does."""
         refusals: dict[bytes, LinkRefused] = {}
         for addresses, key in endpoints:
             self._dialed.add(key)
@@ -262,7 +267,7 @@ class SwarmClient:
             raise NetworkError(_failure_message(endpoints, refusals))
 
     def _dial_for_names(self, key: bytes) -> None:
-        """Dial a member for its greeting and its list, unless that was done before or it has no address."""
+        """Dial a member to learn its name and its peers' names, unless it was dialed before or has no address."""
         record = self.members.get(key)
         if (
             record is not None
@@ -370,7 +375,10 @@ class SwarmClient:
         self._send(self._linked, MembersRequest())
 
     def _dial_unconfirmed(self, unconfirmed: Iterable[MemberRecord]) -> None:
-        """Dial some of the members that have not confirmed a command: the news may not have reached our links yet."""
+        """Dial some members that have not confirmed a command, to ask them directly.
+
+        Their confirmations may not yet have reached the members that we are linked with.
+        """
         for record in unconfirmed:
             if len(self._dials) >= DIALS_AT_ONCE or len(self._linked) >= LINKS_DIALED_MAX // 2:
                 return

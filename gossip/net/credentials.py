@@ -1,4 +1,8 @@
-"""Chooses the permit with which a node authenticates: a ticket's, or one that a member derives from a swarm key."""
+"""Chooses the permit (an expiring credential) with which a node authenticates to a peer.
+
+A joining node uses the permit in its ticket, the invitation that it was given. A member derives permits from the
+swarm's secret key. A ban replaces that key, so a peer that missed the ban may accept only an earlier key.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,7 @@ class Credentials:
         """
         if self.keys is not None:
             keys = self.keys.keys_for(peer)[self._rejection_counts[peer] :]
-            key = keys[0] if keys else self.keys.key  # `peer` may have been banned since
+            key = keys[0] if keys else self.keys.key  # no key is left if `peer` was banned during the dial
             return mint_permit(key, valid_for_s=MEMBER_PERMIT_S, now=self._wall_clock())
         if self.permit is None:
             raise NetworkError("no ticket: this node belongs to no swarm yet")

@@ -1,7 +1,8 @@
 """Opens an outgoing link to one peer: resolves its host name, connects, sends the hello, and waits for the welcome.
 
-A link is never reopened: another dial makes a new one. The socket's `curve_serverkey` is the peer's public key, so only
-the holder of that key can finish the handshake.
+The hello is the message that proves our right to join, and the welcome is the peer's reply that admits us. A link is
+never reopened: each dial creates a new link. The socket's `curve_serverkey` is the peer's public key, so only the
+holder of that key can finish the handshake.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ _FAILURES = {
     "or it has a new key, bans ours, or is still starting",
     "NO_WELCOME": "it did not answer our hello",
 }
-# The kernel accepts connections for a process that does not run.
+# A port can be open but silent, because the kernel accepts connections even for a suspended process.
 _SILENT_PORT_REASON = (
     "the port is open, but silent: that node is suspended or overloaded, or another program has its port"
 )
@@ -141,7 +142,8 @@ class DialedLink(Attempts):
         self._connect_deadline = math.inf  # set once the IP addresses are known
         # the stage reached at the current IP address, and the furthest at any address
         self._stage = self._furthest_stage = "UNREACHABLE"
-        self._lookup = None if isinstance(target, ConnectPlan) else target  # None once we connect
+        # The pending DNS lookup; None once the addresses are known.
+        self._lookup = None if isinstance(target, ConnectPlan) else target
         self._hello = hello
         self._opening_bytes = len(make_routing_id(context.greeting)) + message_bytes([hello])
         self._is_member = is_member
@@ -212,7 +214,7 @@ class DialedLink(Attempts):
             yield FramesDropped(self.peer, "ENDLESS", 1)
 
     def end(self, linger_s: float, now: float) -> None:
-        """End the link for good. Queued messages get `linger_s` to be sent."""
+        """Close the link permanently. Queued messages get `linger_s` seconds to be sent."""
         self.is_up = False
         self.is_over = True
         if self._meter is not None:

@@ -1,4 +1,4 @@
-"""One finding of gossip doctor: a verdict, a line of text, and the command that fixes the problem."""
+"""The result type of the checks in `gossip doctor`, the command that diagnoses a machine's setup."""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
 """Rate-limits peers that waste this machine's CPU time with useless messages or new connections.
 
-The estimated CPU cost of each dropped, refused or unreadable message is charged to the sender's key and IP address. A
-key that exceeds its budget is disconnected and blocked, for a time that doubles with each repetition. An address that
-exceeds its budget cannot open new links for some seconds. Its open links stay, since other keys may share the address.
+The estimated CPU cost of each dropped, refused or unreadable message is charged to the sender's public key and to its
+IP address. A key that exceeds its budget is disconnected and blocked, for a time that doubles with each offence. An
+address that exceeds its budget cannot open new connections (links) for some seconds. Its existing links stay open,
+since other peers may share the address.
 
 This module does no I/O.
 """
@@ -22,20 +23,22 @@ MESSAGE_COST_S = 100e-6
 FRAME_COST_S = 2e-6
 BYTE_COST_S = 3e-9
 LINK_COST_S = 2e-3  # CPU seconds to accept a connection and answer its first message
-# A key's budget in CPU seconds: the burst, and the refill per second. In simulated healthy swarms of up to 40 nodes, no
-# key used more than 0.011 s. After we hang up, up to 32 exchanges of 1 MiB may still arrive, which cost 0.1 s.
+# A key's budget in CPU seconds: the burst size, and the refill per second. In simulated healthy swarms of up to 40
+# nodes, no key used more than 0.011 s. The burst must also cover honest messages that are still in flight when we close
+# a link: up to 32 messages of 1 MiB, which cost 0.1 s.
 KEY_BURST_S = 0.25
 KEY_REFILL_RATE = 0.01
-# Charged to a key for each new link. Allows 50 at once, then two a second; healthy peers open two a minute.
+# Charged to a key for each new link. This allows a burst of 50 links, then two per second. Healthy peers open two links
+# per minute.
 KEY_LINK_COST_S = 5e-3
-# An address's budget, which allows 250 links at once, then five a second. A hundred nodes that start together behind
-# one address open about a hundred links to the node that they join, within the first minute. Blocks of addresses do not
-# grow with repetition: when they did, 500 nodes took seven minutes to join.
+# An address's budget, which allows a burst of 250 links, then five per second. A hundred nodes that start together
+# behind one address open about a hundred links to the node that they join, within the first minute. Unlike a key, an
+# address is not blocked for longer after each offence, since with that policy 500 nodes took seven minutes to join.
 ADDRESS_BURST_S = 0.5
 ADDRESS_REFILL_RATE = 0.01
 BLOCKED_KEY_COST_S = 5e-3  # charged to an address for each connection with a blocked key
 ADDRESS_BLOCK_S = 10.0  # how long an address that exceeds its budget cannot open links
-# How long a key is refused: doubles each time, up to the maximum.
+# How long a key is blocked. The duration doubles with each offence, up to the maximum.
 REFUSED_FIRST_S = 60.0
 REFUSED_MAX_S = 3600.0
 REMEMBERED_MAX = 4_096  # most entries in each table of keys or addresses
@@ -83,7 +86,7 @@ class _Charges:
 @dataclass(slots=True)
 class _Penalty:
     until: float
-    seconds: float  # how long it was refused the last time
+    seconds: float  # the duration of the key's latest block
 
 
 class FloodGuard:
@@ -93,9 +96,9 @@ class FloodGuard:
         self._keys = _LeakyBuckets(KEY_BURST_S, KEY_REFILL_RATE)
         self._addresses = _LeakyBuckets(ADDRESS_BURST_S, ADDRESS_REFILL_RATE)
         self._charges: defaultdict[bytes, _Charges] = defaultdict(_Charges)  # by key, since the last `peers_to_cut_off`
-        self._network_by_key: dict[bytes, str] = {}  # by key: where its last link came from
+        self._network_by_key: dict[bytes, str] = {}  # the source address of each key's latest link
         self._penalties: dict[bytes, _Penalty] = {}
-        self._blocked_until: dict[str, float] = {}  # until when each address gets no new links
+        self._blocked_until: dict[str, float] = {}  # the time at which each address is unblocked
 
     def allows_link(self, host: str, now: float) -> bool:
         """Charge the IP address `host` for a new connection. Return False if the connection must be closed at once."""

@@ -1,4 +1,4 @@
-"""Finds the addresses at which others may reach this machine. A node advertises them unless --advertise is set.
+"""Finds the addresses at which peers may reach this machine. A node advertises them unless --advertise is set.
 
 Whether they can be reached from outside is not known here; protocol/connections/reachability.py tests it.
 """
@@ -15,7 +15,7 @@ import psutil
 from gossip.net.tcp import IPAddress, host_text, parse_ip, source_address
 from gossip.platforms.network import INWARD_INTERFACES, TUNNEL_INTERFACES, ipv6_flags
 
-# Reserved for documentation. Only the route to them is looked up; nothing is sent.
+# IP addresses from the ranges reserved for documentation, used to look up the default route. Nothing is sent to them.
 _ROUTE_PROBES = {4: (socket.AF_INET, "192.0.2.1"), 6: (socket.AF_INET6, "2001:db8::1")}
 _PROVIDER_INTERFACES = (
     "ww",
@@ -24,18 +24,19 @@ _PROVIDER_INTERFACES = (
     "v4-",
     "venet",
 )  # point-to-point, but no VPN: mobile networks, 464XLAT, OpenVZ
-_WSL_NAME_SERVER = "10.255.255.254"  # on the loopback interface
-# IFA_F_* of Linux.
+_WSL_NAME_SERVER = "10.255.255.254"  # WSL assigns this address to the loopback interface; peers cannot reach it
+# Linux's IPv6 address flags (IFA_F_*).
 _TEMPORARY = 0x01
 _DUPLICATE = 0x08
 _DEPRECATED = 0x20
 
 
 def reachable_hosts(host: str) -> list[str]:
-    """Return `host`, or for a wildcard this machine's own addresses, best first. IPv6 in brackets.
+    """Return `[host]`, or this machine's addresses if `host` is a wildcard. IPv6 addresses are in brackets.
 
-    Global addresses come first, as everybody can use them. A private one costs each peer outside the local network a
-    failed attempt. "::" listens on IPv4 too. Loopback is returned only where there is nothing else.
+    Global addresses come first, because any peer can use them, whereas a private address costs each peer outside the
+    local network a failed attempt. The wildcard "::" includes IPv4. Loopback is returned only if there is no other
+    address.
     Addresses that a VPN hides are left out.
     """
     bind_ip = parse_ip(host)
@@ -60,7 +61,8 @@ def outgoing_address() -> str:
 def vpn_interface() -> str:
     """Return the VPN through which this machine reaches the internet, or "".
 
-    The kernel is asked which way packets take, since OpenVPN and WireGuard leave the default route in place.
+    This asks the kernel which route a packet would take. Reading the default route is not enough, since OpenVPN and
+    WireGuard override it without removing it.
     """
     candidates = _addresses()
     source = outgoing_address()
@@ -88,7 +90,7 @@ def rank_addresses(
 
     Args:
         candidates: (interface, address) pairs.
-        sources: The source addresses of outgoing packets. They and the others in their /64 are preferred.
+        sources: The source addresses of outgoing packets. Candidates with the same address or /64 are preferred.
         flags: The kernel's flags of each IPv6 address.
     """
     prefixes = [parse_ip(source).packed[:8] for source in sources if source]

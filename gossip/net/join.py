@@ -1,7 +1,10 @@
 """Joins a swarm with a ticket: dials the members that it lists (the seeds) until one of them admits this node.
 
-A newcomer may have nothing but its ticket. It sends a hello, and the seed replies with a welcome that contains the
-swarm key and, if needed, the experiment. The engine is created afterwards, so protocol/ can rely on having both.
+A ticket is an invitation string, and may be all that a joining node has. The node sends a hello message, and the seed
+replies with a welcome that contains the swarm's secret key and, if needed, the experiment's settings. The protocol
+engine is created afterwards, so it can rely on having both.
+
+A seed behind NAT is dialed through a meeting point (a rendezvous server).
 """
 
 from __future__ import annotations
@@ -19,7 +22,8 @@ from gossip.protocol.interface.routes import describe_addresses, parse_meeting_p
 from gossip.protocol.interface.wire_events import DIAL_TIMEOUT_S, LinkRefused, LinkUp, WireEvent
 from gossip.spec.addresses import REACHABILITY_ADVICE, are_lan_only, ipv6_caveat, is_loopback
 
-JOIN_TIMEOUT_S = 4.0  # dead seeds must be reported within 5 s, and starting Python and ending it take 0.5 s
+# The command must report unreachable seeds within 5 s, of which Python's start-up and exit take 0.5 s.
+JOIN_TIMEOUT_S = 4.0
 REDIAL_S = 0.25  # delay before a seed is dialed again after all its addresses have failed
 # Minimum TCP connect timeout. If three of a seed's four addresses never answer, the fourth is still tried in time.
 CONNECT_S_MIN = 0.75
@@ -43,7 +47,7 @@ def _connect_timeout_s(address: str, addresses: Sequence[str]) -> float:
     """Return how long to wait for a TCP connection to one of a member's addresses, which are tried in turn."""
     if parse_meeting_point(address):
         return DIAL_TIMEOUT_S
-    # Direct addresses then rarely work, and the meeting point is a fallback.
+    # A member with a meeting point is probably behind NAT, so spend little time on its direct addresses.
     if any(map(parse_meeting_point, addresses)):
         return CONNECT_S_MIN
     return max(CONNECT_S_MIN, DIAL_TIMEOUT_S / len(addresses))
@@ -191,7 +195,8 @@ def advice_for(seeds: Sequence[str]) -> str:
 def _should_give_up(seeds: dict[bytes, _Seed]) -> bool:
     """Return whether every seed has failed and retrying is pointless.
 
-    Retrying is pointless if one seed has refused permanently, as the others would too, or if no failure is temporary.
+    Retrying is pointless if no failure is temporary, or if one seed has refused permanently, since the other seeds
+    would refuse for the same reason.
     """
     if not all(seed.has_answered for seed in seeds.values()):
         return False

@@ -28,12 +28,14 @@ HEARTBEAT_BYTES = (2 + CURVE_OVERHEAD_BYTES + 7) + (2 + CURVE_OVERHEAD_BYTES + 5
 
 _HEARTBEATS: tuple[tuple[Direction, str], ...] = (("sent", "heartbeat"), ("received", "heartbeat"))
 
-# Headers of IP and TCP, with time stamps; the data in a full packet; and the data that one acknowledgement stands for.
+# For estimating packet overhead: the size of the IP and TCP headers (with timestamps), the payload of a full packet,
+# and the payload that one TCP acknowledgement covers.
 PACKET_HEADER_BYTES = 52
 PACKET_DATA_BYTES = 1448
 ACKNOWLEDGED_BYTES = 2 * PACKET_DATA_BYTES
 
-# Most peers that are counted individually. A node that runs for months meets thousands, and its last event lists all.
+# Most peers that are counted individually. A node that runs for months meets thousands of peers, and its final log
+# event lists every peer that is counted.
 PEERS_MAX = 256
 OTHERS = b""  # the key under which all further peers are counted
 
@@ -69,7 +71,8 @@ class Ledger:
     Kinds: "exchange", "membership", "state" and "data" for messages (wire.py); "handshake" (with hello and welcome),
     "heartbeat" and "dropped" (received, but not a message we read) for the rest.
 
-    Bytes by peer and savings are counted since this process began. The other counts go on after a restart.
+    The per-peer and compression counters start at zero in each process. The other counters are restored from a
+    checkpoint after a restart.
     """
 
     def __init__(self) -> None:

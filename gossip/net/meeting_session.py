@@ -1,7 +1,10 @@
 """Keeps a node's control connection to a meeting point (rendezvous server), to receive calls and to call others.
 
-The connection uses the node's hole-punching port, so the point sees the public port that the router maps it to. The
-point is not trusted: its frames are validated, its introductions are rate-limited, and CURVE authenticates peers.
+A call is a request to be introduced to another node, that is, to exchange addresses with it.
+
+The connection uses the node's hole-punching port, so the meeting point ("point" for short) sees the public port that
+the router maps it to. The point is not trusted: its frames are validated, its introductions are rate-limited, and peers
+are authenticated end to end by ZeroMQ's CURVE handshake.
 """
 
 from __future__ import annotations
@@ -30,9 +33,9 @@ from gossip.net.security import KeyPair
 from gossip.platforms.network import NO_LINGER, share_port, socket_error_text
 
 CALL_TIMEOUT_S = 4.0
-CONNECT_TIMEOUT_S = 3.0  # for each IP address of the point
-KEEP_ALIVE_S = 15.0  # well within the time for which routers remember a connection
-ANSWER_TIMEOUT_S = 10.0  # for a hello or a keep-alive
+CONNECT_TIMEOUT_S = 3.0  # TCP connect timeout for each of the meeting point's IP addresses
+KEEP_ALIVE_S = 15.0  # interval between keep-alives; much shorter than the idle timeout of NAT routers
+ANSWER_TIMEOUT_S = 10.0  # timeout for the reply to a hello or a keep-alive
 HANG_UP_S = 30.0  # a node that does not register disconnects this long after its last call
 # Backoff before reconnecting. It doubles after each failure, up to the maximum.
 RETRY_FIRST_S = 0.5
@@ -123,7 +126,7 @@ class MeetingSession:
         keys: The node's key pair.
         source_port: The local port, shared with the node's other sockets. If it is 0 or unavailable, any port is used.
         wake: Called from the session's thread after each event. It must not block.
-        registers: Whether to register at once.
+        registers: Whether to register immediately.
     """
 
     def __init__(
@@ -163,7 +166,7 @@ class MeetingSession:
         self._post(lambda: self._send_request(peer, frames.Call(next(self._request_ids), self._keys.public, peer)))
 
     def ask_for_relay(self, token: str) -> None:
-        """Request a relay for a call of ours.
+        """Request a relay for a call that this node has made.
 
         RelayWanted follows at both ends, or CallFailed. The request is ignored if the token is used or expired.
         """
@@ -252,7 +255,8 @@ class MeetingSession:
         if not self._is_lost:
             self._is_lost = True
             self._report(Lost(reason))
-        # if it had answered, it may be restarting, and the requests are resent on the next connection
+        # Fail the pending requests only if this connection never got an answer. A server that did answer may just be
+        # restarting, so the requests are kept and resent on the next connection.
         if not self._proof:
             code = "NO_NETWORK" if reason in _LOCAL_ERRORS.values() else "UNREACHABLE"
             for number in list(self._pending_requests):

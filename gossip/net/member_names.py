@@ -1,6 +1,7 @@
 """Collects members' software versions and display names, from their own greetings and from their peers' reports.
 
-A member can choose any name, and can lie about its peers. So each claim is kept together with its source.
+A greeting is the self-description that a member sends when it connects. A member can choose any name, and can lie about
+its peers. So each claimed name is stored together with its source.
 """
 
 from __future__ import annotations
@@ -11,7 +12,8 @@ from typing import NamedTuple
 
 from gossip.protocol.interface.messages import Greeting, Greetings
 
-# Characters that look like a Latin letter in some case: digits, then Cyrillic, then Greek.
+# Maps characters that resemble a Latin letter, in upper or lower case, to that letter: ASCII, then Cyrillic, then
+# Greek.
 _LOOKALIKES = str.maketrans(
     "01i|"
     "\u0430\u0432\u0435\u043a\u043c\u043d\u043e\u0440\u0441\u0442\u0443\u0445\u0455\u0456\u0458"
@@ -31,8 +33,8 @@ class MemberNames:
     """Versions and names, by the members' public keys."""
 
     def __init__(self) -> None:
-        self._direct_claims: dict[bytes, Claim] = {}  # from the greeting on our own link
-        self._peer_claims: dict[bytes, dict[bytes, Claim]] = {}  # by the member that lists them
+        self._direct_claims: dict[bytes, Claim] = {}  # what each member has told us about itself
+        self._peer_claims: dict[bytes, dict[bytes, Claim]] = {}  # reporting peer -> described member -> claim
 
     def on_greeting(self, peer: bytes, greeting: Greeting) -> None:
         self._direct_claims[peer] = Claim(greeting.version, greeting.name)

@@ -1,7 +1,8 @@
 """Resolves host names to IP addresses, each in a thread of its own, instead of inside libzmq.
 
-libzmq resolves names in the one thread that also sends every link's heartbeats. While it waits for a slow name server
-all links fall silent: a single member with such a name has split a swarm.
+libzmq resolves names on the same thread that sends the heartbeats of all connections. While it waits for a slow DNS
+server, no heartbeats go out and peers disconnect. So one member whose host name resolves slowly could partition the
+swarm.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ from gossip.errors import NetworkError
 from gossip.net import tcp
 from gossip.net.interfaces import link_local_interfaces
 
-# Most threads that may wait for a name server: a lookup cannot be interrupted, and members choose the names.
+# Most concurrent lookups. A limit is needed because a lookup cannot be interrupted, and untrusted peers choose the host
+# names.
 LOOKUPS_MAX = 32
 RESOLVED_ADDRESSES_MAX = 4  # most IP addresses to return for one name; a dial tries them in turn
 
@@ -47,7 +49,7 @@ class NameLookup:
             if len(self._running) >= LOOKUPS_MAX:
                 raise NetworkError(f"{LOOKUPS_MAX} other names are being looked up already")
             self._running[address] = future
-            # Not a pool: the interpreter waits for a pool's threads before it exits.
+            # A daemon thread is used because a thread pool would block the interpreter's exit.
             threading.Thread(target=self._run, args=(address, future), name="lookup", daemon=True).start()
         return self._running[address]
 

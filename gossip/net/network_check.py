@@ -1,6 +1,9 @@
 """Network checks of gossip doctor: can this machine listen, reach a swarm's members, be reached, and how fast?
 
 Connects as client.py does, without becoming a member. Each result is a Finding; a failed check raises nothing.
+
+A ticket is an invitation string that lists members' addresses. A meeting point is a rendezvous server for nodes behind
+NAT. In a dial-back, a member tries to connect to this machine, to test whether it is reachable.
 """
 
 from __future__ import annotations
@@ -40,7 +43,7 @@ LINK_TIMEOUT_S = 4.0
 PING_TIMEOUT_S = 2.0
 DIAL_BACK_TIMEOUT_S = 7.0
 PINGS = 7
-FRAGMENTS = 6  # up to 800 kB in all
+FRAGMENTS = 6  # number of model fragments that the speed test downloads; up to 800 kB in total
 FRAGMENT_TIMEOUT_S = 10.0  # timeout for one fragment of the model
 DOWNLOAD_S = 5.0  # no more fragments are requested after this long
 # Beyond these thresholds the finding is a warning.

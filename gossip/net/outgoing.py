@@ -1,11 +1,13 @@
 """Manages outgoing links and address probes, made by a direct dial, by TCP hole punching or through a meeting point.
 
-A direct dial and a hole punch to the same peer may run concurrently. The first to come up cancels the other, unless
-that has already connected. The peer then keeps the newer link.
+A direct dial and a hole punch to the same peer may run concurrently. The attempt that succeeds first cancels the other
+attempt, unless its TCP connection is already open. In that case the peer keeps the newer link. A meeting point is a
+rendezvous server, and a call is a request to it for a connection to a peer.
 
-All hole punches between two nodes use the same pair of ports. So the first punch keeps the pair, and a later punch in
-the opposite direction only waits. Restarting in the other role does not work: a SYN with a new sequence number leaves
-both ends in SYN-RECEIVED, and Linux routers then block later punches between these ports.
+All hole punches between two nodes use the same pair of ports. So the first punch keeps the ports, and a later punch in
+the opposite direction only waits for its result. Restarting the punch with the dialing and accepting sides swapped does
+not work: a SYN with a new sequence number leaves both ends in SYN-RECEIVED, and Linux routers then block later punches
+between these ports.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ from gossip.net.ways import ConnectPlan
 from gossip.protocol.interface.routes import Route, parse_meeting_point
 from gossip.protocol.interface.wire_events import DIAL_TIMEOUT_S, AddressTried, LinkRefused, LinkUp, WireEvent
 
-LINKS_DIALED_MAX = 64  # each takes three sockets, and an inbound queue of 32 MiB at worst
+LINKS_DIALED_MAX = 64  # most outgoing links; each needs three sockets and up to 32 MiB of receive queue
 ADDRESS_PROBES_MAX = 8  # most concurrent probes of other members' addresses
 
 
@@ -183,7 +185,8 @@ class Outgoing:
         if refusal.code not in OTHER_KEY_CODES or not self._credentials.try_earlier_key(link.peer):
             self._credentials.reset(link.peer)
             return [refusal]
-        # A hole punch can only be retried after a new introduction, and will then use the earlier key.
+        # Retry with the earlier swarm key. A hole punch cannot be retried here, because another member has to arrange
+        # it again; the next punch will use the earlier key.
         return [refusal] if _is_introduced(link) else self.dial(link.peer, link.address, now)
 
     def _run_action(self, action: CallAction, now: float) -> list[WireEvent]:
@@ -260,6 +263,7 @@ class Outgoing:
 def _is_introduced(link: DialedLink) -> bool:
     """Return whether another member arranged this hole punch.
 
-    A punch arranged by a meeting point has that point's address instead.
+    In that case `link.address` is the punch's target. If a meeting point arranged the punch, `link.address` is the
+    meeting point's address.
     """
     return link.plan.is_punch_to(link.address)

@@ -1,16 +1,19 @@
 """Authenticates links: key pairs, permits, the hello (the first message on every link) and its reply, the welcome.
 
-CURVE proves which key the peer has; the hello proves that this key may enter the swarm. It carries a permit's id and
-expiry, and an HMAC made with the permit's key. That key is itself an HMAC made with the swarm key, so every member can
-verify a hello alone. A ticket contains a permit. A member holds the swarm key and makes a new permit for each hello, so
-members and newcomers are verified in the same way. Nobody can join with an expired ticket, but those who joined with it
-before stay members. The swarm key changes when the owner bans a member (protocol/run_state/swarm_keys.py). A permit
-made with an earlier key admits only members that were offline when the key changed.
+ZeroMQ's CURVE handshake proves which public key a peer has. The hello proves that this key may enter the swarm, by
+means of a permit, which is an expiring credential. The hello carries the permit's id and expiry, and an HMAC made with
+the permit's key. The permit's key is in turn an HMAC made with the swarm key, the secret that all members share. So any
+member can verify a hello without asking other members.
 
-Both ends also send a greeting, which states their version, name and features.
-Version 0.3.0 and older refuse a longer hello and a longer welcome, but accept any
-ZeroMQ routing id. So the dialer's greeting is in its routing id, which CURVE encrypts, and the listener puts its own
-into the welcome only if it has found one there. Later versions may append to the hello and to the greeting.
+A joining node takes its permit from a ticket (an invitation string). A member creates a new permit for each hello, so
+both are verified in the same way. An expired ticket admits no new nodes, but nodes that joined with it stay members.
+The swarm key changes when the owner bans a member (protocol/run_state/swarm_keys.py). A permit made with an earlier key
+admits only members that were offline when the key changed.
+
+Both ends also send a greeting, which states their version, name and features. Versions up to 0.3.0 reject a hello or
+welcome with extra bytes, but accept any ZeroMQ routing id. So the dialer puts its greeting into its routing id, which
+CURVE encrypts. The listener adds its greeting to the welcome only if the dialer has sent a greeting. Later versions may
+append fields to the hello and to the greeting.
 
 This module opens no sockets. These frames are parsed here and nowhere else.
 """
@@ -38,17 +41,19 @@ from gossip.protocol.interface.messages import NO_GREETING, Greeting
 from gossip.protocol.run_state.swarm_keys import EarlierKey
 
 KEY_BYTES = 32
-NO_SPEC = bytes(8)  # "I have no spec yet, send it"
+NO_SPEC = bytes(8)  # sent in place of the hash of the spec (the experiment's settings), to request the spec
 HELLO_BYTES_MAX = 256
 REPLY_BYTES_MAX = 65_536 + 256  # the 256 bytes are for a greeting
 PROTOCOL_VERSION = 1
 
-# A permit that a member makes for itself is valid for ten minutes, so a member whose clock is that far behind still
-# gets in. After expiry we allow another minute for our own clock. More would only let a leaked ticket live longer.
+# A permit that a member creates for itself is valid for ten minutes, so that the member is admitted even if its clock
+# is that far behind. The verifier accepts a permit for one more minute, in case its own clock is ahead. A longer grace
+# period would extend the life of a leaked ticket.
 MEMBER_PERMIT_S = 600
 CLOCK_SKEW_S = 60
 
-# Every frame here starts with these five bytes, in every version, so that versions can refuse each other.
+# In every protocol version, each frame starts with the magic bytes and a version byte, so that a version mismatch can
+# be detected and reported.
 _MAGIC = b"gsip"
 _PREFIX = struct.Struct("!4sB")
 _OUR_PREFIX = _PREFIX.pack(_MAGIC, PROTOCOL_VERSION)
@@ -358,7 +363,7 @@ class HelloVerifier:
 
 
 def encode_welcome(swarm_key: bytes, spec: bytes, greeting: Greeting | None = None) -> bytes:
-    """Encode a welcome. Pass no `greeting` for a peer that has sent none, since it could not parse ours."""
+    """Encode a welcome. Omit `greeting` if the peer sent no greeting, since it is then too old to parse one."""
     head = _WELCOMED
     if greeting is not None:
         encoded = encode_greeting(greeting)

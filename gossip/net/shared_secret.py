@@ -1,8 +1,9 @@
 """Lets all machines of a swarm use one shared secret instead of tickets: `gossip node --secret FILE`.
 
-This suits containers and batch jobs, where nobody copies a ticket from the first node to the others. The swarm key, the
-owner's key and the first node's identity are derived from the secret, so the others know its key before it has ever
-run. If the first node loses its disk, it recreates the same swarm, and the others reconnect to it.
+A ticket is an invitation string that the first node prints. In containers and batch jobs, nobody is there to copy it to
+the other nodes. Instead, the swarm key, the owner's key and the first node's key pair are all derived from the secret,
+so every node knows the first node's public key in advance. If the first node loses its disk, it recreates the same
+swarm, and the other nodes reconnect to it.
 """
 
 from __future__ import annotations
@@ -21,8 +22,9 @@ from gossip.net.tickets import Ticket, mint, swarm_id
 from gossip.spec.addresses import normalise_addresses
 from gossip.util.text import decode
 
-CHARS_MIN = 32  # a shorter text could be guessed: everybody who reaches a node can try
-# How long a node keeps dialing the first node. All start together, and the first may have to download its data.
+CHARS_MIN = 32  # minimum length of the secret, since anyone who can reach a node can try to guess it
+# How long a node keeps dialing the first node. It is long because all nodes start at the same time, and the first node
+# may have to download its data.
 FIRST_NODE_TIMEOUT_S = 300.0
 
 

@@ -25,16 +25,17 @@ from gossip.protocol.interface.wire_events import FramesDropped, FramesReceived
 # Limits per read, so that a flood of messages or frames cannot keep `poll` from returning.
 MESSAGES_PER_READ_MAX = 256
 PARTS_PER_READ_MAX = 4_096
-# On macOS a process starts with a limit of 256, and each of up to 128 dialed and punched links takes seven files.
+# The limit on open files to request. macOS defaults to 256, but a node may have 128 dialed and hole-punched links, each
+# with seven file descriptors.
 OPEN_FILES_WANTED = 2_048
 
-# Plain numbers: arithmetic on pyzmq's enums runs in Python, and takes longer than the call that they are for.
+# Converted to int because arithmetic on pyzmq's enums is slower than the socket calls that use them.
 _POLLIN = int(zmq.POLLIN)
 _LAST_FRAME = int(zmq.NOBLOCK)
 _MORE_FRAMES = int(zmq.NOBLOCK | zmq.SNDMORE)
 
 _OPTIONS = {
-    # Silence of 3 s ends a link: a partition is noticed within 4 s, instead of never.
+    # Close a link after 3 s without traffic, so that a network partition is detected within 4 s.
     zmq.HEARTBEAT_IVL: int(HEARTBEAT_INTERVAL_S * 1000),
     zmq.HEARTBEAT_TIMEOUT: 3000,
     zmq.HANDSHAKE_IVL: 3000,
@@ -67,7 +68,8 @@ def queue(socket: zmq.Socket, frames: Sequence[bytes]) -> bool:
             socket.send(frames[-1], _LAST_FRAME)
             return True
         except zmq.Again:
-            socket.get(zmq.EVENTS)  # makes libzmq notice what has left the queue; send alone checks only now and then
+            # Make libzmq refresh its count of queued messages, which `send` does only occasionally.
+            socket.get(zmq.EVENTS)
     return False
 
 
@@ -145,7 +147,8 @@ class LinkContext:
         allow_open_files(OPEN_FILES_WANTED)
         self.guard = FloodGuard()
         self.poller = zmq.Poller()
-        # not shared, since a context has one ZAP address, and `term` ends all of its sockets
+        # Each node needs a separate ZeroMQ context, because a context has only one authentication (ZAP) handler, and
+        # `term` ends all of its sockets.
         self.zmq_context = zmq.Context()
 
     def open(self, kind: int, events: int = zmq.EVENT_ALL) -> tuple[zmq.Socket, zmq.Socket]:

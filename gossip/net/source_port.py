@@ -1,7 +1,8 @@
 """Reserves the local port from which a node opens all its connections, which makes hole punching possible.
 
-Most home routers map all connections from one inside port to the same outside port (RFC 5382, section 4.1). So a second
-peer can reach the node at the address that the first peer sees, once the node also connects to the second.
+Most home routers map all connections from one internal port to the same external port (RFC 5382, section 4.1). So the
+external address that peer A sees for this node also works for peer B, as soon as this node opens the router's NAT by
+connecting to B.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Checks addresses, and does to a TCP connection what libzmq cannot: identify it, count its bytes, close it.
+"""Validates addresses, and identifies, measures and closes the individual TCP connections of ZeroMQ sockets.
 
-A ROUTER can neither disconnect one peer nor report when one leaves. But each message carries the number of the file
-descriptor it came through, and the socket's monitor names the descriptor that closed.
+A ZeroMQ ROUTER socket can neither disconnect a single peer nor report that a peer has left. This module works on the
+underlying file descriptors instead: each message carries the descriptor that it arrived on, and the socket's monitor
+reports which descriptor has closed.
 """
 
 from __future__ import annotations
@@ -20,8 +21,8 @@ from gossip.platforms.network import bytes_received, end_zmq_connection
 from gossip.protocol.interface.messages import BODY_BYTES_MAX, CONTROL_BYTES_MAX, QUEUE_MESSAGES
 from gossip.spec.addresses import ADDRESS_EXPECTED, ADVERTISE_EXPECTED, are_addresses, is_address
 
-# Bytes of one link that may have arrived and not been read: as many as the sender's queue may hold. Our largest message
-# has 1 MiB, and the kernel's own buffer 6 MiB by default.
+# Most bytes that one connection may have received but not yet delivered to us. It equals the capacity of the sender's
+# queue. For comparison, our largest message is 1 MiB, and the kernel's buffer is 6 MiB by default.
 UNFINISHED_BYTES_MAX = QUEUE_MESSAGES * BODY_BYTES_MAX
 CHECK_EVERY_S = 0.25  # interval between two backlog checks of a connection
 
@@ -90,7 +91,7 @@ def source_address(family: int, target: str) -> str:
 
 
 class Connection(NamedTuple):
-    """A TCP connection, identified by its two ends: the descriptor's number alone may be reused by another."""
+    """A TCP connection, identified by its two endpoints, since descriptor numbers are reused."""
 
     fd: int
     local: tuple
@@ -136,9 +137,10 @@ def write(connection: Connection, data: bytes) -> None:
 
 
 def close_connection(connection: Connection) -> None:
-    """Close a connection that libzmq owns; libzmq sees it close like any other.
+    """Close a connection that libzmq owns. libzmq treats this as an ordinary disconnect.
 
-    The duplicate is made first and checked second: a connection that reuses the number in between is never closed.
+    The endpoints are checked on a duplicate of the descriptor, and that same duplicate is shut down. So if libzmq
+    reuses the descriptor's number meanwhile, the wrong connection cannot be closed.
     """
     with contextlib.suppress(OSError), borrow_socket(connection.fd) as sock:  # OSError: already gone
         if (sock.getsockname(), sock.getpeername()) == (connection.local, connection.remote):
@@ -163,13 +165,14 @@ def missing_guards() -> str:
 class BacklogGuard:
     """Closes a connection whose unread bytes pile up, because a message never ends or too many arrive.
 
-    libzmq keeps the frames of a message until the last one is there. It limits the size of each, not their number, so
-    one peer could fill our memory. What the kernel has received and we have not read is the most that libzmq keeps.
+    libzmq buffers a message's frames until the last frame arrives. It limits the size of each frame but not their
+    number, so one peer could fill our memory. The bytes that the kernel has received, minus the bytes that we have
+    read, are an upper bound on what libzmq has buffered.
     """
 
     def __init__(self, connection: Connection | None, now: float) -> None:
         self.connection = connection
-        self._unread = 0.0  # bytes at the last check, less those read since
+        self._unread = 0.0  # the unread bytes at the last check, minus the bytes read since then
         self._last_check_at = now
         self._received = 0
         self._next_check_at = now

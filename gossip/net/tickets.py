@@ -1,6 +1,7 @@
-"""Tickets: the text with which one person invites another into a swarm. It holds a permit and members to dial.
+"""Creates and parses tickets, the invitation strings with which a node joins a swarm.
 
-Written in base32 with a checksum, so that it survives mail, chat and dictation, and damage is detected.
+A ticket holds a permit (an expiring credential derived from the swarm's secret key) and the seeds (the members to dial
+first). It is written in base32, which survives email, chat and dictation, with a checksum that detects damage.
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ _VERSION = 1
 _VERSION_AFTER_BAN = 2
 _HEAD = struct.Struct("!B8s8s32sIB")  # version, swarm id, ticket id, ticket key, expiry, number of seeds
 _CHECKSUM_BYTES = 4
-# Text that people copy along with a ticket, to be removed: the command before it, its other options, the line that
-# `gossip ticket` prints below it, and a space as mail encodes it.
+# Text that people copy along with a ticket, and that is removed before parsing: the command before the ticket, options
+# after it, the "valid until" line of `gossip ticket`, and "=20" (a space in quoted-printable email).
 _SURROUNDING_TEXT = re.compile(r"\A.*\bjoin(=3D|\b)|\s--[a-z].*|\bvalid until\b.*|=20", re.DOTALL)
 
 

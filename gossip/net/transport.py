@@ -1,8 +1,13 @@
 """Implements the engine's Transport interface over ZeroMQ: dial, hang up, send, and poll for events.
 
-Combines the links that we accept (incoming.py) with those that we open (outgoing.py). Two nodes may dial each other
-at once, and then have two links. The peer still comes up once, with the first link, and goes down with the last.
-Does not know what frames mean. Everything but `wake` may be called only on the thread that made the transport.
+A link is an encrypted connection to a peer. This module combines incoming links (incoming.py) and outgoing links
+(outgoing.py). Two nodes may dial each other simultaneously, and then have two links. The caller still sees only one
+LinkUp, when the first link opens, and one LinkDown, when the last link closes.
+
+A permit is the expiring credential with which a node authenticates. A meeting point is a rendezvous server for nodes
+behind NAT.
+The transport does not interpret frames. Unless a method says otherwise, call it only on the thread that created the
+transport.
 """
 
 from __future__ import annotations
@@ -118,7 +123,7 @@ class ZmqTransport:
             is_up=self.is_up,
             wake=self.wake,
         )
-        self._links_up: Counter[bytes] = Counter()  # by peer
+        self._links_up: Counter[bytes] = Counter()  # the number of open links to each peer
         self._inputs: list[WireEvent] = []
         self._drops: Counter[tuple[bytes | None, str]] = Counter()
         self._watched: dict[int, Callable[[], object]] = {}
@@ -135,7 +140,10 @@ class ZmqTransport:
         return self._context.keys.derive_secret(purpose)
 
     def use_permit(self, permit: Permit, spec: bytes = b"") -> None:
-        """Connect with a ticket's permit from now on. An empty spec asks the swarm for its own."""
+        """Authenticate with a ticket's permit from now on.
+
+        If `spec` is empty, the peer sends the swarm's experiment.
+        """
         self._credentials.permit = permit
         self._spec = spec
 
@@ -186,9 +194,10 @@ class ZmqTransport:
         return self._outgoing.calls.outages()
 
     def set_mapped_address(self, address: str) -> None:
-        """Advertise first the HOST:PORT that the router forwards to us; "" for none. Any thread may call this.
+        """Set the HOST:PORT that the router forwards to this node, or "" for none. Any thread may call this.
 
-        `self.address` includes it after the next `poll`, which returns AddressChanged, or after `register_at`.
+        It becomes the first entry of `self.address` after the next `poll`, which returns AddressChanged, or after
+        `register_at`.
         """
         self._mapped_address = address
         self._next_address_check_at = -math.inf
@@ -213,14 +222,15 @@ class ZmqTransport:
     def punch(self, peer: bytes, address: str, dials: bool) -> None:
         """Start hole punching to `peer` at IP:PORT, even while it is being dialed.
 
-        `dials` selects the dialing side. There, no event follows if `peer` is linked or a punch is already in progress.
+        `dials` says whether this node is the dialing side. The dialing side gets no event if `peer` is already linked
+        or a punch is already in progress.
         """
         self._queue_events(self._outgoing.punch(peer, address, dials, self._clock()))
 
     def try_address(self, peer: bytes, address: str) -> None:
         """Test whether `peer` answers at `address`, without a link. AddressTried follows within a dial's timeout."""
         self._queue_events(self._outgoing.try_address(peer, address, self._clock()))
-        self.wake()  # an IP address needs no lookup: `poll` can go on at once
+        self.wake()  # a numeric address needs no DNS lookup, so `poll` can start the probe immediately
 
     def hang_up(self, peer: bytes) -> None:
         """Close every link with `peer`; queued messages get half a second to be sent. LinkDown follows if it was up."""

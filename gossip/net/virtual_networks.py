@@ -1,4 +1,4 @@
-"""Recognises WSL and Docker setups whose network looks like the computer's own, but lies behind a NAT inside it."""
+"""Detects WSL and Docker setups in which a virtual NAT inside the computer keeps peers from reaching this node."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from pathlib import Path
 from gossip.net.interfaces import outgoing_address
 
 CONTAINER_MARKS = (Path("/.dockerenv"), Path("/run/.containerenv"))
-_CONTAINER_HOSTS = ("10.0.2.100", "192.168.65.")  # default addresses: of slirp4netns, and of Docker Desktop's machine
+# The default addresses of slirp4netns (rootless containers) and of Docker Desktop's virtual machine.
+_CONTAINER_HOSTS = ("10.0.2.100", "192.168.65.")
 
 
 def virtual_network() -> str:

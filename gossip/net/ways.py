@@ -14,8 +14,8 @@ from gossip.net import tcp
 from gossip.net.sockets import LinkContext
 from gossip.protocol.interface.routes import Route
 
-# Pause after a router has answered a punch with a reset. The other end's SYN gets in only while ours is under way, so
-# this is short against a round trip.
+# Delay before a hole punch is retried after a router has answered with a TCP reset. The peer's SYN passes our router
+# only while our own SYN is in flight, so the delay must be much shorter than a round trip.
 RETRY_MS = 5
 
 # Hole punching retries up to 200 times a second. These events are not monitored, because libzmq stalls all links while
@@ -31,8 +31,8 @@ class ConnectPlan(NamedTuple):
 
     route: Route
     address: str  # IP:PORT of the peer, or of the relay
-    source_port: int = 0  # 0: any
-    opening: bytes = b""  # tells a relay which link this is
+    source_port: int = 0  # 0 lets the system choose the port
+    opening: bytes = b""  # the token to send first, by which a relay pairs this connection with the peer's
     is_idle: bool = False  # do not connect, because a punch in the opposite direction is using the same ports
 
     def is_punch_to(self, address: str) -> bool:
@@ -69,9 +69,10 @@ class ConnectPlan(NamedTuple):
     def on_connected(self, connection: tcp.Connection | None) -> None:
         """Send the relay token (`opening`) over a new connection, if there is one.
 
-        libzmq sends the 10 bytes of its signature, and then waits for the other end's. The relay takes the opening out,
-        whether it comes before or after them. libzmq's SOCKS client would do this too, but 4.3.5 overruns a buffer
-        if the proxy's reply arrives in certain pieces, and a relay is not trusted.
+        libzmq writes its 10-byte protocol signature to the same connection, and then waits for the peer's signature.
+        The relay removes the token from the stream, whether it arrives before or after the signature. libzmq's SOCKS
+        client could send the token instead, but in version 4.3.5 an untrusted relay could overrun its buffer with a
+        fragmented reply.
         """
         if self.opening and connection is not None:
             tcp.write(connection, self.opening)

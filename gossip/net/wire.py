@@ -4,8 +4,10 @@ A control message is one msgpack frame `[version, kind, field, ...]`. A payload 
 codec/ decodes. Nothing here allocates more than the frame's own size times a small constant, because msgpack is given
 limits before it runs: without them, a 10 MB frame of empty arrays costs 751 MB.
 
-Fields after the known ones are ignored, and an unknown kind is decoded as `Unknown` or `PayloadKind.UNKNOWN`, so
-callers need no code for either. protocol/interface/compatibility.py says how to add them.
+For forward compatibility, unknown trailing fields are ignored, and an unknown kind of message is decoded as `Unknown`
+or `PayloadKind.UNKNOWN`. protocol/interface/compatibility.py explains how to add fields and kinds.
+
+An `Update` is a member's membership record, not a model update. The ledger is the node's traffic counter.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ from gossip.protocol.interface.messages import (
     PayloadKind,
 )
 
-# A kind's number is its position here, so new ones go at the end.
+# A message type's number on the wire is its index in this tuple, so new types must be appended.
 _KINDS: tuple[type[Message], ...] = (
     messages.Ping,
     messages.PingRequest,
@@ -75,8 +77,8 @@ _FIELDS = {
     kind: {field.name: field.default for field in dataclasses.fields(kind) if field.init}
     for kind in (*_KINDS, messages.Update, messages.Status, Greeting)
 }
-# Fields that are always sent. Later ones are left out where they have their defaults, so that older nodes can read the
-# message. A status had 15 fields in version 0.1.0.
+# The number of leading fields that are always sent, for each type. Further fields are omitted if they have their
+# default values, so that older nodes can read the message. A status had 15 fields in version 0.1.0.
 _REQUIRED_FIELD_COUNTS = {
     kind: FIELDS_OF_0_3.get(kind, sum(default is dataclasses.MISSING for default in defaults.values()))
     for kind, defaults in _FIELDS.items()

@@ -1,4 +1,6 @@
-"""Runs a PyTorch member with Adam, under any version of gossip. Prints its ticket, and at the end its loss.
+"""Trains a small PyTorch model with Adam as a swarm member, under any version of gossip.
+
+Prints its ticket (the invitation string with which other members join), and finally its relative loss.
 
 Usage: python adam_member.py FOLDER [TICKET]
 """

@@ -1,6 +1,6 @@
 """A TCP proxy that simulates a successful hole punch through two routers.
 
-Real simultaneous open almost never works on loopback, where a SYN to a closed port is refused at once.
+A real TCP simultaneous open almost never works on loopback, where a SYN to a closed port is refused immediately.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A home router on loopback that speaks PCP, NAT-PMP and UPnP, with the faults that real ones have."""
+"""A fake home router on loopback that speaks PCP, NAT-PMP and UPnP, and can imitate the faults of real routers."""
 
 from __future__ import annotations
 
@@ -28,15 +28,16 @@ class FakeRouter:
 
     def __init__(self, *protocols: str) -> None:
         self.protocols = set(protocols)
-        self.outside = "11.0.0.2"
+        self.outside = "11.0.0.2"  # the router's external IP address
         self.table: dict[int, tuple[str, int, str, int]] = {}
-        self.grants = 0
+        self.grants = 0  # how often a mapping was created or renewed
         self.refuses = False
-        self.timed_lease_error = 0
-        self.idle_answer: dict[str, object] = {}  # if set, an idle service is listed first, and always answers this
-        self.renews_in_place = True
+        self.timed_lease_error = 0  # if not 0, the UPnP error code for any lease that is not permanent
+        # If set, the router lists an unused UPnP service first, which gives this response to every action.
+        self.idle_answer: dict[str, object] = {}
+        self.renews_in_place = True  # if False, a UPnP mapping must be deleted before it can be added again
         self.alter: Callable[[bytes], bytes] = lambda answer: answer  # applied to each datagram that it sends
-        self.answers_from: socket.socket | None = None
+        self.answers_from: socket.socket | None = None  # if set, UDP replies are sent from this socket
         self.may_answer_http = threading.Event()
         self.may_answer_http.set()
         self.control_url = "/control"
@@ -72,8 +73,8 @@ class FakeRouter:
         return f"HTTP/1.1 200 OK\r\nLocation: {self.location}\r\n\r\n".encode() if "UPnP" in self.protocols else b""
 
     def _pcp_or_nat_pmp(self, request: bytes) -> bytes:
-        result = 2 if self.refuses else 0
-        if request[0] == 2 and "PCP" in self.protocols:
+        result = 2 if self.refuses else 0  # result codes: 2 is "not authorized", 0 is success
+        if request[0] == 2 and "PCP" in self.protocols:  # the first byte is the version: 2 for PCP, 0 for NAT-PMP
             lifetime_s, inside, requested_port = struct.unpack("!4xI32xHH16x", request)
             port = self._map(inside, requested_port, lifetime_s, owner=request[24:36].hex())
             host = bytes(10) + b"\xff\xff" + socket.inet_aton(self.outside)
@@ -81,8 +82,8 @@ class FakeRouter:
         if "NAT-PMP" not in self.protocols:
             return b""
         if request[0] != 0:
-            return struct.pack("!BBH4x", 0, 0, 1)
-        if request[1] == 0:
+            return struct.pack("!BBH4x", 0, 0, 1)  # result 1: unsupported version
+        if request[1] == 0:  # opcode 0 asks for the external address; a reply's opcode is 128 higher
             return struct.pack("!BBH4x4s", 0, 128, result, socket.inet_aton(self.outside))
         inside, requested_port, lifetime_s = struct.unpack("!4xHHI", request)
         port = self._map(inside, requested_port, lifetime_s, owner="NAT-PMP")
@@ -111,7 +112,7 @@ class FakeRouter:
         if action == "AddPortMapping":
             return self._add(port, arguments)
         if port not in self.table:
-            return {"errorCode": 714}
+            return {"errorCode": 714}  # NoSuchEntryInArray
         if action == "DeletePortMapping":
             del self.table[port]
             return {}
@@ -125,7 +126,7 @@ class FakeRouter:
         if self.timed_lease_error and lifetime_s:
             return {"errorCode": self.timed_lease_error}
         if port in self.table and not self.renews_in_place:
-            return {"errorCode": 718}
+            return {"errorCode": 718}  # ConflictInMappingEntry
         inside = (arguments["NewInternalClient"], int(arguments["NewInternalPort"]))
         self.table[port] = (*inside, arguments["NewPortMappingDescription"], lifetime_s)
         self.grants += 1

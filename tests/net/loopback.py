@@ -25,7 +25,8 @@ from gossip.protocol.interface.messages import NO_GREETING
 from gossip.protocol.interface.wire_events import WireEvent
 
 # A generous timeout for operations that normally take milliseconds, since the machine may be busy. To show that code
-# does not wait for something, a test makes that thing take twice as long.
+# does not block on an operation, a test makes the operation take 2 * TIMEOUT_S, and checks that the code returns within
+# TIMEOUT_S.
 TIMEOUT_S = 15.0
 SWARM_KEY = b"s" * 32
 SPEC = b'{"name":"test"}'
@@ -115,7 +116,8 @@ def mint_ticket(*members: LoopbackNode, swarm_key: bytes = SWARM_KEY) -> Ticket:
 def _bound_socket() -> socket.socket:
     sock = socket.socket()
     sock.bind(("127.0.0.1", 0))
-    if sys.platform == "darwin":  # it ignores attempts on a socket that is only bound, but refuses them once connected
+    # MacOS silently drops connections to a socket that is only bound. It refuses them if the socket is connected.
+    if sys.platform == "darwin":
         sock.connect(_idle_server().getsockname())
     return sock
 
@@ -137,7 +139,8 @@ def closed_address() -> str:
 @contextlib.contextmanager
 def blackhole_address() -> Iterator[str]:
     """Yield an address that ignores connection attempts, like a firewall, because its listen backlog is full."""
-    if sys.platform == "darwin":  # a backlog of 0 means the maximum there, but a socket that is only bound will do
+    # On macOS a backlog of 0 means the maximum. But there, a bound socket that does not listen drops connections.
+    if sys.platform == "darwin":
         with socket.socket() as bound:
             bound.bind(("127.0.0.1", 0))
             yield f"127.0.0.1:{bound.getsockname()[1]}"
@@ -153,7 +156,7 @@ def blackhole_address() -> Iterator[str]:
 def run_in_network_namespace(prepare: str, script: str) -> None:
     """Run a Python script in a new network namespace, after the shell command `prepare`.
 
-    Skips the test if that fails.
+    Skips the test if the namespace cannot be created or `prepare` fails.
     """
     here = Path(__file__).parent
     unshare = ["unshare", "--net", "--map-root-user", "sh", "-c"]

@@ -1,4 +1,7 @@
-"""One peer of test_ledger_namespace.py. Sends traffic, idles, then prints the ledger's and the kernel's byte counts.
+"""One peer of test_ledger_namespace.py.
+
+It sends traffic, idles, and then prints two byte counts: from the node's traffic counter (`Ledger`), and from the
+kernel.
 
 Arguments: the role (listen or dial), the listener's IP, the network interface, and the seconds of traffic.
 """
@@ -19,7 +22,7 @@ from gossip.net.transport import ZmqTransport
 from gossip.protocol.interface.wire_events import LinkUp
 
 PORT = 7700
-RUN_S = 6.3  # after the traffic ends, only heartbeats are sent
+RUN_S = 6.3  # total duration; after `traffic_s` seconds, only heartbeats are sent
 KEYS = {role: KeyPair.from_secret(role.encode().ljust(32, b"-")) for role in ("listen", "dial")}
 # Ethernet 14, IPv4 20, TCP with timestamps 32. A pure ACK consists of these headers alone.
 PACKET_HEADER_BYTES = 66
@@ -53,6 +56,7 @@ def main(role: str, ip: str, interface: str, traffic_s: float) -> None:
     while (elapsed := time.perf_counter() - start_time) < RUN_S:
         node.poll(0.01)
         if elapsed < traffic_s:
+            # 222 and 223 bytes lie on either side of the size at which ZeroMQ switches to a longer frame header.
             node.send(peer, [rng.randbytes(rng.choice([0, 40, 222, 223, 900]))], "membership")
             if rng.random() < 0.1:
                 node.send(peer, [rng.randbytes(64), rng.randbytes(rng.choice([300, 20_000]))], "exchange")

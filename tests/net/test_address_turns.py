@@ -11,12 +11,12 @@ from gossip.protocol.interface.routes import meeting_point_address
 from gossip.protocol.interface.wire_events import DIAL_TIMEOUT_S, LinkRefused, LinkUp, WireEvent
 
 PEER = b"p" * 32
-POINT = meeting_point_address("meet.example:7701")
+POINT = meeting_point_address("meet.example:7701")  # the address of a rendezvous server
 ADDRESSES = f"192.168.1.10:7700,10.0.0.2:7700,{POINT}"
 
 
 def run_fetcher(working_address: str) -> tuple[list[tuple[str, float]], list[WireEvent]]:
-    """Run a fetcher whose seed answers only at `working_address`. Return its dials and the events that it forwards."""
+    """Run a fetcher whose peer answers only at `working_address`. Return its dials and the events that it forwards."""
     dials: list[tuple[str, float]] = []
     pending: list[WireEvent] = []
     forwarded_events: list[WireEvent] = []

@@ -41,7 +41,10 @@ def test_listen_errors_include_advice(make_node: MakeNode) -> None:
 
 
 def test_listen_succeeds_on_another_port_after_port_in_use(make_node: MakeNode) -> None:
-    """A restarted node may find its port taken. libzmq releases an address only some time after `close`."""
+    """A restarted node may find its port taken, and must then be able to listen on another port.
+
+    The failure is repeated to expose races, since libzmq frees a closed socket's resources asynchronously.
+    """
     member, node = make_node(), make_node(listens=False)
     for _ in range(100):
         with pytest.raises(NetworkError, match="in use"):
@@ -86,7 +89,7 @@ def test_listen_closes_socket_on_failure_after_bind(make_node: MakeNode, monkeyp
 
 @pytest.mark.parametrize("advertise", ["nonsense", "host:0", "udp://host:1", f"{'h' * 124}:7700"])
 def test_transport_rejects_invalid_advertised_address(advertise: str) -> None:
-    """The command line has the same length limit as a membership message."""
+    """An advertised address is sent in membership messages, so it must obey their length limit."""
     with pytest.raises(NetworkError, match=r"expected HOST:PORT of at most 128 characters"):
         ZmqTransport(KeyPair.new(), Ledger(), advertise=advertise)
     longest = f"{'h' * 123}:7700"

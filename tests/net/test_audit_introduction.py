@@ -1,4 +1,7 @@
-"""Tests that `gossip audit` reaches a member without an address through another member's introduction."""
+"""Tests that `gossip audit` reaches a member without an address through another member's introduction.
+
+In an introduction, a member that is connected to both sides tells the auditor at which address to reach the target.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Tests for links through a meeting point. On loopback they are relayed; tests/homes covers real hole punching."""
+"""Tests for links through a meeting point, a rendezvous and relay server for nodes behind NAT.
+
+On loopback the links are relayed. tests/homes covers real hole punching through NAT routers.
+"""
 
 from __future__ import annotations
 
@@ -133,7 +136,7 @@ def test_relayed_flood_is_charged_to_caller_address(
     a = make_node()
     b = registered_node(make_node, point)
     call(a, b)
-    b.on_useless(a.key, "TOO_LARGE", 10**9)
+    b.on_useless(a.key, "TOO_LARGE", 10**9)  # report 1 GB of junk from `a`, which exceeds its flood limit
     poll_until(lambda: a.events_of_type(LinkDown), a, b)
     guard = b._context.guard
     now = b._clock()

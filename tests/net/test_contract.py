@@ -127,7 +127,7 @@ def test_link_up_is_reported_once_at_each_end(backend: Backend) -> None:
     """The dialer's event has the dialed address, and the listener's has the dialer's advertised address."""
     a, b = backend.host(), backend.host()
     link(backend, a, b)
-    a.transport.dial(b.key, b.address, 1.0)  # it is up: nothing happens
+    a.transport.dial(b.key, b.address, 1.0)  # dialing a connected peer must do nothing
     send(a, b, b"so much later")
     backend.run_until(b.frames)
     assert a.events == [LinkUp(b.key, True, b.address)]

@@ -1,4 +1,8 @@
-"""Tests that flood control blocks abusive peers, and tolerates the occasional errors of healthy ones."""
+"""Tests that flood control blocks abusive peers, and tolerates the occasional errors of healthy ones.
+
+Each peer's public key and each IP address has a budget of CPU time. New connections and discarded messages
+(`on_useless`) are charged to it.
+"""
 
 from __future__ import annotations
 
@@ -241,7 +245,7 @@ def test_connection_flood_blocks_address_temporarily(make_node: MakeNode, monkey
 
 
 def test_peer_sending_endless_message_is_blocked(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    """libzmq cannot send such a message, so the check is patched to report one."""
+    """libzmq cannot send a message that never ends, so the backlog check is patched to report an overflow."""
     node, other = make_node(), make_node()
     connect(other, node)
     monkeypatch.setattr(tcp.BacklogGuard, "close_if_overflowing", lambda backlog_guard, now, has_hello: has_hello)

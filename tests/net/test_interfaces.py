@@ -73,7 +73,7 @@ for routes in (openvpn, wireguard):
 
 
 def test_stable_home_address_is_advertised_unless_a_vpn_hides_it() -> None:
-    """A tunnel that does not carry the internet's traffic changes nothing."""
+    """A tunnel counts as a VPN only while internet traffic is routed through it."""
     run_in_network_namespace(HOME_NETWORK_SETUP, VPN_SCRIPT)
 
 
@@ -101,7 +101,10 @@ TUNNELS = ("tun0", "tap0", "wg0", "ztabcdef12", "ProtonVPN", "Home WireGuard", "
 
 @pytest.mark.parametrize("name", [*TUNNELS, "wlan0", "Wi-Fi", "Ethernet 2", "macvtap0", "Neptune"])
 def test_vpn_without_flags_is_recognised_by_its_name(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
-    """Windows reports no flags, and a TAP device is not point-to-point. "tun" or "tap" within a name means nothing."""
+    """Windows reports no interface flags, and a TAP device is not point-to-point, so the name has to decide.
+
+    "tun" and "tap" count only at the start of a name.
+    """
     addresses = [(name, ipaddress.ip_address("10.8.0.2")), ("eth0", ipaddress.ip_address("3000::10"))]
     monkeypatch.setattr(interfaces, "_addresses", lambda: addresses)
     monkeypatch.setattr(interfaces, "outgoing_address", lambda: "10.8.0.2")
@@ -130,7 +133,7 @@ def test_wsl_nat_is_reported_and_not_used_as_gateway(monkeypatch: pytest.MonkeyP
 def test_meeting_point_warns_inside_docker_private_network(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, address: str, warns: bool
 ) -> None:
-    """A cloud machine has a private address too, and can be reached."""
+    """Only Docker's known addresses cause a warning: a cloud machine also has a private address, but is reachable."""
     monkeypatch.setattr(virtual_networks, "CONTAINER_MARKS", (tmp_path,))
     monkeypatch.setattr(virtual_networks, "outgoing_address", lambda: address)
     with meet.meeting_point(0, "127.0.0.1", None, None) as point:

@@ -1,4 +1,9 @@
-"""Tests for joining a swarm with a ticket, and for the error messages when that fails."""
+"""Tests for joining a swarm with a ticket, and for the error messages when that fails.
+
+A ticket is an invitation string that lists the members to dial (the seeds). A seed admits the newcomer with a welcome
+message, which holds the swarm's secret key and its experiment settings (the spec). A meeting point is a rendezvous
+server for seeds behind NAT.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +50,8 @@ def test_join_returns_key_and_spec_and_makes_node_a_member(make_node: MakeNode) 
         welcome = join_swarm(newcomer, mint_ticket(member))
     assert welcome == Welcome(member.key, SWARM_KEY, SPEC, Greeting(version=gossip.__version__, rule=""))
     newcomer.events.clear()
-    poll_until(lambda: newcomer.events_of_type(LinkUp), newcomer)  # handed on to the engine
+    # `join_swarm` must leave the LinkUp event for the next poll.
+    poll_until(lambda: newcomer.events_of_type(LinkUp), newcomer)
     assert newcomer.events_of_type(LinkUp) == [LinkUp(member.key, dialed=True, address=member.address)]
     connect(newcomer, third)
 
@@ -92,7 +98,7 @@ def test_welcome_omits_spec_that_newcomer_has(make_node: MakeNode) -> None:
 def test_failed_join_reports_reason_in_time(
     make_node: MakeNode, monkeypatch: pytest.MonkeyPatch, scenario: str, expected_error: str
 ) -> None:
-    """A failure that may be temporary is retried until the time is up; a final refusal ends the join at once."""
+    """A possibly temporary failure is retried until the timeout. A permanent refusal ends the join immediately."""
     is_transient = expected_error in TRANSIENT_CODES
     timeout_s = 1.5 if is_transient else 2 * TIMEOUT_S
     monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 1.0 if is_transient else 2 * TIMEOUT_S)
@@ -191,7 +197,11 @@ def test_clock_skew_between_members_is_reported(make_node: MakeNode) -> None:
 def test_join_with_backbone_adopts_swarm_features(
     make_node: MakeNode, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """Features computed on two machines have different checksums. If the backbones differ, the error names both."""
+    """A joining node uses the swarm's description of the features that a pretrained backbone computes.
+
+    It cannot use its own, because features computed on two machines have different checksums. If the backbones
+    themselves differ, the error names both.
+    """
     monkeypatch.setitem(BACKBONES, "other", replace(install(monkeypatch, tmp_path), name="other", sha256="b" * 64))
 
     def make_experiment(backbone: str, sample: int = 20) -> Experiment:
@@ -245,7 +255,7 @@ def test_join_error_lists_failed_meeting_point_first(make_node: MakeNode) -> Non
 
 
 def test_join_error_explains_private_addresses(make_node: MakeNode) -> None:
-    """A new ticket helps only after the seed has been made reachable."""
+    """The error must advise making the seed reachable first, since a new ticket alone would have the same addresses."""
     error, _ = failing_join("192.168.1.10:7700,[fd00::10]:7700", make_node(is_member=False))
     assert all(phrase in error for phrase in ("one network only", "--open-port", "--meet", "forward a fixed port"))
     assert error.count("new ticket") == 1 and error.endswith("then use its new ticket")
@@ -257,7 +267,7 @@ def test_join_error_explains_private_addresses(make_node: MakeNode) -> None:
 def test_join_error_does_not_blame_meeting_point_for_other_failures(
     make_node: MakeNode, codes: list[str], advice: str
 ) -> None:
-    """We are offline, or a second point knows that the member is gone."""
+    """In one case this machine is offline. In the other, a working meeting point reports that the member has left."""
     addresses = f"{meeting_point_address('a.example:7701')},{meeting_point_address('b.example:7701')}"
     error, _ = failing_join(addresses, make_node(is_member=False), *codes)
     assert advice in error and "whoever runs" not in error

@@ -1,4 +1,7 @@
-"""Compares the traffic ledger with the kernel's counters, for two nodes in network namespaces joined by a veth pair."""
+"""Compares a node's traffic counters (its ledger) with the kernel's interface counters.
+
+Two nodes run in separate network namespaces, joined by a veth pair.
+"""
 
 from __future__ import annotations
 

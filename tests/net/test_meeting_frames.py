@@ -1,4 +1,8 @@
-"""Tests a meeting point's parsers with seeded random input, and its rate limits in virtual time."""
+"""Tests the parsers and rate limits of a meeting point (a rendezvous and relay server).
+
+The parsers get seeded random input, and the rate limits run in virtual time. An opening is the start of a relay
+connection, which carries a one-time token.
+"""
 
 from __future__ import annotations
 
@@ -70,6 +74,7 @@ def test_corrupt_stream_gives_same_result_with_any_split() -> None:
 
 
 def test_parser_ignores_bytes_appended_to_frame() -> None:
+    # A Refusal frame (0x87) whose 8-byte body ends in the unknown bytes "new", then a KeepAlive frame (0x8a).
     assert parse([b"\x87\x08\x00\x00\x00\x07\x01new\x8a\x00"]) == ([frames.Refusal(7, 1), frames.KeepAlive()], "")
 
 

@@ -1,4 +1,8 @@
-"""Tests a meeting point (rendezvous and relay server) with its clients, on loopback."""
+"""Tests a meeting point (rendezvous and relay server) with its clients, on loopback.
+
+A node registers its public key at the server. When another node calls that key, the server introduces the two: each
+gets the other's address, and a one-time token for the relay.
+"""
 
 from __future__ import annotations
 
@@ -156,7 +160,7 @@ def harness() -> Iterator[Harness]:
 
 def test_call_gives_each_end_the_other_address(harness: Harness) -> None:
     harness.open()
-    with socket.socket() as holder:  # as the transport shares its port
+    with socket.socket() as holder:  # keeps the port bound but shareable, as the real transport does
         holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         holder.bind(("127.0.0.1", 0))
         port = holder.getsockname()[1]

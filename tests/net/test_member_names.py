@@ -43,7 +43,7 @@ def answer_as_member(transport: LoopbackNode) -> Node:
 
 
 def test_client_dials_peer_to_learn_name_of_member_behind_nat(make_node: MakeNode) -> None:
-    """The links are client - first - second - hidden.
+    """The nodes are connected in a chain: client - first - second - hidden.
 
     Only `second` knows the name of `hidden`, which cannot be dialed.
     """

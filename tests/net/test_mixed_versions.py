@@ -1,7 +1,7 @@
 """Tests that processes of version 0.3.0 and of the current version train in one swarm.
 
-The members are PyTorch loops: they speak the same protocol as the built-in trainer, and the older version has to
-compile only the kernels of exchanges for them.
+The members are PyTorch training loops. They speak the same protocol as the built-in trainer, but start faster, because
+the older version then has to compile only the Numba kernels for averaging.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def extract_older_version(folder: Path) -> Path:
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_members_of_0_3_0_train_with_new_ones(tmp_path: Path, request: pytest.FixtureRequest) -> None:
-    """An older member joins a new one, and a new one joins through the older one alone."""
+    """A 0.3.0 member joins a current member. A second current member then joins through the 0.3.0 member only."""
     if importlib.util.find_spec("torch") is None:
         pytest.skip("needs PyTorch")
     base_env = os.environ | {
@@ -98,8 +98,9 @@ def test_members_of_0_3_0_train_with_new_ones(tmp_path: Path, request: pytest.Fi
         key = events("older", "started")[0]["key"]
         older_seeds = tuple(seed for seed in older_ticket.seeds if seed[1].hex().startswith(key))
         start("last", new_env, replace(older_ticket, seeds=older_seeds).text())
-        # With the older member, Adam's second moments are sent with the parameter blocks, which the events count.
-        # Between new members, that happens only in the first offers.
+        # Exchanges (pairwise averaging) with the 0.3.0 member always send Adam's second moments along with the
+        # parameters, which the log reports as "momentum_mixed". Two current members do so only in their first
+        # exchanges.
         wait_until(lambda: len(second_moment_partners("older")) == 2)
         wait_until(lambda: all(key in second_moment_partners(name) for name in ("first", "last")))
         wait_until(

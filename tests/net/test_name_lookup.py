@@ -17,7 +17,7 @@ from gossip.protocol.interface.wire_events import FramesReceived, LinkRefused, L
 
 @pytest.fixture
 def name_server(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
-    """Fake DNS: quick.example resolves at once, unknown.example fails, and other names block until the event is set."""
+    """Fake DNS: quick.example resolves, unknown.example fails, and other names block until the event is set."""
     release = threading.Event()
 
     def getaddrinfo(host: str, port: int, **_: int) -> list[tuple]:
@@ -58,7 +58,7 @@ def test_finished_lookup_wakes_poll(
     a.poll(0)
     name_server.set()
     start_time = time.perf_counter()
-    a.poll(2 * TIMEOUT_S)  # returns for the answer, not for the dial's deadline
+    a.poll(2 * TIMEOUT_S)  # must return when the lookup finishes, long before the timeout
     assert time.perf_counter() - start_time < TIMEOUT_S
     poll_until(lambda: a.is_up(b.key), a, b)
 

@@ -1,4 +1,8 @@
-"""Tests, over real sockets, which nodes are still admitted after a ban has replaced the swarm key."""
+"""Tests, over real sockets, which nodes are still admitted after a ban has replaced the swarm key.
+
+The swarm key is the secret that all members share. Tickets (invitation strings) are derived from it, so replacing it
+revokes all earlier tickets.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,7 @@ class KeyringAfterBan:
 
     members: tuple[bytes, ...] = ()
     key: bytes = NEW_KEY
-    began: int = 7
+    began: int = 7  # the sequence number of the ban that introduced `key`
     earlier: tuple[EarlierKey, ...] = (EarlierKey(SWARM_KEY, 0),)
 
     def may_use(self, peer: bytes, earlier: EarlierKey) -> bool:
@@ -60,7 +64,7 @@ def test_member_without_old_key_mentions_ban_in_refusal(make_node: MakeNode) -> 
 
 
 def test_new_ticket_admits_and_keeps_swarm_id(make_node: MakeNode) -> None:
-    """The owner's signatures name the swarm, so its id must outlive its key."""
+    """The owner's signed commands include the swarm's id, so the id must stay the same when the key is replaced."""
     member, newcomer = make_node(), make_node(is_member=False)
     member.use_keys(KeyringAfterBan())
     text = mint(NEW_KEY, [(member.address, member.key)], now=time.time(), swarm=swarm_id(SWARM_KEY)).text()

@@ -32,7 +32,8 @@ GREETINGS = {
     "tls": b"\x15\x03\x01\x00\x02\x02\x46",
     "one that hangs up": b"",
 }
-DIALS = 100  # whether the connection fails before the hello is sent is a race
+# Dials per test. Many are needed to hit the race in which the connection closes before our first message is queued.
+DIALS = 100
 
 
 @contextlib.contextmanager
@@ -98,7 +99,7 @@ def machine_speed(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatc
 
 @pytest.mark.parametrize("greeting", GREETINGS.values(), ids=GREETINGS)
 def test_dial_of_foreign_service_fails_handshake(greeting: bytes) -> None:
-    """libzmq drops such a connection at once, and a blocking send without a connection would hang."""
+    """libzmq drops such a connection immediately, and a blocking send without a connection would hang."""
     with service(greeting) as address:
         assert dial_repeatedly(address) == ["NO_HANDSHAKE"] * DIALS
 
@@ -220,7 +221,7 @@ def test_backlog_guard_closes_connection_with_endless_message() -> None:
 def test_either_end_closes_link_with_endless_message(
     make_node: Callable[..., LoopbackNode], monkeypatch: pytest.MonkeyPatch, dials: bool
 ) -> None:
-    """libzmq cannot send such a message, so the count of received bytes is faked."""
+    """libzmq cannot send a message that never ends, so the count of received bytes is faked."""
     monkeypatch.setattr(tcp, "CHECK_EVERY_S", 0.0)
     node, other = make_node(), make_node()
     connect(*((node, other) if dials else (other, node)))
@@ -232,7 +233,7 @@ def test_either_end_closes_link_with_endless_message(
 
 
 def test_answer_zap_does_not_block_without_request(make_node: Callable[..., LoopbackNode]) -> None:
-    """libzmq may wake us for a peer that has already disconnected."""
+    """The authentication (ZAP) socket may be polled as readable for a peer that has already disconnected."""
     make_node()._incoming.admission.answer_zap(0.0)
 
 

@@ -30,7 +30,7 @@ each_protocol = pytest.mark.parametrize("protocol", CLIENTS)
 
 
 class Home:
-    """A router, and a machine behind it that wants port 7700."""
+    """A home network: a fake router, and a machine behind it that asks for a mapping of port 7700."""
 
     def __init__(self, stack: contextlib.ExitStack, monkeypatch: pytest.MonkeyPatch) -> None:
         self.router = stack.enter_context(contextlib.closing(FakeRouter()))
@@ -100,6 +100,7 @@ def test_pcp_is_preferred(home: Home) -> None:
 
 
 @each_protocol
+# Each router entry is (internal host, internal port, description, lifetime in seconds).
 @pytest.mark.parametrize("owner", [("192.168.1.11", 7700, "gossip", 0), (HOST, 7700, "forwarded by hand", 0)])
 def test_existing_mapping_of_another_owner_is_kept(home: Home, protocol: str, owner: tuple) -> None:
     home.enable_protocols(protocol)
@@ -131,7 +132,7 @@ def test_restarted_router_is_asked_again_and_its_new_address_reported(home: Home
     assert list(home.router.table) == [7700] and home.changes.empty()
     home.router.outside = "11.0.0.3"
     assert home.next_change() == "11.0.0.3:7700"
-    home.router.outside = "100.64.0.2"
+    home.router.outside = "100.64.0.2"  # carrier-grade NAT, which cannot be reached from the internet
     assert home.next_change() == ""
     home.router.outside = "11.0.0.4"
     assert home.next_change() == "11.0.0.4:7700"
@@ -148,7 +149,7 @@ def test_mapping_is_lost_only_when_its_lease_has_run_out(home: Home, monkeypatch
     home.router.alter = lambda answer: attempts.append(answer) or answer
     wait_until(lambda: len(attempts) > 4)
     assert home.changes.empty()
-    now_s[0] = 121.0
+    now_s[0] = 121.0  # just after the 120 s lease
     assert home.next_change() == ""
     home.router.refuses = False
     assert home.next_change() == "11.0.0.2:7700"
@@ -246,7 +247,7 @@ def test_restarted_node_takes_over_its_pcp_mapping(home: Home) -> None:
 
 
 def test_stalling_router_blocks_neither_open_nor_close(home: Home) -> None:
-    """The mapping that it grants too late is removed."""
+    """If the router grants the mapping only after `close`, the mapping is still removed."""
     home.enable_protocols("UPnP")
     home.router.may_answer_http.clear()
     with pytest.raises(NetworkError, match=r"did not finish answering within 0\.3 s"):
@@ -267,7 +268,7 @@ def test_answers_from_another_machine_are_ignored(home: Home, protocol: str) -> 
 
 def test_answer_with_another_nonce_is_ignored(home: Home) -> None:
     home.router.protocols = {"PCP"}
-    home.router.alter = lambda answer: answer[:24] + bytes(12) + answer[36:]
+    home.router.alter = lambda answer: answer[:24] + bytes(12) + answer[36:]  # zero the 12-byte nonce
     with pytest.raises(NetworkError, match="does not answer"):
         home.open()
 

@@ -99,7 +99,7 @@ def test_last_message_before_a_hang_up_arrives(make_node: MakeNode, proxy: Punch
 
 
 def test_lost_link_is_not_opened_again(make_node: MakeNode, proxy: PunchProxy) -> None:
-    """libzmq would go on connecting 200 times a second."""
+    """The socket must be closed when the link is lost, or libzmq would keep reconnecting 200 times a second."""
     a, b = make_node(), make_node()
     punch(a, b, proxy)
     proxy.disconnect()
@@ -145,7 +145,7 @@ def test_punch_from_banned_key_is_ignored(make_node: MakeNode, proxy: PunchProxy
 def test_flood_over_a_punched_link_is_cut_off(make_node: MakeNode, proxy: PunchProxy) -> None:
     a, b = make_node(), make_node()
     punch(a, b, proxy)
-    b.on_useless(a.key, "TOO_LARGE", 10**9)
+    b.on_useless(a.key, "TOO_LARGE", 10**9)  # report 1 GB of junk from `a`, which exceeds its flood limit
     poll_until(lambda: a.events_of_type(LinkDown) and is_idle(b), a, b)
     assert [event.peer for event in b.events_of_type(PeerCutOff)] == [a.key]
 
@@ -174,7 +174,7 @@ def test_punched_link_replaces_an_older_one_of_the_same_key(make_node: MakeNode,
 
 
 def test_first_of_two_opposite_punches_wins(make_node: MakeNode, proxy: PunchProxy) -> None:
-    """Both would need the same pair of ports, and two dialers cannot shake hands."""
+    """Both punches would use the same pair of ports, and the handshake fails if both sides act as the dialer."""
     a, b = make_node(), make_node()
     begin_punch(a, b, proxy)
     a.punch(b.key, proxy.addresses[0], dials=False)
@@ -210,7 +210,7 @@ def test_dial_and_a_punch_that_both_connect_leave_one_working_link(make_node: Ma
 def test_punch_rejects_host_names_and_limits_acceptors(
     make_node: MakeNode, proxy: PunchProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """libzmq would look a name up in the thread that sends all heartbeats."""
+    """Host names are rejected because libzmq would resolve them on the thread that sends all heartbeats."""
     monkeypatch.setattr(incoming, "CONNECTING_ACCEPTORS_MAX", 2)
     node = make_node()
     for dials in (True, False):

@@ -1,4 +1,8 @@
-"""Tests for key files, permits, and the verification of the hello that opens every link."""
+"""Tests for key files, permits, and the verification of the hello that opens every link.
+
+The hello is the dialer's first message. It proves that the dialer holds a permit, an expiring credential derived from
+the swarm's secret key, and carries the hash of the dialer's experiment settings (the spec).
+"""
 
 from __future__ import annotations
 
@@ -109,7 +113,7 @@ def test_expiry_allows_one_minute_of_clock_skew() -> None:
 
 def test_other_protocol_version_is_refused() -> None:
     frame = bytearray(hello())
-    frame[4] = 9
+    frame[4] = 9  # the protocol version byte
     verdict = verifier().verify(bytes(frame), DIALER)
     assert refusal_code(verdict) == "BAD_VERSION"
     assert isinstance(verdict, HelloRefusal) and "version 9" in verdict.reason
@@ -123,7 +127,7 @@ def test_replies_round_trip() -> None:
 
 def test_refusal_of_a_future_version_is_still_understood() -> None:
     frame = bytearray(encode_refusal(HelloRefusal("BAD_VERSION", "use 2")))
-    frame[4] = 2
+    frame[4] = 2  # the protocol version byte
     assert parse_reply(bytes(frame), LISTENER) == HelloRefusal("BAD_VERSION", "use 2")
 
 
@@ -144,7 +148,7 @@ def test_parsers_raise_only_peer_error(noise: bytes, is_prefixed: bool) -> None:
             assert error.code in ("BAD_HELLO", "BAD_WELCOME", "BAD_VERSION")
 
 
-@given(st.integers(0, 57), st.integers(1, 255))
+@given(st.integers(0, 57), st.integers(1, 255))  # a hello without an address has 58 bytes
 def test_corrupted_hello_is_never_admitted(position: int, flip: int) -> None:
     frame = bytearray(hello(spec=SPEC))
     frame[position] ^= flip

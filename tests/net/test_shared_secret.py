@@ -22,7 +22,7 @@ ADDRESS = "gossip-0.gossip:7700"
 
 
 def test_all_nodes_derive_same_keys_from_secret_file(tmp_path: Path) -> None:
-    """Each machine derives the first node's key, and a valid ticket, by itself."""
+    """Each machine independently derives the first node's key and a valid ticket (an invitation to the swarm)."""
     path = tmp_path / "secret"
     first, other = read_shared_secret(path, may_create=True), read_shared_secret(path, may_create=False)
     assert is_private(path)

@@ -1,4 +1,8 @@
-"""Tests that clients that know a member's port but have no valid ticket cannot send it messages."""
+"""Tests that clients that know a member's port but have no valid ticket cannot send it messages.
+
+A ticket is an invitation to the swarm. After ZeroMQ's CURVE handshake, a client must prove that it has one in its first
+message, the hello.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Tests that tickets still parse after being mailed or pasted, and that corruption is detected."""
+"""Tests that tickets still parse after being mailed or pasted, and that corruption is detected.
+
+A ticket is the invitation string with which a node joins a swarm. It holds a permit (an expiring credential) and the
+addresses and public keys of the members to dial (the seeds).
+"""
 
 from __future__ import annotations
 

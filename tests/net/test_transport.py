@@ -220,7 +220,7 @@ def test_node_survives_connection_reset_with_unread_messages() -> None:
 
 
 def test_dial_of_unresponsive_seed_times_out(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The member exists but its loop is stuck: the handshake waits for authentication until the deadline."""
+    """The peer listens but is never polled, so it never authenticates us, and the handshake times out."""
     monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 0.3)
     node, stuck = make_node(), make_node()
     node.dial(stuck.key, stuck.address)
@@ -269,7 +269,11 @@ def test_close_is_prompt_and_leaks_no_threads_or_descriptors() -> None:
 
 
 def test_detour_gets_full_timeout_after_failed_direct_dial() -> None:
-    """Over a slow connection, half of the timeout is too short for the detour. Direct dials are still retried."""
+    """A detour is a fallback route, such as a proxy.
+
+    The first dial splits its timeout between the direct route and the detour. Half may be too short on a slow
+    connection, so the next dial gives the detour the whole timeout. The dial after that tries both routes again.
+    """
     timeout_fractions = []
     redirected_addresses = []
 

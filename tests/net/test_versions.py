@@ -1,4 +1,8 @@
-"""Tests wire compatibility: this version reads and writes the frames of 0.3.0, and ignores what later versions add."""
+"""Tests wire compatibility: this version reads and writes the frames of 0.3.0, and ignores what later versions add.
+
+A hello and a welcome are the first two messages on a link. A greeting states a node's version and features; version
+0.3.0 sends none. An `Update` is a member's membership record, which contains its `Status`.
+"""
 
 from __future__ import annotations
 
@@ -108,6 +112,7 @@ class Member:
     def statuses_listed_to(self, peer: bytes) -> list[list[Any]]:
         """Return the fields of each status in the answer to a MembersRequest, as they are on the wire."""
         self.receive(peer, RECORDED["members request"])
+        # The frame is [version, kind, updates], and the status is at index 4 of an update.
         return [entry[4] for entry in msgpack.unpackb(self.sent[-1][1][0])[2]]
 
 
@@ -138,6 +143,7 @@ def test_second_moments_flag_uses_speed_field_only_for_old_peers() -> None:
     member.receive(KEY, RECORDED["adam"])
     status = member.node.membership.members[KEY].status
     assert (status.speed, status.has_second_moments) == (0, True)
+    # From index 15, a status has the fields speed, scores, has_last_scores and has_second_moments.
     assert [fields[15:] for fields in member.statuses_listed_to(KEY)] == [[1], [1]]
     assert [fields[15:] for fields in member.statuses_listed_to(OTHER)] == [[0, [], False, True]] * 2
 
@@ -158,6 +164,7 @@ def test_fields_of_later_versions_are_ignored(message: msg.Message) -> None:
     extra_fields = [7, "text", [b"bytes", 0.5]]
     if getattr(message, "updates", ()):
         for entry in values[-1]:
+            # Index 4 of an update is its status. Fill in the omitted defaults before appending.
             entry[4] += [field.default for field in dataclasses.fields(msg.Status)][len(entry[4]) :] + extra_fields
             entry += extra_fields
     # trailing defaults were omitted
@@ -174,6 +181,7 @@ def test_longer_header_hello_and_greeting_are_read() -> None:
 
 
 def test_missing_fields_are_still_an_error() -> None:
+    # A ping without its updates, a status with only two fields, and a negative message kind.
     for values in ([msg.VERSION, 0, 7], [msg.VERSION, 3, [[KEY, "", 0, 0, [1, 1]]]], [msg.VERSION, -1]):
         with pytest.raises(PeerError, match="DECODE_FAILED"):
             wire.decode_message(msgpack.packb(values))
@@ -186,8 +194,9 @@ def test_unknown_kinds_are_ignored_without_penalty() -> None:
     member.events.clear()
     member.sent.clear()
     member.receive(KEY, LATER_KIND)
+    # Byte 1 of a header is the payload's kind, and 0x63 is not a known kind.
     member.receive(KEY, RECORDED["header"][:1] + b"\x63" + RECORDED["header"][2:], bytes(msg.BODY_BYTES_MAX))
-    member.receive(KEY, msgpack.packb([msg.VERSION, 7, 0x63, 1, "BUSY", []]))
+    member.receive(KEY, msgpack.packb([msg.VERSION, 7, 0x63, 1, "BUSY", []]))  # message kind 7 is Refusal
     assert (member.events, member.penalty_codes, member.sent) == (["message_ignored"], [], [])
 
 

@@ -74,8 +74,8 @@ def test_wrong_field_types_raise_only_peer_error(fields: list[object], kind: int
 
 
 def test_nesting_and_sizes_are_bounded_before_parsing() -> None:
-    """Unbounded, a frame of nothing but empty arrays costs a hundred times its size in memory."""
-    _decodes_or_is_refused(b"\x91" * 60_000)
+    """Without limits, decoding a frame of empty arrays would take about a hundred times its size in memory."""
+    _decodes_or_is_refused(b"\x91" * 60_000)  # 60,000 nested msgpack arrays
     _decodes_or_is_refused(msgpack.packb([1, 5, [[]] * 60_000]))
     _decodes_or_is_refused(msgpack.packb([1, 5, {n: n for n in range(9)}]))
     with pytest.raises(PeerError, match="TOO_LARGE"):
@@ -138,14 +138,14 @@ def test_header_round_trip() -> None:
 
 
 def test_invalid_headers_raise_specific_codes() -> None:
-    """Another experiment, another version, a wrong length: each has its code."""
+    """A wrong version, a wrong experiment hash and a malformed header each raise a different error code."""
     frame = wire.encode_header(msg.Header(msg.PayloadKind.OFFER, 0, 1, 2), SPEC_HASH)
     for damaged, code in (
         (b"\x09" + frame[1:], "BAD_VERSION"),
         (frame[:2] + b"another!" + frame[10:], "BAD_SPEC"),
         (frame[:-1], "DECODE_FAILED"),
         (frame + bytes(msg.HEADER_BYTES_MAX), "DECODE_FAILED"),
-        (frame[:-16] + b"\xff" * 8 + frame[-8:], "DECODE_FAILED"),
+        (frame[:-16] + b"\xff" * 8 + frame[-8:], "DECODE_FAILED"),  # a step count that is out of range
     ):
         with pytest.raises(PeerError) as exc_info:
             wire.decode_header(damaged, SPEC_HASH)
@@ -153,7 +153,7 @@ def test_invalid_headers_raise_specific_codes() -> None:
 
 
 def test_kind_of_frames_accepts_garbage() -> None:
-    """The ledger classifies frames before they are validated."""
+    """The traffic counter classifies frames before they are validated, so this function must never raise."""
     rng = random.Random(1)
     for _ in range(500):
         frames = [rng.randbytes(rng.randint(0, 5)) for _ in range(rng.randint(1, 2))]

@@ -1,8 +1,8 @@
 """Defines and encodes the frames that a node and a meeting point (rendezvous server) exchange.
 
 A frame is one byte for its kind, one for the length of its body, and the body. Later versions may append to a body.
-A relay connection to the same port begins with another byte (opening.py). Frames are not encrypted: they hold
-public keys, addresses and one-time tokens. This module does no I/O.
+Relay connections use the same port, and are recognised by their first byte (opening.py). Frames are not encrypted: they
+hold only public keys, addresses and one-time tokens. This module does no I/O.
 """
 
 from __future__ import annotations

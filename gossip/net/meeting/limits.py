@@ -1,4 +1,8 @@
-"""Resource limits and statistics of a meeting point (rendezvous server)."""
+"""Resource limits and statistics of a meeting point (rendezvous server).
+
+Nodes behind NAT register at a meeting point. A call is one node's request to connect to a registered node. The server
+answers with an introduction, which gives each side the other's address and a one-time token for the relay.
+"""
 
 from __future__ import annotations
 
@@ -36,8 +40,8 @@ class Limits:
     idle_s: float = 50.0  # idle timeout: three keep-alive intervals; a relayed link has a heartbeat every second
     token_s: float = 20.0  # lifetime of a relay token
 
-    relay_bytes_per_s: float = 2_500_000.0  # of each link, in each direction: 20 mbit/s
-    relay_bytes_per_day: float = 100e9  # of all links together; 0 for no relay
+    relay_bytes_per_s: float = 2_500_000.0  # limit for each relayed link, in each direction: 20 Mbit/s
+    relay_bytes_per_day: float = 100e9  # limit for all relayed links together; 0 disables the relay
 
 
 DEFAULTS = Limits()
@@ -58,7 +62,7 @@ class Counters:
     timed_out: int = 0
     malformed: int = 0
     oversized: int = 0
-    replayed: int = 0  # proofs and tokens that are used up, expired or forged: the point cannot tell these apart
+    replayed: int = 0  # key proofs and tokens that were reused, expired or forged; the server cannot tell which
 
 
 class RateLimiter:
@@ -81,7 +85,7 @@ class RateLimiter:
     def spend(self, amount: float, now: float) -> float:
         """Take `amount` tokens, even if that overdraws the bucket.
 
-        Return the seconds until it is back at zero, or 0.
+        Return the seconds until the balance is no longer negative, or 0 if the bucket is not overdrawn.
         """
         self._balance = self._refill(now) - amount
         return max(0.0, -self._balance / self._rate.per_s)

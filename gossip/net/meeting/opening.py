@@ -1,10 +1,12 @@
 """Encodes and parses the opening of a relay connection: a marker and a one-time token.
 
-The meeting point removes the opening from the stream, and sends no reply.
+The relay server (the meeting point) removes the opening from the stream, and sends no reply.
 
-libzmq makes the connection and writes ZMTP's signature, while the node writes the token into the same connection, so
-either may come first. libzmq then waits for the other end. Its SOCKS5 client could send a token by itself, but is not
-safe with an untrusted proxy: in 4.3.5, a reply that arrives in pieces overruns its buffer. No I/O is done here.
+Two writers share the connection: libzmq writes the signature of its wire protocol (ZMTP), and our code writes the
+opening. Either may arrive first. libzmq sends nothing more until the peer answers.
+
+libzmq's SOCKS5 client could send the token instead, but is not safe with an untrusted proxy: in version 4.3.5, a
+fragmented reply overruns its buffer. This module does no I/O.
 """
 
 from __future__ import annotations

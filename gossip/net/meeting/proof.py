@@ -1,8 +1,11 @@
-"""Proves to a meeting point that a node owns its CURVE key. Such keys cannot sign, so a key agreement is used.
+"""Proves to a meeting point (rendezvous server) that a node owns its ZeroMQ CURVE key.
 
-The point makes an X25519 key for each connection. Both sides compute the shared secret, and the node sends an HMAC made
-with it, so a proof is worthless on any other connection. A dishonest point may present a member's key as its own. It
-then learns only that HMAC, from which neither the shared secret nor CURVE's key (HSalsa20 of that secret) follows.
+CURVE keys cannot sign, so the proof uses a key agreement. The server generates an X25519 key for each connection, as
+the challenge. Both sides compute the shared secret, and the node sends an HMAC keyed with it. A proof therefore cannot
+be replayed on another connection.
+
+A dishonest server could send another member's public key as the challenge. It would learn only the HMAC, which reveals
+neither the two members' shared secret nor their CURVE key (HSalsa20 of that secret).
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ import time
 from gossip.net.meeting.limits import DAY_S, Counters, Limits, Rate, RateLimiter
 
 READ_BYTES = 32_768  # bytes per read; also the size of the write buffer at which reading pauses
-_BURST_S = 0.1
+_BURST_S = 0.1  # the rate limiter allows a burst of this many seconds' worth of bytes
 # The kernel grows a receive buffer to megabytes, which adds seconds of delay if the receiver is slow. So its size is
 # fixed at the rate limit times a long round trip, unless that exceeds Linux's default maximum (2 * net.core.rmem_max).
 _ROUND_TRIP_S = 0.1

@@ -1,4 +1,7 @@
-"""Runs a meeting point on a thread of its own. It has one listening socket, and opens no connection itself."""
+"""Runs a meeting point, the rendezvous and relay server for nodes behind NAT, on a background thread.
+
+The server has one listening socket, and never opens outgoing connections.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,8 @@ from gossip.platforms.limits import allow_open_files
 from gossip.platforms.network import socket_error_text
 
 _BACKLOG = 128
-# Open files besides admitted connections: asyncio accepts a backlog at a time, and closes the refused ones later.
+# File descriptors to reserve beyond the connection limit. asyncio accepts up to _BACKLOG connections at a time, and the
+# connections that we refuse are closed only later.
 _SPARE_FILES = 4 * _BACKLOG
 
 

@@ -1,5 +1,8 @@
 """Handles a meeting point's client connections (visitors): their registrations, introductions and relays.
 
+A meeting point is a rendezvous server for nodes behind NAT. In a call, one node asks for a registered node. The server
+then introduces the two, by sending each the other's address and a one-time token for the relay.
+
 Everything runs on one event loop. A client that breaks the protocol is counted and disconnected. A node only ever
 learns the address from which the other end of a call has connected, so a caller cannot direct it at a third party.
 """
@@ -34,13 +37,13 @@ class _Origin:
 
 @dataclass(slots=True)
 class _Introduction:
-    """A call whose tokens are valid. Both pairs name the caller first."""
+    """A call whose relay tokens have not expired. `visitors` and `tokens` are ordered (caller, callee)."""
 
     visitors: tuple[Visitor, Visitor]
     tokens: tuple[bytes, bytes]
     expires_at: float
-    is_offered: bool = False
-    first: Visitor | None = None  # the relay connection that waits for the other
+    is_offered: bool = False  # whether both sides have been told to use the relay
+    first: Visitor | None = None  # the relay connection that arrived first, and waits for the second
 
 
 class MeetingState:

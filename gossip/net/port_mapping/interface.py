@@ -20,7 +20,10 @@ class Gateway(NamedTuple):
 
 
 class Lease(NamedTuple):
-    """The router forwards `host`:`port`, its outside address, for `lifetime_s` seconds from the request."""
+    """A granted port mapping: the router forwards its external `host`:`port` for `lifetime_s` seconds.
+
+    The lifetime is counted from the request.
+    """
 
     host: IPv4Address
     port: int
@@ -50,7 +53,7 @@ class Client(ABC):
 
 
 class MappingError(NetworkError):
-    """No port was mapped. The text is the cause, as part of a sentence."""
+    """No port was mapped. The message gives the cause, as a clause to embed in a longer message."""
 
 
 class NoAnswerError(MappingError):
@@ -58,7 +61,7 @@ class NoAnswerError(MappingError):
 
 
 class WrongRouterError(MappingError):
-    """The gateway must not be asked, since a VPN bypasses it, or since it is part of this computer."""
+    """The gateway is unsuitable for port mapping: a VPN bypasses it, or it is a virtual router in this computer."""
 
 
 class NoPublicAddressError(MappingError):

@@ -1,7 +1,7 @@
 """Keeps one port mapped at the router: tries each protocol, renews the lease, and removes it at the end.
 
 One thread makes all requests, so that a router that stalls cannot hold up `open` or `close`.
-A renewal is the same request as the first, so it also repairs what a restarted router has forgotten.
+A renewal repeats the original request, so it also recreates a mapping that the router lost in a restart.
 """
 
 from __future__ import annotations
@@ -34,12 +34,15 @@ from gossip.net.port_mapping.upnp import UpnpClient
 class Timing:
     """The lease duration, renewal intervals and timeouts of a port mapping, in seconds."""
 
-    lease_s: int = 120  # how long a mapping outlives a crash; the least that PCP routers should grant (RFC 6887, 15)
-    renewal_s_min: float = 4.0  # RFC 6887, 11.2.1
-    renewal_s_max: float = 60.0  # also how long a restart or a new address of the router goes unnoticed
-    answer_s: float = 1.25  # for each protocol; a router may delay its answer to a UPnP search by 1 s
-    open_s: float = 6.0  # allows all three protocols to time out, plus UPnP's HTTP requests
-    close_s: float = 0.9
+    # The lease to request, which is also how long a mapping outlives a crash. 120 s is the shortest lease that PCP
+    # routers should grant (RFC 6887, section 15).
+    lease_s: int = 120
+    renewal_s_min: float = 4.0  # shortest interval between renewals (RFC 6887, section 11.2.1)
+    # Longest interval between renewals. A router's restart or new address is noticed within this time.
+    renewal_s_max: float = 60.0
+    answer_s: float = 1.25  # timeout for each protocol; a router may delay its answer to a UPnP search by 1 s
+    open_s: float = 6.0  # timeout of `open`; enough for all three protocols to time out, plus UPnP's HTTP requests
+    close_s: float = 0.9  # timeout of `close`
 
 
 class PortMapping:

@@ -1,6 +1,6 @@
 """A client of the NAT Port Mapping Protocol (RFC 6886), for one TCP port.
 
-The protocol has no nonce. An answer counts if it comes from the gateway to the request's random source port.
+The protocol has no nonce. A reply is accepted if it comes from the gateway to the request's random source port.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Lists a UPnP router's connection services, and calls their actions (UPnP Device Architecture 1.1, sections 2 and 3).
 
-Requests go to the gateway alone, without proxies or redirects. miniupnpc is not used: it chooses among several services
-only after its own search, which fetches whatever address any device on the network names.
+Requests go only to the gateway, without proxies or redirects. The miniupnpc library is not used, because it can choose
+among several services only after running its own discovery, which fetches any URL that any device on the network
+announces.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from gossip.net.port_mapping.interface import Gateway, MappingError, NoAnswerErr
 from gossip.net.port_mapping.ssdp import is_gateway_url
 
 _TIMEOUT_S = 10.0  # timeout of one connect or read
-_ANSWER_BYTES_MAX = 2**18  # a description has a few kB
+_ANSWER_BYTES_MAX = 2**18  # largest response to read; a device description is only a few kB
 _CONNECTION = re.compile(r"urn:[\w.-]+:service:WAN(IP|PPP)Connection:\d", re.ASCII)
 _ELEMENT = re.compile(r"<(?:[\w-]++:)?(\w++)[^<>]*+>([^<]*)")  # an XML parser would fail on a stray "&"
 _ENVELOPE = (

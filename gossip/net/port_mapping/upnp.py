@@ -13,7 +13,8 @@ from gossip.net.tcp import source_address
 
 _DESCRIPTION = "gossip"  # shown in the router's list of mappings
 _OTHER_PORTS = 4  # random ports to try if the requested port is refused; with UPnP, the client chooses
-# Error codes. The standard refuses a timed lease with 725; some routers say "invalid arguments" or "action failed".
+# Error codes after which a permanent lease is requested instead of a timed lease. The standard code is 725, but some
+# routers send 402 ("invalid arguments") or 501 ("action failed").
 _MAY_NEED_PERMANENT = ("725", "402", "501")
 _CONFLICT = "718"
 
