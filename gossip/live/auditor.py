@@ -1,4 +1,8 @@
-"""Downloads evidence of members' training work, without joining their swarm. `gossip.training.audit` verifies it."""
+"""Downloads evidence of members' training work, without joining their swarm. `gossip.training.audit` verifies it.
+
+An audit checks that a member really made the training steps that it claims. A member behind NAT is reached by hole
+punching, after an introducer (a member connected to both sides) has told each side the other's address.
+"""
 
 from __future__ import annotations
 
@@ -29,14 +33,14 @@ from gossip.protocol.interface.messages import (
 from gossip.protocol.interface.wire_events import DIAL_TIMEOUT_S, PUNCH_S, LinkRefused, LinkUp, WireEvent
 
 LINK_TIMEOUT_S = 5.0  # timeout for opening a link to a member
-INTRODUCERS_MAX = 8  # members that are asked to introduce us to one that cannot be dialed
+INTRODUCERS_MAX = 8  # most members to ask for an introduction to a member that cannot be dialed
 PUNCHES_MAX = 2  # hole punching attempts per member; more would fail at the same routers
 # Timeouts for the first part of the evidence, and for each later part. An honest member only has to finish its current
-# step and compute one gradient. A cheater would have to catch up on thousands of steps, which takes longer unless a
-# step takes less than a millisecond.
+# step and compute one gradient. A cheater would first have to compute the thousands of steps that it skipped, and
+# misses the timeout unless a step takes less than a millisecond.
 FIRST_PART_TIMEOUT_S = 10.0
 PART_TIMEOUT_S = 10.0
-FIRST_PART_STEPS = 3  # the first part may take this many of the member's steps, if that is longer
+FIRST_PART_STEPS = 3  # for a slow member, the first timeout is extended to the duration of this many steps
 BUSY_TIMEOUT_S = 60.0  # longest wait until a busy member accepts another audit
 SLOWEST_BYTES_PER_S = 20_000  # a slower download times out
 RETRY_S = 0.5  # delay before a refused request is repeated
@@ -79,7 +83,7 @@ class Auditor(SwarmClient):
 
     def __init__(self, permit: Permit, endpoints: Iterable[Endpoint]) -> None:
         self._unreachable: dict[bytes, str] = {}  # members that could not be dialed, and why
-        self._introducers: dict[bytes, str] = {}  # members that can introduce us, and where we see them: IP:PORT
+        self._introducers: dict[bytes, str] = {}  # the observed IP:PORT of each member that can introduce us
         self._answers: dict[bytes, Introduction | Neighbours] = {}  # each introducer's latest answer
         super().__init__(permit, endpoints)
         self._fetcher = Fetcher(self._transport, self.experiment.hash, PayloadKind.WORK, self._on_event)
@@ -138,7 +142,7 @@ class Auditor(SwarmClient):
         self._wait(lambda: key not in self._dials, LINK_TIMEOUT_S + meeting_points_timeout_s(addresses))
 
     def _get_introduced(self, key: bytes) -> None:
-        """Reach a member that cannot be dialed by hole punching.
+        """Use hole punching to reach a member that cannot be dialed.
 
         Other members are asked to introduce us, linked ones first.
         """
@@ -181,7 +185,7 @@ class Auditor(SwarmClient):
     def _request_status(self, key: bytes) -> Status:
         """Ask a linked member for its own status, since second-hand reports could be forged.
 
-        Return an empty one on a timeout.
+        Return an empty status on a timeout.
         """
 
         asked_at = time.perf_counter()

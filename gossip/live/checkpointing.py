@@ -27,7 +27,10 @@ class Checkpointing:
     """One node's checkpoints and backups."""
 
     def __init__(self, live: LiveNode, name: str, trainer: Trainer, model: Model, shard: int) -> None:
-        """Clean up the run's folder, and set up backups. Their name combines the run, the node's `name` and its key."""
+        """Remove temporary files from the run's folder, and set up backups.
+
+        The backup folder is named after the run, the node's `name` and its public key.
+        """
         run = live.folder
         experiment = live.entry.experiment
         self._live = live
@@ -46,7 +49,7 @@ class Checkpointing:
             self._backup = Backup(target, run, experiment, model, folder_name, on_done=self._on_backup)
 
     def restore(self) -> Resumed:
-        """Load the newest valid checkpoint into the trainer and the traffic ledger.
+        """Restore the trainer and the network traffic counters from the newest valid checkpoint.
 
         Checkpoints that the owner has rolled back are skipped. If that leaves none, the model has to come from other
         members. Without any checkpoint, the node begins at step 0.
@@ -92,7 +95,7 @@ class Checkpointing:
     def roll_back_checkpoints(self, commands: Sequence[Command]) -> None:
         """Set aside the checkpoints that these commands have rolled back.
 
-        If none would remain, leave that to `restore`.
+        If all checkpoints were rolled back, do nothing: `restore` handles that case.
         """
         for path in self._checkpoints.paths():
             with contextlib.suppress(SpecError, OSError):  # skip damaged checkpoints
@@ -144,7 +147,10 @@ class Checkpointing:
         self._checkpoints.forget_older()
 
     def back_up_last(self, asked_at: StopRequestTime) -> None:
-        """Make a final backup, which includes the run's result, and wait for it. See `Backup.last` for `asked_at`."""
+        """Make a final backup, which includes the run's result, and wait for it.
+
+        `asked_at` returns the time at which the user asked the node to stop, if that has happened. See `Backup.last`.
+        """
         paths = self._checkpoints.paths()
         if self._backup is not None and paths:
             reason = self._backup.last(paths[0], asked_at)

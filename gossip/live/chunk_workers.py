@@ -1,4 +1,8 @@
-"""Reads, writes and downloads data set chunks for the engine: one thread for disk access, and one per download."""
+"""Reads, writes and downloads data set chunks for the engine: one thread for disk access, and one per download.
+
+A chunk is one file of samples, and a piece is the part of a chunk that fits into one message. The engine drives the
+node's protocol. It requests each operation with an `Effect` object, and receives the result as an event.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Downloads bytes from members, one message at a time. Used by code that polls a transport without an `Engine`.
 
-The caller knows the request to send and what the bytes mean. The fetcher matches replies to requests, keeps a window
-of them in flight and asks again. All other events, known or not, go to the caller unchanged.
+The caller builds the requests and interprets the bytes. The fetcher matches replies to requests, keeps several requests
+in flight, and retries failed requests. Events that are not replies are passed to the caller unchanged.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from gossip.net.transport import ZmqTransport
 from gossip.protocol.interface.messages import PIECE_BYTES, Message, PayloadKind, Refusal
 from gossip.protocol.interface.wire_events import FramesReceived, LinkDown, LinkUp, WireEvent
 
-WINDOW = 8  # pieces requested at once
-DIAL_EVERY_S = 2.0  # interval between dials to the seeds while no member is linked
+WINDOW = 8  # number of requests in flight; each asks for one message-sized piece of the data
+DIAL_EVERY_S = 2.0  # interval between dials to the seeds (bootstrap peers) while no member is connected
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,9 +36,9 @@ class Reply:
 class Timeouts:
     """How long a download waits, in seconds."""
 
-    window_s: float  # for the replies to one window of requests
-    retry_s: float  # before it asks again for a piece that was refused or has not come
-    stalled_s: float = math.inf  # without progress before it gives up
+    window_s: float  # timeout for the replies to one batch of up to WINDOW requests
+    retry_s: float  # delay before a refused or unanswered request is repeated
+    stalled_s: float = math.inf  # the download is abandoned after this long without progress
     total_s: float = math.inf
 
 

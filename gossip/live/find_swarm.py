@@ -1,4 +1,8 @@
-"""Finds a swarm's members from a command-line argument: a run's folder, a member's address, a ticket, or nothing."""
+"""Finds a swarm's members from a command-line argument: a run's folder, a member's address, a ticket, or nothing.
+
+A ticket is an invitation string. It holds some members' addresses and a permit, which is an expiring credential derived
+from the swarm's secret key. That key is replaced whenever a member is banned.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,8 @@ from gossip.spec.addresses import are_lan_only, is_address, normalise_addresses
 RUNS = Path("runs")
 PERMIT_S = 600.0  # validity of a permit made with a run folder's swarm key
 _LOCAL_HOSTS = ("localhost", "127.0.0.1", "[::1]")  # matched by port alone, since local nodes advertise other addresses
-# More base32 letters in a row than a word has. A mail may have put line breaks and quote marks between them.
+# Matches 40 base32 characters, more than any ordinary word has. An email client may have inserted line breaks and ">"
+# between them.
 _LOOKS_LIKE_A_TICKET = re.compile(r"(?:[A-Za-z2-7][\s>=]*){40}")
 
 
@@ -29,8 +34,8 @@ _LOOKS_LIKE_A_TICKET = re.compile(r"(?:[A-Za-z2-7][\s>=]*){40}")
 class FoundSwarm:
     """How to connect to a swarm, and the run's folder if this machine has it."""
 
-    permit: Permit | None  # None where the folder holds no swarm.json
-    endpoints: tuple[tuple[str, bytes], ...]  # (HOST:PORT or several, public key), best first
+    permit: Permit | None  # None if the run's folder has no swarm.json
+    endpoints: tuple[tuple[str, bytes], ...]  # (comma-separated HOST:PORT addresses, public key), in dialing order
     run: RunFolder | None
     swarm_id: bytes = b""  # b"" if it can be derived from the swarm key
 
@@ -73,7 +78,8 @@ def swarm_of_run(run: RunFolder) -> FoundSwarm:
     # This machine's own nodes first: they are the likeliest to be reached.
     local_nodes = [(file.address, bytes.fromhex(file.key)) for file in files]
     known_members = [(endpoint.address, endpoint.key_bytes) for file in files for endpoint in file.endpoints()]
-    known_members.sort(key=lambda member: are_lan_only([member[0]]))  # a ticket has room for only a few
+    # List public addresses first, because a ticket has room for only a few members.
+    known_members.sort(key=lambda member: are_lan_only([member[0]]))
     endpoints: dict[bytes, str] = {}
     for address, key in (*local_nodes, *known_members):
         if address:
@@ -106,7 +112,7 @@ def latest_swarm_file(files: Iterable[SwarmFile]) -> SwarmFile:
 
 
 def with_known_members(ticket: Ticket, *roots: Path) -> Ticket:
-    """Return the ticket, extended by the members that local runs know of, since its own members may have left.
+    """Add the members that local runs know of to a ticket, since the members that it lists may have left.
 
     Args:
         ticket: The ticket to extend.
@@ -124,7 +130,7 @@ def with_known_members(ticket: Ticket, *roots: Path) -> Ticket:
 
 
 def newest_run() -> RunFolder:
-    """Return the run under runs/ that was begun last. Raises SpecError."""
+    """Return the most recently started run under runs/. Raises SpecError if there is none."""
     for folder in _newest_first():
         return RunFolder(folder)
     raise SpecError(f"no run under {RUNS}/; expected a run's folder, HOST:PORT of a member, or a ticket")

@@ -35,7 +35,7 @@ from gossip.training.interface import NodeTrainer
 
 
 class MainLoop:
-    """The main loop of a node that has founded or joined its swarm. Its threads start when it is made."""
+    """The main loop of a node that has founded or joined its swarm. The constructor starts the worker threads."""
 
     def __init__(
         self,
@@ -53,7 +53,7 @@ class MainLoop:
         Args:
             live: The node's transport, run folder and swarm membership.
             trainer: Trains the model.
-            stages: Splits each of the engine's effects into jobs for the worker threads.
+            stages: Splits each action that the engine requests into jobs for the worker threads.
             observe: Receives log events.
             data: Creates the workers for data set chunks, if the data arrives during training.
             post_to_loop: Runs a job on the thread of the user's training loop.
@@ -109,6 +109,7 @@ class MainLoop:
             sign=signer.sign,
         )
         transport.use_keys(self.engine.node.keys)
+        # Saves signed records of the members' contributions, which `gossip thanks` shows.
         self._thanks_writer = RecordWriter(live.folder.path, signer, time.perf_counter())
 
     def run(self, each_round: Callable[[], None], intercept: Callable[[WireEvent], bool] = lambda event: False) -> None:
@@ -161,7 +162,8 @@ class MainLoop:
         )
 
     def _on_worker_result(self, event: ev.Input) -> None:
-        if isinstance(event, ev.PayloadUnreadable):  # its size is not known any more: count it as the largest
+        # The payload's size is no longer known, so charge the sender's flood limit with the largest possible size.
+        if isinstance(event, ev.PayloadUnreadable):
             self._transport.on_useless(event.peer, event.code, BODY_BYTES_MAX)
         self.engine.handle(event)
 

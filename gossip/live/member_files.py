@@ -1,4 +1,7 @@
-"""Downloads data set files from members before this node's engine starts, since a newcomer needs a few to begin."""
+"""Downloads the first data set files from other members, which a joining node needs before it can train.
+
+A data set consists of chunks (files of samples) and a manifest that lists them.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,8 @@ from gossip.protocol.interface.messages import MANIFEST, Holdings, PayloadKind, 
 from gossip.protocol.interface.wire_events import FramesReceived, LinkDown, LinkUp, WireEvent
 
 FILE_TIMEOUT_S = 60.0  # timeout for getting one file from any member
-TIMEOUTS = Timeouts(window_s=3.0, retry_s=0.3, stalled_s=10.0)  # for one member; then the next one is asked
+# These timeouts apply to one member. When they expire, the next member is asked.
+TIMEOUTS = Timeouts(window_s=3.0, retry_s=0.3, stalled_s=10.0)
 
 
 class MemberFiles:

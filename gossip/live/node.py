@@ -1,4 +1,9 @@
-"""Runs one training node from start to end: sets up its keys, links, data and trainer, and saves its results."""
+"""Runs one training node from start to end: sets up its keys, links, data and trainer, and saves its results.
+
+Members train either on a common data set, or each on its own local data (`options.own`, `OwnData`). A ticket is the
+invitation string with which a node joins. The launcher is the parent process that starts several nodes on one machine,
+and the core is the protocol's state machine.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +68,7 @@ from gossip.training.trainer import Trainer
 from gossip.training.warmup import warm_up
 
 LAST_EVALUATION_S = 0.5  # a node that was told to stop evaluates its model for this long at most
-STEP_TIMEOUT_S = 1.0  # and waits this long for the current training step: a large batch must not delay Ctrl-C
+STEP_TIMEOUT_S = 1.0  # longest wait for the current step after a stop request, so that Ctrl-C is not delayed
 
 
 def run_node(experiment: Experiment | None, options: NodeOptions, console: Console) -> dict[str, Any]:
@@ -89,7 +94,9 @@ def run_node(experiment: Experiment | None, options: NodeOptions, console: Conso
             listen="",  # keep the previous port, which the restarting peers know
             ticket=options.ticket if options.secret_file else "",
             fresh=False,
-            budget=None,  # use the saved budget, since --total-epsilon would make another release
+            # Use the saved privacy budget. Applying --total-epsilon again would publish new noised statistics, and so
+            # spend more of the budget.
+            budget=None,
             waits_for_others=False,
             on_run_folder=lambda run: None,
         )
@@ -202,7 +209,10 @@ def _notify(options: NodeOptions, console: Console, line: str) -> None:
 
 
 def _traffic_bytes(ledger: Ledger) -> dict[str, int]:
-    """Return this process's network traffic, including downloads. The core's own counters also span restarts."""
+    """Return this process's network traffic in bytes, including HTTP downloads.
+
+    The core's counters are not used, because they include the traffic from before a restart.
+    """
     received = ledger.metered_bytes("received") + DOWNLOADED.total()
     return {"line_sent": ledger.metered_bytes("sent"), "line_received": received}
 
@@ -251,7 +261,7 @@ class _TrainingNode:
         if self.options.follow:
             transport.watch(standard_input().fileno(), self._on_standard_input)
         local_endpoints = [(transport.address, transport.key)] if transport.address else []
-        # The ticket is published this late so that a node that joins with it gets an answer.
+        # Publish the ticket only now, when this node is ready to answer the nodes that join with it.
         self.console.on_ticket(entry.ticket([*local_endpoints, *entry.seeds]).text())
         if not entry.seeds and not self.options.open_port:
             note = ticket_note([transport.address])
@@ -349,13 +359,16 @@ class _TrainingNode:
             if has_learnt and "epsilon" not in result and computed_head is None:
                 self._warn_if_run_too_short(result)
             self.checkpointing.forget_older()
-        # Before the last backup, so that the result need not wait for it.
+        # Report the result before the final backup, which may be slow.
         self.live.observe("finished", result | _traffic_bytes(self.live.ledger))
         self.checkpointing.back_up_last(lambda: self.stop.pressed_at)
         return result | {"run": str(self.live.folder.path)}
 
     def _head_from_sums(self) -> NDArray[np.float32] | None:
-        """Return a classifier head computed from private members' class sums, or None to keep the trained head."""
+        """Compute a classifier head from the per-class feature sums that differentially private members have shared.
+
+        Return None if the trained head should be kept.
+        """
         core = self.loop.engine.node
         members = core.membership.members
         banned = core.membership.banned
@@ -374,7 +387,8 @@ class _TrainingNode:
     def _evaluate_on_real_samples(self, parameters: NDArray[np.float32], *, is_trained: bool) -> dict[str, Any]:
         """Evaluate the final parameters on real held-out samples, after all links are closed.
 
-        `is_trained` means that they are the trained parameters, so that the peers' evaluations apply to them too.
+        `is_trained` is True if `parameters` come from training and not from class sums. The peers' evaluations then
+        apply to these parameters too.
         """
         dataset = self.data.guarantee.held_out() if isinstance(self.data, PrivateData) else self.data.dataset
         evaluation = self.model.evaluate(parameters, dataset.test_images, dataset.test_labels)
@@ -405,7 +419,7 @@ class _TrainingNode:
         self._report_findings()
 
     def _save_result(self, result: dict[str, Any], x: NDArray[np.float32] | None) -> dict[str, Any]:
-        """Save the model and the result in the run's folder. Returns the result, failed if they cannot be written."""
+        """Save the model and the result in the run's folder. Return the result, marked as failed if saving fails."""
         try:
             if x is not None:
                 self.live.folder.save_model(self.model, x, self.live.entry.experiment)

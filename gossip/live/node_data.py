@@ -1,4 +1,8 @@
-"""Opens the data set of a live node, which is either loaded before training or arrives in chunks during it."""
+"""Opens the data set of a live node, which is either loaded before training or arrives in chunks during it.
+
+A recipe describes a data set's source, shape and classes. A large data set consists of chunks (files of samples) and a
+manifest that lists them. If `recipe.is_own` is set, each member trains on its own local data instead.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +44,7 @@ from gossip.util.atomic_files import write_atomically
 
 SUGGESTED_SHARE = 0.01  # the suggested value of --share; analysis/common_sample.py measures its benefit
 FILES_CHECKED_MAX = 1_000  # how many files are checked to see whether a folder holds pictures
-MEMORY_DIVISOR = 4  # by default, a node's data set may take the free memory divided by this
+MEMORY_DIVISOR = 4  # by default, a node's data set may use 1/MEMORY_DIVISOR of the free memory
 
 
 class InMemoryData:
@@ -106,6 +110,7 @@ class OwnData(InMemoryData):
 
     def __init__(self, experiment: Experiment, prepared: Prepared, share: float) -> None:
         super().__init__(experiment, load_dataset(experiment.recipe, str(prepared.folder)))
+        # `prepared` is trained on, and `real` is the user's actual data. They differ only in PrivateData.
         self.prepared = self.real = prepared
         content, self._shared_count = serialise_shared_samples(self.dataset, share)
         self.shared = (content,) if content else ()
@@ -140,7 +145,10 @@ class OwnData(InMemoryData):
 
 
 class PrivateData(OwnData):
-    """Differentially private synthetic samples. For photos they encode class sums, and are sent to all members."""
+    """Differentially private synthetic samples, which replace a member's real data in training.
+
+    For photos, the samples encode the noised sum of each class's feature vectors, and are sent to all members.
+    """
 
     def __init__(self, experiment: Experiment, prepared: Prepared, guarantee: Guarantee) -> None:
         super().__init__(experiment, prepared, 0.0)
@@ -289,7 +297,7 @@ def _manifest(recipe: Recipe, data_dir: str, members: MemberFiles | None) -> tup
 
 
 def _fetch_first_chunks(files: ChunkFiles, recipe: Recipe, manifest: Manifest, members: MemberFiles | None) -> None:
-    """Get a chunk to train on and a held-out one, if there are none yet. Raises DataError, NetworkError."""
+    """Download one training chunk and one test chunk, unless present. Raises DataError or NetworkError."""
     files_by_number = dict(enumerate(chunk_files(recipe, manifest)))
     for part in PARTS:
         candidates = {number: file for number, file in files_by_number.items() if manifest.chunks[number].part == part}

@@ -1,8 +1,11 @@
 """Finds and locks the folder of an unfinished run that a node should resume. Without one, a new run begins.
 
-The folder of a run holds the node's key, swarm.json (how it gets into its swarm again) and, after a while, checkpoints.
-If the user names a folder, its run is resumed. If not, it is the newest one under runs/ that fits the experiment, the
-ticket and the key, is not finished, and is not in use. This module opens no sockets.
+A run's folder holds the node's key, its checkpoints, and swarm.json, which has the keys and addresses needed to rejoin
+the swarm. If the user names a folder, that run is resumed. Otherwise the node resumes the newest run under runs/ that
+matches the experiment, the ticket and the key, is not finished, and is not in use. This module opens no sockets.
+
+A ticket is the invitation string with which a node joins, and seeds are the members that it dials first. A node's
+incarnation number grows with each restart, so that peers can tell its new status from an outdated status.
 """
 
 from __future__ import annotations
@@ -39,45 +42,50 @@ from gossip.spec.addresses import normalise_meeting_points
 from gossip.spec.experiment import by_dotted_key
 from gossip.spec.members_data import Own
 
-UPDATE_EVERY_S = 10.0  # between updates of the member list in swarm.json
-UPDATE_AFTER_GROWTH_S = 1.0  # if the list has grown, so that a node that is killed early knows whom to redial
+UPDATE_EVERY_S = 10.0  # interval between updates of the member list in swarm.json
+# A shorter interval for when the list has grown, so that a node that is killed early can still find its peers.
+UPDATE_AFTER_GROWTH_S = 1.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeOptions:
     """The command-line options of one node."""
 
-    listen: str = ""  # "" means the previous start's, else the experiment's, or with a ticket any free port
+    # The address to listen at. "" reuses the address of the previous start. On a first start, "" means any free port if
+    # there is a ticket, and the experiment's setting otherwise.
+    listen: str = ""
     advertise: str = ""
     meet: tuple[str, ...] = ()  # HOST:PORT of meeting points in addition to the ticket's; ("none",) disables all
     open_port: bool | None = None  # ask the router for a port; None keeps the previous start's choice, if any
     ticket: str = ""  # "" starts a new swarm; with a secret, HOST:PORT of its first node
-    secret_file: Path | None = None  # takes the place of tickets
+    secret_file: Path | None = None  # a file with a secret that all members share, as an alternative to tickets
     shard: int | None = None
     data_dir: str = ""
     upload: str = ""
     key_file: Path | None = None
     run_dir: Path | None = None
     name: str = ""  # "" keeps the previous start's name, or else means "node"
-    fresh: bool = False  # begin a new run, even where there is one to resume
-    follow: bool = False  # the end of standard input ends the node
+    fresh: bool = False  # start a new run, even if an unfinished run could be resumed
+    follow: bool = False  # stop the node when standard input closes, that is, when its parent process exits
     waits_for_others: bool = False  # trains only once a line comes through standard input
     on_run_folder: Callable[[Path], object] = lambda run: None  # is called with the run folder once the node has it
-    on_notice: Callable[[str], object] = lambda line: None  # is called with each line on how others reach the node
+    # Called with each notice for the user, such as how peers can reach the node.
+    on_notice: Callable[[str], object] = lambda line: None
     swarm_key: bytes = field(default=b"", repr=False)  # 32 bytes agreed in advance for a new swarm; b"" for random
     join_within_s: float = JOIN_TIMEOUT_S  # how long to keep dialing members that do not answer yet
     detour: Detour | None = None  # a route to members that this machine cannot reach directly
     own: Own | None = None  # this member's own data
-    brought: str = ""  # the absolute path of those data, by which a restart finds the run
-    share: str = ""  # the part of those data that is sent to all members, such as "1%"
-    budget: Budget | None = None  # their differential privacy budget; None keeps the previous start's, if any
-    # The first member's data options. A new run's experiment has them already; a restart compares or reuses them.
+    brought: str = ""  # the absolute path of this member's own data; a restart finds its run by this path
+    share: str = ""  # the fraction of this member's data that is sent to all members, such as "1%"
+    budget: Budget | None = None  # the differential privacy budget; None keeps the budget of the previous start
+    # Options with which the founder describes its data. In a new run they are already part of the experiment. A restart
+    # compares them with the saved values, or reuses the saved values.
     classes: tuple[str, ...] = ()
     time: str = ""
     label: str = ""
     reading: ReadOptions = INFER
     cleared: tuple[str, ...] = ()  # options given as "": a restart does not keep their earlier values
-    new_run_command: str = ""  # the command that begins a new run with these options, for errors
+    new_run_command: str = ""  # the command that starts a new run with these options; shown in error messages
 
     @property
     def remedy(self) -> str:
@@ -140,7 +148,7 @@ class PreviousRun:
 
 @dataclass(slots=True)
 class FolderClaim:
-    """The run folder that this process has locked. `previous_run` is None where there is no run in it yet."""
+    """The run folder that this process has locked. `previous_run` is None if the folder holds no run yet."""
 
     lock: RunLock | None = None  # None: no folder is chosen yet
     previous_run: PreviousRun | None = None
@@ -245,7 +253,10 @@ def _explain_skipped_run(
 
 
 class NewKeys:
-    """The key pair for a new run: from the given file, from the run folder, from the person's identity, or new."""
+    """The key pair for a new run.
+
+    It is loaded from the given key file or the run folder, else derived from the user's identity, else generated.
+    """
 
     def __init__(self, options: NodeOptions, swarm: bytes) -> None:
         """Load, derive or generate the key pair for the swarm whose id is `swarm`. Raises GossipError."""
@@ -281,7 +292,10 @@ class SwarmFileWriter:
     """Keeps swarm.json up to date: our incarnation number, and the members we know."""
 
     def __init__(self, run: RunFolder, content: SwarmFile) -> None:
-        """Write `content` at once: a peer may only see an incarnation number that is on the disk. Raises SpecError."""
+        """Write `content` immediately. Raises SpecError if that fails.
+
+        The incarnation number must be saved before any peer sees it, or a restart after a crash could reuse it.
+        """
         self._folder = run.path
         self._content = content
         self._update_at = self._update_at_if_grown = 0.0

@@ -1,7 +1,10 @@
 """Starts a node with any trainer: it founds a swarm, joins one with a ticket, or rejoins after a restart.
 
-`LiveNode` is the start-up that `gossip node` and a user's own loop share. `open_transport` decides how a node reaches
-its peers. node_folder.py reads what an earlier start left in the run folder.
+`LiveNode` holds the start-up code that is shared by `gossip node` and users' own training loops. `open_transport`
+decides how a node reaches its peers. node_folder.py reads what an earlier start left in the run folder.
+
+A ticket is an invitation string that lists seeds, the members to dial first. A meeting point is a rendezvous server for
+nodes behind NAT. The incarnation number grows with each restart of a node.
 """
 
 from __future__ import annotations
@@ -43,10 +46,12 @@ from gossip.spec.experiment import name_of
 from gossip.spec.sections import NodeSpec
 
 if TYPE_CHECKING:
-    from gossip.rule import Rule  # it loads Numba, without which `gossip doctor` must run
+    # Imported for type checking only: it loads Numba, and `gossip doctor` must work without Numba.
+    from gossip.rule import Rule
 
 ANY_FREE_PORT = "tcp://*:0"
-# Options that a restart keeps, as it does the shard. The [node] section is read again, since it may have been edited.
+# Options that are saved and reused after a restart ("brought" is the path of the member's own data). The shard is saved
+# too. The experiment's [node] section is read again, since it may have been edited.
 SAVED_OPTIONS = ("name", "data_dir", "upload", "advertise", "listen", "share", "brought")
 
 
@@ -60,7 +65,7 @@ class Entry:
     seeds: tuple[tuple[str, bytes], ...]  # (address, public key) of members to dial; empty for the founder
     owner_key: OwnerKey | None = None  # set if this node founded a swarm whose experiment names no owner
     incarnation: int = 0
-    keys: SavedSwarmKeys = NO_KEYS  # from before a restart
+    keys: SavedSwarmKeys = NO_KEYS  # the swarm keys that were saved before a restart
     is_resuming: bool = False  # whether the node resumes, from its checkpoint or the initial model
 
     @property
@@ -79,7 +84,7 @@ def open_transport(
     advertise: str = "",
     names: tuple[str, str] = ("", DEFAULT_CODEC),
 ) -> ZmqTransport:
-    """Create a node's transport. A new way of reaching peers is added here and in NodeOptions.
+    """Create a node's transport. To support a new kind of connection, extend this function and NodeOptions.
 
     Args:
         keys: The node's key pair.
@@ -113,7 +118,7 @@ def _rule_and_codec_names(rule: Rule | None) -> tuple[str, str]:
 
 
 class LiveNode:
-    """A node's transport, its place in a swarm, its run folder and its event log. Use it as a context manager.
+    """A node's transport, swarm membership, run folder and event log. Use it as a context manager.
 
     Call `enter`, `open_folder` and `open_log` in this order, then pass the node to a MainLoop. They are separate so
     that the caller can check its model or its data in between: a node that cannot train leaves no folder behind.
@@ -257,7 +262,7 @@ def read_secret_and_ticket(options: NodeOptions, *, begins: bool) -> tuple[Share
         return secret, None
     ticket = secret.ticket(options.ticket, now=time.time())
     meeting_points = [point for point in options.meet if point != NONE]
-    # A secret does not list the first node's meeting points, so try this node's own.
+    # Unlike a ticket, a secret does not list the founder's meeting points. Try this node's meeting points instead.
     return secret, replace(
         ticket, seeds=tuple((with_meeting_points(address, meeting_points), key) for address, key in ticket.seeds)
     )
@@ -304,8 +309,8 @@ def enter(
         owner_key = secret.owner_key() if secret else OwnerKey.new()
         experiment = experiment.owned_by(owner_key.public)
     transport.become_member(swarm_key, experiment.canonical())
-    # With a secret this may be a first node that has lost its disk. Like after a restart, it then takes the state of
-    # the swarm, once the other members have reconnected.
+    # With a shared secret, the swarm may already exist: this node may be its founder, restarted with an empty disk. So
+    # the node is marked as resuming, and downloads the swarm's state once the other members have reconnected.
     return Entry(
         experiment=experiment,
         swarm_key=swarm_key,
@@ -427,7 +432,10 @@ def machine_settings(options: NodeOptions, experiment: Experiment | None, *, joi
 
 
 def listen(transport: ZmqTransport, endpoint: str, *, is_resuming: bool) -> None:
-    """Accept links at `endpoint`. If its port is taken, a restarted node picks another; others raise NetworkError."""
+    """Accept links at `endpoint`.
+
+    If the port is taken, a restarted node picks a free port, and a new node raises NetworkError.
+    """
     if endpoint == NONE:
         return
     try:
@@ -439,7 +447,12 @@ def listen(transport: ZmqTransport, endpoint: str, *, is_resuming: bool) -> None
 
 
 def _join(transport: ZmqTransport, ticket: Ticket, within_s: float, local_experiment: Experiment | None) -> Welcome:
-    """Perform the join handshake. An experiment without its backbone features has no hash, and is compared later."""
+    """Perform the join handshake.
+
+    The handshake normally compares the hashes of the two experiments. If the local experiment still lacks the
+    description of its pretrained backbone's features, it cannot be hashed yet, so `_swarm_experiment` compares it
+    afterwards.
+    """
     try:
         return join_swarm(
             transport,

@@ -1,4 +1,8 @@
-"""Signs an owner's command, broadcasts it to a swarm, and reports which members have confirmed it."""
+"""Signs an owner's command, broadcasts it to a swarm, and reports which members have confirmed it.
+
+The owner is the user whose key may pause, stop or reconfigure a run. A ban replaces the swarm's shared secret key, and
+so invalidates all tickets (invitation strings) that were derived from it.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,7 @@ from gossip.util.text import join_first_names
 
 CONFIRM_TIMEOUT_S = 10.0  # timeout for all members to confirm; longer than it takes to detect a dead member
 KEY_DIGITS_MIN = 8  # shortest prefix that identifies a member's key, as `gossip status` shows it
-SHOWN_MAX = 20  # members that an error lists
+SHOWN_MAX = 20  # most members that an error message lists
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +123,8 @@ def send_owner_command(
     if name == "set samples":
         _check_sample_target(int(value), client)
     latest_sequence = max((member.update.status.command for member in client.alive_members()), default=0)
-    # The sequence number follows the wall clock, so that two terminals never use the same one, and none is used again.
+    # Base the sequence number on the wall clock, so that commands from different terminals get different numbers, and
+    # no number is reused.
     command = key.command(client.swarm, max(latest_sequence + 1, int(time.time() * 1000)), name, value)
     if name == ROLLBACK:
         members = len(client.alive_members())

@@ -1,7 +1,10 @@
-"""Applies what a user has changed since a node's last start, or refuses it with the command that would apply it.
+"""Handles options that have changed since a node's last start.
+
+A change is applied if possible. Otherwise the error message shows the command that starts a new run with it.
 
 All members share the experiment, so nothing in it can change during a run: an option that contradicts it is an error.
-A member's own data are read again. Classes and columns that the swarm lacks are left out and reported.
+A member's local data (`Own`, the DATA argument on the command line) are read again. Classes and columns that the
+swarm's model does not have are left out and reported.
 """
 
 from __future__ import annotations
@@ -22,7 +25,8 @@ from gossip.spec.members_data import Own
 from gossip.spec.own_data import Prepared, is_prepared
 from gossip.spec.units import parse_duration
 
-# The user is told when these options are kept, because leaving one out may have been meant to remove it.
+# A restart reuses these options and tells the user so, because the user may have omitted an option in order to turn it
+# off.
 ANNOUNCED_OPTIONS = ("share", "upload", "advertise")
 
 

@@ -19,7 +19,7 @@ IDLE_TIMEOUT_S = 1.0  # once a parcel is complete, stop after this long without 
 def fetch_shared_samples(
     transport: ZmqTransport, spec_hash: bytes, seeds: Sequence[tuple[str, bytes]]
 ) -> tuple[bytes, ...]:
-    """Download the parcels of samples that the seeds currently share.
+    """Download the parcels (encoded sets of samples) that the given members currently share.
 
     Args:
         transport: The node's transport. Unrelated events are put back into it for the engine.

@@ -19,7 +19,8 @@ from gossip.spec import Experiment
 from gossip.spec.units import parse_duration
 
 OLDER = "<0.4.0"  # the "version" of a member that is too old to report its version
-UNHEARD = "unheard"  # the "state" of a member that is reported only by a node that has lost contact with it
+# The "state" of a member that we know of only through a node that has lost contact with it.
+UNHEARD = "unheard"
 Report = dict[str, Any]  # {"when": "now" | "past", "swarm": {...}, "nodes": [{...}, ...]}: what --json prints
 
 
@@ -107,7 +108,7 @@ def _past_node_report(node: NodeHistory, heard_s: float) -> Report:
 def _latest_result(result: Report | None, history: RunHistory) -> Report | None:
     """Return the result in run.json, reconciled with the events of the node's latest start.
 
-    A node that is killed or has a full disk writes no result, so the stored one may be from an earlier start.
+    A node that is killed or has a full disk writes no result, so the stored result may be from an earlier start.
     """
     if result is None or "nodes" in result:
         return result
@@ -194,7 +195,8 @@ def _node_report(member: MemberRecord, names: dict[str, str], latest_s: float) -
         "bytes_sent": status.bytes_sent,
         "bytes_received": status.bytes_received,
         "command": status.command,
-        # The age of this status. A second-hand status is older by as much as its run time lags behind the latest.
+        # The age of this status in seconds. A status that another member forwarded was already old on arrival. That
+        # delay is estimated from how far its run time lags behind the latest run time of any member.
         "heard_s": round(
             time.perf_counter() - member.received_at + (0.0 if member.is_first_hand else latest_s - status.run_s), 1
         ),

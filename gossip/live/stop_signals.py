@@ -41,7 +41,7 @@ def wait_to_be_stopped() -> NoReturn:
 class StopButton(contextlib.ExitStack):
     """Turns SIGINT and SIGTERM into a graceful shutdown.
 
-    Before `arm`, they end the process at once, as there is nothing to save yet.
+    Until `arm` is called, these signals end the process immediately, since there is nothing to save yet.
     """
 
     def __init__(self) -> None:

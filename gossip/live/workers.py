@@ -1,13 +1,16 @@
-"""A node's three worker threads: one for the trainer, one encodes and decodes messages, one writes to the disk.
+"""A node's three worker threads: for training, for encoding and decoding messages, and for writing to disk.
 
-The trainer's thread owns the parameters. Between two steps it does the jobs in its mailbox, and it waits there only
-while training is stopped or `train.steps_per_s` delays the next step. Jobs of an exchange need not wait for the end of
-a long step. Kernels release the GIL, so the codec thread and the network run beside them. Stages that
-touch a user's tensors go to a fourth thread, the user's own.
+The protocol engine requests work with `Effect` objects. One example is an exchange, in which two peers average a part
+of their models. Each effect is split into stages, and each stage runs on one thread.
 
-An exchange of a small model costs little arithmetic. Most of its time goes into waking threads whose code has left the
-CPU's caches during the last step. So the trainer's thread encodes and decodes such exchanges itself, and wakes the main
-loop once for all that it has done between two steps.
+The trainer's thread owns the parameters. Between two steps it runs the jobs in its mailbox (a queue). It blocks on the
+mailbox only while training is stopped or `train.steps_per_s` delays the next step. Exchange jobs can also run in the
+middle of a long step. The compute kernels release the GIL, so encoding and networking run in parallel with training.
+Stages that touch a user's tensors run on the thread of the user's training loop.
+
+For a small model, an exchange needs little arithmetic, and most of its time goes into waking threads whose CPU caches
+have gone cold. So the trainer's thread encodes and decodes such exchanges itself, and wakes the main loop only once for
+all jobs between two steps.
 """
 
 from __future__ import annotations
@@ -29,9 +32,10 @@ from gossip.training.effect_stages import EffectStages, Stage, is_effect_result
 from gossip.training.interface import NodeTrainer, WorkerThread
 
 SAVE_TIMEOUT_S = 10.0  # how long an exiting node waits for a checkpoint that is being written
-SMALL_MODEL_MAX = 1 << 19  # parameters; exchanges of a larger model are encoded and decoded on the codec thread
-# An evaluation's duration counts up to this multiple of its CPU time. Beyond that the process was probably suspended,
-# which must not postpone the next evaluation by ten times as long.
+SMALL_MODEL_MAX = 1 << 19  # exchanges of a model with more parameters are encoded and decoded on the codec thread
+# An evaluation's measured duration is capped at this multiple of its CPU time. The wait until the next evaluation is
+# ten times that duration, so without the cap, suspending the process during an evaluation would postpone the next
+# evaluation for far too long.
 SLOWDOWN_MAX = 20.0
 
 _Job = Callable[[], None]
@@ -222,7 +226,7 @@ class LiveWorkers:
                 job = mailbox.get(timeout=wait_s)
             except queue.Empty:
                 continue
-            if not isinstance(job, _Once):  # any other job may take long
+            if not isinstance(job, _Once):  # only exchange jobs are known to be short, so wake the main loop first
                 self._wake_if_due()
             if job is None:
                 return

@@ -138,7 +138,8 @@ def test_lost_link_ends_the_download_at_once(download: Any) -> None:
 
 
 def test_model_download_tolerates_frames_of_later_version() -> None:
-    """An event that could not be read must not count as the member's failure."""
+    """A frame that this version cannot decode must not make the download give up on the member that sent it."""
+    # Quantised blocks, as (scale, int8 values): one block of fours, and one of zeros.
     fours = (np.float32([4.0]), np.full(256, 127, np.int8))
     zeros = (np.float32([0.0]), np.zeros(256, np.int8))
     body = encode_fragment(Fragment(0, np.zeros(1, np.uint8), *fours, *zeros)).body

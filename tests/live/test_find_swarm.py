@@ -1,4 +1,4 @@
-"""Tests that `find_swarm` resolves run names, addresses and tickets."""
+"""Tests that `find_swarm` resolves run names, member addresses and tickets (invitation strings) to a swarm."""
 
 from __future__ import annotations
 
@@ -91,7 +91,11 @@ def test_ticket_needs_no_run_folder(experiment: Experiment) -> None:
 
 
 def test_invalid_ticket_is_not_echoed_in_error(experiment: Experiment) -> None:
-    """A ticket is a secret, and must stay out of logs. With three addresses, it also exceeds the longest file name."""
+    """A ticket is a secret, and must stay out of logs.
+
+    This ticket has three addresses, which makes it too long for a file name. Checking whether it names a folder must
+    not raise an OSError that quotes it.
+    """
     text = mint(b"k" * 32, [(f"127.0.0.1:{n}", KEYS[n]) for n in (1, 2, 3)], now=0.0).text()
     for broken in (text[:-8], f'"{text[:100]}1{text[101:]}"', f"gossip node --join {text[8:]}", text[:80]):
         with pytest.raises(NetworkError) as exc_info:

@@ -12,7 +12,7 @@ from gossip.live.node_data import _warn_of_unused_pictures
 
 @pytest.mark.parametrize("name", ["glyphs", "mnist"])
 def test_unused_pictures_cause_warning(name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Without it, users who join with their own pictures would expect the model to learn from them."""
+    """Without the warning, users who join with their own pictures would expect the model to train on them."""
     _warn_of_unused_pictures(find_recipe(name), str(tmp_path))
     assert not capsys.readouterr().err, "an empty folder needs no warning"
     (tmp_path / "cat").mkdir()

@@ -46,7 +46,10 @@ def write_node_files(run: RunFolder, keys: KeyPair) -> None:
 
 
 def test_changed_shard_is_rejected_on_restart(tmp_path: Path) -> None:
-    """This also holds for a shard derived from the node's key. Storing the rejected shard would break later starts."""
+    """A node must keep its data shard, even if the shard was derived from its key and not set with --shard.
+
+    If the new shard were saved instead of rejected, later starts would fail.
+    """
     run = RunFolder.create(EXPERIMENT, tmp_path / "run")
     keys = KeyPair.new()
     write_node_files(run, keys)
@@ -60,7 +63,10 @@ def test_changed_shard_is_rejected_on_restart(tmp_path: Path) -> None:
 
 
 def test_run_saved_without_scaling_key_still_resumes(tmp_path: Path) -> None:
-    """Shipped experiments have gained `train.scaling`. For a run that stored the key, a new value is a real change."""
+    """A run from an older version, whose spec.toml lacks `train.scaling`, resumes even if the experiment sets it.
+
+    If spec.toml does contain the key, a different value is a changed experiment, and is rejected.
+    """
     run = RunFolder.create(EXPERIMENT, tmp_path / "run")
     write_node_files(run, KeyPair.new())
     scaled_experiment = load("two-machines", {"train.scaling": "members"})
@@ -93,7 +99,10 @@ def test_node_section_can_change_between_restarts(tmp_path: Path) -> None:
 
 
 def test_restarted_joiner_reuses_its_port(tmp_path: Path) -> None:
-    """A joiner picks a free port, since [node] applies to the first node, and peers expect it there after a restart."""
+    """A joining node ignores the port in the experiment's [node] section, and picks a free port.
+
+    It must keep that port after a restart, because its peers know it by that address.
+    """
     run = RunFolder.create(EXPERIMENT, tmp_path / "run")
     keys = KeyPair.new()
     write_node_files(run, keys)
@@ -145,7 +154,7 @@ def test_running_run_of_same_experiment_is_reported(tmp_path: Path) -> None:
 
 
 def test_known_members_are_saved_once_a_second(tmp_path: Path) -> None:
-    """A founder that is killed before saving its peers would restart alone, unable to learn the run's progress."""
+    """New members must be saved soon: a founder that is killed before saving them cannot find them again."""
     keys = KeyPair.new()
     addresses = SwarmFileWriter(
         RunFolder.create(EXPERIMENT, tmp_path / "run"), first_swarm_file(EXPERIMENT, b"k" * 32, keys, ())
@@ -189,5 +198,5 @@ def test_mistyped_run_dir_is_not_created(tmp_path: Path) -> None:
 
 
 def test_leave_tolerates_deleted_folder(tmp_path: Path) -> None:
-    """A traceback here would hide the node's real error, that its result cannot be saved."""
+    """An exception from `release` would hide the node's real error, which is that its result cannot be saved."""
     FolderClaim(created_folder=tmp_path / "deleted").release()

@@ -17,6 +17,7 @@ from gossip.runs import RunFolder
 from gossip.runs.checkpoint import FORMAT
 from gossip.spec import load
 
+# Public keys in hex: of the owner's node (N0), two other live members, and a member that has left.
 N0, N1, N2, GONE = (digits * 8 for digits in ("a0a0b0b0", "a1a1b1b1", "a1a1c2c2", "deadbeef"))
 LIVING = [N0, N1, N2]
 KNOWN = [N0, N1, N2, GONE]
@@ -60,7 +61,10 @@ def test_error_truncates_long_member_list() -> None:
 
 
 def test_listed_rollback_time_selects_its_checkpoint(tmp_path: Path) -> None:
-    """Rounding down would select the previous checkpoint, which may be hours older. A rollback cannot be undone."""
+    """The error lists checkpoint times rounded up to a second, so that typing a listed time selects that checkpoint.
+
+    A rounded-down time would select the previous checkpoint, which may be hours older. A rollback cannot be undone.
+    """
     run = RunFolder.create(load("mnist-mlp"), tmp_path / "run")
     now = time.mktime((2026, 1, 5, 12, 0, 0, 0, 0, -1))
     run.checkpoints.folder.mkdir(exist_ok=True)
@@ -88,7 +92,8 @@ def make_names(direct: dict[str, str], reported: dict[str, dict[str, str]] | Non
     [
         make_names({N0: "", N1: "Bert", N2: "Anna"}),
         make_names({N0: ""}, {N0: {N1: "Bert", N2: "Anna"}}),  # behind NAT, and linked with the owner's node
-        make_names({N0: "", N1: "Bert", N2: "Anna"}, {N2: {N1: "Anna", N2: "Bert"}}),  # a lie changes nothing
+        # N2 reports false names, but what members say about themselves takes precedence.
+        make_names({N0: "", N1: "Bert", N2: "Anna"}, {N2: {N1: "Anna", N2: "Bert"}}),
     ],
 )
 def test_member_is_resolved_by_display_name(member_names: MemberNames) -> None:

@@ -1,4 +1,4 @@
-"""Tests that nodes with different update rules or codecs cannot link."""
+"""Tests that nodes cannot connect if they use different update rules (averaging algorithms) or codecs."""
 
 from __future__ import annotations
 
@@ -33,6 +33,8 @@ def node(rule: Rule | None) -> LiveNode:
 
 @contextlib.contextmanager
 def swarm(rule: Rule | None) -> Iterator[Ticket]:
+    """Run a one-node swarm with this rule, and yield a ticket (an invitation) for joining it."""
+
     def serve() -> None:
         while not stop.is_set():
             first.transport.poll(0.01)
@@ -52,7 +54,7 @@ def swarm(rule: Rule | None) -> Iterator[Ticket]:
 @pytest.mark.parametrize("older_end", ["accepting", "dialing"])
 @pytest.mark.parametrize("rule", [Rule(name="mine"), Rule(codec=Float32())])
 def test_rule_mismatch_error_names_both_rules(rule: Rule, older_end: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Either end's check is enough, since version 0.4.0 has none."""
+    """Version 0.4.0 does not compare rules, so the check must work even if only one side of the link makes it."""
     monkeypatch.setattr(f"gossip.net.{older_end}.rule_refusal", lambda *greetings: None)
     expected_error = (
         f"BAD_RULE.*'{rule.name}' with codec '{rule.codec.name}'.*swarm has rule 'gossip' with codec 'lattice'; ask"

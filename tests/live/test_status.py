@@ -77,7 +77,7 @@ def test_swarm_samples_falls_back_to_sum(experiment: Experiment) -> None:
 
 
 def test_second_hand_status_age_uses_run_time() -> None:
-    """A forwarded status can be seconds old. The run time in it shows how old."""
+    """A status that another member forwarded may be old. Its age is how far its `run_s` lags behind the latest."""
     assert _node_report(member_record(A, reported_by=B, run_s=50.0), {}, latest_s=57.0)["heard_s"] == pytest.approx(
         7.0, abs=0.2
     )
@@ -88,6 +88,7 @@ def test_second_hand_status_age_uses_run_time() -> None:
 
 
 def test_absent_classes_need_scores_from_all_members(experiment: Experiment) -> None:
+    # Each score is (class label, correct predictions, test samples). Class 0 is missing.
     scored_member = member_record(accuracy=0.9, scores=tuple((label, 1, 1) for label in range(1, 10)))
     assert _absent_classes([scored_member], experiment) == [experiment.recipe.classes[0]]
     assert _absent_classes([scored_member, member_record(B)], experiment) == [], (

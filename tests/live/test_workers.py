@@ -1,4 +1,8 @@
-"""Tests for LiveWorkers: jobs run during training, failures reach the main thread, and `close` stops the threads."""
+"""Tests for LiveWorkers: jobs run during training, failures reach the main thread, and `close` stops the threads.
+
+In an exchange, two nodes average blocks of their parameters. `PickBlocks` makes the initiator encode an offer,
+`Respond` makes its peer average and encode an answer, and `Apply` makes the initiator apply that answer.
+"""
 
 from __future__ import annotations
 
@@ -104,7 +108,10 @@ def test_steps_are_reported_until_stop() -> None:
 
 @pytest.mark.skipif(not IS_X86, reason="x86 alone is slow with denormals, and has the register")
 def test_trainer_thread_flushes_denormals() -> None:
-    """The momentum of dead units decays into denormals. With all parameters 0, the first layer's gradient is 0."""
+    """The momentum of dead units decays into denormal floats, which are slow on x86.
+
+    With all parameters 0, the first layer's gradient is 0, so its momentum becomes 0 only if denormals are flushed.
+    """
     trainer = make_trainer()
     trainer.x[:] = 0
     trainer.optimizer.arrays["momentum"][:] = 1e-40
@@ -155,7 +162,10 @@ def test_only_large_model_exchanges_use_codec_thread(is_small: bool) -> None:
 
 
 def test_results_are_batched_into_one_wake_before_long_job(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A wake-up costs about as much as a small exchange. But results must not wait for an evaluation to finish."""
+    """Waking the main loop costs about as much as a small exchange, so consecutive results share one wake-up.
+
+    That wake-up must come before a slow job such as an evaluation, or the results would be delayed.
+    """
     trainer = make_trainer()
     loop = FakeMainLoop(trainer)
     evaluation_gate = threading.Semaphore(0)
@@ -178,7 +188,7 @@ def test_results_are_batched_into_one_wake_before_long_job(monkeypatch: pytest.M
 
 @pytest.mark.usefixtures("is_small")
 def test_exchange_does_not_wait_for_the_end_of_a_long_step(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With 125 million parameters a step takes 0.2 s, and an exchange would wait for three steps."""
+    """With 125 million parameters a step takes 0.2 s. Offer, answer and apply would each wait for one such step."""
     trainer = make_trainer()
     loop = FakeMainLoop(trainer)
     has_begun, job_submitted, may_end = threading.Event(), threading.Event(), threading.Event()
