@@ -1,4 +1,4 @@
-"""Keeps an idle machine from going to sleep, since no system counts computing as activity.
+"""Keeps the machine from sleeping during training, since operating systems do not count CPU load as activity.
 
 The screen still turns off and locks. The system drops each kind of request when our process ends, even by a crash.
 """
@@ -18,8 +18,10 @@ if sys.platform == "win32":
 
 CAFFEINATE = "/usr/bin/caffeinate"
 APPLICATION, REASON = "gossip", "Training a model"  # desktops show these to the user
-BUS_TIMEOUT_S = 25.0  # generous, since a volunteer's node has the lowest priority and nothing waits for the reply
-# Each is a service, a path and a method.
+# Timeout of a D-Bus call. It is long because the node may run at the lowest CPU priority, and only a background thread
+# waits for the reply.
+BUS_TIMEOUT_S = 25.0
+# D-Bus methods, as (service, object path, method).
 GNOME_INHIBIT = ("org.gnome.SessionManager", "/org/gnome/SessionManager", "org.gnome.SessionManager.Inhibit")
 KDE_INHIBIT = (
     "org.freedesktop.PowerManagement",

@@ -96,9 +96,10 @@ class ChildGuard:
 
 
 def _signal_pipe() -> int:
-    """Returns a pipe from which the numbers of signals that would end us can be read.
+    """Return a pipe that receives the signal's number whenever SIGINT, SIGTERM or SIGHUP arrives.
 
-    A handler would not do: it waits for the main thread to wake, and a signal may reach another thread.
+    A Python signal handler is not enough. It runs only when the main thread wakes, and a signal that is delivered to
+    another thread does not wake the main thread.
     """
     assert sys.platform != "win32"
     reader, writer = os.pipe()

@@ -22,10 +22,15 @@ from gossip.platforms.folders import user_runtime
 from gossip.platforms.forks import close_in_forks
 
 Call = Callable[..., Any]
-"""(service, path, "interface.method", *strings or uint32s) -> the reply's first value. Raises OSError without one."""
+"""Calls a method: (service, path, "interface.method", *strings or uint32s) -> the reply's first value.
 
-TIMEOUT_S = 0.3  # the services are local, and a volunteer cannot react to a key press while it waits for one
-RETRY_AFTER_S = 60.0  # before a bus that timed out or is unusable is called again
+Raises OSError if the call fails.
+"""
+
+# Timeout of one call. It is short because the services are local, and `gossip volunteer` cannot react to user input
+# while a call blocks.
+TIMEOUT_S = 0.3
+RETRY_AFTER_S = 60.0  # delay before a bus that timed out or was unusable is tried again
 
 
 def system_bus() -> Bus:

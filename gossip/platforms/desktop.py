@@ -1,6 +1,6 @@
 """Desktop integration for `gossip volunteer` on Windows and macOS: idle time, metered networks, start at login.
 
-Linux desktops are queried over sockets, in apps/volunteer/.
+`gossip volunteer` trains in the background while a computer is idle. Its Linux integration is in apps/volunteer/.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def is_marked_metered() -> bool | None:
 
 
 def reload_time_zone() -> None:
-    """Follow a change of the time zone. On Windows a process keeps the one that it began with."""
+    """Reload the system's time zone. Does nothing on Windows, where a process keeps its initial time zone."""
     if sys.platform != "win32":
         time.tzset()
 

@@ -1,4 +1,4 @@
-"""Opens, replaces and protects files in the same way on all systems, and knows which names all of them accept."""
+"""Portable file operations: opening, replacing and protecting files, and choosing names that Windows accepts."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from gossip.platforms.shell import quote
 if sys.platform == "win32":
     from gossip.platforms import windows
 
-# Stands for a missing folder: not even an administrator can read or write there.
+# A placeholder for a missing folder. Every access to this path fails, even for an administrator.
 NOWHERE = Path("\\|nowhere" if sys.platform == "win32" else "/dev/null/nowhere")
 # Pauses between attempts to replace an open file. Readers and virus scanners keep a file open for milliseconds.
 RETRY_PAUSES_S = (0.001, 0.004, 0.015, 0.03, 0.05, 0.1, 0.1, 0.2, 0.5, 1.0)
-PATH_MAX = 247  # characters of a folder's path that Windows accepts by default; a file's may have 12 more
+PATH_MAX = 247  # longest folder path that Windows accepts by default; file paths may be 12 characters longer
 _DEVICE = re.compile(r"^(con|prn|aux|nul|com[0-9]|lpt[0-9])(?=\.|$)", re.IGNORECASE)
 _seek_lock = threading.Lock()
 
@@ -134,7 +134,8 @@ def is_private(path: Path) -> bool:
 def privacy_advice(path: Path) -> str:
     """Return advice on how to hide a secret file from other users, or "" if it is private. Raises OSError.
 
-    On Windows every copy of a file inherits its folder's access list, so that is corrected here, with a note.
+    On Windows a copied file inherits its folder's access list. So on Windows this function restricts the access list
+    itself, and prints a notice.
     """
     if is_private(path):
         return ""

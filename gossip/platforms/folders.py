@@ -1,7 +1,8 @@
 """Locates the user's folders for caches, settings and state. These folders may not exist yet.
 
-Linux and macOS have them in ~/.cache, ~/.config and ~/.local/state. Windows has all in %LOCALAPPDATA%, which does not
-roam: a node's key and a privacy ledger belong to one machine. XDG_CONFIG_HOME and XDG_STATE_HOME count on all systems.
+Linux and macOS use ~/.cache, ~/.config and ~/.local/state. Windows uses %LOCALAPPDATA% for all three, because that
+folder is not synchronised between machines: a node's key and the record of its spent privacy budget belong to one
+machine. XDG_CONFIG_HOME and XDG_STATE_HOME are respected on all systems.
 """
 
 from __future__ import annotations

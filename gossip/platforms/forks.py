@@ -1,7 +1,7 @@
 """Keeps a node's sockets and locks out of forked processes, such as the workers of PyTorch's DataLoader.
 
-Close-on-exec does not help, since these never call exec. A worker that outlived the node would keep its port bound, its
-links open and its run folder locked.
+Close-on-exec does not help, since such workers never call exec. A worker that outlived the node would keep the node's
+port bound, its connections open and its run folder locked.
 """
 
 from __future__ import annotations

@@ -27,10 +27,13 @@ ROOT = Path("/")
 PROCESS_NAME = "gossip-node"  # Linux keeps 15 characters of a name
 COUNT_EVERY_S = 5.0  # interval at which the nodes on this machine are counted
 COUNTED_MAX = 64  # the most nodes that can be counted on one Windows machine
-YIELD_FUNCTION = "SwitchToThread" if sys.platform == "win32" else "sched_yield"  # in C: offers the core to others
+# The name of the C function that yields the CPU to other threads.
+YIELD_FUNCTION = "SwitchToThread" if sys.platform == "win32" else "sched_yield"
 SYSCTL = ("/usr/sbin/sysctl", "hw")
 _OWN_NAME = Path("/proc/self/comm")
-_MEMORY_FILES = {  # by version: the files with the limit and the usage, and the file cache's key in memory.stat
+# For each cgroup version: (the file with the memory limit, the file with the usage, the file cache's key in
+# memory.stat).
+_MEMORY_FILES = {
     1: ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file"),
     2: ("memory.max", "memory.current", "inactive_file"),
 }
@@ -38,7 +41,11 @@ Group = tuple[Path, int]  # a group's folder, and the version of its files: 1 or
 
 
 def thread_time() -> float:
-    """Return this thread's CPU seconds. On Windows, return elapsed time: its 16 ms ticks are too coarse for a step."""
+    """Return this thread's CPU time in seconds.
+
+    On Windows, return elapsed time instead, because the CPU clock's 16 ms resolution is too coarse to time a training
+    step.
+    """
     return time.perf_counter() if sys.platform == "win32" else time.thread_time()
 
 
@@ -75,12 +82,16 @@ def allow_open_files(wanted: int) -> int:
 def available_cores(root: Path = ROOT) -> int:
     """Return the number of cores that this process may use, at least 1. proc and sys are mounted under `root`."""
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    # Round to the nearest: a thread too many is stopped for part of each period, one too few leaves half a core idle.
+    # Round a fractional CPU quota to the nearest integer. Rounding up gets the threads throttled, and rounding down
+    # leaves part of the quota unused.
     return max(1, min([cores, *(int(quota + 0.5) for quota in _quotas(root))]))
 
 
 def training_cores() -> int:
-    """Return the number of cores for threads that take equal parts of a step, and so all wait for the slowest."""
+    """Return the number of cores to train on, excluding Apple's slow efficiency cores.
+
+    Each thread computes an equal part of a step, so a thread on a slow core would hold up all other threads.
+    """
     return max(1, available_cores() - _efficiency_cores())
 
 
@@ -93,7 +104,8 @@ def _efficiency_cores() -> int:
         output = subprocess.run(SYSCTL, stdin=subprocess.DEVNULL, capture_output=True, timeout=5, check=False).stdout
     except (OSError, subprocess.SubprocessError):
         return 0
-    # Levels are chosen by name, because the second level of an M5 Pro is fast too, and has most of its cores.
+    # Select the slow performance levels by name and not by index, because on an M5 Pro the second level is fast too,
+    # and has most of the cores.
     slow_levels = re.findall(rb"perflevel(\d+)\.name: Efficiency", output)
     counts = re.findall(rb"perflevel(\d+)\.logicalcpu: (\d+)", output)
     return sum(int(count) for level, count in counts if level in slow_levels)
@@ -116,13 +128,13 @@ def granted_memory(root: Path = ROOT) -> int:
 
 
 class Cores:
-    """Gives a node's trainer an equal share of the cores. Inside the context, this process counts as a node.
+    """Divides the machine's cores equally among its training nodes. Entering the context registers this process.
 
-    A node names its process gossip-node, as `top` shows it, and counts the processes of that name. This needs no folder
-    that all nodes can write to. It works for every user's nodes, with or without a login, as a systemd unit or a cron
-    job, and a killed node no longer counts. If another program takes the name, nodes use fewer threads. Where /proc
-    hides other processes (hidepid, a container), a node counts only those it can see. Without /proc, as on macOS, it
-    counts the user's `gossip node` commands. On Windows each node holds a named event, and counts those.
+    A node renames its process to gossip-node (visible in `top`), and counts the processes with that name. This needs no
+    shared writable folder, works across users, systemd units and cron jobs, and leaves no stale entry when a node is
+    killed. If another program uses the same name, nodes use fewer threads. If /proc hides other processes (hidepid, a
+    container), a node counts only the visible processes. Without /proc, as on macOS, it counts the user's `gossip node`
+    commands. On Windows each node creates a named event, and the events are counted.
     """
 
     def __init__(self, wanted: int | Literal["auto"], process_name: str = PROCESS_NAME) -> None:
@@ -157,7 +169,7 @@ class Cores:
         return training_cores() if self._wanted == "auto" else self._wanted
 
     def threads(self) -> int:
-        """Return the threads to use now, at least 1. Nodes are counted anew every few seconds."""
+        """Return the number of threads to use now, at least 1. The nodes are recounted every COUNT_EVERY_S seconds."""
         if self._wanted != "auto":
             return self._wanted
         if time.perf_counter() >= self._next_count_at:

@@ -1,10 +1,11 @@
-"""Locks on files, for one process at a time. The kernel releases a lock however its holder ends.
+"""Inter-process file locks. The kernel releases a lock when its holder exits, even after a crash.
 
-Some shared and network file systems have no locks (flock(2), fcntl(2): ENOLCK from NFS without a lock server). On Linux
-an abstract socket (unix(7)) takes the place of the lock there, named after the file's device and inode. It keeps apart
-the processes of this machine, but not those of another one that has the same file system mounted.
+Some shared and network file systems have no locks (flock(2), fcntl(2): ENOLCK from NFS without a lock server). On
+Linux, the fallback is to bind an abstract socket (unix(7)) that is named after the file's device and inode. This
+excludes other processes on this machine, but not processes on other machines that mount the same file system.
 
-The filelock package would not do: it has no such fallback, and cannot lock a file that others read, such as node.pid.
+The filelock package is not used because it has no such fallback, and cannot lock a file that other processes read, such
+as node.pid.
 """
 
 from __future__ import annotations
@@ -34,7 +35,8 @@ class Lock:
 
         Args:
             fd: A descriptor open for reading and writing. The lock takes ownership and closes it.
-            wait: Block until the lock is free. `is_locked` in another process holds it for a moment.
+            wait: Block until the lock is free. This is useful because another process that calls `is_locked` briefly
+                takes the lock.
 
         Raises:
             BlockingIOError: If another process holds the lock.
@@ -75,7 +77,8 @@ def is_locked(fd: int) -> bool:
 
 def open_folder_lock(folder: Path) -> int:
     """Return a descriptor through which `lock_file` locks a folder. Raises OSError."""
-    if sys.platform == "win32":  # only files can be locked; this one is deleted when all have closed it
+    # Windows cannot lock folders, so use a lock file, which is deleted when the last process closes it.
+    if sys.platform == "win32":
         return os.open(folder / ".lock", os.O_RDWR | os.O_CREAT | os.O_TEMPORARY)
     return os.open(folder, os.O_RDONLY)
 

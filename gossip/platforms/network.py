@@ -16,14 +16,15 @@ from pathlib import Path
 if sys.platform == "win32":
     from gossip.platforms import windows
 
-# Interfaces to containers and virtual machines on this machine, by the beginning of their names.
+# Name prefixes of the interfaces that lead only to containers and virtual machines on this machine.
 INWARD_INTERFACES = (
     *("docker", "br-", "virbr", "lxc", "cni", "veth"),
     *("vEthernet (WSL", "vEthernet (Default Switch", "VirtualBox Host-Only", "VMware Network Adapter"),
 )
 TUNNEL_INTERFACES = re.compile(r"^(tun|tap|wg|zt)|vpn|wireguard|nordlynx|mullvad", re.IGNORECASE)
 IPV6_TABLE = Path("/proc/net/if_inet6")
-NO_LINGER = struct.pack("HH" if sys.platform == "win32" else "ii", 1, 0)  # SO_LINGER's value that closes by a reset
+# The SO_LINGER value with which closing a socket sends a TCP reset.
+NO_LINGER = struct.pack("HH" if sys.platform == "win32" else "ii", 1, 0)
 _SOCKET_ERRORS = {
     errno.EADDRINUSE: "Address already in use",
     errno.EADDRNOTAVAIL: "Cannot assign requested address",
@@ -44,7 +45,7 @@ def unix_socket() -> socket.socket:
 
 
 def share_port(sock: socket.socket) -> None:
-    """Let a socket bind a port that other sockets of ours use."""
+    """Let a socket bind a port that this process's other sockets also use."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     if sys.platform != "win32":
         with contextlib.suppress(OSError):  # BSD and macOS need it
@@ -54,8 +55,9 @@ def share_port(sock: socket.socket) -> None:
 def end_zmq_connection(sock: socket.socket) -> None:
     """End a connection that libzmq owns. Raises OSError.
 
-    On Windows, libzmq 4.3.5 aborts the process when it uses a socket that was shut down (WSAESHUTDOWN, tcp.cpp). So
-    there we announce a frame of impossible size, and the other end's libzmq closes. Other software may not.
+    On Windows, libzmq 4.3.5 aborts the process when it uses a socket that was shut down (WSAESHUTDOWN, tcp.cpp). So on
+    Windows we instead send the header of an impossibly large frame, which makes the peer's libzmq close the connection.
+    A peer that does not run libzmq may keep it open.
     """
     if sys.platform == "win32":
         sock.send(b"\xff" * 9)
@@ -97,7 +99,7 @@ def gateway_address() -> str:
 
 
 def gateway_in_linux_table(table: str) -> str:
-    """Return the default route's gateway in /proc/net/route, or "". Of several, the one with the lowest metric."""
+    """Return the gateway of the default route with the lowest metric in /proc/net/route, or ""."""
     routes = [
         (int(metric), gateway)
         for _, destination, gateway, flags, _, _, metric, mask, *_ in map(str.split, table.splitlines()[1:])

@@ -1,6 +1,6 @@
-"""Pipes that can be polled beside sockets, and written without blocking.
+"""Pipes that can be polled together with sockets, and written without blocking.
 
-Windows can do neither with a pipe. There a thread copies between the pipe and a pair of sockets.
+Windows pipes support neither, so on Windows a thread copies between the pipe and a socket pair.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ if sys.platform == "win32":
         copy: Callable[[int, socket.socket], None], fd: int
     ) -> tuple[socket.socket, threading.Thread]:
         caller_end, thread_end = socket.socketpair()
-        pipe = os.dup(fd)  # closing a descriptor waits for the thread that uses it
+        pipe = os.dup(fd)  # use a duplicate, since closing `fd` would block while the thread is using it
 
         def run() -> None:
             with thread_end, contextlib.suppress(OSError):
@@ -116,9 +116,10 @@ else:
 
 
 def take_standard_input() -> int:
-    """Return a descriptor of standard input on which a thread may wait. Standard input itself is empty from now on.
+    """Move standard input to a new descriptor and return it. Descriptor 0 is redirected to the null device.
 
-    On Windows, loading a library inspects standard input, and hangs while another thread reads from it.
+    A thread can then safely block on the new descriptor. On Windows, loading a DLL inspects descriptor 0, and hangs
+    while another thread is reading from it.
     """
     fd = os.dup(0)
     redirect_to_null(0)

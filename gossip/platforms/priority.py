@@ -10,13 +10,13 @@ from pathlib import Path
 
 import psutil
 
-LOWEST = 19
+LOWEST = 19  # the nice value of the lowest priority
 SLICE_MIN_S = 0.001  # shortest time between two polls, in case a timer fires slightly early
 
 
 def limit_cores(process: psutil.Process, cores: float) -> None:
     """Restrict a process, and the threads that it will start, to `ceil(cores)` cores."""
-    with contextlib.suppress(psutil.Error, OSError, AttributeError):  # not on this system, or it has ended
+    with contextlib.suppress(psutil.Error, OSError, AttributeError):  # unsupported, or the process has exited
         process.cpu_affinity(process.cpu_affinity()[: math.ceil(cores)])
 
 
@@ -36,37 +36,38 @@ def set_lowest_priority(process: psutil.Process) -> None:
             lambda: os.sched_setscheduler(process.pid, os.SCHED_IDLE, os.sched_param(0)),
         ]
     for setter in setters:
-        with contextlib.suppress(psutil.Error, OSError, AttributeError):  # not on this system, or it has ended
+        with contextlib.suppress(psutil.Error, OSError, AttributeError):  # unsupported, or the process has exited
             setter()
 
 
 def lower_own_priority() -> None:
     """Lower this process's priority, but not so far that it stalls while training occupies all cores."""
     if sys.platform == "win32":
-        return  # a lower priority class gets next to no time there
+        return  # on Windows, a lower priority class would get almost no CPU time during training
     os.nice(10)
 
 
 def restore_session_priority(pid: int) -> None:
     """Restore the session priority of a stopping process, so that it exits and frees its memory soon.
 
-    Of all that `set_lowest_priority` does, only this can be undone on Linux without privileges.
+    On Linux, this is the only change by `set_lowest_priority` that can be undone without privileges.
     """
-    with contextlib.suppress(psutil.Error, OSError):  # it has ended
+    with contextlib.suppress(psutil.Error, OSError):  # the process has exited
         if sys.platform == "win32":
             psutil.Process(pid).nice(psutil.NORMAL_PRIORITY_CLASS)
         _nice_session(pid, 0)
 
 
 def _nice_session(pid: int, nice: int) -> None:
-    if sys.platform == "linux" and os.getsid(pid) == pid:  # else it shares its session with programs of the user's
+    # Change only a session that this process leads. Any other session also contains the user's other programs.
+    if sys.platform == "linux" and os.getsid(pid) == pid:
         Path(f"/proc/{pid}/autogroup").write_text(f"{nice}", encoding="ascii")
 
 
 class CpuThrottle:
     """Limits a process to a fractional number of cores, by suspending it for part of each second.
 
-    Other members notice nothing: they wait for more than two seconds before they suspect that one is dead.
+    Peers do not mistake these suspensions for a crash, because their failure detector waits more than two seconds.
     """
 
     def __init__(self, process: psutil.Process, cores: float) -> None:
@@ -90,5 +91,5 @@ class CpuThrottle:
     def _set_suspended(self, is_suspended: bool) -> None:
         if is_suspended != self._is_suspended:
             self._is_suspended = is_suspended
-            with contextlib.suppress(psutil.Error):  # it has ended
+            with contextlib.suppress(psutil.Error):  # the process has exited
                 (self._process.suspend if is_suspended else self._process.resume)()

@@ -40,8 +40,8 @@ def spawn(
         OSError: If it cannot be started.
     """
     if sys.platform == "win32":
-        # A virtual environment's python.exe only starts the real one, which has another process id. So start the real
-        # one, as multiprocessing does (bpo-35797).
+        # A virtual environment's python.exe is a launcher, which runs the base interpreter under another process id.
+        # Start the base interpreter directly to get the right id, as multiprocessing does (bpo-35797).
         base_python = getattr(sys, "_base_executable", sys.executable)
         if argv[0] == sys.executable and base_python != sys.executable:
             argv = [base_python, *argv[1:]]
@@ -59,7 +59,7 @@ def spawn(
 def ask_to_stop(pid: int, *, with_group: bool = False) -> None:
     """Send SIGTERM to a process, unless it has ended.
 
-    On Windows the process receives the request through signals.py, and is killed if it does not listen for one.
+    On Windows the process receives the request through signals.py. If it has installed no handler, it is killed.
 
     Args:
         pid: The process id.
@@ -120,7 +120,11 @@ def process_start_time(pid: int) -> str:
 
 
 def boot_id() -> str:
-    """Return the random id of this Linux boot. Other systems return "", since their start times include the date."""
+    """Return the random id of the current Linux boot, or "" on other systems.
+
+    Linux counts process start times from the boot, so they identify a process only together with this id. On other
+    systems, start times include the date.
+    """
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except OSError:

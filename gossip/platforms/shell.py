@@ -1,4 +1,4 @@
-"""Writes commands so that they can be pasted into this system's shells, and splits those that a user has written."""
+"""Formats commands so that users can paste them into their shell, and parses commands that users have typed."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ SET_CLOCK = "as administrator: w32tm /resync" if IS_WINDOWS else "sudo timedatec
 def quote(word: str | PurePath) -> str:
     """Quote one argument for a POSIX shell or, on Windows, for both PowerShell and cmd.
 
-    These two have no common way to write $, ` or %NAME%. Such a word is written for PowerShell, the default shell.
+    PowerShell and cmd have no common way to escape $, ` or %NAME%. An argument that contains one of these is quoted for
+    PowerShell, the default shell.
     """
     text = str(word)
     if not IS_WINDOWS:
@@ -48,8 +49,9 @@ def split(command: str) -> list[str]:
 def as_typed(arguments: list[str]) -> list[str]:
     r"""Repair command-line arguments that PowerShell 5 has joined by mistake.
 
-    PowerShell 5 completes a folder as '.\my photos\', and passes it in double quotes. The backslash escapes the closing
-    one, so the folder arrives joined to the arguments after it. This separates them, unless they have quotes too.
+    PowerShell 5 tab-completes a folder as '.\my photos\', and passes it in double quotes. The final backslash escapes
+    the closing quote, so the folder and all later arguments arrive as one string. This function splits that string,
+    unless the later arguments contain quotes too.
     """
     match = re.fullmatch(r'([^"]+)"( [^"]*)?', arguments[-1]) if IS_WINDOWS and arguments else None
     if match and Path(match[1]).is_dir():

@@ -1,7 +1,8 @@
-"""Delivers every request to stop to a Python signal handler.
+"""Handles stop requests, such as Ctrl-C and SIGTERM, with Python signal handlers on all operating systems.
 
-Windows has only Ctrl-C as a signal. There, Ctrl-Break, the closing of the console and `processes.ask_to_stop` all
-arrive as SIGTERM. They interrupt no system call: the handler runs when the main thread next wakes.
+On Windows, only Ctrl-C is a native signal. This module turns Ctrl-Break, the closing of the console and
+`processes.ask_to_stop` into SIGTERM. These emulated signals do not interrupt system calls: the handler runs when the
+main thread next wakes.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ def on_signals(handler: Callable[[int, Any], object], *numbers: int) -> Iterator
 
 @contextlib.contextmanager
 def ctrl_c_deferred() -> Iterator[None]:
-    """Defer the first Ctrl-C to the end of the context; a second one acts at once. Any thread may call this."""
+    """Defer the first Ctrl-C to the end of the context. A second Ctrl-C acts immediately. Any thread may call this."""
     handler = signal.getsignal(signal.SIGINT)
     presses = 0
     if not callable(handler) or threading.current_thread() is not threading.main_thread():
@@ -75,7 +76,9 @@ if sys.platform == "win32":
     def _wait_for_requests(event: int) -> None:
         while windows.wait_for_event(event):
             if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
-                os._exit(128 + signal.SIGTERM)  # the C library would exit with 3, which means "finished already"
+                # The C library's default handler would exit with status 3, which gossip uses for "the run is already
+                # finished".
+                os._exit(128 + signal.SIGTERM)
             signal.raise_signal(signal.SIGTERM)
 
     def _on_console_event(event: int) -> bool:

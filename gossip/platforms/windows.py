@@ -72,7 +72,10 @@ def open_file(path: Path, flags: int, *, is_private: bool) -> int:
 
 
 def lock(fd: int, *, is_shared: bool, wait: bool) -> None:
-    """Lock a byte far past the file's end, since others cannot read locked bytes. Raises BlockingIOError."""
+    """Lock a file. Raises BlockingIOError if another process holds the lock.
+
+    The lock covers one byte far past the file's end, because Windows stops other processes from reading locked bytes.
+    """
     flags = (0 if is_shared else LOCKFILE_EXCLUSIVE_LOCK) | (0 if wait else LOCKFILE_FAIL_IMMEDIATELY)
     is_locked = _kernel.LockFileEx(HANDLE(msvcrt.get_osfhandle(fd)), flags, 0, 1, 0, byref(_Overlapped(offset=2**62)))
     if not is_locked and ctypes.get_last_error() == ERROR_LOCK_VIOLATION:
@@ -130,7 +133,7 @@ STOP_EVENT = "Global\\gossip-stop-{pid}"  # global, so that the same user's othe
 EVENT_MODIFY_STATE, ERROR_ALREADY_EXISTS, INFINITE = 2, 183, -1
 JOB_OBJECT_EXTENDED_LIMIT_INFORMATION, JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE = 9, 0x2000
 CTRL_BREAK_EVENT, CTRL_CLOSE_EVENT = 1, 2
-_callbacks = []  # must live as long as the process
+_callbacks = []  # keeps ctypes callbacks from being garbage-collected while Windows may call them
 
 
 def create_event(name: str) -> int | None:
@@ -195,6 +198,7 @@ def is_metered() -> bool | None:
     """Return whether the connection is metered, or None if unknown, as before Windows 10 version 2004."""
     hint = (DWORD * 3)()  # NL_NETWORK_CONNECTIVITY_HINT, whose second field is the cost
     get_hint = getattr(_library("iphlpapi"), "GetNetworkConnectivityHint", None)
+    # The cost is 1 for an unrestricted connection, 2 for a fixed data limit, and 3 for billing by the byte.
     return None if get_hint is None or get_hint(hint) else {1: False, 2: True, 3: True}.get(hint[1])
 
 

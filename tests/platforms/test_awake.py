@@ -1,4 +1,4 @@
-"""Keeping the machine awake, with a stand-in for caffeinate and stand-in desktops on a private bus."""
+"""Tests for keeping the machine awake, with a fake macOS `caffeinate` and fake Linux desktops on a private D-Bus."""
 
 from __future__ import annotations
 
@@ -80,6 +80,7 @@ def test_refused_request_is_silent_and_not_repeated(
 
 @pytest.mark.parametrize(
     ("service", "signature", "body"),
+    # GNOME's arguments are (application, window id, reason, flags), where flag 4 inhibits suspending.
     [(GNOME, "susu", ("gossip", 0, awake.REASON, 4)), (KDE, "ss", ("gossip", awake.REASON))],
 )
 def test_desktop_is_inhibited_until_release(desktop: DBusConnection, service: str, signature: str, body: tuple) -> None:
@@ -101,7 +102,7 @@ def test_desktop_is_inhibited_until_release(desktop: DBusConnection, service: st
 
 
 def test_xfce_is_not_asked(desktop: DBusConnection) -> None:
-    """An unattended screen must still lock."""
+    """Xfce offers KDE's interface, but a request to it would also keep an unattended screen from locking."""
     for service in (KDE, "org.xfce.PowerManager"):
         desktop.send_and_get_reply(message_bus.RequestName(service))
     with pytest.raises(OSError, match=GNOME), awake.inhibit_desktop_sleep():
@@ -128,5 +129,5 @@ def test_windows_requires_the_system_but_not_the_display() -> None:
         return ctypes.windll.kernel32.SetThreadExecutionState(ctypes.c_uint32(state)) % 2**32
 
     with awake.inhibit_sleep():
-        assert swap_state(0x80000001) == 0x80000001
-    assert swap_state(0x80000000) == 0x80000000
+        assert swap_state(0x80000001) == 0x80000001  # ES_CONTINUOUS | ES_SYSTEM_REQUIRED
+    assert swap_state(0x80000000) == 0x80000000  # ES_CONTINUOUS alone: the request was withdrawn

@@ -1,4 +1,7 @@
-"""What differs on a Mac, imitated on any POSIX system: slow cores, few open files, missing certificates, make."""
+"""Tests macOS-specific behaviour, simulated on any POSIX system.
+
+They cover efficiency cores, the low limit on open files, Python without root certificates, and the Makefile.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +56,7 @@ def test_transport_raises_the_limit_on_open_files() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (256, hard))
     try:
         LoopbackNode().close()
-        assert limits.open_files_limits()[0] >= 128 * 7
+        assert limits.open_files_limits()[0] >= 128 * 7  # 128 connections with 7 file descriptors each
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
@@ -92,7 +95,8 @@ def test_python_without_certificates_uses_the_systems(
     assert "Install Certificates.command" in web.describe_untrusted(refusal.value.reason)
     monkeypatch.setattr(web, "SYSTEM_CERTIFICATES", str(tmp_path / "cert"))
     assert fetch()
-    monkeypatch.setenv("SSL_CERT_FILE", os.devnull)  # the user's own choice is not widened
+    # If the user has chosen a certificate file, the system's certificates must not be added.
+    monkeypatch.setenv("SSL_CERT_FILE", os.devnull)
     with pytest.raises(urllib.error.URLError):
         fetch()
 

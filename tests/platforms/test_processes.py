@@ -53,7 +53,7 @@ def test_process_that_is_asked_to_stop_can_save() -> None:
 @pytest.mark.skipif(not IS_WINDOWS, reason="needs Windows or Wine")
 @pytest.mark.parametrize("event", [1, 2], ids=["Ctrl-Break", "closed console"])
 def test_console_event_leaves_time_to_save(event: int) -> None:
-    """Windows delivers these by starting a thread at CtrlRoutine."""
+    """Windows delivers a console event by starting a thread at kernel32's CtrlRoutine, so the test does the same."""
     send = f"import ctypes; k = ctypes.windll.kernel32; k.CreateThread(None, 0, k.CtrlRoutine, {event}, 0, None)"
     with running(SAVE_ON_SIGTERM_SCRIPT.format(send)) as process:
         assert process.stdout.read().split() == [b"ready", b"saved"]

@@ -20,7 +20,7 @@ from tests.platforms import wine
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.xdist_group("wine"),
-    pytest.mark.timeout(1800),  # with the installation, and compiling the kernels
+    pytest.mark.timeout(1800),  # includes installing Python and compiling the Numba kernels
     pytest.mark.skipif(not wine.is_wine_available(), reason=f"needs Wine on x86-64 Linux: {', '.join(wine.PROGRAMS)}"),
 ]
 TIMEOUT_S = 150.0
@@ -39,9 +39,10 @@ def windows(tmp_path_factory: pytest.TempPathFactory) -> Iterator[wine.WindowsPy
 
 
 def start(windows: wine.WindowsPython, *args: str) -> subprocess.Popen[bytes]:
-    """Start Python with these arguments, in C:\\. Its output becomes the test's.
+    """Start Python for Windows with these arguments, in C:\\, and copy its output to the test's output.
 
-    Python under Wine needs pipes. Nothing waits for their end, since Wine's own processes may inherit them.
+    Python under Wine needs pipes as its standard streams. The test never waits for the pipes to close, since Wine's
+    background processes may inherit them and keep them open.
     """
     environment = os.environ | windows.environment | ONE_THREAD
     pipe = subprocess.PIPE

@@ -3,8 +3,8 @@
     python tests/platforms/wine.py -m gossip demo
     python tests/platforms/wine.py -m pytest -n 2        # the tests of `make test`
 
-The first call builds it in .venv/wine (1.5 GB). That needs x86-64 Linux, micromamba, and Debian's wine, wine64 and
-binutils.
+The first call installs Python for Windows in .venv/wine (1.5 GB). This needs x86-64 Linux, micromamba, and Debian's
+wine, wine64 and binutils.
 """
 
 from __future__ import annotations
@@ -37,11 +37,13 @@ class WindowsPython:
         self.environment = {
             "WINEPREFIX": str(folder),
             "WINEDEBUG": "-all",
-            # Wine 8's own ucrtbase lacks functions that NumPy needs. The others would download things, or make menus.
+            # Prefer the native ucrtbase, since Wine 8's version lacks functions that NumPy needs. The other components
+            # are disabled so that Wine downloads nothing and creates no desktop menus.
             "WINEDLLOVERRIDES": "ucrtbase=n,b;mscoree,mshtml,winedbg.exe,winemenubuilder.exe=",
             "LC_ALL": "C.UTF-8",  # the encoding of file names on the Linux side
-            "HF_HUB_ETAG_TIMEOUT": "300",  # Windows has no timeouts above 49 days, as some mirrors ask for
-            "KMP_AFFINITY": "disabled",  # PyTorch's OpenMP asks for a call that Wine lacks
+            # Some mirror setups set this timeout above 49 days, which Windows does not support.
+            "HF_HUB_ETAG_TIMEOUT": "300",
+            "KMP_AFFINITY": "disabled",  # with affinity on, PyTorch's OpenMP calls a function that Wine lacks
             "PYTHONPATH": "G:\\",
             "PYTHONDONTWRITEBYTECODE": "",
             "PYTHONPYCACHEPREFIX": r"C:\bytecode",
@@ -58,7 +60,7 @@ class WindowsPython:
             source = ("--platform=win-64", "--override-channels", "--channel=conda-forge")
             self._run("micromamba", "create", "-qy", "-r", temporary, "-p", python, *source, "python=3.11")
             self._add_random_bytes(Path(temporary))
-        shutil.rmtree(python / "lib", ignore_errors=True)  # Linux's layout, which would hide Lib
+        shutil.rmtree(python / "lib", ignore_errors=True)  # Wine ignores case, so this folder would shadow Lib
         wheels = ("--platform=win_amd64", "--python-version=3.11", "--only-binary=:all:", "--no-compile")
         requirements = (
             "-r",
@@ -72,7 +74,10 @@ class WindowsPython:
         )
 
     def start(self) -> None:
-        """Keep Wine's services running until `stop`. Started by a command, they would hold its output open."""
+        """Start Wine's background services, and keep them running until `stop`.
+
+        Otherwise the first command would start them, and they would inherit its output pipe and keep it open.
+        """
         self.stop()
         self._run("wineserver", "--persistent")
         self._run("wine", "wineboot")
