@@ -31,19 +31,20 @@ from gossip.platforms.locks import lock_file
 from gossip.util.web import WebClient, describe_untrusted
 
 Progress = Callable[[str, int, int], None]
-"""Called with a file's name, the bytes so far and the bytes in all."""
+"""Called with a file's name, the number of bytes received so far, and the file's total size."""
 
-NETWORK_TIMEOUT_S = 30.0  # for one connect or read, not for a whole file
+NETWORK_TIMEOUT_S = 30.0  # timeout of one connect or read, not of a whole download
 CHUNK_BYTES = 1 << 16
-PAUSES_S = (1.0, 3.0, 9.0)  # back-off between attempts; starts over whenever an attempt has got further than all before
-PAUSE_MAX_S = 60.0  # a server that asks for a longer pause (Retry-After) is given up
+# Delays between retries. The sequence restarts whenever an attempt gets further into the file than any earlier attempt.
+PAUSES_S = (1.0, 3.0, 9.0)
+PAUSE_MAX_S = 60.0  # give up on a server whose Retry-After header asks for a longer delay
 WAIT = time.sleep
 RETRY_STATUSES = (408, 425, 429, 500, 502, 503, 504)  # HTTP statuses after which the request is tried again
 DOWNLOADED: Counter[str] = Counter()
 """Bytes that this process has downloaded, by file."""
 BROKEN = "the connection broke"
 LOGIN = "a web page instead of the file: does this network want you to log in first?"
-LINE_EVERY_S = 10.0  # between lines of progress, where there is no terminal
+LINE_EVERY_S = 10.0  # interval between progress lines when the output is not a terminal
 
 
 class DownloadError(DataError):
@@ -53,8 +54,8 @@ class DownloadError(DataError):
 class Part:
     """The part of a file that has arrived, in memory and in a file on disk, so that a later process can resume.
 
-    The file is made when the first bytes arrive. The part is in memory only where the file cannot be written, or while
-    another process downloads into it.
+    The file is created when the first bytes arrive. If it cannot be written, or another process is downloading into it,
+    the bytes are kept only in memory.
     """
 
     def __init__(self, path: Path) -> None:
@@ -182,7 +183,7 @@ def _progress_lines() -> Progress:
 def _fetch(
     web: WebClient, url: str, file: RecipeFile, part: Part, report: Progress, pause: Callable[[float], object]
 ) -> bytes:
-    """Download a file from one url. Temporary errors are retried; raises DownloadError for others, or too many."""
+    """Download a file from one URL, with retries. Raises DownloadError on a permanent error or after the last retry."""
     initial_bytes = furthest = len(part.content)
     pauses = iter(PAUSES_S)
     while True:
@@ -226,7 +227,8 @@ def _fetch(
 def _receive(web: WebClient, url: str, file: RecipeFile, part: Part, report: Progress) -> bool:
     """Request the missing part once. Returns whether the file is complete after it.
 
-    Raises OSError or HTTPException for a failed request, DownloadError where a web page came instead of the file.
+    Raises OSError or HTTPException if the request fails, and DownloadError if the server sends a web page instead of
+    the file.
     """
     headers = {"User-Agent": "gossip-sgd"}
     if part.content:
@@ -242,7 +244,8 @@ def _receive(web: WebClient, url: str, file: RecipeFile, part: Part, report: Pro
     max_bytes = max(file.contents)
     max_bytes += max_bytes // 1000 + 1000
     with response:
-        # Without a Content-Length a broken connection looks like the end of the file; then the recipe's size decides.
+        # Without a Content-Length, a broken connection looks like the end of the file, so compare with the expected
+        # size instead.
         size = file.bytes if response.length is None else response.length
         chunk = response.read1(CHUNK_BYTES)
         if response.status == 206:

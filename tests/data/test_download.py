@@ -142,7 +142,7 @@ def test_truncation_is_detected_without_content_length(server: Server, fetch: Do
 
 @pytest.mark.parametrize("url", ["http://[::1/data.gz", "http://127.0.0.1:port/data.gz"])
 def test_malformed_url_is_skipped(server: Server, fetch: Downloader, url: str) -> None:
-    """After a typo in the recipe, the next URL is tried."""
+    """A mistyped URL is not retried: the download moves on to the file's next URL."""
     server.answers = [send()]
     assert fetch(url, server.url) == CONTENT and not fetch.pauses
 
@@ -165,7 +165,7 @@ def test_stale_partial_file_is_replaced(server: Server, fetch: Downloader) -> No
 
 
 def test_wrong_content_range_is_discarded(server: Server, fetch: Downloader) -> None:
-    """RFC 9110, 15.3.7: Content-Range says what a 206 holds."""
+    """A 206 response whose Content-Range is not the requested range must not be appended (RFC 9110, 15.3.7)."""
     wrong = send(CONTENT[5:], 206, Content_Range=f"bytes 5-{len(CONTENT) - 1}/{len(CONTENT)}")
     server.answers = [send(max_bytes=100_000), wrong, send_rest()]
     assert fetch(server.url) == CONTENT
@@ -196,7 +196,7 @@ def test_two_downloads_that_fail_at_once_leave_no_folder(tmp_path: Path) -> None
 
 
 def test_refused_connection_is_not_retried(server: Server, fetch: Downloader, refusing_url: str) -> None:
-    """The machine is probably offline, so the error should come at once."""
+    """The machine is probably offline, so the error should be raised immediately."""
     with pytest.raises(DataError, match=r"^127\.0\.0\.1: Connection refused$"):
         fetch(refusing_url)
     server.answers = [send()]
@@ -214,13 +214,13 @@ def test_captive_portal_is_reported(server: Server, fetch: Downloader, status: i
 
 @pytest.mark.parametrize("body", [gzip.compress(CONTENT), CONTENT], ids=["zipped once more", "only said to be"])
 def test_content_encoding_changes_nothing(server: Server, fetch: Downloader, body: bytes) -> None:
-    """Servers gzip what is gzipped already, or name the file's own compression as the transfer's."""
+    """With "Content-Encoding: gzip", some servers compress a .gz file a second time, and some send it unchanged."""
     server.answers = [send(body, Content_Encoding="gzip")]
     assert fetch(server.url) == CONTENT
 
 
 def test_an_unzipped_recipe_takes_a_gzipped_download(server: Server, fetch: Downloader) -> None:
-    """One recipe serves those who have the file as it is and those who fetch it."""
+    """The expected size and checksum may describe the uncompressed file, while the URL serves it gzipped."""
     server.answers = [send()]
     plain = gzip.decompress(CONTENT)
     assert fetch(server.url, content=plain) == plain
@@ -241,7 +241,7 @@ def test_download_works_in_an_unwritable_folder(server: Server, tmp_path: Path) 
 def test_errors_name_the_proxy(
     server: Server, fetch: Downloader, status: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture
 ) -> None:
-    """A proxy's error response looks like the server's."""
+    """Without the proxy's name, the user would mistake the proxy's error response for the server's."""
     proxy = server.url.split("/")[2]
     monkeypatch.setenv("http_proxy", f"http://user:hunter2@{proxy}")
     server.answers = [send(b"", status)]
