@@ -17,12 +17,13 @@ import pytest
 
 from gossip.platforms import IS_WINDOWS
 
-# Tests start in this order, and all others after them. With short tests at the end, no worker is left running alone.
+# The slowest tests start first, in this order, so that parallel workers finish at about the same time.
 LONGEST_FIRST = (
     "tests/platforms/test_wine.py", "tests/test_floors.py", "tests/deploy/", "tests/homes/", "tests/system/",
     "tests/released/", "tests/torch/",
 )  # fmt: skip
-# Tests of commands that manage Linux hosts. This machine plays the host, with fakes of ssh, systemd and cloud tools.
+# Tests of commands that manage Linux hosts. They use the local machine as the host, with fakes of ssh, systemd and
+# cloud tools, so they are skipped on other systems.
 LINUX_HOST_TESTS = re.compile(
     r"tests/(deploy/test_(containers|first_boot|forwarder|logout|measure_command|measuring|queues\w*|remote|rented|systemd)"
     r"|apps/queue/test_(backends|database|queue|remote_process|unit)|process/test_(allocations|remote_process))\.py"
@@ -34,10 +35,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Property tests draw the same examples in every run, or others with `--hypothesis-seed N`.
+    """Configure Hypothesis, and the environment variables that all tests share.
 
-    A failure prints its example, and a `@reproduce_failure` line that replays it. No limit depends on how busy the
-    machine is; a test that hangs is ended by pytest's own timeout.
+    Property tests draw the same examples in every run, unless `--hypothesis-seed N` is given. A failure prints its
+    example, and a `@reproduce_failure` line that replays it. Hypothesis's time limits are disabled, since they fail on
+    a busy machine. pytest's own timeout still ends a test that hangs.
     """
     hypothesis.settings.register_profile(
         "gossip",
@@ -48,9 +50,9 @@ def pytest_configure(config: pytest.Config) -> None:
         suppress_health_check=[hypothesis.HealthCheck.too_slow],
     )
     hypothesis.settings.load_profile("gossip")
-    # No test downloads weights by accident. tests/backbones has tests that undo this.
+    # Prevent accidental downloads of model weights. Some tests in tests/backbones override this.
     os.environ["HF_HUB_OFFLINE"] = "1"
-    # Nodes leave the developer's desktop alone. The tests of this feature bring their own.
+    # Stop nodes from keeping the developer's machine awake. The tests of that feature enable it, with a fake desktop.
     os.environ["GOSSIP_KEEP_AWAKE"] = "0"
 
 
