@@ -110,7 +110,7 @@ class Acceptor:
         while self._events:
             yield from self._on_event(*self._events.popleft(), now)
 
-    def on_time(self, now: float) -> Iterator[WireEvent]:
+    def check_timers(self, now: float) -> Iterator[WireEvent]:
         """Remove dead connections, count heartbeats, and enforce the timeouts and the limit on unread bytes."""
         for peer in self._unreachable_peers:
             if peer in self._links_by_peer:

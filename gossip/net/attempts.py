@@ -67,7 +67,7 @@ class Attempts:
         self._context = context
         self._detour = detour
         self._source = source
-        self._has_begun = False  # whether the operating system has started to connect for the current attempt
+        self._is_connect_started = False  # whether the operating system has started to connect for the current attempt
         self._untried: list[tuple[str, Detour | None]] = []
         self.socket, self.monitor = self._open(self.plan)
 
@@ -100,7 +100,7 @@ class Attempts:
 
     def on_monitor_event(self, event: int, fd: int) -> tcp.Connection | None:
         """Record an event of the socket's monitor. Return the TCP connection if it has just been established."""
-        self._has_begun = self._has_begun or event in (zmq.EVENT_CONNECT_DELAYED, zmq.EVENT_CONNECTED)
+        self._is_connect_started = self._is_connect_started or event in (zmq.EVENT_CONNECT_DELAYED, zmq.EVENT_CONNECTED)
         connection = tcp.connection_from_fd(fd) if event == zmq.EVENT_CONNECTED else None
         self.plan.on_connected(connection)
         return connection
@@ -110,7 +110,7 @@ class Attempts:
 
         That happens while an earlier connection between the same two ports is still closing.
         """
-        if self.plan.route is Route.DIALED and self.plan.source_port and not self._has_begun:
+        if self.plan.route is Route.DIALED and self.plan.source_port and not self._is_connect_started:
             with contextlib.suppress(zmq.ZMQError):
                 self.connect_with(self.plan._replace(source_port=0))
                 return True
@@ -136,7 +136,7 @@ class Attempts:
         source_port = self._source.for_dial(address) if self._source and not detour else 0
         self.plan = ConnectPlan(Route.DIALED, target, source_port)
         self.is_detour = bool(detour)
-        self._has_begun = False
+        self._is_connect_started = False
         self.plan.connect(self.socket)
 
     def _open(self, plan: ConnectPlan) -> tuple[zmq.Socket, zmq.Socket]:

@@ -23,7 +23,7 @@ from gossip.net.meeting_session import (
     MeetingEvent,
     MeetingSession,
     Registered,
-    RelayWanted,
+    RelayOffered,
     relay_opening,
 )
 from gossip.net.security import KeyPair
@@ -222,7 +222,7 @@ class Calls:
             case Introduced(peer=peer):
                 if call := next((call for call in calls if call.peer == peer and call.stage is _Stage.CALLING), None):
                     yield from self._on_introduced(call, event, now)
-            case RelayWanted(token=token, proxy=proxy):
+            case RelayOffered(token=token, proxy=proxy):
                 plan = ConnectPlan(Route.RELAYED, proxy, opening=relay_opening(token))
                 if caller := self._callers.pop((session.point, token), None):
                     yield Accept(caller.peer, plan, caller.address)

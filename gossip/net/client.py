@@ -51,12 +51,14 @@ from gossip.util.text import join_first_names
 WELCOME_TIMEOUT_S = 4.0  # timeout from a dial to the member's welcome; meeting points take longer
 ANSWER_TIMEOUT_S = 3.0
 ASK_EVERY_S = 0.3  # interval between requests for the member list while a command spreads
-DIALS_AT_ONCE = 4  # concurrent dials to members that have not confirmed a command; each also reports on its neighbours
+CONCURRENT_DIALS_MAX = (
+    4  # concurrent dials to members that have not confirmed a command; each also reports on its neighbours
+)
 # Timeout for collecting versions and names. A member behind a firewall must not delay `gossip status` for long.
 NAMES_TIMEOUT_S = 1.5
 # Limits on the members dialed to collect names, concurrently and in total. Each member reports the names of about eight
 # peers.
-NAME_DIALS_AT_ONCE = 8
+CONCURRENT_NAME_DIALS_MAX = 8
 NAME_DIALS_MAX = 64
 MEMBERS_MAX = 4_096
 ADDRESSES_SHOWN = 3  # addresses that an error message lists for each reason
@@ -189,7 +191,7 @@ class SwarmClient:
             # Also dial members whose names are known: they can report the names of neighbours that NAT hides from us.
             for key in (*missing, *alive_keys) if missing else ():
                 if (
-                    len(self._name_dials) < NAME_DIALS_AT_ONCE
+                    len(self._name_dials) < CONCURRENT_NAME_DIALS_MAX
                     and len(self._dialed_for_names) < len(dialed_before) + NAME_DIALS_MAX
                 ):
                     self._dial_for_names(key)
@@ -380,7 +382,7 @@ class SwarmClient:
         Their confirmations may not yet have reached the members that we are linked with.
         """
         for record in unconfirmed:
-            if len(self._dials) >= DIALS_AT_ONCE or len(self._linked) >= LINKS_DIALED_MAX // 2:
+            if len(self._dials) >= CONCURRENT_DIALS_MAX or len(self._linked) >= LINKS_DIALED_MAX // 2:
                 return
             if record.update.address and record.update.key not in self._dialed:
                 self._dialed.add(record.update.key)

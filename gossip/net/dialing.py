@@ -202,7 +202,7 @@ class DialedLink(Attempts):
             if self.monitor is monitor:  # skip events of an attempt that has been replaced
                 yield from self._on_event(event, now)
 
-    def on_time(self, now: float) -> Iterator[WireEvent]:
+    def check_timers(self, now: float) -> Iterator[WireEvent]:
         if self._meter is not None:
             self._meter.count_heartbeats(now)
         if self._lookup is not None and self._lookup.done():

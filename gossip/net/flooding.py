@@ -39,9 +39,9 @@ ADDRESS_REFILL_RATE = 0.01
 BLOCKED_KEY_COST_S = 5e-3  # charged to an address for each connection with a blocked key
 ADDRESS_BLOCK_S = 10.0  # how long an address that exceeds its budget cannot open links
 # How long a key is blocked. The duration doubles with each offence, up to the maximum.
-REFUSED_FIRST_S = 60.0
-REFUSED_MAX_S = 3600.0
-REMEMBERED_MAX = 4_096  # most entries in each table of keys or addresses
+KEY_BLOCK_FIRST_S = 60.0
+KEY_BLOCK_MAX_S = 3600.0
+TABLE_ENTRIES_MAX = 4_096  # most entries in each table of keys or addresses
 
 
 class _LeakyBuckets:
@@ -115,10 +115,10 @@ class FloodGuard:
         self._blocked_until = {network: until for network, until in self._blocked_until.items() if now < until}
         return list(self._blocked_until)
 
-    def on_useless(self, peer: bytes, code: str, wire_bytes: int, parts: int = 1) -> None:
+    def on_useless(self, peer: bytes, code: str, wire_bytes: int, frame_count: int = 1) -> None:
         """Charge `peer` for a message that was discarded for the reason `code`."""
         self._charges[peer].add(
-            MESSAGE_COST_S + parts * FRAME_COST_S + wire_bytes * BYTE_COST_S, f"useless messages ({code})"
+            MESSAGE_COST_S + frame_count * FRAME_COST_S + wire_bytes * BYTE_COST_S, f"useless messages ({code})"
         )
 
     def on_backlog_overflow(self, peer: bytes) -> None:
@@ -133,7 +133,7 @@ class FloodGuard:
                 self._addresses.add(self._network_by_key[peer], charges.seconds, now)
             self._keys.add(peer, charges.seconds + charges.links * KEY_LINK_COST_S, now)
             if self._keys.is_over_limit(peer, now) and not self.blocked_seconds_left(peer, now):
-                verdicts.append(PeerCutOff(peer, f"it floods this node: {charges.cause}", self._refuse(peer, now)))
+                verdicts.append(PeerCutOff(peer, f"it floods this node: {charges.cause}", self._block_key(peer, now)))
         self._charges.clear()
         return verdicts
 
@@ -157,10 +157,10 @@ class FloodGuard:
         penalty = self._penalties.get(peer)
         return max(0.0, penalty.until - now) if penalty is not None else 0.0
 
-    def _refuse(self, peer: bytes, now: float) -> float:
+    def _block_key(self, peer: bytes, now: float) -> float:
         previous = self._penalties.pop(peer, None)
-        is_repeated = previous is not None and now < previous.until + REFUSED_MAX_S
-        seconds = min(REFUSED_MAX_S, 2 * previous.seconds) if previous and is_repeated else REFUSED_FIRST_S
+        is_repeated = previous is not None and now < previous.until + KEY_BLOCK_MAX_S
+        seconds = min(KEY_BLOCK_MAX_S, 2 * previous.seconds) if previous and is_repeated else KEY_BLOCK_FIRST_S
         self._penalties[peer] = _Penalty(now + seconds, seconds)
         _forget_oldest(self._penalties)
         return seconds
@@ -176,5 +176,5 @@ def rate_limit_network(host: str) -> str:
 
 
 def _forget_oldest(table: dict) -> None:
-    if len(table) > REMEMBERED_MAX:
+    if len(table) > TABLE_ENTRIES_MAX:
         del table[next(iter(table))]

@@ -77,7 +77,7 @@ class Incoming:
                     if isinstance(event, LinkUp):
                         yield from self._replace(event.peer, acceptor, now)
                     yield event
-            yield from acceptor.on_time(now)
+            yield from acceptor.check_timers(now)
         for connector in [connector for connector in self._connectors if connector.is_over(now)]:
             if connector.is_up(connector.peer):
                 yield LinkDown(connector.peer, "the connection was lost")

@@ -13,7 +13,7 @@ from typing import Any
 import psutil
 
 from gossip.net.tcp import IPAddress, host_text, parse_ip, source_address
-from gossip.platforms.network import INWARD_INTERFACES, TUNNEL_INTERFACES, ipv6_flags
+from gossip.platforms.network import HOST_ONLY_INTERFACES, TUNNEL_INTERFACES, ipv6_flags
 
 # IP addresses from the ranges reserved for documentation, used to look up the default route. Nothing is sent to them.
 _ROUTE_PROBES = {4: (socket.AF_INET, "192.0.2.1"), 6: (socket.AF_INET6, "2001:db8::1")}
@@ -110,7 +110,7 @@ def rank_addresses(
 def link_local_interfaces() -> list[int]:
     """Return the index numbers of the interfaces through which other machines may have link-local addresses."""
     names = [name for name, entries in psutil.net_if_addrs().items() if any(map(_is_link_local, entries))]
-    names = [name for name in names if not name.startswith(INWARD_INTERFACES)] or names
+    names = [name for name in names if not name.startswith(HOST_ONLY_INTERFACES)] or names
     return [index for index, name in socket.if_nameindex() if name in names]
 
 
@@ -132,5 +132,5 @@ def _addresses() -> list[tuple[str, IPAddress]]:
     return [
         candidate
         for candidate in candidates
-        if not candidate[0].startswith(INWARD_INTERFACES) and candidate != ("lo", parse_ip(_WSL_NAME_SERVER))
+        if not candidate[0].startswith(HOST_ONLY_INTERFACES) and candidate != ("lo", parse_ip(_WSL_NAME_SERVER))
     ] or candidates

@@ -50,11 +50,11 @@ class Listener(Acceptor):
                 return self._listening_fd
         return -1
 
-    def on_time(self, now: float) -> Iterator[WireEvent]:
+    def check_timers(self, now: float) -> Iterator[WireEvent]:
         blocked_networks = self._context.guard.blocked_networks(now)
         if blocked_networks != self._ignored_networks:
             self._ignore(blocked_networks)
-        yield from super().on_time(now)
+        yield from super().check_timers(now)
 
     def _bind(self, endpoint: str) -> tuple[str, int]:
         """Bind the socket, and return the actual host and port. Raises NetworkError on failure."""

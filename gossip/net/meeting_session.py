@@ -36,7 +36,7 @@ CALL_TIMEOUT_S = 4.0
 CONNECT_TIMEOUT_S = 3.0  # TCP connect timeout for each of the meeting point's IP addresses
 KEEP_ALIVE_S = 15.0  # interval between keep-alives; much shorter than the idle timeout of NAT routers
 ANSWER_TIMEOUT_S = 10.0  # timeout for the reply to a hello or a keep-alive
-HANG_UP_S = 30.0  # a node that does not register disconnects this long after its last call
+IDLE_DISCONNECT_S = 30.0  # a node that does not register disconnects this long after its last call
 # Backoff before reconnecting. It doubles after each failure, up to the maximum.
 RETRY_FIRST_S = 0.5
 RETRY_MAX_S = 15.0
@@ -78,7 +78,7 @@ class Lost:
 class Introduced:
     """The point has introduced a peer: start hole punching from `source_port` to `address` (IP:PORT).
 
-    If `address` is "", RelayWanted follows automatically. At the callee, `peer` is only the key that the caller claims.
+    If `address` is "", RelayOffered follows directly. At the callee, `peer` is only the key that the caller claims.
     """
 
     token: str
@@ -89,7 +89,7 @@ class Introduced:
 
 
 @dataclass(frozen=True, slots=True)
-class RelayWanted:
+class RelayOffered:
     """Connect to the point at `proxy` (IP:PORT), and write `relay_opening(token)` into that connection."""
 
     token: str
@@ -108,7 +108,7 @@ class CallFailed:
     reason: str
 
 
-MeetingEvent = Registered | Lost | Introduced | RelayWanted | CallFailed
+MeetingEvent = Registered | Lost | Introduced | RelayOffered | CallFailed
 
 
 class _Request(NamedTuple):
@@ -168,7 +168,7 @@ class MeetingSession:
     def ask_for_relay(self, token: str) -> None:
         """Request a relay for a call that this node has made.
 
-        RelayWanted follows at both ends, or CallFailed. The request is ignored if the token is used or expired.
+        RelayOffered follows at both ends, or CallFailed. The request is ignored if the token is used or expired.
         """
         self._post(lambda: self._ask_for_relay(token))
 
@@ -313,7 +313,9 @@ class MeetingSession:
         writer.write(frames.encode(frames.Hello()))
         is_answer_due = True
         sent_at = time.perf_counter()
-        while self._registers or self._pending_requests or time.perf_counter() < self._last_request_at + HANG_UP_S:
+        while (
+            self._registers or self._pending_requests or time.perf_counter() < self._last_request_at + IDLE_DISCONNECT_S
+        ):
             remaining_s = sent_at + (ANSWER_TIMEOUT_S if is_answer_due else KEEP_ALIVE_S) - time.perf_counter()
             try:
                 async with asyncio.timeout(remaining_s):
@@ -361,7 +363,7 @@ class MeetingSession:
                     for number, request in self._pending_requests.items()
                     if request.frame != frames.RelayRequest(number, token)
                 }
-                self._report(RelayWanted(token.hex(), self._proxy))
+                self._report(RelayOffered(token.hex(), self._proxy))
             case frames.Refusal(number, code):
                 name, reason = _REFUSALS.get(code, _REFUSALS[frames.BUSY])
                 self._fail(number, name, reason.format(self.point))

@@ -47,7 +47,7 @@ class MemberNames:
         claims = self._claims(key)
         return Counter([claim for claim in claims if claim.name] or claims).most_common(1)[0][0] if claims else None
 
-    def may_be_called(self, key: bytes, name: str) -> bool:
+    def has_similar_name(self, key: bytes, name: str) -> bool:
         """Return whether any claim gives this member `name`, or a name that looks like it."""
         return any(claim.name and _normalise(claim.name) == _normalise(name) for claim in self._claims(key))
 

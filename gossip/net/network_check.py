@@ -53,14 +53,14 @@ SLOW_LINK_ADVICE = 'leave every_steps and blocks to the nodes ("auto"): they ada
 
 
 @dataclass(slots=True)
-class Checkup:
+class NetworkReport:
     """The findings, and the swarm's experiment if a member has sent it."""
 
     findings: list[Finding]
     experiment: Experiment | None = None
 
 
-def check_network(machine: NodeSpec, ticket: Ticket | None, meet: Sequence[str] = ()) -> Checkup:
+def check_network(machine: NodeSpec, ticket: Ticket | None, meet: Sequence[str] = ()) -> NetworkReport:
     """Run all network checks. This takes about ten seconds, or up to half a minute over a slow connection.
 
     Args:
@@ -71,12 +71,12 @@ def check_network(machine: NodeSpec, ticket: Ticket | None, meet: Sequence[str] 
     Returns:
         The findings, and the swarm's experiment if a member has sent it.
     """
-    checkup = Checkup([])
-    add_finding = checkup.findings.append
+    report = NetworkReport([])
+    add_finding = report.findings.append
     with contextlib.closing(ZmqTransport(KeyPair.new(), Ledger(), advertise=machine.announced)) as transport:
         add_finding(_check_listen(transport, machine.endpoint))
         points = [point for point in meet if point != NONE]
-        checkup.findings += map(_check_meeting_point, points)
+        report.findings += map(_check_meeting_point, points)
         if not machine.announced and (note := vpn_note(transport.endpoint)):
             add_finding(Finding("vpn", OK, note))
         if ticket is None:
@@ -86,8 +86,8 @@ def check_network(machine: NodeSpec, ticket: Ticket | None, meet: Sequence[str] 
         else:
             add_finding(_check_expiry(ticket))
             points += [] if NONE in meet else meeting_points_in(",".join(address for address, _ in ticket.seeds))
-            _check_members(transport, ticket, points, checkup)
-    return checkup
+            _check_members(transport, ticket, points, report)
+    return report
 
 
 def _check_listen(transport: ZmqTransport, endpoint: str) -> Finding:
@@ -126,14 +126,14 @@ def _check_expiry(ticket: Ticket) -> Finding:
     return Finding("ticket", OK, f"lets others in for another {remaining_s / 3600:.1f} h, by this machine's clock")
 
 
-def _check_members(transport: ZmqTransport, ticket: Ticket, points: Sequence[str], checkup: Checkup) -> None:
+def _check_members(transport: ZmqTransport, ticket: Ticket, points: Sequence[str], report: NetworkReport) -> None:
     """Connect to the ticket's members and measure one link.
 
     `points` are the meeting points that this node would use.
     """
-    add_finding = checkup.findings.append
+    add_finding = report.findings.append
     transport.use_permit(ticket.permit)
-    linked_keys = [key for addresses, key in ticket.seeds if _try_member(transport, key, addresses, checkup)]
+    linked_keys = [key for addresses, key in ticket.seeds if _try_member(transport, key, addresses, report)]
     if not linked_keys:
         add_finding(_no_member_finding(ticket))
         return
@@ -143,7 +143,7 @@ def _check_members(transport: ZmqTransport, ticket: Ticket, points: Sequence[str
     welcome = transport.welcome_from(member)
     if welcome is not None:
         try:
-            checkup.experiment = spec.from_canonical(welcome.spec)
+            report.experiment = spec.from_canonical(welcome.spec)
         except GossipError as error:
             add_finding(Finding("experiment", BAD, str(error), "pip install --upgrade gossip-sgd"))
     add_finding(member_check.round_trip())
@@ -151,10 +151,10 @@ def _check_members(transport: ZmqTransport, ticket: Ticket, points: Sequence[str
     reason = "before it joins, a node may only send messages that are too small for that"
     add_finding(Finding("upload", UNKNOWN, f"not measured: {reason}"))
     if transport.endpoint:
-        add_finding(_allow_meeting_point(member_check.dial_back(transport.address), points))
+        add_finding(_pass_if_meeting_point_works(member_check.dial_back(transport.address), points))
 
 
-def _allow_meeting_point(dial_back: Finding, points: Sequence[str]) -> Finding:
+def _pass_if_meeting_point_works(dial_back: Finding, points: Sequence[str]) -> Finding:
     """Turn a failed dial-back into OK if the node can be reached through one of the meeting points."""
     if dial_back.verdict == WARN:
         for point in dict.fromkeys(points):
@@ -163,7 +163,7 @@ def _allow_meeting_point(dial_back: Finding, points: Sequence[str]) -> Finding:
     return dial_back
 
 
-def _try_member(transport: ZmqTransport, key: bytes, addresses: str, checkup: Checkup) -> bool:
+def _try_member(transport: ZmqTransport, key: bytes, addresses: str, report: NetworkReport) -> bool:
     """Try a member's addresses in turn, record the findings, and return whether it admitted us.
 
     Failures of its direct addresses are expected, and left out, if it is reached through a meeting point.
@@ -172,10 +172,10 @@ def _try_member(transport: ZmqTransport, key: bytes, addresses: str, checkup: Ch
     for address in addresses.split(","):
         findings = list(_attempt(transport, key, address))
         if transport.is_up(key):
-            checkup.findings += findings if parse_meeting_point(address) else failures + findings
+            report.findings += findings if parse_meeting_point(address) else failures + findings
             return True
         failures += findings
-    checkup.findings += failures
+    report.findings += failures
     return False
 
 

@@ -157,7 +157,7 @@ class Outgoing:
     def _poll_link(self, link: DialedLink, ready: Container[object], now: float) -> Iterator[WireEvent]:
         events = list(link.read(now)) if link.socket in ready or link.monitor in ready else []
         if not link.is_over:
-            events += link.on_time(now)
+            events += link.check_timers(now)
         if link.is_over:
             self._drop(link, 0, now)
         elif link.is_punching and self._is_up(link.peer):

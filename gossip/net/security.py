@@ -58,10 +58,10 @@ _MAGIC = b"gsip"
 _PREFIX = struct.Struct("!4sB")
 _OUR_PREFIX = _PREFIX.pack(_MAGIC, PROTOCOL_VERSION)
 _HELLO = struct.Struct("!8sI32s8sB")  # permit id, expiry, mac, spec hash, length of the address
-# The kinds of reply to a hello. _GREETED is a welcome that begins with a greeting.
+# The kinds of reply to a hello. _WELCOMED_WITH_GREETING is a welcome that begins with a greeting.
 _REFUSED = b"\x00"
 _WELCOMED = b"\x01"
-_GREETED = b"\x02"
+_WELCOMED_WITH_GREETING = b"\x02"
 _UNIQUE_BYTES = 8  # random bytes in a routing id, since a listener ignores a second connection with the same id
 
 # Refusal codes for a permit made with a different key. The swarm key may have changed on either side.
@@ -367,7 +367,7 @@ def encode_welcome(swarm_key: bytes, spec: bytes, greeting: Greeting | None = No
     head = _WELCOMED
     if greeting is not None:
         encoded = encode_greeting(greeting)
-        head = _GREETED + bytes([len(encoded)]) + encoded
+        head = _WELCOMED_WITH_GREETING + bytes([len(encoded)]) + encoded
     return _OUR_PREFIX + head + swarm_key + spec
 
 
@@ -383,8 +383,8 @@ def parse_reply(frame: bytes, peer: bytes) -> Welcome | HelloRefusal:
     _check_prefix(frame, REPLY_BYTES_MAX, "BAD_WELCOME")
     kind = frame[_PREFIX.size : _PREFIX.size + 1]
     body = frame[_PREFIX.size + 1 :]
-    start = 1 + body[0] if kind == _GREETED and body else 0  # offset of the swarm key
-    if kind not in (_WELCOMED, _GREETED) or len(body) < start + KEY_BYTES:
+    start = 1 + body[0] if kind == _WELCOMED_WITH_GREETING and body else 0  # offset of the swarm key
+    if kind not in (_WELCOMED, _WELCOMED_WITH_GREETING) or len(body) < start + KEY_BYTES:
         raise PeerError("BAD_WELCOME", "neither a welcome nor a refusal")
     try:
         greeting = decode_greeting(body[1:start]) if start else NO_GREETING

@@ -24,7 +24,7 @@ from gossip.protocol.interface.wire_events import FramesDropped, FramesReceived
 
 # Limits per read, so that a flood of messages or frames cannot keep `poll` from returning.
 MESSAGES_PER_READ_MAX = 256
-PARTS_PER_READ_MAX = 4_096
+FRAMES_PER_READ_MAX = 4_096
 # The limit on open files to request. macOS defaults to 256, but a node may have 128 dialed and hole-punched links, each
 # with seven file descriptors.
 OPEN_FILES_WANTED = 2_048
@@ -101,7 +101,7 @@ def messages(source: zmq.Socket, *, is_routed: bool = False) -> Iterator[Message
     """
     total_frames = 0
     for _ in range(MESSAGES_PER_READ_MAX):
-        if total_frames > PARTS_PER_READ_MAX or not _has_message(source):
+        if total_frames > FRAMES_PER_READ_MAX or not _has_message(source):
             return
         try:
             routing_id = source.recv(zmq.NOBLOCK) if is_routed else b""

@@ -23,7 +23,7 @@ from gossip.spec.addresses import ADDRESS_EXPECTED, ADVERTISE_EXPECTED, are_addr
 
 # Most bytes that one connection may have received but not yet delivered to us. It equals the capacity of the sender's
 # queue. For comparison, our largest message is 1 MiB, and the kernel's buffer is 6 MiB by default.
-UNFINISHED_BYTES_MAX = QUEUE_MESSAGES * BODY_BYTES_MAX
+BACKLOG_BYTES_MAX = QUEUE_MESSAGES * BODY_BYTES_MAX
 CHECK_EVERY_S = 0.25  # interval between two backlog checks of a connection
 
 IPAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
@@ -201,7 +201,7 @@ class BacklogGuard:
         self._unread = max(0.0, self._unread + received - self._received - heartbeats)
         self._last_check_at = now
         self._received = received
-        if self._unread <= (UNFINISHED_BYTES_MAX if has_hello else CONTROL_BYTES_MAX):
+        if self._unread <= (BACKLOG_BYTES_MAX if has_hello else CONTROL_BYTES_MAX):
             return False
         close_connection(self.connection)
         return True

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from gossip.net.interfaces import outgoing_address
 
-CONTAINER_MARKS = (Path("/.dockerenv"), Path("/run/.containerenv"))
+CONTAINER_MARKER_FILES = (Path("/.dockerenv"), Path("/run/.containerenv"))
 # The default addresses of slirp4netns (rootless containers) and of Docker Desktop's virtual machine.
 _CONTAINER_HOSTS = ("10.0.2.100", "192.168.65.")
 
@@ -18,7 +18,7 @@ def virtual_network() -> str:
 
     The text is a clause for use inside a longer message.
     """
-    if any(mark.exists() for mark in CONTAINER_MARKS):
+    if any(mark.exists() for mark in CONTAINER_MARKER_FILES):
         if outgoing_address().startswith(_CONTAINER_HOSTS):
             return (
                 "this container is in the private network of rootless Docker, Podman or Docker Desktop, which other "

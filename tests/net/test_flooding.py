@@ -27,14 +27,14 @@ HOST = "192.0.2.1"
 
 
 def seconds_until_blocked(
-    guard: FloodGuard, send: Callable[[], object], per_s: int, begin: float = 0.0
+    guard: FloodGuard, send: Callable[[], object], per_s: int, start_s: float = 0.0
 ) -> float | None:
     """Call `send` `per_s` times a second. Return the seconds until the peer is blocked, or None after ten minutes."""
     for number in range(600 * per_s):
-        now = begin + number / per_s
+        now = start_s + number / per_s
         send()
         if guard.peers_to_cut_off(now):
-            return now - begin
+            return now - start_s
     return None
 
 
@@ -81,7 +81,7 @@ def test_block_duration_doubles_per_key() -> None:
         assert not guard.blocked_seconds_left(PEER, now)
     assert block_durations == [60, 120, 240, 480, 960, 1920, 3600, 3600]
     guard.on_backlog_overflow(PEER)
-    assert guard.peers_to_cut_off(now + 2 * flooding.REFUSED_MAX_S)[0].refused_s == 60, (
+    assert guard.peers_to_cut_off(now + 2 * flooding.KEY_BLOCK_MAX_S)[0].refused_s == 60, (
         "the duration resets after a long time without floods"
     )
 
@@ -91,8 +91,8 @@ def test_key_is_admitted_after_block_expires() -> None:
     for _ in range(1_000):
         guard.on_backlog_overflow(PEER)
     guard.peers_to_cut_off(0.0)
-    assert guard.may_enter(PEER, HOST, flooding.REFUSED_FIRST_S)
-    assert not guard.peers_to_cut_off(flooding.REFUSED_FIRST_S)
+    assert guard.may_enter(PEER, HOST, flooding.KEY_BLOCK_FIRST_S)
+    assert not guard.peers_to_cut_off(flooding.KEY_BLOCK_FIRST_S)
 
 
 def test_forty_nodes_may_start_behind_one_address() -> None:
@@ -147,12 +147,12 @@ def test_many_nodes_behind_one_address_join_despite_refused_offers() -> None:
 
 def test_tables_are_bounded() -> None:
     guard = FloodGuard()
-    for number in range(flooding.REMEMBERED_MAX + 100):
+    for number in range(flooding.TABLE_ENTRIES_MAX + 100):
         guard.may_enter(number.to_bytes(32, "big"), f"10.0.{number // 256}.{number % 256}", 0.0)
         guard.on_backlog_overflow(number.to_bytes(32, "big"))
         guard.peers_to_cut_off(0.0)
     tables = guard._penalties, guard._network_by_key, guard._keys._levels, guard._addresses._levels
-    assert [len(table) for table in tables] == [flooding.REMEMBERED_MAX] * 4
+    assert [len(table) for table in tables] == [flooding.TABLE_ENTRIES_MAX] * 4
 
 
 @pytest.mark.parametrize(

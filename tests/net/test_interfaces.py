@@ -119,7 +119,7 @@ def test_ticket_note_warns_about_home_ipv6_address(monkeypatch: pytest.MonkeyPat
 
 
 def test_wsl_nat_is_reported_and_not_used_as_gateway(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(virtual_networks, "CONTAINER_MARKS", ())
+    monkeypatch.setattr(virtual_networks, "CONTAINER_MARKER_FILES", ())
     monkeypatch.setattr("platform.release", lambda: "6.6.36.3-microsoft-standard-WSL2")
     monkeypatch.setenv("PATH", str(tmp_path))
     assert "networkingMode=mirrored" in ticket_note(["172.20.1.2:7700"])
@@ -134,7 +134,7 @@ def test_meeting_point_warns_inside_docker_private_network(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, address: str, warns: bool
 ) -> None:
     """Only Docker's known addresses cause a warning: a cloud machine also has a private address, but is reachable."""
-    monkeypatch.setattr(virtual_networks, "CONTAINER_MARKS", (tmp_path,))
+    monkeypatch.setattr(virtual_networks, "CONTAINER_MARKER_FILES", (tmp_path,))
     monkeypatch.setattr(virtual_networks, "outgoing_address", lambda: address)
     with meet.meeting_point(0, "127.0.0.1", None, None) as point:
         assert ("Docker Desktop" in meet.startup_message(point)) == warns

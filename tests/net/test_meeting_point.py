@@ -27,7 +27,7 @@ from gossip.net.meeting.limits import DEFAULTS, Rate
 from gossip.net.meeting.opening import relay_opening
 from gossip.net.meeting.proof import Verifier, prove
 from gossip.net.meeting.server import MeetingPoint
-from gossip.net.meeting_session import CallFailed, Introduced, Lost, MeetingSession, Registered, RelayWanted
+from gossip.net.meeting_session import CallFailed, Introduced, Lost, MeetingSession, Registered, RelayOffered
 from gossip.net.security import KeyPair
 from gossip.net.tcp import borrow_socket
 
@@ -131,13 +131,13 @@ class Harness:
         raw_client.send(frames.Accepted())
         return raw_client
 
-    def relay_offers(self) -> tuple[RelayWanted, RelayWanted]:
+    def relay_offers(self) -> tuple[RelayOffered, RelayOffered]:
         callee = self.registered_node()
         caller = self.node()
         caller.session.call(callee.keys.public)
         callee.next(Introduced)
         caller.session.ask_for_relay(caller.next(Introduced).token)
-        return caller.next(RelayWanted), callee.next(RelayWanted)
+        return caller.next(RelayOffered), callee.next(RelayOffered)
 
     def relay_end(self, token: str, *, is_token_last: bool = False) -> RawConnection:
         raw_client = self.raw_client()
@@ -213,7 +213,7 @@ def test_libzmq_links_through_the_relay_with_curve(harness: Harness) -> None:
 
 
 @pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="needs IPv6")
-def test_different_ip_versions_are_relayed_at_once(harness: Harness) -> None:
+def test_nodes_with_different_ip_versions_are_relayed_without_hole_punching(harness: Harness) -> None:
     try:
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()
     except OSError:
@@ -225,7 +225,7 @@ def test_different_ip_versions_are_relayed_at_once(harness: Harness) -> None:
     for node, host in ((caller, "127.0.0.1"), (callee, "[::1]")):
         introduced = node.next(Introduced)
         assert introduced.address == ""
-        assert node.next(RelayWanted) == RelayWanted(introduced.token, f"{host}:{harness.port}")
+        assert node.next(RelayOffered) == RelayOffered(introduced.token, f"{host}:{harness.port}")
 
 
 def test_node_can_be_called_only_while_registered(harness: Harness) -> None:

@@ -25,7 +25,7 @@ from gossip.protocol.interface.messages import CONTROL_BYTES_MAX
 from gossip.protocol.interface.wire_events import AddressTried, LinkDown, LinkRefused
 
 # The banner that each service sends on a new connection.
-GREETINGS = {
+BANNERS = {
     "ssh": b"SSH-2.0-OpenSSH_9.6\r\n",
     "mail": b"220 mail.example ESMTP\r\n",
     "web": b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n",
@@ -97,7 +97,7 @@ def machine_speed(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatc
         monkeypatch.setattr(zmq.Socket, "connect", slow_connect)
 
 
-@pytest.mark.parametrize("greeting", GREETINGS.values(), ids=GREETINGS)
+@pytest.mark.parametrize("greeting", BANNERS.values(), ids=BANNERS)
 def test_dial_of_foreign_service_fails_handshake(greeting: bytes) -> None:
     """libzmq drops such a connection immediately, and a blocking send without a connection would hang."""
     with service(greeting) as address:
@@ -152,7 +152,7 @@ def test_dial_fails_when_sockets_run_out(make_node: Callable[..., LoopbackNode],
     assert [event.code for event in node.events_of_type(LinkRefused)] == ["UNREACHABLE"]
 
 
-LINK_LOCAL = """
+LINK_LOCAL_SCRIPT = """
 from loopback import LoopbackNode, poll_until
 member, node = LoopbackNode(listens=False), LoopbackNode(listens=False)
 member.listen("tcp://[fe80::1%lo]:0")
@@ -165,7 +165,7 @@ poll_until(lambda: node.is_up(member.key), node, member)
 @pytest.mark.slow
 def test_link_local_address_is_dialed_through_local_interface() -> None:
     """A link-local address needs an interface, whose name differs between machines."""
-    run_in_network_namespace("ip link set lo up && ip -6 addr add fe80::1/64 dev lo nodad", LINK_LOCAL)
+    run_in_network_namespace("ip link set lo up && ip -6 addr add fe80::1/64 dev lo nodad", LINK_LOCAL_SCRIPT)
 
 
 # Resource leaks
@@ -175,7 +175,7 @@ def test_link_local_address_is_dialed_through_local_interface() -> None:
 def test_failed_dials_leak_no_descriptors(make_node: Callable[..., LoopbackNode]) -> None:
     """Lost members are redialed indefinitely, so a leak would add up."""
     node = make_node(listens=False)
-    with service(GREETINGS["ssh"]) as ssh_address:
+    with service(BANNERS["ssh"]) as ssh_address:
 
         def dial(*addresses: str) -> None:
             for address in addresses:
@@ -225,7 +225,7 @@ def test_either_end_closes_link_with_endless_message(
     monkeypatch.setattr(tcp, "CHECK_EVERY_S", 0.0)
     node, other = make_node(), make_node()
     connect(*((node, other) if dials else (other, node)))
-    received = itertools.count(0, 2 * tcp.UNFINISHED_BYTES_MAX)
+    received = itertools.count(0, 2 * tcp.BACKLOG_BYTES_MAX)
     monkeypatch.setattr(tcp, "received_bytes", lambda connection: next(received))
     poll_until(lambda: node.dropped["ENDLESS"], node)
     monkeypatch.undo()

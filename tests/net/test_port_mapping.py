@@ -29,7 +29,7 @@ CLIENTS = {"PCP": "PcpClient", "NAT-PMP": "NatPmpClient", "UPnP": "UpnpClient"}
 each_protocol = pytest.mark.parametrize("protocol", CLIENTS)
 
 
-class Home:
+class HomeNetwork:
     """A home network: a fake router, and a machine behind it that asks for a mapping of port 7700."""
 
     def __init__(self, stack: contextlib.ExitStack, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -70,9 +70,9 @@ class Home:
 
 
 @pytest.fixture
-def home(monkeypatch: pytest.MonkeyPatch) -> Iterator[Home]:
+def home(monkeypatch: pytest.MonkeyPatch) -> Iterator[HomeNetwork]:
     with contextlib.ExitStack() as stack:
-        yield Home(stack, monkeypatch)
+        yield HomeNetwork(stack, monkeypatch)
 
 
 def wait_until(is_done: Callable[[], object]) -> None:
@@ -83,7 +83,7 @@ def wait_until(is_done: Callable[[], object]) -> None:
 
 
 @each_protocol
-def test_port_is_mapped_for_two_minutes_renewed_and_removed(home: Home, protocol: str) -> None:
+def test_port_is_mapped_for_two_minutes_renewed_and_removed(home: HomeNetwork, protocol: str) -> None:
     home.enable_protocols(protocol)
     assert (home.open(), home.mapping.protocol) == ("11.0.0.2:7700", protocol)
     home.wait_for_renewal()
@@ -93,7 +93,7 @@ def test_port_is_mapped_for_two_minutes_renewed_and_removed(home: Home, protocol
     assert not home.router.table and home.changes.empty()
 
 
-def test_pcp_is_preferred(home: Home) -> None:
+def test_pcp_is_preferred(home: HomeNetwork) -> None:
     home.enable_protocols(*CLIENTS)
     home.open()
     assert home.mapping.protocol == "PCP"
@@ -102,7 +102,7 @@ def test_pcp_is_preferred(home: Home) -> None:
 @each_protocol
 # Each router entry is (internal host, internal port, description, lifetime in seconds).
 @pytest.mark.parametrize("owner", [("192.168.1.11", 7700, "gossip", 0), (HOST, 7700, "forwarded by hand", 0)])
-def test_existing_mapping_of_another_owner_is_kept(home: Home, protocol: str, owner: tuple) -> None:
+def test_existing_mapping_of_another_owner_is_kept(home: HomeNetwork, protocol: str, owner: tuple) -> None:
     home.enable_protocols(protocol)
     home.router.table[7700] = owner
     port = int(home.open().partition(":")[2])
@@ -114,7 +114,7 @@ def test_existing_mapping_of_another_owner_is_kept(home: Home, protocol: str, ow
 
 @each_protocol
 @pytest.mark.parametrize("outside", ["192.168.0.2", "10.1.2.3", "100.64.0.2", "0.0.0.0"])
-def test_double_nat_is_reported_and_leaves_no_mapping(home: Home, protocol: str, outside: str) -> None:
+def test_double_nat_is_reported_and_leaves_no_mapping(home: HomeNetwork, protocol: str, outside: str) -> None:
     home.enable_protocols(protocol)
     home.router.outside = outside
     with pytest.raises(NetworkError, match=r"\(double NAT\); .*--meet.* by hand on every router"):
@@ -124,7 +124,7 @@ def test_double_nat_is_reported_and_leaves_no_mapping(home: Home, protocol: str,
 
 
 @each_protocol
-def test_restarted_router_is_asked_again_and_its_new_address_reported(home: Home, protocol: str) -> None:
+def test_restarted_router_is_asked_again_and_its_new_address_reported(home: HomeNetwork, protocol: str) -> None:
     home.enable_protocols(protocol)
     home.open()
     home.router.table = {}
@@ -138,7 +138,7 @@ def test_restarted_router_is_asked_again_and_its_new_address_reported(home: Home
     assert home.next_change() == "11.0.0.4:7700"
 
 
-def test_mapping_is_lost_only_when_its_lease_has_run_out(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mapping_is_lost_only_when_its_lease_has_run_out(home: HomeNetwork, monkeypatch: pytest.MonkeyPatch) -> None:
     """The router keeps forwarding after a failed renewal."""
     now_s = [0.0]
     attempts = []
@@ -155,7 +155,7 @@ def test_mapping_is_lost_only_when_its_lease_has_run_out(home: Home, monkeypatch
     assert home.next_change() == "11.0.0.2:7700"
 
 
-def test_mapping_follows_gateway_change(home: Home) -> None:
+def test_mapping_follows_gateway_change(home: HomeNetwork) -> None:
     home.enable_protocols("PCP")
     home.open()
     with contextlib.closing(FakeRouter("PCP")) as other:
@@ -168,7 +168,9 @@ def test_mapping_follows_gateway_change(home: Home) -> None:
 
 @pytest.mark.parametrize("renews_in_place", [True, False])
 @pytest.mark.parametrize("timed_lease_error", [0, 725, 402, 501])
-def test_older_upnp_routers_keep_the_same_port(home: Home, timed_lease_error: int, renews_in_place: bool) -> None:
+def test_older_upnp_routers_keep_the_same_port(
+    home: HomeNetwork, timed_lease_error: int, renews_in_place: bool
+) -> None:
     """A mapping left by an earlier run is reused, so that permanent mappings do not pile up."""
     home.enable_protocols("UPnP")
     home.router.timed_lease_error = timed_lease_error
@@ -180,7 +182,7 @@ def test_older_upnp_routers_keep_the_same_port(home: Home, timed_lease_error: in
     assert not home.router.table and home.changes.empty()
 
 
-def test_port_that_another_machine_got_after_a_restart_is_not_removed(home: Home) -> None:
+def test_port_that_another_machine_got_after_a_restart_is_not_removed(home: HomeNetwork) -> None:
     home.enable_protocols("UPnP")
     home.open(renewal_s_max=TIMEOUT_S)
     home.router.table[7700] = ("192.168.1.11", 7700, "gossip", 120)
@@ -188,7 +190,7 @@ def test_port_that_another_machine_got_after_a_restart_is_not_removed(home: Home
     assert 7700 in home.router.table
 
 
-def test_unresponsive_router_error_lists_workarounds(home: Home) -> None:
+def test_unresponsive_router_error_lists_workarounds(home: HomeNetwork) -> None:
     with pytest.raises(NetworkError) as exc_info:
         home.open()
     assert str(exc_info.value) == (
@@ -197,7 +199,7 @@ def test_unresponsive_router_error_lists_workarounds(home: Home) -> None:
     )
 
 
-def test_error_lists_refusal_of_each_protocol(home: Home) -> None:
+def test_error_lists_refusal_of_each_protocol(home: HomeNetwork) -> None:
     home.enable_protocols(*CLIENTS)
     home.router.refuses = True
     with pytest.raises(NetworkError, match=r"PCP: not authorized.*, NAT-PMP: not authorized, UPnP: error 606 Not auth"):
@@ -213,14 +215,14 @@ def test_error_lists_refusal_of_each_protocol(home: Home) -> None:
         {"errorCode": 501},
     ],
 )
-def test_upnp_service_that_is_online_is_used(home: Home, idle_answer: dict[str, object]) -> None:
+def test_upnp_service_that_is_online_is_used(home: HomeNetwork, idle_answer: dict[str, object]) -> None:
     home.enable_protocols("UPnP")
     home.router.idle_answer = idle_answer
     assert home.open() == "11.0.0.2:7700" and list(home.router.table) == [7700]
 
 
 @each_protocol
-def test_router_that_comes_online_later_is_asked_again(home: Home, protocol: str) -> None:
+def test_router_that_comes_online_later_is_asked_again(home: HomeNetwork, protocol: str) -> None:
     """After a power cut, the computer may boot before the router."""
     home.enable_protocols(protocol)
     home.router.outside = "0.0.0.0"
@@ -232,7 +234,7 @@ def test_router_that_comes_online_later_is_asked_again(home: Home, protocol: str
     assert not home.router.table
 
 
-def test_port_that_is_granted_late_is_reported(home: Home) -> None:
+def test_port_that_is_granted_late_is_reported(home: HomeNetwork) -> None:
     home.enable_protocols("UPnP")
     home.router.may_answer_http.clear()
     with pytest.raises(NetworkError):
@@ -241,12 +243,12 @@ def test_port_that_is_granted_late_is_reported(home: Home) -> None:
     assert home.next_change() == "11.0.0.2:7700"
 
 
-def test_restarted_node_takes_over_its_pcp_mapping(home: Home) -> None:
+def test_restarted_node_takes_over_its_pcp_mapping(home: HomeNetwork) -> None:
     home.enable_protocols("PCP")
     assert [home.open(secret=b"s" * 32) for _ in range(2)] == ["11.0.0.2:7700"] * 2
 
 
-def test_stalling_router_blocks_neither_open_nor_close(home: Home) -> None:
+def test_stalling_router_blocks_neither_open_nor_close(home: HomeNetwork) -> None:
     """If the router grants the mapping only after `close`, the mapping is still removed."""
     home.enable_protocols("UPnP")
     home.router.may_answer_http.clear()
@@ -260,13 +262,13 @@ def test_stalling_router_blocks_neither_open_nor_close(home: Home) -> None:
 
 @each_protocol
 @pytest.mark.skipif(sys.platform != "linux", reason="needs a POSIX system with a second loopback address")
-def test_answers_from_another_machine_are_ignored(home: Home, protocol: str) -> None:
+def test_answers_from_another_machine_are_ignored(home: HomeNetwork, protocol: str) -> None:
     home.router.protocols = {protocol}
     with udp_socket("127.0.0.2") as home.router.answers_from, pytest.raises(NetworkError, match="does not answer"):
         home.open()
 
 
-def test_answer_with_another_nonce_is_ignored(home: Home) -> None:
+def test_answer_with_another_nonce_is_ignored(home: HomeNetwork) -> None:
     home.router.protocols = {"PCP"}
     home.router.alter = lambda answer: answer[:24] + bytes(12) + answer[36:]  # zero the 12-byte nonce
     with pytest.raises(NetworkError, match="does not answer"):
@@ -275,7 +277,7 @@ def test_answer_with_another_nonce_is_ignored(home: Home) -> None:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs a POSIX system with a second loopback address")
 @pytest.mark.parametrize("field", ["location", "control_url"])
-def test_upnp_requests_go_to_no_other_machine(home: Home, field: str) -> None:
+def test_upnp_requests_go_to_no_other_machine(home: HomeNetwork, field: str) -> None:
     home.router.protocols = {"UPnP"}
     with socket.create_server(("127.0.0.2", 0)) as other:
         setattr(home.router, field, f"http://127.0.0.2:{other.getsockname()[1]}/")
@@ -286,7 +288,7 @@ def test_upnp_requests_go_to_no_other_machine(home: Home, field: str) -> None:
             other.accept()
 
 
-def test_corrupt_answers_raise_only_mapping_error(home: Home) -> None:
+def test_corrupt_answers_raise_only_mapping_error(home: HomeNetwork) -> None:
     rng = random.Random(0)
 
     def damage(answer: bytes) -> bytes:

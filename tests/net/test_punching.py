@@ -157,7 +157,7 @@ def test_endless_message_over_a_punched_link_is_noticed(
         pytest.skip(tcp.missing_guards())
     a, b = make_node(), make_node()
     punch(a, b, proxy)
-    monkeypatch.setattr(tcp, "received_bytes", lambda _: 2 * tcp.UNFINISHED_BYTES_MAX)
+    monkeypatch.setattr(tcp, "received_bytes", lambda _: 2 * tcp.BACKLOG_BYTES_MAX)
     poll_until(lambda: b.events_of_type(PeerCutOff), b)
     assert b.dropped["ENDLESS"] == 1
 

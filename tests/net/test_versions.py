@@ -38,7 +38,7 @@ KEY = b"k" * 32
 OWN_KEY = b"m" * 32
 OTHER = b"o" * 32
 SPEC_HASH = b"the-spec"
-LATER_KIND = msgpack.packb([msg.VERSION, 99, "of a later version"])
+UNKNOWN_KIND_FRAME = msgpack.packb([msg.VERSION, 99, "of a later version"])
 
 
 def update(**fields: Any) -> msg.Update:
@@ -109,7 +109,7 @@ class Member:
     def receive(self, peer: bytes, *frames: bytes) -> None:
         self.engine.on_transport(FramesReceived(peer, frames))
 
-    def statuses_listed_to(self, peer: bytes) -> list[list[Any]]:
+    def statuses_sent_to(self, peer: bytes) -> list[list[Any]]:
         """Return the fields of each status in the answer to a MembersRequest, as they are on the wire."""
         self.receive(peer, RECORDED["members request"])
         # The frame is [version, kind, updates], and the status is at index 4 of an update.
@@ -144,8 +144,8 @@ def test_second_moments_flag_uses_speed_field_only_for_old_peers() -> None:
     status = member.node.membership.members[KEY].status
     assert (status.speed, status.has_second_moments) == (0, True)
     # From index 15, a status has the fields speed, scores, has_last_scores and has_second_moments.
-    assert [fields[15:] for fields in member.statuses_listed_to(KEY)] == [[1], [1]]
-    assert [fields[15:] for fields in member.statuses_listed_to(OTHER)] == [[0, [], False, True]] * 2
+    assert [fields[15:] for fields in member.statuses_sent_to(KEY)] == [[1], [1]]
+    assert [fields[15:] for fields in member.statuses_sent_to(OTHER)] == [[0, [], False, True]] * 2
 
 
 def test_speed_field_is_not_reinterpreted_for_built_in_trainer() -> None:
@@ -193,7 +193,7 @@ def test_unknown_kinds_are_ignored_without_penalty() -> None:
     member.link(KEY, msg.Greeting())
     member.events.clear()
     member.sent.clear()
-    member.receive(KEY, LATER_KIND)
+    member.receive(KEY, UNKNOWN_KIND_FRAME)
     # Byte 1 of a header is the payload's kind, and 0x63 is not a known kind.
     member.receive(KEY, RECORDED["header"][:1] + b"\x63" + RECORDED["header"][2:], bytes(msg.BODY_BYTES_MAX))
     member.receive(KEY, msgpack.packb([msg.VERSION, 7, 0x63, 1, "BUSY", []]))  # message kind 7 is Refusal
@@ -204,9 +204,9 @@ def test_flood_of_unknown_kinds_is_penalised() -> None:
     member = Member()
     member.link(KEY, msg.Greeting())
     for _ in range(UNKNOWN_BYTES_PER_S // UNKNOWN_BYTES_MIN + 3):
-        member.receive(KEY, LATER_KIND)
+        member.receive(KEY, UNKNOWN_KIND_FRAME)
     member.time += 1.0
-    member.receive(KEY, LATER_KIND)
+    member.receive(KEY, UNKNOWN_KIND_FRAME)
     assert member.penalty_codes == ["UNKNOWN_KIND"] * 3
 
 

@@ -14,7 +14,7 @@ import time
 
 from gossip.errors import NetworkError
 from gossip.net.meeting.limits import DEFAULTS, Counters, Limits
-from gossip.net.meeting.visitors import MeetingState, Visitor
+from gossip.net.meeting.visitors import ClientConnection, MeetingState
 from gossip.platforms.limits import allow_open_files
 from gossip.platforms.network import socket_error_text
 
@@ -67,7 +67,7 @@ class MeetingPoint:
     async def _serve(self) -> None:
         state = self._state
         limits = self.limits
-        server = await self._loop.create_server(lambda: Visitor(state), sock=self._listener, backlog=_BACKLOG)
+        server = await self._loop.create_server(lambda: ClientConnection(state), sock=self._listener, backlog=_BACKLOG)
         sweep_every_s = min(limits.greeting_s, limits.idle_s, limits.token_s) / 5
         while not self._stop_event.is_set():
             with contextlib.suppress(TimeoutError):
@@ -76,8 +76,8 @@ class MeetingPoint:
         self._loop.remove_reader(self._listener)
         await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})  # connections that are being accepted
         server.close()
-        for visitor in list(state.visitors):
-            visitor.transport.abort()
+        for client in list(state.clients):
+            client.transport.abort()
         await asyncio.sleep(0)  # let the aborted connections close
 
 

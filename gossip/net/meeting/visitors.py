@@ -1,4 +1,4 @@
-"""Handles a meeting point's client connections (visitors): their registrations, introductions and relays.
+"""Handles a meeting point's client connections: their registrations, introductions and relays.
 
 A meeting point is a rendezvous server for nodes behind NAT. In a call, one node asks for a registered node. The server
 then introduces the two, by sending each the other's address and a one-time token for the relay.
@@ -37,13 +37,13 @@ class _Origin:
 
 @dataclass(slots=True)
 class _Introduction:
-    """A call whose relay tokens have not expired. `visitors` and `tokens` are ordered (caller, callee)."""
+    """A call whose relay tokens have not expired. `clients` and `tokens` are ordered (caller, callee)."""
 
-    visitors: tuple[Visitor, Visitor]
+    clients: tuple[ClientConnection, ClientConnection]
     tokens: tuple[bytes, bytes]
     expires_at: float
     is_offered: bool = False  # whether both sides have been told to use the relay
-    first: Visitor | None = None  # the relay connection that arrived first, and waits for the second
+    first: ClientConnection | None = None  # the relay connection that arrived first, and waits for the second
 
 
 class MeetingState:
@@ -53,45 +53,45 @@ class MeetingState:
         self.limits = limits
         self.counters = Counters()
         self.buffer = memoryview(bytearray(READ_BYTES))  # shared by all reads, which copy its content at once
-        self.visitors: dict[Visitor, _Origin] = {}
+        self.clients: dict[ClientConnection, _Origin] = {}
         self._origins: dict[bytes, _Origin] = {}
-        self._registered: dict[bytes, Visitor] = {}
+        self._registered: dict[bytes, ClientConnection] = {}
         self._by_token: dict[bytes, _Introduction] = {}
         self._budget = DailyBudget(limits.relay_bytes_per_day, time.perf_counter())
 
-    def admit(self, visitor: Visitor, now: float) -> bool:
+    def admit(self, client: ClientConnection, now: float) -> bool:
         limits = self.limits
-        address = visitor.ip.packed[:8]
+        address = client.ip.packed[:8]
         origin = self._origins.get(address) or _Origin(RateLimiter(limits.calls_by_address, now))
         if (
-            len(self.visitors) >= limits.connections_max
+            len(self.clients) >= limits.connections_max
             or origin.connections >= limits.connections_by_address_max
             or (address not in self._origins and len(self._origins) >= 2 * limits.connections_max)
         ):
             self.counters.over_limit += 1
             return False
         origin.connections += 1
-        self._origins[address] = self.visitors[visitor] = origin
-        self.counters.connections = len(self.visitors)
+        self._origins[address] = self.clients[client] = origin
+        self.counters.connections = len(self.clients)
         return True
 
-    def remove(self, visitor: Visitor) -> None:
-        if origin := self.visitors.pop(visitor, None):
+    def remove(self, client: ClientConnection) -> None:
+        if origin := self.clients.pop(client, None):
             origin.connections -= 1
-        if self._registered.get(visitor.key) is visitor:
-            del self._registered[visitor.key]
-        if relay_peer := visitor.relay_peer:
-            visitor.relay_peer = relay_peer.relay_peer = None
+        if self._registered.get(client.key) is client:
+            del self._registered[client.key]
+        if relay_peer := client.relay_peer:
+            client.relay_peer = relay_peer.relay_peer = None
             self.counters.relays -= 1
             relay_peer.transport.close()  # flushes its write buffer first
-        self.counters.connections = len(self.visitors)
+        self.counters.connections = len(self.clients)
         self.counters.waiting = len(self._registered)
 
     def sweep(self, now: float) -> None:
         """Close timed-out connections, and drop expired tokens and idle addresses."""
-        for visitor in [visitor for visitor in self.visitors if now >= visitor.expires_at]:
+        for client in [client for client in self.clients if now >= client.expires_at]:
             self.counters.timed_out += 1
-            visitor.transport.abort()
+            client.transport.abort()
         self._by_token = {token: call for token, call in self._by_token.items() if now < call.expires_at}
         self.counters.is_day_used_up = self.limits.relay_bytes_per_day > 0 and self._budget.is_used_up(now)
         # An address is remembered until its token bucket is full again, so that reconnecting gains nothing.
@@ -101,18 +101,18 @@ class MeetingState:
             if origin.connections or not origin.call_limit.is_full(now)
         }
 
-    def register(self, visitor: Visitor) -> None:
+    def register(self, client: ClientConnection) -> None:
         """Route the calls for the visitor's key to it.
 
         An older connection with that key predates a restart, and is closed.
         """
-        if previous := self._registered.get(visitor.key):
+        if previous := self._registered.get(client.key):
             previous.transport.abort()
-        self._registered[visitor.key] = visitor
+        self._registered[client.key] = client
         self.counters.waiting = len(self._registered)
 
-    def call(self, caller: Visitor, call: frames.Call, now: float) -> None:
-        if not (caller.outgoing_call_limit.take(now) and self.visitors[caller].call_limit.take(now)):
+    def call(self, caller: ClientConnection, call: frames.Call, now: float) -> None:
+        if not (caller.outgoing_call_limit.take(now) and self.clients[caller].call_limit.take(now)):
             return self._refuse(caller, call.number, frames.BUSY)
         callee = self._registered.get(call.callee)
         if callee is None or callee is caller:
@@ -136,7 +136,7 @@ class MeetingState:
             self._offer_relay(introduction)
         return None
 
-    def request_relay(self, caller: Visitor, request: frames.RelayRequest, now: float) -> None:
+    def request_relay(self, caller: ClientConnection, request: frames.RelayRequest, now: float) -> None:
         introduction = self._by_token.get(request.token)
         if introduction is None or request.token != introduction.tokens[0] or introduction.is_offered:
             self.counters.replayed += 1
@@ -146,7 +146,7 @@ class MeetingState:
         else:
             self._offer_relay(introduction)
 
-    def pair(self, visitor: Visitor, token: bytes, now: float) -> None:
+    def pair(self, client: ClientConnection, token: bytes, now: float) -> None:
         """Redeem a relay token, and start relaying if the other end has connected.
 
         Raises PeerError for an invalid token.
@@ -156,17 +156,17 @@ class MeetingState:
             raise PeerError("REPLAYED", "no relay is offered for this token")
         first = introduction.first
         if first is None:
-            introduction.first = visitor
-            visitor.expires_at = introduction.expires_at
+            introduction.first = client
+            client.expires_at = introduction.expires_at
         elif first.transport.is_closing():
-            visitor.transport.abort()
+            client.transport.abort()
         elif not self._can_relay(now):
             self.counters.over_limit += 1
             first.transport.abort()
-            visitor.transport.abort()
+            client.transport.abort()
         else:
             self.counters.relays += 1
-            for source, sink in ((first, visitor), (visitor, first)):
+            for source, sink in ((first, client), (client, first)):
                 source.relay_peer = sink
                 source.expires_at = now + self.limits.idle_s
                 source.start_copying(
@@ -178,15 +178,15 @@ class MeetingState:
 
     def _offer_relay(self, introduction: _Introduction) -> None:
         introduction.is_offered = True
-        for visitor, token in zip(introduction.visitors, introduction.tokens, strict=True):
-            visitor.send(frames.RelayOffer(token))
+        for client, token in zip(introduction.clients, introduction.tokens, strict=True):
+            client.send(frames.RelayOffer(token))
 
-    def _refuse(self, caller: Visitor, number: int, code: int) -> None:
+    def _refuse(self, caller: ClientConnection, number: int, code: int) -> None:
         self.counters.over_limit += 1
         caller.send(frames.Refusal(number, code))
 
 
-class Visitor(asyncio.BufferedProtocol):
+class ClientConnection(asyncio.BufferedProtocol):
     """One TCP connection. Its first byte decides whether it carries control frames, or one end of a relayed link."""
 
     transport: asyncio.Transport
@@ -200,7 +200,7 @@ class Visitor(asyncio.BufferedProtocol):
         self.expires_at = now + limits.greeting_s
         self.outgoing_call_limit = RateLimiter(limits.calls_by_connection, now)
         self.incoming_call_limit = RateLimiter(limits.calls_by_callee, now)
-        self.relay_peer: Visitor | None = None  # the other end of a relayed link
+        self.relay_peer: ClientConnection | None = None  # the other end of a relayed link
         self.forwarder: Forwarder | None = None  # forwards this connection's bytes to the other end
         self._state = state
         self._frame_limit = RateLimiter(limits.frames_by_connection, now)

@@ -12,7 +12,7 @@ from gossip.net.port_mapping.ssdp import find_description
 from gossip.net.tcp import source_address
 
 _DESCRIPTION = "gossip"  # shown in the router's list of mappings
-_OTHER_PORTS = 4  # random ports to try if the requested port is refused; with UPnP, the client chooses
+_FALLBACK_PORT_COUNT = 4  # random ports to try if the requested port is refused; with UPnP, the client chooses
 # Error codes after which a permanent lease is requested instead of a timed lease. The standard code is 725, but some
 # routers send 402 ("invalid arguments") or 501 ("action failed").
 _MAY_NEED_PERMANENT = ("725", "402", "501")
@@ -36,7 +36,7 @@ class UpnpClient(Client):
         self._service, host = _find_connected_service(self._services)
         self._local_ip = source_address(socket.AF_INET, self.gateway.host)
         refusal = MappingError("UPnP: every port that was tried is taken")
-        for port in (outside_port, *random.SystemRandom().sample(range(49152, 65536), _OTHER_PORTS)):
+        for port in (outside_port, *random.SystemRandom().sample(range(49152, 65536), _FALLBACK_PORT_COUNT)):
             try:
                 if self._is_taken(port):
                     continue
