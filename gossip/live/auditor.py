@@ -132,7 +132,7 @@ class Auditor(SwarmClient):
         self._unreachable.pop(key, None)
         self._dial(member)
         if key not in self._linked:
-            self._get_introduced(key)
+            self._connect_by_introduction(key)
         return "" if key in self._linked else f"it cannot be reached from here{self._unreachable.get(key, '')}"
 
     def _dial(self, member: MemberRecord) -> None:
@@ -141,7 +141,7 @@ class Auditor(SwarmClient):
         self._dials.dial(key, addresses)
         self._wait(lambda: key not in self._dials, LINK_TIMEOUT_S + meeting_points_timeout_s(addresses))
 
-    def _get_introduced(self, key: bytes) -> None:
+    def _connect_by_introduction(self, key: bytes) -> None:
         """Use hole punching to reach a member that cannot be dialed.
 
         Other members are asked to introduce us, linked ones first.

@@ -105,7 +105,7 @@ class BehindRouter:
         notify(f"opened port {address} at the router ({self._mapping.protocol}); it is closed when this node leaves")
 
 
-class Outages:
+class OutageLogger:
     """Logs when one of the node's meeting points is lost, and when it is back."""
 
     def __init__(self, observe: Observer) -> None:

@@ -146,14 +146,14 @@ class Checkpointing:
         """Delete the older checkpoints that were kept for rollbacks, once the run is over."""
         self._checkpoints.forget_older()
 
-    def back_up_last(self, asked_at: StopRequestTime) -> None:
+    def make_final_backup(self, stop_requested_at: StopRequestTime) -> None:
         """Make a final backup, which includes the run's result, and wait for it.
 
-        `asked_at` returns the time at which the user asked the node to stop, if that has happened. See `Backup.last`.
+        `stop_requested_at` returns the time at which the user asked the node to stop, or None. See `Backup.last`.
         """
         paths = self._checkpoints.paths()
         if self._backup is not None and paths:
-            reason = self._backup.last(paths[0], asked_at)
+            reason = self._backup.last(paths[0], stop_requested_at)
             self.report_backups()
             if reason:
                 self._observe("backup_given_up", {"why": reason, "run": str(self._live.folder.path)})

@@ -18,7 +18,7 @@ from gossip.engine import Engine
 from gossip.errors import NetworkError
 from gossip.identity.owner import verifier
 from gossip.identity.person import read_person
-from gossip.live.behind_router import Outages
+from gossip.live.behind_router import OutageLogger
 from gossip.live.chunk_workers import ChunkWorkers
 from gossip.live.node_start import LiveNode
 from gossip.live.workers import LiveWorkers
@@ -64,7 +64,7 @@ class MainLoop:
         self._live = live
         self._transport = transport
         self._trainer = trainer
-        self._outages = Outages(observe)
+        self._outages = OutageLogger(observe)
         self._inbox: queue.SimpleQueue[ev.Input] = queue.SimpleQueue()
         experiment = entry.experiment
         replica = trainer.replica
@@ -110,13 +110,15 @@ class MainLoop:
         )
         transport.use_keys(self.engine.node.keys)
         # Saves signed records of the members' contributions, which `gossip thanks` shows.
-        self._thanks_writer = RecordWriter(live.folder.path, signer, time.perf_counter())
+        self._contributions_writer = RecordWriter(live.folder.path, signer, time.perf_counter())
 
-    def run(self, each_round: Callable[[], None], intercept: Callable[[WireEvent], bool] = lambda event: False) -> None:
+    def run(
+        self, after_each_batch: Callable[[], None], intercept: Callable[[WireEvent], bool] = lambda event: False
+    ) -> None:
         """Handle events until the node has left the swarm.
 
         Args:
-            each_round: Called after each batch of events.
+            after_each_batch: Called after each batch of events.
             intercept: Sees each transport event first, and returns True to hide it from the engine.
         """
         self.engine.start()
@@ -131,13 +133,13 @@ class MainLoop:
             if failure := self.workers.failure or (self._chunk_workers and self._chunk_workers.failure):
                 raise failure
             self.engine.tick_if_due()
-            for job_if_due in (self._live.addresses.job_if_due, self._thanks_writer.job_if_due):
+            for job_if_due in (self._live.addresses.job_if_due, self._contributions_writer.job_if_due):
                 if job := job_if_due(self.engine.node, time.perf_counter()):
-                    self.workers.on_saver(job)
+                    self.workers.run_on_saver_thread(job)
             self._outages.report(self._transport.meeting_outages())
             self._live.wake_lock.set_held(not self.engine.node.commands.is_paused)
-            each_round()
-        self.workers.on_saver(self._thanks_writer.job(self.engine.node))
+            after_each_batch()
+        self.workers.run_on_saver_thread(self._contributions_writer.job(self.engine.node))
 
     def _check_rule(self, refusal: LinkRefused) -> None:
         """Raise NetworkError if this node has restarted with a different update rule, since it would train alone."""

@@ -56,7 +56,7 @@ class MemberFiles:
         """
         return self._download_first(lambda available_mask: (MANIFEST, file))[1]
 
-    def any_of(self, chunks: Mapping[int, RecipeFile]) -> tuple[int, bytes]:
+    def download_any_chunk(self, chunks: Mapping[int, RecipeFile]) -> tuple[int, bytes]:
         """Download any one of these chunks, and return (number, content). Raises NetworkError on a timeout."""
         wanted_mask = to_bitset(chunks)
 

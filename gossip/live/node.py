@@ -332,9 +332,9 @@ class _TrainingNode:
         engine = self.loop.engine
         trainer = self.trainer
         has_state = engine.node.lifecycle.has_state
-        has_learnt = trainer.steps > 0 or engine.node.lifecycle.has_swarm_model
-        if has_learnt and not self.loop.workers.has_diverged:
-            self.checkpointing.save_last(engine.state_dict(), self._why_not_saved())
+        has_trained_model = trainer.steps > 0 or engine.node.lifecycle.has_swarm_model
+        if has_trained_model and not self.loop.workers.has_diverged:
+            self.checkpointing.save_last(engine.state_dict(), self._checkpoint_skip_reason())
         # While a step is running, the parameters are partly updated: they can be saved, but not evaluated. The
         # result then has the accuracy that this node last reported to the swarm.
         reported_accuracy = engine.node.membership.status.accuracy
@@ -342,13 +342,13 @@ class _TrainingNode:
         accuracy = evaluation.accuracy if evaluation else max(0.0, reported_accuracy)
         evaluated_count = len(evaluation.predictions) if evaluation else 0
         result = self.loop.result(self.options.name, self._outcome(), accuracy, evaluated_count)
-        if evaluation and has_learnt:
+        if evaluation and has_trained_model:
             result |= self._class_report(evaluation.predictions)
         if (recipe := self.live.entry.experiment.recipe).is_own:
-            local_classes = set(self.data.dataset.test_labels.tolist()) if has_learnt else set()
+            local_classes = set(self.data.dataset.test_labels.tolist()) if has_trained_model else set()
             result |= with_own_data(engine.node.scores, recipe.classes, accuracy, local_classes)
-        has_usable_model = has_learnt and trainer.store.is_finite() and (self.has_stopped_stepping or has_state)
-        computed_head = self._head_from_sums() if has_usable_model and evaluation else None
+        has_usable_model = has_trained_model and trainer.store.is_finite() and (self.has_stopped_stepping or has_state)
+        computed_head = self._head_from_class_sums() if has_usable_model and evaluation else None
         parameters = trainer.x if computed_head is None else computed_head
         if isinstance(self.data, PrivateData):
             result |= self.data.guarantee.as_json()
@@ -356,15 +356,15 @@ class _TrainingNode:
             result |= self._evaluate_on_real_samples(parameters, is_trained=computed_head is None)
         result = self._save_result(result, parameters if has_usable_model else None)
         if result["outcome"] in COMPLETED:
-            if has_learnt and "epsilon" not in result and computed_head is None:
+            if has_trained_model and "epsilon" not in result and computed_head is None:
                 self._warn_if_run_too_short(result)
             self.checkpointing.forget_older()
         # Report the result before the final backup, which may be slow.
         self.live.observe("finished", result | _traffic_bytes(self.live.ledger))
-        self.checkpointing.back_up_last(lambda: self.stop.pressed_at)
+        self.checkpointing.make_final_backup(lambda: self.stop.pressed_at)
         return result | {"run": str(self.live.folder.path)}
 
-    def _head_from_sums(self) -> NDArray[np.float32] | None:
+    def _head_from_class_sums(self) -> NDArray[np.float32] | None:
         """Compute a classifier head from the per-class feature sums that differentially private members have shared.
 
         Return None if the trained head should be kept.
@@ -428,7 +428,7 @@ class _TrainingNode:
             return result | {"outcome": "failed", "why": str(error)}
         return result
 
-    def _why_not_saved(self) -> str:
+    def _checkpoint_skip_reason(self) -> str:
         """Return the reason why the final checkpoint cannot be saved, or "" if it can."""
         if not self.loop.engine.node.lifecycle.has_state:
             return "the swarm's model has not fully arrived, and this node's model is already saved"

@@ -304,7 +304,7 @@ def _fetch_first_chunks(files: ChunkFiles, recipe: Recipe, manifest: Manifest, m
         if any(files.read(number) is not None for number in files.available_chunks() if number in candidates):
             continue
         if members is not None and not files.have_urls:
-            number, content = members.any_of(candidates)
+            number, content = members.download_any_chunk(candidates)
             files.receive(number, 0, content)
         elif files.have_urls:
             files.download(random.choice(list(candidates)))
@@ -322,5 +322,5 @@ def _fetch_all_chunks(files: ChunkFiles, recipe: Recipe, manifest: Manifest, mem
         missing = {number: file for number, file in files_by_number.items() if number not in files.available_chunks()}
         if not missing:
             return
-        number, content = members.any_of(missing)
+        number, content = members.download_any_chunk(missing)
         files.receive(number, 0, content)

@@ -31,7 +31,7 @@ from gossip.util.text import join_first_names
 
 CONFIRM_TIMEOUT_S = 10.0  # timeout for all members to confirm; longer than it takes to detect a dead member
 KEY_DIGITS_MIN = 8  # shortest prefix that identifies a member's key, as `gossip status` shows it
-SHOWN_MAX = 20  # most members that an error message lists
+LISTED_MEMBERS_MAX = 20  # most members that an error message lists
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,8 +187,8 @@ def key_to_ban(client: SwarmClient, swarm: FoundSwarm, query: str, names: dict[s
     client.refresh()
     if len(query) <= NAME_CHARS_MAX:
         client.collect_names()
-        if claimants := [key for key in client.members if client.names.may_be_called(key, query)]:
-            client.collect_names(ANSWER_TIMEOUT_S, also=[*claimants[:SHOWN_MAX], bytes.fromhex(own_key)])
+        if claimants := [key for key in client.members if client.names.has_similar_name(key, query)]:
+            client.collect_names(ANSWER_TIMEOUT_S, also=[*claimants[:LISTED_MEMBERS_MAX], bytes.fromhex(own_key)])
     alive_keys = [member.update.key.hex() for member in client.alive_members()]
     known_keys = [key.hex() for key in client.members]
     return member_to_ban(alive_keys, known_keys, query, names, own_key, client.names, client.banned)
@@ -216,7 +216,9 @@ def member_to_ban(
     claimants = [
         key
         for key in known_keys
-        if key not in banned and names.get(key[:8]) != query and member_names.may_be_called(bytes.fromhex(key), query)
+        if key not in banned
+        and names.get(key[:8]) != query
+        and member_names.has_similar_name(bytes.fromhex(key), query)
     ]
     claims = {key: claim for key in known_keys if (claim := member_names.lookup(bytes.fromhex(key))) is not None}
     display_names = {key[:8]: claim.name for key, claim in claims.items() if claim.name} | names
@@ -228,7 +230,7 @@ def member_to_ban(
     candidates = list(dict.fromkeys([*matches, *claimants]))
     if len(candidates) > 1:
         # Show whole keys, because the name may be a prefix of another member's key.
-        keys = ", ".join(f"{display_names.get(key[:8], 'no name')} ({key})" for key in candidates[:SHOWN_MAX])
+        keys = ", ".join(f"{display_names.get(key[:8], 'no name')} ({key})" for key in candidates[:LISTED_MEMBERS_MAX])
         raise SpecError(
             f"{query}: {len(candidates)} members have this name or one like it; give the key of one: {keys}"
         )
@@ -334,7 +336,7 @@ def _single_match(
 
 def _format_members(keys: list[str], names: dict[str, str]) -> str:
     labels = sorted(f"{names[key[:8]]} ({key[:8]})" if key[:8] in names else key[:8] for key in keys)
-    return join_first_names(labels, SHOWN_MAX)
+    return join_first_names(labels, LISTED_MEMBERS_MAX)
 
 
 def _check_sample_target(samples: int, client: SwarmClient) -> None:

@@ -34,7 +34,7 @@ def report_now(client: SwarmClient, names: dict[str, str]) -> Report:
     """
     latest_s = max((member.update.status.run_s for member in client.alive_members()), default=0.0)
     nodes = [
-        _node_report(member, names, latest_s) | _claim_fields(client.names.lookup(key))
+        _node_report(member, names, latest_s) | _version_and_name_fields(client.names.lookup(key))
         for key, member in client.members.items()
     ]
     unreachable_keys = _unreachable_members(client)
@@ -102,7 +102,7 @@ def _past_node_report(node: NodeHistory, heard_s: float) -> Report:
         "cut_off_from": 0, "ignores": [], "is_ignored": False,
     }  # fmt: skip
     logged_values = {name: node.metrics[name] for name in defaults if name in node.metrics and name != "key"}
-    return defaults | logged_values | _claim_fields(None)
+    return defaults | logged_values | _version_and_name_fields(None)
 
 
 def _latest_result(result: Report | None, history: RunHistory) -> Report | None:
@@ -203,7 +203,7 @@ def _node_report(member: MemberRecord, names: dict[str, str], latest_s: float) -
     }
 
 
-def _claim_fields(claim: Claim | None) -> Report:
+def _version_and_name_fields(claim: Claim | None) -> Report:
     if claim is None:
         return {"version": None, "chosen_name": None}
     return {"version": claim.version or OLDER, "chosen_name": claim.name or None}

@@ -82,7 +82,9 @@ class LiveWorkers:
             worker: queue.SimpleQueue() for worker in _WORKER_THREADS
         }
         self._post_to_loop = post_to_loop
-        self._exchange_jobs: deque[_Once] = deque()  # jobs in the trainer's mailbox that may also run within a step
+        self._exchange_jobs: deque[_RunOnceJob] = (
+            deque()
+        )  # jobs in the trainer's mailbox that may also run within a step
         trainer.period = first_period(every_steps)
         trainer.meanwhile = self._serve_exchanges
         self._is_stepping = False
@@ -110,7 +112,7 @@ class LiveWorkers:
         else:
             self._advance([self._metered(stage) for stage in self._work.chain(effect)], None, self._post_exchange)
 
-    def on_saver(self, job: _Job) -> None:
+    def run_on_saver_thread(self, job: _Job) -> None:
         """Run a job on the thread that writes to the disk. It must not raise."""
         self._post(WorkerThread.SAVER, job)
 
@@ -197,7 +199,7 @@ class LiveWorkers:
     def _post_exchange(self, worker: WorkerThread, job: _Job) -> None:
         """Post a job of an exchange. A job for the trainer runs from its mailbox, or earlier within a long step."""
         if worker is WorkerThread.TRAINER:
-            job = _Once(job)
+            job = _RunOnceJob(job)
             self._exchange_jobs.append(job)
         self._post(worker, job)
 
@@ -226,7 +228,9 @@ class LiveWorkers:
                 job = mailbox.get(timeout=wait_s)
             except queue.Empty:
                 continue
-            if not isinstance(job, _Once):  # only exchange jobs are known to be short, so wake the main loop first
+            if not isinstance(
+                job, _RunOnceJob
+            ):  # only exchange jobs are known to be short, so wake the main loop first
                 self._wake_if_due()
             if job is None:
                 return
@@ -287,7 +291,7 @@ def _timed(stage: Stage) -> Stage:
     return Stage(stage.where, work)
 
 
-class _Once:
+class _RunOnceJob:
     """A job that is in two queues, and runs once."""
 
     def __init__(self, job: _Job) -> None:

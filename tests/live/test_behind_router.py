@@ -34,7 +34,7 @@ from gossip.net.security import KeyPair
 from gossip.protocol.interface.routes import meeting_point_address
 from gossip.spec.sections import NodeSpec
 
-OUTSIDE = "198.51.100.7:7700"
+EXTERNAL_ADDRESS = "198.51.100.7:7700"
 POINT = "meet.example:7701"
 OTHER_POINT = "other.example:7701"
 SEED = f"192.168.1.10:7700,{meeting_point_address(OTHER_POINT)}"
@@ -74,7 +74,7 @@ class FakeNetwork:
     def open(self) -> str:
         if self.refusal:
             raise NetworkError(self.refusal)
-        return OUTSIDE
+        return EXTERNAL_ADDRESS
 
     def close(self) -> None:
         self.open_ports.clear()
@@ -100,8 +100,10 @@ def test_by_default_neither_a_router_nor_a_meeting_point_is_asked(network: FakeN
 
 def test_port_is_open_from_the_start_until_the_node_leaves(network: FakeNetwork) -> None:
     router = network.start(open_port=True)
-    assert (network.open_ports, network.mapped) == ([7700], OUTSIDE)
-    assert network.messages == [f"opened port {OUTSIDE} at the router (PCP); it is closed when this node leaves"]
+    assert (network.open_ports, network.mapped) == ([7700], EXTERNAL_ADDRESS)
+    assert network.messages == [
+        f"opened port {EXTERNAL_ADDRESS} at the router (PCP); it is closed when this node leaves"
+    ]
     router.close()
     assert not network.open_ports
 
@@ -123,12 +125,12 @@ def test_port_that_opens_later_is_advertised_and_announced(network: FakeNetwork)
     with LiveNode(KeyPair.new(), options, machine_settings(options, None, joins=True), None) as live:
         live._router.open([], network.messages.append, begins=False)
         assert network.open_ports and network.secret == live.transport.derived_secret(b"port mapping")
-        for address, expected_message in ((OUTSIDE, f"opened port {OUTSIDE}"), ("", "lost its port")):
+        for address, expected_message in ((EXTERNAL_ADDRESS, f"opened port {EXTERNAL_ADDRESS}"), ("", "lost its port")):
             network.on_change(address)
             live.transport.poll(0)
-            assert live.transport.address.startswith(OUTSIDE) == bool(address) and network.messages[-1].startswith(
-                expected_message
-            )
+            assert live.transport.address.startswith(EXTERNAL_ADDRESS) == bool(address) and network.messages[
+                -1
+            ].startswith(expected_message)
 
 
 def test_non_listening_joiner_warns_about_open_port(network: FakeNetwork) -> None:
@@ -153,7 +155,7 @@ def test_dead_meeting_point_is_fatal_only_for_founder(network: FakeNetwork) -> N
 
 def test_meeting_point_outage_and_recovery_are_logged_once() -> None:
     events = []
-    outages = behind_router.Outages(lambda name, fields: events.append((name, fields)))
+    outages = behind_router.OutageLogger(lambda name, fields: events.append((name, fields)))
     for current_outages in ({}, {POINT: "no answer"}, {POINT: "connection refused"}, {}, {}):
         outages.report(current_outages)
     assert events == [
@@ -191,7 +193,7 @@ def test_ticket_holds_the_routers_address_and_the_local_one(network: FakeNetwork
     """Most routers do not forward connections from their own LAN to their outside address (hairpinning)."""
     with founder(NodeOptions(listen="0", open_port=True)) as live:
         outside, local, *_ = live.transport.address.split(",")
-        assert outside == OUTSIDE and network.open_ports == [int(local.rpartition(":")[2])]
+        assert outside == EXTERNAL_ADDRESS and network.open_ports == [int(local.rpartition(":")[2])]
     assert not network.open_ports
 
 
@@ -199,11 +201,11 @@ def test_restart_keeps_meet_and_open_port_unless_overridden(tmp_path: Path) -> N
     with founder(NodeOptions(listen="127.0.0.1:0", run_dir=tmp_path / "run")) as live:
         live.open_folder()
         live.folder.note(node=options_to_save(NodeOptions(meet=(POINT,), open_port=True), NodeSpec(), ""))
-    home = claim_run_folder(NodeOptions(run_dir=tmp_path / "run"), None)
-    home.release()
-    assert home.previous_run is not None
+    folder_claim = claim_run_folder(NodeOptions(run_dir=tmp_path / "run"), None)
+    folder_claim.release()
+    assert folder_claim.previous_run is not None
     inherited, overridden = (
-        with_saved_options(options, home.previous_run)
+        with_saved_options(options, folder_claim.previous_run)
         for options in (NodeOptions(), NodeOptions(meet=("none",), open_port=False))
     )
     assert (inherited.meet, inherited.open_port, overridden.meet, overridden.open_port) == (

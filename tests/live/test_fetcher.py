@@ -130,7 +130,7 @@ def test_download_from_busy_member_times_out_with_few_retries(download: Any, tim
     assert content == b"" and 10.0 < transport.now < 11.0 and len(transport.requests) < 300
 
 
-def test_lost_link_ends_the_download_at_once(download: Any) -> None:
+def test_lost_link_ends_the_download_immediately(download: Any) -> None:
     content, transport, _ = download(
         lambda request: [LinkDown(PEER, "gone")] if request.offset else [valid_reply(request)]
     )

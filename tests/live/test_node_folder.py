@@ -156,7 +156,7 @@ def test_running_run_of_same_experiment_is_reported(tmp_path: Path) -> None:
 def test_known_members_are_saved_once_a_second(tmp_path: Path) -> None:
     """New members must be saved soon: a founder that is killed before saving them cannot find them again."""
     keys = KeyPair.new()
-    addresses = SwarmFileWriter(
+    writer = SwarmFileWriter(
         RunFolder.create(EXPERIMENT, tmp_path / "run"), first_swarm_file(EXPERIMENT, b"k" * 32, keys, ())
     )
     settings = NodeSettings(
@@ -176,7 +176,7 @@ def test_known_members_are_saved_once_a_second(tmp_path: Path) -> None:
         node.membership.on_updates(update.key, (update,), 0.0)
 
     def saved_member_count(now: float) -> int:
-        if job := addresses.job_if_due(node, now):
+        if job := writer.job_if_due(node, now):
             job()
         swarm_file = read_swarm_file(tmp_path / "run")
         assert swarm_file is not None
@@ -197,6 +197,6 @@ def test_mistyped_run_dir_is_not_created(tmp_path: Path) -> None:
     assert not (tmp_path / "typo").exists()
 
 
-def test_leave_tolerates_deleted_folder(tmp_path: Path) -> None:
+def test_release_tolerates_deleted_folder(tmp_path: Path) -> None:
     """An exception from `release` would hide the node's real error, which is that its result cannot be saved."""
     FolderClaim(created_folder=tmp_path / "deleted").release()

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from gossip.errors import SpecError
-from gossip.live.owner_client import SHOWN_MAX, member_to_ban, resolve_member, resolve_rollback_time
+from gossip.live.owner_client import LISTED_MEMBERS_MAX, member_to_ban, resolve_member, resolve_rollback_time
 from gossip.net.member_names import MemberNames
 from gossip.protocol.interface.messages import Greeting, Greetings
 from gossip.runs import RunFolder
@@ -18,17 +18,19 @@ from gossip.runs.checkpoint import FORMAT
 from gossip.spec import load
 
 # Public keys in hex: of the owner's node (N0), two other live members, and a member that has left.
-N0, N1, N2, GONE = (digits * 8 for digits in ("a0a0b0b0", "a1a1b1b1", "a1a1c2c2", "deadbeef"))
-LIVING = [N0, N1, N2]
-KNOWN = [N0, N1, N2, GONE]
-NAMES = {N0[:8]: "n0", N1[:8]: "n1", GONE[:8]: "n1"}
+N0, N1, N2, DEPARTED = (digits * 8 for digits in ("a0a0b0b0", "a1a1b1b1", "a1a1c2c2", "deadbeef"))
+ALIVE_KEYS = [N0, N1, N2]
+KNOWN_KEYS = [N0, N1, N2, DEPARTED]
+NAMES = {N0[:8]: "n0", N1[:8]: "n1", DEPARTED[:8]: "n1"}
 KEY_HINT = ". For a name that gossip thanks shows, give the key beside it"
 
 
-@pytest.mark.parametrize(("query", "key"), [("n1", N1), (N2[:8], N2), (N2[:8].upper(), N2), (N2, N2), (GONE[:8], GONE)])
+@pytest.mark.parametrize(
+    ("query", "key"), [("n1", N1), (N2[:8], N2), (N2[:8].upper(), N2), (N2, N2), (DEPARTED[:8], DEPARTED)]
+)
 def test_member_is_resolved_by_name_or_key_prefix(query: str, key: str) -> None:
     """A reused name refers to the live member. A member that has left can still be banned by its key."""
-    assert resolve_member(LIVING, KNOWN, query, NAMES, own=N0) == key
+    assert resolve_member(ALIVE_KEYS, KNOWN_KEYS, query, NAMES, own=N0) == key
 
 
 @pytest.mark.parametrize(
@@ -42,18 +44,18 @@ def test_member_is_resolved_by_name_or_key_prefix(query: str, key: str) -> None:
 def test_unknown_or_own_name_is_rejected(query: str, expected_error: str) -> None:
     """Four digits of a key are never enough, even if they are unique, since a mistaken ban cannot be undone."""
     with pytest.raises(SpecError) as error:
-        resolve_member(LIVING, KNOWN, query, NAMES, own=N0)
+        resolve_member(ALIVE_KEYS, KNOWN_KEYS, query, NAMES, own=N0)
     assert str(error.value) == expected_error
 
 
 def test_duplicate_name_error_lists_both_keys() -> None:
     names = {N1[:8]: "node", N2[:8]: "node"}
     with pytest.raises(SpecError, match=r"2 members have this name; .*: node \(a1a1b1b1\), node \(a1a1c2c2\)$"):
-        resolve_member(LIVING, KNOWN, "node", names, own=N0)
+        resolve_member(ALIVE_KEYS, KNOWN_KEYS, "node", names, own=N0)
 
 
 def test_error_truncates_long_member_list() -> None:
-    keys = [f"{number:08x}" * 8 for number in range(SHOWN_MAX + 5)]
+    keys = [f"{number:08x}" * 8 for number in range(LISTED_MEMBERS_MAX + 5)]
     with pytest.raises(SpecError, match=f" and 5 more{KEY_HINT}$"):
         resolve_member(keys, keys, "n7", {}, own="")
     with pytest.raises(SpecError, match="nobody else is there"):
@@ -97,8 +99,8 @@ def make_names(direct: dict[str, str], reported: dict[str, dict[str, str]] | Non
     ],
 )
 def test_member_is_resolved_by_display_name(member_names: MemberNames) -> None:
-    assert member_to_ban(LIVING, KNOWN, "Anna", NAMES, N0, member_names) == N2
-    assert member_to_ban(LIVING, KNOWN, "n1", NAMES, N0, member_names) == N1
+    assert member_to_ban(ALIVE_KEYS, KNOWN_KEYS, "Anna", NAMES, N0, member_names) == N2
+    assert member_to_ban(ALIVE_KEYS, KNOWN_KEYS, "n1", NAMES, N0, member_names) == N1
 
 
 @pytest.mark.parametrize(
@@ -107,7 +109,11 @@ def test_member_is_resolved_by_display_name(member_names: MemberNames) -> None:
         ("Anna", make_names({N1: "Anna", N2: "Anna"}), f"2 members have this name .*{N1}.*{N2}"),
         ("Anna", make_names({N1: "Anna", N2: "\u0410nna"}), "2 members"),  # with a Cyrillic A
         ("Anna", make_names({N1: "Anna", N2: "anna "}), "2 members"),
-        ("Anna", make_names({N0: "", N1: "Anna", N2: ""}, {N0: {GONE: "Anna"}}), "2 members"),  # the impostor has left
+        (
+            "Anna",
+            make_names({N0: "", N1: "Anna", N2: ""}, {N0: {DEPARTED: "Anna"}}),
+            "2 members",
+        ),  # the impostor has left
         ("n1", make_names({N2: "n1"}), "2 members"),
         (N1[:8], make_names({N2: N1[:8]}), f"2 members .*{N1}"),
         ("Anna", make_names({N0: "", N2: ""}, {N2: {N1: "Anna"}}), "only through other members.*a1a1b1b1"),
@@ -122,12 +128,12 @@ def test_ambiguous_or_unconfirmed_display_name_is_rejected(
 ) -> None:
     """Whatever members call themselves or each other, the whole key still works."""
     with pytest.raises(SpecError, match=expected_error):
-        member_to_ban(LIVING, KNOWN, query, NAMES, N0, member_names)
-    assert member_to_ban(LIVING, KNOWN, N1, NAMES, N0, member_names) == N1
+        member_to_ban(ALIVE_KEYS, KNOWN_KEYS, query, NAMES, N0, member_names)
+    assert member_to_ban(ALIVE_KEYS, KNOWN_KEYS, N1, NAMES, N0, member_names) == N1
 
 
 def test_banned_member_no_longer_claims_its_name() -> None:
-    member_names = make_names({N0: "", N1: "", N2: "Anna", GONE: "Anna"})
-    assert member_to_ban(LIVING, KNOWN, "Anna", NAMES, N0, member_names, banned=[GONE]) == N2
+    member_names = make_names({N0: "", N1: "", N2: "Anna", DEPARTED: "Anna"})
+    assert member_to_ban(ALIVE_KEYS, KNOWN_KEYS, "Anna", NAMES, N0, member_names, banned=[DEPARTED]) == N2
     with pytest.raises(SpecError, match=r"Anna \(a1a1c2c2\).* is banned already"):
-        member_to_ban([N0, N1], KNOWN, "Anna", NAMES, N0, member_names, banned=[N2, GONE])
+        member_to_ban([N0, N1], KNOWN_KEYS, "Anna", NAMES, N0, member_names, banned=[N2, DEPARTED])

@@ -16,9 +16,9 @@ from rich.console import Console
 from gossip.errors import GossipError
 from gossip.live.status import (
     _absent_classes,
-    _claim_fields,
     _node_report,
     _swarm_summary,
+    _version_and_name_fields,
     current_report,
     read_node_names,
     report_now,
@@ -33,7 +33,7 @@ from gossip.ui.status_table import StatusTable, headlines
 
 A = b"a" * 32
 B = b"b" * 32
-T = 1_700_000_000.0  # unix seconds
+START_TIME = 1_700_000_000.0  # unix seconds
 
 
 @pytest.fixture
@@ -100,10 +100,10 @@ def test_past_report_is_built_from_event_log(experiment: Experiment, tmp_path: P
     """The report has each node's last status and its outcome."""
     run = RunFolder.create(experiment, tmp_path / "run")
     events = [
-        {"t": T + 1, "node": "n0", "event": "started", "key": "aaaaaaaa", "address": "a.example:1"},
-        {"t": T + 1, "node": "n1", "event": "started", "key": "bbbbbbbb", "address": "b.example:1"},
+        {"t": START_TIME + 1, "node": "n0", "event": "started", "key": "aaaaaaaa", "address": "a.example:1"},
+        {"t": START_TIME + 1, "node": "n1", "event": "started", "key": "bbbbbbbb", "address": "b.example:1"},
         {
-            "t": T + 2,
+            "t": START_TIME + 2,
             "node": "n0",
             "event": "status",
             "phase": "training",
@@ -111,9 +111,17 @@ def test_past_report_is_built_from_event_log(experiment: Experiment, tmp_path: P
             "accuracy": -1.0,
             "progress": 0.25,
         },
-        {"t": T + 3, "node": "n1", "event": "status", "phase": "paused", "step": 9, "accuracy": 0.5, "progress": 0.5},
         {
-            "t": T + 4,
+            "t": START_TIME + 3,
+            "node": "n1",
+            "event": "status",
+            "phase": "paused",
+            "step": 9,
+            "accuracy": 0.5,
+            "progress": 0.5,
+        },
+        {
+            "t": START_TIME + 4,
             "node": "n0",
             "event": "finished",
             "outcome": "left",
@@ -127,7 +135,11 @@ def test_past_report_is_built_from_event_log(experiment: Experiment, tmp_path: P
     n0, n1 = report["nodes"]
     assert (n0["state"], n0["step"], n0["accuracy"], n0["samples"]) == ("left", 16, 0.75, 512)
     assert (n1["state"], n1["step"], n1["accuracy"], n1["address"]) == ("paused", 9, 0.5, "b.example:1")
-    assert report["when"] == "past" and report["swarm"]["progress"] == 0.5 and report["swarm"]["last_event"] == T + 4
+    assert (
+        report["when"] == "past"
+        and report["swarm"]["progress"] == 0.5
+        and report["swarm"]["last_event"] == START_TIME + 4
+    )
     assert read_node_names(run) == {"aaaaaaaa": "n0", "bbbbbbbb": "n1"}
 
 
@@ -136,7 +148,7 @@ def test_run_stopped_early_reports_partial_progress(experiment: Experiment, tmp_
     run = RunFolder.create(experiment, tmp_path / "run")
     halfway_fields = {"swarm_samples": experiment.train.samples // 2, "accuracy": 0.5}
     run.events.write_text(
-        json.dumps({"t": T, "node": "n0", "event": "finished", "outcome": "finished", **halfway_fields}) + "\n"
+        json.dumps({"t": START_TIME, "node": "n0", "event": "finished", "outcome": "finished", **halfway_fields}) + "\n"
     )
     assert report_past(run)["swarm"]["progress"] == 0.5
 
@@ -144,9 +156,9 @@ def test_run_stopped_early_reports_partial_progress(experiment: Experiment, tmp_
 def test_past_progress_respects_set_samples_command(experiment: Experiment, tmp_path: Path) -> None:
     run = RunFolder.create(experiment, tmp_path / "run")
     events = [
-        {"t": T, "node": "n0", "event": "started"},
-        {"t": T + 1, "node": "n0", "event": "command", "name": "set samples", "value": "50000"},
-        {"t": T + 2, "node": "n0", "event": "status", "swarm_samples": 1000, "progress": 0.02},
+        {"t": START_TIME, "node": "n0", "event": "started"},
+        {"t": START_TIME + 1, "node": "n0", "event": "command", "name": "set samples", "value": "50000"},
+        {"t": START_TIME + 2, "node": "n0", "event": "status", "swarm_samples": 1000, "progress": 0.02},
     ]
     run.events.write_text("".join(json.dumps(event) + "\n" for event in events))
     assert report_past(run)["swarm"]["progress"] == 0.02, "the command overrides the experiment's 1,000 samples"
@@ -157,9 +169,9 @@ def test_result_comes_from_latest_start(experiment: Experiment, tmp_path: Path) 
     run = RunFolder.create(experiment, tmp_path / "run")
     first = {"outcome": "left", "why": "stopped by SIGTERM", "steps": 16, "accuracy": 0.75}
     run.note(result=first)
-    started, restarted = ({"t": T + offset_s, "node": "n0", "event": "started"} for offset_s in (1, 3))
-    finished = {"t": T + 2, "node": "n0", "event": "finished", **first}
-    failed = finished | {"t": T + 4, "outcome": "failed", "why": "the disk is full"}
+    started, restarted = ({"t": START_TIME + offset_s, "node": "n0", "event": "started"} for offset_s in (1, 3))
+    finished = {"t": START_TIME + 2, "node": "n0", "event": "finished", **first}
+    failed = finished | {"t": START_TIME + 4, "outcome": "failed", "why": "the disk is full"}
     for events, expected in (
         ([started, finished], first),
         ([started, finished, restarted], None),
@@ -191,7 +203,9 @@ def test_run_without_events_has_empty_report(experiment: Experiment, tmp_path: P
 def test_table_shows_versions_and_names_as_plain_text(experiment: Experiment) -> None:
     """The table fits 80 columns, and has a footnote for each kind of unknown version."""
     claims = {A: Claim("0.4.0", "[red]Anna :cat:"), B: Claim("", ""), b"c" * 32: None}
-    nodes = [_node_report(member_record(key), {}, 0.0) | _claim_fields(claim) for key, claim in claims.items()]
+    nodes = [
+        _node_report(member_record(key), {}, 0.0) | _version_and_name_fields(claim) for key, claim in claims.items()
+    ]
     assert [(node["version"], node["chosen_name"]) for node in nodes[1:]] == [("<0.4.0", None), (None, None)]
     console = Console(width=80, file=io.StringIO(), record=True)
     console.print(

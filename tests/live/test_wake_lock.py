@@ -16,7 +16,7 @@ from tests.loop.numbers import Weights, model, options
 
 
 @pytest.mark.usefixtures("long_loop_timeouts")
-def test_node_allows_sleep_in_a_pause_and_after_leaving(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_allows_sleep_while_paused_and_after_leaving(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     changes = queue.SimpleQueue[str]()
 
     @contextlib.contextmanager
