@@ -26,7 +26,7 @@ else:
 ROOT = Path("/")
 PROCESS_NAME = "gossip-node"  # Linux keeps 15 characters of a name
 COUNT_EVERY_S = 5.0  # interval at which the nodes on this machine are counted
-COUNTED_MAX = 64  # the most nodes that can be counted on one Windows machine
+WINDOWS_NODES_MAX = 64  # the most nodes that can be counted on one Windows machine
 # The name of the C function that yields the CPU to other threads.
 YIELD_FUNCTION = "SwitchToThread" if sys.platform == "win32" else "sched_yield"
 SYSCTL = ("/usr/sbin/sysctl", "hw")
@@ -115,7 +115,7 @@ def available_memory(root: Path = ROOT) -> int:
     """Return the bytes that can be allocated before something is swapped out or killed."""
     import psutil
 
-    return min([psutil.virtual_memory().available, *_free_in_groups(root)])
+    return min([psutil.virtual_memory().available, *_free_memory_in_cgroups(root)])
 
 
 def granted_memory(root: Path = ROOT) -> int:
@@ -183,15 +183,15 @@ def _count_processes(name: str) -> int:
     if sys.platform == "win32":
         return sum(map(windows.has_event, _event_names(name)))
     if not _OWN_NAME.exists():
-        return 1 + _other_node_commands()
+        return 1 + _count_other_node_processes()
     return sum(_is_alive(path.parent) for path in Path("/proc").glob("[0-9]*/comm") if _read_text(path) == f"{name}\n")
 
 
 def _event_names(name: str) -> list[str]:
-    return [f"Global\\{name}-{number}" for number in range(COUNTED_MAX)]
+    return [f"Global\\{name}-{number}" for number in range(WINDOWS_NODES_MAX)]
 
 
-def _other_node_commands() -> int:
+def _count_other_node_processes() -> int:
     import psutil
 
     count = 0
@@ -219,7 +219,7 @@ def _quotas(root: Path) -> Iterator[float]:
             yield int(quota) / int(period)
 
 
-def _free_in_groups(root: Path) -> Iterator[int]:
+def _free_memory_in_cgroups(root: Path) -> Iterator[int]:
     """Yield the free bytes of each control group with a limit. The file cache counts as free: it can be reclaimed."""
     for folder, version in _groups(root, "memory"):
         limit_file, usage_file, cache_key = _MEMORY_FILES[version]

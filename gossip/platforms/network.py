@@ -17,7 +17,7 @@ if sys.platform == "win32":
     from gossip.platforms import windows
 
 # Name prefixes of the interfaces that lead only to containers and virtual machines on this machine.
-INWARD_INTERFACES = (
+HOST_ONLY_INTERFACES = (
     *("docker", "br-", "virbr", "lxc", "cni", "veth"),
     *("vEthernet (WSL", "vEthernet (Default Switch", "VirtualBox Host-Only", "VMware Network Adapter"),
 )

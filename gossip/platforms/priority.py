@@ -11,7 +11,7 @@ from pathlib import Path
 import psutil
 
 LOWEST = 19  # the nice value of the lowest priority
-SLICE_MIN_S = 0.001  # shortest time between two polls, in case a timer fires slightly early
+POLL_INTERVAL_MIN_S = 0.001  # shortest time between two polls, in case a timer fires slightly early
 
 
 def limit_cores(process: psutil.Process, cores: float) -> None:
@@ -81,7 +81,7 @@ class CpuThrottle:
             return math.inf
         phase_s = now % 1.0
         self._set_suspended(phase_s >= self._duty_cycle)
-        return max(SLICE_MIN_S, (1.0 if self._is_suspended else self._duty_cycle) - phase_s)
+        return max(POLL_INTERVAL_MIN_S, (1.0 if self._is_suspended else self._duty_cycle) - phase_s)
 
     def end(self) -> None:
         """Stop throttling, so that the process can save and leave."""

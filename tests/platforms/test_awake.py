@@ -40,7 +40,7 @@ def wait_for_threads() -> None:
     wait_until(lambda: all(thread.name != "awake" for thread in threading.enumerate()), TIMEOUT_S, "the release")
 
 
-def test_hung_request_blocks_nobody_and_is_released_later() -> None:
+def test_hung_request_does_not_block_caller_and_is_released_later() -> None:
     may_answer = threading.Event()
     calls = []
 
@@ -101,7 +101,7 @@ def test_desktop_is_inhibited_until_release(desktop: DBusConnection, service: st
     wait_until(lambda: not is_connected(), TIMEOUT_S, "the release")
 
 
-def test_xfce_is_not_asked(desktop: DBusConnection) -> None:
+def test_xfce_gets_no_inhibit_request(desktop: DBusConnection) -> None:
     """Xfce offers KDE's interface, but a request to it would also keep an unattended screen from locking."""
     for service in (KDE, "org.xfce.PowerManager"):
         desktop.send_and_get_reply(message_bus.RequestName(service))
@@ -124,7 +124,7 @@ def test_caffeinate_watches_our_process_and_ends_on_release(tmp_path: Path, monk
 
 
 @pytest.mark.skipif(sys.platform != "win32", reason="needs Windows")
-def test_windows_requires_the_system_but_not_the_display() -> None:
+def test_windows_keeps_system_awake_but_lets_display_sleep() -> None:
     def swap_state(state: int) -> int:
         return ctypes.windll.kernel32.SetThreadExecutionState(ctypes.c_uint32(state)) % 2**32
 

@@ -67,7 +67,7 @@ def test_piped_output_is_utf8() -> None:
 
 
 @on_windows
-def test_doctor_gives_the_firewall_rule() -> None:
+def test_doctor_command_suggests_windows_firewall_rule() -> None:
     from gossip.deploy.doctor import check_firewall
 
     (finding,) = check_firewall("tcp://[::]:7710")
@@ -76,7 +76,9 @@ def test_doctor_gives_the_firewall_rule() -> None:
 
 
 @on_windows
-def test_volunteer_starts_at_login_until_it_is_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_volunteer_command_installs_and_removes_windows_startup_app(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     import winreg
 
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))

@@ -79,7 +79,7 @@ def https_url(tmp_path: Path) -> Iterator[str]:
         server.shutdown()
 
 
-def test_python_without_certificates_uses_the_systems(
+def test_python_without_root_certificates_uses_system_certificates(
     https_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fetch() -> bytes:

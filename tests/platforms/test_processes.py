@@ -66,7 +66,7 @@ def test_process_that_does_not_stop_is_killed() -> None:
         assert not process_start_time(process.pid)
 
 
-def test_process_without_a_handler_ends_at_once() -> None:
+def test_process_without_a_signal_handler_exits_immediately() -> None:
     with running("import time; print(flush=True); time.sleep(600)") as process:
         process.stdout.readline()
         assert end_processes([process.pid], 300) == []

@@ -59,7 +59,7 @@ class WindowsPython:
         with tempfile.TemporaryDirectory() as temporary:
             source = ("--platform=win-64", "--override-channels", "--channel=conda-forge")
             self._run("micromamba", "create", "-qy", "-r", temporary, "-p", python, *source, "python=3.11")
-            self._add_random_bytes(Path(temporary))
+            self._install_prng_shim(Path(temporary))
         shutil.rmtree(python / "lib", ignore_errors=True)  # Wine ignores case, so this folder would shadow Lib
         wheels = ("--platform=win_amd64", "--python-version=3.11", "--only-binary=:all:", "--no-compile")
         requirements = (
@@ -87,7 +87,7 @@ class WindowsPython:
         for option in ("--kill", "--wait"):
             subprocess.run(["wineserver", option], env=os.environ | self.environment, check=False)
 
-    def _add_random_bytes(self, scratch: Path) -> None:
+    def _install_prng_shim(self, scratch: Path) -> None:
         """Wheels written in Rust import ProcessPrng, which Wine 8 lacks: link a DLL that forwards to RtlGenRandom."""
         library = self.drive_c / "windows/system32/bcryptprimitives.dll"
         if not library.exists():
