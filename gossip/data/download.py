@@ -36,15 +36,15 @@ Progress = Callable[[str, int, int], None]
 NETWORK_TIMEOUT_S = 30.0  # timeout of one connect or read, not of a whole download
 CHUNK_BYTES = 1 << 16
 # Delays between retries. The sequence restarts whenever an attempt gets further into the file than any earlier attempt.
-PAUSES_S = (1.0, 3.0, 9.0)
-PAUSE_MAX_S = 60.0  # give up on a server whose Retry-After header asks for a longer delay
+RETRY_DELAYS_S = (1.0, 3.0, 9.0)
+RETRY_AFTER_MAX_S = 60.0  # give up on a server whose Retry-After header asks for a longer delay
 WAIT = time.sleep
 RETRY_STATUSES = (408, 425, 429, 500, 502, 503, 504)  # HTTP statuses after which the request is tried again
 DOWNLOADED: Counter[str] = Counter()
 """Bytes that this process has downloaded, by file."""
-BROKEN = "the connection broke"
-LOGIN = "a web page instead of the file: does this network want you to log in first?"
-LINE_EVERY_S = 10.0  # interval between progress lines when the output is not a terminal
+CONNECTION_BROKE_MESSAGE = "the connection broke"
+CAPTIVE_PORTAL_MESSAGE = "a web page instead of the file: does this network want you to log in first?"
+PROGRESS_LINE_EVERY_S = 10.0  # interval between progress lines when the output is not a terminal
 
 
 class DownloadError(DataError):
@@ -173,7 +173,7 @@ def _progress_lines() -> Progress:
 
     def report(name: str, done: int, total: int) -> None:
         nonlocal printed_at
-        if time.perf_counter() - printed_at >= LINE_EVERY_S:
+        if time.perf_counter() - printed_at >= PROGRESS_LINE_EVERY_S:
             printed_at = time.perf_counter()
             print(f"{name}: {_format_progress(done, total)}", file=sys.stderr)
 
@@ -181,26 +181,31 @@ def _progress_lines() -> Progress:
 
 
 def _fetch(
-    web: WebClient, url: str, file: RecipeFile, part: Part, report: Progress, pause: Callable[[float], object]
+    web: WebClient,
+    url: str,
+    file: RecipeFile,
+    part: Part,
+    report: Progress,
+    pause: Callable[[float], object],
 ) -> bytes:
     """Download a file from one URL, with retries. Raises DownloadError on a permanent error or after the last retry."""
-    initial_bytes = furthest = len(part.content)
-    pauses = iter(PAUSES_S)
+    initial_bytes = most_bytes = len(part.content)
+    delays = iter(RETRY_DELAYS_S)
     while True:
-        is_continued = bool(part.content)
+        is_resumed = bool(part.content)
         retry_after_s = 0.0
         try:
             is_complete = _receive(web, url, file, part, report)
             if verified_content := recognise(part.content, file.contents):
                 return verified_content
             if not is_complete:
-                raise ConnectionError(BROKEN)
+                raise ConnectionError(CONNECTION_BROKE_MESSAGE)
             reason = _describe_mismatch(part.content, file)
             part.clear()
-            if not is_continued:
+            if not is_resumed:
                 raise DownloadError(reason)
         except urllib.error.HTTPError as error:
-            reason = LOGIN if error.code == 511 else f"{error.code} {error.reason}"
+            reason = CAPTIVE_PORTAL_MESSAGE if error.code == 511 else f"{error.code} {error.reason}"
             if error.code not in RETRY_STATUSES:
                 raise DownloadError(reason) from error
             retry_after = error.headers.get("Retry-After", "")
@@ -210,18 +215,18 @@ def _fetch(
             is_unreachable = isinstance(error, urllib.error.URLError) and len(part.content) == initial_bytes
             if is_unreachable or isinstance(error, http.client.InvalidURL):
                 raise DownloadError(reason) from error
-        if len(part.content) > furthest:
-            furthest = len(part.content)
-            pauses = iter(PAUSES_S)
-        pause_s = next(pauses, None)
-        if pause_s is None or retry_after_s > PAUSE_MAX_S:
-            reason += ", again and again" if pause_s is None else f" for {retry_after_s:.0f} s"
+        if len(part.content) > most_bytes:
+            most_bytes = len(part.content)
+            delays = iter(RETRY_DELAYS_S)
+        delay_s = next(delays, None)
+        if delay_s is None or retry_after_s > RETRY_AFTER_MAX_S:
+            reason += ", again and again" if delay_s is None else f" for {retry_after_s:.0f} s"
             raise DownloadError(reason)
-        pause_s = max(pause_s, retry_after_s)
+        delay_s = max(delay_s, retry_after_s)
         host = urlsplit(url).hostname
-        retry_note = f"at {_format_progress(len(part.content), file.bytes)}; next try in {pause_s:.0f} s"
+        retry_note = f"at {_format_progress(len(part.content), file.bytes)}; next try in {delay_s:.0f} s"
         print(f"{file.name}: {host}: {reason}, {retry_note}{web.proxy_note}", file=sys.stderr)
-        pause(pause_s)
+        pause(delay_s)
 
 
 def _receive(web: WebClient, url: str, file: RecipeFile, part: Part, report: Progress) -> bool:
@@ -256,7 +261,7 @@ def _receive(web: WebClient, url: str, file: RecipeFile, part: Part, report: Pro
             size = int(content_range[2] or file.bytes)
         else:
             if chunk.lstrip().startswith(b"<") and b"\0" not in chunk[:8]:  # a binary file may begin with "<"
-                raise DownloadError(LOGIN)
+                raise DownloadError(CAPTIVE_PORTAL_MESSAGE)
             part.clear()
         while chunk and len(part.content) <= max_bytes:
             DOWNLOADED[file.name] += len(chunk)
@@ -264,7 +269,7 @@ def _receive(web: WebClient, url: str, file: RecipeFile, part: Part, report: Pro
             report(file.name, len(part.content), file.bytes)
             chunk = response.read1(CHUNK_BYTES)
         if not chunk and response.length:
-            raise ConnectionError(BROKEN)
+            raise ConnectionError(CONNECTION_BROKE_MESSAGE)
     return bool(chunk) or len(part.content) >= size
 
 
@@ -284,7 +289,7 @@ def _reason(error: Exception) -> str:
     """Return the cause of an error in words. A URLError has it in its attribute `reason`."""
     error = getattr(error, "reason", error)
     if isinstance(error, http.client.IncompleteRead):
-        return BROKEN
+        return CONNECTION_BROKE_MESSAGE
     if isinstance(error, ssl.SSLCertVerificationError):
         return describe_untrusted(error)
     return getattr(error, "strerror", None) or str(error) or type(error).__name__

@@ -13,26 +13,26 @@ import numpy as np
 import pytest
 from loopback import closed_port
 
-from gossip.data.download import PAUSES_S, Part, download
+from gossip.data.download import RETRY_DELAYS_S, Part, download
 from gossip.data.recipes import RecipeFile
 from gossip.errors import DataError
 
 CONTENT = gzip.compress(np.random.RandomState(1).bytes(300_000), mtime=0)
-Answer = Callable[[BaseHTTPRequestHandler], None]
+Responder = Callable[[BaseHTTPRequestHandler], None]
 
 
 class Server:
     """An HTTP server that sends scripted responses, repeats the last one, and records the Range headers."""
 
     def __init__(self) -> None:
-        self.answers: list[Answer] = []
+        self.responses: list[Responder] = []
         self.ranges: list[str | None] = []
         server = self
 
         class Handler(BaseHTTPRequestHandler):
             def do_GET(self) -> None:
                 server.ranges.append(self.headers["Range"])
-                answer = server.answers[0] if len(server.answers) == 1 else server.answers.pop(0)
+                answer = server.responses[0] if len(server.responses) == 1 else server.responses.pop(0)
                 answer(self)
 
             def log_message(self, *_: object) -> None:
@@ -49,7 +49,7 @@ class Server:
         self._http.server_close()
 
 
-def send(data: bytes = CONTENT, status: int = 200, max_bytes: int | None = None, **headers: str) -> Answer:
+def send(data: bytes = CONTENT, status: int = 200, max_bytes: int | None = None, **headers: str) -> Responder:
     """Return a response with the body `data`. The connection breaks after `max_bytes` bytes."""
 
     def answer(handler: BaseHTTPRequestHandler) -> None:
@@ -62,15 +62,15 @@ def send(data: bytes = CONTENT, status: int = 200, max_bytes: int | None = None,
     return answer
 
 
-def send_rest(max_bytes: int | None = None) -> Answer:
+def send_rest(max_bytes: int | None = None) -> Responder:
     """Return a response that honours the Range header."""
 
     def answer(handler: BaseHTTPRequestHandler) -> None:
-        begin = int((handler.headers["Range"] or "bytes=0-").removeprefix("bytes=").removesuffix("-"))
-        if begin >= len(CONTENT):
+        start = int((handler.headers["Range"] or "bytes=0-").removeprefix("bytes=").removesuffix("-"))
+        if start >= len(CONTENT):
             return send(b"", 416, Content_Range=f"bytes */{len(CONTENT)}")(handler)
-        part = f"bytes {begin}-{len(CONTENT) - 1}/{len(CONTENT)}"
-        return send(CONTENT[begin:], 206 if begin else 200, max_bytes, Content_Range=part)(handler)
+        content_range = f"bytes {start}-{len(CONTENT) - 1}/{len(CONTENT)}"
+        return send(CONTENT[start:], 206 if start else 200, max_bytes, Content_Range=content_range)(handler)
 
     return answer
 
@@ -93,7 +93,7 @@ class Downloader:
 
     def __init__(self, folder: Path) -> None:
         self.part = folder / ".data.gz.part"
-        self.pauses: list[float] = []
+        self.delays: list[float] = []
 
     def __call__(self, *urls: str, content: bytes = CONTENT) -> bytes:
         file = RecipeFile(
@@ -103,7 +103,7 @@ class Downloader:
             sha256=hashlib.sha256(content).hexdigest(),
             urls=urls,
         )
-        return download(file, self.part, lambda *_: None, self.pauses.append)
+        return download(file, self.part, lambda *_: None, self.delays.append)
 
 
 @pytest.fixture
@@ -115,16 +115,16 @@ def test_download_resumes_after_a_broken_connection(
     server: Server, fetch: Downloader, capsys: pytest.CaptureFixture
 ) -> None:
     """Retries continue as long as each makes progress, and each is reported."""
-    server.answers = [send_rest(max_bytes=30_000)]
+    server.responses = [send_rest(max_bytes=30_000)]
     assert fetch(server.url) == CONTENT
     assert server.ranges == [None, *(f"bytes={n}-" for n in range(30_000, len(CONTENT), 30_000))]
-    assert fetch.pauses == [PAUSES_S[0]] * 10 and not fetch.part.exists()
+    assert fetch.delays == [RETRY_DELAYS_S[0]] * 10 and not fetch.part.exists()
     assert "127.0.0.1: the connection broke, at 30.0 of 300.1 kB; next try in 1 s" in capsys.readouterr().err
 
 
 def test_download_restarts_without_range_support(server: Server, fetch: Downloader) -> None:
     """RFC 9110, 14.2: such a server answers 200 and sends the whole file."""
-    server.answers = [send(max_bytes=100_000), send()]
+    server.responses = [send(max_bytes=100_000), send()]
     assert fetch(server.url) == CONTENT
 
 
@@ -136,29 +136,29 @@ def test_truncation_is_detected_without_content_length(server: Server, fetch: Do
         handler.end_headers()
         handler.wfile.write(CONTENT[:200_000])
 
-    server.answers = [send_truncated, send_rest()]
+    server.responses = [send_truncated, send_rest()]
     assert fetch(server.url) == CONTENT and server.ranges == [None, "bytes=200000-"]
 
 
 @pytest.mark.parametrize("url", ["http://[::1/data.gz", "http://127.0.0.1:port/data.gz"])
 def test_malformed_url_is_skipped(server: Server, fetch: Downloader, url: str) -> None:
     """A mistyped URL is not retried: the download moves on to the file's next URL."""
-    server.answers = [send()]
-    assert fetch(url, server.url) == CONTENT and not fetch.pauses
+    server.responses = [send()]
+    assert fetch(url, server.url) == CONTENT and not fetch.delays
 
 
 def test_later_download_resumes_the_partial_file(server: Server, fetch: Downloader) -> None:
     """The bytes from a failed attempt stay on disk."""
-    server.answers = [send_rest(max_bytes=200_000), send(b"", 404)]
+    server.responses = [send_rest(max_bytes=200_000), send(b"", 404)]
     with pytest.raises(DataError, match=r"404 Not Found; 200\.0 of 300\.1 kB have arrived, and the next try goes on"):
         fetch(server.url)
-    server.answers = [send_rest()]
+    server.responses = [send_rest()]
     assert fetch(server.url) == CONTENT and server.ranges[-1] == "bytes=200000-"
 
 
 def test_stale_partial_file_is_replaced(server: Server, fetch: Downloader) -> None:
     """The partial file may belong to another file, or already have the full size."""
-    server.answers = [send_rest()]
+    server.responses = [send_rest()]
     for partial_content in (b"of another file", bytes(len(CONTENT)), CONTENT):
         fetch.part.write_bytes(partial_content)
         assert fetch(server.url) == CONTENT
@@ -167,28 +167,28 @@ def test_stale_partial_file_is_replaced(server: Server, fetch: Downloader) -> No
 def test_wrong_content_range_is_discarded(server: Server, fetch: Downloader) -> None:
     """A 206 response whose Content-Range is not the requested range must not be appended (RFC 9110, 15.3.7)."""
     wrong = send(CONTENT[5:], 206, Content_Range=f"bytes 5-{len(CONTENT) - 1}/{len(CONTENT)}")
-    server.answers = [send(max_bytes=100_000), wrong, send_rest()]
+    server.responses = [send(max_bytes=100_000), wrong, send_rest()]
     assert fetch(server.url) == CONTENT
 
 
 def test_busy_server_is_retried(server: Server, fetch: Downloader) -> None:
     """The delay follows Retry-After if present, and the default back-off otherwise."""
-    server.answers = [send(b"", 503), send(b"", 429, Retry_After="20"), send()]
+    server.responses = [send(b"", 503), send(b"", 429, Retry_After="20"), send()]
     assert fetch(server.url) == CONTENT
-    assert fetch.pauses == [PAUSES_S[0], 20.0]
+    assert fetch.delays == [RETRY_DELAYS_S[0], 20.0]
 
 
 def test_persistently_busy_server_is_abandoned(server: Server, fetch: Downloader) -> None:
     """The next URL is tried instead."""
-    server.answers = [send(b"", 503)] * (len(PAUSES_S) + 1) + [send()]
+    server.responses = [send(b"", 503)] * (len(RETRY_DELAYS_S) + 1) + [send()]
     assert fetch(server.url, server.url) == CONTENT
-    assert fetch.pauses == list(PAUSES_S)
-    server.answers = [send(b"", 503, Retry_After="3600")]
+    assert fetch.delays == list(RETRY_DELAYS_S)
+    server.responses = [send(b"", 503, Retry_After="3600")]
     with pytest.raises(DataError, match="503 Service Unavailable for 3600 s"):
         fetch(server.url)
 
 
-def test_two_downloads_that_fail_at_once_leave_no_folder(tmp_path: Path) -> None:
+def test_two_concurrent_failed_downloads_leave_no_folder(tmp_path: Path) -> None:
     parts = [Part(tmp_path / "cache" / name) for name in ("a.part", "b.part")]
     for part in parts:
         part.close()
@@ -199,29 +199,29 @@ def test_refused_connection_is_not_retried(server: Server, fetch: Downloader, re
     """The machine is probably offline, so the error should be raised immediately."""
     with pytest.raises(DataError, match=r"^127\.0\.0\.1: Connection refused$"):
         fetch(refusing_url)
-    server.answers = [send()]
-    assert fetch(refusing_url, server.url) == CONTENT and not fetch.pauses
+    server.responses = [send()]
+    assert fetch(refusing_url, server.url) == CONTENT and not fetch.delays
 
 
 @pytest.mark.parametrize("status", [200, 511])
 def test_captive_portal_is_reported(server: Server, fetch: Downloader, status: int) -> None:
     """Hotel networks answer every request with a login page. The partial download is kept."""
-    server.answers = [send_rest(max_bytes=200_000), send(b"\n<!DOCTYPE html><title>Welcome</title>", status)]
+    server.responses = [send_rest(max_bytes=200_000), send(b"\n<!DOCTYPE html><title>Welcome</title>", status)]
     with pytest.raises(DataError, match="does this network want you to log in first"):
         fetch(server.url)
     assert fetch.part.stat().st_size == 200_000
 
 
 @pytest.mark.parametrize("body", [gzip.compress(CONTENT), CONTENT], ids=["zipped once more", "only said to be"])
-def test_content_encoding_changes_nothing(server: Server, fetch: Downloader, body: bytes) -> None:
+def test_gzip_content_encoding_gives_the_same_file(server: Server, fetch: Downloader, body: bytes) -> None:
     """With "Content-Encoding: gzip", some servers compress a .gz file a second time, and some send it unchanged."""
-    server.answers = [send(body, Content_Encoding="gzip")]
+    server.responses = [send(body, Content_Encoding="gzip")]
     assert fetch(server.url) == CONTENT
 
 
-def test_an_unzipped_recipe_takes_a_gzipped_download(server: Server, fetch: Downloader) -> None:
+def test_gzipped_download_matches_checksum_of_uncompressed_file(server: Server, fetch: Downloader) -> None:
     """The expected size and checksum may describe the uncompressed file, while the URL serves it gzipped."""
-    server.answers = [send()]
+    server.responses = [send()]
     plain = gzip.decompress(CONTENT)
     assert fetch(server.url, content=plain) == plain
 
@@ -230,9 +230,9 @@ def test_download_works_in_an_unwritable_folder(server: Server, tmp_path: Path) 
     """The download itself needs no disk."""
     (tmp_path / "file").touch()
     fetch = Downloader(tmp_path / "file" / "folder")
-    server.answers = [send_rest(max_bytes=200_000), send_rest()]
+    server.responses = [send_rest(max_bytes=200_000), send_rest()]
     assert fetch(server.url) == CONTENT
-    server.answers = [send_rest(max_bytes=200_000), send(b"", 404)]
+    server.responses = [send_rest(max_bytes=200_000), send(b"", 404)]
     with pytest.raises(DataError, match=r"404 Not Found$"):
         fetch(server.url)
 
@@ -244,7 +244,7 @@ def test_errors_name_the_proxy(
     """Without the proxy's name, the user would mistake the proxy's error response for the server's."""
     proxy = server.url.split("/")[2]
     monkeypatch.setenv("http_proxy", f"http://user:hunter2@{proxy}")
-    server.answers = [send(b"", status)]
+    server.responses = [send(b"", status)]
     with pytest.raises(DataError, match=f"data.invalid: {status} .* the proxy {proxy} ") as error:
         fetch("http://data.invalid/data.gz")
     retries = capsys.readouterr().err
@@ -255,7 +255,7 @@ def test_all_proxy_is_never_bypassed(server: Server, fetch: Downloader, monkeypa
     proxy = server.url.split("/")[2]
     monkeypatch.setenv("http_proxy", "")
     monkeypatch.setenv("all_proxy", f"http://{proxy}")
-    server.answers = [send_rest()]
+    server.responses = [send_rest()]
     assert fetch("http://data.invalid/data.gz") == CONTENT
     monkeypatch.setenv("all_proxy", f"socks5://{proxy}")
     with pytest.raises(DataError, match=r"(?i)SOCKS proxy cannot be used.*\(from all_proxy\)"):
