@@ -17,7 +17,7 @@ def ticket_note(addresses: Sequence[str]) -> str:
     if not are_lan_only(addresses):
         return ""
     if obstacle := virtual_network():
-        return f"{obstacle}; to let others join as it is, start the node with --meet HOST"
+        return f"{obstacle}; to let others join without changing that, start the node with --meet HOST"
     return (
         f"the ticket works in the local network only{ipv6_caveat(addresses)}; "
         f"for others, start the node with {REACHABILITY_ADVICE}"

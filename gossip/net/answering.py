@@ -45,9 +45,8 @@ class ConnectingAcceptor(Acceptor):
         self.plan = plan
         self.is_connected = False
         self._has_ended = False
-        self._deadline = now + (
-            PUNCH_S if plan.route is Route.PUNCHED else DIAL_TIMEOUT_S
-        )  # ignored once the link is up
+        # The deadline for connecting. It is ignored once the link is up.
+        self._deadline = now + (PUNCH_S if plan.route is Route.PUNCHED else DIAL_TIMEOUT_S)
         try:
             plan.connect(self.socket)
         except zmq.ZMQError:
@@ -56,6 +55,7 @@ class ConnectingAcceptor(Acceptor):
 
     @property
     def has_hello(self) -> bool:
+        """Whether the peer has sent its hello, the first message, with which it asks to be admitted."""
         return bool(self._by_routing_id)
 
     def extend_deadline(self, now: float) -> None:

@@ -14,7 +14,7 @@ from gossip.net.source_port import SourcePort
 from gossip.net.ways import ConnectPlan
 from gossip.protocol.interface.routes import Route
 
-DETOUR_ADDRESSES_MAX = 1_024  # most addresses that are remembered as needing the detour
+DETOUR_ADDRESSES_MAX = 1_024  # max. addresses that are remembered as needing the detour
 
 
 class Detour:

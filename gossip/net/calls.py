@@ -36,7 +36,7 @@ NO_NETWORK = "NO_NETWORK"  # the code of a dial that fails because this machine 
 # Maps call failures that are not the meeting point's fault to the error code that the dial reports.
 _CODES = {"NOT_THERE": "UNREACHABLE", NO_NETWORK: NO_NETWORK}
 SESSIONS_MAX = 16  # limited because each session has a thread, and other members choose the meeting points
-CALLERS_MAX = 256  # most introductions that are remembered in case the caller requests a relay
+CALLERS_MAX = 256  # max. introductions that are remembered in case the caller requests a relay
 _NO_CONNECTION = ("UNREACHABLE", "NO_HANDSHAKE")  # hole punching failures after which the relay is tried
 _UNKNOWN_HOST = "0.0.0.0"  # flood control treats all callers with an unknown address as this host
 
@@ -89,9 +89,8 @@ class _Call:
     deadline: float  # when the wait for the meeting point's answer times out
     stage: _Stage = _Stage.CALLING
     token: str = ""
-    handshake_failure: LinkRefused | AddressTried | None = (
-        None  # set if hole punching connected but the handshake failed
-    )
+    # Set if hole punching connected, but the handshake failed.
+    handshake_failure: LinkRefused | AddressTried | None = None
 
     def failure(self, reason: str, code: str = POINT_FAILED) -> LinkRefused | AddressTried:
         """Return the event that reports this call as failed. A later call may still succeed.

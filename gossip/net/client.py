@@ -112,9 +112,8 @@ class SwarmClient:
         self._key = b""  # the secret swarm key, once a member has admitted us
         self._command: Command | None = None  # is sent over every new link
         self._new_key: SwarmKey | None = None  # is sent over new links to `_new_key_recipients`
-        self._new_key_recipients: list[
-            bytes
-        ] = []  # members that were there before the ban: others may have come with old keys
+        # Only members from before the ban get the new key, since later arrivals may have joined with the revoked key.
+        self._new_key_recipients: list[bytes] = []
         self._transport = ZmqTransport(KeyPair.new(), Ledger())
         self._transport.use_permit(permit)
         self._dials = MultiAddressDialer(self._transport)

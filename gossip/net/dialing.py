@@ -45,9 +45,9 @@ _SILENT_PORT_REASON = (
     "the port is open, but silent: that node is suspended or overloaded, or another program has its port"
 )
 _FAILURES_BY_ROUTE = {
-    (Route.PUNCHED, "UNREACHABLE"): "no direct connection came about: one of the two routers does not allow it",
+    (Route.PUNCHED, "UNREACHABLE"): "no direct connection was possible: one of the two routers does not allow it",
     (Route.RELAYED, "UNREACHABLE"): "the meeting point does not accept the relay connection",
-    (Route.RELAYED, "NO_HANDSHAKE"): "that member did not come to the meeting point's relay, or it bans our key",
+    (Route.RELAYED, "NO_HANDSHAKE"): "that member did not connect to the meeting point's relay, or it bans our key",
 }
 
 Target = Future[list[str]] | ConnectPlan  # a pending lookup of IP addresses, or one specific way to connect
@@ -302,7 +302,7 @@ class DialedLink(Attempts):
         """
         if refusal.code == "TICKET_EXPIRED" and self._is_member:
             return (
-                f"our clock and that member's differ by over {MEMBER_PERMIT_S // 60} minutes; set the one that is off"
+                f"our clock and that member's differ by over {MEMBER_PERMIT_S // 60} minutes; correct the wrong clock"
             )
         return refusal.reason
 

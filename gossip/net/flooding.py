@@ -41,7 +41,7 @@ ADDRESS_BLOCK_S = 10.0  # how long an address that exceeds its budget cannot ope
 # How long a key is blocked. The duration doubles with each offence, up to the maximum.
 KEY_BLOCK_FIRST_S = 60.0
 KEY_BLOCK_MAX_S = 3600.0
-TABLE_ENTRIES_MAX = 4_096  # most entries in each table of keys or addresses
+TABLE_ENTRIES_MAX = 4_096  # max. entries in each table of keys or addresses
 
 
 class _LeakyBuckets:

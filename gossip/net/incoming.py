@@ -19,13 +19,12 @@ from gossip.net.sockets import LinkContext
 from gossip.net.ways import ConnectPlan
 from gossip.protocol.interface.wire_events import REPLACED, FramesDropped, LinkDown, LinkUp, WireEvent
 
-CONNECTING_ACCEPTORS_MAX = (
-    64  # most hole-punched and relayed links to accept, open or connecting; each takes three sockets
-)
+# The maximum number of incoming hole-punched and relayed links, open or still connecting. Each needs three sockets.
+CONNECTING_ACCEPTORS_MAX = 64
 
 
 class Incoming:
-    """Combines the listening socket and the per-peer acceptors, which share one Admission."""
+    """Combines the listening socket and the per-peer sockets. One `Admission` authenticates all their peers."""
 
     def __init__(self, context: LinkContext) -> None:
         self._context = context

@@ -17,13 +17,8 @@ from gossip.platforms.network import HOST_ONLY_INTERFACES, TUNNEL_INTERFACES, ip
 
 # IP addresses from the ranges reserved for documentation, used to look up the default route. Nothing is sent to them.
 _ROUTE_PROBES = {4: (socket.AF_INET, "192.0.2.1"), 6: (socket.AF_INET6, "2001:db8::1")}
-_PROVIDER_INTERFACES = (
-    "ww",
-    "rmnet",
-    "clat",
-    "v4-",
-    "venet",
-)  # point-to-point, but no VPN: mobile networks, 464XLAT, OpenVZ
+# Name prefixes of point-to-point interfaces that are not VPNs: mobile networks, 464XLAT and OpenVZ.
+_PROVIDER_INTERFACES = ("ww", "rmnet", "clat", "v4-", "venet")
 _WSL_NAME_SERVER = "10.255.255.254"  # WSL assigns this address to the loopback interface; peers cannot reach it
 # Linux's IPv6 address flags (IFA_F_*).
 _TEMPORARY = 0x01

@@ -34,7 +34,7 @@ PACKET_HEADER_BYTES = 52
 PACKET_DATA_BYTES = 1448
 ACKNOWLEDGED_BYTES = 2 * PACKET_DATA_BYTES
 
-# Most peers that are counted individually. A node that runs for months meets thousands of peers, and its final log
+# Max. peers that are counted individually. A node that runs for months meets thousands of peers, and its final log
 # event lists every peer that is counted.
 PEERS_MAX = 256
 OTHERS = b""  # the key under which all further peers are counted

@@ -40,7 +40,7 @@ IDLE_DISCONNECT_S = 30.0  # a node that does not register disconnects this long 
 # Backoff before reconnecting. It doubles after each failure, up to the maximum.
 RETRY_FIRST_S = 0.5
 RETRY_MAX_S = 15.0
-_EVENTS_MAX = 1_024  # most events that are queued for `events`
+_EVENTS_MAX = 1_024  # max. events that are queued for `events`
 # Connection failures that are caused by this machine.
 _NO_ROUTE = "this machine has no route to it (it is offline, or lacks that IP version)"
 _FORBIDDEN = "this machine's firewall forbids the connection"

@@ -17,10 +17,10 @@ from gossip.errors import NetworkError
 from gossip.net import tcp
 from gossip.net.interfaces import link_local_interfaces
 
-# Most concurrent lookups. A limit is needed because a lookup cannot be interrupted, and untrusted peers choose the host
+# Max. concurrent lookups. A limit is needed because a lookup cannot be interrupted, and untrusted peers choose the host
 # names.
 LOOKUPS_MAX = 32
-RESOLVED_ADDRESSES_MAX = 4  # most IP addresses to return for one name; a dial tries them in turn
+RESOLVED_ADDRESSES_MAX = 4  # max. IP addresses to return for one name; a dial tries them in turn
 
 
 class NameLookup:

@@ -99,7 +99,7 @@ def _check_listen(transport: ZmqTransport, endpoint: str) -> Finding:
         port = endpoint.rpartition(":")[2]
         fix = f"ss -ltnp 'sport = :{port}'" if "in use" in str(error) else "gossip doctor --listen 0"
         return Finding("listen", BAD, str(error), fix)
-    return Finding("listen", OK, f"{endpoint}, others are told {transport.address}")
+    return Finding("listen", OK, f"{endpoint}, advertised as {transport.address}")
 
 
 def _check_meeting_point(point: str) -> Finding:
@@ -114,7 +114,7 @@ def _check_meeting_point(point: str) -> Finding:
     if problem:
         fix = f"on that machine: gossip meet --port {point.rpartition(':')[2]}, and open that port in its firewall"
         return Finding(f"meet {point}", BAD, problem, f"{NETWORK_ADVICE}; {fix}")
-    return Finding(f"meet {point}", OK, "a node can wait there")
+    return Finding(f"meet {point}", OK, "a node can register there")
 
 
 def _check_expiry(ticket: Ticket) -> Finding:

@@ -33,8 +33,8 @@ from gossip.net.ways import ConnectPlan
 from gossip.protocol.interface.routes import Route, parse_meeting_point
 from gossip.protocol.interface.wire_events import DIAL_TIMEOUT_S, AddressTried, LinkRefused, LinkUp, WireEvent
 
-LINKS_DIALED_MAX = 64  # most outgoing links; each needs three sockets and up to 32 MiB of receive queue
-ADDRESS_PROBES_MAX = 8  # most concurrent probes of other members' addresses
+LINKS_DIALED_MAX = 64  # max. outgoing links; each needs three sockets and up to 32 MiB of receive queue
+ADDRESS_PROBES_MAX = 8  # max. concurrent probes of other members' addresses
 
 
 class Outgoing:

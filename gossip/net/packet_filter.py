@@ -13,7 +13,7 @@ import struct
 import sys
 from collections.abc import Iterable
 
-NETWORKS_MAX = 64  # most networks in the filter, which the kernel runs for every connection request
+NETWORKS_MAX = 64  # max. networks in the filter, which the kernel runs for every connection request
 
 # SO_ATTACH_FILTER and SO_DETACH_FILTER, which Python has no names for.
 _ATTACH = 26

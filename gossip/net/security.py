@@ -248,7 +248,7 @@ def _check_prefix(frame: bytes, bytes_max: int, code: str) -> None:
     if version != PROTOCOL_VERSION:
         raise PeerError(
             "BAD_VERSION",
-            f"protocol version {version} met version {PROTOCOL_VERSION}; use the same release of gossip",
+            f"protocol version {version} does not match version {PROTOCOL_VERSION}; use the same release of gossip",
         )
 
 

@@ -21,7 +21,7 @@ from gossip.platforms.network import bytes_received, end_zmq_connection
 from gossip.protocol.interface.messages import BODY_BYTES_MAX, CONTROL_BYTES_MAX, QUEUE_MESSAGES
 from gossip.spec.addresses import ADDRESS_EXPECTED, ADVERTISE_EXPECTED, are_addresses, is_address
 
-# Most bytes that one connection may have received but not yet delivered to us. It equals the capacity of the sender's
+# Max. bytes that one connection may have received but not yet delivered to us. It equals the capacity of the sender's
 # queue. For comparison, our largest message is 1 MiB, and the kernel's buffer is 6 MiB by default.
 BACKLOG_BYTES_MAX = QUEUE_MESSAGES * BODY_BYTES_MAX
 CHECK_EVERY_S = 0.25  # interval between two backlog checks of a connection

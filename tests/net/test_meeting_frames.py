@@ -119,7 +119,7 @@ def test_prove_rejects_small_order_key() -> None:
 
 
 def test_rate_limiter_refills_up_to_burst() -> None:
-    limiter = RateLimiter(Rate(2, 3), now=0.0)
+    limiter = RateLimiter(Rate(per_s=2, burst=3), now=0.0)
     assert [sum(limiter.take(now) for _ in range(9)) for now in (0.0, 1.0, 100.0)] == [3, 2, 3]
 
 

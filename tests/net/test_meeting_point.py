@@ -303,7 +303,7 @@ def test_registration_requires_fresh_proof(harness: Harness) -> None:
     ids=["http", "version", "no hello", "a point's frame", "long", "no token", "early data", "unknown token", "flood"],
 )
 def test_bad_input_is_counted_and_ends_its_connection_only(harness: Harness, sent: bytes, counter: str) -> None:
-    point = harness.open(frames_by_connection=Rate(1e-3, 100))
+    point = harness.open(frames_by_connection=Rate(per_s=1e-3, burst=100))
     raw_client = harness.raw_client()
     raw_client.socket.sendall(sent)
     raw_client.read_until_closed()
@@ -361,7 +361,7 @@ def test_connections_beyond_a_limit_are_refused_until_one_ends(harness: Harness,
 
 @pytest.mark.parametrize(
     "limit",
-    [{name: Rate(1e-3, 2)} for name in ("calls_by_connection", "calls_by_address", "calls_by_callee")]
+    [{name: Rate(per_s=1e-3, burst=2)} for name in ("calls_by_connection", "calls_by_address", "calls_by_callee")]
     + [{"introductions_max": 2}],
     ids=lambda limit: next(iter(limit)),
 )
@@ -383,9 +383,8 @@ def test_relay_respects_rate_limit(harness: Harness) -> None:
     began_at = time.perf_counter()
     sender.socket.sendall(bytes(100_000))
     assert len(receiver.read(100_000)) == 100_000
-    assert (
-        time.perf_counter() - began_at > 0.29
-    )  # the first 20 kB are the burst, and the last 20 kB delay only later data
+    # The first 20 kB pass as a burst, and the last 20 kB delay only later data. The other 60 kB take 0.3 s.
+    assert time.perf_counter() - began_at > 0.29
 
 
 def test_relay_applies_backpressure(harness: Harness) -> None:
@@ -433,7 +432,7 @@ def test_session_detects_unresponsive_point(harness: Harness, monkeypatch: pytes
 def test_dishonest_point_cannot_make_a_node_dial_without_limit(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(client, "DEFAULTS", dataclasses.replace(DEFAULTS, calls_by_callee=Rate(1e-3, 3)))
+    monkeypatch.setattr(client, "DEFAULTS", dataclasses.replace(DEFAULTS, calls_by_callee=Rate(per_s=1e-3, burst=3)))
     listener = harness.fake_point()
     node = harness.node(registers=True)
     raw_client = harness.accept(listener)

@@ -183,9 +183,8 @@ def test_failed_dials_leak_no_descriptors(make_node: Callable[..., LoopbackNode]
                 node.dial(b"k" * 32, address)
                 poll_until(lambda before=before: len(node.events_of_type(LinkRefused)) > before, node)
 
-        dial(
-            ssh_address, closed_address()
-        )  # warm up, since libzmq and `closed_address` open some descriptors only once
+        # Warm up, since libzmq and `closed_address` open some descriptors on first use.
+        dial(ssh_address, closed_address())
         open_descriptors = psutil.Process().num_fds()
         dial(*(ssh_address, closed_address()) * 20)
         poll_until(lambda: psutil.Process().num_fds() <= open_descriptors, node)

@@ -42,7 +42,9 @@ UNKNOWN_KIND_FRAME = msgpack.packb([msg.VERSION, 99, "of a later version"])
 
 
 def update(**fields: Any) -> msg.Update:
-    status = msg.Status(9, msg.Phase.TRAINING, 120, 3840, 250.5, 0.75, **fields)
+    status = msg.Status(
+        sequence=9, phase=msg.Phase.TRAINING, step=120, samples=3840, samples_per_s=250.5, loss=0.75, **fields
+    )
     return msg.Update(KEY, "a.example:7700", 3, msg.State.ALIVE, status)
 
 
@@ -125,7 +127,12 @@ def test_messages_of_0_3_0_round_trip_byte_for_byte() -> None:
 
 def test_header_hello_and_welcome_of_0_3_0_are_unchanged() -> None:
     """Version 0.3.0 refuses these frames if they are even one byte longer."""
-    assert wire.encode_header(msg.Header(msg.PayloadKind.ANSWER, 1, 2, 3, 4, 5), SPEC_HASH) == RECORDED["header"]
+    assert (
+        wire.encode_header(
+            msg.Header(msg.PayloadKind.ANSWER, incarnation=1, number=2, step=3, sent_at=4, lag=5), SPEC_HASH
+        )
+        == RECORDED["header"]
+    )
     permit = security.Permit(b"i" * 8, 2**31, b"p" * 32)
     assert security.make_hello(permit, b"d" * 32, b"l" * 32, b"{}", "a.example:7700") == RECORDED["hello"]
     assert security.encode_welcome(b"s" * 32, b"{}") == RECORDED["welcome"]

@@ -21,7 +21,18 @@ FULL_UPDATE = msg.Update(
     "192.168.100.200:47700",
     3,
     msg.State.ALIVE,
-    msg.Status(9_999, msg.Phase.TRAINING, 123_456, 3_950_592, 31_234.5, 0.1234, 0.97, 16, 10**9, 10**9),
+    msg.Status(
+        sequence=9_999,
+        phase=msg.Phase.TRAINING,
+        step=123_456,
+        samples=3_950_592,
+        samples_per_s=31_234.5,
+        loss=0.1234,
+        accuracy=0.97,
+        links=16,
+        bytes_sent=10**9,
+        bytes_received=10**9,
+    ),
 )
 
 
@@ -105,22 +116,22 @@ def test_largest_members_reply_fits_a_control_frame() -> None:
     """The reply uses the longest addresses and the largest counts that are allowed."""
     big = msg.COUNT_MAX
     status = msg.Status(
-        big,
-        msg.Phase.DONE,
-        big,
-        big,
-        1e11,
-        1e300,
-        0.5,
-        2**16 - 1,
-        big,
-        big,
-        big,
-        1e11,
-        True,
-        2**32 - 1,
-        big,
-        63,
+        sequence=big,
+        phase=msg.Phase.DONE,
+        step=big,
+        samples=big,
+        samples_per_s=1e11,
+        loss=1e300,
+        accuracy=0.5,
+        links=2**16 - 1,
+        bytes_sent=big,
+        bytes_received=big,
+        swarm_samples=big,
+        run_s=1e11,
+        wants_end=True,
+        members=2**32 - 1,
+        command=big,
+        speed=63,
         has_second_moments=True,
     )
     update = msg.Update(b"k" * 32, "h" * msg.ADDRESS_CHARS_MAX, 2**32 - 1, msg.State.LEFT, status)
@@ -131,7 +142,7 @@ def test_largest_members_reply_fits_a_control_frame() -> None:
 
 def test_header_round_trip() -> None:
     """Every payload is preceded by a 34-byte header."""
-    header = msg.Header(msg.PayloadKind.ANSWER, 7, 2**32 - 1, 10**12, 2**32 - 2, 77)
+    header = msg.Header(msg.PayloadKind.ANSWER, incarnation=7, number=2**32 - 1, step=10**12, sent_at=2**32 - 2, lag=77)
     frame = wire.encode_header(header, SPEC_HASH)
     assert len(frame) == 34
     assert wire.decode_header(frame, SPEC_HASH) == header
@@ -139,7 +150,7 @@ def test_header_round_trip() -> None:
 
 def test_invalid_headers_raise_specific_codes() -> None:
     """A wrong version, a wrong experiment hash and a malformed header each raise a different error code."""
-    frame = wire.encode_header(msg.Header(msg.PayloadKind.OFFER, 0, 1, 2), SPEC_HASH)
+    frame = wire.encode_header(msg.Header(msg.PayloadKind.OFFER, incarnation=0, number=1, step=2), SPEC_HASH)
     for damaged, code in (
         (b"\x09" + frame[1:], "BAD_VERSION"),
         (frame[:2] + b"another!" + frame[10:], "BAD_SPEC"),

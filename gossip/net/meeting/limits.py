@@ -31,10 +31,12 @@ class Limits:
     introductions_max: int = 10_000  # introductions whose tokens are still valid
     relays_max: int = 1_000
 
-    frames_by_connection: Rate = Rate(50, 200)
-    calls_by_connection: Rate = Rate(4, 32)  # below `calls_by_callee`, so that one caller cannot lock out others
-    calls_by_address: Rate = Rate(50, 500)
-    calls_by_callee: Rate = Rate(10, 64)  # a whole classroom may join with the same ticket
+    frames_by_connection: Rate = Rate(per_s=50, burst=200)
+    calls_by_connection: Rate = Rate(
+        per_s=4, burst=32
+    )  # below `calls_by_callee`, so that one caller cannot lock out others
+    calls_by_address: Rate = Rate(per_s=50, burst=500)
+    calls_by_callee: Rate = Rate(per_s=10, burst=64)  # a whole classroom may join with the same ticket
 
     greeting_s: float = 5.0  # timeout for the first frame of a new connection
     idle_s: float = 50.0  # idle timeout: three keep-alive intervals; a relayed link has a heartbeat every second

@@ -102,7 +102,7 @@ class MeetingState:
         }
 
     def register(self, client: ClientConnection) -> None:
-        """Route the calls for the visitor's key to it.
+        """Route the calls for the client's key to it.
 
         An older connection with that key predates a restart, and is closed.
         """

@@ -25,7 +25,7 @@ def ask(gateway: Gateway, request: bytes, is_answer: Callable[[bytes], bool], ti
                 if is_answer(answer):
                     return answer
     except OSError as error:
-        raise NoAnswerError(f"the router at {gateway.host} takes no requests ({error})") from error
+        raise NoAnswerError(f"the router at {gateway.host} does not accept requests ({error})") from error
     raise NoAnswerError(f"the router at {gateway.host} does not answer")
 
 

@@ -69,7 +69,7 @@ def services(gateway: Gateway, url: str) -> list[Service]:
             if _CONNECTION.fullmatch(service.kind) and is_gateway_url(gateway, service.url):
                 wan_services.append(service)
     if not wan_services:
-        raise MappingError("UPnP: it has no service of its own that forwards ports")
+        raise MappingError("UPnP: the router itself offers no port forwarding service")
     return wan_services
 
 

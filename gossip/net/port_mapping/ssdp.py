@@ -32,7 +32,7 @@ def find_description(gateway: Gateway, timeout_s: float) -> str:
                 if sender == gateway.host and location and is_gateway_url(gateway, location[1].decode()):
                     return location[1].decode()
     except OSError as error:
-        raise NoAnswerError(f"the router at {gateway.host} cannot be searched for ({error})") from error
+        raise NoAnswerError(f"the UPnP search for the router at {gateway.host} failed ({error})") from error
     raise NoAnswerError(f"the router at {gateway.host} does not answer")
 
 
