@@ -33,7 +33,7 @@ from gossip.protocol.interface.messages import (
 from gossip.protocol.interface.wire_events import DIAL_TIMEOUT_S, PUNCH_S, LinkRefused, LinkUp, WireEvent
 
 LINK_TIMEOUT_S = 5.0  # timeout for opening a link to a member
-INTRODUCERS_MAX = 8  # most members to ask for an introduction to a member that cannot be dialed
+INTRODUCERS_MAX = 8  # max. members to ask for an introduction to a member that cannot be dialed
 PUNCHES_MAX = 2  # hole punching attempts per member; more would fail at the same routers
 # Timeouts for the first part of the evidence, and for each later part. An honest member only has to finish its current
 # step and compute one gradient. A cheater would first have to compute the thousands of steps that it skipped, and
@@ -48,7 +48,7 @@ LENGTH_BYTES = 4  # size of the prefix of each part, which holds the total lengt
 
 REASONS = {
     "OWN_DATA": "it trains on data of its own, which nobody else has",
-    "OWN_LOOP": "it is trained by a program of its own, whose steps nobody else can repeat",
+    "OWN_LOOP": "it runs its own training loop, whose steps an auditor cannot reproduce",
     "DATA_ARRIVES": "its data set arrives in chunks while it trains, so nobody else knows its order",
     "TOO_LARGE": "its model has too many parameters to be sent",
     "NO_STEPS": "it has made no steps since it was started",
@@ -180,7 +180,7 @@ class Auditor(SwarmClient):
         self._unreachable.pop(key, None)
         self._transport.punch(key, introduction.address, introduction.dials)
         self._wait(lambda: key in self._linked or key in self._unreachable, PUNCH_S + DIAL_TIMEOUT_S)
-        self._unreachable[key] = ": the routers let no direct link through; try from a machine with a public address"
+        self._unreachable[key] = ": the routers block a direct link; try from a machine with a public address"
 
     def _request_status(self, key: bytes) -> Status:
         """Ask a linked member for its own status, since second-hand reports could be forged.

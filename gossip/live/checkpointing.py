@@ -67,7 +67,7 @@ class Checkpointing:
             saved_commands = metadata.get("node", {}).get("commands", {})
             if is_undone(saved_at(checkpoint.path, metadata), saved_commands, self._live.entry.keys.commands):
                 rolled_back_paths.append(checkpoint.path)
-                raise SpecError("made after the point to which the owner has taken the swarm back")
+                raise SpecError("saved after the time to which the owner has rolled the run back")
             if (metadata.get("spec"), metadata.get("shard")) != (self._spec_hash, self._shard):
                 raise SpecError("of another experiment, or another shard")
             self._trainer.restore(TrainerState(checkpoint.arrays, metadata.get("trainer", {})))

@@ -62,7 +62,7 @@ class ChunkWorkers:
 
     def _load(self) -> None:
         for chunk in self._sampler.load():
-            self._deliver(chunks.ChunkChecked(chunk, "no longer on the disk as it was"))
+            self._deliver(chunks.ChunkChecked(chunk, "its file was changed or deleted"))
 
     def _read(self, peer: bytes, request_id: int, chunk: int, offset: int) -> None:
         if chunk == MANIFEST:

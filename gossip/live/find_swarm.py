@@ -55,9 +55,8 @@ def find_swarm(target: str) -> FoundSwarm:
     """
     if not target:
         return swarm_of_run(newest_run())
-    is_folder = any(
-        map(os.path.isdir, (target, str(RUNS / target)))
-    )  # Path.is_dir raises for a text as long as a ticket
+    # Path.is_dir is avoided because it raises an error for a name as long as a ticket.
+    is_folder = any(map(os.path.isdir, (target, str(RUNS / target))))
     if is_address(address := normalise_addresses(target)) and not is_folder:
         return _find_by_address(address)
     if _LOOKS_LIKE_A_TICKET.search(target) and not is_folder:

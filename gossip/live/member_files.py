@@ -35,9 +35,8 @@ class MemberFiles:
         """Create a downloader. `seeds` holds (address, key) of the members to dial while none is linked."""
         self._transport = transport
         self._fetcher = Fetcher(transport, spec_hash, PayloadKind.PIECE, self._on_other, seeds)
-        self._chunks_by_peer: dict[
-            bytes, int
-        ] = {}  # for each linked member, a bit mask of the chunks that it claims to have
+        # For each linked member, a bit mask of the chunks that it claims to have.
+        self._chunks_by_peer: dict[bytes, int] = {}
         self._deferred_events: list[WireEvent] = []
         self._distrusted: set[bytes] = set()  # members that have sent a file with a wrong checksum
         self._request_numbers = itertools.count(1)

@@ -80,7 +80,7 @@ def run_node(experiment: Experiment | None, options: NodeOptions, console: Conso
         console: Receives messages and events for the user.
 
     Returns:
-        The node's result, as --json prints it.
+        The node's result, as --json prints it. Its key "looked_at" is the number of evaluated samples.
 
     Raises:
         GossipError: If the node cannot start, or its run fails.

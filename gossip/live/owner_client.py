@@ -31,7 +31,7 @@ from gossip.util.text import join_first_names
 
 CONFIRM_TIMEOUT_S = 10.0  # timeout for all members to confirm; longer than it takes to detect a dead member
 KEY_DIGITS_MIN = 8  # shortest prefix that identifies a member's key, as `gossip status` shows it
-LISTED_MEMBERS_MAX = 20  # most members that an error message lists
+LISTED_MEMBERS_MAX = 20  # max. members that an error message lists
 
 
 @dataclass(frozen=True, slots=True)

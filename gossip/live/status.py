@@ -1,4 +1,9 @@
-"""Builds the report of `gossip status`, from a swarm's live members or from a run's folder."""
+"""Builds the report of `gossip status`, from a swarm's live members or from a run's folder.
+
+In a report, "heard_s" is the age of a member's status in seconds, and "cut_off_from" is the number of members that it
+has lost contact with. "ignores" lists the peers that it treats as outliers. "owner_wants" holds the settings that the
+run's owner has changed by command.
+"""
 
 from __future__ import annotations
 

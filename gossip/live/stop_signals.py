@@ -65,7 +65,7 @@ class StopButton(contextlib.ExitStack):
         self.pressed_at = self.pressed_at or time.perf_counter()
         self.reason = self.reason or reason
         if self._wake is None:
-            raise NetworkError(f"{reason}: this node had not begun")
+            raise NetworkError(f"{reason}: this node was still starting")
         self._wake()
 
     def _on_signal(self, number: int, frame: object) -> None:

@@ -62,7 +62,7 @@ class ScriptedTransport:
 
 
 def payload(number: int, body: bytes, kind: PayloadKind = PayloadKind.WORK, peer: bytes = PEER) -> FramesReceived:
-    return FramesReceived(peer, (wire.encode_header(Header(kind, 0, number, 0), SPEC), body))
+    return FramesReceived(peer, (wire.encode_header(Header(kind, incarnation=0, number=number, step=0), SPEC), body))
 
 
 def valid_reply(request: WorkRequest) -> FramesReceived:

@@ -81,10 +81,10 @@ def test_evaluation_reports_its_duration() -> None:
 def test_step_rate_limit_does_not_delay_exchanges() -> None:
     trainer = make_trainer()
     loop = FakeMainLoop(trainer, every_steps=1, step_s_min=10 * TIMEOUT_S)
-    loop.workers.submit(ev.StartTraining(0))
+    loop.workers.submit(ev.StartTraining(ramp_steps=0))
     loop.wait_for(ev.StepsDone)
     for number in range(3):
-        loop.workers.submit(ev.PickBlocks(number, 0.1, False))
+        loop.workers.submit(ev.PickBlocks(exchange_id=number, fraction=0.1, skip_in_flight=False))
         assert loop.wait_for(ev.OfferReady).exchange_id == number
     assert loop.workers.close(TIMEOUT_S)
     assert trainer.steps == 1
@@ -93,7 +93,7 @@ def test_step_rate_limit_does_not_delay_exchanges() -> None:
 def test_steps_are_reported_until_stop() -> None:
     trainer = make_trainer()
     loop = FakeMainLoop(trainer)
-    loop.workers.submit(ev.StartTraining(0))
+    loop.workers.submit(ev.StartTraining(ramp_steps=0))
     first, second = loop.wait_for(ev.StepsDone), loop.wait_for(ev.StepsDone)
     assert 0 < first.steps <= 2, "after every two steps, or after a long one"
     assert 0 < second.steps - first.steps <= 2
@@ -116,7 +116,7 @@ def test_trainer_thread_flushes_denormals() -> None:
     trainer.x[:] = 0
     trainer.optimizer.arrays["momentum"][:] = 1e-40
     loop = FakeMainLoop(trainer)
-    loop.workers.submit(ev.StartTraining(0))
+    loop.workers.submit(ev.StartTraining(ramp_steps=0))
     loop.wait_for(ev.StepsDone)
     loop.workers.close()
     assert trainer.optimizer.arrays["momentum"][0] == 0
@@ -125,9 +125,9 @@ def test_trainer_thread_flushes_denormals() -> None:
 def test_jobs_run_while_training_continues() -> None:
     trainer = make_trainer()
     loop = FakeMainLoop(trainer)
-    loop.workers.submit(ev.StartTraining(0))
+    loop.workers.submit(ev.StartTraining(ramp_steps=0))
     loop.wait_for(ev.StepsDone)
-    loop.workers.submit(ev.PickBlocks(7, 0.25, False))
+    loop.workers.submit(ev.PickBlocks(exchange_id=7, fraction=0.25, skip_in_flight=False))
     assert loop.wait_for(ev.OfferReady).exchange_id == 7
     loop.workers.submit(ev.Evaluate(full=False))
     assert loop.wait_for(ev.Evaluated).samples == 1000
@@ -144,14 +144,18 @@ def test_only_large_model_exchanges_use_codec_thread(is_small: bool) -> None:
         trainer.x += np.random.default_rng(seed).uniform(-0.01, 0.01, trainer.x.size)
     distance = np.linalg.norm(initiator.x - responder.x)
     initiator_loop, responder_loop = FakeMainLoop(initiator), FakeMainLoop(responder)
-    initiator_loop.workers.submit(ev.PickBlocks(7, 1.0, False))
+    initiator_loop.workers.submit(ev.PickBlocks(exchange_id=7, fraction=1.0, skip_in_flight=False))
     offer = initiator_loop.wait_for(ev.OfferReady).body
-    header = Header(PayloadKind.OFFER, 0, 7, 5)
+    header = Header(PayloadKind.OFFER, incarnation=0, number=7, step=5)
     responder_loop.workers.submit(ev.Respond(PEER, header, offer[:-1]))
     assert responder_loop.wait_for(ev.PayloadUnreadable).code == "DECODE_FAILED"
     responder_loop.workers.submit(ev.Respond(PEER, header, offer))
     initiator_loop.workers.submit(
-        ev.Apply(PEER, Header(PayloadKind.ANSWER, 0, 7, 5), responder_loop.wait_for(ev.AnswerReady).body)
+        ev.Apply(
+            PEER,
+            Header(PayloadKind.ANSWER, incarnation=0, number=7, step=5),
+            responder_loop.wait_for(ev.AnswerReady).body,
+        )
     )
     assert initiator_loop.wait_for(ev.Mixed).exchange_id == 7
     for trainer, loop in ((initiator, initiator_loop), (responder, responder_loop)):
@@ -176,7 +180,7 @@ def test_results_are_batched_into_one_wake_before_long_job(monkeypatch: pytest.M
         return evaluate(full=full)
 
     monkeypatch.setattr(trainer, "evaluate", long_evaluation)
-    offers = [ev.PickBlocks(number, 0.25, False) for number in (7, 8, 9)]
+    offers = [ev.PickBlocks(exchange_id=number, fraction=0.25, skip_in_flight=False) for number in (7, 8, 9)]
     for effect in (ev.Evaluate(full=False), *offers, ev.Evaluate(full=False)):
         loop.workers.submit(effect)
     evaluation_gate.release()
@@ -201,14 +205,14 @@ def test_exchange_does_not_wait_for_the_end_of_a_long_step(monkeypatch: pytest.M
         return 1.0
 
     monkeypatch.setattr(trainer, "step", long_step)
-    loop.workers.submit(ev.StartTraining(0))
+    loop.workers.submit(ev.StartTraining(ramp_steps=0))
     has_begun.wait(TIMEOUT_S)
-    loop.workers.submit(ev.PickBlocks(7, 0.25, False))
+    loop.workers.submit(ev.PickBlocks(exchange_id=7, fraction=0.25, skip_in_flight=False))
     job_submitted.set()
     assert loop.wait_for(ev.OfferReady).exchange_id == 7
     may_end.set()
     loop.workers.submit(ev.StopTraining())
-    loop.workers.submit(ev.PickBlocks(8, 0.25, False))
+    loop.workers.submit(ev.PickBlocks(exchange_id=8, fraction=0.25, skip_in_flight=False))
     assert loop.wait_for(ev.OfferReady).exchange_id == 8
     loop.workers.close()
     assert trainer.replica.counts.offers == 2, "each job runs once, although it is in two queues"
@@ -219,12 +223,12 @@ def test_nan_loss_stops_training_and_is_reported() -> None:
     trainer = make_trainer()
     trainer.x[10] = np.nan
     loop = FakeMainLoop(trainer)
-    loop.workers.submit(ev.StartTraining(0))
+    loop.workers.submit(ev.StartTraining(ramp_steps=0))
     failure = loop.wait_for(ev.TrainingFailed)
     assert failure.step == 1
     assert failure.where == 'layer 1 "conv 6 5x5": its weights are not finite any more'
     assert loop.workers.has_diverged
-    loop.workers.submit(ev.PickBlocks(1, 1.0, False))
+    loop.workers.submit(ev.PickBlocks(exchange_id=1, fraction=1.0, skip_in_flight=False))
     assert loop.wait_for(ev.OfferReady).body is None
     loop.workers.submit(ev.ReadFragment(PEER, 0))
     assert loop.wait_for(ev.FragmentReady).body is None
@@ -256,7 +260,7 @@ def test_worker_exception_reaches_main_loop(monkeypatch: pytest.MonkeyPatch) -> 
 
     monkeypatch.setattr(trainer, "step", broken)
     loop = FakeMainLoop(trainer)
-    loop.workers.submit(ev.StartTraining(0))
+    loop.workers.submit(ev.StartTraining(ramp_steps=0))
     loop.wait_for(ev.Tick)
     assert isinstance(loop.workers.failure, ZeroDivisionError)
     loop.workers.close()
