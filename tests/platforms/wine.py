@@ -62,13 +62,8 @@ class WindowsPython:
             self._install_prng_shim(Path(temporary))
         shutil.rmtree(python / "lib", ignore_errors=True)  # Wine ignores case, so this folder would shadow Lib
         wheels = ("--platform=win_amd64", "--python-version=3.11", "--only-binary=:all:", "--no-compile")
-        requirements = (
-            "-r",
-            CHECKOUT / "requirements.txt",
-            "colorama",
-            "tzdata",
-            *packages,
-        )  # pip reads markers as on Linux
+        # pip evaluates environment markers for Linux, so the Windows-only dependencies are listed explicitly.
+        requirements = ("-r", CHECKOUT / "requirements.txt", "colorama", "tzdata", *packages)
         self._run(
             sys.executable, "-m", "pip", "install", "-q", *wheels, "-t", python / "Lib/site-packages", *requirements
         )
