@@ -220,7 +220,7 @@ def _fetch(
             delays = iter(RETRY_DELAYS_S)
         delay_s = next(delays, None)
         if delay_s is None or retry_after_s > RETRY_AFTER_MAX_S:
-            reason += ", again and again" if delay_s is None else f" for {retry_after_s:.0f} s"
+            reason += ", even after several retries" if delay_s is None else f" for {retry_after_s:.0f} s"
             raise DownloadError(reason)
         delay_s = max(delay_s, retry_after_s)
         host = urlsplit(url).hostname
