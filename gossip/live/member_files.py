@@ -1,4 +1,7 @@
-"""Downloads data set files from members before this node's engine starts, since a newcomer needs a few to begin."""
+"""Downloads the first data set files from other members, which a joining node needs before it can train.
+
+A data set consists of chunks (files of samples) and a manifest that lists them.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,8 @@ from gossip.protocol.interface.messages import MANIFEST, Holdings, PayloadKind, 
 from gossip.protocol.interface.wire_events import FramesReceived, LinkDown, LinkUp, WireEvent
 
 FILE_TIMEOUT_S = 60.0  # timeout for getting one file from any member
-TIMEOUTS = Timeouts(window_s=3.0, retry_s=0.3, stalled_s=10.0)  # for one member; then the next one is asked
+# These timeouts apply to one member. When they expire, the next member is asked.
+TIMEOUTS = Timeouts(window_s=3.0, retry_s=0.3, stalled_s=10.0)
 
 
 class MemberFiles:
@@ -31,9 +35,8 @@ class MemberFiles:
         """Create a downloader. `seeds` holds (address, key) of the members to dial while none is linked."""
         self._transport = transport
         self._fetcher = Fetcher(transport, spec_hash, PayloadKind.PIECE, self._on_other, seeds)
-        self._chunks_by_peer: dict[
-            bytes, int
-        ] = {}  # for each linked member, a bit mask of the chunks that it claims to have
+        # For each linked member, a bit mask of the chunks that it claims to have.
+        self._chunks_by_peer: dict[bytes, int] = {}
         self._deferred_events: list[WireEvent] = []
         self._distrusted: set[bytes] = set()  # members that have sent a file with a wrong checksum
         self._request_numbers = itertools.count(1)
@@ -52,7 +55,7 @@ class MemberFiles:
         """
         return self._download_first(lambda available_mask: (MANIFEST, file))[1]
 
-    def any_of(self, chunks: Mapping[int, RecipeFile]) -> tuple[int, bytes]:
+    def download_any_chunk(self, chunks: Mapping[int, RecipeFile]) -> tuple[int, bytes]:
         """Download any one of these chunks, and return (number, content). Raises NetworkError on a timeout."""
         wanted_mask = to_bitset(chunks)
 

@@ -1,4 +1,9 @@
-"""Builds the report of `gossip status`, from a swarm's live members or from a run's folder."""
+"""Builds the report of `gossip status`, from a swarm's live members or from a run's folder.
+
+In a report, "heard_s" is the age of a member's status in seconds, and "cut_off_from" is the number of members that it
+has lost contact with. "ignores" lists the peers that it treats as outliers. "owner_wants" holds the settings that the
+run's owner has changed by command.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +24,8 @@ from gossip.spec import Experiment
 from gossip.spec.units import parse_duration
 
 OLDER = "<0.4.0"  # the "version" of a member that is too old to report its version
-UNHEARD = "unheard"  # the "state" of a member that is reported only by a node that has lost contact with it
+# The "state" of a member that we know of only through a node that has lost contact with it.
+UNHEARD = "unheard"
 Report = dict[str, Any]  # {"when": "now" | "past", "swarm": {...}, "nodes": [{...}, ...]}: what --json prints
 
 
@@ -33,7 +39,7 @@ def report_now(client: SwarmClient, names: dict[str, str]) -> Report:
     """
     latest_s = max((member.update.status.run_s for member in client.alive_members()), default=0.0)
     nodes = [
-        _node_report(member, names, latest_s) | _claim_fields(client.names.lookup(key))
+        _node_report(member, names, latest_s) | _version_and_name_fields(client.names.lookup(key))
         for key, member in client.members.items()
     ]
     unreachable_keys = _unreachable_members(client)
@@ -101,13 +107,13 @@ def _past_node_report(node: NodeHistory, heard_s: float) -> Report:
         "cut_off_from": 0, "ignores": [], "is_ignored": False,
     }  # fmt: skip
     logged_values = {name: node.metrics[name] for name in defaults if name in node.metrics and name != "key"}
-    return defaults | logged_values | _claim_fields(None)
+    return defaults | logged_values | _version_and_name_fields(None)
 
 
 def _latest_result(result: Report | None, history: RunHistory) -> Report | None:
     """Return the result in run.json, reconciled with the events of the node's latest start.
 
-    A node that is killed or has a full disk writes no result, so the stored one may be from an earlier start.
+    A node that is killed or has a full disk writes no result, so the stored result may be from an earlier start.
     """
     if result is None or "nodes" in result:
         return result
@@ -194,14 +200,15 @@ def _node_report(member: MemberRecord, names: dict[str, str], latest_s: float) -
         "bytes_sent": status.bytes_sent,
         "bytes_received": status.bytes_received,
         "command": status.command,
-        # The age of this status. A second-hand status is older by as much as its run time lags behind the latest.
+        # The age of this status in seconds. A status that another member forwarded was already old on arrival. That
+        # delay is estimated from how far its run time lags behind the latest run time of any member.
         "heard_s": round(
             time.perf_counter() - member.received_at + (0.0 if member.is_first_hand else latest_s - status.run_s), 1
         ),
     }
 
 
-def _claim_fields(claim: Claim | None) -> Report:
+def _version_and_name_fields(claim: Claim | None) -> Report:
     if claim is None:
         return {"version": None, "chosen_name": None}
     return {"version": claim.version or OLDER, "chosen_name": claim.name or None}

@@ -41,7 +41,7 @@ def wait_to_be_stopped() -> NoReturn:
 class StopButton(contextlib.ExitStack):
     """Turns SIGINT and SIGTERM into a graceful shutdown.
 
-    Before `arm`, they end the process at once, as there is nothing to save yet.
+    Until `arm` is called, these signals end the process immediately, since there is nothing to save yet.
     """
 
     def __init__(self) -> None:
@@ -65,7 +65,7 @@ class StopButton(contextlib.ExitStack):
         self.pressed_at = self.pressed_at or time.perf_counter()
         self.reason = self.reason or reason
         if self._wake is None:
-            raise NetworkError(f"{reason}: this node had not begun")
+            raise NetworkError(f"{reason}: this node was still starting")
         self._wake()
 
     def _on_signal(self, number: int, frame: object) -> None:

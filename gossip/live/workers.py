@@ -1,13 +1,16 @@
-"""A node's three worker threads: one for the trainer, one encodes and decodes messages, one writes to the disk.
+"""A node's three worker threads: for training, for encoding and decoding messages, and for writing to disk.
 
-The trainer's thread owns the parameters. Between two steps it does the jobs in its mailbox, and it waits there only
-while training is stopped or `train.steps_per_s` delays the next step. Jobs of an exchange need not wait for the end of
-a long step. Kernels release the GIL, so the codec thread and the network run beside them. Stages that
-touch a user's tensors go to a fourth thread, the user's own.
+The protocol engine requests work with `Effect` objects. One example is an exchange, in which two peers average a part
+of their models. Each effect is split into stages, and each stage runs on one thread.
 
-An exchange of a small model costs little arithmetic. Most of its time goes into waking threads whose code has left the
-CPU's caches during the last step. So the trainer's thread encodes and decodes such exchanges itself, and wakes the main
-loop once for all that it has done between two steps.
+The trainer's thread owns the parameters. Between two steps it runs the jobs in its mailbox (a queue). It blocks on the
+mailbox only while training is stopped or `train.steps_per_s` delays the next step. Exchange jobs can also run in the
+middle of a long step. The compute kernels release the GIL, so encoding and networking run in parallel with training.
+Stages that touch a user's tensors run on the thread of the user's training loop.
+
+For a small model, an exchange needs little arithmetic, and most of its time goes into waking threads whose CPU caches
+have gone cold. So the trainer's thread encodes and decodes such exchanges itself, and wakes the main loop only once for
+all jobs between two steps.
 """
 
 from __future__ import annotations
@@ -29,9 +32,10 @@ from gossip.training.effect_stages import EffectStages, Stage, is_effect_result
 from gossip.training.interface import NodeTrainer, WorkerThread
 
 SAVE_TIMEOUT_S = 10.0  # how long an exiting node waits for a checkpoint that is being written
-SMALL_MODEL_MAX = 1 << 19  # parameters; exchanges of a larger model are encoded and decoded on the codec thread
-# An evaluation's duration counts up to this multiple of its CPU time. Beyond that the process was probably suspended,
-# which must not postpone the next evaluation by ten times as long.
+SMALL_MODEL_MAX = 1 << 19  # exchanges of a model with more parameters are encoded and decoded on the codec thread
+# An evaluation's measured duration is capped at this multiple of its CPU time. The wait until the next evaluation is
+# ten times that duration, so without the cap, suspending the process during an evaluation would postpone the next
+# evaluation for far too long.
 SLOWDOWN_MAX = 20.0
 
 _Job = Callable[[], None]
@@ -78,7 +82,9 @@ class LiveWorkers:
             worker: queue.SimpleQueue() for worker in _WORKER_THREADS
         }
         self._post_to_loop = post_to_loop
-        self._exchange_jobs: deque[_Once] = deque()  # jobs in the trainer's mailbox that may also run within a step
+        self._exchange_jobs: deque[_RunOnceJob] = (
+            deque()
+        )  # jobs in the trainer's mailbox that may also run within a step
         trainer.period = first_period(every_steps)
         trainer.meanwhile = self._serve_exchanges
         self._is_stepping = False
@@ -106,7 +112,7 @@ class LiveWorkers:
         else:
             self._advance([self._metered(stage) for stage in self._work.chain(effect)], None, self._post_exchange)
 
-    def on_saver(self, job: _Job) -> None:
+    def run_on_saver_thread(self, job: _Job) -> None:
         """Run a job on the thread that writes to the disk. It must not raise."""
         self._post(WorkerThread.SAVER, job)
 
@@ -193,7 +199,7 @@ class LiveWorkers:
     def _post_exchange(self, worker: WorkerThread, job: _Job) -> None:
         """Post a job of an exchange. A job for the trainer runs from its mailbox, or earlier within a long step."""
         if worker is WorkerThread.TRAINER:
-            job = _Once(job)
+            job = _RunOnceJob(job)
             self._exchange_jobs.append(job)
         self._post(worker, job)
 
@@ -222,7 +228,9 @@ class LiveWorkers:
                 job = mailbox.get(timeout=wait_s)
             except queue.Empty:
                 continue
-            if not isinstance(job, _Once):  # any other job may take long
+            if not isinstance(
+                job, _RunOnceJob
+            ):  # only exchange jobs are known to be short, so wake the main loop first
                 self._wake_if_due()
             if job is None:
                 return
@@ -283,7 +291,7 @@ def _timed(stage: Stage) -> Stage:
     return Stage(stage.where, work)
 
 
-class _Once:
+class _RunOnceJob:
     """A job that is in two queues, and runs once."""
 
     def __init__(self, job: _Job) -> None:

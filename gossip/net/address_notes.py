@@ -1,4 +1,7 @@
-"""Warnings to the user about the addresses that a node on this machine advertises."""
+"""Warnings to the user about the addresses that a node on this machine advertises.
+
+A ticket is the invitation string with which other nodes join. It lists these addresses.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ def ticket_note(addresses: Sequence[str]) -> str:
     if not are_lan_only(addresses):
         return ""
     if obstacle := virtual_network():
-        return f"{obstacle}; to let others join as it is, start the node with --meet HOST"
+        return f"{obstacle}; to let others join without changing that, start the node with --meet HOST"
     return (
         f"the ticket works in the local network only{ipv6_caveat(addresses)}; "
         f"for others, start the node with {REACHABILITY_ADVICE}"

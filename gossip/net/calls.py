@@ -1,8 +1,9 @@
 """Connects peers through meeting points (rendezvous servers), in both directions.
 
-The caller asks the meeting point for a peer, and the point introduces the two. They then try TCP hole punching, and
-fall back to the point's relay. This module keeps a MeetingSession for each point and decides which connections to open.
-The transport opens them.
+In a call, a node asks the meeting point for a peer, and the meeting point tells each side the other's address (an
+introduction). Both sides then try TCP hole punching, and fall back to relaying through the meeting point. This module
+keeps a MeetingSession for each meeting point ("point" for short) and decides which connections to open. The transport
+opens them.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from gossip.net.meeting_session import (
     MeetingEvent,
     MeetingSession,
     Registered,
-    RelayWanted,
+    RelayOffered,
     relay_opening,
 )
 from gossip.net.security import KeyPair
@@ -32,10 +33,10 @@ from gossip.protocol.interface.wire_events import AddressTried, LinkRefused
 
 POINT_FAILED = "POINT_FAILED"  # the code of a dial that fails because the point is down, busy or has no relay
 NO_NETWORK = "NO_NETWORK"  # the code of a dial that fails because this machine has no network access
-# dial codes for call failures that the meeting point did not cause
+# Maps call failures that are not the meeting point's fault to the error code that the dial reports.
 _CODES = {"NOT_THERE": "UNREACHABLE", NO_NETWORK: NO_NETWORK}
 SESSIONS_MAX = 16  # limited because each session has a thread, and other members choose the meeting points
-CALLERS_MAX = 256  # most introductions that are remembered in case the caller requests a relay
+CALLERS_MAX = 256  # max. introductions that are remembered in case the caller requests a relay
 _NO_CONNECTION = ("UNREACHABLE", "NO_HANDSHAKE")  # hole punching failures after which the relay is tried
 _UNKNOWN_HOST = "0.0.0.0"  # flood control treats all callers with an unknown address as this host
 
@@ -53,7 +54,10 @@ class Connect(NamedTuple):
 
 
 class Accept(NamedTuple):
-    """Tells the transport to accept a caller's link. `observed_address` is its IP:PORT at the meeting point, or ""."""
+    """Tells the transport to accept a caller's link.
+
+    `observed_address` is the caller's IP:PORT as seen by the meeting point, or "" if unknown.
+    """
 
     peer: bytes
     plan: ConnectPlan
@@ -85,9 +89,8 @@ class _Call:
     deadline: float  # when the wait for the meeting point's answer times out
     stage: _Stage = _Stage.CALLING
     token: str = ""
-    handshake_failure: LinkRefused | AddressTried | None = (
-        None  # set if hole punching connected but the handshake failed
-    )
+    # Set if hole punching connected, but the handshake failed.
+    handshake_failure: LinkRefused | AddressTried | None = None
 
     def failure(self, reason: str, code: str = POINT_FAILED) -> LinkRefused | AddressTried:
         """Return the event that reports this call as failed. A later call may still succeed.
@@ -218,7 +221,7 @@ class Calls:
             case Introduced(peer=peer):
                 if call := next((call for call in calls if call.peer == peer and call.stage is _Stage.CALLING), None):
                     yield from self._on_introduced(call, event, now)
-            case RelayWanted(token=token, proxy=proxy):
+            case RelayOffered(token=token, proxy=proxy):
                 plan = ConnectPlan(Route.RELAYED, proxy, opening=relay_opening(token))
                 if caller := self._callers.pop((session.point, token), None):
                     yield Accept(caller.peer, plan, caller.address)
@@ -262,8 +265,8 @@ class Calls:
 def _answer_deadline(now: float) -> float:
     """Return the deadline for a meeting point's answer.
 
-    It is slightly later than the session's own timeout, which reports the cause. It is needed because the session
-    silently ignores a relay request with an expired token.
+    The deadline is slightly later than the session's own timeout, so that the session can report the exact cause first.
+    A separate deadline is needed because the session silently ignores a relay request with an expired token.
     """
     return now + CALL_TIMEOUT_S + 0.5
 

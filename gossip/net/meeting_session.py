@@ -1,7 +1,10 @@
 """Keeps a node's control connection to a meeting point (rendezvous server), to receive calls and to call others.
 
-The connection uses the node's hole-punching port, so the point sees the public port that the router maps it to. The
-point is not trusted: its frames are validated, its introductions are rate-limited, and CURVE authenticates peers.
+A call is a request to be introduced to another node, that is, to exchange addresses with it.
+
+The connection uses the node's hole-punching port, so the meeting point ("point" for short) sees the public port that
+the router maps it to. The point is not trusted: its frames are validated, its introductions are rate-limited, and peers
+are authenticated end to end by ZeroMQ's CURVE handshake.
 """
 
 from __future__ import annotations
@@ -30,14 +33,14 @@ from gossip.net.security import KeyPair
 from gossip.platforms.network import NO_LINGER, share_port, socket_error_text
 
 CALL_TIMEOUT_S = 4.0
-CONNECT_TIMEOUT_S = 3.0  # for each IP address of the point
-KEEP_ALIVE_S = 15.0  # well within the time for which routers remember a connection
-ANSWER_TIMEOUT_S = 10.0  # for a hello or a keep-alive
-HANG_UP_S = 30.0  # a node that does not register disconnects this long after its last call
+CONNECT_TIMEOUT_S = 3.0  # TCP connect timeout for each of the meeting point's IP addresses
+KEEP_ALIVE_S = 15.0  # interval between keep-alives; much shorter than the idle timeout of NAT routers
+ANSWER_TIMEOUT_S = 10.0  # timeout for the reply to a hello or a keep-alive
+IDLE_DISCONNECT_S = 30.0  # a node that does not register disconnects this long after its last call
 # Backoff before reconnecting. It doubles after each failure, up to the maximum.
 RETRY_FIRST_S = 0.5
 RETRY_MAX_S = 15.0
-_EVENTS_MAX = 1_024  # most events that are queued for `events`
+_EVENTS_MAX = 1_024  # max. events that are queued for `events`
 # Connection failures that are caused by this machine.
 _NO_ROUTE = "this machine has no route to it (it is offline, or lacks that IP version)"
 _FORBIDDEN = "this machine's firewall forbids the connection"
@@ -75,7 +78,7 @@ class Lost:
 class Introduced:
     """The point has introduced a peer: start hole punching from `source_port` to `address` (IP:PORT).
 
-    If `address` is "", RelayWanted follows automatically. At the callee, `peer` is only the key that the caller claims.
+    If `address` is "", RelayOffered follows directly. At the callee, `peer` is only the key that the caller claims.
     """
 
     token: str
@@ -86,7 +89,7 @@ class Introduced:
 
 
 @dataclass(frozen=True, slots=True)
-class RelayWanted:
+class RelayOffered:
     """Connect to the point at `proxy` (IP:PORT), and write `relay_opening(token)` into that connection."""
 
     token: str
@@ -105,7 +108,7 @@ class CallFailed:
     reason: str
 
 
-MeetingEvent = Registered | Lost | Introduced | RelayWanted | CallFailed
+MeetingEvent = Registered | Lost | Introduced | RelayOffered | CallFailed
 
 
 class _Request(NamedTuple):
@@ -123,7 +126,7 @@ class MeetingSession:
         keys: The node's key pair.
         source_port: The local port, shared with the node's other sockets. If it is 0 or unavailable, any port is used.
         wake: Called from the session's thread after each event. It must not block.
-        registers: Whether to register at once.
+        registers: Whether to register immediately.
     """
 
     def __init__(
@@ -163,9 +166,9 @@ class MeetingSession:
         self._post(lambda: self._send_request(peer, frames.Call(next(self._request_ids), self._keys.public, peer)))
 
     def ask_for_relay(self, token: str) -> None:
-        """Request a relay for a call of ours.
+        """Request a relay for a call that this node has made.
 
-        RelayWanted follows at both ends, or CallFailed. The request is ignored if the token is used or expired.
+        RelayOffered follows at both ends, or CallFailed. The request is ignored if the token is used or expired.
         """
         self._post(lambda: self._ask_for_relay(token))
 
@@ -252,7 +255,8 @@ class MeetingSession:
         if not self._is_lost:
             self._is_lost = True
             self._report(Lost(reason))
-        # if it had answered, it may be restarting, and the requests are resent on the next connection
+        # Fail the pending requests only if this connection never got an answer. A server that did answer may just be
+        # restarting, so the requests are kept and resent on the next connection.
         if not self._proof:
             code = "NO_NETWORK" if reason in _LOCAL_ERRORS.values() else "UNREACHABLE"
             for number in list(self._pending_requests):
@@ -309,7 +313,9 @@ class MeetingSession:
         writer.write(frames.encode(frames.Hello()))
         is_answer_due = True
         sent_at = time.perf_counter()
-        while self._registers or self._pending_requests or time.perf_counter() < self._last_request_at + HANG_UP_S:
+        while (
+            self._registers or self._pending_requests or time.perf_counter() < self._last_request_at + IDLE_DISCONNECT_S
+        ):
             remaining_s = sent_at + (ANSWER_TIMEOUT_S if is_answer_due else KEEP_ALIVE_S) - time.perf_counter()
             try:
                 async with asyncio.timeout(remaining_s):
@@ -357,7 +363,7 @@ class MeetingSession:
                     for number, request in self._pending_requests.items()
                     if request.frame != frames.RelayRequest(number, token)
                 }
-                self._report(RelayWanted(token.hex(), self._proxy))
+                self._report(RelayOffered(token.hex(), self._proxy))
             case frames.Refusal(number, code):
                 name, reason = _REFUSALS.get(code, _REFUSALS[frames.BUSY])
                 self._fail(number, name, reason.format(self.point))

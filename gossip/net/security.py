@@ -1,16 +1,19 @@
 """Authenticates links: key pairs, permits, the hello (the first message on every link) and its reply, the welcome.
 
-CURVE proves which key the peer has; the hello proves that this key may enter the swarm. It carries a permit's id and
-expiry, and an HMAC made with the permit's key. That key is itself an HMAC made with the swarm key, so every member can
-verify a hello alone. A ticket contains a permit. A member holds the swarm key and makes a new permit for each hello, so
-members and newcomers are verified in the same way. Nobody can join with an expired ticket, but those who joined with it
-before stay members. The swarm key changes when the owner bans a member (protocol/run_state/swarm_keys.py). A permit
-made with an earlier key admits only members that were offline when the key changed.
+ZeroMQ's CURVE handshake proves which public key a peer has. The hello proves that this key may enter the swarm, by
+means of a permit, which is an expiring credential. The hello carries the permit's id and expiry, and an HMAC made with
+the permit's key. The permit's key is in turn an HMAC made with the swarm key, the secret that all members share. So any
+member can verify a hello without asking other members.
 
-Both ends also send a greeting, which states their version, name and features.
-Version 0.3.0 and older refuse a longer hello and a longer welcome, but accept any
-ZeroMQ routing id. So the dialer's greeting is in its routing id, which CURVE encrypts, and the listener puts its own
-into the welcome only if it has found one there. Later versions may append to the hello and to the greeting.
+A joining node takes its permit from a ticket (an invitation string). A member creates a new permit for each hello, so
+both are verified in the same way. An expired ticket admits no new nodes, but nodes that joined with it stay members.
+The swarm key changes when the owner bans a member (protocol/run_state/swarm_keys.py). A permit made with an earlier key
+admits only members that were offline when the key changed.
+
+Both ends also send a greeting, which states their version, name and features. Versions up to 0.3.0 reject a hello or
+welcome with extra bytes, but accept any ZeroMQ routing id. So the dialer puts its greeting into its routing id, which
+CURVE encrypts. The listener adds its greeting to the welcome only if the dialer has sent a greeting. Later versions may
+append fields to the hello and to the greeting.
 
 This module opens no sockets. These frames are parsed here and nowhere else.
 """
@@ -38,25 +41,27 @@ from gossip.protocol.interface.messages import NO_GREETING, Greeting
 from gossip.protocol.run_state.swarm_keys import EarlierKey
 
 KEY_BYTES = 32
-NO_SPEC = bytes(8)  # "I have no spec yet, send it"
+NO_SPEC = bytes(8)  # sent in place of the hash of the spec (the experiment's settings), to request the spec
 HELLO_BYTES_MAX = 256
 REPLY_BYTES_MAX = 65_536 + 256  # the 256 bytes are for a greeting
 PROTOCOL_VERSION = 1
 
-# A permit that a member makes for itself is valid for ten minutes, so a member whose clock is that far behind still
-# gets in. After expiry we allow another minute for our own clock. More would only let a leaked ticket live longer.
+# A permit that a member creates for itself is valid for ten minutes, so that the member is admitted even if its clock
+# is that far behind. The verifier accepts a permit for one more minute, in case its own clock is ahead. A longer grace
+# period would extend the life of a leaked ticket.
 MEMBER_PERMIT_S = 600
 CLOCK_SKEW_S = 60
 
-# Every frame here starts with these five bytes, in every version, so that versions can refuse each other.
+# In every protocol version, each frame starts with the magic bytes and a version byte, so that a version mismatch can
+# be detected and reported.
 _MAGIC = b"gsip"
 _PREFIX = struct.Struct("!4sB")
 _OUR_PREFIX = _PREFIX.pack(_MAGIC, PROTOCOL_VERSION)
 _HELLO = struct.Struct("!8sI32s8sB")  # permit id, expiry, mac, spec hash, length of the address
-# The kinds of reply to a hello. _GREETED is a welcome that begins with a greeting.
+# The kinds of reply to a hello. _WELCOMED_WITH_GREETING is a welcome that begins with a greeting.
 _REFUSED = b"\x00"
 _WELCOMED = b"\x01"
-_GREETED = b"\x02"
+_WELCOMED_WITH_GREETING = b"\x02"
 _UNIQUE_BYTES = 8  # random bytes in a routing id, since a listener ignores a second connection with the same id
 
 # Refusal codes for a permit made with a different key. The swarm key may have changed on either side.
@@ -243,7 +248,7 @@ def _check_prefix(frame: bytes, bytes_max: int, code: str) -> None:
     if version != PROTOCOL_VERSION:
         raise PeerError(
             "BAD_VERSION",
-            f"protocol version {version} met version {PROTOCOL_VERSION}; use the same release of gossip",
+            f"protocol version {version} does not match version {PROTOCOL_VERSION}; use the same release of gossip",
         )
 
 
@@ -358,11 +363,11 @@ class HelloVerifier:
 
 
 def encode_welcome(swarm_key: bytes, spec: bytes, greeting: Greeting | None = None) -> bytes:
-    """Encode a welcome. Pass no `greeting` for a peer that has sent none, since it could not parse ours."""
+    """Encode a welcome. Omit `greeting` if the peer sent no greeting, since it is then too old to parse one."""
     head = _WELCOMED
     if greeting is not None:
         encoded = encode_greeting(greeting)
-        head = _GREETED + bytes([len(encoded)]) + encoded
+        head = _WELCOMED_WITH_GREETING + bytes([len(encoded)]) + encoded
     return _OUR_PREFIX + head + swarm_key + spec
 
 
@@ -378,8 +383,8 @@ def parse_reply(frame: bytes, peer: bytes) -> Welcome | HelloRefusal:
     _check_prefix(frame, REPLY_BYTES_MAX, "BAD_WELCOME")
     kind = frame[_PREFIX.size : _PREFIX.size + 1]
     body = frame[_PREFIX.size + 1 :]
-    start = 1 + body[0] if kind == _GREETED and body else 0  # offset of the swarm key
-    if kind not in (_WELCOMED, _GREETED) or len(body) < start + KEY_BYTES:
+    start = 1 + body[0] if kind == _WELCOMED_WITH_GREETING and body else 0  # offset of the swarm key
+    if kind not in (_WELCOMED, _WELCOMED_WITH_GREETING) or len(body) < start + KEY_BYTES:
         raise PeerError("BAD_WELCOME", "neither a welcome nor a refusal")
     try:
         greeting = decode_greeting(body[1:start]) if start else NO_GREETING

@@ -1,4 +1,8 @@
-"""Tests a meeting point (rendezvous and relay server) with its clients, on loopback."""
+"""Tests a meeting point (rendezvous and relay server) with its clients, on loopback.
+
+A node registers its public key at the server. When another node calls that key, the server introduces the two: each
+gets the other's address, and a one-time token for the relay.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ from gossip.net.meeting.limits import DEFAULTS, Rate
 from gossip.net.meeting.opening import relay_opening
 from gossip.net.meeting.proof import Verifier, prove
 from gossip.net.meeting.server import MeetingPoint
-from gossip.net.meeting_session import CallFailed, Introduced, Lost, MeetingSession, Registered, RelayWanted
+from gossip.net.meeting_session import CallFailed, Introduced, Lost, MeetingSession, Registered, RelayOffered
 from gossip.net.security import KeyPair
 from gossip.net.tcp import borrow_socket
 
@@ -127,13 +131,13 @@ class Harness:
         raw_client.send(frames.Accepted())
         return raw_client
 
-    def relay_offers(self) -> tuple[RelayWanted, RelayWanted]:
+    def relay_offers(self) -> tuple[RelayOffered, RelayOffered]:
         callee = self.registered_node()
         caller = self.node()
         caller.session.call(callee.keys.public)
         callee.next(Introduced)
         caller.session.ask_for_relay(caller.next(Introduced).token)
-        return caller.next(RelayWanted), callee.next(RelayWanted)
+        return caller.next(RelayOffered), callee.next(RelayOffered)
 
     def relay_end(self, token: str, *, is_token_last: bool = False) -> RawConnection:
         raw_client = self.raw_client()
@@ -156,7 +160,7 @@ def harness() -> Iterator[Harness]:
 
 def test_call_gives_each_end_the_other_address(harness: Harness) -> None:
     harness.open()
-    with socket.socket() as holder:  # as the transport shares its port
+    with socket.socket() as holder:  # keeps the port bound but shareable, as the real transport does
         holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         holder.bind(("127.0.0.1", 0))
         port = holder.getsockname()[1]
@@ -209,7 +213,7 @@ def test_libzmq_links_through_the_relay_with_curve(harness: Harness) -> None:
 
 
 @pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="needs IPv6")
-def test_different_ip_versions_are_relayed_at_once(harness: Harness) -> None:
+def test_nodes_with_different_ip_versions_are_relayed_without_hole_punching(harness: Harness) -> None:
     try:
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()
     except OSError:
@@ -221,7 +225,7 @@ def test_different_ip_versions_are_relayed_at_once(harness: Harness) -> None:
     for node, host in ((caller, "127.0.0.1"), (callee, "[::1]")):
         introduced = node.next(Introduced)
         assert introduced.address == ""
-        assert node.next(RelayWanted) == RelayWanted(introduced.token, f"{host}:{harness.port}")
+        assert node.next(RelayOffered) == RelayOffered(introduced.token, f"{host}:{harness.port}")
 
 
 def test_node_can_be_called_only_while_registered(harness: Harness) -> None:
@@ -299,7 +303,7 @@ def test_registration_requires_fresh_proof(harness: Harness) -> None:
     ids=["http", "version", "no hello", "a point's frame", "long", "no token", "early data", "unknown token", "flood"],
 )
 def test_bad_input_is_counted_and_ends_its_connection_only(harness: Harness, sent: bytes, counter: str) -> None:
-    point = harness.open(frames_by_connection=Rate(1e-3, 100))
+    point = harness.open(frames_by_connection=Rate(per_s=1e-3, burst=100))
     raw_client = harness.raw_client()
     raw_client.socket.sendall(sent)
     raw_client.read_until_closed()
@@ -357,7 +361,7 @@ def test_connections_beyond_a_limit_are_refused_until_one_ends(harness: Harness,
 
 @pytest.mark.parametrize(
     "limit",
-    [{name: Rate(1e-3, 2)} for name in ("calls_by_connection", "calls_by_address", "calls_by_callee")]
+    [{name: Rate(per_s=1e-3, burst=2)} for name in ("calls_by_connection", "calls_by_address", "calls_by_callee")]
     + [{"introductions_max": 2}],
     ids=lambda limit: next(iter(limit)),
 )
@@ -379,9 +383,8 @@ def test_relay_respects_rate_limit(harness: Harness) -> None:
     began_at = time.perf_counter()
     sender.socket.sendall(bytes(100_000))
     assert len(receiver.read(100_000)) == 100_000
-    assert (
-        time.perf_counter() - began_at > 0.29
-    )  # the first 20 kB are the burst, and the last 20 kB delay only later data
+    # The first 20 kB pass as a burst, and the last 20 kB delay only later data. The other 60 kB take 0.3 s.
+    assert time.perf_counter() - began_at > 0.29
 
 
 def test_relay_applies_backpressure(harness: Harness) -> None:
@@ -429,7 +432,7 @@ def test_session_detects_unresponsive_point(harness: Harness, monkeypatch: pytes
 def test_dishonest_point_cannot_make_a_node_dial_without_limit(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(client, "DEFAULTS", dataclasses.replace(DEFAULTS, calls_by_callee=Rate(1e-3, 3)))
+    monkeypatch.setattr(client, "DEFAULTS", dataclasses.replace(DEFAULTS, calls_by_callee=Rate(per_s=1e-3, burst=3)))
     listener = harness.fake_point()
     node = harness.node(registers=True)
     raw_client = harness.accept(listener)

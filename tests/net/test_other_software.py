@@ -25,14 +25,15 @@ from gossip.protocol.interface.messages import CONTROL_BYTES_MAX
 from gossip.protocol.interface.wire_events import AddressTried, LinkDown, LinkRefused
 
 # The banner that each service sends on a new connection.
-GREETINGS = {
+BANNERS = {
     "ssh": b"SSH-2.0-OpenSSH_9.6\r\n",
     "mail": b"220 mail.example ESMTP\r\n",
     "web": b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n",
     "tls": b"\x15\x03\x01\x00\x02\x02\x46",
     "one that hangs up": b"",
 }
-DIALS = 100  # whether the connection fails before the hello is sent is a race
+# Dials per test. Many are needed to hit the race in which the connection closes before our first message is queued.
+DIALS = 100
 
 
 @contextlib.contextmanager
@@ -96,9 +97,9 @@ def machine_speed(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatc
         monkeypatch.setattr(zmq.Socket, "connect", slow_connect)
 
 
-@pytest.mark.parametrize("greeting", GREETINGS.values(), ids=GREETINGS)
+@pytest.mark.parametrize("greeting", BANNERS.values(), ids=BANNERS)
 def test_dial_of_foreign_service_fails_handshake(greeting: bytes) -> None:
-    """libzmq drops such a connection at once, and a blocking send without a connection would hang."""
+    """libzmq drops such a connection immediately, and a blocking send without a connection would hang."""
     with service(greeting) as address:
         assert dial_repeatedly(address) == ["NO_HANDSHAKE"] * DIALS
 
@@ -151,7 +152,7 @@ def test_dial_fails_when_sockets_run_out(make_node: Callable[..., LoopbackNode],
     assert [event.code for event in node.events_of_type(LinkRefused)] == ["UNREACHABLE"]
 
 
-LINK_LOCAL = """
+LINK_LOCAL_SCRIPT = """
 from loopback import LoopbackNode, poll_until
 member, node = LoopbackNode(listens=False), LoopbackNode(listens=False)
 member.listen("tcp://[fe80::1%lo]:0")
@@ -164,7 +165,7 @@ poll_until(lambda: node.is_up(member.key), node, member)
 @pytest.mark.slow
 def test_link_local_address_is_dialed_through_local_interface() -> None:
     """A link-local address needs an interface, whose name differs between machines."""
-    run_in_network_namespace("ip link set lo up && ip -6 addr add fe80::1/64 dev lo nodad", LINK_LOCAL)
+    run_in_network_namespace("ip link set lo up && ip -6 addr add fe80::1/64 dev lo nodad", LINK_LOCAL_SCRIPT)
 
 
 # Resource leaks
@@ -174,7 +175,7 @@ def test_link_local_address_is_dialed_through_local_interface() -> None:
 def test_failed_dials_leak_no_descriptors(make_node: Callable[..., LoopbackNode]) -> None:
     """Lost members are redialed indefinitely, so a leak would add up."""
     node = make_node(listens=False)
-    with service(GREETINGS["ssh"]) as ssh_address:
+    with service(BANNERS["ssh"]) as ssh_address:
 
         def dial(*addresses: str) -> None:
             for address in addresses:
@@ -182,9 +183,8 @@ def test_failed_dials_leak_no_descriptors(make_node: Callable[..., LoopbackNode]
                 node.dial(b"k" * 32, address)
                 poll_until(lambda before=before: len(node.events_of_type(LinkRefused)) > before, node)
 
-        dial(
-            ssh_address, closed_address()
-        )  # warm up, since libzmq and `closed_address` open some descriptors only once
+        # Warm up, since libzmq and `closed_address` open some descriptors on first use.
+        dial(ssh_address, closed_address())
         open_descriptors = psutil.Process().num_fds()
         dial(*(ssh_address, closed_address()) * 20)
         poll_until(lambda: psutil.Process().num_fds() <= open_descriptors, node)
@@ -220,11 +220,11 @@ def test_backlog_guard_closes_connection_with_endless_message() -> None:
 def test_either_end_closes_link_with_endless_message(
     make_node: Callable[..., LoopbackNode], monkeypatch: pytest.MonkeyPatch, dials: bool
 ) -> None:
-    """libzmq cannot send such a message, so the count of received bytes is faked."""
+    """libzmq cannot send a message that never ends, so the count of received bytes is faked."""
     monkeypatch.setattr(tcp, "CHECK_EVERY_S", 0.0)
     node, other = make_node(), make_node()
     connect(*((node, other) if dials else (other, node)))
-    received = itertools.count(0, 2 * tcp.UNFINISHED_BYTES_MAX)
+    received = itertools.count(0, 2 * tcp.BACKLOG_BYTES_MAX)
     monkeypatch.setattr(tcp, "received_bytes", lambda connection: next(received))
     poll_until(lambda: node.dropped["ENDLESS"], node)
     monkeypatch.undo()
@@ -232,7 +232,7 @@ def test_either_end_closes_link_with_endless_message(
 
 
 def test_answer_zap_does_not_block_without_request(make_node: Callable[..., LoopbackNode]) -> None:
-    """libzmq may wake us for a peer that has already disconnected."""
+    """The authentication (ZAP) socket may be polled as readable for a peer that has already disconnected."""
     make_node()._incoming.admission.answer_zap(0.0)
 
 

@@ -1,4 +1,8 @@
-"""Tests wire compatibility: this version reads and writes the frames of 0.3.0, and ignores what later versions add."""
+"""Tests wire compatibility: this version reads and writes the frames of 0.3.0, and ignores what later versions add.
+
+A hello and a welcome are the first two messages on a link. A greeting states a node's version and features; version
+0.3.0 sends none. An `Update` is a member's membership record, which contains its `Status`.
+"""
 
 from __future__ import annotations
 
@@ -34,11 +38,13 @@ KEY = b"k" * 32
 OWN_KEY = b"m" * 32
 OTHER = b"o" * 32
 SPEC_HASH = b"the-spec"
-LATER_KIND = msgpack.packb([msg.VERSION, 99, "of a later version"])
+UNKNOWN_KIND_FRAME = msgpack.packb([msg.VERSION, 99, "of a later version"])
 
 
 def update(**fields: Any) -> msg.Update:
-    status = msg.Status(9, msg.Phase.TRAINING, 120, 3840, 250.5, 0.75, **fields)
+    status = msg.Status(
+        sequence=9, phase=msg.Phase.TRAINING, step=120, samples=3840, samples_per_s=250.5, loss=0.75, **fields
+    )
     return msg.Update(KEY, "a.example:7700", 3, msg.State.ALIVE, status)
 
 
@@ -105,9 +111,10 @@ class Member:
     def receive(self, peer: bytes, *frames: bytes) -> None:
         self.engine.on_transport(FramesReceived(peer, frames))
 
-    def statuses_listed_to(self, peer: bytes) -> list[list[Any]]:
+    def statuses_sent_to(self, peer: bytes) -> list[list[Any]]:
         """Return the fields of each status in the answer to a MembersRequest, as they are on the wire."""
         self.receive(peer, RECORDED["members request"])
+        # The frame is [version, kind, updates], and the status is at index 4 of an update.
         return [entry[4] for entry in msgpack.unpackb(self.sent[-1][1][0])[2]]
 
 
@@ -120,7 +127,12 @@ def test_messages_of_0_3_0_round_trip_byte_for_byte() -> None:
 
 def test_header_hello_and_welcome_of_0_3_0_are_unchanged() -> None:
     """Version 0.3.0 refuses these frames if they are even one byte longer."""
-    assert wire.encode_header(msg.Header(msg.PayloadKind.ANSWER, 1, 2, 3, 4, 5), SPEC_HASH) == RECORDED["header"]
+    assert (
+        wire.encode_header(
+            msg.Header(msg.PayloadKind.ANSWER, incarnation=1, number=2, step=3, sent_at=4, lag=5), SPEC_HASH
+        )
+        == RECORDED["header"]
+    )
     permit = security.Permit(b"i" * 8, 2**31, b"p" * 32)
     assert security.make_hello(permit, b"d" * 32, b"l" * 32, b"{}", "a.example:7700") == RECORDED["hello"]
     assert security.encode_welcome(b"s" * 32, b"{}") == RECORDED["welcome"]
@@ -138,8 +150,9 @@ def test_second_moments_flag_uses_speed_field_only_for_old_peers() -> None:
     member.receive(KEY, RECORDED["adam"])
     status = member.node.membership.members[KEY].status
     assert (status.speed, status.has_second_moments) == (0, True)
-    assert [fields[15:] for fields in member.statuses_listed_to(KEY)] == [[1], [1]]
-    assert [fields[15:] for fields in member.statuses_listed_to(OTHER)] == [[0, [], False, True]] * 2
+    # From index 15, a status has the fields speed, scores, has_last_scores and has_second_moments.
+    assert [fields[15:] for fields in member.statuses_sent_to(KEY)] == [[1], [1]]
+    assert [fields[15:] for fields in member.statuses_sent_to(OTHER)] == [[0, [], False, True]] * 2
 
 
 def test_speed_field_is_not_reinterpreted_for_built_in_trainer() -> None:
@@ -158,6 +171,7 @@ def test_fields_of_later_versions_are_ignored(message: msg.Message) -> None:
     extra_fields = [7, "text", [b"bytes", 0.5]]
     if getattr(message, "updates", ()):
         for entry in values[-1]:
+            # Index 4 of an update is its status. Fill in the omitted defaults before appending.
             entry[4] += [field.default for field in dataclasses.fields(msg.Status)][len(entry[4]) :] + extra_fields
             entry += extra_fields
     # trailing defaults were omitted
@@ -174,6 +188,7 @@ def test_longer_header_hello_and_greeting_are_read() -> None:
 
 
 def test_missing_fields_are_still_an_error() -> None:
+    # A ping without its updates, a status with only two fields, and a negative message kind.
     for values in ([msg.VERSION, 0, 7], [msg.VERSION, 3, [[KEY, "", 0, 0, [1, 1]]]], [msg.VERSION, -1]):
         with pytest.raises(PeerError, match="DECODE_FAILED"):
             wire.decode_message(msgpack.packb(values))
@@ -185,9 +200,10 @@ def test_unknown_kinds_are_ignored_without_penalty() -> None:
     member.link(KEY, msg.Greeting())
     member.events.clear()
     member.sent.clear()
-    member.receive(KEY, LATER_KIND)
+    member.receive(KEY, UNKNOWN_KIND_FRAME)
+    # Byte 1 of a header is the payload's kind, and 0x63 is not a known kind.
     member.receive(KEY, RECORDED["header"][:1] + b"\x63" + RECORDED["header"][2:], bytes(msg.BODY_BYTES_MAX))
-    member.receive(KEY, msgpack.packb([msg.VERSION, 7, 0x63, 1, "BUSY", []]))
+    member.receive(KEY, msgpack.packb([msg.VERSION, 7, 0x63, 1, "BUSY", []]))  # message kind 7 is Refusal
     assert (member.events, member.penalty_codes, member.sent) == (["message_ignored"], [], [])
 
 
@@ -195,9 +211,9 @@ def test_flood_of_unknown_kinds_is_penalised() -> None:
     member = Member()
     member.link(KEY, msg.Greeting())
     for _ in range(UNKNOWN_BYTES_PER_S // UNKNOWN_BYTES_MIN + 3):
-        member.receive(KEY, LATER_KIND)
+        member.receive(KEY, UNKNOWN_KIND_FRAME)
     member.time += 1.0
-    member.receive(KEY, LATER_KIND)
+    member.receive(KEY, UNKNOWN_KIND_FRAME)
     assert member.penalty_codes == ["UNKNOWN_KIND"] * 3
 
 

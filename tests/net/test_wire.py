@@ -21,7 +21,18 @@ FULL_UPDATE = msg.Update(
     "192.168.100.200:47700",
     3,
     msg.State.ALIVE,
-    msg.Status(9_999, msg.Phase.TRAINING, 123_456, 3_950_592, 31_234.5, 0.1234, 0.97, 16, 10**9, 10**9),
+    msg.Status(
+        sequence=9_999,
+        phase=msg.Phase.TRAINING,
+        step=123_456,
+        samples=3_950_592,
+        samples_per_s=31_234.5,
+        loss=0.1234,
+        accuracy=0.97,
+        links=16,
+        bytes_sent=10**9,
+        bytes_received=10**9,
+    ),
 )
 
 
@@ -74,8 +85,8 @@ def test_wrong_field_types_raise_only_peer_error(fields: list[object], kind: int
 
 
 def test_nesting_and_sizes_are_bounded_before_parsing() -> None:
-    """Unbounded, a frame of nothing but empty arrays costs a hundred times its size in memory."""
-    _decodes_or_is_refused(b"\x91" * 60_000)
+    """Without limits, decoding a frame of empty arrays would take about a hundred times its size in memory."""
+    _decodes_or_is_refused(b"\x91" * 60_000)  # 60,000 nested msgpack arrays
     _decodes_or_is_refused(msgpack.packb([1, 5, [[]] * 60_000]))
     _decodes_or_is_refused(msgpack.packb([1, 5, {n: n for n in range(9)}]))
     with pytest.raises(PeerError, match="TOO_LARGE"):
@@ -105,22 +116,22 @@ def test_largest_members_reply_fits_a_control_frame() -> None:
     """The reply uses the longest addresses and the largest counts that are allowed."""
     big = msg.COUNT_MAX
     status = msg.Status(
-        big,
-        msg.Phase.DONE,
-        big,
-        big,
-        1e11,
-        1e300,
-        0.5,
-        2**16 - 1,
-        big,
-        big,
-        big,
-        1e11,
-        True,
-        2**32 - 1,
-        big,
-        63,
+        sequence=big,
+        phase=msg.Phase.DONE,
+        step=big,
+        samples=big,
+        samples_per_s=1e11,
+        loss=1e300,
+        accuracy=0.5,
+        links=2**16 - 1,
+        bytes_sent=big,
+        bytes_received=big,
+        swarm_samples=big,
+        run_s=1e11,
+        wants_end=True,
+        members=2**32 - 1,
+        command=big,
+        speed=63,
         has_second_moments=True,
     )
     update = msg.Update(b"k" * 32, "h" * msg.ADDRESS_CHARS_MAX, 2**32 - 1, msg.State.LEFT, status)
@@ -131,21 +142,21 @@ def test_largest_members_reply_fits_a_control_frame() -> None:
 
 def test_header_round_trip() -> None:
     """Every payload is preceded by a 34-byte header."""
-    header = msg.Header(msg.PayloadKind.ANSWER, 7, 2**32 - 1, 10**12, 2**32 - 2, 77)
+    header = msg.Header(msg.PayloadKind.ANSWER, incarnation=7, number=2**32 - 1, step=10**12, sent_at=2**32 - 2, lag=77)
     frame = wire.encode_header(header, SPEC_HASH)
     assert len(frame) == 34
     assert wire.decode_header(frame, SPEC_HASH) == header
 
 
 def test_invalid_headers_raise_specific_codes() -> None:
-    """Another experiment, another version, a wrong length: each has its code."""
-    frame = wire.encode_header(msg.Header(msg.PayloadKind.OFFER, 0, 1, 2), SPEC_HASH)
+    """A wrong version, a wrong experiment hash and a malformed header each raise a different error code."""
+    frame = wire.encode_header(msg.Header(msg.PayloadKind.OFFER, incarnation=0, number=1, step=2), SPEC_HASH)
     for damaged, code in (
         (b"\x09" + frame[1:], "BAD_VERSION"),
         (frame[:2] + b"another!" + frame[10:], "BAD_SPEC"),
         (frame[:-1], "DECODE_FAILED"),
         (frame + bytes(msg.HEADER_BYTES_MAX), "DECODE_FAILED"),
-        (frame[:-16] + b"\xff" * 8 + frame[-8:], "DECODE_FAILED"),
+        (frame[:-16] + b"\xff" * 8 + frame[-8:], "DECODE_FAILED"),  # a step count that is out of range
     ):
         with pytest.raises(PeerError) as exc_info:
             wire.decode_header(damaged, SPEC_HASH)
@@ -153,7 +164,7 @@ def test_invalid_headers_raise_specific_codes() -> None:
 
 
 def test_kind_of_frames_accepts_garbage() -> None:
-    """The ledger classifies frames before they are validated."""
+    """The traffic counter classifies frames before they are validated, so this function must never raise."""
     rng = random.Random(1)
     for _ in range(500):
         frames = [rng.randbytes(rng.randint(0, 5)) for _ in range(rng.randint(1, 2))]

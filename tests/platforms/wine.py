@@ -3,8 +3,8 @@
     python tests/platforms/wine.py -m gossip demo
     python tests/platforms/wine.py -m pytest -n 2        # the tests of `make test`
 
-The first call builds it in .venv/wine (1.5 GB). That needs x86-64 Linux, micromamba, and Debian's wine, wine64 and
-binutils.
+The first call installs Python for Windows in .venv/wine (1.5 GB). This needs x86-64 Linux, micromamba, and Debian's
+wine, wine64 and binutils.
 """
 
 from __future__ import annotations
@@ -37,11 +37,13 @@ class WindowsPython:
         self.environment = {
             "WINEPREFIX": str(folder),
             "WINEDEBUG": "-all",
-            # Wine 8's own ucrtbase lacks functions that NumPy needs. The others would download things, or make menus.
+            # Prefer the native ucrtbase, since Wine 8's version lacks functions that NumPy needs. The other components
+            # are disabled so that Wine downloads nothing and creates no desktop menus.
             "WINEDLLOVERRIDES": "ucrtbase=n,b;mscoree,mshtml,winedbg.exe,winemenubuilder.exe=",
             "LC_ALL": "C.UTF-8",  # the encoding of file names on the Linux side
-            "HF_HUB_ETAG_TIMEOUT": "300",  # Windows has no timeouts above 49 days, as some mirrors ask for
-            "KMP_AFFINITY": "disabled",  # PyTorch's OpenMP asks for a call that Wine lacks
+            # Some mirror setups set this timeout above 49 days, which Windows does not support.
+            "HF_HUB_ETAG_TIMEOUT": "300",
+            "KMP_AFFINITY": "disabled",  # with affinity on, PyTorch's OpenMP calls a function that Wine lacks
             "PYTHONPATH": "G:\\",
             "PYTHONDONTWRITEBYTECODE": "",
             "PYTHONPYCACHEPREFIX": r"C:\bytecode",
@@ -57,22 +59,20 @@ class WindowsPython:
         with tempfile.TemporaryDirectory() as temporary:
             source = ("--platform=win-64", "--override-channels", "--channel=conda-forge")
             self._run("micromamba", "create", "-qy", "-r", temporary, "-p", python, *source, "python=3.11")
-            self._add_random_bytes(Path(temporary))
-        shutil.rmtree(python / "lib", ignore_errors=True)  # Linux's layout, which would hide Lib
+            self._install_prng_shim(Path(temporary))
+        shutil.rmtree(python / "lib", ignore_errors=True)  # Wine ignores case, so this folder would shadow Lib
         wheels = ("--platform=win_amd64", "--python-version=3.11", "--only-binary=:all:", "--no-compile")
-        requirements = (
-            "-r",
-            CHECKOUT / "requirements.txt",
-            "colorama",
-            "tzdata",
-            *packages,
-        )  # pip reads markers as on Linux
+        # pip evaluates environment markers for Linux, so the Windows-only dependencies are listed explicitly.
+        requirements = ("-r", CHECKOUT / "requirements.txt", "colorama", "tzdata", *packages)
         self._run(
             sys.executable, "-m", "pip", "install", "-q", *wheels, "-t", python / "Lib/site-packages", *requirements
         )
 
     def start(self) -> None:
-        """Keep Wine's services running until `stop`. Started by a command, they would hold its output open."""
+        """Start Wine's background services, and keep them running until `stop`.
+
+        Otherwise the first command would start them, and they would inherit its output pipe and keep it open.
+        """
         self.stop()
         self._run("wineserver", "--persistent")
         self._run("wine", "wineboot")
@@ -82,7 +82,7 @@ class WindowsPython:
         for option in ("--kill", "--wait"):
             subprocess.run(["wineserver", option], env=os.environ | self.environment, check=False)
 
-    def _add_random_bytes(self, scratch: Path) -> None:
+    def _install_prng_shim(self, scratch: Path) -> None:
         """Wheels written in Rust import ProcessPrng, which Wine 8 lacks: link a DLL that forwards to RtlGenRandom."""
         library = self.drive_c / "windows/system32/bcryptprimitives.dll"
         if not library.exists():

@@ -1,4 +1,8 @@
-"""Resource limits and statistics of a meeting point (rendezvous server)."""
+"""Resource limits and statistics of a meeting point (rendezvous server).
+
+Nodes behind NAT register at a meeting point. A call is one node's request to connect to a registered node. The server
+answers with an introduction, which gives each side the other's address and a one-time token for the relay.
+"""
 
 from __future__ import annotations
 
@@ -27,17 +31,19 @@ class Limits:
     introductions_max: int = 10_000  # introductions whose tokens are still valid
     relays_max: int = 1_000
 
-    frames_by_connection: Rate = Rate(50, 200)
-    calls_by_connection: Rate = Rate(4, 32)  # below `calls_by_callee`, so that one caller cannot lock out others
-    calls_by_address: Rate = Rate(50, 500)
-    calls_by_callee: Rate = Rate(10, 64)  # a whole classroom may join with the same ticket
+    frames_by_connection: Rate = Rate(per_s=50, burst=200)
+    calls_by_connection: Rate = Rate(
+        per_s=4, burst=32
+    )  # below `calls_by_callee`, so that one caller cannot lock out others
+    calls_by_address: Rate = Rate(per_s=50, burst=500)
+    calls_by_callee: Rate = Rate(per_s=10, burst=64)  # a whole classroom may join with the same ticket
 
     greeting_s: float = 5.0  # timeout for the first frame of a new connection
     idle_s: float = 50.0  # idle timeout: three keep-alive intervals; a relayed link has a heartbeat every second
     token_s: float = 20.0  # lifetime of a relay token
 
-    relay_bytes_per_s: float = 2_500_000.0  # of each link, in each direction: 20 mbit/s
-    relay_bytes_per_day: float = 100e9  # of all links together; 0 for no relay
+    relay_bytes_per_s: float = 2_500_000.0  # limit for each relayed link, in each direction: 20 Mbit/s
+    relay_bytes_per_day: float = 100e9  # limit for all relayed links together; 0 disables the relay
 
 
 DEFAULTS = Limits()
@@ -58,7 +64,7 @@ class Counters:
     timed_out: int = 0
     malformed: int = 0
     oversized: int = 0
-    replayed: int = 0  # proofs and tokens that are used up, expired or forged: the point cannot tell these apart
+    replayed: int = 0  # key proofs and tokens that were reused, expired or forged; the server cannot tell which
 
 
 class RateLimiter:
@@ -81,7 +87,7 @@ class RateLimiter:
     def spend(self, amount: float, now: float) -> float:
         """Take `amount` tokens, even if that overdraws the bucket.
 
-        Return the seconds until it is back at zero, or 0.
+        Return the seconds until the balance is no longer negative, or 0 if the bucket is not overdrawn.
         """
         self._balance = self._refill(now) - amount
         return max(0.0, -self._balance / self._rate.per_s)
