@@ -11,6 +11,7 @@ import numpy as np
 import gossip
 from gossip.__main__ import main
 from gossip.models.layout import named_parameters, parameter_layout
+from gossip.protocol.interface.events import StepsDone
 from gossip.training.trainer import Trainer
 from gossip.training.warmup import warm_up
 from harness.race.host import HOSTS, Recorder, Settings, wait_for_message
@@ -20,6 +21,7 @@ def run_host(settings: Settings) -> None:
     recorder = Recorder(settings)
     layout = parameter_layout(gossip.experiment("spec.toml").layers)
     original_step = Trainer.step
+    original_report = Trainer.report
     original_advance = Trainer.advance
 
     def paced_step(trainer: Trainer) -> float:
@@ -28,6 +30,10 @@ def run_host(settings: Settings) -> None:
             recorder.save_snapshot(np.concatenate([x.ravel() for x in named_parameters(trainer.x, layout).values()]))
         recorder.finish_step(started_at)
         return original_step(trainer)
+
+    def report_with_sleep(trainer: Trainer, loss: float, step_s: float, step_cpu_s: float) -> StepsDone:
+        """Count the sleep as computing. A node limits its exchanges to a fraction of the CPU time of its steps."""
+        return original_report(trainer, loss, step_s, step_cpu_s + settings.step_s)
 
     def advance_after_start(trainer: Trainer) -> None:
         """Skip steps until the race starts. Blocking would keep the trainer from serving its model to other hosts."""
@@ -39,6 +45,7 @@ def run_host(settings: Settings) -> None:
             time.sleep(settings.step_s)
 
     Trainer.step = paced_step
+    Trainer.report = report_with_sleep
     Trainer.advance = advance_after_start
     warm_up()
     recorder.wait_until_allowed_to_connect()
