@@ -58,7 +58,7 @@ NO_ATTACK = "none"
 NEEDS_CHURN = "donor"
 DEFENCE_METHODS = (
     (Replica, "_apply_defence"),
-    (Trainer, "_find_common_gradient"),
+    (Trainer, "_update_common_gradient"),
     (Trust, "on_own_loss"),
     (ExchangePolicy, "accepts_low_rank"),
 )  # together, these methods do all of the defence's work
@@ -114,7 +114,7 @@ def own_data_trainer_factory(scenario: Scenario) -> Callable[..., Trainer]:
             peer_data = replace(workload.dataset, train_images=images, train_labels=labels)
             if peer >= scenario.nodes - scenario.bad and scenario.attack in DATA_POISONING:
                 peer_data = DATA_POISONING[scenario.attack](peer_data)
-            trainer.take_shared(serialise_shared_samples(peer_data, scenario.own or 0.0)[0])
+            trainer.add_shared_samples(serialise_shared_samples(peer_data, scenario.own or 0.0)[0])
         return trainer
 
     return make_trainer

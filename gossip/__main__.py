@@ -68,7 +68,7 @@ def _run() -> None:
     from gossip.errors import GossipError, cause
 
     try:
-        sys.argv[1:] = shell.as_typed(sys.argv[1:])
+        sys.argv[1:] = shell.repair_powershell_arguments(sys.argv[1:])
         cli.main(prog_name="gossip")
     except OSError as error:
         if not error.filename:

@@ -141,7 +141,7 @@ def node(
     from gossip.spec import is_known
     from gossip.spec.private_data import budget_from_options, privacy_unsupported_error
     from gossip.ui.console import NodeConsole
-    from gossip.ui.launcher_pipe import FollowedConsole
+    from gossip.ui.launcher_pipe import LauncherPipeConsole
 
     if follow:  # do the slow import before waiting for the ticket, so that the node joins sooner
         import gossip.live.node  # noqa: F401
@@ -196,7 +196,7 @@ def node(
     elif data_path:
         experiment = own.experiment_for_new_swarm(data_path, classes, time, label, backbone, budget, read_options)
     console: Any = background.console(detached) if detached is not None else NodeConsole()
-    console = FollowedConsole() if follow else console
+    console = LauncherPipeConsole() if follow else console
     node_options = NodeOptions(
         listen=listen or "",
         ticket=ticket,

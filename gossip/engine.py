@@ -35,7 +35,7 @@ from gossip.protocol.run_state.commands import SignatureCheckLimiter
 
 MODEL_PAYLOAD_KINDS = tuple(bytes([kind]) for kind in (PayloadKind.OFFER, PayloadKind.ANSWER, PayloadKind.FRAGMENT))
 # Rate limit per peer for messages of unknown kinds. Each message counts as at least UNKNOWN_BYTES_MIN bytes. Messages
-# over the limit are reported to `on_useless`, so that a peer that floods us with them is disconnected.
+# over the limit are reported to `on_discarded_message`, so that a peer that floods us with them is disconnected.
 UNKNOWN_BYTES_PER_S = 8 << 20
 UNKNOWN_BYTES_MIN = 32 << 10
 
@@ -84,7 +84,7 @@ class Engine:
         sign: Callable[[Thanks], Thanks] = lambda thanks: thanks,
         data: Workers | None = None,
         shut_out: Callable[[bytes], None] | None = None,
-        on_useless: Callable[[bytes, str, int], None] = lambda peer, code, wire_bytes: None,
+        on_discarded_message: Callable[[bytes, str, int], None] = lambda peer, code, wire_bytes: None,
         encode: Callable[[Message], bytes] = wire.encode_message,
         decode: Callable[[bytes], Message] = wire.decode_message,
     ) -> None:
@@ -105,7 +105,7 @@ class Engine:
                 training.
             shut_out: Disconnects a peer and refuses its future connections. By default, the peer is disconnected each
                 time it connects.
-            on_useless: Called with the sender, a reason code and the wire size of every message that was not used.
+            on_discarded_message: Called with the sender, a reason code and the wire size of every message that was not used.
             encode: Encodes control messages.
             decode: Decodes control messages. Simulations of thousands of nodes pass a faster decoder.
         """
@@ -118,7 +118,7 @@ class Engine:
         self._ledger = ledger
         self._observe = observe
         self._verify = verify
-        self._on_useless = on_useless
+        self._on_useless = on_discarded_message
         self._encode = encode
         self._decode = decode
         self._checks = SignatureCheckLimiter()

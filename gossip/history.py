@@ -32,7 +32,7 @@ NUMBERS = (int, float)
 REAL_TIME_MIN_S = 1e9  # smaller timestamps come from the simulator, whose clock starts at 0
 SAMPLES_TOLERANCE = 0.05  # relative precision to which nodes agree on the swarm's sample count
 NAMES_SHOWN = 12  # class or node names listed in one line
-OWN_COPIES = "each member's own copy on its own samples, not the common model"
+LOCAL_MODELS_NOTE = "each member's own copy on its own samples, not the common model"
 
 # Events that show that a node is running.
 SIGNS_OF_LIFE = ("started", "status", "ready", "training", "resumed", "paused", "settling")
@@ -44,16 +44,16 @@ TIMELINE_EVENTS = (
     "cut_off", "reconnected", "accepted_again", "replacing_model",
 )  # fmt: skip
 IMPORTANT_EVENTS = ("finding", "command")
-MOMENTS_MAX = 400  # timeline events kept per run
+TIMELINE_EVENTS_MAX = 400  # timeline events kept per run
 POINTS_MAX = 1_000  # points kept per curve
 # The fields of earlier statuses that are kept to plot each node's curves.
 CURVE_FIELDS = ("t", "step", "samples", "bytes_sent", "bytes_received", "loss", "samples_per_s")
 # The fields of the last point of a node's evaluation curve. "looked_at" is the number of evaluated samples.
 FINAL_POINT_FIELDS = ("t", "node", "event", "accuracy", "looked_at", "step", "samples", "swarm_samples", "bytes_sent")
 
-# Most lines of a long run are `status` events, one per node and second. A file of up to WHOLE_BYTES is parsed
+# Most lines of a long run are `status` events, one per node and second. A file of up to FULL_PARSE_BYTES_MAX is parsed
 # completely. In a longer file, only the notable events and about STATUSES_READ statuses are parsed.
-WHOLE_BYTES = 8 << 20
+FULL_PARSE_BYTES_MAX = 8 << 20
 STATUSES_READ = 6_000
 # This many bytes at the end of a file are always parsed. A large swarm logs that much in a few seconds.
 TAIL_BYTES = 256 << 10
@@ -242,7 +242,7 @@ def _own_data_note(report: Event) -> str:
     kind = report.get("accuracy_of")
     untested = report.get("untested")
     if kind == "own_copies":
-        return OWN_COPIES
+        return LOCAL_MODELS_NOTE
     classes = (
         {name: entry for name, entry in untested.items() if isinstance(entry, dict)}
         if isinstance(untested, dict)
@@ -392,7 +392,7 @@ class RunHistory:
     def _add_to_timeline(self, event: Event) -> None:
         """Add an event to the timeline. If the timeline is full, drop every second event not in IMPORTANT_EVENTS."""
         self.moments.append(event)
-        if len(self.moments) >= 2 * MOMENTS_MAX:
+        if len(self.moments) >= 2 * TIMELINE_EVENTS_MAX:
             unimportant = [index for index, entry in enumerate(self.moments) if entry["event"] not in IMPORTANT_EVENTS]
             dropped = set(unimportant[1:-1:2] or range(1, len(self.moments) - 1, 2))
             self.moments[:] = [entry for index, entry in enumerate(self.moments) if index not in dropped]
@@ -430,7 +430,7 @@ class RunHistory:
 
     def _read(self, path: Path, start: int, file_count: int) -> int:
         """Read the complete lines from byte `start` of one of the run's `file_count` logs. Return the end offset."""
-        full_parse_bytes = TAIL_BYTES if self._current_state_only else WHOLE_BYTES
+        full_parse_bytes = TAIL_BYTES if self._current_state_only else FULL_PARSE_BYTES_MAX
         pattern = _STATE_CHANGE_LINES if self._current_state_only else _NOTABLE_LINES
         status_count = (SUMMARY_STATUSES if self._current_state_only else STATUSES_READ) // file_count
         with path.open("rb") as file:

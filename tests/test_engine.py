@@ -54,7 +54,7 @@ class EngineHarness:
             workers=self,
             ledger=Ledger(),
             observe=lambda name, fields: self.events.append((name, fields)),
-            on_useless=lambda peer, code, wire_bytes: self.unused_messages.append((peer, code, wire_bytes)),
+            on_discarded_message=lambda peer, code, wire_bytes: self.unused_messages.append((peer, code, wire_bytes)),
         )
         self.engine.start()
 

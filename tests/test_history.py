@@ -16,7 +16,7 @@ import gossip
 from gossip import history
 from gossip.apps.board.run_state import OpenRuns
 from gossip.deploy.ssh.remote.folders import NodeFolder
-from gossip.history import MOMENTS_MAX, WHOLE_BYTES, NodeHistory, RunHistory, parse_event
+from gossip.history import FULL_PARSE_BYTES_MAX, TIMELINE_EVENTS_MAX, NodeHistory, RunHistory, parse_event
 from gossip.live.status import report_past
 from gossip.observe import Event
 from gossip.runs import RunFolder
@@ -162,7 +162,7 @@ def test_commands_and_findings_survive_thinning_of_timeline(tmp_path: Path) -> N
 
     For example, halving the learning rate after a warning needs the last "set lr" command.
     """
-    deaths = [event(number, "member_dead") for number in range(2, 4 * MOMENTS_MAX)]
+    deaths = [event(number, "member_dead") for number in range(2, 4 * TIMELINE_EVENTS_MAX)]
     run = write_run(tmp_path, event(1, "command", name="set lr", value="0.01"), event(1, "finding"), *deaths)
     assert [entry["event"] for entry in run.history().moments[:2]] == ["command", "finding"]
 
@@ -180,7 +180,7 @@ def test_sampled_long_log_has_last_status_of_every_node(tmp_path: Path) -> None:
     killed_at = 10_000
     events = [status(n, f"n{node}") for n in range(1, 45_000) for node in (0, 1) if node == 0 or n < killed_at]
     run = write_run(tmp_path, *events[: 2 * killed_at], event(killed_at, "killed", "n1"), *events[2 * killed_at :])
-    assert run.events.stat().st_size > WHOLE_BYTES
+    assert run.events.stat().st_size > FULL_PARSE_BYTES_MAX
     nodes = run.history().nodes
     assert (nodes["n0"].metrics["step"], nodes["n1"].metrics["step"]) == (449_990, 99_990)
     assert nodes["n1"].state == "killed" and len(nodes["n0"].statuses) < 4_000

@@ -41,7 +41,7 @@ def measure(args: Namespace, case: str, killed: bool, seed: int, reachable: str)
         swarm.checks_invariants = False
         for number in range(1, nodes) if reachable == "one" else ():
             is_random = case == "large" and number % 5 == 0
-            simulation.put_behind(f"n{number}", Router.RANDOM_PORTS if is_random else Router.KEEPS_PORTS)
+            simulation.put_behind_router(f"n{number}", Router.RANDOM_PORTS if is_random else Router.KEEPS_PORTS)
             swarm.addresses[f"n{number}"] = PRIVATE_ADDRESS
         if killed:
             swarm.world.after(KILLED_AT_S, simulation.kill, "n0")

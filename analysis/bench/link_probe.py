@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import _paths  # noqa: F401
 
-from gossip.deploy.ssh.measuring import FLOW_S
+from gossip.deploy.ssh.measuring import BANDWIDTH_TEST_S
 from gossip.deploy.ssh.remote import measuring
 from harness.cli import ArgumentParser, Option, run_script
 from harness.live.lab import TIMEOUT_S, Lab
@@ -22,11 +22,13 @@ BYTES = 4_000_000  # the default of `gossip deploy measure`
 def receive() -> None:
     listener = measuring.open_listener(7700, 1)
     print("listening", flush=True)
-    measuring.serve(listener, b"token", BYTES, FLOW_S)
+    measuring.serve(listener, b"token", BYTES, BANDWIDTH_TEST_S)
 
 
 def send(ip: str) -> dict[str, float]:
-    return measuring.measure_link(None, {"address": f"{ip}:7700", "token": "token", "bytes": BYTES, "seconds": FLOW_S})
+    return measuring.measure_link(
+        None, {"address": f"{ip}:7700", "token": "token", "bytes": BYTES, "seconds": BANDWIDTH_TEST_S}
+    )
 
 
 def main() -> None:

@@ -25,7 +25,7 @@ import gossip
 from gossip.data.store import load_dataset
 from gossip.kernels.denormals import flush_denormals
 from gossip.sim.conditions import PRESETS
-from gossip.training.building import lone_trainer, selected_sample_indices
+from gossip.training.building import selected_sample_indices, single_node_trainer
 from harness.cli import Argument, ArgumentParser, Option, format_row, log_progress, print_rows, run_script
 from harness.grid import Row, grid
 from harness.simulation import mean_bytes_sent, simulate
@@ -42,7 +42,7 @@ STEP_S = 0.02
 
 def train_single_node(experiment: gossip.Experiment) -> Row:
     dataset = load_dataset(experiment.recipe, experiment.node.data_dir)
-    trainer = lone_trainer(experiment, dataset, selected_sample_indices(experiment, dataset))
+    trainer = single_node_trainer(experiment, dataset, selected_sample_indices(experiment, dataset))
     steps = experiment.train.samples // trainer.batch
     trainer.set_progress(0.0, 1 / steps)
     trainer.step()  # loads the kernels

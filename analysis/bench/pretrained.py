@@ -44,7 +44,7 @@ from gossip.models.model import build_model
 from gossip.sim.machine import Machine, Timing
 from gossip.sim.swarm import SimSwarm, SwarmSettings
 from gossip.sim.workers import InlineWorkers
-from gossip.spec.head import OWN_STEPS_PER_S, OWN_TIMING, suggested_head
+from gossip.spec.head import LOCAL_DATA_STEPS_PER_S, LOCAL_DATA_TIMING, suggested_head
 from gossip.spec.own_data import plan_preparation
 from gossip.spec.sections import TrainSpec
 from gossip.training.trainer import Trainer
@@ -121,7 +121,7 @@ def measure_departure(data: Path, backbone: str, seed: int, folder: Path) -> dic
         name: rng.permutation(np.flatnonzero(labels == label)) for label, name in enumerate(recipe.classes)
     }
     head_spec = suggested_head(recipe, 1)
-    spec = TrainSpec(**head_spec["train"] | {"warmup": OWN_TIMING["warmup"]})
+    spec = TrainSpec(**head_spec["train"] | {"warmup": LOCAL_DATA_TIMING["warmup"]})
     every_steps = head_spec["exchange"]["every_steps"]
     model = build_model(
         resolve_layers(head_spec["model"]["layers"], recipe.shape, len(indices_by_class)), recipe.mean, recipe.std
@@ -156,7 +156,7 @@ def measure_departure(data: Path, backbone: str, seed: int, folder: Path) -> dic
                 if leaves:
                     swarm.stop("departing")
                 swarm.run(0.15 * DEPARTURE_RUN_S)
-            swarm.add(name, () if name == "first" else ("first",), Timing(1 / OWN_STEPS_PER_S), workers)
+            swarm.add(name, () if name == "first" else ("first",), Timing(1 / LOCAL_DATA_STEPS_PER_S), workers)
         swarm.run(10 * DEPARTURE_RUN_S, lambda: not swarm.alive())
         return trainers["first"].x
 

@@ -53,7 +53,7 @@ def serve(point: str) -> None:
     transport = new_transport()
     if point:
         transport.register_at([point])
-        if problem := transport.meeting_problem(10.0):
+        if problem := transport.wait_for_registration(10.0):
             raise SystemExit(problem)
     else:
         transport.listen("tcp://0.0.0.0:0")

@@ -15,11 +15,11 @@ from gossip.data.recipes import find_recipe
 from gossip.data.store import Dataset, load_dataset
 from gossip.kernels.blocks import BLOCK
 from gossip.kernels.denormals import flush_denormals
-from gossip.mixing.array_store import ArrayStore, PlainMoments
+from gossip.mixing.array_store import ArrayStore, ExternalOptimizerState
 from gossip.mixing.config import PolicyConfig, TrustConfig
 from gossip.mixing.replica import Replica
 from gossip.spec import Experiment, from_table
-from gossip.training.building import build_experiment_model, lone_trainer, selected_sample_indices
+from gossip.training.building import build_experiment_model, selected_sample_indices, single_node_trainer
 from gossip.training.trainer import Trainer
 
 MNIST_STD = 0.30811  # the pixels' measured standard deviation; the built-in recipe assumes 1
@@ -61,7 +61,7 @@ def single_trainer(experiment: Experiment, dataset: Dataset | None = None) -> Tr
     """Build one trainer that has all shards, and flush denormals on this thread as a real node does."""
     flush_denormals()
     dataset = dataset or cached_dataset(experiment.data.recipe)
-    return lone_trainer(experiment, dataset, selected_sample_indices(experiment, dataset))
+    return single_node_trainer(experiment, dataset, selected_sample_indices(experiment, dataset))
 
 
 def shard_trainer(experiment: Experiment, dataset: Dataset, shard: int, order_seed: int) -> Trainer:
@@ -87,7 +87,7 @@ def plain_replica(trainer: Trainer, seed: int, with_momentum: bool = False) -> R
 
     It has no low-rank projections and no defence, and averaging with it does not change the trainer's learning rate.
     """
-    moments = PlainMoments(trainer.optimizer.momentum if with_momentum else None)
+    moments = ExternalOptimizerState(trainer.optimizer.momentum if with_momentum else None)
     return Replica(ArrayStore(trainer.x, moments, trainer.store.frozen), seed, UNDEFENDED)
 
 

@@ -26,7 +26,7 @@ from numpy.typing import NDArray
 from gossip.backbones import hub
 from gossip.backbones.catalog import BACKBONES, NONE, Backbone, find_backbone
 from gossip.backbones.hub import FILE
-from gossip.data.store import CHOOSE_CACHE, NOWHERE, cache_folder, fallback_cache_folder
+from gossip.data.store import NOWHERE, SET_CACHE_COMMAND, cache_folder, fallback_cache_folder
 from gossip.errors import DataError, SpecError, cause
 from gossip.platforms.files import replace_file
 from gossip.platforms.locks import lock_file, open_folder_lock
@@ -222,7 +222,7 @@ def _find_or_download(backbone: Backbone) -> _VerifiedFile:
     except OSError as error:
         raise WeightsError(
             f"the weights of {backbone.name} need {_megabytes(backbone)}, but {cache_folder()} cannot be written "
-            f"({cause(error)}); make room, or choose another folder with {CHOOSE_CACHE}"
+            f"({cause(error)}); make room, or choose another folder with {SET_CACHE_COMMAND}"
         ) from error
 
 
@@ -276,7 +276,7 @@ def _download(backbone: Backbone, endpoint: str, destination: Path) -> _Verified
     if verified.path != cache_file(backbone):
         print(
             f"{cache_folder()} cannot be written, so the weights are kept in {verified.path.parent}, until that is "
-            f"emptied; to keep them elsewhere: {CHOOSE_CACHE}",
+            f"emptied; to keep them elsewhere: {SET_CACHE_COMMAND}",
             file=sys.stderr,
         )
     return verified

@@ -105,7 +105,7 @@ def look(source: Path, sheet: Path | None, label: str, schema: Path | None, grou
     Prints the number of samples in each class, the image size and anything unusual. Also draws a picture with the first
     images of each class, and saves how the data were read as NAME.schema.toml, which you can edit and give to --schema.
     """
-    from gossip.data.chunks import MANIFEST, chunk_name, parse_manifest, samples_in
+    from gossip.data.chunks import MANIFEST, chunk_name, decode_chunk_samples, parse_manifest
     from gossip.data.sources.features import describe_columns
     from gossip.spec.experiment import name_of
     from gossip.ui.contact_sheet import contact_sheet, drawable_class_names, first_images_per_class
@@ -134,7 +134,7 @@ def look(source: Path, sheet: Path | None, label: str, schema: Path | None, grou
     if not (data_set.is_table or recipe.backbone):
         picture = str(sheet or Path(f"{name_of(source.resolve())}-classes.png"))
         chunks = (
-            samples_in((data_set.folder / chunk_name(number)).read_bytes(), recipe.shape)
+            decode_chunk_samples((data_set.folder / chunk_name(number)).read_bytes(), recipe.shape)
             for number, chunk in enumerate(manifest.chunks)
             if chunk.part == "train"
         )

@@ -437,7 +437,7 @@ def script(system: str, spec: Path, words: tuple[str, ...], backbone: str, data_
         click.echo(
             f"the jobs need the features in {folder}; unless they see that folder, copy it to {location}", err=True
         )
-    click.echo(job_script(swarm.to_job_config(), list(swarm.nodes), output="", is_by_hand=True), nl=False)
+    click.echo(job_script(swarm.to_job_config(), list(swarm.nodes), output="", is_submitted_manually=True), nl=False)
 
 
 def _new_swarm(system: str, experiment: Experiment, host_options: tuple[str, ...], data_dir: str) -> QueuedSwarm:

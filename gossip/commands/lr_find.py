@@ -55,7 +55,7 @@ def lr_find(
     """
     from gossip.data.store import load_dataset
     from gossip.observe import write_atomically
-    from gossip.training.building import lone_trainer, selected_sample_indices
+    from gossip.training.building import selected_sample_indices, single_node_trainer
     from gossip.training.range_test import growing_rates, range_test, suggest
     from gossip.ui.learning_rate_plot import rate_picture
 
@@ -68,7 +68,7 @@ def lr_find(
     indices = selected_sample_indices(experiment, dataset)
     click.echo(f"{experiment.name}: {len(indices):,} training samples, batches of {experiment.train.initial_batch}")
     warm_up("lr-find")
-    trainer = lone_trainer(experiment, dataset, indices)
+    trainer = single_node_trainer(experiment, dataset, indices)
     with progress("steps") as report:
         curve = range_test(
             trainer, rates, lambda done, loss: report(done, steps, f"rate {rates[done - 1]:.2g}, loss {loss:.3f}")

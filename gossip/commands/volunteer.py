@@ -115,7 +115,7 @@ def _supervise(settings: Settings, folder: Path, as_json: bool) -> None:
     from gossip.apps.volunteer.runs import RunStore
     from gossip.apps.volunteer.supervisor import Supervisor
     from gossip.apps.volunteer.traffic import TrafficLog
-    from gossip.net.tcp import missing_guards
+    from gossip.net.tcp import flood_protection_warning
     from gossip.platforms.dbus import session_bus, system_bus
     from gossip.runs.folder import RunLock
     from gossip.runs.pidfile import PidFile
@@ -134,7 +134,7 @@ def _supervise(settings: Settings, folder: Path, as_json: bool) -> None:
     console = StatusConsole(as_json=as_json, folder=folder)
     traffic_log = TrafficLog(folder / "traffic.json")
     policy = PausePolicy(limits, traffic_log, Path("/"), user_runtime(), (system_bus(), session_bus()), console.say)
-    if missing := missing_guards():
+    if missing := flood_protection_warning():
         console.say(missing)
     if sys.platform == "darwin" and settings.priority != "normal":
         console.say("idle priority needs Linux: here the node only runs with nice 19, and may slow other programs down")

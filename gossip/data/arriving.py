@@ -70,7 +70,7 @@ class ArrivingData:
         self.train_labels[rows] = labels
         return len(labels)
 
-    def add_tests(self, number: int, content: bytes) -> None:
+    def add_test_chunk(self, number: int, content: bytes) -> None:
         """Append a chunk of held-out samples. Raises DataError if it is invalid."""
         images, labels = checked_samples(content, self.manifest, number)
         rows = slice(self._test_count, self._test_count + len(labels))
@@ -128,7 +128,7 @@ class ChunkSampler(BatchSampler):
 
     # -- The trainer's thread ------------------------------------------------------------------------
 
-    def draw_by(self, draw: Draw) -> None:
+    def set_sample_order(self, draw: Draw) -> None:
         """Use `draw` to order the samples of the current round and all later ones."""
         self._draw = draw
         self._order = self._shuffled_indices(self._round)

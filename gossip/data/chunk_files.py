@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from gossip.data.chunks import Manifest, chunk_files, chunk_name
-from gossip.data.download import Part, download
+from gossip.data.download import PartialDownload, download
 from gossip.data.recipes import Recipe, RecipeFile
 from gossip.errors import DataError
 from gossip.util.atomic_files import write_atomically
@@ -37,7 +37,7 @@ class ChunkFiles:
         self._paths: dict[int, Path] = {}
         self._checked: set[int] = set()
         # The unfinished downloads, by chunk number.
-        self._parts: dict[int, Part] = {}
+        self._parts: dict[int, PartialDownload] = {}
 
     @property
     def have_urls(self) -> bool:
@@ -95,7 +95,7 @@ class ChunkFiles:
         """
         part = self._parts.get(number)
         if part is None:
-            part = self._parts[number] = Part(self._partial_path(number))
+            part = self._parts[number] = PartialDownload(self._partial_path(number))
         if offset != len(part.content):
             return False
         part.append(body)

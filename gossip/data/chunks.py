@@ -97,7 +97,7 @@ def parse_manifest(content: bytes, file_name: object) -> Manifest:
     return manifest
 
 
-def manifest_in(folder: Path) -> Manifest:
+def read_manifest_file(folder: Path) -> Manifest:
     """Return the manifest of a prepared data set. Raises DataError."""
     path = folder / MANIFEST
     try:
@@ -137,7 +137,7 @@ def chunk_files(recipe: Recipe, manifest: Manifest) -> list[RecipeFile]:
     ]
 
 
-def samples_in(content: bytes, shape: Shape, dtype: Dtype = "uint8") -> tuple[Inputs, NDArray[np.uint16]]:
+def decode_chunk_samples(content: bytes, shape: Shape, dtype: Dtype = "uint8") -> tuple[Inputs, NDArray[np.uint16]]:
     """Return views of a chunk's images, dtype[n, *shape], and labels, uint16[n]."""
     count = len(content) // sample_bytes(shape, dtype)
     images = np.frombuffer(content, np.dtype(dtype).newbyteorder("<"), count * prod(shape)).reshape(count, *shape)
@@ -178,7 +178,7 @@ def concatenate_chunks(
 
 def checked_samples(content: bytes, manifest: Manifest, number: int) -> tuple[Inputs, NDArray[np.uint16]]:
     """Decode a chunk into (images, labels). Raises DataError if a label or feature is out of range."""
-    images, labels = samples_in(content, manifest.shape, manifest.dtype)
+    images, labels = decode_chunk_samples(content, manifest.shape, manifest.dtype)
     if not are_bounded(images):
         raise DataError(f"{chunk_name(number)} holds a feature that is not a number within ±{FEATURE_MAX:g}")
     if labels.max() >= len(manifest.classes):
@@ -189,7 +189,7 @@ def checked_samples(content: bytes, manifest: Manifest, number: int) -> tuple[In
 
 def damaged_chunks(folder: Path) -> Iterator[tuple[str, str]]:
     """Yield (name, problem) for each chunk that does not match the folder's manifest. Raises DataError."""
-    for number, chunk in enumerate(manifest_in(folder).chunks):
+    for number, chunk in enumerate(read_manifest_file(folder).chunks):
         name = chunk_name(number)
         try:
             content = (folder / name).read_bytes()

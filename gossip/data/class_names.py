@@ -135,7 +135,7 @@ def same_class(label: str, classes: Sequence[str]) -> str:
     return matches[0] if len(matches) == 1 else ""
 
 
-def further_classes(declared: Sequence[str], existing: Sequence[str]) -> list[str]:
+def additional_classes(declared: Sequence[str], existing: Sequence[str]) -> list[str]:
     """Return the `declared` class names that match no `existing` class.
 
     A plural normally matches its singular. But if the user declares both "glass" and "glasses", they are two classes.

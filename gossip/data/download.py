@@ -51,7 +51,7 @@ class DownloadError(DataError):
     """A download has failed."""
 
 
-class Part:
+class PartialDownload:
     """The part of a file that has arrived, in memory and in a file on disk, so that a later process can resume.
 
     The file is created when the first bytes arrive. If it cannot be written, or another process is downloading into it,
@@ -127,7 +127,7 @@ def download(file: RecipeFile, path: Path, report: Progress, pause: Callable[[fl
     Raises:
         DownloadError: If all URLs fail. The message gives the reason for each.
     """
-    part = Part(path)
+    part = PartialDownload(path)
     errors = []
     try:
         for url in file.urls:
@@ -184,7 +184,7 @@ def _fetch(
     web: WebClient,
     url: str,
     file: RecipeFile,
-    part: Part,
+    part: PartialDownload,
     report: Progress,
     pause: Callable[[float], object],
 ) -> bytes:
@@ -229,7 +229,7 @@ def _fetch(
         pause(delay_s)
 
 
-def _receive(web: WebClient, url: str, file: RecipeFile, part: Part, report: Progress) -> bool:
+def _receive(web: WebClient, url: str, file: RecipeFile, part: PartialDownload, report: Progress) -> bool:
     """Request the missing part once. Returns whether the file is complete after it.
 
     Raises OSError or HTTPException if the request fails, and DownloadError if the server sends a web page instead of

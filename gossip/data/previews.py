@@ -36,7 +36,7 @@ def write_previews(folder: Path, previews: Iterable[bytes]) -> None:
     write_atomically(folder / PREVIEWS, content.getvalue(), durable=False)
 
 
-def previews_beside(folder: Path) -> Callable[[int], bytes | None]:
+def open_previews(folder: Path) -> Callable[[int], bytes | None]:
     """Return a function that loads a held-out photo's JPEG thumbnail by index, or returns None if it is missing."""
     try:
         archive = zipfile.ZipFile(io.BytesIO((folder / PREVIEWS).read_bytes()))

@@ -54,7 +54,7 @@ from gossip.platforms.files import NOWHERE, local_name
 from gossip.platforms.folders import user_cache, user_temporary
 from gossip.util.atomic_files import write_atomically
 
-CHOOSE_CACHE = shell.set_variable("GOSSIP_CACHE", "FOLDER")
+SET_CACHE_COMMAND = shell.set_variable("GOSSIP_CACHE", "FOLDER")
 DECODER_VERSION = (
     2  # version of the code that reads zipped pictures; increase it when zips.py changes the resulting pixels
 )
@@ -85,7 +85,7 @@ class Dataset:
         for name in ("train_labels", "test_labels"):
             object.__setattr__(self, name, getattr(self, name).astype(np.uint16, copy=False))
 
-    def with_more(self, images: Inputs, labels: NDArray[np.uint16]) -> Dataset:
+    def with_extra_samples(self, images: Inputs, labels: NDArray[np.uint16]) -> Dataset:
         """Return a copy with additional training samples appended."""
         joined = np.concatenate([self.train_images, images]), np.concatenate([self.train_labels, labels])
         return replace(self, train_images=joined[0], train_labels=joined[1])
@@ -101,7 +101,7 @@ def load_dataset(
     progress: Progress | None = None,
     *,
     parts: Collection[str] = PARTS,
-    only_here: bool = False,
+    local_chunks_only: bool = False,
 ) -> Dataset:
     """Load a recipe's samples from disk, downloading or generating them if necessary.
 
@@ -110,7 +110,7 @@ def load_dataset(
         data_dir: The folder to search first; "" for none.
         progress: Called during a download. By default, a bar is shown on standard error.
         parts: The splits to load, for a chunked data set.
-        only_here: Whether to skip chunks that are not on this machine instead of downloading them.
+        local_chunks_only: Whether to skip chunks that are not on this machine instead of downloading them.
 
     Raises:
         DataError: If a file is missing or does not match the recipe.
@@ -118,7 +118,7 @@ def load_dataset(
     if recipe.is_own:
         return _load_member_data(recipe, data_dir, parts)
     if recipe.is_chunked:
-        return _load_chunks(recipe, data_dir, progress, parts, only_here=only_here)
+        return _load_chunks(recipe, data_dir, progress, parts, local_chunks_only=local_chunks_only)
     if recipe.format != "idx":
         return _load_cached(recipe, data_dir, progress)
     files = {file.role: file for file in recipe.files}
@@ -150,13 +150,13 @@ def _load_member_data(recipe: Recipe, data_dir: str, parts: Collection[str]) -> 
     local = read_recipe(folder / RECIPE)
     if any(getattr(local, key) != getattr(recipe, key) for key in ("shape", "classes", "dtype", "backbone_sha256")):
         raise DataError(f"{folder}: its images are not those of the recipe {recipe.name}")
-    return replace(_load_chunks(local, str(folder), None, parts, only_here=True), is_own=True)
+    return replace(_load_chunks(local, str(folder), None, parts, local_chunks_only=True), is_own=True)
 
 
 def _load_chunks(
-    recipe: Recipe, data_dir: str, progress: Progress | None, parts: Collection[str], *, only_here: bool
+    recipe: Recipe, data_dir: str, progress: Progress | None, parts: Collection[str], *, local_chunks_only: bool
 ) -> Dataset:
-    """Load a prepared data set from local chunks, and download missing ones unless `only_here` is set."""
+    """Load a prepared data set from local chunks, and download missing ones unless `local_chunks_only` is set."""
     content, path = obtain(recipe, recipe.files[0], data_dir, progress)
     manifest = parse_manifest(content, path)
     if (manifest.shape, manifest.classes, manifest.dtype) != (recipe.shape, recipe.classes, recipe.dtype):
@@ -167,7 +167,7 @@ def _load_chunks(
 
     def read(number: int) -> bytes | None:
         chunk = files.read(number) if number in available else None
-        if chunk is not None or only_here:
+        if chunk is not None or local_chunks_only:
             return chunk
         return obtain(recipe, recipe_files[number], data_dir, progress)[0]
 
@@ -312,7 +312,7 @@ def _save_download(content: bytes, recipe: Recipe, file: RecipeFile) -> Path:
         consequence = f"so downloads are kept in {fallback_cache_folder()}, until that is emptied"
     except OSError:
         consequence = "so the next start downloads again"
-    _warn_once(f"{recipe.name}: {reason}, {consequence}; to keep them elsewhere: {CHOOSE_CACHE}")
+    _warn_once(f"{recipe.name}: {reason}, {consequence}; to keep them elsewhere: {SET_CACHE_COMMAND}")
     return fallback
 
 

@@ -22,7 +22,7 @@ from gossip.backbones.catalog import BACKBONES, Backbone
 from gossip.kernels.cache_folder import find_folder, is_temporary
 from gossip.net.findings import BAD, OK, UNKNOWN, WARN, Finding
 from gossip.net.sockets import OPEN_FILES_WANTED
-from gossip.net.tcp import missing_guards, source_address
+from gossip.net.tcp import flood_protection_warning, source_address
 from gossip.observe import sync
 from gossip.platforms import IS_WINDOWS, shell
 from gossip.platforms.limits import available_cores, available_memory, load_average, open_files_limits
@@ -67,7 +67,7 @@ def check_machine(experiment: Experiment | None, run_parent: Path) -> Iterator[F
     yield _open_files()
     yield _clock()
     yield _ipv6()
-    if missing := missing_guards():
+    if missing := flood_protection_warning():
         yield Finding("system", WARN, missing, "join only swarms that you trust, or use gossip node --listen none")
 
 

@@ -41,7 +41,7 @@ def combine_results(
     # A chunked data set may exceed memory or be only partly downloaded. The baseline is skipped then.
     fits_in_memory = not recipe.is_chunked or recipe.pixel_bytes < available_memory() / 2
     parts = ("train", "test") if alone_steps and fits_in_memory else ("test",)
-    dataset = load_dataset(recipe, experiment.node.data_dir, parts=parts, only_here=True)
+    dataset = load_dataset(recipe, experiment.node.data_dir, parts=parts, local_chunks_only=True)
     if len(dataset.train_labels) < recipe.train_samples:
         alone_steps = 0
     model = build_experiment_model(experiment)

@@ -9,7 +9,7 @@ import os
 from pathlib import Path
 
 from gossip.errors import NetworkError
-from gossip.platforms.files import open_descriptor, privacy_advice
+from gossip.platforms.files import file_permission_advice, open_descriptor
 from gossip.util.text import decode
 
 SECRET_BYTES = 32
@@ -60,7 +60,7 @@ def read_secret(path: Path, prefix: str, expected: str) -> bytes:
         text = ""
     if len(secret) != SECRET_BYTES or not text.startswith(_letters_and_digits(prefix)):
         raise NetworkError(f"{path}: not {expected}")
-    if advice := privacy_advice(path):
+    if advice := file_permission_advice(path):
         raise NetworkError(f"{path}: other users can read this secret key; {advice}")
     return secret
 

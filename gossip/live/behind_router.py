@@ -65,7 +65,7 @@ class BehindRouter:
         if options.open_port:
             self._open_port(notify, is_needed=begins and not points)
             transport.register_at(points)  # adds the mapped address to the advertised address at once
-        if begins and self._configured_points and (problem := transport.meeting_problem(REGISTER_TIMEOUT_S)):
+        if begins and self._configured_points and (problem := transport.wait_for_registration(REGISTER_TIMEOUT_S)):
             raise NetworkError(
                 f"--meet: {problem}; expected a machine that runs `gossip meet`, with that port open in its firewall"
             )

@@ -92,5 +92,5 @@ class ChunkWorkers:
         if self._data.manifest.chunks[chunk].part == "train":
             self._sampler.arrived(chunk)
         elif (content := self._files.read(chunk)) is not None:
-            self._data.add_tests(chunk, content)
+            self._data.add_test_chunk(chunk, content)
         self._deliver(chunks.ChunkChecked(chunk))

@@ -102,7 +102,7 @@ class MainLoop:
             workers=self.workers,
             data=self._chunk_workers,
             shut_out=transport.ban,
-            on_useless=transport.on_useless,
+            on_discarded_message=transport.on_discarded_message,
             ledger=live.ledger,
             observe=observe,
             verify=verifier(experiment.owner, entry.swarm),
@@ -166,7 +166,7 @@ class MainLoop:
     def _on_worker_result(self, event: ev.Input) -> None:
         # The payload's size is no longer known, so charge the sender's flood limit with the largest possible size.
         if isinstance(event, ev.PayloadUnreadable):
-            self._transport.on_useless(event.peer, event.code, BODY_BYTES_MAX)
+            self._transport.on_discarded_message(event.peer, event.code, BODY_BYTES_MAX)
         self.engine.handle(event)
 
     def _post(self, event: ev.Input) -> None:

@@ -47,7 +47,7 @@ from gossip.models.interface import Evaluation
 from gossip.models.model import Model
 from gossip.net.address_notes import ticket_note
 from gossip.net.ledger import Ledger
-from gossip.net.tcp import missing_guards
+from gossip.net.tcp import flood_protection_warning
 from gossip.net.tickets import swarm_id
 from gossip.observe import Console
 from gossip.platforms import shell
@@ -144,7 +144,7 @@ def _run_once(experiment: Experiment | None, options: NodeOptions, console: Cons
                 stack.enter_context(
                     EarlyTraffic(options.run_dir).reporting(lambda: _traffic_bytes(live_node.ledger).values())
                 )
-        elif guard_warning := missing_guards():
+        elif guard_warning := flood_protection_warning():
             console.say(guard_warning)
         if previous_run is None and secret is not None and ticket is not None:
             console.say(f"waits for the first node at {options.ticket}")

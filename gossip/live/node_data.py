@@ -20,12 +20,12 @@ from numpy.typing import NDArray
 
 from gossip.data.arriving import ArrivingData, ChunkSampler
 from gossip.data.chunk_files import ChunkFiles
-from gossip.data.chunks import MANIFEST, PARTS, Manifest, are_bounded, chunk_files, parse_manifest, samples_in
+from gossip.data.chunks import MANIFEST, PARTS, Manifest, are_bounded, chunk_files, decode_chunk_samples, parse_manifest
 from gossip.data.recipes import Recipe, RecipeFile
 from gossip.data.sources.account import load_file_summary
 from gossip.data.sources.features import is_category_feature, source_title
 from gossip.data.sources.picture_files import is_picture
-from gossip.data.store import CHOOSE_CACHE, Dataset, find_local_file, load_dataset, obtain, recipe_cache_folder
+from gossip.data.store import SET_CACHE_COMMAND, Dataset, find_local_file, load_dataset, obtain, recipe_cache_folder
 from gossip.errors import DataError, SpecError, cause
 from gossip.live.chunk_workers import ChunkWorkers
 from gossip.live.member_files import MemberFiles
@@ -80,7 +80,7 @@ class ChunkedData:
         local_chunks = files.available_chunks()
         for number in (number for number in local_chunks if not is_training_chunk[number]):
             if (content := files.read(number)) is not None:
-                self.dataset.add_tests(number, content)
+                self.dataset.add_test_chunk(number, content)
         local_chunks = files.available_chunks()  # reading has dropped any damaged chunks
         self._local_training_chunks = [number for number in local_chunks if is_training_chunk[number]]
         self.chunks = ChunkSettings(
@@ -168,7 +168,7 @@ class PeerSharedData(InMemoryData):
 
     def __init__(self, experiment: Experiment, payloads: tuple[bytes, ...]) -> None:
         recipe = experiment.recipe
-        parts = [samples_in(payload, recipe.shape, recipe.dtype) for payload in payloads]
+        parts = [decode_chunk_samples(payload, recipe.shape, recipe.dtype) for payload in payloads]
         images, labels = (np.concatenate(arrays) for arrays in zip(*parts, strict=True))
         is_test = np.arange(len(labels)) % 5 == 1
         if len(labels) < 2 or labels.max() >= len(recipe.classes) or not are_bounded(images):
@@ -256,7 +256,7 @@ def open_data(
     except OSError as error:
         raise DataError(
             f"{recipe_cache_folder(recipe)}: the data cannot be written there ({cause(error)}); "
-            f"make room, or name another folder: {CHOOSE_CACHE}"
+            f"make room, or name another folder: {SET_CACHE_COMMAND}"
         ) from error
     if experiment.trains_while_data_arrives:
         return ChunkedData(experiment, manifest, files)

@@ -14,7 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from gossip.data.class_names import further_classes
+from gossip.data.class_names import additional_classes
 from gossip.data.sources.schema import ReadOptions
 from gossip.errors import NetworkError, SpecError
 from gossip.live.node_folder import NodeOptions, PreviousRun
@@ -201,14 +201,14 @@ def _conflicts(new_options: NodeOptions, previous_run: PreviousRun, saved_option
         conflicts.append("--share would send real samples, but this node began with --epsilon")
     if new_options.reading.group not in ("", saved_options.get("group")):
         conflicts.append(f"--group {new_options.reading.group} is new, and would hold out samples that were trained on")
-    if added_classes := further_classes(new_options.classes, classes):
+    if added_classes := additional_classes(new_options.classes, classes):
         conflicts.append(f"--classes adds {', '.join(added_classes)}")
     dropped_classes = (
-        further_classes(saved_options.get("classes", ()), new_options.classes) if new_options.classes else []
+        additional_classes(saved_options.get("classes", ()), new_options.classes) if new_options.classes else []
     )
     if dropped_classes and new_options.own:
         source, _ = new_options.own.open(previous_run.experiment.recipe.label or "", classes)
-        if missing_classes := further_classes(dropped_classes, source.classes):
+        if missing_classes := additional_classes(dropped_classes, source.classes):
             conflicts.append(f"--classes leaves out {', '.join(missing_classes)}")
     if new_options.time and (
         train.early_stop_after or not train.time or parse_duration(new_options.time) != parse_duration(train.time)

@@ -20,7 +20,7 @@ from gossip.errors import PeerError
 from gossip.live.fetcher import Reply
 from gossip.protocol.interface.messages import FragmentRequest
 from gossip.protocol.interface.wire_events import LinkDown, LinkRefused, LinkUp, WireEvent
-from gossip.protocol.newcomers.donating import DIFFERENCES_MAX, FOR_ONE_MAX
+from gossip.protocol.newcomers.donating import DIFFERENCES_MAX, SERVING_PER_JOINER_MAX
 
 # Backoff after a refused request; it doubles up to the maximum. At a fixed rate, the refusals alone could use up a
 # small upload cap, and the member would never send a fragment.
@@ -118,7 +118,7 @@ class Download:
         self._clock = clock
         self._requests = {request.index: request for request in requests}
         # A request with `start` asks for the difference from the starting weights, which has its own in-flight limit.
-        self._window_max = DIFFERENCES_MAX if requests[0].start else FOR_ONE_MAX
+        self._window_max = DIFFERENCES_MAX if requests[0].start else SERVING_PER_JOINER_MAX
         self._sources: dict[bytes, _Source] = {}
 
     def run(self, peers: Sequence[Endpoint], should_continue: Callable[[], bool]) -> Iterator[None]:

@@ -26,7 +26,7 @@ from gossip.loop.mirror import Mirror
 from gossip.loop.steps import SYNC_SHARE, SYNC_SHARE_MAX, LoopSteps
 from gossip.loop.user_model import UserModel
 from gossip.loop.whole_model import CopiedModel
-from gossip.mixing.array_store import ArrayStore, PlainMoments
+from gossip.mixing.array_store import ArrayStore, ExternalOptimizerState
 from gossip.mixing.config import PolicyConfig
 from gossip.mixing.frozen import Frozen
 from gossip.mixing.replica import Replica
@@ -67,7 +67,7 @@ class ModelSync(LoopSteps):
         ]
         self.store = ArrayStore(
             self.mirror.copy,
-            PlainMoments(
+            ExternalOptimizerState(
                 *(None if mirror is None else mirror.copy for mirror in (self._momentum, self.second_moment_mirror))
             ),
             Frozen(np.array([(0, dim, TRAINED)], SEGMENT), dim),

@@ -222,7 +222,7 @@ class LoopTrainer:
         self.sync.progress_at = lambda steps: progress + per_step * (steps - reported)
         self.sync.report_at = reported + (1.0 - progress) / per_step / 2 if per_step > 0 else math.inf
 
-    def take_shared(self, parcel: bytes) -> None:
+    def add_shared_samples(self, parcel: bytes) -> None:
         """Ignore training samples that a peer has shared, because the user's loop loads its own data."""
 
     def state(self, into: TrainerState | None = None) -> TrainerState:
@@ -232,7 +232,7 @@ class LoopTrainer:
     def state_in_place(self) -> TrainerState:
         return self.state()
 
-    def show_work(self, number: int) -> str:
+    def collect_audit_evidence(self, number: int) -> str:
         """Refuse a peer's request to verify this member's steps (an audit), and return the reason code.
 
         The steps cannot be replayed, because the node knows neither the loop's data nor its training code.

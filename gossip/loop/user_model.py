@@ -15,7 +15,7 @@ from gossip.loop import limits
 from gossip.loop.frozen_part import FrozenPart
 from gossip.loop.mirror import FlatTensors
 from gossip.mixing.device_model import DeviceModel
-from gossip.transfer.files import ModelForm
+from gossip.transfer.files import ModelStorageFormat
 
 EXTERNAL_PREFIX = "the optimizer's own tensor "  # name prefix of a trained tensor that is not part of the model
 
@@ -62,7 +62,7 @@ class UserModel:
         return self.tensors.size > limits.SMALL_MAX if self.differences is None else self.differences
 
     @property
-    def form(self) -> ModelForm:
+    def form(self) -> ModelStorageFormat:
         """The model's total number of blocks, its number of trained blocks, and whether it is stored in bfloat16."""
         trained = self.tensors.size if self.buffers_start is None else self.buffers_start
-        return ModelForm(-(-self.tensors.size // BLOCK), -(-trained // BLOCK), self.is_bfloat16)
+        return ModelStorageFormat(-(-self.tensors.size // BLOCK), -(-trained // BLOCK), self.is_bfloat16)

@@ -55,7 +55,7 @@ class OptimizerState(Protocol):
         """Reset the state that downloads omit, after part of x was loaded from another node."""
 
 
-class PlainMoments:
+class ExternalOptimizerState:
     """The `OptimizerState` of an external optimizer. Holds only the moments that exchanges may average."""
 
     def __init__(self, momentum: Vector | None = None, squares: Vector | None = None) -> None:
@@ -106,7 +106,7 @@ class ArrayStore(ParameterStore):
         self.frozen_blocks = frozen.blocks
         self.variances = RunningVariances(running_variances)
         self.statistics = [span for mean_and_variance in running_variances for span in mean_and_variance]
-        self._optimizer = optimizer = optimizer or PlainMoments()
+        self._optimizer = optimizer = optimizer or ExternalOptimizerState()
         self.shares_momentum = shares_momentum and optimizer.momentum is not None
         self.has_second_moments = optimizer.has_second_moments
         projected = [

@@ -18,19 +18,19 @@ from gossip.codec.interface import Blocks, Vector
 from gossip.kernels.blocks import BLOCK
 
 # Number of signed sums in a block's count sketch. Eight sums estimate how far a block has moved to within about 25 %.
-SKETCH = 8
-SUMMED = BLOCK // SKETCH  # number of consecutive values in each sum
+SKETCH_SIZE = 8
+VALUES_PER_SKETCH_SUM = BLOCK // SKETCH_SIZE  # number of consecutive values in each sum
 # The sign of each value in its sum. The first one of every sum is positive, which `DeviceStore` relies on.
-SIGNS = np.random.default_rng(0).choice(np.array([-1, 1], np.float32), (SKETCH, SUMMED))
+SIGNS = np.random.default_rng(0).choice(np.array([-1, 1], np.float32), (SKETCH_SIZE, VALUES_PER_SKETCH_SUM))
 SIGNS[:, 0] = 1
 
 
 def count_sketch(rows: Vector) -> Vector:
-    """Return the count sketch (Charikar et al. 2002) of each block: float32[n, BLOCK] -> float32[n, SKETCH].
+    """Return the count sketch (Charikar et al. 2002) of each block: float32[n, BLOCK] -> float32[n, SKETCH_SIZE].
 
     The squared distance between two sketches is an unbiased estimate of that between their blocks.
     """
-    return np.asarray(np.einsum("nsv,sv->ns", rows.reshape(-1, SKETCH, SUMMED), SIGNS))
+    return np.asarray(np.einsum("nsv,sv->ns", rows.reshape(-1, SKETCH_SIZE, VALUES_PER_SKETCH_SUM), SIGNS))
 
 
 class DeviceModel(Protocol):

@@ -23,7 +23,7 @@ from gossip.codec.lattice import Lattice, LatticeCoder
 from gossip.codec.offer import BITS, offer_blocks_max
 from gossip.errors import InvariantError
 from gossip.kernels.blocks import BLOCK
-from gossip.mixing.device_model import SKETCH, SUMMED, DeviceModel, count_sketch
+from gossip.mixing.device_model import SKETCH_SIZE, VALUES_PER_SKETCH_SUM, DeviceModel, count_sketch
 from gossip.mixing.regions import Regions
 from gossip.mixing.running_variances import RunningVariances
 from gossip.mixing.second_moments import SecondMoments
@@ -95,12 +95,12 @@ class DeviceStore(ParameterStore):
         span = slice(first, first + count)
         self._next_block = span.stop % self.blocks
         sums = self.model.sketch(span.start, span.stop, self.has_second_moments)
-        self.gradient_squares[span] = sums[:, SKETCH:].sum(1)
+        self.gradient_squares[span] = sums[:, SKETCH_SIZE:].sum(1)
         with np.errstate(over="ignore", invalid="ignore"):
-            squared_drift = np.square(sums[:, :SKETCH] - self._sketches[span]).sum(1)
+            squared_drift = np.square(sums[:, :SKETCH_SIZE] - self._sketches[span]).sum(1)
             squared_drift[squared_drift < SKETCH_ROUNDING * np.square(self._sketches[span]).sum(1)] = 0.0
         drift[span] = np.where(np.isfinite(squared_drift), squared_drift, -1.0)
-        self.has_invalid_blocks |= not np.isfinite(sums[:, :SKETCH]).all()
+        self.has_invalid_blocks |= not np.isfinite(sums[:, :SKETCH_SIZE]).all()
         return self._regions.draw(span, drift, self.gradient_squares)
 
     @contextmanager
@@ -113,7 +113,7 @@ class DeviceStore(ParameterStore):
         x[:] = ref[:] = before
         with np.errstate(over="ignore", invalid="ignore"):
             # Adjust `ref` so that its sketch equals the block's stored sketch. Then |x - ref| estimates the drift.
-            ref[:, ::SUMMED] -= count_sketch(before) - self._sketches[blocks]
+            ref[:, ::VALUES_PER_SKETCH_SUM] -= count_sketch(before) - self._sketches[blocks]
             # In a low-precision dtype, rounding alone makes members differ in the last digit.
             block_rms = np.sqrt(np.einsum("ij,ij->i", before, before) / BLOCK)
             self._coder.allow(blocks, _zero_non_finite(block_rms * np.float32(self.model.resolution / 2)))

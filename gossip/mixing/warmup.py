@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from gossip.kernels.blocks import BLOCK
-from gossip.mixing.array_store import ArrayStore, PlainMoments
+from gossip.mixing.array_store import ArrayStore, ExternalOptimizerState
 from gossip.mixing.config import TrustConfig
 from gossip.mixing.replica import Replica, exchange
 from gossip.mixing.trust import Trust
@@ -28,7 +28,7 @@ def warm_up() -> None:
         trust.accepted_share(
             Update(b"", np.zeros(1, np.int32), np.ones((1, BLOCK), dtype), np.ones(1, np.float32), 1.0)
         )
-    first, second = (Replica(ArrayStore(np.ones(BLOCK, np.float32), PlainMoments(ones))) for _ in range(2))
+    first, second = (Replica(ArrayStore(np.ones(BLOCK, np.float32), ExternalOptimizerState(ones))) for _ in range(2))
     exchange(first, second, 1.0, with_moments=True)
     exchange(first, second, 1.0, is_compact=True)
     fragment = first.fragment(0)

@@ -112,7 +112,7 @@ class Model:
             return self._team.loss_and_grad(x, gradient, samples, self.smoothing, threads)
         return step.loss_and_grad(self._table, x, gradient, samples, self.smoothing, self._single_workspace)
 
-    def loss_and_grad_by_team(
+    def loss_and_grad_multithreaded(
         self, x: np.ndarray, images: np.ndarray, labels: np.ndarray, gradient: np.ndarray
     ) -> float:
         """Run `loss_and_grad` through the multi-threaded code, even with one thread or a very short step."""

@@ -31,7 +31,7 @@ from gossip.errors import SpecError
 from gossip.models.layers import Layer, Shape
 from gossip.models.portable import PortableModel
 from gossip.util.atomic_files import write_atomically
-from gossip.util.table_scale import REACH, SHARE_MAX
+from gossip.util.table_scale import REACH, SCALED_VALUE_MAX
 
 if TYPE_CHECKING:
     from onnx import ModelProto
@@ -180,7 +180,7 @@ class _ModelGraph(Graph):
         self.add("Sub", self.constant(lows.astype(np.float32)), read=rows)
         scaled = self.add("Div", self.constant((highs - lows).astype(np.float32)))
         self.add("Where", self.scalar(0.5), scaled, read=is_missing)
-        scaled = self.add("Clip", self.scalar(-SHARE_MAX), self.scalar(SHARE_MAX))
+        scaled = self.add("Clip", self.scalar(-SCALED_VALUE_MAX), self.scalar(SCALED_VALUE_MAX))
         clipped = self.add("Clip", self.scalar(0), self.scalar(1))
         if portable.dtype == "uint8":
             self.add("Mul", self.scalar(255))

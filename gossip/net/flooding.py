@@ -115,7 +115,7 @@ class FloodGuard:
         self._blocked_until = {network: until for network, until in self._blocked_until.items() if now < until}
         return list(self._blocked_until)
 
-    def on_useless(self, peer: bytes, code: str, wire_bytes: int, frame_count: int = 1) -> None:
+    def on_discarded_message(self, peer: bytes, code: str, wire_bytes: int, frame_count: int = 1) -> None:
         """Charge `peer` for a message that was discarded for the reason `code`."""
         self._charges[peer].add(
             MESSAGE_COST_S + frame_count * FRAME_COST_S + wire_bytes * BYTE_COST_S, f"useless messages ({code})"

@@ -110,7 +110,7 @@ def _check_meeting_point(point: str) -> Finding:
     with contextlib.closing(ZmqTransport(KeyPair.new(), Ledger())) as transport:
         transport.listen("tcp://127.0.0.1:0")
         transport.register_at([point])
-        problem = transport.meeting_problem(REGISTER_TIMEOUT_S)
+        problem = transport.wait_for_registration(REGISTER_TIMEOUT_S)
     if problem:
         fix = f"on that machine: gossip meet --port {point.rpartition(':')[2]}, and open that port in its firewall"
         return Finding(f"meet {point}", BAD, problem, f"{NETWORK_ADVICE}; {fix}")

@@ -194,5 +194,5 @@ class LinkContext:
         """Discard a message, count it in the ledger, and charge it to its sender for flood control."""
         self.ledger.record("received", "dropped", message.wire_bytes)
         if peer:
-            self.guard.on_useless(peer, code, message.wire_bytes, message.frame_count)
+            self.guard.on_discarded_message(peer, code, message.wire_bytes, message.frame_count)
         return FramesDropped(peer, code, 1)

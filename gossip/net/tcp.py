@@ -155,7 +155,7 @@ def received_bytes(connection: Connection) -> int:
     return 0
 
 
-def missing_guards() -> str:
+def flood_protection_warning() -> str:
     """Return a one-line warning about the flood protections that this system lacks; "" on Linux."""
     if sys.platform == "linux":
         return ""

@@ -177,7 +177,7 @@ class ZmqTransport:
         self.address = self._advertised_address()
         self._outgoing.calls.register_at(self._points)
 
-    def meeting_problem(self, timeout_s: float) -> str:
+    def wait_for_registration(self, timeout_s: float) -> str:
         """Wait until a meeting point has registered us. Return "", or an error message after `timeout_s`.
 
         Events that arrive meanwhile are returned by the next `poll`.
@@ -293,9 +293,9 @@ class ZmqTransport:
         """Requeue events for the next `poll`. Code that polls before the engine starts uses this to hand them over."""
         self._inputs[:0] = inputs
 
-    def on_useless(self, peer: bytes, code: str, wire_bytes: int) -> None:
+    def on_discarded_message(self, peer: bytes, code: str, wire_bytes: int) -> None:
         """Charge `peer` for a message that was discarded for the reason `code`. Too many of these close its link."""
-        self._context.guard.on_useless(peer, code, wire_bytes)
+        self._context.guard.on_discarded_message(peer, code, wire_bytes)
 
     def ban(self, peer: bytes) -> None:
         """Close every link with this key, and never let it in again."""

@@ -19,7 +19,7 @@ IOREG = ("/usr/sbin/ioreg", "-r", "-c", "IOHIDSystem", "-d", "1")
 RUN_KEY = r"Software\Microsoft\Windows\CurrentVersion\Run"  # of the current user; Task Manager lists it as startup apps
 
 
-def since_system_input() -> float | None:
+def seconds_since_user_input() -> float | None:
     """Return the seconds since the last key press or mouse movement; None on Linux, or if it is unknown."""
     if sys.platform == "win32":
         return windows.seconds_since_input()

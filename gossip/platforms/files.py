@@ -131,7 +131,7 @@ def is_private(path: Path) -> bool:
     return not path.stat().st_mode & 0o077
 
 
-def privacy_advice(path: Path) -> str:
+def file_permission_advice(path: Path) -> str:
     """Return advice on how to hide a secret file from other users, or "" if it is private. Raises OSError.
 
     On Windows a copied file inherits its folder's access list. So on Windows this function restricts the access list

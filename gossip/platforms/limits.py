@@ -118,7 +118,7 @@ def available_memory(root: Path = ROOT) -> int:
     return min([psutil.virtual_memory().available, *_free_memory_in_cgroups(root)])
 
 
-def granted_memory(root: Path = ROOT) -> int:
+def memory_limit_bytes(root: Path = ROOT) -> int:
     """Return the total memory of this machine or container in bytes, whether it is free or not."""
     import psutil
 

@@ -46,7 +46,7 @@ def split(command: str) -> list[str]:
     return list(lexer)
 
 
-def as_typed(arguments: list[str]) -> list[str]:
+def repair_powershell_arguments(arguments: list[str]) -> list[str]:
     r"""Repair command-line arguments that PowerShell 5 has joined by mistake.
 
     PowerShell 5 tab-completes a folder as '.\my photos\', and passes it in double quotes. The final backslash escapes

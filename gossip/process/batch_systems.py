@@ -155,19 +155,19 @@ def resolve_batch_command(system: str, name: str) -> list[str]:
 # -- The job in which this process runs -------------------------------------------------------------------
 
 
-def without_stale_job_variables(variables: Mapping[str, str], is_elsewhere: bool = False) -> dict[str, str]:
+def without_stale_job_variables(variables: Mapping[str, str], runs_as_new_job: bool = False) -> dict[str, str]:
     """Return a command's environment without the variables of a batch job that the command will not run in.
 
     Otherwise a later srun or mpirun would try to attach to that job, which has ended by then.
 
     Args:
         variables: The command's environment variables.
-        is_elsewhere: The command gets a batch job of its own, so the variables are always removed.
+        runs_as_new_job: The command gets a batch job of its own, so the variables are always removed.
     """
     environment = dict(variables)
     for name, system in SYSTEMS.items():
         if system.job_id_variable in environment and (
-            is_elsewhere or not _is_enclosing_job(name, environment[system.job_id_variable])
+            runs_as_new_job or not _is_enclosing_job(name, environment[system.job_id_variable])
         ):
             environment = {name: value for name, value in environment.items() if not system.variables.match(name)}
     return environment

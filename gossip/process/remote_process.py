@@ -26,7 +26,7 @@ ALIVE = "alive"  # the heartbeat
 ALIVE_EVERY_S = 5.0
 # After a connection is lost, wait this long to be sure that the remote command has ended. It exceeds SILENCE_S +
 # GRACE_S.
-GONE_S = 50.0
+REMOTE_EXIT_WAIT_S = 50.0
 SSH_ERROR_STATUS = 255  # ssh's exit status for its own errors
 CONNECT_MAX_S = 15.0  # if ssh fails sooner than this, it never connected
 
@@ -87,7 +87,7 @@ def main(argv: Sequence[str]) -> int:
     started_at = time.perf_counter()
     status = process.wait()
     if status == SSH_ERROR_STATUS and time.perf_counter() > started_at + CONNECT_MAX_S:
-        time.sleep(GONE_S)  # callers rely on the remote command having ended when this returns
+        time.sleep(REMOTE_EXIT_WAIT_S)  # callers rely on the remote command having ended when this returns
     return status
 
 

@@ -26,7 +26,7 @@ from gossip.protocol.members.membership import Membership
 # while several nodes are being stopped together.
 GRACE_S = 1.0
 # If our last peers have ended the run, we try for this long to reach another member before we end the run too.
-FOLLOW_AFTER_S = 5.0
+END_WITH_PEERS_AFTER_S = 5.0
 
 
 class Isolation:
@@ -70,7 +70,7 @@ class Isolation:
         if self._is_linked:
             return self._on_linked(now)
         if was_linked and self._have_neighbours_ended(now):
-            self._end_run_at = now + FOLLOW_AFTER_S
+            self._end_run_at = now + END_WITH_PEERS_AFTER_S
         if self._end_run_at < math.inf:
             return []
         if self._membership.cut_off_from or (self._unlinked_since == math.inf and not takes_part):

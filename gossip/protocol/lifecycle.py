@@ -25,7 +25,7 @@ from gossip.protocol.interface.messages import MembersRequest, Phase
 from gossip.protocol.isolation import Isolation
 from gossip.protocol.members.member import TRAINED
 from gossip.protocol.members.membership import Membership
-from gossip.protocol.newcomers.joining import ENDED_FIRST, Joiner
+from gossip.protocol.newcomers.joining import RUN_ENDED_DURING_DOWNLOAD, Joiner
 from gossip.protocol.newcomers.resuming import Resuming, Source
 from gossip.protocol.run_state.checkpoint_timing import CheckpointTiming
 from gossip.protocol.run_state.commands import STOPPED, Commands
@@ -339,7 +339,7 @@ class Lifecycle:
         effects += self._choose_source(now)
         give_up_reason = self.joiner.give_up_reason(self.progress, now, self.commands.is_stopped)
         if has_run_ended and not self.has_state:
-            give_up_reason = ENDED_FIRST
+            give_up_reason = RUN_ENDED_DURING_DOWNLOAD
         can_fall_back = (self.settings.resumed or self.ignored.is_ignored) and not self.has_state
         if can_fall_back and (give_up_reason or self.resuming.is_left_alone(bool(self.links.up), now)):
             return effects + self._keep_own_state(now)

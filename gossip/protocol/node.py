@@ -463,7 +463,7 @@ class Node:
             with_projections=sends_projections and not pacing.is_measuring_link,
             projects_momentum=projects_momentum,
             with_square_means=has_same_optimizer and supports_square_means and pacing.shares_second_moments,
-            is_compact=self._supports_compact(peer) and pacing.saves_bytes,
+            is_compact=self._supports_compact(peer) and pacing.uses_compact_offers,
             budget=pacing.budget,
             turn=self.partners.turn_of(peer, self.links.up),
         )

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from gossip.data.class_names import same_class
 from gossip.data.images import Shape, read_image
-from gossip.data.previews import previews_beside
+from gossip.data.previews import open_previews
 from gossip.data.recipes import Recipe
 from gossip.data.sources.account import UNREADABLE
 from gossip.data.sources.opening import is_own_data, open_source
@@ -40,7 +40,7 @@ def previews_of(recipe: Recipe, data_dir: str, dataset: Dataset) -> Previews:
     manifest_file = find_local_file(recipe, recipe.files[0], data_dir) if recipe.files else None
     # Sample names are absent if chunks are missing or held-out.json is outdated. The indices would then not match.
     read_jpeg = (
-        previews_beside(manifest_file[1].parent if manifest_file else Path(data_dir).expanduser())
+        open_previews(manifest_file[1].parent if manifest_file else Path(data_dir).expanduser())
         if dataset.test_names
         else None
     )

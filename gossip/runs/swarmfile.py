@@ -17,7 +17,7 @@ import msgspec
 from gossip.errors import SpecError
 from gossip.platforms.files import read_file
 from gossip.protocol.interface.messages import Command, SwarmKey
-from gossip.protocol.run_state.swarm_keys import EARLIER_MAX, EarlierKey, SavedSwarmKeys
+from gossip.protocol.run_state.swarm_keys import EARLIER_KEYS_MAX, EarlierKey, SavedSwarmKeys
 from gossip.util.atomic_files import write_atomically
 from gossip.util.text import decode
 
@@ -105,7 +105,7 @@ class SwarmFile(msgspec.Struct, frozen=True, kw_only=True):
             self.history,
             began=key.sequence,
             signature=key.signature.hex(),
-            earlier=((self.swarm_key, self.history.began), *self.history.earlier)[:EARLIER_MAX],
+            earlier=((self.swarm_key, self.history.began), *self.history.earlier)[:EARLIER_KEYS_MAX],
             commands=(*self.history.commands, (ban.sequence, ban.name, ban.value, ban.signature.hex())),
         )
         return msgspec.structs.replace(self, swarm_key=key.key.hex(), history=history)

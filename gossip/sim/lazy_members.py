@@ -48,9 +48,9 @@ class AfterAuditTrainer(LazyTrainer):
     def _computes_step(self) -> bool:
         return self.steps < self._works_until
 
-    def show_work(self, number: int) -> Work | str:
+    def collect_audit_evidence(self, number: int) -> Work | str:
         self._works_until = self.steps + STEPS_AFTER_AUDIT
-        return super().show_work(number)
+        return super().collect_audit_evidence(number)
 
 
 class PausingTrainer(LazyTrainer):
@@ -65,8 +65,8 @@ class CopyingTrainer(LazyTrainer):
 
     other: Callable[[], Trainer]
 
-    def show_work(self, number: int) -> Work | str:
-        work = self.other().show_work(number)
+    def collect_audit_evidence(self, number: int) -> Work | str:
+        work = self.other().collect_audit_evidence(number)
         if isinstance(work, str):
             return work
         history_length = min(len(work.losses), self.steps)
@@ -82,8 +82,8 @@ class RandomTrainer(LazyTrainer):
         self.x[: self.model.dim] += (1e-4 * noise).astype(np.float32)
         return super().step()
 
-    def show_work(self, number: int) -> Work | str:
-        work = super().show_work(number)
+    def collect_audit_evidence(self, number: int) -> Work | str:
+        work = super().collect_audit_evidence(number)
         if isinstance(work, str):
             return work
         noise = np.random.default_rng(number).normal(size=work.gradient.size)

@@ -331,7 +331,7 @@ class Simulation:
 
     # -- Joins, crashes and partitions ---------------------------------------------------------------
 
-    def put_behind(self, name: str, router: Router) -> None:
+    def put_behind_router(self, name: str, router: Router) -> None:
         """Put a node behind a router of its own, before it starts. Nodes are named n0, n1 and so on."""
         self.swarm.network.routers.put(self.swarm.key_of(name), router)
 
@@ -367,7 +367,7 @@ class Simulation:
         self.swarm.network.places[key] = conditions.place(rng, number)
         router = conditions.router(rng)
         if router != Router.NONE and len(self.histories) > 1:
-            self.put_behind(name, router)
+            self.put_behind_router(name, router)
         timing = replace(self.timing, step_s=self.timing.step_s * conditions.slowness(rng))
         self.swarm.add(name, seeds, timing, self._workers, offset_s=rng.uniform(0, 1e4))
         self._join_partition(name)

@@ -31,7 +31,7 @@ from gossip.errors import SpecError, cause
 from gossip.models.layers import Layer, preset_layers, resolve_layers
 from gossip.platforms import shell
 from gossip.platforms.files import local_name
-from gossip.protocol.exchanging.momentum import momentum_refusal
+from gossip.protocol.exchanging.momentum import momentum_setting_error
 from gossip.spec.addresses import ADVERTISE_EXPECTED, ENDPOINT_EXPECTED, is_advertisable, is_listenable
 from gossip.spec.backbone_keys import image_layer_of, recipe_of_features, with_backbone_of, with_head
 from gossip.spec.initial_model import validate_initial_model
@@ -485,7 +485,7 @@ def _experiment(table: dict[str, Any], base_dir: Path | None = None, recipe: Rec
         raise SpecError('train.optimizer = "adamw": expected a learning_rate beside it, such as 0.001')
     if train.optimizer == "nesterov" and train.momentum == 0:
         raise SpecError("train.momentum = 0.0: expected a number above 0 with nesterov, such as 0.9; or sgd")
-    if refusal := momentum_refusal(sections["exchange"].momentum, train.shared_momentum, train.optimizer):
+    if refusal := momentum_setting_error(sections["exchange"].momentum, train.shared_momentum, train.optimizer):
         raise SpecError(f"exchange.momentum = {sections['exchange'].momentum!r}: {refusal}")
     if not is_listenable(node.listen):
         raise SpecError(f'node.listen = {node.listen!r}: expected {ENDPOINT_EXPECTED}; or "none"')

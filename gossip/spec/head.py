@@ -36,8 +36,8 @@ DECAY_MAX = 0.05
 
 # If each node trains on its own local photos, the run is limited by time instead of by samples. Early stopping is off
 # for the first minute, so that other nodes can join. The head converges within that minute.
-OWN_STEPS_PER_S = 20.0
-OWN_TIMING = {"time": "4 min", "early_stop_after": "1 min", "warmup": 0.04}
+LOCAL_DATA_STEPS_PER_S = 20.0
+LOCAL_DATA_TIMING = {"time": "4 min", "early_stop_after": "1 min", "warmup": 0.04}
 
 
 def suggested_head(recipe: Recipe, nodes: int) -> dict[str, dict[str, Any]]:
@@ -62,4 +62,4 @@ def suggested_head(recipe: Recipe, nodes: int) -> dict[str, dict[str, Any]]:
 
 def timing_for_local_data(has_time: bool) -> dict[str, Any]:
     """Return the [train] timing for members with their own photos. `has_time` means that the user set a duration."""
-    return {"steps_per_s": OWN_STEPS_PER_S} | ({} if has_time else OWN_TIMING)
+    return {"steps_per_s": LOCAL_DATA_STEPS_PER_S} | ({} if has_time else LOCAL_DATA_TIMING)

@@ -25,8 +25,8 @@ import numpy as np
 from msgspec import UNSET
 
 from gossip.backbones.catalog import BACKBONES, NONE, find_backbone
-from gossip.data.chunks import LABEL_BYTES, manifest_in
-from gossip.data.class_names import further_classes, match_labels, same_class
+from gossip.data.chunks import LABEL_BYTES, read_manifest_file
+from gossip.data.class_names import additional_classes, match_labels, same_class
 from gossip.data.recipes import Recipe
 from gossip.data.sources.arrays import from_arrays
 from gossip.data.sources.features import source_titles
@@ -212,7 +212,7 @@ def begin_with(
     prepared = prepare_founder_data(replace(local_data, backbone=backbone), classes)
     name = prepared.kind if local_data.path else local_data.short_name  # members must not see the file's name
     recipe = prepared.recipe
-    columns = manifest_in(prepared.folder).columns
+    columns = read_manifest_file(prepared.folder).columns
     form = Recipe(
         name=f"{name}-{recipe.name.rpartition('-')[2]}",
         format="float-own" if recipe.dtype == "float32" else "own",
@@ -224,7 +224,7 @@ def begin_with(
         test_samples=1,
         columns=columns or UNSET,
         label=prepared.label or UNSET,
-        formats=manifest_in(prepared.folder).formats,
+        formats=read_manifest_file(prepared.folder).formats,
         backbone=recipe.backbone,
         backbone_sha256=recipe.backbone_sha256,
     )
@@ -258,7 +258,7 @@ def prepare_founder_data(local_data: Own, classes: Sequence[str] = ()) -> Prepar
     original_source, cache_key = local_data.open("", classes, announce=True)
     schema = local_data.reading.schema
     if schema:
-        classes = [*schema.classes, *further_classes(classes, schema.classes)]
+        classes = [*schema.classes, *additional_classes(classes, schema.classes)]
     class_by_label = {label: label for label in (schema or original_source).classes}
     source = original_source
     # Publish class names as the user declared them, because an unusual spelling in the data could identify a sample.
@@ -267,7 +267,7 @@ def prepare_founder_data(local_data: Own, classes: Sequence[str] = ()) -> Prepar
         source = replace(
             original_source, items=[item._replace(label=class_by_label[item.label]) for item in original_source.items]
         )
-    extra_classes = classes if local_data.budget or schema else further_classes(classes, source.classes)
+    extra_classes = classes if local_data.budget or schema else additional_classes(classes, source.classes)
     all_classes = natural_sorted({*source.classes, *extra_classes})
     if len(all_classes) < 2:
         raise SpecError(
@@ -354,7 +354,7 @@ def _open_matching_prepared(folder: Path, recipe: Recipe) -> Prepared:
     """Open a prepared data set. Raises DataError unless it matches the swarm's recipe."""
     prepared = open_prepared(folder)
     actual = prepared.recipe
-    columns = manifest_in(prepared.folder).columns
+    columns = read_manifest_file(prepared.folder).columns
     expected = recipe.shape, recipe.dtype, recipe.classes, recipe.columns or (), recipe.backbone_sha256
     if (actual.shape, actual.dtype, actual.classes, columns, actual.backbone_sha256) != expected:
         raise DataError(f"{folder}: prepared in a different format than this swarm's; give the original data")
@@ -449,7 +449,7 @@ def serialise_shared_samples(dataset: Dataset, share: float) -> tuple[bytes, int
 
 def count_samples_by_class(prepared: Prepared) -> dict[str, int]:
     """Return the number of samples, including held-out samples, of each class that occurs."""
-    manifest = manifest_in(prepared.folder)
+    manifest = read_manifest_file(prepared.folder)
     counts = zip(manifest.classes, *manifest.counts.values(), strict=True)
     return {name: sum(split_counts) for name, *split_counts in counts if any(split_counts)}
 

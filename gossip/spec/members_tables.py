@@ -28,8 +28,8 @@ from gossip.data.sources.features import (
     is_category_feature,
     source_title,
 )
-from gossip.data.sources.losses import ambiguous_dates_heading, report_numbers, report_words
-from gossip.data.sources.new_rows import number_fields, without_word_codes
+from gossip.data.sources.losses import ambiguous_dates_heading, report_categories, report_numbers
+from gossip.data.sources.new_rows import blank_missing_codes, number_fields
 from gossip.data.sources.numerals import parse_numbers
 from gossip.data.sources.scaling import Column, constant_from_range, scale_rows
 from gossip.data.sources.schema import Field, ReadOptions
@@ -90,7 +90,7 @@ def without_rare_words(source: Source) -> Source:
         "columns whose values could identify rows, left out, since members would see them", *sorted(identifying_titles)
     )
     columns = tuple(candidates[index] for index in kept_indices)
-    source.diagnostics.forget_left_out({source_title(names[index], names) for index in kept_indices})
+    source.diagnostics.clear_left_out_warnings({source_title(names[index], names) for index in kept_indices})
     report_rare_words(source, columns)
     return replace(source, columns=columns, reader=Pixels(scale_rows(table[:, kept_indices], columns)))
 
@@ -100,7 +100,7 @@ def report_rare_words(source: Source, columns: Sequence[Column]) -> None:
     assert source.cells is not None
     names = [name for name, _, _ in columns]
     for title, texts in source.cells().items():
-        report_words(title, TableColumn(texts).words(source.fields[title]), names, source.diagnostics)
+        report_categories(title, TableColumn(texts).words(source.fields[title]), names, source.diagnostics)
 
 
 def _round_range(column: Column) -> Column:
@@ -230,13 +230,13 @@ def encode_rows_for_swarm(
     """
     assert recipe.columns
     row_by_row = options.is_private or options.schema is not None
-    cells = without_word_codes(select_cells(source, rows), recipe.columns, recipe.formats or ())
+    cells = blank_missing_codes(select_cells(source, rows), recipe.columns, recipe.formats or ())
     names = [feature for feature, _, _ in recipe.columns]
     fields = _merge_fields(source, cells, recipe, row_by_row=row_by_row)
     _convert_units(cells, fields, recipe, name)
     table = compute_named_features(names, cells, name, fields, row_by_row=options.schema is not None)
     warnings = source.diagnostics
-    warnings.forget_features()  # the swarm's recipe defines the features, not this table
+    warnings.clear_feature_warnings()  # the swarm's recipe defines the features, not this table
     for difference in differences(recipe.columns, cells, table, fields):
         if difference.kind != "was constant":
             _report_difference(difference, len(table), warnings)
@@ -267,7 +267,7 @@ def _report_difference(difference: Difference, row_count: int, warnings: DataDia
             f"columns whose dates cannot be {difference.expected} like the swarm's, read in the other order", column
         )
     elif difference.kind == "unknown word":
-        warnings.add_share(
+        warnings.add_row_warning(
             f"cells of {column} with a word that the swarm does not know, all treated alike",
             difference.cells,
             row_count,
@@ -275,11 +275,11 @@ def _report_difference(difference: Difference, row_count: int, warnings: DataDia
         if count > row_count / 2:
             warnings.add(MISMATCH_WARNING, f"{column}: the swarm's words are {difference.expected}")
     elif difference.kind == "missing":
-        warnings.add_share(
+        warnings.add_row_warning(
             f"missing cells of {column}, of which the swarm's first table had few or none", ["empty"] * count, row_count
         )
     elif difference.kind != "far out of range":
-        warnings.add_share(
+        warnings.add_row_warning(
             f"cells of {column} that are {difference.kind}, treated as missing", difference.cells, row_count
         )
     elif count >= max(OUTLIER_ROWS_MIN, OUTLIER_SHARE_MIN * row_count):

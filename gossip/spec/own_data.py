@@ -22,7 +22,7 @@ import msgspec
 import numpy as np
 
 from gossip.backbones.catalog import NONE
-from gossip.data.chunks import MANIFEST, RECIPE, manifest_in
+from gossip.data.chunks import MANIFEST, RECIPE, read_manifest_file
 from gossip.data.recipes import Recipe, read_recipe
 from gossip.data.sources.account import ROUTINE_REASONS, load_file_summary
 from gossip.data.sources.arrays import from_arrays
@@ -119,7 +119,7 @@ def refuse_options_for_prepared(folder: Path, reading: ReadOptions) -> None:
 def open_prepared(folder: Path) -> Prepared:
     """Open a prepared data set. Raises DataError or SpecError if its recipe or manifest cannot be read."""
     recipe = read_recipe(folder / RECIPE)
-    manifest = manifest_in(folder)
+    manifest = read_manifest_file(folder)
     warning_lines = (
         (folder / WARNINGS_FILE).read_text(encoding="utf-8").splitlines() if (folder / WARNINGS_FILE).is_file() else []
     )
@@ -378,7 +378,7 @@ def suggest_settings(data: Prepared, name: str, nodes: int = 4, init: Path | Non
 
 def _class_imbalance_settings(data: Prepared) -> dict[str, Any]:
     """Return the [train] settings that counter class imbalance, if there is any."""
-    samples = manifest_in(data.folder).counts["train"]
+    samples = read_manifest_file(data.folder).counts["train"]
     if not needs_weights(samples):
         return {}
     rarest = min(count for count in samples if count >= WEIGHTED_SAMPLES_MIN)

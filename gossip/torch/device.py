@@ -20,7 +20,7 @@ import torch
 
 from gossip.codec.interface import Blocks, Vector
 from gossip.kernels.blocks import BLOCK
-from gossip.mixing.device_model import SIGNS, SKETCH, SUMMED
+from gossip.mixing.device_model import SIGNS, SKETCH_SIZE, VALUES_PER_SKETCH_SUM
 from gossip.torch.adam import adam_moments
 from gossip.torch.blocks import PART_BLOCKS_MAX, Part, download, locate_blocks, upload, wait_for, with_rows_on
 from gossip.torch.tensors import Tensors, preserve_float64
@@ -84,7 +84,7 @@ class TorchModel:
             wait_for(device)
 
     def sketch(self, first: int, end: int, with_squares: bool = False) -> Vector:
-        result = np.zeros((end - first, SKETCH + 1 if with_squares else SKETCH), np.float32)
+        result = np.zeros((end - first, SKETCH_SIZE + 1 if with_squares else SKETCH_SIZE), np.float32)
         tensor_indices = np.flatnonzero((self._ends > first * BLOCK) & (self._starts < end * BLOCK)).tolist()
         for index, device in enumerate(dict.fromkeys(self._values(i).device for i in tensor_indices)):
             if index:  # sketches are linear, so the partial sketches from several devices can be summed
@@ -198,7 +198,9 @@ class TorchModel:
 
     def _sketch_on(self, device: torch.device, first: int, out: Vector) -> Vector:
         """Write to `out` the sketches of blocks from `first` on, as if all values on other devices were 0."""
-        scratch = torch.empty(min(len(out), PART_BLOCKS_MAX), SKETCH, SUMMED, dtype=torch.float32, device=device)
+        scratch = torch.empty(
+            min(len(out), PART_BLOCKS_MAX), SKETCH_SIZE, VALUES_PER_SKETCH_SUM, dtype=torch.float32, device=device
+        )
         for begin in range(0, len(out), SKETCHED_MAX):
             target = out[begin : begin + SKETCHED_MAX]
             sums = torch.empty(target.shape, dtype=torch.float32, device=device)
@@ -207,10 +209,10 @@ class TorchModel:
                 self._read_on(device, first + begin + row, rows.view(-1), self._values)
                 # Avoid a matrix product: with TensorFloat-32, its rounding error would exceed the small parameter
                 # changes that the sketch has to measure.
-                torch.sum(rows.mul_(self._signs(device)), 2, out=sums[row : row + PART_BLOCKS_MAX, :SKETCH])
-                if out.shape[1] > SKETCH:
+                torch.sum(rows.mul_(self._signs(device)), 2, out=sums[row : row + PART_BLOCKS_MAX, :SKETCH_SIZE])
+                if out.shape[1] > SKETCH_SIZE:
                     self._read_on(device, first + begin + row, rows.view(-1), self._squares)
-                    torch.sum(rows.view(-1, BLOCK), 1, out=sums[row : row + PART_BLOCKS_MAX, SKETCH])
+                    torch.sum(rows.view(-1, BLOCK), 1, out=sums[row : row + PART_BLOCKS_MAX, SKETCH_SIZE])
             if begin + SKETCHED_MAX < len(out):  # the last, blocking download also completes this copy
                 torch.from_numpy(target).copy_(sums, non_blocking=True)
             else:

@@ -48,7 +48,7 @@ class Batches:
         self._own_weights = self.weights if dataset.is_own and not dataset.is_given else None
         self._largest_class = int(np.bincount(dataset.train_labels).argmax()) if self._own_weights is not None else 0
         if isinstance(samples, ChunkSampler):
-            samples.draw_by(self._epoch_order)
+            samples.set_sample_order(self._epoch_order)
         self.sampler = (
             samples if isinstance(samples, ChunkSampler) else Sampler(samples, batch_max, order_seed, self._epoch_order)
         )

@@ -39,7 +39,7 @@ def build_experiment_model(experiment: Experiment, threads: int = 1) -> Model:
     )
 
 
-def lone_trainer(experiment: Experiment, dataset: Dataset, indices: NDArray[np.int64]) -> Trainer:
+def single_node_trainer(experiment: Experiment, dataset: Dataset, indices: NDArray[np.int64]) -> Trainer:
     """Build a single-node trainer for the training samples at `indices`, int64[m], regardless of their shards.
 
     All random numbers follow from the experiment's seed. Raises SpecError if this machine lacks the model file that the

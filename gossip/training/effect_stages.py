@@ -111,7 +111,7 @@ class EffectStages:
             ev.SetBatch: lambda e: [self._trainer_thread_stage(lambda: setattr(trainer, "batch", e.batch))],
             ev.SetPeriod: lambda e: [self._trainer_thread_stage(lambda: setattr(trainer, "period", e.every_steps))],
             ev.Evaluate: self._evaluate,
-            ev.TakeShared: lambda e: [self._trainer_thread_stage(lambda: trainer.take_shared(e.parcel))],
+            ev.TakeShared: lambda e: [self._trainer_thread_stage(lambda: trainer.add_shared_samples(e.parcel))],
             ev.PrepareAuditEvidence: self._prepare_audit_evidence,
         }
         if isinstance(trainer, Retaining):
@@ -282,7 +282,7 @@ class EffectStages:
             return ev.AuditEvidenceReady(effect.peer, effect.number, encode_work(work))
 
         return [
-            Stage(WorkerThread.TRAINER, lambda _: self._trainer.show_work(effect.number)),
+            Stage(WorkerThread.TRAINER, lambda _: self._trainer.collect_audit_evidence(effect.number)),
             Stage(WorkerThread.CODEC, encode),
         ]
 

@@ -112,7 +112,7 @@ class NodeTrainer(Protocol):
     def set_progress(self, progress: float, per_step: float) -> None:
         """Set the run's progress, 0 to 1, and how much it grows with each of our steps from now on."""
 
-    def take_shared(self, parcel: bytes) -> None:
+    def add_shared_samples(self, parcel: bytes) -> None:
         """Add samples that a peer shares to the training data. `parcel` is encoded like a chunk of a data set."""
 
     def evaluate(self, *, full: bool) -> Evaluation:
@@ -121,7 +121,7 @@ class NodeTrainer(Protocol):
     def compare_donors(self, donors: tuple[bytes, ...]) -> ev.DonorsCompared:
         """Compare the donors of a finished download by their held-out loss. See `ModelTransfer.compare_donors`."""
 
-    def show_work(self, number: int) -> Work | str:
+    def collect_audit_evidence(self, number: int) -> Work | str:
         """Return the evidence for audit `number`, or an `AuditEvidenceReady` refusal code.
 
         This takes about as long as a step.

@@ -27,7 +27,7 @@ from numpy.typing import NDArray
 from gossip.codec.projections import Tensor
 from gossip.codec.work import PARAMETERS_MAX, Work, audited_parameters
 from gossip.data.arriving import ArrivingData, ChunkSampler
-from gossip.data.chunks import Inputs, are_bounded, dtype_of, samples_in
+from gossip.data.chunks import Inputs, are_bounded, decode_chunk_samples, dtype_of
 from gossip.data.sampler import Sampler
 from gossip.data.store import Dataset
 from gossip.errors import DataError
@@ -262,7 +262,7 @@ class Trainer:
         If the loss is not finite, x is overwritten with NaN. `broke_at` then names the layer that caused it, if the
         model supports this diagnosis.
         """
-        self._find_common_gradient()
+        self._update_common_gradient()
         images, labels = self.batches.next(self.batch, self.steps)
         loss = self._loss_and_grad(images, labels)
         if self.policy.on_own_loss(loss, self.x, self.store.ref):
@@ -313,7 +313,7 @@ class Trainer:
                 momentum[:] = 0.0
             self.policy.on_new_state()
 
-    def _find_common_gradient(self) -> None:
+    def _update_common_gradient(self) -> None:
         """Give the policy a gradient on the common samples, if it wants one."""
         if self.common is None or not self.policy.wants_gradient(self.steps, self.common.batches):
             return
@@ -419,13 +419,13 @@ class Trainer:
         labels = self._probe_labels[::stride]
         return self.model.evaluate(x, np.ascontiguousarray(images), np.ascontiguousarray(labels))
 
-    def take_shared(self, parcel: bytes) -> None:
+    def add_shared_samples(self, parcel: bytes) -> None:
         """Use samples that a peer shares, for training and for judging peers. `parcel` is encoded like a chunk."""
         own_images = self._dataset.train_images
-        images, labels = samples_in(parcel, own_images.shape[1:], dtype_of(own_images))
+        images, labels = decode_chunk_samples(parcel, own_images.shape[1:], dtype_of(own_images))
         classes = self.model.classes if isinstance(self.model, Layered) else 0
         if isinstance(self._dataset, Dataset) and len(labels) and labels.max() < classes and are_bounded(images):
-            self._dataset = self._dataset.with_more(images, labels)
+            self._dataset = self._dataset.with_extra_samples(images, labels)
             self.batches.take(self._dataset, len(labels))
             # Balance the classes as their owner does in training, or its updates would seem harmful.
             rows = np.arange(len(labels))
@@ -440,7 +440,7 @@ class Trainer:
             ):
                 self._use_common_samples(common_samples)
 
-    def show_work(self, number: int) -> Work | str:
+    def collect_audit_evidence(self, number: int) -> Work | str:
         """Return the evidence for audit `number`, or an `AuditEvidenceReady` refusal code.
 
         This takes about as long as a step.

@@ -105,7 +105,7 @@ class _TinyModel:
 
     def shared_step(self) -> None:
         model, x, gradient = self._model()
-        model.loss_and_grad_by_team(x, self._images, self._labels, gradient)
+        model.loss_and_grad_multithreaded(x, self._images, self._labels, gradient)
 
     def evaluate(self) -> None:
         model, x, _ = self._model()

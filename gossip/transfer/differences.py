@@ -20,7 +20,7 @@ from gossip.codec.fragment import blocks_in
 from gossip.codec.interface import Blocks, Vector
 from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
 from gossip.protocol.interface.messages import FragmentRequest, Purpose
-from gossip.transfer.files import ModelForm, Read, Snapshot
+from gossip.transfer.files import ModelStorageFormat, Read, Snapshot
 
 # The largest rounding error of a download, as a share of the weights' rms. The loss grows with its square.
 NOISE_SHARE = 0.004
@@ -33,7 +33,7 @@ FINE_BITS = 2
 DISTANCE_SHARE = 0.09
 
 
-def starting_weights(form: ModelForm, read: Read, folder: Path, layout: int) -> Snapshot:
+def starting_weights(form: ModelStorageFormat, read: Read, folder: Path, layout: int) -> Snapshot:
     """Return the weights with which this member first joined. If the folder has none, save the current ones.
 
     Args:

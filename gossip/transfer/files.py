@@ -29,7 +29,7 @@ DISK_FULL_ADVICE = "free some space, or give join another folder"
 Read = Callable[[Blocks], Vector]  # reads consecutive blocks of a model as float32[n, BLOCK]
 
 
-class ModelForm(NamedTuple):
+class ModelStorageFormat(NamedTuple):
     """A model's size and dtype, as needed to store and encode it."""
 
     blocks: int
@@ -44,7 +44,7 @@ class ModelForm(NamedTuple):
 class Snapshot:
     """A copy of a model's values in a file, as little-endian float32 or bfloat16. Any thread may read it."""
 
-    def __init__(self, form: ModelForm, read: Read, path: Path) -> None:
+    def __init__(self, form: ModelStorageFormat, read: Read, path: Path) -> None:
         """Write the file, unless a complete one exists. Raises SpecError if it cannot be written."""
         self.form = form
         self.path = path

@@ -21,7 +21,7 @@ from rich.text import Text
 
 from gossip.history import (
     GONE,
-    OWN_COPIES,
+    LOCAL_MODELS_NOTE,
     Event,
     NodeHistory,
     abbreviate_names,
@@ -87,7 +87,7 @@ class SwarmView:
         bar.add_row("swarm", ProgressBar(total=1.0, completed=self.progress, width=bar_width), text)
         yield bar
         if self.has_local_accuracies:
-            yield Text(f"  accuracy: {OWN_COPIES}", style="dim")
+            yield Text(f"  accuracy: {LOCAL_MODELS_NOTE}", style="dim")
         yield from (Text("  " + note, style="dim") for note in self.notes)
 
     @property

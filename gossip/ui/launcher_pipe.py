@@ -16,7 +16,7 @@ ESSENTIAL_EVENTS = ("ticket", "started", "ready", "training", "command", "evalua
 WAITING_BYTES_MAX = 1 << 20
 
 
-class FollowedConsole:
+class LauncherPipeConsole:
     """The console of a node that a launcher has started. It writes only events to standard output.
 
     A launcher that does not read, for instance because it is suspended with Ctrl-Z, never blocks its nodes. While the
@@ -29,7 +29,7 @@ class FollowedConsole:
         self._buffer = bytearray()  # bytes that the pipe has not accepted yet
         self._missed = 0
 
-    def __enter__(self) -> FollowedConsole:
+    def __enter__(self) -> LauncherPipeConsole:
         self._pipe = PipeWriter(self._fd)
         return self
 

@@ -7,4 +7,4 @@ Stored models depend on them, so they never change.
 # REACH gives outliers more weight. A smaller REACH loses resolution for a participant whose data lie outside the
 # typical range.
 REACH = 3.0
-SHARE_MAX = 1e9  # scaled values are clipped to this magnitude before squashing, to keep them finite
+SCALED_VALUE_MAX = 1e9  # scaled values are clipped to this magnitude before squashing, to keep them finite

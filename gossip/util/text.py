@@ -19,7 +19,7 @@ DEPTH_MAX = 64  # limit on the nesting of tables and lists; typical files reach 
 KEY_PARTS_MAX = 64  # limit on the parts of a dotted key such as train.batch
 
 # UTF-32 comes before UTF-16, because its byte-order mark begins with UTF-16's.
-_BYTE_ORDER_MARKS = (
+BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF8, "utf-8"),
     (codecs.BOM_UTF32_LE, "utf-32-le"),
     (codecs.BOM_UTF32_BE, "utf-32-be"),
@@ -67,7 +67,7 @@ def decode(data: bytes) -> str:
     Raises:
         ValueError: If the encoding is wrong. The message names the line, and is meant to follow the file's name.
     """
-    encoding, mark = next(((name, mark) for mark, name in _BYTE_ORDER_MARKS if data.startswith(mark)), ("utf-8", b""))
+    encoding, mark = next(((name, mark) for mark, name in BYTE_ORDER_MARKS if data.startswith(mark)), ("utf-8", b""))
     if not mark and b"\0" in data[:2]:  # the first character is ASCII, so one of its two bytes in UTF-16 is 0
         encoding = "utf-16-be" if data[:1] == b"\0" else "utf-16-le"
     data = data[len(mark) :]

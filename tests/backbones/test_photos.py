@@ -25,7 +25,7 @@ from gossip.backbones.catalog import BACKBONES
 from gossip.backbones.extractor import Extractor
 from gossip.commands.data import suggest_experiment
 from gossip.data import images
-from gossip.data.previews import previews_beside
+from gossip.data.previews import open_previews
 from gossip.data.sources.opening import open_source
 from gossip.data.store import load_dataset
 from gossip.errors import DataError, GossipError, SpecError
@@ -124,7 +124,7 @@ def test_previews_match_held_out_photos_and_unreadable_ones_are_reported(folder:
         (folder / "red" / f"cut{number}.jpg").write_bytes((folder / "red" / f"0-{number}.jpg").read_bytes()[:700])
     prepared = plan_preparation(folder, backbone="tiny").run()
     assert "cannot be read, left out: 6" in prepared.warning_lines[0]
-    preview = previews_beside(prepared.folder)
+    preview = open_previews(prepared.folder)
     for number, label in enumerate(load_dataset(prepared.recipe, str(prepared.folder)).test_labels):
         colour = np.asarray(Image.open(io.BytesIO(preview(number)))).mean(axis=(0, 1))
         assert ("red", "green", "blue")[colour.argmax()] == prepared.recipe.classes[label]

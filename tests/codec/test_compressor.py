@@ -20,7 +20,7 @@ from gossip.codec.offer import MODEL_BLOCKS_MAX
 from gossip.errors import PeerError, SpecError
 from gossip.kernels.blocks import BLOCK
 from gossip.kernels.optimizer import SEGMENT, TRAINED
-from gossip.mixing.array_store import ArrayStore, PlainMoments
+from gossip.mixing.array_store import ArrayStore, ExternalOptimizerState
 from gossip.mixing.config import PolicyConfig
 from gossip.mixing.frozen import Frozen
 from gossip.mixing.policy import ExchangePolicy
@@ -61,7 +61,7 @@ class Endpoint:
     def __init__(self, codec: Codec, seed: int, blocks: int = 4, has_momentum: bool = False, **options: Any) -> None:
         self.x = np.ones(blocks * BLOCK, np.float32)
         step = np.random.default_rng(seed).standard_normal(self.x.size, np.float32) / 10
-        self.store = ArrayStore(self.x, PlainMoments(step if has_momentum else None), **options)
+        self.store = ArrayStore(self.x, ExternalOptimizerState(step if has_momentum else None), **options)
         config = PolicyConfig(rule=Rule(codec=codec))
         self.replica: Any = Replica(self.store, seed, config)
         self.policy = self.replica.policy = RecordingPolicy(self.store.layout, config)

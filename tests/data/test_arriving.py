@@ -148,11 +148,11 @@ def test_load_reports_deleted_chunks() -> None:
 def test_chunks_are_appended_in_order_of_arrival() -> None:
     data = ArrivingData(make_manifest(3, 4), (0.5,), 1e9)
     assert len(data.test_labels) == 0
-    data.add_tests(5, chunk_content(5))
-    data.add_tests(3, chunk_content(3))
+    data.add_test_chunk(5, chunk_content(5))
+    data.add_test_chunk(3, chunk_content(3))
     assert data.test_images[[0, ROWS], 0, 0, 0].tolist() == [5, 3]
     with pytest.raises(DataError, match="holds the label 9, expected 0 to 4"):
-        data.add_tests(4, chunk_content(4)[: ROWS * 4] + np.full(ROWS, 9, "<u2").tobytes())
+        data.add_test_chunk(4, chunk_content(4)[: ROWS * 4] + np.full(ROWS, 9, "<u2").tobytes())
 
 
 def open_chunk_files(cache: Path, *urls: str) -> ChunkFiles:

@@ -13,7 +13,7 @@ import pytest
 from PIL import Image
 
 from gossip.commands.own import data_for_joining
-from gossip.data.class_names import further_classes, match_labels, same_class
+from gossip.data.class_names import additional_classes, match_labels, same_class
 from gossip.data.sources.opening import open_source
 from gossip.data.sources.schema import INFER
 from gossip.errors import DataError
@@ -124,12 +124,12 @@ def test_typing_errors_and_equal_numbers_are_proposed() -> None:
 def test_distinct_local_labels_are_not_merged(name: str, other: str) -> None:
     matches = match_labels([name, other], [name, "z"], {})
     assert (matches.names, matches.unsure) == ({name: name}, {other: ""})
-    assert further_classes([name, other], [name, "z"]) == [other]
+    assert additional_classes([name, other], [name, "z"]) == [other]
 
 
 def test_folders_that_differ_in_case_are_one_class() -> None:
     assert match_labels(["Cat", "cat "], ["cat", "fox"], {}).names == {"Cat": "cat", "cat ": "cat"}
-    assert further_classes(["Cats", "fox"], ["cat"]) == ["fox"]
+    assert additional_classes(["Cats", "fox"], ["cat"]) == ["fox"]
 
 
 def test_hyphen_is_significant_if_classes_differ_by_symbols() -> None:

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 from loopback import closed_port
 
-from gossip.data.download import RETRY_DELAYS_S, Part, download
+from gossip.data.download import RETRY_DELAYS_S, PartialDownload, download
 from gossip.data.recipes import RecipeFile
 from gossip.errors import DataError
 
@@ -189,7 +189,7 @@ def test_persistently_busy_server_is_abandoned(server: Server, fetch: Downloader
 
 
 def test_two_concurrent_failed_downloads_leave_no_folder(tmp_path: Path) -> None:
-    parts = [Part(tmp_path / "cache" / name) for name in ("a.part", "b.part")]
+    parts = [PartialDownload(tmp_path / "cache" / name) for name in ("a.part", "b.part")]
     for part in parts:
         part.close()
     assert not list(tmp_path.iterdir())

@@ -62,7 +62,7 @@ class FakeNetwork:
     def derived_secret(self, purpose: bytes) -> bytes:
         return b"from the node's key"
 
-    def meeting_problem(self, timeout_s: float) -> str:
+    def wait_for_registration(self, timeout_s: float) -> str:
         return self.problem
 
     def mapping(self, port: int, on_change: Callable[[str], None], secret: bytes) -> FakeNetwork:

@@ -15,7 +15,7 @@ import numpy as np
 from gossip.codec.answer import Answer
 from gossip.codec.offer import Offer
 from gossip.kernels.blocks import BLOCK
-from gossip.mixing.array_store import ArrayStore, PlainMoments
+from gossip.mixing.array_store import ArrayStore, ExternalOptimizerState
 from gossip.mixing.config import DEFAULT_POLICY, PolicyConfig
 from gossip.mixing.device_store import DeviceStore
 from gossip.mixing.replica import Exchanged, Outgoing, Replica, exchange
@@ -57,7 +57,7 @@ NewStore = Callable[[np.ndarray, int, Adam | None], ParameterStore]
 
 
 def array_store(x: np.ndarray, seed: int, adam: Adam | None) -> ArrayStore:
-    optimizer = PlainMoments(squares=adam and adam.squares)
+    optimizer = ExternalOptimizerState(squares=adam and adam.squares)
     if adam:
         optimizer.second_moments = SecondMoments(adam.squares, adam.means, lower_bound_factor(BETAS, STEPS))
     return ArrayStore(x, optimizer)

@@ -14,7 +14,7 @@ import pytest
 
 from gossip.codec.offer import SLICE_BLOCKS
 from gossip.kernels.blocks import BLOCK
-from gossip.mixing.array_store import ArrayStore, PlainMoments
+from gossip.mixing.array_store import ArrayStore, ExternalOptimizerState
 from gossip.mixing.regions import Regions
 from gossip.mixing.replica import Replica
 
@@ -34,7 +34,7 @@ def offered_block(replica: Replica, movement: np.ndarray) -> int:
 
 
 def test_sgd_prefers_a_block_with_large_gradients() -> None:
-    replica = Replica(ArrayStore(by_block(1, 1, 1, 1), PlainMoments(by_block(1, 5, 1, 1))))
+    replica = Replica(ArrayStore(by_block(1, 1, 1, 1), ExternalOptimizerState(by_block(1, 5, 1, 1))))
     assert offered_block(replica, by_block(0.3, 0.2, 0.1, 0.1)) == 1
 
 

@@ -75,7 +75,7 @@ def test_harmful_update_is_reverted_once_peers_have_shared_samples() -> None:
         assert is_accepted(b"bad", 2.0)
         rows = np.isin(data.train_labels, digits)
         peer_data = replace(data, train_images=data.train_images[rows], train_labels=data.train_labels[rows])
-        trainer.take_shared(serialise_shared_samples(peer_data, 0.1)[0])
+        trainer.add_shared_samples(serialise_shared_samples(peer_data, 0.1)[0])
     assert not is_accepted(b"bad", 2.0)
     np.testing.assert_allclose(trainer.x, start, atol=1e-5)
     assert is_accepted(b"honest", 1e-4)

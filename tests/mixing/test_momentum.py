@@ -17,7 +17,7 @@ from gossip.codec.offer import encode_offer
 from gossip.data.recipes import find_recipe
 from gossip.data.store import Dataset, load_dataset
 from gossip.kernels.blocks import BLOCK
-from gossip.mixing.array_store import ArrayStore, PlainMoments
+from gossip.mixing.array_store import ArrayStore, ExternalOptimizerState
 from gossip.mixing.replica import Incoming
 from gossip.models.layers import preset_layers, resolve_layers
 from gossip.models.model import build_model
@@ -34,7 +34,7 @@ START = np.random.default_rng(0).normal(size=DIM)
 def member(seed: int, has_momentum: bool = True) -> Member:
     """Return a member with random momentum. It uses `ArrayStore`, because `DeviceStore` does not exchange momentum."""
     momentum = np.random.default_rng([2, seed]).normal(size=DIM).astype(np.float32) if has_momentum else None
-    new_member = Member(lambda x, *_: ArrayStore(x, PlainMoments(momentum)), START, seed)
+    new_member = Member(lambda x, *_: ArrayStore(x, ExternalOptimizerState(momentum)), START, seed)
     new_member.step(0.01)
     return new_member
 

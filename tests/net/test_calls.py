@@ -37,7 +37,7 @@ def point() -> Iterator[MeetingPoint]:
 def registered_node(make_node: MakeNode, point: MeetingPoint) -> LoopbackNode:
     node = make_node(listens=False)
     node.register_at([f"127.0.0.1:{point.port}"])
-    assert node.meeting_problem(TIMEOUT_S) == ""
+    assert node.wait_for_registration(TIMEOUT_S) == ""
     return node
 
 
@@ -88,7 +88,7 @@ def test_punched_link_survives_meeting_point_shutdown(make_node: MakeNode, monke
             a = make_node()
             b = registered_node(make_node, point)
             call(a, b)
-        poll_until(lambda: b.meeting_problem(0), a, b)
+        poll_until(lambda: b.wait_for_registration(0), a, b)
         a.send(b.key, [b"hello"], "membership")
         poll_until(lambda: b.events_of_type(FramesReceived), a, b)
     finally:
@@ -136,7 +136,7 @@ def test_relayed_flood_is_charged_to_caller_address(
     a = make_node()
     b = registered_node(make_node, point)
     call(a, b)
-    b.on_useless(a.key, "TOO_LARGE", 10**9)  # report 1 GB of junk from `a`, which exceeds its flood limit
+    b.on_discarded_message(a.key, "TOO_LARGE", 10**9)  # report 1 GB of junk from `a`, which exceeds its flood limit
     poll_until(lambda: a.events_of_type(LinkDown), a, b)
     guard = b._context.guard
     now = b._clock()
@@ -174,17 +174,17 @@ def test_node_registers_again_after_meeting_point_restart(make_node: MakeNode, m
     monkeypatch.setattr(client, "RETRY_FIRST_S", 0.02)
     with MeetingPoint(0, host="127.0.0.1") as first:
         b = registered_node(make_node, first)
-    poll_until(lambda: b.meeting_problem(0), b)
-    assert f"the meeting point 127.0.0.1:{first.port} cannot be reached" in b.meeting_problem(0)
+    poll_until(lambda: b.wait_for_registration(0), b)
+    assert f"the meeting point 127.0.0.1:{first.port} cannot be reached" in b.wait_for_registration(0)
     with MeetingPoint(first.port, host="127.0.0.1"):
-        assert b.meeting_problem(TIMEOUT_S) == "" and not b.meeting_outages()
+        assert b.wait_for_registration(TIMEOUT_S) == "" and not b.meeting_outages()
         call(make_node(), b)
 
 
 def test_one_working_meeting_point_is_enough(make_node: MakeNode, point: MeetingPoint) -> None:
     node = make_node()
     node.register_at([closed_address(), f"127.0.0.1:{point.port}"])
-    assert node.meeting_problem(TIMEOUT_S) == ""
+    assert node.wait_for_registration(TIMEOUT_S) == ""
     poll_until(node.meeting_outages, node)
     assert node.meeting_outages() == {closed_address(): "connection refused"}
 

@@ -1,7 +1,7 @@
 """Tests that flood control blocks abusive peers, and tolerates the occasional errors of healthy ones.
 
 Each peer's public key and each IP address has a budget of CPU time. New connections and discarded messages
-(`on_useless`) are charged to it.
+(`on_discarded_message`) are charged to it.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def seconds_until_blocked(
 def test_flood_is_blocked_within_ten_seconds(wire_bytes: int, parts: int, per_s: int) -> None:
     guard = FloodGuard()
     blocked_after_s = seconds_until_blocked(
-        guard, lambda: guard.on_useless(PEER, "TOO_LARGE", wire_bytes, parts), per_s
+        guard, lambda: guard.on_discarded_message(PEER, "TOO_LARGE", wire_bytes, parts), per_s
     )
     assert blocked_after_s is not None and blocked_after_s < 10
 
@@ -57,14 +57,16 @@ def test_flood_is_blocked_within_ten_seconds(wire_bytes: int, parts: int, per_s:
 def test_peer_with_other_version_is_not_blocked() -> None:
     """Another version may add a field to membership messages, so that all its probes and answers fail to decode."""
     guard = FloodGuard()
-    assert seconds_until_blocked(guard, lambda: guard.on_useless(PEER, "DECODE_FAILED", 1_000), per_s=20) is None
+    assert (
+        seconds_until_blocked(guard, lambda: guard.on_discarded_message(PEER, "DECODE_FAILED", 1_000), per_s=20) is None
+    )
 
 
 def test_messages_in_flight_at_hang_up_are_not_a_flood() -> None:
     guard = FloodGuard()
     size = message_bytes([bytes(HEADER_BYTES_MAX), bytes(BODY_BYTES_MAX)])
     for _ in range(QUEUE_MESSAGES):
-        guard.on_useless(PEER, "NOT_ADMITTED", size, 2)
+        guard.on_discarded_message(PEER, "NOT_ADMITTED", size, 2)
     assert not guard.peers_to_cut_off(0.0)
 
 
@@ -139,7 +141,7 @@ def test_many_nodes_behind_one_address_join_despite_refused_offers() -> None:
     while waiting and now < 180.0:
         waiting -= sum(guard.allows_link(HOST, now) for _ in range(waiting if now % 3 == 0 else 0))
         for key in keys:
-            guard.on_useless(key, "UNWANTED", 26_000)
+            guard.on_discarded_message(key, "UNWANTED", 26_000)
         assert not guard.peers_to_cut_off(now)
         now += 1.0
     assert not waiting

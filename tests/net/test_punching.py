@@ -145,7 +145,7 @@ def test_punch_from_banned_key_is_ignored(make_node: MakeNode, proxy: PunchProxy
 def test_flood_over_a_punched_link_is_cut_off(make_node: MakeNode, proxy: PunchProxy) -> None:
     a, b = make_node(), make_node()
     punch(a, b, proxy)
-    b.on_useless(a.key, "TOO_LARGE", 10**9)  # report 1 GB of junk from `a`, which exceeds its flood limit
+    b.on_discarded_message(a.key, "TOO_LARGE", 10**9)  # report 1 GB of junk from `a`, which exceeds its flood limit
     poll_until(lambda: a.events_of_type(LinkDown) and is_idle(b), a, b)
     assert [event.peer for event in b.events_of_type(PeerCutOff)] == [a.key]
 
@@ -153,8 +153,8 @@ def test_flood_over_a_punched_link_is_cut_off(make_node: MakeNode, proxy: PunchP
 def test_endless_message_over_a_punched_link_is_noticed(
     make_node: MakeNode, proxy: PunchProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if tcp.missing_guards():
-        pytest.skip(tcp.missing_guards())
+    if tcp.flood_protection_warning():
+        pytest.skip(tcp.flood_protection_warning())
     a, b = make_node(), make_node()
     punch(a, b, proxy)
     monkeypatch.setattr(tcp, "received_bytes", lambda _: 2 * tcp.BACKLOG_BYTES_MAX)

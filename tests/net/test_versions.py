@@ -91,7 +91,7 @@ class Member:
             workers=self,
             ledger=Ledger(),
             observe=lambda name, fields: self.events.append(name),
-            on_useless=lambda peer, code, wire_bytes: self.penalty_codes.append(code),
+            on_discarded_message=lambda peer, code, wire_bytes: self.penalty_codes.append(code),
         )
         self.engine.start()
 

@@ -94,8 +94,13 @@ def test_volunteer_command_installs_and_removes_windows_startup_app(
 
 def test_as_typed_repairs_powershell_folder_completion(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shell, "IS_WINDOWS", True)
-    assert shell.as_typed(["train", f'{tmp_path}" --nodes 2']) == ["train", str(tmp_path), "--nodes", "2"]
-    assert shell.as_typed(["--label", '12" disc']) == ["--label", '12" disc']
+    assert shell.repair_powershell_arguments(["train", f'{tmp_path}" --nodes 2']) == [
+        "train",
+        str(tmp_path),
+        "--nodes",
+        "2",
+    ]
+    assert shell.repair_powershell_arguments(["--label", '12" disc']) == ["--label", '12" disc']
 
 
 def test_startup_app_tries_again_until_it_is_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

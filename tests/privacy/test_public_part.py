@@ -20,7 +20,7 @@ import numpy as np
 import pytest
 
 import gossip
-from gossip.apps.directory.publishing import curve_of
+from gossip.apps.directory.publishing import published_accuracy_curve
 from gossip.data.sources.opening import open_source
 from gossip.data.sources.schema import ReadOptions
 from gossip.data.sources.stability import UnstableGuessError
@@ -193,7 +193,7 @@ def test_published_curve_omits_accuracy_on_real_samples() -> None:
         {"event": "started"},
     ]
     run.events.write_text("".join(json.dumps({"t": t, "node": "a", **event}) + "\n" for t, event in enumerate(events)))
-    assert [accuracy for _, accuracy in curve_of(run)] == [0.9]
+    assert [accuracy for _, accuracy in published_accuracy_curve(run)] == [0.9]
 
 
 @pytest.mark.parametrize("record", [None, {"weight": 1, "label": "a"}, {"bp 1": 1, "label": "a"}])

@@ -26,7 +26,7 @@ from gossip.protocol.chunks.shared_samples import SharedSamples, parcel_digest
 from gossip.protocol.interface.messages import SharedList
 from gossip.spec.members_data import Own, begin_with, in_form, prepare_founder_data
 from gossip.spec.private_data import read_guarantee
-from gossip.training.building import build_experiment_model, lone_trainer
+from gossip.training.building import build_experiment_model, single_node_trainer
 from tests.backbones.tiny_backbone import write_photos
 from tests.privacy.patients import write_patients
 
@@ -47,7 +47,7 @@ def test_model_trained_on_synthetic_rows_classifies_real_rows() -> None:
     assert ranges["fever"] == pytest.approx((36, 40), abs=1)
     assert "age is missing" in ranges
     data = load_dataset(experiment.recipe, experiment.node.data_dir)
-    trainer = lone_trainer(experiment, data, np.arange(len(data.train_labels)))
+    trainer = single_node_trainer(experiment, data, np.arange(len(data.train_labels)))
     trainer.set_progress(0.0, 1 / 500)
     for _ in range(500):
         trainer.step()

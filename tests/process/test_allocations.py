@@ -40,6 +40,6 @@ def test_variables_of_the_enclosing_job_are_kept_while_it_runs(
     for name, value in job_variables.items():
         monkeypatch.setenv(name, value)
     assert without_stale_job_variables(job_variables | USER_SETTINGS) == job_variables | USER_SETTINGS
-    assert without_stale_job_variables(job_variables | USER_SETTINGS, is_elsewhere=True) == USER_SETTINGS
+    assert without_stale_job_variables(job_variables | USER_SETTINGS, runs_as_new_job=True) == USER_SETTINGS
     (tmp_path / "over").touch()
     assert without_stale_job_variables(job_variables | USER_SETTINGS) == USER_SETTINGS

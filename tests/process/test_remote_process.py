@@ -10,7 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from gossip.process.remote_process import GONE_S, GRACE_S, SILENCE_S, SSH_ERROR_STATUS, supervised_shell_line
+from gossip.process.remote_process import (
+    GRACE_S,
+    REMOTE_EXIT_WAIT_S,
+    SILENCE_S,
+    SSH_ERROR_STATUS,
+    supervised_shell_line,
+)
 from harness.live.processes import is_running, wait_until
 
 # Debian without bash has a shell without `read -t`; macOS has bash, and no setsid.
@@ -70,8 +76,8 @@ def test_supervisor_stops_the_command_gracefully(tools: Path, trigger: str) -> N
 def test_lost_connection_is_reported_only_once_the_host_has_ended_the_command() -> None:
     """Otherwise `gossip queue` could start another job on the host while the previous command is still running."""
     # The wait after a lost connection must cover the host's heartbeat timeout and its grace period.
-    assert GONE_S > SILENCE_S + GRACE_S
-    code = "from gossip.process import remote_process as rp; rp.CONNECT_MAX_S, rp.GONE_S = 0, 0.3; import time; "
+    assert REMOTE_EXIT_WAIT_S > SILENCE_S + GRACE_S
+    code = "from gossip.process import remote_process as rp; rp.CONNECT_MAX_S, rp.REMOTE_EXIT_WAIT_S = 0, 0.3; import time; "
     code += "began = time.perf_counter(); "
     code += f"print(rp.main(['sh', '-c', 'exit {SSH_ERROR_STATUS}']), time.perf_counter() - began >= 0.3)"
     assert subprocess.check_output([sys.executable, "-c", code], text=True).split() == [str(SSH_ERROR_STATUS), "True"]

@@ -15,9 +15,9 @@ from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import FragmentRequest, PayloadKind, Phase, Refusal, State, Status, Update
 from gossip.protocol.members.membership import Membership
 from gossip.protocol.newcomers.donating import (
-    FOR_ONE_MAX,
     JOINERS_MAX,
     SERVING_MAX,
+    SERVING_PER_JOINER_MAX,
     SLOT_IDLE_S,
     SUGGESTED_DONORS_MAX,
     Donor,
@@ -66,7 +66,7 @@ def test_donor_limits_concurrent_newcomers_and_requests(donor: Donor) -> None:
     joiners = serve(donor, JOINERS_MAX)
     assert refusal(donor.on_request(key(200), FragmentRequest(1), True, 0.0)).code == "BUSY"
     for joiner in joiners:
-        for index in range(1, FOR_ONE_MAX):
+        for index in range(1, SERVING_PER_JOINER_MAX):
             assert donor.on_request(joiner, FragmentRequest(index), True, 0.0) == [ev.ReadFragment(joiner, index)]
         assert refusal(donor.on_request(joiner, FragmentRequest(9), True, 0.0)).code == "BUSY"
     assert len(donor.serving) == SERVING_MAX

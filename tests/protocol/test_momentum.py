@@ -11,7 +11,7 @@ import random
 import pytest
 
 from gossip.protocol.exchanging.exchange import Exchanges
-from gossip.protocol.exchanging.momentum import momentum_refusal, momentum_steps_max
+from gossip.protocol.exchanging.momentum import momentum_setting_error, momentum_steps_max
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import FEATURES, Feature, Greeting, Header, PayloadKind, Phase
 from gossip.protocol.node import Node, NodeSettings
@@ -40,9 +40,9 @@ def test_auto_averages_no_momentum_without_scaled_rate() -> None:
 
 
 def test_setting_on_is_refused_for_optimizer_without_momentum() -> None:
-    assert "train.momentum = 0" in momentum_refusal("on", momentum=0.0)
-    assert "adamw keeps moments" in momentum_refusal("on", momentum=0.0, optimizer="adamw")
-    assert not any(momentum_refusal(*args) for args in (("auto", 0.0), ("off", 0.0), ("on", 0.9)))
+    assert "train.momentum = 0" in momentum_setting_error("on", momentum=0.0)
+    assert "adamw keeps moments" in momentum_setting_error("on", momentum=0.0, optimizer="adamw")
+    assert not any(momentum_setting_error(*args) for args in (("auto", 0.0), ("off", 0.0), ("on", 0.9)))
 
 
 @pytest.mark.parametrize(("every_steps", "expected"), [(4, True), (8, False)])

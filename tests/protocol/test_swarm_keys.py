@@ -12,9 +12,9 @@ from gossip.protocol.interface.wire_events import HangUp, LinkUp
 from gossip.protocol.node import Node
 from gossip.protocol.run_state.swarm_keys import (
     CLOCK_SKEW_S,
-    EARLIER_MAX,
+    EARLIER_KEYS_MAX,
+    KEY_PROOF_TIMEOUT_S,
     MET_MEMBERS_MAX,
-    PROOF_S,
     EarlierKey,
     SavedSwarmKeys,
 )
@@ -90,8 +90,8 @@ def test_unknown_peer_linked_during_key_change_is_disconnected() -> None:
     receive(node, BAN, BAN_S)
     receive(node, KEY_MESSAGE, BAN_S)
     assert not key_recipients(connect_peers(node, NEWCOMER, now=BAN_S))
-    assert disconnected_peers(node, BAN_S + PROOF_S) == [NEWCOMER]
-    assert key_recipients(connect_peers(node, NEWCOMER, now=BAN_S + 2 * PROOF_S)) == [NEWCOMER], (
+    assert disconnected_peers(node, BAN_S + KEY_PROOF_TIMEOUT_S) == [NEWCOMER]
+    assert key_recipients(connect_peers(node, NEWCOMER, now=BAN_S + 2 * KEY_PROOF_TIMEOUT_S)) == [NEWCOMER], (
         "a peer that connects this late must have used the new key"
     )
 
@@ -105,7 +105,7 @@ def test_peer_that_sends_the_new_key_keeps_its_link() -> None:
     assert not key_recipients(receive(node, KEY_MESSAGE, after_ban, sender=A))
     receive(node, KEY_MESSAGE, after_ban + 1, sender=B)
     connect_peers(node, NEWCOMER, now=after_ban + 1)
-    assert disconnected_peers(node, after_ban + PROOF_S) == [NEWCOMER]
+    assert disconnected_peers(node, after_ban + KEY_PROOF_TIMEOUT_S) == [NEWCOMER]
 
 
 def test_keys_survive_restart() -> None:
@@ -127,7 +127,7 @@ def test_tables_of_met_members_and_old_keys_are_bounded() -> None:
         node.membership.on_updates(peer, (Update(peer, "", 0, State.ALIVE, Status(1)),), now=1.0)
         node.keys.on_heard(peer, now=1.0)
     assert len(node.keys.met) == MET_MEMBERS_MAX
-    for number in range(1, EARLIER_MAX + 5):
+    for number in range(1, EARLIER_KEYS_MAX + 5):
         receive(node, Command(number, "ban", number.to_bytes(32, "big").hex(), bytes(64)), now=2.0)
         receive(node, SwarmKey(number, number.to_bytes(32, "big"), bytes(64)), now=2.0)
-    assert len(node.keys.earlier) == EARLIER_MAX
+    assert len(node.keys.earlier) == EARLIER_KEYS_MAX

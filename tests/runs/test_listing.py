@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from gossip.apps.queue.store import INTERRUPTED_REASON
-from gossip.history import MOMENTS_MAX, RunHistory
+from gossip.history import TIMELINE_EVENTS_MAX, RunHistory
 from gossip.runs.listing import Listing, mark, shown_state
 
 pytestmark = pytest.mark.usefixtures("runs_stay_alive")
@@ -128,11 +128,11 @@ def test_findings_are_counted_across_log_rotation(tmp_path: Path) -> None:
 def test_long_history_keeps_its_findings(tmp_path: Path) -> None:
     """`RunHistory.moments` is a bounded list of notable events. Trimming it must drop other events before findings."""
     others = [{"event": "member_dead", "peer": "ab"}] * 10
-    run = write_run(tmp_path / "a", *[event for _ in range(MOMENTS_MAX // 4) for event in (FINDING, *others)])
+    run = write_run(tmp_path / "a", *[event for _ in range(TIMELINE_EVENTS_MAX // 4) for event in (FINDING, *others)])
     log = RunHistory(run / "events.jsonl")
     log.update()
-    assert sum(event["event"] == "finding" for event in log.moments) == MOMENTS_MAX // 4
-    assert len(log.moments) < 2 * MOMENTS_MAX
+    assert sum(event["event"] == "finding" for event in log.moments) == TIMELINE_EVENTS_MAX // 4
+    assert len(log.moments) < 2 * TIMELINE_EVENTS_MAX
 
 
 @pytest.mark.posix("gossip queue")

@@ -111,5 +111,5 @@ def test_class_with_shared_samples_is_not_retained() -> None:
     fox = CLASSES.index("fox")
     owl = CLASSES.index("owl")
     trainer.retain((fox, owl))
-    trainer.take_shared(serialise_shared_samples(swarm.samples(["fox"], 1), 0.1)[0])
+    trainer.add_shared_samples(serialise_shared_samples(swarm.samples(["fox"], 1), 0.1)[0])
     assert trainer.retention.labels.tolist() == [owl]

@@ -12,8 +12,8 @@ from test_swarm import all_train, describe_swarm, start_swarm
 
 from gossip.protocol.ending.stopping import ENDED_BY_MAJORITY
 from gossip.protocol.interface.messages import Phase
-from gossip.protocol.isolation import FOLLOW_AFTER_S, GRACE_S
-from gossip.protocol.newcomers.joining import ENDED_FIRST
+from gossip.protocol.isolation import END_WITH_PEERS_AFTER_S, GRACE_S
+from gossip.protocol.newcomers.joining import RUN_ENDED_DURING_DOWNLOAD
 from gossip.runs.node_result import node_result
 from gossip.sim.swarm import SimNode, SimSwarm, SwarmSettings
 
@@ -156,7 +156,7 @@ def test_newcomer_gives_up_when_its_last_neighbour_has_ended_the_run() -> None:
     swarm.cut(("late",), ("h0", "h1"))
     end_run_on_node(swarm, "hub")
     assert swarm.run(20, lambda: not newcomer.alive), describe_swarm(swarm)
-    assert newcomer.events_named("leaving")[0]["why"] == ENDED_FIRST
+    assert newcomer.events_named("leaving")[0]["why"] == RUN_ENDED_DURING_DOWNLOAD
     assert make_result(newcomer, "left")["accuracy"] is None
 
 
@@ -164,7 +164,7 @@ def test_single_peer_cannot_end_the_founders_run() -> None:
     swarm = star_swarm(1)
     end_run_on_node(swarm, "h0")
     assert swarm.run(15, lambda: not swarm.nodes["h0"].alive), describe_swarm(swarm)
-    swarm.run(FOLLOW_AFTER_S + 2)
+    swarm.run(END_WITH_PEERS_AFTER_S + 2)
     assert swarm.nodes["hub"].node.phase == Phase.TRAINING
 
 

@@ -87,7 +87,7 @@ class AuditedSwarm:
     def audit(self, name: str, number: int) -> Verdict:
         node = self.swarm.nodes[name].node
         status = node.membership.status
-        work = self.trainers[name].show_work(number)
+        work = self.trainers[name].collect_audit_evidence(number)
         assert not isinstance(work, str), work
         decoded_work = decode_work(encode_work(work), self.training.model.dim, number)
         median_peer_loss = statistics.median(member.status.loss for member in node.membership.alive())

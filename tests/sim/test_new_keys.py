@@ -14,7 +14,7 @@ import pytest
 from gossip.protocol.interface.messages import Phase
 from gossip.protocol.lifecycle import OLD_TICKET
 from gossip.protocol.run_state.commands import BANNED
-from gossip.protocol.run_state.swarm_keys import CLOCK_SKEW_S, PROOF_S
+from gossip.protocol.run_state.swarm_keys import CLOCK_SKEW_S, KEY_PROOF_TIMEOUT_S
 from gossip.sim.swarm import FIRST_KEY, SWARM, SimNode, SimSwarm, SwarmSettings
 
 SEED = 23
@@ -55,7 +55,7 @@ def test_unbanned_members_get_new_key_and_keep_links() -> None:
     key = ban(swarm, "n3")
     assert swarm.run(TIMEOUT_S, lambda: not banned.alive and all_have_key(swarm, key))
     assert banned.node.keys.key == FIRST_KEY
-    swarm.run(2 * PROOF_S)
+    swarm.run(2 * KEY_PROOF_TIMEOUT_S)
     assert all(set(node.node.links.up) >= links[node.name] for node in swarm.alive() if node is not banned)
     assert len(swarm.alive()) == 7 and swarm.views_agree()
 
@@ -91,7 +91,7 @@ def test_offline_member_can_rejoin_with_old_key() -> None:
     swarm.run(5)
     returning_node = swarm.restart("n5")
     assert swarm.run(30, lambda: all_have_key(swarm, key) and swarm.views_agree())
-    swarm.run(2 * PROOF_S)
+    swarm.run(2 * KEY_PROOF_TIMEOUT_S)
     assert len(swarm.alive()) == 4 and all(are_linked(returning_node, swarm.nodes[name]) for name in ("n0", "n3", "n4"))
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import pytest
 from test_swarm import all_train, describe_swarm, start_swarm
 
-from gossip.protocol.connections.reachability import RETEST_S, TRIALS_MAX, TRIALS_PER_PEER_MAX
+from gossip.protocol.connections.reachability import DIAL_BACKS_MAX, DIAL_BACKS_PER_PEER_MAX, RETEST_S
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import DialBack, DialBackRequest
 from gossip.protocol.interface.wire_events import AddressChanged, AddressTried
@@ -137,10 +137,12 @@ def test_dial_back_refuses_foreign_addresses_and_is_rate_limited() -> None:
     assert isinstance(note, ev.Emit) and refusal == ev.Send(subject.key, DialBack("victim.example:22", "NOT_YOURS"))
     swarm.run(120)
     effects = [request_dial_back(f"odd:{port}")[-1] for port in (1, 2, 3, 4, 1)]
-    assert [type(effect) for effect in effects] == [ev.TryAddress] * TRIALS_MAX + [ev.Send]
+    assert [type(effect) for effect in effects] == [ev.TryAddress] * DIAL_BACKS_MAX + [ev.Send]
     swarm.run(7)
-    later_effects = [request_dial_back(f"odd:{1 + n % 4}")[-1] for n in range(TRIALS_PER_PEER_MAX)]
-    assert sum(isinstance(effect, ev.TryAddress) for effect in later_effects) == TRIALS_PER_PEER_MAX - TRIALS_MAX
+    later_effects = [request_dial_back(f"odd:{1 + n % 4}")[-1] for n in range(DIAL_BACKS_PER_PEER_MAX)]
+    assert (
+        sum(isinstance(effect, ev.TryAddress) for effect in later_effects) == DIAL_BACKS_PER_PEER_MAX - DIAL_BACKS_MAX
+    )
 
 
 @pytest.mark.parametrize(

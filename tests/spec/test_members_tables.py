@@ -92,7 +92,7 @@ def test_trainer_accepts_shared_features_unless_nan_or_huge(swarm: Experiment, t
     )
     content, count = serialise_shared_samples(peer_data, 0.1)
     for payload in (np.float32("nan").tobytes() + content[4:], np.float32(1e9).tobytes() + content[4:], content):
-        trainer.take_shared(payload)
+        trainer.add_shared_samples(payload)
     accepted_rows = trainer._dataset.train_images[len(local_data.train_labels) :]
     assert len(accepted_rows) == count and {row.tobytes() for row in accepted_rows} <= {
         row.tobytes() for row in peer_data.train_images

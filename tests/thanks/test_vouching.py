@@ -16,7 +16,13 @@ from gossip.protocol.interface.messages import (
     Thanks,
     ThanksRequest,
 )
-from gossip.protocol.run_state.vouching import ANSWER_EVERY_S, ASK_AFTER, AWAY_S, UNANSWERED_MAX, Vouching
+from gossip.protocol.run_state.vouching import (
+    ANSWER_EVERY_S,
+    CREDITED_GAP_MAX_S,
+    FIRST_REQUEST_EXCHANGES,
+    UNANSWERED_MAX,
+    Vouching,
+)
 
 A = b"a" * 32
 B = b"b" * 32
@@ -44,15 +50,15 @@ def test_absence_is_not_credited() -> None:
     """A long gap adds no seconds, and a sample counter that restarts subtracts no samples."""
     vouching = Vouching()
     vouching.on_exchanged(A, 100, MAX_RATE, 0.0)
-    vouching.on_exchanged(A, 300, MAX_RATE, AWAY_S + 1)
-    vouching.on_exchanged(A, 10, MAX_RATE, AWAY_S + 2)
+    vouching.on_exchanged(A, 300, MAX_RATE, CREDITED_GAP_MAX_S + 1)
+    vouching.on_exchanged(A, 10, MAX_RATE, CREDITED_GAP_MAX_S + 2)
     assert vouching.thanks().helpers == ((A, "", 3, 200, 1),)
 
 
 def test_report_requests_back_off() -> None:
     """Nodes older than 0.3.0 log each request as an error, so a peer that never answers is soon no longer asked."""
     vouching = Vouching()
-    assert exchange(vouching, A, ASK_AFTER - 1) == []
+    assert exchange(vouching, A, FIRST_REQUEST_EXCHANGES - 1) == []
     assert exchange(vouching, A, 1_000, start_s=9.0) == [Send(A, ThanksRequest())] * UNANSWERED_MAX
     request_count = 0
     for second in range(1_000):

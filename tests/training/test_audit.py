@@ -58,11 +58,11 @@ def work() -> Work:
     model = build_experiment_model(EXPERIMENT, threads=2)
     options = {"order_seed": order, "shard_number": shard}
     trainer = Trainer(EXPERIMENT.train, EXPERIMENT.seed, model, dataset, indices, **options)
-    assert trainer.show_work(AUDIT_NUMBER) == "NO_STEPS"
+    assert trainer.collect_audit_evidence(AUDIT_NUMBER) == "NO_STEPS"
     for _ in range(STEPS):
         trainer.step()
     before = trainer.x.copy()
-    work = trainer.show_work(AUDIT_NUMBER)
+    work = trainer.collect_audit_evidence(AUDIT_NUMBER)
     assert isinstance(work, Work) and np.array_equal(trainer.x, before), "an audit changes nothing"
     return work
 
@@ -90,7 +90,7 @@ def test_work_with_deflation_is_sound() -> None:
     trainer = Trainer(experiment.train, experiment.seed, model, dataset, indices, order_seed=order)
     for _ in range(STEPS):
         trainer.step()
-    work = trainer.show_work(AUDIT_NUMBER)
+    work = trainer.collect_audit_evidence(AUDIT_NUMBER)
     assert isinstance(work, Work)
     verdict = audit(Judge(experiment, model, dataset, np.random.default_rng(1)), work)
     assert verdict.outcome == "sound" and verdict.figures["gradient_cosine"] > 0.9999, verdict

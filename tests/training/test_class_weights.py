@@ -90,7 +90,7 @@ def test_a_shard_is_weighted_by_the_whole_data_set() -> None:
 def test_member_with_balanced_classes_trains_as_without_weights(samples: tuple[int, ...]) -> None:
     """The few shared samples of other classes are not repeated either, since the model would memorise them."""
     dataset = make_dataset(*samples, is_own=True)
-    grown = dataset.with_more(np.zeros((6, 1, 1, 1), np.uint8), np.array([0, 0, 1, 1, 2, 2], np.uint16))
+    grown = dataset.with_extra_samples(np.zeros((6, 1, 1, 1), np.uint8), np.array([0, 0, 1, 1, 2, 2], np.uint16))
     weighted, plain = make_batches(dataset, "auto"), make_batches(dataset, "none")
     for batches in (weighted, plain):
         batches.take(grown, 6)
@@ -164,7 +164,7 @@ def test_run_started_without_class_weights_keeps_its_settings_when_resumed(tmp_p
 
 def test_training_with_class_weights_can_be_verified_by_an_audit() -> None:
     experiment = experiment_for(*patient_table(), nodes=1)
-    work = train(experiment, 600).show_work(5)
+    work = train(experiment, 600).collect_audit_evidence(5)
     assert isinstance(work, Work)
     judge = Judge(
         experiment, build_experiment_model(experiment), load_dataset(experiment.recipe), np.random.default_rng(1)

@@ -17,7 +17,7 @@ from gossip.models.layout import Slot
 from gossip.spec import from_table
 from gossip.spec.sections import TrainSpec
 from gossip.training import deflation
-from gossip.training.building import lone_trainer
+from gossip.training.building import single_node_trainer
 from gossip.training.deflation import Deflation
 from gossip.training.optimizer import Optimizer
 from gossip.training.trainer import Trainer
@@ -122,7 +122,7 @@ def make_trainer(optimizer: str = "deflated", **model: object) -> Trainer:
     layers = ["dense 16", "relu", "dense 16", "relu", "dense classes"]
     train = {"optimizer": optimizer, "learning_rate": 0.02, "warmup": 0.0}
     table = {"name": "small", "data": {"recipe": "glyphs"}, "model": {"layers": layers} | model, "train": train}
-    trainer = lone_trainer(from_table(table), load_dataset(find_recipe("glyphs")), np.arange(500))
+    trainer = single_node_trainer(from_table(table), load_dataset(find_recipe("glyphs")), np.arange(500))
     trainer.begin(ramp_steps=0)
     return trainer
 

@@ -11,7 +11,7 @@ import pytest
 from gossip.data.store import load_dataset
 from gossip.errors import SpecError
 from gossip.spec import load
-from gossip.training.building import lone_trainer, selected_sample_indices
+from gossip.training.building import selected_sample_indices, single_node_trainer
 from gossip.training.config import RangeTestConfig
 from gossip.training.range_test import Curve, growing_rates, range_test, smooth, suggest
 from gossip.training.trainer import Trainer
@@ -24,7 +24,7 @@ def make_trainer(tmp_path: Path, rate: float) -> Trainer:
     path.write_text(f'[data]\nsample = "20%"\n[model]\npreset = "mlp"\n[train]\nlearning_rate = {rate}\n')
     experiment = load(path)
     dataset = load_dataset(experiment.recipe)
-    return lone_trainer(experiment, dataset, selected_sample_indices(experiment, dataset))
+    return single_node_trainer(experiment, dataset, selected_sample_indices(experiment, dataset))
 
 
 def make_curve(losses: list[float], diverged_at: float | None) -> Curve:

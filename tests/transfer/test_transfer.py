@@ -18,12 +18,12 @@ import pytest
 from gossip.codec.difference import is_difference
 from gossip.codec.fragment import fragment_count
 from gossip.kernels.blocks import BLOCK
-from gossip.mixing.array_store import ArrayStore, PlainMoments
+from gossip.mixing.array_store import ArrayStore, ExternalOptimizerState
 from gossip.protocol.interface.events import DonorsCompared
 from gossip.protocol.interface.messages import FragmentRequest, Purpose
 from gossip.protocol.newcomers.donor_check import distrusted_donors
 from gossip.transfer.differences import Differences, starting_weights
-from gossip.transfer.files import ModelForm
+from gossip.transfer.files import ModelStorageFormat
 from gossip.transfer.transfer import Fragments, ModelTransfer, assemble_into, rows_reader
 from tests.mixing.members import Member, NewStore, array_store, device_store
 
@@ -59,7 +59,7 @@ class Endpoint:
         self.is_streamed = new_store is device_store
         differences = None
         if asks_for_differences or self.is_streamed:  # a streamed model always keeps its starting weights
-            start = starting_weights(ModelForm(BLOCKS, BLOCKS, False), self.read, folder, 1)
+            start = starting_weights(ModelStorageFormat(BLOCKS, BLOCKS, False), self.read, folder, 1)
             differences = Differences(start, self.read, is_coarse=self.is_streamed)
         self.transfer = ModelTransfer(self.member.replica, differences)
         self.x += np.float32(progress) * TO_OPTIMUM
@@ -246,8 +246,8 @@ def test_newcomer_can_exchange_with_its_donor(new_endpoint: NewEndpoint) -> None
 def test_download_in_8_bits_includes_momentum_and_quantisation_ranges() -> None:
     momentum = TO_OPTIMUM.copy()
     loaded = np.zeros_like(START)
-    donor = Member(lambda x, *_: ArrayStore(x, PlainMoments(momentum)), START, 1)
-    newcomer = Member(lambda x, *_: ArrayStore(x, PlainMoments(loaded)), np.zeros_like(START), 2)
+    donor = Member(lambda x, *_: ArrayStore(x, ExternalOptimizerState(momentum)), START, 1)
+    newcomer = Member(lambda x, *_: ArrayStore(x, ExternalOptimizerState(loaded)), np.zeros_like(START), 2)
     peer = Member(array_store, START, 3)
     for member in (donor, peer):
         member.step(1e-3)

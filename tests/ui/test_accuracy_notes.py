@@ -14,7 +14,7 @@ import pytest
 from rich.console import Console
 
 from gossip.apps.board.run_state import OpenRuns
-from gossip.history import OWN_COPIES, Event
+from gossip.history import LOCAL_MODELS_NOTE, Event
 from gossip.runs.run_row import read_row
 from gossip.ui.console import NodeConsole
 from gossip.ui.status_table import headlines
@@ -44,7 +44,7 @@ def console_output(*events: Event, is_terminal: bool = False) -> str:
 
 def test_console_labels_local_accuracy() -> None:
     assert "local accuracy 98.9% (own copies, own samples)" in console_output(STATUS)
-    assert OWN_COPIES in console_output(STATUS, is_terminal=True)
+    assert LOCAL_MODELS_NOTE in console_output(STATUS, is_terminal=True)
     assert "  accuracy 98.9%  " in console_output({key: STATUS[key] for key in STATUS if key != "accuracy_of"})
 
 
@@ -57,7 +57,9 @@ def test_console_result_names_untested_classes() -> None:
     )
 
 
-@pytest.mark.parametrize(("events", "note"), [([STATUS], OWN_COPIES), ([STATUS, RESULT], "not tested: fox, owl")])
+@pytest.mark.parametrize(
+    ("events", "note"), [([STATUS], LOCAL_MODELS_NOTE), ([STATUS, RESULT], "not tested: fox, owl")]
+)
 def test_dashboard_shows_the_accuracy_note(tmp_path: Path, events: list[Event], note: str) -> None:
     (tmp_path / "events.jsonl").write_text("".join(json.dumps(event, separators=(",", ":")) + "\n" for event in events))
     state = OpenRuns().refresh(tmp_path)

@@ -18,7 +18,7 @@ from rich.console import Console
 from gossip.observe import Event
 from gossip.sim.swarm import SimSwarm, SwarmSettings
 from gossip.ui.console import NODE_NOTES, NodeConsole, SwarmConsole, format_rate
-from gossip.ui.launcher_pipe import FollowedConsole
+from gossip.ui.launcher_pipe import LauncherPipeConsole
 
 
 def status(node: str = "n0", t: float = 1.0, **fields: Any) -> Event:
@@ -238,7 +238,7 @@ def test_notes_tolerate_missing_event_fields(name: str) -> None:
 @pytest.mark.posix("pipes that do not block")
 def test_launcher_pipe_sends_json_without_exchange_events() -> None:
     reader, writer = os.pipe()
-    with FollowedConsole(writer) as console:
+    with LauncherPipeConsole(writer) as console:
         console.say("a line for a person")
         console.on_ticket("TICKET")
         console.on_event({"t": 1, "node": "n0", "event": "exchange_mixed"})
@@ -254,7 +254,7 @@ def test_full_launcher_pipe_does_not_block_the_node() -> None:
     """If the launcher is suspended, statuses are dropped and counted, but essential events still arrive."""
     reader, writer = os.pipe()
     received = b""
-    with FollowedConsole(writer) as console:
+    with LauncherPipeConsole(writer) as console:
         for _ in range(2_000):  # about 600 kB, while a pipe holds 64 kB
             console.on_event(status())
         console.on_ticket("TICKET")
@@ -274,7 +274,7 @@ def test_full_launcher_pipe_does_not_block_the_node() -> None:
 def test_closed_launcher_pipe_is_ignored() -> None:
     reader, writer = os.pipe()
     os.close(reader)
-    with FollowedConsole(writer) as console:
+    with LauncherPipeConsole(writer) as console:
         console.on_event(status())
     os.close(writer)
 

@@ -171,7 +171,7 @@ def mistakes_report(run: Path) -> dict[str, Any]:
     # Viewing a page must not start a download.
     if any(find_local_file(recipe, file, data_dir) is None for file in recipe.files):
         return {"said": NO_SAMPLES_MESSAGE}
-    dataset = load_dataset(recipe, data_dir, parts=("test",), only_here=True)
+    dataset = load_dataset(recipe, data_dir, parts=("test",), local_chunks_only=True)
     if not len(dataset.test_labels):
         return {"said": NO_SAMPLES_MESSAGE}
     evaluation = examine(model, dataset, dataset.test_labels, MISTAKES_SHOWN)

@@ -85,7 +85,7 @@ class Publisher:
             until=None if swarm["ends_in_s"] is None else round(now + swarm["ends_in_s"]),
             expires=int(now + valid_s),
             accuracy=round(sum(accuracies) / len(accuracies), 4) if accuracies else None,
-            curve=curve_of(self._run),
+            curve=published_accuracy_curve(self._run),
             **median_speed_fields(member.status for member in live_members),
             **self._static_fields,
         )
@@ -210,7 +210,7 @@ def _checked_text(name: str, value: str, min_chars: int, max_chars: int) -> str:
     return printable(value)
 
 
-def curve_of(run: RunFolder) -> tuple[tuple[float, float], ...]:
+def published_accuracy_curve(run: RunFolder) -> tuple[tuple[float, float], ...]:
     """Return the longest of the nodes' (seconds, accuracy) curves, downsampled to at most POINTS_MAX points."""
     try:
         nodes = run.history().nodes.values()

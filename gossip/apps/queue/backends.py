@@ -19,8 +19,8 @@ from gossip.platforms.child_guard import ChildGuard
 from gossip.process.batch_systems import SYSTEMS, run_batch_command
 from gossip.process.errors import MachineError
 from gossip.process.remote_process import (
-    GONE_S,
     GRACE_S,
+    REMOTE_EXIT_WAIT_S,
     ssh_with_heartbeats,
     supervised_command,
     supervised_shell_line,
@@ -90,10 +90,10 @@ class SshBackend(LocalBackend):
 
     def ask_to_end(self, job: Job, process: subprocess.Popen[bytes]) -> float:
         super().ask_to_end(job, process)
-        return GONE_S
+        return REMOTE_EXIT_WAIT_S
 
     def has_ended(self, job: Job, seconds: float) -> bool:
-        return seconds > GONE_S
+        return seconds > REMOTE_EXIT_WAIT_S
 
 
 class SlurmBackend(LocalBackend):
@@ -123,7 +123,7 @@ class SlurmBackend(LocalBackend):
     def ask_to_end(self, job: Job, process: subprocess.Popen[bytes]) -> float:
         _cancel(job, "--signal=TERM", "--state=RUNNING")  # srun itself would send its tasks SIGKILL
         _cancel(job, "--state=PENDING")
-        return GONE_S  # the remote shell kills the command before this timeout
+        return REMOTE_EXIT_WAIT_S  # the remote shell kills the command before this timeout
 
     def ensure_terminated(self, job: Job, after_grace: bool = False) -> None:
         if after_grace:

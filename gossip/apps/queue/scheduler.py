@@ -34,7 +34,7 @@ from gossip.apps.queue.store import (
     queue_file,
 )
 from gossip.platforms.files import open_descriptor
-from gossip.platforms.limits import available_cores, granted_memory
+from gossip.platforms.limits import available_cores, memory_limit_bytes
 from gossip.platforms.locks import Lock, is_locked
 from gossip.process.logout import survive_logout_prefix_or_warn
 from gossip.process.processes import is_alive, process_identity, start_in_background
@@ -61,7 +61,7 @@ class Capacity:
     @classmethod
     def this(cls) -> Capacity:
         """Return the capacity of this machine."""
-        return cls(available_cores(), granted_memory(), _count_gpus())
+        return cls(available_cores(), memory_limit_bytes(), _count_gpus())
 
 
 Machine = Capacity  # an alias for compatibility with earlier versions

@@ -179,7 +179,7 @@ def _environment(store: Store, job: Job) -> dict[str, str]:
     if job.cards:
         overrides["CUDA_VISIBLE_DEVICES"] = ",".join(map(str, job.cards))
     base_env = dict(os.environ) if saved_env is None else saved_env
-    return without_stale_job_variables(base_env, is_elsewhere=not backend.is_local) | overrides
+    return without_stale_job_variables(base_env, runs_as_new_job=not backend.is_local) | overrides
 
 
 def _termination_reason(store: Store, job: Job, seconds: float) -> str:

@@ -21,7 +21,7 @@ from gossip.apps.sweep.early_stopping import EVALUATIONS
 from gossip.data.sample import Sample
 from gossip.data.store import Dataset
 from gossip.spec import Experiment
-from gossip.training.building import lone_trainer
+from gossip.training.building import single_node_trainer
 from gossip.training.trainer import Trainer
 
 # Size of the validation part: a share of the training data, up to a maximum. With 10,000 samples, a difference of a
@@ -119,7 +119,7 @@ def training_set_indices(experiment: Experiment, data_split: Split, seed: int) -
 
 def build_trial_trainer(experiment: Experiment, data_split: Split, seed: int) -> Trainer:
     """Build the trainer for a trial. `seed` selects the training subset, and is the same for all trials."""
-    return lone_trainer(experiment, data_split.dataset, training_set_indices(experiment, data_split, seed))
+    return single_node_trainer(experiment, data_split.dataset, training_set_indices(experiment, data_split, seed))
 
 
 def run_trial(

@@ -14,7 +14,7 @@ from pathlib import Path
 from gossip.apps.volunteer.wayland import WaylandIdleMonitor
 from gossip.apps.volunteer.x11 import x11_idle_seconds
 from gossip.platforms.dbus import Call, get
-from gossip.platforms.desktop import since_system_input
+from gossip.platforms.desktop import seconds_since_user_input
 
 IDLE_AFTER_S = 300.0  # about as long as desktops wait before they turn off the screen
 LOGIND = "org.freedesktop.login1"
@@ -111,7 +111,7 @@ class UserIdleMonitor:
     def _desktop_idle_seconds(self, now: float) -> float | None:
         """Query the most precise available source. logind's hint is last, since desktops may fail to clear it."""
         sources: tuple[Callable[[], float | None], ...] = (
-            since_system_input,
+            seconds_since_user_input,
             lambda: gnome_idle_seconds(self._session),
             self._wayland.idle_seconds,
             # Under Wayland, the X server sees only what is typed into X programs.

@@ -16,7 +16,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from gossip.data.sources.schema import MIXED_ENCODING, Dialect
-from gossip.util.text import _BYTE_ORDER_MARKS, normalised
+from gossip.util.text import BYTE_ORDER_MARKS, normalised
 
 # The candidate delimiters, in order of preference. The comma is last, because it may be a decimal mark instead.
 SEPARATORS = "\t;|,"
@@ -32,7 +32,7 @@ ATTRIBUTE = re.compile(r"""^[ \t]*@attribute[ \t]+(?:'(.*?)'|"(.*?)"|(\S+))""", 
 
 def guess_encoding(data: bytes) -> str:
     """Return the encoding that a byte-order mark or the first character shows, or else UTF-8 if that is valid."""
-    for mark, encoding in _BYTE_ORDER_MARKS:
+    for mark, encoding in BYTE_ORDER_MARKS:
         # A UTF-8 mark is not conclusive, because lines in another encoding may have been appended to the file.
         if data.startswith(mark) and encoding != "utf-8":
             return encoding.removesuffix("-le").removesuffix("-be")  # the decoder takes the byte order from the mark

@@ -70,7 +70,7 @@ def _report_codes_in_other_units(title: str, column: TableColumn, field: Field, 
         f"cells of {title} that look like a missing-value code in another unit, read as values "
         "(if they are codes, list them with their unit in a schema)"
     )
-    diagnostics.add_share(heading, cells, len(column.cells))
+    diagnostics.add_row_warning(heading, cells, len(column.cells))
 
 
 def report_outliers(title: str, features: Sequence[Feature], diagnostics: DataDiagnostics) -> None:
@@ -100,7 +100,7 @@ def report_dates(title: str, cells: Sequence[str], dates: Dates, table: str, dia
     diagnostics.add_encoding_warning(
         f"cells of {title} that are not dates, treated as missing{advice}", unreadable, len(cells)
     )
-    diagnostics.add_share(
+    diagnostics.add_row_warning(
         f"cells of {title} whose two-digit year is read as 20xx, in the future "
         "(if 19xx is meant, write the years with four digits)",
         cells_with_doubtful_century(cells, dates, date.today()),
@@ -118,7 +118,7 @@ def ambiguous_dates_heading(table: str, dates: Dates) -> str:
     return f"columns of {table} whose dates may be day/month or month/day, {explanation}"
 
 
-def report_words(
+def report_categories(
     title: str, cells: Sequence[str], feature_names: Collection[str], diagnostics: DataDiagnostics
 ) -> None:
     """Report categories that are too rare for a one-hot feature, and different spellings that share a feature."""

@@ -82,7 +82,7 @@ def new_columns(
     if not table or not len(table[0]):
         raise DataError(f"{name}: a table without rows")
     by_title = split_named_compounds(dict(zip(titles, table, strict=False)), source_titles(columns))
-    cells = without_word_codes({title: as_text(column) for title, column in by_title.items()}, columns, formats)
+    cells = blank_missing_codes({title: as_text(column) for title, column in by_title.items()}, columns, formats)
     fields = number_fields(columns, cells, formats)
     features = compute_named_features([feature for feature, _, _ in columns], cells, name, fields)
     return scale_rows(features, columns, dtype), differences(columns, cells, features, fields)
@@ -101,7 +101,7 @@ def resolve_titles(headers: Sequence[str], titles: Sequence[str]) -> Sequence[st
     return titles if is_positional else own_titles
 
 
-def without_word_codes(
+def blank_missing_codes(
     cells: Mapping[str, Sequence[str]], columns: Sequence[Column], formats: Sequence[ColumnFormat]
 ) -> dict[str, Sequence[str]]:
     """Empty the cells of dates and categories that hold one of a model's codes for missing values."""

@@ -65,7 +65,7 @@ def table_source(
     if options.is_private:
         _refuse_misspelt_columns(schema, table, columns, unlisted, name)
     # This affects 100 % of the rows. Warnings with a large share are shown before any privacy budget is spent.
-    diagnostics.add_share(f"columns of {name} that the schema does not list, left out", unlisted, len(unlisted))
+    diagnostics.add_row_warning(f"columns of {name} that the schema does not list, left out", unlisted, len(unlisted))
     # Keep the unlisted columns as ignored columns. Privacy accounting uses them to recognise a table that has been used
     # before.
     columns |= {title: TableColumn(cells) for title, cells in table.by_title().items() if title in unlisted}
@@ -156,7 +156,7 @@ class _TableReader:
 
         def leave_out(is_bad: Mask, reason: str, cells: Sequence[str] = ()) -> None:
             names = [cells[row] if cells else f"row {row + 1}" for row in np.flatnonzero(is_bad & is_used).tolist()]
-            self._diagnostics.add_share(f"rows of {self._name} {reason}, left out", names, self._row_count)
+            self._diagnostics.add_row_warning(f"rows of {self._name} {reason}, left out", names, self._row_count)
             is_used[is_bad] = False
 
         cells = self._text_cells(self._label)
@@ -234,7 +234,7 @@ class _TableReader:
                     self._diagnostics.add_feature_warning(losses.ambiguous_dates_heading(self._name, dates), title)
             else:
                 features = category_features(title, column.words(field))
-                losses.report_words(title, column.words(field), [name for name, _ in features], self._diagnostics)
+                losses.report_categories(title, column.words(field), [name for name, _ in features], self._diagnostics)
             if not features:
                 is_date = field.type == "date"
                 reason = "with the same date in all rows" if is_date else "whose text is constant or rarely repeats"

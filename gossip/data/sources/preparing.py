@@ -37,9 +37,9 @@ from gossip.data.chunks import (
     Manifest,
     Part,
     chunk_name,
+    decode_chunk_samples,
     encoded_names,
     sample_bytes,
-    samples_in,
 )
 from gossip.data.images import Fit, Shape
 from gossip.data.previews import SHAPE as PREVIEW_SHAPE
@@ -478,7 +478,7 @@ def _remove_leaked(leaked: set[int], chunks: list[Chunk], folder: Path, planned:
     new_chunks = [chunk for chunk in chunks if chunk.part == "train"]
     first = 0
     for index in range(len(new_chunks), len(chunks)):
-        images, labels = samples_in((folder / chunk_name(index)).read_bytes(), planned.shape, planned.dtype)
+        images, labels = decode_chunk_samples((folder / chunk_name(index)).read_bytes(), planned.shape, planned.dtype)
         (folder / chunk_name(index)).unlink()
         keep_mask = np.array([first + position not in leaked for position in range(len(labels))])
         first += len(labels)
@@ -510,7 +510,7 @@ class _Statistics:
         self.duplicate_finder = DuplicateFinder(is_exact=not self.are_photos or planned.samples > PAIRWISE_SAMPLES_MAX)
 
     def add(self, part: Part, content: bytes, sha256: str) -> Chunk:
-        images, labels = samples_in(content, self._planned.shape, self._planned.dtype)
+        images, labels = decode_chunk_samples(content, self._planned.shape, self._planned.dtype)
         if not self._planned.source.columns:  # rows of a table are often equal by chance
             self.duplicate_finder.add(images)
         if part == "train":

@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 
 from gossip.data.chunks import Inputs
 from gossip.data.recipes import Dtype
-from gossip.util.table_scale import REACH, SHARE_MAX
+from gossip.util.table_scale import REACH, SCALED_VALUE_MAX
 
 SIDE_MAX = 1024  # maximum image width; a longer feature vector wraps into several image rows
 RANGE_PERCENTILES = (1, 99)  # the percentiles that are mapped to 0 and 1
@@ -99,7 +99,7 @@ def constant_from_range(low: float, high: float) -> float | None:
 
 def _scale_column(values: NDArray[np.float64], low: float, high: float, dtype: Dtype) -> Inputs:
     with np.errstate(over="ignore"):
-        positions = np.clip((values - low) / (high - low), -SHARE_MAX, SHARE_MAX)
+        positions = np.clip((values - low) / (high - low), -SCALED_VALUE_MAX, SCALED_VALUE_MAX)
     positions[np.isnan(positions)] = 0.5
     if dtype == "uint8":
         return quantise_features(positions)

@@ -99,7 +99,7 @@ class DataDiagnostics:
         self._feature_warning_kinds.add(kind)
         self.add(kind, *names)
 
-    def add_share(self, kind: str, names: Sequence[str], rows: int) -> None:
+    def add_row_warning(self, kind: str, names: Sequence[str], rows: int) -> None:
         """Record a warning that is shown with the percentage of rows that it affects.
 
         Args:
@@ -112,15 +112,15 @@ class DataDiagnostics:
             self._row_counts[kind] = rows
 
     def add_encoding_warning(self, kind: str, cells: Sequence[str], rows: int) -> None:
-        """Record cells that lose information when encoded. `forget_features` removes these warnings too."""
+        """Record cells that lose information when encoded. `clear_feature_warnings` removes these warnings too."""
         self._feature_warning_kinds.add(kind)
-        self.add_share(kind, cells, rows)
+        self.add_row_warning(kind, cells, rows)
 
-    def forget_features(self) -> None:
+    def clear_feature_warnings(self) -> None:
         """Remove what `add_feature_warning` has added."""
         self._names = {kind: names for kind, names in self._names.items() if kind not in self._feature_warning_kinds}
 
-    def forget_left_out(self, titles: Collection[str]) -> None:
+    def clear_left_out_warnings(self, titles: Collection[str]) -> None:
         """Withdraw the "left out" warnings for columns that have since been given features."""
         for kind in [kind for kind in self._names if kind in self._feature_warning_kinds and kind.endswith("left out")]:
             self.add(kind, *(name for name in self._names.pop(kind) if name not in titles))

@@ -95,9 +95,9 @@ def read_table(
         rows = rows[header_index + 1 :]
     width = len(titles)
     row_count = len(rows) + len(malformed)
-    diagnostics.add_share(MALFORMED.format(name), malformed, row_count)
+    diagnostics.add_row_warning(MALFORMED.format(name), malformed, row_count)
     too_long = [", ".join(row) for row in rows if _trimmed_length(row) > width]
-    diagnostics.add_share(f"rows of {name} with more than {width} cells, left out", too_long, row_count)
+    diagnostics.add_row_warning(f"rows of {name} with more than {width} cells, left out", too_long, row_count)
     body = (_with_width(row, width) for row in rows if _trimmed_length(row) <= width)
     return Table(titles, list(zip(*body, strict=True)) or [()] * width, dialect)
 
@@ -165,7 +165,7 @@ def guess_rows(
     if dialect.encoding == MIXED_ENCODING:
         diagnostics.add("not saved as UTF-8, so accents were guessed: if they look wrong, save it as UTF-8", name)
     rows = _strip_rows(records, name)
-    diagnostics.add_share(MALFORMED.format(name), malformed, len(rows) + len(malformed))
+    diagnostics.add_row_warning(MALFORMED.format(name), malformed, len(rows) + len(malformed))
     if is_private and len(rows) > 2:
         longest, second = heapq.nlargest(2, range(len(rows)), key=lambda index: len(rows[index]))
         if longest and _trimmed_length(rows[longest]) > len(rows[second]):

@@ -28,7 +28,7 @@ from gossip.errors import GossipError
 from gossip.spec.addresses import is_address
 
 STEP_TIMING_S = 4.0  # how long training steps are timed
-FLOW_S = 3.0  # time limit of a bandwidth test in one direction
+BANDWIDTH_TEST_S = 3.0  # time limit of a bandwidth test in one direction
 ROUNDS_MAX = 11  # rounds of bandwidth tests: all pairs of up to 12 hosts, otherwise 11 partners for each host
 ROUND_TRIP_S = 0.04  # assumed if no other host can be reached, as in gossip plan
 NOT_MEASURED = {"address": "", "round_trip_s": None, "error": "not measured"}
@@ -92,7 +92,7 @@ class Measuring:
         hosts = self.hosts
         if not hosts:
             raise GossipError("nothing to measure: all nodes are jobs, on machines that a queue chooses")
-        request: dict[str, Any] = {"token": secrets.token_hex(16), "bytes": flow_bytes, "seconds": FLOW_S}
+        request: dict[str, Any] = {"token": secrets.token_hex(16), "bytes": flow_bytes, "seconds": BANDWIDTH_TEST_S}
         with self._calls.show_progress(self.deployment.hosts) as table, self._listening(hosts, request) as listeners:
             listening = [host for host in hosts if host.label in listeners.answers]
             self._measure_round_trips(listening, listeners, request["token"])

@@ -32,8 +32,8 @@ ANSWER_WITHIN_S = 6.0  # timeout of a request; the peer's attempt takes 3 s at m
 RETRY_INTERVAL_S = 5.0  # wait before the next request for the same address
 FAILURES_TO_WITHDRAW = 2  # failed attempts after which an address is no longer advertised
 RETEST_S = 600.0  # time between tests of an address that could not be reached
-TRIALS_MAX = 4  # maximum number of concurrent dial-backs for peers
-TRIALS_PER_PEER_MAX = 8  # maximum number of dial-backs for one peer within DIAL_BACK_WINDOW_S
+DIAL_BACKS_MAX = 4  # maximum number of concurrent dial-backs for peers
+DIAL_BACKS_PER_PEER_MAX = 8  # maximum number of dial-backs for one peer within DIAL_BACK_WINDOW_S
 DIAL_BACK_WINDOW_S = 60.0
 DIAL_BACK_HISTORY_MAX = 256
 USUAL_PORT = 7700  # suggested instead of an ephemeral port, which changes with every start
@@ -183,7 +183,7 @@ class Reachability:
         if parse_meeting_point(address) or is_forbidden(address, self.addresses):
             return "CANNOT_DIAL"
         recent = sum(asker == peer and now - at < DIAL_BACK_WINDOW_S for asker, at in self._recent_dial_backs)
-        return "BUSY" if len(self._pending_dial_backs) >= TRIALS_MAX or recent >= TRIALS_PER_PEER_MAX else ""
+        return "BUSY" if len(self._pending_dial_backs) >= DIAL_BACKS_MAX or recent >= DIAL_BACKS_PER_PEER_MAX else ""
 
 
 def _split(addresses: str) -> Iterable[str]:

@@ -31,7 +31,7 @@ def momentum_steps_max(
     return ALWAYS if setting == "on" else config.momentum_steps_max
 
 
-def momentum_refusal(setting: str, momentum: float, optimizer: str = "sgd") -> str:
+def momentum_setting_error(setting: str, momentum: float, optimizer: str = "sgd") -> str:
     """Returns an explanation for the user if `setting` is invalid for this optimizer, or "" if it is valid.
 
     With AdamW, "auto" averages only the second moment. Averaging the first moment too destroyed training in three of

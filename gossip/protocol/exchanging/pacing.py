@@ -160,7 +160,7 @@ class Pacing:
         return TRAIN_LENGTH if self.is_measuring_link else self.decision.slots
 
     @property
-    def saves_bytes(self) -> bool:
+    def uses_compact_offers(self) -> bool:
         """Whether to use the compact encoding for offers. It costs CPU time per byte, so it is for low traffic only."""
         bytes_per_s = self.decision.blocks * self._full_exchange_bytes / self.every_s if self.every_s else math.inf
         return min(bytes_per_s, self.link_bytes_per_s) < self._config.compact_below_bytes_per_s

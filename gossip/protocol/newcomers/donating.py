@@ -22,9 +22,9 @@ from gossip.protocol.members.membership import Membership, is_trained
 JOINERS_MAX = 4  # maximum number of newcomers that are served concurrently; each occupies a *slot*
 # Maximum number of fragments being prepared for one newcomer (this matches joining.WINDOW), and for all newcomers. A
 # fragment has at most 133,600 bytes, so these limits bound the memory to 1.6 MB.
-FOR_ONE_MAX = 3
-SERVING_MAX = JOINERS_MAX * FOR_ONE_MAX
-# Replaces FOR_ONE_MAX if fragments are sent as differences from the initial weights. Such fragments may be as small as
+SERVING_PER_JOINER_MAX = 3
+SERVING_MAX = JOINERS_MAX * SERVING_PER_JOINER_MAX
+# Replaces SERVING_PER_JOINER_MAX if fragments are sent as differences from the initial weights. Such fragments may be as small as
 # 9 kB.
 DIFFERENCES_MAX = 16
 SERVING_DIFFERENCES_MAX = JOINERS_MAX * DIFFERENCES_MAX  # replaces SERVING_MAX for such fragments
@@ -69,7 +69,7 @@ class Donor:
             return [self._refuse(peer, index, "NO_SUCH_FRAGMENT" if is_ready else "NOT_READY")]
         self._free_slots(now)
         has_slot = peer in self._asked_at or len(self._asked_at) < JOINERS_MAX
-        per_peer_limit = DIFFERENCES_MAX if start else FOR_ONE_MAX
+        per_peer_limit = DIFFERENCES_MAX if start else SERVING_PER_JOINER_MAX
         total_limit = SERVING_DIFFERENCES_MAX if start else SERVING_MAX
         if (
             in_debt

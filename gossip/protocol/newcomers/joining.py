@@ -66,7 +66,7 @@ ALONE_WITH_PART_MAX_S = 600.0
 # While there is no donor, a `no_donor` event is logged after REPORT_FIRST_S, and then every REPORT_EVERY_S.
 REPORT_FIRST_S = 5.0
 REPORT_EVERY_S = 20.0
-ENDED_FIRST = "the run ended before this node had its state"
+RUN_ENDED_DURING_DOWNLOAD = "the run ended before this node had its state"
 
 
 @dataclass(slots=True)
@@ -160,7 +160,7 @@ class Joiner:
             return ""
         members = self._membership.members
         if progress.is_over or is_stopped or any(has_ended(members[key]) for key in members.ending_members):
-            return ENDED_FIRST
+            return RUN_ENDED_DURING_DOWNLOAD
         has_part = self._missing_count < len(self._copies)
         alone_s = now - self._alone_since
         if alone_s < (ALONE_WITH_PART_MAX_S if has_part else ALONE_MAX_S):

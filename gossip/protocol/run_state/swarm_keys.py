@@ -23,14 +23,14 @@ from gossip.protocol.run_state.commands import Commands
 # Maximum number of members whose first contact is remembered. The oldest entry is dropped first, and a forgotten member
 # needs a new ticket after a ban.
 MET_MEMBERS_MAX = 1_024
-EARLIER_MAX = 16  # maximum number of old keys that are kept. A member that has missed more bans needs a new ticket
+EARLIER_KEYS_MAX = 16  # maximum number of old keys that are kept. A member that has missed more bans needs a new ticket
 # Tolerated difference between the owner's clock, which timestamps the ban, and this node's clock, which timestamps the
 # first contact with a member. A larger value would admit nodes that join shortly after the ban.
 CLOCK_SKEW_S = 60.0
 # After a key change, peers that we had not met before the ban are disconnected after this time, unless they prove that
 # they have the new key by sending it to us. Legitimate peers do so immediately, including the owner's command-line
 # client and members that joined with a new ticket.
-PROOF_S = 3.0
+KEY_PROOF_TIMEOUT_S = 3.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,12 +158,12 @@ class SwarmKeys:
         if message.key == self.key:  # we already have this key, because we joined after the ban
             return []
         self.key = message.key
-        self.earlier = (previous_key, *self.earlier)[:EARLIER_MAX]
+        self.earlier = (previous_key, *self.earlier)[:EARLIER_KEYS_MAX]
         first_ban = self._commands.first_ban_after(previous_key.began)
         others = [other for other in linked if other != peer and other not in self._membership.banned]
         trusted_peers = [other for other in others if self._was_met_before(other, first_ban)]
         self._authorised = dict.fromkeys([peer, *trusted_peers])
-        self._check_at = now + PROOF_S
+        self._check_at = now + KEY_PROOF_TIMEOUT_S
         return [Emit("key_changed", fields), *(Send(other, message) for other in trusted_peers)]
 
     def on_tick(self, now: float, linked: Iterable[bytes]) -> list[bytes]:

@@ -20,7 +20,9 @@ from typing import Any
 from gossip.protocol.interface.events import Effect, Send, Vouch
 from gossip.protocol.interface.messages import COUNT_MAX, HELPERS_MAX, Helper, Thanks, ThanksRequest
 
-ASK_AFTER = 4  # a peer's records are first requested after this many exchanges, to skip peers that stay only briefly
+FIRST_REQUEST_EXCHANGES = (
+    4  # a peer's records are first requested after this many exchanges, to skip peers that stay only briefly
+)
 # The request is repeated whenever the exchange count has grown by this factor. Our copy of a peer's records thus misses
 # at most the last fifth of the run, while a million exchanges cause only 60 requests.
 REQUEST_GROWTH_FACTOR = 1.25
@@ -29,7 +31,7 @@ REQUEST_GROWTH_FACTOR = 1.25
 UNANSWERED_MAX = 2
 ANSWER_EVERY_S = 5.0  # minimum time between answers to the same peer: an answer can take 50 kB
 ASK_EVERY_S = 2 * ANSWER_EVERY_S  # minimum time between our requests, safely above the peer's ANSWER_EVERY_S
-AWAY_S = 600.0  # a longer gap between two exchanges is not credited as contributed time
+CREDITED_GAP_MAX_S = 600.0  # a longer gap between two exchanges is not credited as contributed time
 
 
 @dataclass(slots=True)
@@ -43,7 +45,7 @@ class _PeerRecord:
     # The sample count that the peer reported at `claimed_at`. None until this process has exchanged with the peer.
     claimed: int | None = None
     claimed_at: float = 0.0
-    next_request_exchanges: float = ASK_AFTER  # exchange count at which to request its records again
+    next_request_exchanges: float = FIRST_REQUEST_EXCHANGES  # exchange count at which to request its records again
     asked_at: float = -math.inf
     unanswered: int = 0
 
@@ -85,7 +87,7 @@ class Vouching:
             elapsed_s = now - record.claimed_at
             increase = min(claimed - record.claimed, max_plausible_per_s * elapsed_s)
             record.samples = min(COUNT_MAX, record.samples + max(0, int(increase)))
-            record.seconds += elapsed_s if elapsed_s <= AWAY_S else 0.0
+            record.seconds += elapsed_s if elapsed_s <= CREDITED_GAP_MAX_S else 0.0
             record.claimed = claimed
             record.claimed_at = now
         is_due = (is_last or record.exchanges >= record.next_request_exchanges) and now >= record.asked_at + ASK_EVERY_S

@@ -27,7 +27,7 @@ from gossip.apps.volunteer.notice import write_status_line
 from gossip.apps.volunteer.settings import state_folder
 from gossip.commands.board import page_url
 from gossip.errors import GossipError, SpecError
-from gossip.history import WHOLE_BYTES, RunHistory
+from gossip.history import FULL_PARSE_BYTES_MAX, RunHistory
 from gossip.platforms.files import is_private
 from gossip.runs import RunFolder
 from gossip.runs.listing import mark
@@ -183,7 +183,7 @@ def test_page_is_small_and_self_contained() -> None:
 def test_long_event_log_is_downsampled(tmp_path: Path) -> None:
     """Only some statuses are kept, but no important event is lost."""
     lines = [json.dumps({"t": float(index), "node": f"n{index % 5}", **status(step=index)}, separators=(",", ":"))
-             for index in range(WHOLE_BYTES // 100)]  # fmt: skip
+             for index in range(FULL_PARSE_BYTES_MAX // 100)]  # fmt: skip
     lines[40_000] = '{"t":40000.0,"node":"n3","event":"killed"}'
     path = tmp_path / "events.jsonl"
     path.write_text("\n".join(lines) + "\nhalf a li")

@@ -28,7 +28,7 @@ def shorten_waits() -> None:
     fleet.DELETE_CONFIRM_S = 0.0  # no need to wait for late listings: the mock cloud lists a new machine immediately
     fleet.POLL_EVERY_S = 0.5
     measuring.STEP_TIMING_S = 0.5  # how long training steps are timed
-    measuring.FLOW_S = 1.0  # time limit of a bandwidth test
+    measuring.BANDWIDTH_TEST_S = 1.0  # time limit of a bandwidth test
 
 
 if sys.orig_argv[2:5] == ["-m", "gossip", "node"] or "gossip.deploy.queued_node" in sys.orig_argv:

@@ -75,5 +75,5 @@ RULE_WITHOUT = {
 def figures(seed: int, off: str, split: str) -> dict[str, float]:
     """Train the transformer of text.py at 0.025 bits per parameter and step, without the feature named `off`."""
     setting = Setting(task="text", split=split, method="gossip", bits=0.025, seed=seed, steps=1200, rate=3e-3)
-    with mock.patch.object(Pacing, "saves_bytes", False) if off == "compact-offers" else nullcontext():
+    with mock.patch.object(Pacing, "uses_compact_offers", False) if off == "compact-offers" else nullcontext():
         return comparison.measure(setting, RULE_WITHOUT[off], {})

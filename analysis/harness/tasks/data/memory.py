@@ -59,7 +59,7 @@ def steps_per_s(seconds: float, memory_bytes: float) -> float:
     files = ChunkFiles(experiment.recipe, manifest, content, [Path()])
     data = ArrivingData(manifest, experiment.recipe.mean, memory_bytes)
     *train_chunks, test_chunk = range(len(manifest.chunks))
-    data.add_tests(test_chunk, files.read(test_chunk))
+    data.add_test_chunk(test_chunk, files.read(test_chunk))
     sampler = ChunkSampler(data, train_chunks, files.read, 32, 1)
     trainer = Trainer(experiment.train, 1, build_experiment_model(experiment), data, sampler, order_seed=1)
     ChunkWorkers(files, data, sampler, lambda event: None)

@@ -23,20 +23,22 @@ MISSING_GOSSIP_LINES = (
 )
 
 
-def job_script(swarm: dict[str, Any], numbers: Sequence[int], output: str = "", is_by_hand: bool = False) -> str:
+def job_script(
+    swarm: dict[str, Any], numbers: Sequence[int], output: str = "", is_submitted_manually: bool = False
+) -> str:
     """Return the job script for some nodes of a swarm.
 
     Args:
         swarm: A `QueuedSwarm` (deploy/queued_swarm.py) as JSON data.
         numbers: The node numbers.
         output: The job's log file, in which %a stands for the node number. "" uses the batch system's default.
-        is_by_hand: The user will submit the script manually. The script then checks that it runs as a job, and that
+        is_submitted_manually: The user will submit the script manually. The script then checks that it runs as a job, and that
             its Python has gossip installed.
     """
     is_slurm = swarm["queue"]["system"] == "slurm"
     options = _slurm_options(swarm, numbers, output) if is_slurm else _pbs_options(swarm)
     lines = ["#!/bin/bash", *(f"{'#SBATCH' if is_slurm else '#PBS'} {option}" for option in options)]
-    if is_by_hand:
+    if is_submitted_manually:
         job_variable, submit_command = _submission(is_slurm, numbers)
         lines += [
             f"# Submit it with {submit_command}.",
@@ -52,7 +54,7 @@ def job_script(swarm: dict[str, Any], numbers: Sequence[int], output: str = "", 
         lines.append('cd "${PBS_O_WORKDIR:-.}" || exit 1')
     lines.append(f"export {' '.join(f'{name}=1' for name in THREAD_LIMITS)}  # gossip has threads of its own")
     python = swarm["python"]
-    if is_by_hand:
+    if is_submitted_manually:
         lines += [f"{python} -P -c 'import gossip.deploy.ssh.remote' || {{", *MISSING_GOSSIP_LINES, "}"]
     return "\n".join(
         [*lines, f"exec {python} -P -m gossip.deploy.queued_node <<'{HEREDOC_END}'", json.dumps(swarm), HEREDOC_END, ""]
