@@ -26,11 +26,23 @@ from notebooks.stored import stale_notebooks
 
 from harness.cli import Argument, ArgumentParser, Option, format_row, log_progress, process_pool, run_script
 from harness.plots import save_figure
-from harness.tables import bandwidth_plot, documents, rows
+from harness.tables import bandwidth_plot, curve_plot, documents, race_plot, rows
 from harness.tables.benchmark import Benchmark, Case, matches
-from harness.tables.catalog import BANDWIDTH, BENCHMARKS, BYTES
+from harness.tables.catalog import BANDWIDTH, BENCHMARKS, BYTES, LANGUAGE_MODEL, RACE, RESNET
 
 sys.path.append(str(Path(__file__).parent / "bench"))
+
+PLOTS = (
+    (RACE, "race.png", race_plot.figure),
+    (BYTES, "frontier.png", documents.plot),
+    (BANDWIDTH, "bandwidth.png", bandwidth_plot.figure),
+    (RESNET, "resnet.png", partial(curve_plot.figure, RESNET, "ResNet-20 on CIFAR-10", "seconds", "accuracy, %")),
+    (
+        LANGUAGE_MODEL,
+        "language-model.png",
+        partial(curve_plot.figure, LANGUAGE_MODEL, "distilgpt2 with LoRA", "steps", "held-out loss on all texts"),
+    ),
+)
 
 
 def measure(
@@ -130,10 +142,9 @@ def main() -> None:
         print(documents.table(benchmark), end="\n\n", flush=True)
     for path in documents.DOCUMENTS:
         path.write_text(documents.regenerate(path), encoding="utf-8", newline="\n")
-    if BYTES in benchmarks_to_run:
-        save_figure(documents.plot(), rows.FOLDER / "frontier.png")
-    if BANDWIDTH in benchmarks_to_run:
-        save_figure(bandwidth_plot.figure(), rows.FOLDER / "bandwidth.png")
+    for benchmark, file_name, draw in PLOTS:
+        if benchmark in benchmarks_to_run and rows.read(benchmark.name):
+            save_figure(draw(), rows.FOLDER / file_name)
 
 
 if __name__ == "__main__":

@@ -99,7 +99,9 @@ def quality(row: Row, all_rows: Sequence[Row]) -> float:
 
 def share_of_pooled_gain(row: Row, all_rows: Sequence[Row]) -> float:
     """Return how far a run lowered the pretrained model's loss, in percent of how far pooled data lowered it."""
-    pooled = next(other for other in all_rows if (other.case["method"], other.seed) == ("pooled", row.seed))
+    pooled = next((other for other in all_rows if (other.case["method"], other.seed) == ("pooled", row.seed)), None)
+    if pooled is None:  # that cell has not been measured yet
+        return math.nan
     _, initial_loss = pooled.curve[0]
     return 100 * (initial_loss - row.figures["loss"]) / (initial_loss - pooled.figures["loss"])
 
