@@ -105,7 +105,7 @@ class Engine:
                 training.
             shut_out: Disconnects a peer and refuses its future connections. By default, the peer is disconnected each
                 time it connects.
-            on_discarded_message: Called with the sender, a reason code and the wire size of every message that was not used.
+            on_discarded_message: Called with the sender, a reason code and the wire size of every unused message.
             encode: Encodes control messages.
             decode: Decodes control messages. Simulations of thousands of nodes pass a faster decoder.
         """
@@ -118,7 +118,7 @@ class Engine:
         self._ledger = ledger
         self._observe = observe
         self._verify = verify
-        self._on_useless = on_discarded_message
+        self._on_discarded_message = on_discarded_message
         self._encode = encode
         self._decode = decode
         self._checks = SignatureCheckLimiter()
@@ -194,7 +194,7 @@ class Engine:
             event = self._parse_frames(peer, frames)
         except PeerError as error:
             self._observe("message_refused", {"peer": peer.hex()[:8], "code": error.code, "why": str(error)})
-            self._on_useless(peer, error.code, message_bytes(frames))
+            self._on_discarded_message(peer, error.code, message_bytes(frames))
             return
         if event is None:
             self._on_unknown(peer, message_bytes(frames))
@@ -202,7 +202,7 @@ class Engine:
         self._deadline = None
         effects = self.node.handle(event, self._clock.now())
         if isinstance(event, ev.PayloadReceived) and all(map(_is_rejection, effects)):
-            self._on_useless(peer, "UNWANTED", message_bytes(frames))
+            self._on_discarded_message(peer, "UNWANTED", message_bytes(frames))
         self._execute_effects(effects)
 
     def _on_unknown(self, peer: bytes, wire_bytes: int) -> None:
@@ -217,7 +217,7 @@ class Engine:
         total = max(wire_bytes, UNKNOWN_BYTES_MIN) + (counted_bytes if counted_second == second else 0)
         self._unknown_traffic[peer] = second, total
         if total > UNKNOWN_BYTES_PER_S:
-            self._on_useless(peer, "UNKNOWN_KIND", wire_bytes)
+            self._on_discarded_message(peer, "UNKNOWN_KIND", wire_bytes)
 
     def _is_legacy_peer(self, peer: bytes) -> bool:
         return not self.node.greetings.supports(peer, Feature.IGNORES_UNKNOWN)

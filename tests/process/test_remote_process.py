@@ -77,7 +77,7 @@ def test_lost_connection_is_reported_only_once_the_host_has_ended_the_command() 
     """Otherwise `gossip queue` could start another job on the host while the previous command is still running."""
     # The wait after a lost connection must cover the host's heartbeat timeout and its grace period.
     assert REMOTE_EXIT_WAIT_S > SILENCE_S + GRACE_S
-    code = "from gossip.process import remote_process as rp; rp.CONNECT_MAX_S, rp.REMOTE_EXIT_WAIT_S = 0, 0.3; import time; "
-    code += "began = time.perf_counter(); "
+    code = "from gossip.process import remote_process as rp; rp.CONNECT_MAX_S, rp.REMOTE_EXIT_WAIT_S = 0, 0.3; "
+    code += "import time; began = time.perf_counter(); "
     code += f"print(rp.main(['sh', '-c', 'exit {SSH_ERROR_STATUS}']), time.perf_counter() - began >= 0.3)"
     assert subprocess.check_output([sys.executable, "-c", code], text=True).split() == [str(SSH_ERROR_STATUS), "True"]

@@ -110,8 +110,8 @@ def test_ban_removes_a_member_permanently(start: Start, start_node: Start, write
     assert returning.wait() == 0 and returning.out.read_text().count(reason) == 1, returning.diagnostics()
     for node in (first, restarted):
         node.wait_for("status", when=lambda event: event["t"] > killed_at and event["members"] == 2)
-    # A ban changes the swarm's key. KEY_PROOF_TIMEOUT_S later, nodes close their links to unknown peers, which would include the
-    # `gossip status` client. Wait until that has happened.
+    # A ban changes the swarm's key. KEY_PROOF_TIMEOUT_S later, nodes close their links to unknown peers, which would
+    # include the `gossip status` client. Wait until that has happened.
     closes_at = first.all("key_changed")[0]["t"] + KEY_PROOF_TIMEOUT_S
     first.wait_for("status", when=lambda event: event["t"] > closes_at + 0.1)
     report = start("status", first.run, "--json").result()

@@ -24,8 +24,8 @@ JOINERS_MAX = 4  # maximum number of newcomers that are served concurrently; eac
 # fragment has at most 133,600 bytes, so these limits bound the memory to 1.6 MB.
 SERVING_PER_JOINER_MAX = 3
 SERVING_MAX = JOINERS_MAX * SERVING_PER_JOINER_MAX
-# Replaces SERVING_PER_JOINER_MAX if fragments are sent as differences from the initial weights. Such fragments may be as small as
-# 9 kB.
+# Replaces SERVING_PER_JOINER_MAX if fragments are sent as differences from the initial weights. Such fragments may be
+# as small as 9 kB.
 DIFFERENCES_MAX = 16
 SERVING_DIFFERENCES_MAX = JOINERS_MAX * DIFFERENCES_MAX  # replaces SERVING_MAX for such fragments
 SLOT_IDLE_S = 5.0  # a newcomer loses its slot after this long without a request, or as soon as it starts training

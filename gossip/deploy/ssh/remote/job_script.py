@@ -32,8 +32,8 @@ def job_script(
         swarm: A `QueuedSwarm` (deploy/queued_swarm.py) as JSON data.
         numbers: The node numbers.
         output: The job's log file, in which %a stands for the node number. "" uses the batch system's default.
-        is_submitted_manually: The user will submit the script manually. The script then checks that it runs as a job, and that
-            its Python has gossip installed.
+        is_submitted_manually: The user will submit the script manually. The script then checks that it runs as a job,
+            and that its Python has gossip installed.
     """
     is_slurm = swarm["queue"]["system"] == "slurm"
     options = _slurm_options(swarm, numbers, output) if is_slurm else _pbs_options(swarm)
