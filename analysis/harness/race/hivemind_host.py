@@ -16,6 +16,9 @@ from harness.race.host import BATCH, HOSTS, NEWCOMER, Settings, wait_for_message
 from harness.race.learner import Learner
 
 REPORT_EVERY_S = 0.5
+# hivemind divides the averaging among the hosts in parts. With its default of 512 kB, one host would get nearly the
+# whole model, and its link would be too slow to receive the other hosts' copies in time.
+PART_BYTES = 2**15
 
 
 def throttle_progress_reports(tracker: ProgressTracker) -> None:
@@ -58,8 +61,9 @@ def run_host(settings: Settings) -> None:
         state_averaging_compression=Float16Compression(),
         load_state_compression=Float16Compression(),
         matchmaking_time=1.0,
+        next_chunk_timeout=2.0,
         averaging_timeout=5.0,
-        averager_opts={"request_timeout": 0.5, "target_group_size": HOSTS},
+        averager_opts={"request_timeout": 0.5, "target_group_size": HOSTS, "part_size_bytes": PART_BYTES},
         tracker_opts={"default_refresh_period": 0.5, "max_refresh_period": 1.0},
         verbose=True,
     )
