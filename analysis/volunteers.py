@@ -102,7 +102,7 @@ class VolunteerSwarm:
                 ledger_state=previous_node.ledger.state_dict(),
             )
         else:
-            swarm.network.places[swarm.key_of(name)] = HOME.place(self._rng)
+            swarm.network.host_profiles[swarm.key_of(name)] = HOME.place(self._rng)
             if name != OWNER and self._rng.random() < HOME.unreachable:
                 swarm.network.block_address(swarm.key_of(name), swarm.address_of(name))
             step_s = self._args.hour_s / self._args.steps * HOME.slowness(self._rng)

@@ -38,7 +38,7 @@ from gossip.live.owner_client import (
     resolve_rollback_time,
     send_owner_command,
 )
-from gossip.live.status import read_node_names, report_now
+from gossip.live.status import live_status_report, read_node_names
 from gossip.mixing.config import PolicyConfig
 from gossip.net.client import SwarmClient
 from gossip.observe import read_events
@@ -303,8 +303,10 @@ def begin(
     options = replace(
         options, classes=tuple(classes), time=time, new_run_command="call gossip.begin with another folder"
     )
-    local_data = replace(_local_data(data, labels), backbone=backbone, reading=ReadOptions.from_user(schema, group))
-    options = replace(options, reading=local_data.reading)
+    local_data = replace(
+        _local_data(data, labels), backbone=backbone, read_options=ReadOptions.from_user(schema, group)
+    )
+    options = replace(options, read_options=local_data.read_options)
     if folder is not None and read_swarm_file(Path(folder)) is not None:
         return _run_member(None, replace(options, own=local_data), folder, on_progress, on_ticket)
     spec = begin_with(local_data, classes, time)
@@ -358,12 +360,12 @@ def join(
         _local_data(data, labels),
         answers=same_as or {},
         backbone=backbone,
-        reading=ReadOptions.from_user(schema, group),
+        read_options=ReadOptions.from_user(schema, group),
     )
     options = NodeOptions(
         ticket=ticket,
         own=local_data,
-        reading=local_data.reading,
+        read_options=local_data.read_options,
         share=share,
         listen=listen,
         **router_options(meet, open_port),
@@ -565,7 +567,7 @@ class Swarm:
         """Return the current state, as `gossip status --json` prints it: "swarm" as a whole, and "nodes"."""
         self._connected.refresh()
         self._connected.collect_names()
-        return report_now(self._connected, read_node_names(self._location.run))
+        return live_status_report(self._connected, read_node_names(self._location.run))
 
     def members(self) -> list[dict[str, Any]]:
         """Return a record for each node: name, state, phase, step, samples, accuracy, bytes_sent ..."""

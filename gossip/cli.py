@@ -169,7 +169,7 @@ def node(
         raise click.UsageError("--label and --share go with DATA: gossip node DATA --share 1%")
     if (schema or group) and not data_path:
         raise click.UsageError(NEEDS_DATA.format("node"))
-    read_options = data.read_options(schema, group)
+    read_options = data.parse_read_options(schema, group)
     if spec and not (spec.exists() or spec.suffix or is_known(spec)) and len(spec.parts) > 1:
         raise SpecError(f"{spec}: no such file or folder; expected an experiment file, or your own pictures or table")
     budget = budget_from_options(epsilon, delta, total_epsilon, share)
@@ -214,7 +214,7 @@ def node(
         classes=own.parse_class_names(classes),
         time=time,
         label=label,
-        reading=read_options,
+        read_options=read_options,
         cleared=background.cleared_parameters(context),
         new_run_command=background.command_for_new_run(context),
         **other_options,
@@ -298,7 +298,7 @@ def train(
     if is_data:
         if data_dir and not is_prepared(spec):
             raise click.UsageError(DATA_DIR_CONFLICT.format("train"))
-        read_options = data.read_options(schema, group)
+        read_options = data.parse_read_options(schema, group)
         if budget:
             synthetic_folder = own.release_synthetic_data(spec, label, backbone, budget, read_options)
             experiment = data.suggest_experiment(synthetic_folder, nodes, "", init, changes)

@@ -17,7 +17,7 @@ from gossip import history
 from gossip.apps.board.run_state import OpenRuns
 from gossip.deploy.ssh.remote.folders import NodeFolder
 from gossip.history import FULL_PARSE_BYTES_MAX, TIMELINE_EVENTS_MAX, NodeHistory, RunHistory, parse_event
-from gossip.live.status import report_past
+from gossip.live.status import saved_status_report
 from gossip.observe import Event
 from gossip.runs import RunFolder
 from gossip.runs.listing import Listing
@@ -58,7 +58,7 @@ def values_by_view(folder: Path, metric: str, *events: Event) -> dict[str, Any]:
     row = view.rows["n0"]
     return {
         "console": row.state if metric == "state" else row.metrics.get(metric),
-        "status": report_past(run)["nodes"][0][metric],
+        "status": saved_status_report(run)["nodes"][0][metric],
         "board": OpenRuns().refresh(run.path)["nodes"][0][metric],
         "list": Listing(run.path.parent).rows()[0].get(metric),
         "deployment": NodeFolder(run.path.parent).status().get(metric),
@@ -142,7 +142,7 @@ def test_newcomer_does_not_lower_run_progress(tmp_path: Path) -> None:
     """A joining node reports a progress of 0 until it has heard from the other members."""
     newcomer = status(2, "n1", phase="joining", progress=0.0, swarm_samples=0, accuracy=-1.0)
     run = write_run(tmp_path, status(1), newcomer)
-    assert report_past(run)["swarm"]["progress"] == 0.5
+    assert saved_status_report(run)["swarm"]["progress"] == 0.5
     assert OpenRuns().refresh(run.path)["figures"]["progress"] == 0.5
     assert Listing(run.path.parent).rows()[0]["progress"] == 0.5
 
@@ -154,7 +154,7 @@ def test_views_read_previous_file_after_log_rotation(tmp_path: Path) -> None:
     run.events.write_text(json.dumps(event(1, "started")) + "\n")
     row = Listing(run.path.parent).rows()[0]
     assert (row["loss"], row["progress"]) == (0.5, 0.5)
-    assert NodeFolder(run.path.parent).status()["step"] == report_past(run)["nodes"][0]["step"] == 20
+    assert NodeFolder(run.path.parent).status()["step"] == saved_status_report(run)["nodes"][0]["step"] == 20
 
 
 def test_commands_and_findings_survive_thinning_of_timeline(tmp_path: Path) -> None:

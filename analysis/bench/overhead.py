@@ -25,7 +25,7 @@ from gossip.apps.queue.scheduler import POLL_EVERY_S, Capacity, Scheduler
 from gossip.apps.queue.store import Job, Store
 from gossip.commands.demo import SPEC
 from gossip.deploy.local import Launcher
-from gossip.live.status import report_past
+from gossip.live.status import saved_status_report
 from gossip.observe import strict_json
 from gossip.process.processes import process_identity
 from gossip.runs import RunFolder
@@ -71,7 +71,7 @@ def measure_status(folder: Path, megabytes: float) -> Row:
     command = [sys.executable, "-m", "gossip", "status", str(run.path), "--json"]
     return {
         "status_cpu_s": cpu_s(lambda: subprocess.run(command, stdout=subprocess.DEVNULL, check=True)),
-        "report_cpu_s": cpu_s(lambda: report_past(run)),
+        "report_cpu_s": cpu_s(lambda: saved_status_report(run)),
         "page_cpu_s": cpu_s(lambda: OpenRuns().refresh(run.path)),
     }
 

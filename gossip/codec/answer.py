@@ -116,13 +116,13 @@ def decode_answer(body: bytes, offered: Offered) -> Answer:
     blocks_offered = offered.blocks.size
     failed = take_bits(reader, "failed_bitmap", blocks_offered)
     range_codes = take_range_codes(reader, blocks_offered, code_min=1)
-    lost_count = offered.lost
-    if lost_count and not failed[offered.range_codes == 0].all():
+    copy_count = offered.requested_copies
+    if copy_count and not failed[offered.range_codes == 0].all():
         raise malformed("failed_bitmap: a block whose copy was requested must be marked as failed")
     coordinates = (blocks_offered - int(np.count_nonzero(failed))) * BLOCK
     take_levels = _take_huffman if offered.is_compact else _take_planes
     levels = take_levels(reader, coordinates, offered.bits)
-    copies = Copies(*take_quantised(reader, "copied", lost_count)) if lost_count else None
+    copies = Copies(*take_quantised(reader, "copied", copy_count)) if copy_count else None
     momentum = take_momentum(reader, coordinates // BLOCK) if offered.with_momentum else None
     reader.end()
     if coordinates < blocks_offered * BLOCK:

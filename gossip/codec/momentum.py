@@ -26,7 +26,7 @@ MOMENTUM_BLOCK_BYTES = 1 + 2 * BLOCK_BYTES
 GROUPS = 8  # groups of consecutive values in a block; each has one mean of its second moments
 # Version 0.5.0 and older send second moments in a `Momentum`. A block's scale is the square root of its largest second
 # moment, and each value is rounded to one of four levels that are a factor of 4 apart. `signs` holds the low bit of
-# each level, and `outer` holds the high bit.
+# each level, and `magnitude_bits` holds the high bit.
 TOP_LEVEL, CODES_PER_LEVEL = 3, 2 * CODES_PER_OCTAVE
 
 
@@ -37,12 +37,14 @@ class Momentum:
     key: int  # uint64, seed of the random numbers that both sides draw
     codes: np.ndarray  # uint8[n], 0..RANGE_CODE_MAX, the scales; 0: this block has no momentum
     signs: np.ndarray  # uint8[n * BLOCK_BYTES], a bit per coordinate
-    outer: np.ndarray  # uint8[n * BLOCK_BYTES], a bit per coordinate, set for the larger of the two magnitudes
+    magnitude_bits: np.ndarray  # uint8[n * BLOCK_BYTES], a bit per coordinate, set for the larger of the two magnitudes
 
     def only(self, mask: np.ndarray) -> Momentum:
         """Return the momentum of the blocks selected by `mask`, bool[n]."""
-        signs, outer = (plane.reshape(-1, BLOCK_BYTES).compress(mask, 0).ravel() for plane in (self.signs, self.outer))
-        return Momentum(self.key, self.codes[mask], signs, outer)
+        signs, magnitude_bits = (
+            plane.reshape(-1, BLOCK_BYTES).compress(mask, 0).ravel() for plane in (self.signs, self.magnitude_bits)
+        )
+        return Momentum(self.key, self.codes[mask], signs, magnitude_bits)
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +68,7 @@ class SquareMeans:
     @classmethod
     def from_legacy_format(cls, moments: Momentum) -> SquareMeans:
         """Convert second moments from the format of version 0.5.0 and older."""
-        low, high = (np.unpackbits(plane, bitorder="little") for plane in (moments.signs, moments.outer))
+        low, high = (np.unpackbits(plane, bitorder="little") for plane in (moments.signs, moments.magnitude_bits))
         octaves = (low + 2.0 * high - TOP_LEVEL) * CODES_PER_LEVEL / CODES_PER_OCTAVE
         means = np.exp2(2 * octaves).reshape(-1, GROUPS, BLOCK // GROUPS).mean(2)
         codes = moments.codes[:, None] + np.rint(CODES_PER_OCTAVE / 2 * np.log2(means))
@@ -86,7 +88,7 @@ def momentum_parts(momentum: BlockMoments | None) -> tuple[Part, ...]:
         Part("momentum_key", KEY.pack(momentum.key), is_uniform=True),
         Part("momentum_scales", momentum.codes.tobytes()),
         Part("momentum_signs", momentum.signs.tobytes(), is_uniform=True),
-        Part("momentum_outer", momentum.outer.tobytes()),  # one bit in twelve is set, so lz4 shrinks it
+        Part("momentum_outer", momentum.magnitude_bits.tobytes()),  # one bit in twelve is set, so lz4 shrinks it
     )
 
 
@@ -102,5 +104,5 @@ def take_momentum(reader: Reader, blocks: int) -> BlockMoments | None:
     (key,) = KEY.unpack(reader.take("momentum_key", KEY.size))
     codes = take_range_codes(reader, blocks, code_min=0, kind="momentum_scales")
     signs = take_array(reader, "momentum_signs", blocks * BLOCK_BYTES, "u1")
-    outer = take_array(reader, "momentum_outer", blocks * BLOCK_BYTES, "u1")
-    return Momentum(key, codes, signs, outer)
+    magnitude_bits = take_array(reader, "momentum_outer", blocks * BLOCK_BYTES, "u1")
+    return Momentum(key, codes, signs, magnitude_bits)

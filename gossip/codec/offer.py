@@ -45,7 +45,7 @@ SLICE_BLOCKS = 1 << 15
 BYTES_FOR_BLOCKS = BODY_BYTES_MAX - bytes_for_bits(MODEL_BLOCKS_MAX) - 64
 # Maximum number of undecodable blocks (unreadable_blocks.py) for which one offer may request the peer's values. They
 # take 16 kB of the answer.
-LOST_MAX = 64
+REQUESTED_COPIES_MAX = 64
 BITS = (3, 4, 8)  # the supported numbers of bits per parameter
 
 
@@ -65,7 +65,7 @@ class Offered:
     is_compact: bool = False
 
     @property
-    def lost(self) -> int:
+    def requested_copies(self) -> int:
         """The number of blocks for which the offer requests the peer's values."""
         return self.range_codes.tobytes().count(0)
 
@@ -98,8 +98,8 @@ def blocks_part(blocks: np.ndarray, n_blocks: int) -> Part:
     return Part("block_bitmap", pack_bits(bitmap))
 
 
-def take_blocks(reader: Reader, n_blocks: int, blocks_max: int, closed: np.ndarray | None) -> np.ndarray:
-    """Read the indices of 1 to `blocks_max` offered blocks. Raises PeerError, also if one is `closed` (frozen)."""
+def take_blocks(reader: Reader, n_blocks: int, blocks_max: int, frozen: np.ndarray | None) -> np.ndarray:
+    """Read the indices of 1 to `blocks_max` offered blocks. Raises PeerError, also if one is `frozen`."""
     if n_blocks > MODEL_BLOCKS_MAX:
         bits = take_bits(reader, "block_bitmap", 32 + SLICE_BLOCKS)
         blocks = bits[32:].nonzero()[0] + int.from_bytes(pack_bits(bits[:32]), "little")
@@ -109,8 +109,8 @@ def take_blocks(reader: Reader, n_blocks: int, blocks_max: int, closed: np.ndarr
         blocks = take_bits(reader, "block_bitmap", n_blocks).nonzero()[0]
     if not 0 < blocks.size <= blocks_max:
         raise malformed(f"{blocks.size} blocks offered, expected 1 to {blocks_max}")
-    if closed is not None and np.count_nonzero(closed[blocks]):
-        raise malformed(f"block {blocks[closed[blocks]][0]} offered, which is frozen")
+    if frozen is not None and np.count_nonzero(frozen[blocks]):
+        raise malformed(f"block {blocks[frozen[blocks]][0]} offered, which is frozen")
     return blocks.astype(np.int32)
 
 
@@ -143,22 +143,22 @@ def _symbol_parts(offer: Offer) -> tuple[Part, ...]:
     )
 
 
-def decode_offer(body: bytes, n_blocks: int, closed: np.ndarray | None = None) -> Offer:
+def decode_offer(body: bytes, n_blocks: int, frozen: np.ndarray | None = None) -> Offer:
     """Decode a peer's offer.
 
     Args:
         body: The message body.
         n_blocks: The number of blocks in the model.
-        closed: bool[n_blocks], marks the frozen blocks, which must not be offered.
+        frozen: bool[n_blocks], marks the frozen blocks, which must not be offered.
 
     Raises:
         PeerError: With the code "DECODE_FAILED", if the offer is malformed.
     """
     reader = Reader(body).expect_codec()
-    blocks = take_blocks(reader, n_blocks, offer_blocks_max(BITS[0], False), closed)
+    blocks = take_blocks(reader, n_blocks, offer_blocks_max(BITS[0], False), frozen)
     range_codes = take_range_codes(reader, blocks.size, code_min=0)
-    if (lost := range_codes.tobytes().count(0)) > LOST_MAX:
-        raise malformed(f"{lost} block copies requested, expected at most {LOST_MAX}")
+    if (requested_copies := range_codes.tobytes().count(0)) > REQUESTED_COPIES_MAX:
+        raise malformed(f"{requested_copies} block copies requested, expected at most {REQUESTED_COPIES_MAX}")
     checks = take_array(reader, "checks", blocks.size, "<u2")
     received_syndromes = None
     is_compact = reader.has_more and reader.next_bytes == 0

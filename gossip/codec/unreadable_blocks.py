@@ -24,7 +24,7 @@ from numpy.typing import NDArray
 
 from gossip.codec.answer import Answer, Copies
 from gossip.codec.fragment import quantised
-from gossip.codec.offer import LOST_MAX, Offer
+from gossip.codec.offer import REQUESTED_COPIES_MAX, Offer
 from gossip.kernels import absmax
 from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
 
@@ -66,10 +66,10 @@ class UnreadableBlocks:
         return np.bitwise_count(self._failed_by[blocks]) >= LOST_AFTER
 
     def blocks(self) -> NDArray[np.int64]:
-        """Return the lost blocks to ask for in the next offer: int64[at most LOST_MAX], ascending."""
+        """Return the lost blocks to ask for in the next offer: int64[at most REQUESTED_COPIES_MAX], ascending."""
         if not np.count_nonzero(self._failed_by):
             return np.zeros(0, np.int64)
-        return self._is_lost(slice(None)).nonzero()[0][:LOST_MAX]
+        return self._is_lost(slice(None)).nonzero()[0][:REQUESTED_COPIES_MAX]
 
     def copies(self, x: NDArray[np.float32], rows: NDArray[np.int32], offer: Offer) -> Copies | None:
         """Return our values of the blocks that a peer's offer asks for; None if it asks for none.

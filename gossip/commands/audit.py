@@ -126,13 +126,13 @@ def _build_judge(client: Auditor, data_dir: str) -> Judge:
 
 def _audit_member(client: Auditor, judge: Judge, peer: MemberRecord) -> dict[str, Any]:
     """Audit one member, and return the verdict with its measurements."""
-    from gossip.live.status import report_now
+    from gossip.live.status import live_status_report
     from gossip.training.audit import Claims
 
     evidence = client.fetch_work(peer, judge.parameters)
     if evidence.work is None:
         return {"verdict": "unchecked", "why": evidence.failure_reason}
-    progress = report_now(client, {})["swarm"]["progress"]
+    progress = live_status_report(client, {})["swarm"]["progress"]
     peer_losses = [other.update.status.loss for other in client.alive_members() if other.update.key != peer.update.key]
     others_loss = statistics.median(peer_losses) if len(peer_losses) >= COMPARED_PEERS_MIN else math.inf
     claims = Claims(

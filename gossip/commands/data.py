@@ -62,7 +62,7 @@ group = text_option(
 )
 
 
-def read_options(schema: Path | None, group: str) -> ReadOptions:
+def parse_read_options(schema: Path | None, group: str) -> ReadOptions:
     """Combine the values of --schema and --group."""
     from gossip.data.sources.schema import ReadOptions
 
@@ -110,7 +110,7 @@ def look(source: Path, sheet: Path | None, label: str, schema: Path | None, grou
     from gossip.spec.experiment import name_of
     from gossip.ui.contact_sheet import contact_sheet, drawable_class_names, first_images_per_class
 
-    data_set = open_or_prepare(source, label, reading=read_options(schema, group))
+    data_set = open_or_prepare(source, label, read_options=parse_read_options(schema, group))
     recipe = data_set.recipe
     manifest = parse_manifest((data_set.folder / MANIFEST).read_bytes(), data_set.folder)
     counts, held_out = (dict(zip(recipe.classes, manifest.counts[part], strict=True)) for part in ("train", "test"))
@@ -224,7 +224,7 @@ def prepare(source: Path, out: Path, label: str, schema: Path | None, group: str
     from gossip.data.sources.preparing import ImageOptions
 
     options = ImageOptions(**{name: value for name, value in image_options.items() if value != ""})
-    data_set = open_or_prepare(source, label, options, out, reading=read_options(schema, group))
+    data_set = open_or_prepare(source, label, options, out, read_options=parse_read_options(schema, group))
     recipe = data_set.recipe
     say(*_sample_report(data_set).lines(data_set.warning_lines))
     sample_noun = "rows" if data_set.is_table else "images"
@@ -263,22 +263,22 @@ def open_or_prepare(
     image_options: ImageOptions | None = None,
     out: Path | None = None,
     backbone: str = "none",
-    reading: ReadOptions | None = None,
+    read_options: ReadOptions | None = None,
 ) -> Prepared:
     """Return the prepared copy of a data source, preparing it first if needed. Progress goes to standard error."""
     from gossip.data.sources.preparing import ImageOptions
     from gossip.spec.own_data import is_prepared, open_prepared, plan_preparation, refuse_options_for_prepared
 
-    reading = reading or read_options(None, "")
+    read_options = read_options or parse_read_options(None, "")
     if is_prepared(source):
-        refuse_options_for_prepared(source, reading)
+        refuse_options_for_prepared(source, read_options)
         if out or label not in ("", open_prepared(source).label):
             raise DataError(
                 f"{source}: prepared already, so these options cannot change it; give the original data: "
                 "gossip data prepare SOURCE --out FOLDER"
             )
         return open_prepared(source)
-    preparation = plan_preparation(source, label, image_options or ImageOptions(), out, backbone, reading)
+    preparation = plan_preparation(source, label, image_options or ImageOptions(), out, backbone, read_options)
     say(preparation.choice.note)
     if (data_set := preparation.cached_result()) is not None:
         return data_set
@@ -294,7 +294,7 @@ def suggest_experiment(
     init: str,
     changes: Mapping[str, Any],
     backbone: str = "",
-    reading: ReadOptions | None = None,
+    read_options: ReadOptions | None = None,
 ) -> Experiment:
     """Suggest an experiment for a user's data, print it, and save it in the working folder for editing.
 
@@ -305,7 +305,7 @@ def suggest_experiment(
         init: A run or model file to fine-tune, or "".
         changes: Overrides of the settings, for this run only.
         backbone: The value of --backbone.
-        reading: The values of --schema and --group.
+        read_options: The values of --schema and --group.
     """
     from gossip.data.sources.preparing import ImageOptions
     from gossip.models.portable import read
@@ -324,7 +324,7 @@ def suggest_experiment(
     # them later.
     if backbone and is_prepared(source):
         changes = {**changes, "model.backbone": backbone}
-    data_set = open_or_prepare(source, label, options, backbone=backbone, reading=reading)
+    data_set = open_or_prepare(source, label, options, backbone=backbone, read_options=read_options)
     say(*_sample_report(data_set).lines(data_set.warning_lines))
     name = name_of(source.expanduser().resolve())
     settings = suggest_settings(data_set, name, nodes, model)

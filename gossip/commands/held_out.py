@@ -89,7 +89,9 @@ def held_out_for(model: TrainedModel, name: str, data_dir: str, recipe_name: str
 def _held_out_member_data(model: TrainedModel, recipe: Recipe, data_path: Path) -> HeldOut:
     """Split the data in the same way as during training, and return the held-out part."""
     with progress() as report:
-        prepared = in_form(Own(data=data_path, report=report, reading=_saved_read_options(model, data_path)), recipe)
+        prepared = in_form(
+            Own(data=data_path, report=report, read_options=_saved_read_options(model, data_path)), recipe
+        )
     folder = str(prepared.folder)
     dataset = load_dataset(recipe, folder, parts=("test",))
     notes = [f"{data_path.name} may be a member's data, so only the part that a member holds out counts"]

@@ -103,7 +103,7 @@ def experiment_for_new_swarm(
     label_column: str,
     backbone: str = "",
     budget: Budget | None = None,
-    reading: ReadOptions | None = None,
+    read_options: ReadOptions | None = None,
 ) -> Experiment:
     """Create the experiment of a new swarm from DATA and its command-line options. Raises GossipError."""
     from gossip.data.sources.schema import INFER
@@ -117,12 +117,14 @@ def experiment_for_new_swarm(
             backbone=backbone,
             say=say,
             budget=budget,
-            reading=reading or INFER,
+            read_options=read_options or INFER,
         )
         return begin_with(member_data, parse_class_names(classes), time)
 
 
-def release_synthetic_data(data: Path, label_column: str, backbone: str, budget: Budget, reading: ReadOptions) -> Path:
+def release_synthetic_data(
+    data: Path, label_column: str, backbone: str, budget: Budget, read_options: ReadOptions
+) -> Path:
     """Generate differentially private synthetic samples from the data, and return their folder. Raises GossipError."""
     from gossip.data.sources.account import load_file_summary
     from gossip.spec.members_data import Own, prepare_founder_data
@@ -131,7 +133,13 @@ def release_synthetic_data(data: Path, label_column: str, backbone: str, budget:
     with progress() as report:
         prepared = prepare_founder_data(
             Own(
-                data=data, label=label_column, report=report, backbone=backbone, say=say, budget=budget, reading=reading
+                data=data,
+                label=label_column,
+                report=report,
+                backbone=backbone,
+                say=say,
+                budget=budget,
+                read_options=read_options,
             )
         )
     guarantee = read_guarantee(prepared.recipe, prepared.folder)
@@ -141,7 +149,7 @@ def release_synthetic_data(data: Path, label_column: str, backbone: str, budget:
 
 
 def data_for_joining(
-    data: Path, same_as: Sequence[str], label_column: str, backbone: str, reading: ReadOptions, *, may_ask: bool
+    data: Path, same_as: Sequence[str], label_column: str, backbone: str, read_options: ReadOptions, *, may_ask: bool
 ) -> Own:
     """Describe the data of a joining member. `may_ask` allows prompts about ambiguous classes, at a terminal."""
     from gossip.spec.members_data import Own
@@ -156,7 +164,7 @@ def data_for_joining(
         report=progress_lines(),
         backbone=backbone,
         say=say,
-        reading=reading,
+        read_options=read_options,
     )
 
 

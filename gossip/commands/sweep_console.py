@@ -33,7 +33,7 @@ class SweepConsole:
     def __init__(self, console: Console | None = None) -> None:
         self._console = console or Console(highlight=False)
         self._sweep: Sweep | None = None
-        self._line_at = time.perf_counter() + LINE_EVERY_S
+        self._next_print_at = time.perf_counter() + LINE_EVERY_S
         self._live = Live(self, console=self._console, refresh_per_second=4) if self._console.is_interactive else None
 
     def __enter__(self) -> SweepConsole:
@@ -77,11 +77,11 @@ class SweepConsole:
         if self._live is not None:
             self._live.start()
         elif ended is not None:
-            self._line_at = time.perf_counter() + LINE_EVERY_S
+            self._next_print_at = time.perf_counter() + LINE_EVERY_S
             with_seed = len(sweep.trials) > len(sweep.rows)
             self.say(f"{sweep.ended} of {len(sweep.trials)}: {format_result(ended, with_seed)}")
-        elif time.perf_counter() >= self._line_at:
-            self._line_at = time.perf_counter() + LINE_EVERY_S
+        elif time.perf_counter() >= self._next_print_at:
+            self._next_print_at = time.perf_counter() + LINE_EVERY_S
             self.say(f"{sweep.ended} of {len(sweep.trials)}; {', '.join(map(format_progress, sweep.running()))}")
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[RenderableType]:

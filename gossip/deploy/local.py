@@ -172,7 +172,7 @@ class Launcher:
         """Load the data into its cache and compile the kernels, once for all nodes, before the first one starts."""
         from gossip.training.warmup import compile_kernels
 
-        compile_kernels(self.console.on_warm_up, meanwhile=self._load_data)
+        compile_kernels(self.console.on_warm_up, while_compiling=self._load_data)
         self.console.say(f"kernels ready ({time.perf_counter() - self._data_ready_at:.1f} s)")
 
     def _load_data(self) -> None:

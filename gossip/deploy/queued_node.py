@@ -68,7 +68,7 @@ class QueuedNode:
     def __init__(self, swarm: QueuedSwarm, number: int) -> None:
         self.swarm = swarm
         self.number = number
-        self.place = swarm.nodes[number]
+        self.planned_node = swarm.nodes[number]
         self.run_folder = swarm.run_folder(number)
         self.folder = NodeFolder(self.run_folder.parent)
         self._started_at = time.perf_counter()
@@ -134,9 +134,9 @@ class QueuedNode:
         console = DetachedConsole(-1)
         options = NodeOptions(
             listen=f"tcp://0.0.0.0:{self._free_port()}",
-            advertise=self.place.advertise,
+            advertise=self.planned_node.advertise,
             ticket=ticket,
-            shard=self.place.shard,
+            shard=self.planned_node.shard,
             data_dir=self.swarm.data_dir,
             run_dir=self.run_folder,
             name=self.folder.name,
@@ -153,10 +153,10 @@ class QueuedNode:
         with socket.socket() as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as ZeroMQ does
             try:
-                probe.bind(("0.0.0.0", self.place.port))
+                probe.bind(("0.0.0.0", self.planned_node.port))
             except OSError:
                 return 0
-        return self.place.port
+        return self.planned_node.port
 
     def _jobs(self) -> Mapping[int, BatchJob]:
         """Return the swarm's jobs, or {} if this machine cannot query the batch system."""

@@ -58,7 +58,7 @@ from gossip.protocol.interface import events as ev
 from gossip.protocol.lifecycle import ROLLED_BACK
 from gossip.runs.class_report import class_report, counts_of
 from gossip.runs.early_traffic import EarlyTraffic
-from gossip.runs.node_result import pooled_accuracy_fields, with_own_data
+from gossip.runs.node_result import member_data_metrics, pooled_accuracy_fields
 from gossip.runs.pidfile import PidFile
 from gossip.spec import Experiment, initial_model
 from gossip.spec.members_data import check_before_joining
@@ -346,7 +346,7 @@ class _TrainingNode:
             result |= self._class_report(evaluation.predictions)
         if (recipe := self.live.entry.experiment.recipe).is_own:
             local_classes = set(self.data.dataset.test_labels.tolist()) if has_trained_model else set()
-            result |= with_own_data(engine.node.scores, recipe.classes, accuracy, local_classes)
+            result |= member_data_metrics(engine.node.scores, recipe.classes, accuracy, local_classes)
         has_usable_model = has_trained_model and trainer.store.is_finite() and (self.has_stopped_stepping or has_state)
         computed_head = self._head_from_class_sums() if has_usable_model and evaluation else None
         parameters = trainer.x if computed_head is None else computed_head
@@ -396,7 +396,7 @@ class _TrainingNode:
         counts_by_name = counts_of(dataset.test_labels, evaluation.predictions, classes)
         counts = {label: counts_by_name[name] for label, name in enumerate(classes) if counts_by_name[name][1]}
         local_metrics = pooled_accuracy_fields(counts, classes, evaluation.accuracy)
-        swarm_metrics = with_own_data(self.loop.engine.node.scores, classes, evaluation.accuracy, counts, counts)
+        swarm_metrics = member_data_metrics(self.loop.engine.node.scores, classes, evaluation.accuracy, counts, counts)
         if is_trained:
             return local_metrics | swarm_metrics
         return swarm_metrics | local_metrics | {"from_class_sums": True}

@@ -83,7 +83,7 @@ class NodeOptions:
     classes: tuple[str, ...] = ()
     time: str = ""
     label: str = ""
-    reading: ReadOptions = INFER
+    read_options: ReadOptions = INFER
     cleared: tuple[str, ...] = ()  # options given as "": a restart does not keep their earlier values
     new_run_command: str = ""  # the command that starts a new run with these options; shown in error messages
 

@@ -59,12 +59,12 @@ def options_for_restart(
     saved_options = previous_run.run.notes().get("own", {})
     options = replace(options, classes=new_options.classes or tuple(saved_options.get("classes", ())))
     read_options = ReadOptions.from_user(
-        new_options.reading.schema_file or saved_options.get("schema"),
-        new_options.reading.group or saved_options.get("group", ""),
+        new_options.read_options.schema_file or saved_options.get("schema"),
+        new_options.read_options.group or saved_options.get("group", ""),
     )
-    options = replace(options, reading=read_options)
+    options = replace(options, read_options=read_options)
     if new_options.own:
-        new_options = replace(new_options, own=replace(new_options.own, reading=read_options))
+        new_options = replace(new_options, own=replace(new_options.own, read_options=read_options))
     new_run_command = _command_for_new_run(new_options, options, previous_run)
     member_data = new_options.own
     if member_data is None:
@@ -108,7 +108,7 @@ def with_local_data(options: NodeOptions, data_dir: str) -> NodeOptions:
 def data_options_to_save(options: NodeOptions, prepared: Prepared) -> dict[str, Any]:
     """Return the entry "own" of run.json, with which a restart without DATA reads the data in the same way."""
     label = options.own.label if options.own else options.label
-    read_options = {"schema": options.reading.schema_file, "group": options.reading.group}
+    read_options = {"schema": options.read_options.schema_file, "group": options.read_options.group}
     return {"classes": options.classes, "label": label, "same_as": prepared.class_by_label, **read_options}
 
 
@@ -154,7 +154,7 @@ def _command_for_new_run(new_options: NodeOptions, options: NodeOptions, previou
     train = previous_run.experiment.train
     time = new_options.time or ("" if train.early_stop_after else train.time)
     inherited_options = {"--classes": ",".join(options.classes), "--time": time}
-    inherited_options |= {"--schema": options.reading.schema_file, "--group": options.reading.group}
+    inherited_options |= {"--schema": options.read_options.schema_file, "--group": options.read_options.group}
     if options.budget and not new_options.budget and not new_options.share:
         inherited_options |= {"--epsilon": f"{options.budget.epsilon:g}", "--delta": f"{options.budget.delta:g}"}
     arguments = [
@@ -176,7 +176,7 @@ def _previous_data(options: NodeOptions, saved_options: dict[str, Any], notify: 
             label=saved_options["label"],
             earlier_answers=saved_options["same_as"],
             say=notify,
-            reading=options.reading,
+            read_options=options.read_options,
         )
     resume_command = f"gossip node DATA --run-dir {shell.quote(options.run_dir or 'RUN')}"
     if not Path(options.data_dir).exists():
@@ -199,8 +199,10 @@ def _conflicts(new_options: NodeOptions, previous_run: PreviousRun, saved_option
         conflicts.append("--epsilon is new, but this node has sent updates without it")
     if new_options.share and "budget" in previous_run.options:
         conflicts.append("--share would send real samples, but this node began with --epsilon")
-    if new_options.reading.group not in ("", saved_options.get("group")):
-        conflicts.append(f"--group {new_options.reading.group} is new, and would hold out samples that were trained on")
+    if new_options.read_options.group not in ("", saved_options.get("group")):
+        conflicts.append(
+            f"--group {new_options.read_options.group} is new, and would hold out samples that were trained on"
+        )
     if added_classes := additional_classes(new_options.classes, classes):
         conflicts.append(f"--classes adds {', '.join(added_classes)}")
     dropped_classes = (

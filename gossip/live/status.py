@@ -29,7 +29,7 @@ UNHEARD = "unheard"
 Report = dict[str, Any]  # {"when": "now" | "past", "swarm": {...}, "nodes": [{...}, ...]}: what --json prints
 
 
-def report_now(client: SwarmClient, names: dict[str, str]) -> Report:
+def live_status_report(client: SwarmClient, names: dict[str, str]) -> Report:
     """Build a report of the swarm's current state.
 
     Args:
@@ -67,7 +67,7 @@ def _unreachable_members(client: SwarmClient) -> set[bytes]:
     }
 
 
-def report_past(run: RunFolder) -> Report:
+def saved_status_report(run: RunFolder) -> Report:
     """Build a report of each node's last state from the run's event log.
 
     Raises:
@@ -234,7 +234,7 @@ def current_report(client: SwarmClient | None, run: RunFolder | None, names: dic
         try:
             client.refresh()
             client.collect_names()
-            return report_now(client, names)
+            return live_status_report(client, names)
         except GossipError:
             if run is None:
                 raise
@@ -242,7 +242,7 @@ def current_report(client: SwarmClient | None, run: RunFolder | None, names: dic
         raise GossipError(
             "the swarm cannot be reached any more, and this machine has no run folder that tells how it ended"
         )
-    return report_past(run)
+    return saved_status_report(run)
 
 
 look = current_report  # alias for programs written for version 0.3.0 and older

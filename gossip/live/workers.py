@@ -86,7 +86,7 @@ class LiveWorkers:
             deque()
         )  # jobs in the trainer's mailbox that may also run within a step
         trainer.period = first_period(every_steps)
-        trainer.meanwhile = self._serve_exchanges
+        trainer.serve_exchanges = self._serve_exchanges
         self._is_stepping = False
         self._step_s_min = step_s_min
         self._next_step_at = 0.0

@@ -110,7 +110,7 @@ class LoopMember:
             GossipError: If an argument is invalid, or the swarm cannot be joined.
         """
         check_scaling(scaling)
-        if not options.ticket and options.past is None and not (isinstance(steps, int) and steps > 0):
+        if not options.ticket and options.resume_from is None and not (isinstance(steps, int) and steps > 0):
             raise SpecError(
                 "steps: expected the number of optimizer steps that all members make together, such as steps=100_000"
             )
@@ -120,16 +120,19 @@ class LoopMember:
         lock = None
         loaded_progress = options.progress
         options = replace(options, progress=None)
-        if options.past is None:
+        if options.resume_from is None:
             resumable = find_resumable_member(
                 options, self._experiment, lambda names: model.with_layout(names, 0) is not None
             )
             if resumable is not None:
-                past, lock = resumable
-                if previous_member is not None and previous_member.node_key == past.node_key:
+                saved_member, lock = resumable
+                if previous_member is not None and previous_member.node_key == saved_member.node_key:
                     # Prefer the state kept in memory. Unlike the run folder, it matches the model's current weights.
-                    past = previous_member
-                options = replace(options, past=past if loaded_progress is None else loaded_progress.applied_to(past))
+                    saved_member = previous_member
+                options = replace(
+                    options,
+                    resume_from=saved_member if loaded_progress is None else loaded_progress.applied_to(saved_member),
+                )
             elif loaded_progress is not None and previous_member is None and not (options.ticket or options.fresh):
                 options = replace(options, progress=loaded_progress.for_new_swarm(self._experiment))
                 if options.progress is not None:
@@ -225,9 +228,9 @@ class LoopMember:
     def _join(self, model: UserModel, options: LoopOptions, lock: RunLock | None) -> None:
         """Join the swarm. If the swarm started with a different set of frozen parameters, adopt its layout."""
         may_begin = partial(self._may_change_model, model.names)
-        if (past := options.past) is not None:
-            names = from_canonical(past.experiment.encode()).model.torch
-            unfrozen = int(past.unfrozen, 16)
+        if (saved_member := options.resume_from) is not None:
+            names = from_canonical(saved_member.experiment.encode()).model.torch
+            unfrozen = int(saved_member.unfrozen, 16)
             if names and (names, unfrozen) != (model.names, 0):
                 model = model.with_layout(names, unfrozen) or model
         try:
@@ -249,7 +252,7 @@ class LoopMember:
         The node's queued jobs run only while `may_begin` returns True; see `LoopSteps.do_jobs`.
         """
         progress = Progress(options.on_notice, FRAGMENT_TIMEOUT_S)
-        has_state = bool(options.past and options.past.notes)
+        has_state = bool(options.resume_from and options.resume_from.notes)
         self._start(model, options, lock)
         try:
             while True:
@@ -261,9 +264,11 @@ class LoopMember:
                 self._raise_failure()
                 if is_ready:
                     self._node.refresh()  # a schedule asks for the progress before the first step
-                if self._node.unfrozen != self._model.frozen.unfrozen and (past := self.saved()) is not None:
-                    past = past if has_state else msgspec.structs.replace(past, notes={})
-                    self._start(self._stop_for_unfreezing(self._node.unfrozen), replace(options, past=past))
+                if self._node.unfrozen != self._model.frozen.unfrozen and (saved_member := self.saved()) is not None:
+                    saved_member = saved_member if has_state else msgspec.structs.replace(saved_member, notes={})
+                    self._start(
+                        self._stop_for_unfreezing(self._node.unfrozen), replace(options, resume_from=saved_member)
+                    )
                 elif is_ready:
                     return
                 else:
@@ -278,11 +283,11 @@ class LoopMember:
         model_spec = msgspec.structs.replace(self._experiment.model, torch=model.names)
         self._model = model
         self._options = options
-        saved = options.past or options.progress
+        saved = options.resume_from or options.progress
         steps = saved.steps if saved else 0
         self._trainer = LoopTrainer(model, secrets.randbits(63), steps, PolicyConfig(rule=options.rule))
         self._sync = self._trainer.sync
-        self._trainer.policy.restore(options.past.policy if options.past else {})
+        self._trainer.policy.restore(options.resume_from.policy if options.resume_from else {})
         self._node = BackgroundNode(
             self._trainer, msgspec.structs.replace(self._experiment, model=model_spec), options, lock
         )
@@ -306,13 +311,13 @@ class LoopMember:
             self._warn_of_other_layouts()
             return
         self._flush_step_count()
-        if self._node.is_over or not self._sync.may_step.is_set() or (past := self.saved()) is None:
+        if self._node.is_over or not self._sync.may_step.is_set() or (saved_member := self.saved()) is None:
             return
         old_trainer = self._trainer
         old_trainer.sync.leave(is_consistent=True)
         model = self._stop_for_unfreezing(unfrozen)
         old_trainer.sync.sync_now()
-        self._start_and_wait(model, replace(self._options, past=past, ticket=""))
+        self._start_and_wait(model, replace(self._options, resume_from=saved_member, ticket=""))
         self._trainer.loss = old_trainer.loss
         self._trainer.accuracy = old_trainer.accuracy
         self._sync.sync_now()

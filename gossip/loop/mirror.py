@@ -71,7 +71,7 @@ class Mirror:
         self._in_flight: deque[int] = deque()
         self.sync()
 
-    def sync_some(self, has_time: Callable[[], bool] = lambda: True, blocking: bool = False) -> bool:
+    def sync_buckets(self, has_time: Callable[[], bool] = lambda: True, blocking: bool = False) -> bool:
         """Advance the current sync while there is time.
 
         Args:
@@ -102,7 +102,7 @@ class Mirror:
     def sync(self) -> None:
         """Sync all buckets, now."""
         self._next = 0
-        self.sync_some(blocking=True)
+        self.sync_buckets(blocking=True)
 
     def overwrite(self) -> None:
         """Replace the tensors' values by the copy. This resets `synced`, whose previous contents do not matter."""

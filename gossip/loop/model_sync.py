@@ -197,7 +197,7 @@ class ModelSync(LoopSteps):
             self._pending = [
                 mirror for mirror in self._mirrors if mirror is not self.second_moment_mirror or with_second_moments
             ]
-        while self._pending and self._pending[-1].sync_some(lambda: self.clock() < deadline):
+        while self._pending and self._pending[-1].sync_buckets(lambda: self.clock() < deadline):
             self._pending.pop()
         if not self._pending:
             self._on_synced(ends_period=self.steps >= self.period_ended_at + self.every)

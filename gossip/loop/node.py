@@ -70,7 +70,7 @@ TICKET_EVERY_S = 1.0  # interval at which the ticket's member addresses are upda
 class LoopOptions(NodeOptions):
     """The options of a node beside a user's own loop."""
 
-    past: SavedMember | None = None  # the saved member to resume as
+    resume_from: SavedMember | None = None  # the saved member to resume as
     progress: SavedProgress | None = None  # the progress stored in the checkpoint that the model was loaded from
     rule: Rule = field(default_factory=Rule)
     fingerprint: Fingerprint = field(default_factory=Fingerprint)
@@ -139,8 +139,10 @@ class BackgroundNode:
         self._frozen = trainer.model.frozen
         self._counted_steps = trainer.steps  # local steps that `progress` includes
         self._count_changed = threading.Condition()
-        past = options.past
-        self._keys = KeyPair.new() if past is None else KeyPair.from_secret(bytes.fromhex(past.node_key))
+        saved_member = options.resume_from
+        self._keys = (
+            KeyPair.new() if saved_member is None else KeyPair.from_secret(bytes.fromhex(saved_member.node_key))
+        )
         self._calls: queue.SimpleQueue[tuple[Callable[[Engine], Any], Future[Any]]] = queue.SimpleQueue()
         self._wake: Callable[[], None] = lambda: None
         self._lock = lock
@@ -419,10 +421,12 @@ class BackgroundNode:
     def _start(self, stack: contextlib.ExitStack) -> LiveNode:
         """Start a swarm, join the ticket's swarm, or resume. `stack` closes the node. Raises GossipError."""
         options = self._options
-        saved = self._options.past
+        saved = self._options.resume_from
         invitation = self._invitation()
-        past = None if saved is None else self._restore_run_folder(saved)
-        live = stack.enter_context(LiveNode(self._keys, options, self._node_spec(), past, self._trainer.replica.rule))
+        previous_run = None if saved is None else self._restore_run_folder(saved)
+        live = stack.enter_context(
+            LiveNode(self._keys, options, self._node_spec(), previous_run, self._trainer.replica.rule)
+        )
         transport = live.transport
         self._wake = transport.wake
         self.key = transport.key
@@ -449,10 +453,10 @@ class BackgroundNode:
     def _node_spec(self) -> NodeSpec:
         """Return this machine's settings. A resumed member prefers its old port, which its peers know."""
         machine = self._experiment.node
-        past = self._options.past
-        if past is None or not machine.endpoint.endswith(":0"):
+        saved_member = self._options.resume_from
+        if saved_member is None or not machine.endpoint.endswith(":0"):
             return machine
-        return machine.with_overrides(listen=f"{machine.endpoint[:-1]}{past.port}")
+        return machine.with_overrides(listen=f"{machine.endpoint[:-1]}{saved_member.port}")
 
     def _restore_run_folder(self, saved: SavedMember) -> PreviousRun:
         """Open a saved member's run folder, and recreate it if it is gone. Raises GossipError."""
@@ -468,7 +472,7 @@ class BackgroundNode:
 
     def _resume_settings(self, ledger: Ledger) -> dict[str, Any]:
         """Return the node settings that restore a resumed member's counters; empty for a new member."""
-        saved = self._options.past or self._options.progress
+        saved = self._options.resume_from or self._options.progress
         if saved is None:
             return {}
         steps = saved.steps

@@ -74,7 +74,7 @@ class LoopTrainer:
         self.exchange_cpu = ExchangeCpu()
         # The interface's callback for work between steps. It is never called, because the user's thread makes the
         # steps.
-        self.meanwhile: Callable[[], None] = lambda: None
+        self.serve_exchanges: Callable[[], None] = lambda: None
         self.loss = 0.0  # as last logged by the user
         self.accuracy = -1.0  # negative until it is logged
         # The node sets the next three attributes on every trainer, but a user's loop uses only `rate_scale`.

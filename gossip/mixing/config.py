@@ -32,7 +32,7 @@ class TrustConfig:
     baseline_peers: int = 13
     # Number of observations needed before a statistic is used. It is also the averaging window of vectors, which go
     # stale quickly. A lower value makes decisions noisy; a higher value gives a bad peer more unchecked updates.
-    known_from: int = 4
+    min_observations: int = 4
     # Averaging window of scalar statistics. A shorter window detects harm sooner, but less reliably.
     memory: int = 20
     # An update's norm and persistence count as ordinary up to this multiple of the baseline. Honest peers that each

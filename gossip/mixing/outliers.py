@@ -132,7 +132,7 @@ class Outliers:
     def on_steps(self, key: bytes, steps: int, own_steps: int) -> None:
         """Record how many steps a peer claims to have made by now, and how many we have."""
         peer = self._peer(key)
-        decay = 1 - 1 / self._config.known_from
+        decay = 1 - 1 / self._config.min_observations
         peer.recent_steps = decay * peer.recent_steps + max(0, steps - peer.steps)
         peer.recent_own_steps = decay * peer.recent_own_steps + own_steps - peer.own_steps
         peer.steps = steps
@@ -198,7 +198,7 @@ class Outliers:
         limit = config.outlier_ratio * allowance * max(self.peak, typical)
         if typical > 0.0 and current > limit and current > ROUNDING_SHARE * own_norm():
             return True
-        if others and (is_training or peer.strikes >= config.known_from):
+        if others and (is_training or peer.strikes >= config.min_observations):
             return current > max(config.unrelated_ratio, allowance) * typical and latest > own_norm()
         return False
 
@@ -239,7 +239,7 @@ class Outliers:
             self.ignored = tuple(sorted({*self.ignored} ^ {key}))  # add or remove this key
 
     def _geometric_average(self, mean: float, value: float) -> float:
-        return float(mean * (value / mean) ** (1 / self._config.known_from)) if mean else value
+        return float(mean * (value / mean) ** (1 / self._config.min_observations)) if mean else value
 
 
 def unrelated_models(samples: Mapping[bytes, Vector], config: TrustConfig, norm_ratio_min: float) -> list[bytes]:

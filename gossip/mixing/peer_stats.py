@@ -66,7 +66,7 @@ class PeerStats:
         if self.direction is None:
             self.direction = np.zeros_like(gradient[::stride, ::TRACKED_STRIDE])
         effect, squares, direction_product, direction_squares = update_products(
-            gradient, self.direction, stride, 1 / config.known_from, update.blocks, update.levels, update.scales
+            gradient, self.direction, stride, 1 / config.min_observations, update.blocks, update.levels, update.scales
         )
         self.updates += 1
         weight = 1 / min(config.memory, self.updates)
@@ -106,7 +106,7 @@ class PeerBaseline:
         persistences = sorted(peer.persistence.value for peer in peers if peer.persistence.count)
         persistence = persistences[len(persistences) // 3] if len(persistences) >= config.peers_min else None
         uphill = median_low(peer.uphill.value for peer in peers)
-        established_peers = [peer for peer in peers if peer.updates >= config.known_from]
+        established_peers = [peer for peer in peers if peer.updates >= config.min_observations]
         if len(established_peers) < config.peers_min:
             return cls(norm, persistence, uphill=uphill)
         effect = median_low(peer.effect for peer in established_peers)

@@ -236,7 +236,7 @@ class ExchangePolicy:
     def wants_gradient(self, steps: int, gradient_count: int) -> bool:
         """Return whether `on_gradient` is due, given the steps and the gradients on the current common samples."""
         config = self.config.trust
-        return config.enabled and (steps % config.gradient_every_steps == 0 or gradient_count < config.known_from)
+        return config.enabled and (steps % config.gradient_every_steps == 0 or gradient_count < config.min_observations)
 
     def on_new_state(self) -> None:
         """Prepare for training to start or resume, possibly with another x."""

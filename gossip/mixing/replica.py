@@ -98,7 +98,7 @@ class Replica:
         self.policy = ExchangePolicy(store.layout, config, store.statistics)
         self.coder = store.coder(config.rule.codec, seed)
         self.projecting = LowRankExchanges(store, self.policy, seed)
-        self.outer = OuterMomentum(store.blocks)
+        self.outer_momentum = OuterMomentum(store.blocks)
         # A hook with which the simulator tracks the changes that outer momentum makes.
         self.on_outer_step: Callable[[Blocks, Vector], None] = lambda blocks, change: None
         self.counts = ExchangeCounts()
@@ -298,7 +298,7 @@ class Replica:
                 rows = self.store.rows_of(blocks[is_coarse])
                 Update(peer, rows, update.levels[is_coarse], update.scales[is_coarse], 0.0).add_to(x, self.store.ref)
                 peer_update.levels[is_coarse] = 0
-                self.outer.forget(blocks[is_coarse])
+                self.outer_momentum.forget(blocks[is_coarse])
         mixed = _successful_blocks(blocks, applied.failed)
         own_moments = None
         averaged = 0
@@ -368,7 +368,7 @@ class Replica:
         stats = MixStatistics.of(applied, averaged, is_fully_accepted, replaced_blocks)
         self.counts.on_applied(stats)
         self._on_mixed(np.append(mixed, replaced_blocks) if replaced_blocks else mixed, update, applied.failed)
-        self.outer.forget(np.array(replaced_blocks, np.int32))
+        self.outer_momentum.forget(np.array(replaced_blocks, np.int32))
         return stats
 
     def offered(self, exchange_id: int) -> AnyOffered:
@@ -447,7 +447,7 @@ class Replica:
         self._mixed_at[mixed] = self.counts.exchanges
         self._drift[mixed] = 0.0
         self._mixed_with[mixed] = peer_tag(update.peer)
-        self.outer.on_update(update.blocks, update.levels, update.scales, self.policy.controls.repeated_share)
+        self.outer_momentum.on_update(update.blocks, update.levels, update.scales, self.policy.controls.repeated_share)
         if self._download_error is not None:
             self._download_error[mixed] = 0.0
         self.policy.learn(*self.store.restrict_to_rule_sample(update, failed))
@@ -460,13 +460,13 @@ class Replica:
         store = self.store
         momentum = self.policy.outer_momentum
         if not momentum:
-            self.outer.forget(blocks)
+            self.outer_momentum.forget(blocks)
             return
         blocks = blocks[self.in_flight[blocks] == 0]  # blocks in flight made their outer step when they were offered
         x = store.x.reshape(-1, BLOCK)
         rows = store.rows_of(blocks)
         values = x[rows]
-        change = self.outer.step(blocks, values, momentum)
+        change = self.outer_momentum.step(blocks, values, momentum)
         change *= store.trained(blocks)
         x[rows] = np.add(values, change, out=values)
         self.on_outer_step(blocks, change)
@@ -506,7 +506,7 @@ class Replica:
                     np.uint64(peer_moments.key),
                     peer_moments.codes,
                     peer_moments.signs,
-                    peer_moments.outer,
+                    peer_moments.magnitude_bits,
                 )
             )
         return 0
@@ -549,7 +549,7 @@ class Replica:
                 the peer's values would then discard more training than error.
         """
         self.store.load(blocks, values, momentum)
-        self.outer.forget(blocks)
+        self.outer_momentum.forget(blocks)
         self.coder.on_loaded(slice(int(blocks[0]), int(blocks[-1]) + 1), range_codes)
         if noise is not None:
             if self._download_error is None:
@@ -572,7 +572,7 @@ class Replica:
         """Reset each block to its value after its last exchange. Does nothing if the model is not finite."""
         if self.store.is_finite():
             self.store.revert()
-            self.outer.forget()
+            self.outer_momentum.forget()
             self.policy.on_new_state()
 
     def arrays(self) -> dict[str, NDArray[Any]]:

@@ -93,7 +93,7 @@ class Trust:
 
     def _is_hostile(self, peer: PeerStats) -> bool:
         config = self._config
-        if peer.strikes >= config.known_from:
+        if peer.strikes >= config.min_observations:
             return True
         if peer.updates < config.memory or self._trust_score(peer):
             return False
@@ -132,13 +132,13 @@ class Trust:
             return
         if self.gradient is None:
             self.gradient = np.zeros_like(gradient).reshape(-1, BLOCK)
-        update_moving_average(self.gradient.ravel(), gradient, 1 / max(loss, 1e-6), 1 / self._config.known_from)
+        update_moving_average(self.gradient.ravel(), gradient, 1 / max(loss, 1e-6), 1 / self._config.min_observations)
 
     def on_own_loss(self, loss: float, *vectors: Vector) -> bool:
         """Record a training loss. If it has jumped, test recent updates, and return whether any were reverted."""
         config = self._config
         is_usual = loss - self._own_loss <= config.loss_jump_sigmas * self._own_variance**0.5
-        recent = () if is_usual or self._steps < config.known_from else reversed(self._updates_since_step)
+        recent = () if is_usual or self._steps < config.min_observations else reversed(self._updates_since_step)
         reverted = sum(self._fails_trial(update, vectors) for update in recent)
         self._updates_since_step.clear()
         self.reverted_late += reverted
@@ -253,7 +253,7 @@ class Trust:
         if not (self._persistence_score(peer) or self._harm_score(peer)) or self._is_exempt(peer):
             return 1.0
         peer.is_suspect |= self.gradient is not None and len(update.blocks) >= config.wide_share * len(self.gradient)
-        is_due = peer.checked.count < config.known_from or peer.updates % config.known_from == 0
+        is_due = peer.checked.count < config.min_observations or peer.updates % config.min_observations == 0
         if is_due and self._common_gradient is not None:
             self.checks += 1
             gradient = self._common_gradient().reshape(-1, BLOCK)
@@ -264,7 +264,7 @@ class Trust:
     def _trust_score(self, peer: PeerStats) -> float:
         """Return how far to trust a peer, 0 to 1, by comparing its updates with those of others."""
         config = self._config
-        helps = peer.checked.count >= config.known_from and peer.checked.value < config.helpful_cosine
+        helps = peer.checked.count >= config.min_observations and peer.checked.value < config.helpful_cosine
         if helps or self._is_exempt(peer):
             return 1.0
         trust = 1.0 - self._harm_score(peer)
@@ -284,7 +284,7 @@ class Trust:
         """Return a score from 0 to 1 for how consistently a peer's updates point the same way."""
         config = self._config
         baseline = self._baseline.persistence
-        if peer.updates < config.known_from or baseline is None:
+        if peer.updates < config.min_observations or baseline is None:
             return 0.0
         return _ramp(peer.persistence.value - max(baseline, config.ordinary_ratio * baseline), config.persistence)
 
@@ -292,7 +292,7 @@ class Trust:
         """Return a score from 0 to 1 for how much a peer's updates raise the loss on average."""
         config = self._config
         baseline = self._baseline.effect
-        if peer.updates < config.known_from or peer.effect <= 0.0 or baseline is None:
+        if peer.updates < config.min_observations or peer.effect <= 0.0 or baseline is None:
             return 0.0
         error = math.sqrt(self._baseline.variance / min(peer.updates, config.memory))
         return _ramp((peer.effect - max(0.0, baseline)) / max(error, 1e-12), config.harm_sigmas)

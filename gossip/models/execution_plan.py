@@ -23,7 +23,7 @@ from gossip.kernels.tile import ADD, MASKED, PLAIN, ROWS, VECTORS, ZEROS
 from gossip.kernels.winograd import scratch_size
 from gossip.models.layers import Layer, size
 from gossip.models.layout import Slot
-from gossip.models.memory_allocation import Lifetime, place
+from gossip.models.memory_allocation import Lifetime, assign_offsets
 from gossip.models.operations import Operation, Tensor, operations
 
 KINDS = {
@@ -185,7 +185,7 @@ def _place_grads(rows: np.ndarray, ops: Sequence[Operation], begin: int) -> int:
             row[f"{prefix}start"] = ADD if tensor in lifetimes else ZEROS
             row[f"{prefix}finish"] = MASKED if tensor.has_relu else PLAIN
             lifetimes.setdefault(tensor, Lifetime(LANES * tensor.features, time, time))
-    end = place(lifetimes.values(), begin)
+    end = assign_offsets(lifetimes.values(), begin)
     for row, op in zip(rows, ops, strict=True):
         for name, operand in (("input", op.source), ("output", op.output), ("other", op.other)):
             row[f"{name}_grads_at"] = lifetimes[operand].offset if operand in lifetimes else 0

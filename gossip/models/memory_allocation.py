@@ -16,7 +16,7 @@ class Lifetime:
     offset: int = -1
 
 
-def place(lifetimes: Iterable[Lifetime], begin: int) -> int:
+def assign_offsets(lifetimes: Iterable[Lifetime], begin: int) -> int:
     """Assign an offset of at least `begin` to every array, largest first. Return the end of the memory used."""
     placed: list[Lifetime] = []
     for array in sorted(lifetimes, key=lambda lifetime: -lifetime.size):

@@ -135,13 +135,13 @@ class Lifecycle:
         self.resuming.on_members(peer)
         return self.joiner.on_members(now, self.links.up) + self._choose_source(now)
 
-    def download_if_far_behind(self, reading: tuple[float, float], now: float) -> list[ev.Effect]:
+    def download_if_far_behind(self, clock_reading: tuple[float, float], now: float) -> list[ev.Effect]:
         """Download the swarm's state if the last message shows that the swarm is far ahead of this node.
 
-        `reading` is our estimate of (total samples, run time) from before that message.
+        `clock_reading` is our estimate of (total samples, run time) from before that message.
         """
         trains_own_state = self.source == Source.OWN and self.phase in (Phase.TRAINING, Phase.PAUSED)
-        return self._download_state(now) if trains_own_state and self.resuming.is_far_behind(reading) else []
+        return self._download_state(now) if trains_own_state and self.resuming.is_far_behind(clock_reading) else []
 
     def on_donors_compared(self, event: ev.DonorsCompared, now: float) -> list[ev.Effect]:
         effects = self.joiner.on_compared(event, now, self.links.up)
@@ -163,8 +163,10 @@ class Lifecycle:
         """Download the swarm's state, as a joining node does. The local state is kept until the download completes."""
         self.source = Source.SWARM
         self.joiner = self._new_joiner()
-        reading = self.progress.clock.median_peer_reading() or self.progress.reading
-        log_event = ev.Emit(event, {"step": self.last_report.steps, "progress": round(self.progress.share(reading), 4)})
+        clock_reading = self.progress.clock.median_peer_reading() or self.progress.clock_reading
+        log_event = ev.Emit(
+            event, {"step": self.last_report.steps, "progress": round(self.progress.share(clock_reading), 4)}
+        )
         return [log_event, *self._leave_training(now), ev.TakeFragments(), *self.joiner.on_tick(now, self.links.up)]
 
     def _leave_training(self, now: float) -> list[ev.Effect]:

@@ -275,11 +275,11 @@ class Node:
             return []
         self.progress.advance(now)  # our replies contain the swarm's clock
         old_incarnation = self.membership.incarnation
-        reading = self.progress.reading
+        clock_reading = self.progress.clock_reading
         effects = self.membership.on_heard(event.peer, now)
         effects += self._on_message(event.peer, event.message, now)
         self.keys.on_heard(event.peer, now)
-        effects += self.lifecycle.download_if_far_behind(reading, now)
+        effects += self.lifecycle.download_if_far_behind(clock_reading, now)
         # We have refuted a report that we crashed, so broadcast the refutation immediately.
         if self.membership.incarnation != old_incarnation:
             effects += self.membership.broadcast_updates(self.links.up)

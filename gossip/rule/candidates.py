@@ -77,7 +77,7 @@ class Candidates(NamedTuple):
         for position, key in enumerate(turn.cycle):
             next_positions[last_partners == peer_tag(key)] = (position + 1) % len(turn.cycle)
         # Each side offers every second block. Otherwise both would often send the same one at the same time.
-        is_turn = (next_positions == turn.place) & (side == turn.is_first)
+        is_turn = (next_positions == turn.peer_index) & (side == turn.is_first)
         # If the offer needs most of the blocks whose turn it is, little choice by drift is left. Raise the weight of
         # the other blocks in that case.
         share_of_due_blocks = share * 2 * len(turn.cycle)

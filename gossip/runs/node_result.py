@@ -16,7 +16,7 @@ from gossip.protocol.run_state.scores import Counts, Scores
 from gossip.runs.class_report import class_report
 from gossip.runs.own_errors import worse_notes, worse_on_own
 
-__all__ = ["accuracy_note", "has_model", "node_result", "pooled_accuracy_fields", "with_own_data"]
+__all__ = ["accuracy_note", "has_model", "member_data_metrics", "node_result", "pooled_accuracy_fields"]
 
 
 def node_result(
@@ -106,7 +106,7 @@ def pooled_accuracy_fields(
     }
 
 
-def with_own_data(
+def member_data_metrics(
     scores: Scores,
     classes: Sequence[str],
     own_accuracy: float,

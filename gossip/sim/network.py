@@ -113,7 +113,7 @@ class Network:
 
     def __init__(self, world: World, model: NetworkModel) -> None:
         self.model = model  # may be replaced while the world runs
-        self.places: dict[bytes, HostProfile] = {}
+        self.host_profiles: dict[bytes, HostProfile] = {}
         self.routers = Routers()
         # By host: a function that modifies the frames of each message that the host sends.
         self.tamper_hooks: dict[bytes, Callable[[Sequence[bytes]], Sequence[bytes]]] = {}
@@ -129,7 +129,7 @@ class Network:
         """Add a host. Returns the transport for its engine."""
 
         def upload_rate() -> float:
-            host_rate = self.places.get(key, DEFAULT_PROFILE).upload_bytes_per_s
+            host_rate = self.host_profiles.get(key, DEFAULT_PROFILE).upload_bytes_per_s
             return self.model.upload_bytes_per_s if host_rate is None else host_rate
 
         uplink = AccessLink(self._world, upload_rate)
@@ -294,7 +294,7 @@ class Network:
 
     def _extra_delay_s(self, a: bytes, b: bytes) -> float:
         """Return the delay that the two hosts and their regions add to the network model's delay."""
-        profile_a, profile_b = self.places.get(a, DEFAULT_PROFILE), self.places.get(b, DEFAULT_PROFILE)
+        profile_a, profile_b = self.host_profiles.get(a, DEFAULT_PROFILE), self.host_profiles.get(b, DEFAULT_PROFILE)
         return (
             profile_a.delay_s
             + profile_b.delay_s
@@ -303,7 +303,7 @@ class Network:
 
     def _region_uplink(self, key: bytes) -> AccessLink:
         """Return the uplink from a host's region to all others."""
-        region = self.places.get(key, DEFAULT_PROFILE).region
+        region = self.host_profiles.get(key, DEFAULT_PROFILE).region
         if region not in self._region_uplinks:
             self._region_uplinks[region] = AccessLink(self._world, lambda: self.model.region_bytes_per_s)
         return self._region_uplinks[region]
@@ -362,7 +362,7 @@ class Network:
                 self._drop_link(local, remote, old_link, REPLACED)
         now = self._world.now()
         is_between_regions = (
-            self.places.get(key, DEFAULT_PROFILE).region != self.places.get(peer, DEFAULT_PROFILE).region
+            self.host_profiles.get(key, DEFAULT_PROFILE).region != self.host_profiles.get(peer, DEFAULT_PROFILE).region
         )
         link = _Link({key: now, peer: now}, self._extra_delay_s(key, peer), is_between_regions)
         dialer.links[peer] = listener.links[key] = link

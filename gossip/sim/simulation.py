@@ -364,7 +364,7 @@ class Simulation:
         self.histories[name] = NodeHistory(name, shard, self.swarm.world.now())
         self._logs[name] = EventLog(self.log, name, self.swarm.world.now, _EventConsole(self))
         key = self.swarm.key_of(name)
-        self.swarm.network.places[key] = conditions.place(rng, number)
+        self.swarm.network.host_profiles[key] = conditions.place(rng, number)
         router = conditions.router(rng)
         if router != Router.NONE and len(self.histories) > 1:
             self.put_behind_router(name, router)

@@ -309,7 +309,7 @@ class SimSwarm:
         """Return whether every running node lists exactly the other running nodes as alive."""
         views = {node.key: node.node.membership.members for node in self.alive()}
         # This runs after every event, so compare the cached counts before scanning the tables.
-        if any(view.living != len(views) - 1 for view in views.values()):
+        if any(view.alive_count != len(views) - 1 for view in views.values()):
             return False
         return all(member.key in views for view in views.values() for member in view.alive())
 

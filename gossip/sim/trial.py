@@ -179,7 +179,7 @@ class _Trial:
         running_nodes = [node.name for node in swarm.alive() if not node.paused]
         key = swarm.key_of(name)
         self._names[key] = name
-        swarm.network.places[key] = HostProfile(delay_s=rng.choice([0.0, 0.03]))
+        swarm.network.host_profiles[key] = HostProfile(delay_s=rng.choice([0.0, 0.03]))
         if running_nodes:
             router = ROUTERS.router(rng)
             if router != Router.NONE:

@@ -137,7 +137,7 @@ class InlineWorkers(StagedWorkers):
         if not math.isfinite(loss):
             self._generation += 1
             self._is_stepping = False
-            self._deliver(ev.TrainingFailed(self._trainer.steps, loss, self._trainer.broke_at))
+            self._deliver(ev.TrainingFailed(self._trainer.steps, loss, self._trainer.non_finite_layer))
             return
         self._loss_sum += loss
         self._step_time_sum_s += elapsed_s

@@ -64,12 +64,12 @@ def with_current_data(
             path,
             origin.label or ("" if read_options.schema else old_data.label),
             replace(origin.options, size=None),
-            reading=read_options,
+            read_options=read_options,
         )
     else:  # keep the image size, because the model's layers were chosen for it
         options = replace(origin.options, size=recipe.shape[:2])
         preparation = plan_preparation(
-            path, origin.label, options, backbone=recipe.backbone or NONE, reading=read_options
+            path, origin.label, options, backbone=recipe.backbone or NONE, read_options=read_options
         )
     new_data = preparation.result(say, report)
     for line in load_file_summary(new_data.folder).lines(new_data.warning_lines):

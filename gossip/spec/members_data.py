@@ -106,7 +106,7 @@ class Own:
     say: Callable[[str], object] = _ignore  # receives messages for the user, such as the chosen backbone
     # The differential privacy budget. If it is set, synthetic samples are prepared in place of the real samples.
     budget: Budget | None = None
-    reading: ReadOptions = INFER  # --schema and --group
+    read_options: ReadOptions = INFER  # --schema and --group
 
     @property
     def short_name(self) -> str:
@@ -129,9 +129,9 @@ class Own:
         return self.new_run_command and f". For a new run: {self.new_run_command}"
 
     @property
-    def read_options(self) -> ReadOptions:
+    def effective_read_options(self) -> ReadOptions:
         """The user's --schema and --group options, marked as private if there is a differential privacy budget."""
-        return replace(self.reading, is_private=self.budget is not None)
+        return replace(self.read_options, is_private=self.budget is not None)
 
     def open(
         self, label: str, classes: Sequence[str], columns: Sequence[Column] = (), *, announce: bool = False
@@ -147,7 +147,9 @@ class Own:
         Returns:
             The data, and a cache key that changes with them.
         """
-        options = replace(self.read_options, known_classes=tuple(classes), known_columns=tuple(source_titles(columns)))
+        options = replace(
+            self.effective_read_options, known_classes=tuple(classes), known_columns=tuple(source_titles(columns))
+        )
         if announce:
             options = replace(options, on_guess=lambda guess: self.say(f"{PUBLIC_GUESS_NOTICE} {guess}"))
         if isinstance(self.data, Path):
@@ -176,7 +178,7 @@ def check_before_joining(local_data: Own) -> None:
         SpecError: If the schema is invalid.
         UnstableGuessError: If an inferred property depends on a single private sample, and so could reveal it.
     """
-    if local_data.reading.schema or local_data.budget is None:
+    if local_data.read_options.schema or local_data.budget is None:
         return
     try:
         local_data.open("", ["unknown until the swarm answers"], announce=True)
@@ -256,7 +258,7 @@ def prepare_founder_data(local_data: Own, classes: Sequence[str] = ()) -> Prepar
         GossipError: If the data cannot be read or released, or there is only one class.
     """
     original_source, cache_key = local_data.open("", classes, announce=True)
-    schema = local_data.reading.schema
+    schema = local_data.read_options.schema
     if schema:
         classes = [*schema.classes, *additional_classes(classes, schema.classes)]
     class_by_label = {label: label for label in (schema or original_source).classes}
@@ -296,7 +298,9 @@ def _public_class_names(labels: Sequence[str], classes: Sequence[str]) -> dict[s
 def _choose_features(local_data: Own, source: Source) -> tuple[Source, bytes]:
     """Attach a backbone to photos, or drop a table's rare values. Return the source and a suffix for its cache key."""
     # Private photos get a fixed backbone, because the automatic choice would reveal their number.
-    has_private_photos = local_data.budget and (not source.columns if local_data.reading.schema else are_photos(source))
+    has_private_photos = local_data.budget and (
+        not source.columns if local_data.read_options.schema else are_photos(source)
+    )
     default_backbone = next(iter(BACKBONES)) if has_private_photos else ""
     choice = choose(source, local_data.backbone or default_backbone)
     if choice.note:
@@ -322,10 +326,10 @@ def in_form(local_data: Own, recipe: Recipe) -> Prepared:
     """
     _refuse_other_backbone(local_data, recipe)
     if isinstance(local_data.data, Path) and is_prepared(local_data.data) and not local_data.budget:
-        refuse_options_for_prepared(local_data.data, local_data.reading)
+        refuse_options_for_prepared(local_data.data, local_data.read_options)
         return _open_matching_prepared(local_data.data, recipe)
     source, cache_key = local_data.open(recipe.label or "", recipe.classes, recipe.columns or ())
-    labels = (local_data.reading.schema or source).classes
+    labels = (local_data.read_options.schema or source).classes
     _check_same_task(local_data, source, recipe)
     earlier_answers = {
         label: local_data.earlier_answers[label] for label in labels if label in local_data.earlier_answers
@@ -385,7 +389,7 @@ def _convert_source(local_data: Own, source: Source, recipe: Recipe, class_by_la
     if recipe.columns:
         try:
             reader = Pixels(
-                encode_rows_for_swarm(source, kept_indices, recipe, local_data.name, local_data.read_options)
+                encode_rows_for_swarm(source, kept_indices, recipe, local_data.name, local_data.effective_read_options)
             )
         except DataError as error:
             raise DataError(str(error) + local_data.remedy) from error
@@ -505,6 +509,6 @@ def _prepare_real_or_synthetic(
             )
         return prepare(source)
     request = Request(
-        source, classes, local_data.budget, local_data.path, local_data.reading, *original, is_founder=is_founder
+        source, classes, local_data.budget, local_data.path, local_data.read_options, *original, is_founder=is_founder
     )
     return prepare_synthetic_data(request, prepare, local_data.say)

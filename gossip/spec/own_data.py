@@ -110,9 +110,9 @@ def is_prepared(path: Path) -> bool:
     return (path / MANIFEST).is_file() and (path / RECIPE).is_file()
 
 
-def refuse_options_for_prepared(folder: Path, reading: ReadOptions) -> None:
+def refuse_options_for_prepared(folder: Path, read_options: ReadOptions) -> None:
     """Raise DataError if --schema or --group is given for data that are read and split already."""
-    if reading != INFER:
+    if read_options != INFER:
         raise DataError(f"{folder}: prepared already, so --schema and --group cannot change it; give the original data")
 
 
@@ -221,7 +221,7 @@ def plan_preparation(
     options: ImageOptions = DEFAULTS,
     folder: Path | None = None,
     backbone: str = NONE,
-    reading: ReadOptions = INFER,
+    read_options: ReadOptions = INFER,
 ) -> Preparation:
     """Open the data at a path, and plan their preparation.
 
@@ -231,21 +231,21 @@ def plan_preparation(
         options: The image size, colours and split.
         folder: Where to write, or None for the cache.
         backbone: The requested backbone, "none", or "" to choose automatically.
-        reading: The values of --schema and --group.
+        read_options: The values of --schema and --group.
 
     Raises:
         GossipError: If the data cannot be read with these options.
     """
     path = path.expanduser()
-    source = open_source(path, label, (), reading)
-    source_stamp = source_fingerprint(path) + reading.cache_key()
+    source = open_source(path, label, (), read_options)
+    source_stamp = source_fingerprint(path) + read_options.cache_key()
     source = source.quantised_if_small() if folder else source
     preparation = Preparation(
         source, name_of(path.resolve()), source_stamp + label.encode(), options, folder, (), backbone
     )
     if folder is None:  # a folder outside the cache may be published, so it must not record local paths
         preparation.origin = Origin(
-            os.fsencode(path.resolve()), source_stamp, label, options, reading.schema_file, reading.group
+            os.fsencode(path.resolve()), source_stamp, label, options, read_options.schema_file, read_options.group
         )
     return preparation
 
@@ -256,7 +256,7 @@ def experiment_for(
     nodes: int = 4,
     changes: Mapping[str, Any] | None = None,
     backbone: str = "",
-    reading: ReadOptions = INFER,
+    read_options: ReadOptions = INFER,
 ) -> Experiment:
     """Prepare the data, and return the suggested experiment. Warns about anything that is left out or guessed.
 
@@ -266,7 +266,7 @@ def experiment_for(
         nodes: The number of nodes that will train.
         changes: Overrides of the suggested settings.
         backbone: The requested backbone, unless `changes` names one. "" chooses automatically.
-        reading: The values of --schema and --group.
+        read_options: The values of --schema and --group.
 
     Raises:
         GossipError: If the data or the settings cannot be used.
@@ -276,13 +276,13 @@ def experiment_for(
         name = name_of(source.expanduser().resolve())
         # If the prepared data are features, they must come from the requested backbone. Images are passed through it.
         if is_prepared(source):
-            refuse_options_for_prepared(source, reading)
+            refuse_options_for_prepared(source, read_options)
             changes |= {"model.backbone": backbone} if backbone else {}
             return from_table(suggest_settings(open_prepared(source), name, nodes), changes, name)
-        preparation = plan_preparation(source, labels or "", backbone=backbone, reading=reading)
+        preparation = plan_preparation(source, labels or "", backbone=backbone, read_options=read_options)
     else:
-        name, opened_source, cache_key = _open_in_memory(source, labels, reading)
-        refuse_unused_options(opened_source, reading, name)
+        name, opened_source, cache_key = _open_in_memory(source, labels, read_options)
+        refuse_unused_options(opened_source, read_options, name)
         preparation = Preparation(opened_source, name, cache_key, backbone=backbone)
     data = preparation.cached_result() or preparation.run()
     file_summary = load_file_summary(data.folder)
@@ -293,11 +293,11 @@ def experiment_for(
     return from_table(suggest_settings(data, name, nodes), changes, name)
 
 
-def _open_in_memory(data: Any, labels: Any, reading: ReadOptions) -> tuple[str, Source, bytes]:
+def _open_in_memory(data: Any, labels: Any, read_options: ReadOptions) -> tuple[str, Source, bytes]:
     """Open a table, photos or an array in memory. Return a name, the source and a cache key."""
     is_like_array = is_frame(data) and labels is not None and np.asarray(data).dtype != object
-    if has_named_columns(data) and (not is_like_array or reading != INFER):
-        return "table", *from_frame(data, labels, reading)
+    if has_named_columns(data) and (not is_like_array or read_options != INFER):
+        return "table", *from_frame(data, labels, read_options)
     if is_like_array:  # a frame of numbers is read like an array, unless it has groups or missing-value codes
         with contextlib.suppress(DataError):
             table, key = from_frame(data, labels)

@@ -106,7 +106,7 @@ def join(
         advertise=advertise,
         upload=upload,
         run_dir=Path(folder) if folder else None,
-        past=saved_member,
+        resume_from=saved_member,
         fresh=fresh,
         rule=rule or Rule(),
         **router_options(meet, open_port),

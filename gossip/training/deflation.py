@@ -35,7 +35,7 @@ REMOVED_FRACTION = 0.9
 TRACK_EVERY_STEPS = 4
 TRACK_FIRST_STEPS = 8  # number of initial steps that each run an iteration, since the directions start at random
 AVERAGE_DECAY = 0.8  # decay of the moving average per iteration
-# Number of parameters that are processed between two calls of the `meanwhile` callback, which takes a few milliseconds.
+# Number of parameters processed between two calls of `serve_exchanges`. Processing them takes a few milliseconds.
 BAND_PARAMETERS_MAX = 1 << 20
 
 
@@ -66,39 +66,39 @@ class Deflation:
         """Return a zeroed state: all matrices' Q, [rank, columns], concatenated, and likewise their sums of Q G^T G."""
         return {name: np.zeros_like(self._random_directions) for name in ("directions", "direction_sums")}
 
-    def apply(self, gradient: Vector, state: dict[str, Vector], step: int, meanwhile: Callable[[], None]) -> None:
+    def apply(self, gradient: Vector, state: dict[str, Vector], step: int, serve_exchanges: Callable[[], None]) -> None:
         """Deflate a gradient in place.
 
         Args:
             gradient: float32[>= dim]. Only the matrices change.
             state: The result of `init`. It is updated, and stays finite whatever the gradient is.
             step: The step number, from 1.
-            meanwhile: Called periodically if the matrices are large, so that the caller can answer its peers.
+            serve_exchanges: Called periodically if the matrices are large, so that the caller can answer its peers.
         """
         directions = state["directions"]
         if step <= TRACK_FIRST_STEPS or step % TRACK_EVERY_STEPS == 0:
-            self._track(gradient, directions, state["direction_sums"], meanwhile)
-        for shape, span, projections in self._iter_bands(meanwhile):
+            self._track(gradient, directions, state["direction_sums"], serve_exchanges)
+        for shape, span, projections in self._iter_bands(serve_exchanges):
             kernels.project(shape, gradient, directions[span], projections)
             projections *= np.float32(-REMOVED_FRACTION)
             kernels.add_product(shape, gradient, directions[span], projections)
 
-    def _track(self, gradient: Vector, directions: Vector, sums: Vector, meanwhile: Callable[[], None]) -> None:
+    def _track(self, gradient: Vector, directions: Vector, sums: Vector, serve_exchanges: Callable[[], None]) -> None:
         # A gradient of low rank leaves some directions at 0, and no iteration would move them from there.
         probes = np.where(directions == 0, self._random_directions, directions)
         new_sums = np.float32(AVERAGE_DECAY) * sums
         with np.errstate(over="ignore", invalid="ignore"):
-            for shape, span, _ in self._iter_bands(meanwhile):
+            for shape, span, _ in self._iter_bands(serve_exchanges):
                 new_sums[span] += kernels.power_step(shape, gradient, probes[span])
         if np.isfinite(new_sums).all():
             sums[:] = new_sums
             kernels.orthonormalise(self._shapes, new_sums)
             directions[:] = new_sums
 
-    def _iter_bands(self, meanwhile: Callable[[], None]) -> Iterator[_Band]:
+    def _iter_bands(self, serve_exchanges: Callable[[], None]) -> Iterator[_Band]:
         for band in self._bands:
             if self._is_large:
-                meanwhile()
+                serve_exchanges()
             yield band
 
 

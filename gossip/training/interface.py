@@ -79,7 +79,7 @@ class NodeTrainer(Protocol):
     learning_rate: float  # at the schedule's peak
     rate_scale: float  # factor on the learning rate
 
-    meanwhile: Callable[[], None]  # a long step calls this periodically to serve exchanges, which changes x
+    serve_exchanges: Callable[[], None]  # a long step calls this periodically to serve exchanges, which changes x
 
     @property
     def steps(self) -> int:

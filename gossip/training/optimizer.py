@@ -45,17 +45,17 @@ class Step(NamedTuple):
 
     segments: NDArray[np.void]  # SEGMENT rows of gossip.kernels.optimizer
     parts: list[NDArray[np.void]]  # the same parameters except Muon's, at most PART at a time
-    meanwhile: Callable[[], None]  # called between parts; may change x
+    serve_exchanges: Callable[[], None]  # called between parts; may change x
     x: Vector
     gradient: Vector
     rate: float
     number: int  # the step number, counted from 1 since the state was last reset
 
     def by_parts(self) -> Iterator[NDArray[np.void]]:
-        """Yield the parts in turn, for element-wise transforms. Calls `meanwhile` if there are several."""
+        """Yield the parts in turn, for element-wise transforms. Calls `serve_exchanges` if there are several."""
         for part in self.parts:
             if len(self.parts) > 1:
-                self.meanwhile()
+                self.serve_exchanges()
             yield part
 
 
@@ -82,7 +82,7 @@ def deflate(matrices: Sequence[Slot]) -> Transform:
     deflation = Deflation(matrices)
 
     def update(step: Step, state: State) -> None:
-        deflation.apply(step.gradient, state, step.number, step.meanwhile)
+        deflation.apply(step.gradient, state, step.number, step.serve_exchanges)
 
     return Transform(lambda length: deflation.init(), update)
 
@@ -227,7 +227,7 @@ class Optimizer:
         x: Vector,
         gradient: Vector,
         rate: float,
-        meanwhile: Callable[[], None] = lambda: None,
+        serve_exchanges: Callable[[], None] = lambda: None,
         loss: float = 0.0,
         damping_factor_min: float = 1.0,
     ) -> None:
@@ -237,12 +237,12 @@ class Optimizer:
             x: The parameters.
             gradient: Their gradient. It may be modified.
             rate: The learning rate.
-            meanwhile: Called periodically during a long step. It may change x.
+            serve_exchanges: Called periodically during a long step. It may change x.
             loss: The batch's loss, for `damp`.
             damping_factor_min: The smallest damping factor; 1 disables damping.
         """
         self.updates += 1
-        step = Step(self._segments, self._parts, meanwhile, x, gradient, rate, self.updates)
+        step = Step(self._segments, self._parts, serve_exchanges, x, gradient, rate, self.updates)
         self._preconditioner.update(step, self.local_arrays)
         if damping_factor_min < 1.0:
             self.damp(gradient, loss, rate, damping_factor_min)

@@ -145,10 +145,10 @@ class Trainer:
         self.exchange_cpu = ExchangeCpu()
         self.longest_gap_s = 0.0
         self.lock = contextlib.nullcontext()  # only one thread touches x
-        self.meanwhile: Callable[[], None] = lambda: None
+        self.serve_exchanges: Callable[[], None] = lambda: None
         self._steps_reported = 0
         self._times = _StepTimes()
-        self.broke_at = ""  # after a non-finite loss, a description of the layer that caused it
+        self.non_finite_layer = ""  # after a non-finite loss, a description of the layer that caused it
         self._ramp_from = self._ramp_steps = 0
         self._order_seed = order_seed
         self._shard_number = shard_number
@@ -221,7 +221,7 @@ class Trainer:
         gap_s = self._times.on_step(loss, thread_time() - started_at - exchanged_s)
         self.longest_gap_s = max(self.longest_gap_s, gap_s)
         if not math.isfinite(loss):
-            return ev.TrainingFailed(self.steps, loss, self.broke_at)
+            return ev.TrainingFailed(self.steps, loss, self.non_finite_layer)
         return self.report(*self._times.take()) if self.report_is_due(self._times.seconds) else None
 
     def pause(self) -> ev.StepsDone:
@@ -230,7 +230,7 @@ class Trainer:
         return self.report(*self._times.take())
 
     def wake(self) -> None:
-        """Do nothing: `advance` never waits, and `meanwhile` serves exchanges during a long step."""
+        """Do nothing: `advance` never waits, and `serve_exchanges` serves exchanges during a long step."""
 
     def report_is_due(self, seconds: float) -> bool:
         """Return whether to report to the core, given the `seconds` of training since the last report.
@@ -259,7 +259,7 @@ class Trainer:
     def step(self) -> float:
         """Make one step on the next batch, in place. Returns the batch's mean loss.
 
-        If the loss is not finite, x is overwritten with NaN. `broke_at` then names the layer that caused it, if the
+        If the loss is not finite, x is overwritten with NaN. `non_finite_layer` then names the faulty layer, if the
         model supports this diagnosis.
         """
         self._update_common_gradient()
@@ -274,7 +274,7 @@ class Trainer:
             before = self.health.before(self.steps, self.x) if rate > HEALTH_RATE_MIN * self.learning_rate else None
             # Damp the step if the rate was scaled up for the number of members. Averaging their models removes gradient
             # noise, but does not prevent overshooting in steep directions.
-            self.optimizer.step(self.x, self.gradient, rate, self.meanwhile, loss, 1 / max(1.0, self.rate_scale))
+            self.optimizer.step(self.x, self.gradient, rate, self.serve_exchanges, loss, 1 / max(1.0, self.rate_scale))
             if before is not None and isinstance(self.model, Layered):
                 self.health.on_step(before, self.x, self.gradient)
                 self.health.on_dead(self.model.dead_relu_fractions())
@@ -339,7 +339,7 @@ class Trainer:
     def _on_divergence(self, images: Inputs, labels: NDArray[np.uint16]) -> None:
         """Find the layer that diverged, and fill x with NaN so that it cannot be exchanged, downloaded or saved."""
         if isinstance(self.model, Diagnosing):
-            self.broke_at = self.model.diagnose_non_finite(self.x, images, labels)
+            self.non_finite_layer = self.model.diagnose_non_finite(self.x, images, labels)
         self.x[: self.model.dim] = np.nan
 
     def _learning_rate(self) -> float:

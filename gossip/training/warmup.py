@@ -44,11 +44,11 @@ def warm_up(on_step: OnStep = lambda done, total, name: None) -> None:
         compile_kernels(on_step)
 
 
-def compile_kernels(on_step: OnStep, meanwhile: Callable[[], object] = lambda: None) -> None:
-    """Like `warm_up`, but always use helper processes for missing kernels, and call `meanwhile` while they work."""
+def compile_kernels(on_step: OnStep, while_compiling: Callable[[], object] = lambda: None) -> None:
+    """Like `warm_up`, but always use helper processes for missing kernels, and call `while_compiling` as they run."""
     count = helper_count()
     with Helpers(count, missing() if count else ()) as helpers:
-        meanwhile()
+        while_compiling()
         helpers.wait(on_step)
     if helpers.total:
         warn_if_cache_is_temporary()

@@ -34,8 +34,8 @@ from gossip.codec.fragment import (
 from gossip.codec.momentum import Momentum
 from gossip.codec.offer import (
     BITS,
-    LOST_MAX,
     MODEL_BLOCKS_MAX,
+    REQUESTED_COPIES_MAX,
     Offer,
     Offered,
     decode_offer,
@@ -181,10 +181,10 @@ def test_copies_of_lost_blocks_round_trip() -> None:
 
 def test_offer_requesting_too_many_lost_blocks_is_refused() -> None:
     """Sending a copy of a block costs the peer four times as many bytes as averaging it, so requests are limited."""
-    n = LOST_MAX + 1
+    n = REQUESTED_COPIES_MAX + 1
     offer = random_offer(np.random.default_rng(1), n, offered=n)
     offer.range_codes[:] = 0
-    with pytest.raises(PeerError, match=f"{n} block copies requested, expected at most {LOST_MAX}"):
+    with pytest.raises(PeerError, match=f"{n} block copies requested, expected at most {REQUESTED_COPIES_MAX}"):
         decode_offer(encode_offer(offer, n).body, n)
 
 

@@ -80,7 +80,7 @@ def test_restart_with_different_rule_raises(tmp_path: Path, monkeypatch: pytest.
             saved_state = other.saved()
         monkeypatch.setattr("gossip.live.node_start._rule_and_codec_names", lambda rule: ("mine", "lattice"))
         with pytest.raises(NetworkError, match=r"BAD_RULE.*'mine'"):
-            LoopMember(model(Weights()), options(tmp_path / "b", past=saved_state), 0, "numbers")
+            LoopMember(model(Weights()), options(tmp_path / "b", resume_from=saved_state), 0, "numbers")
 
 
 def test_greeting_omits_default_names_and_fits_longest() -> None:

@@ -20,9 +20,9 @@ from gossip.live.status import (
     _swarm_summary,
     _version_and_name_fields,
     current_report,
+    live_status_report,
     read_node_names,
-    report_now,
-    report_past,
+    saved_status_report,
 )
 from gossip.net.client import MemberRecord
 from gossip.net.member_names import Claim, MemberNames
@@ -150,7 +150,7 @@ def test_run_stopped_early_reports_partial_progress(experiment: Experiment, tmp_
     run.events.write_text(
         json.dumps({"t": START_TIME, "node": "n0", "event": "finished", "outcome": "finished", **halfway_fields}) + "\n"
     )
-    assert report_past(run)["swarm"]["progress"] == 0.5
+    assert saved_status_report(run)["swarm"]["progress"] == 0.5
 
 
 def test_past_progress_respects_set_samples_command(experiment: Experiment, tmp_path: Path) -> None:
@@ -161,7 +161,7 @@ def test_past_progress_respects_set_samples_command(experiment: Experiment, tmp_
         {"t": START_TIME + 2, "node": "n0", "event": "status", "swarm_samples": 1000, "progress": 0.02},
     ]
     run.events.write_text("".join(json.dumps(event) + "\n" for event in events))
-    assert report_past(run)["swarm"]["progress"] == 0.02, "the command overrides the experiment's 1,000 samples"
+    assert saved_status_report(run)["swarm"]["progress"] == 0.02, "the command overrides the experiment's 1,000 samples"
 
 
 def test_result_comes_from_latest_start(experiment: Experiment, tmp_path: Path) -> None:
@@ -178,7 +178,7 @@ def test_result_comes_from_latest_start(experiment: Experiment, tmp_path: Path) 
         ([started, finished, restarted, failed], first | {"outcome": "failed", "why": "the disk is full"}),
     ):
         run.events.write_text("".join(json.dumps(event) + "\n" for event in events))
-        assert report_past(run)["swarm"]["result"] == expected
+        assert saved_status_report(run)["swarm"]["result"] == expected
 
 
 def test_simulated_run_uses_file_time(experiment: Experiment, tmp_path: Path) -> None:
@@ -195,7 +195,7 @@ def test_simulated_run_uses_file_time(experiment: Experiment, tmp_path: Path) ->
 
 
 def test_run_without_events_has_empty_report(experiment: Experiment, tmp_path: Path) -> None:
-    assert report_past(RunFolder.create(experiment, tmp_path / "run"))["nodes"] == []
+    assert saved_status_report(RunFolder.create(experiment, tmp_path / "run"))["nodes"] == []
     with pytest.raises(GossipError, match="no run folder that tells how it ended"):
         current_report(None, None, {})
 
@@ -225,13 +225,13 @@ def test_members_reported_only_by_partitioned_node_are_not_counted(experiment: E
     }
     attributes = {"members": members, "alive_members": members.values, "experiment": experiment, "names": MemberNames()}
     client: Any = SimpleNamespace(banned=[], registers={}, **attributes)
-    report = report_now(client, {})
+    report = live_status_report(client, {})
     assert (report["swarm"]["members"], report["swarm"]["samples_per_s"]) == (1, 10.0)
     rows = [(node["state"], node["cut_off_from"], node["relayed_links"]) for node in report["nodes"]]
     assert rows == [("alive", 1, 0), ("unheard", 0, 1)]
     assert "61616161 is cut off from 1 member: its model is not the swarm's" in headlines(report)
     members[B] = member_record(B, reported_by=B, phase=Phase.TRAINING)
-    assert report_now(client, {})["swarm"]["members"] == 2, "a first-hand status counts"
+    assert live_status_report(client, {})["swarm"]["members"] == 2, "a first-hand status counts"
 
 
 def test_report_lists_ignored_members(experiment: Experiment) -> None:
@@ -241,6 +241,6 @@ def test_report_lists_ignored_members(experiment: Experiment) -> None:
     }
     attributes = {"members": members, "alive_members": members.values, "experiment": experiment, "names": MemberNames()}
     client: Any = SimpleNamespace(banned=[], registers={}, **attributes)
-    report = report_now(client, {})
+    report = live_status_report(client, {})
     assert [(node["ignores"], node["is_ignored"]) for node in report["nodes"]] == [(["62626262"], False), ([], True)]
     assert "62626262 is ignored by 61616161: its model is far from theirs" in headlines(report)

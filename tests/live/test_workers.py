@@ -200,7 +200,7 @@ def test_exchange_does_not_wait_for_the_end_of_a_long_step(monkeypatch: pytest.M
     def long_step() -> float:
         has_begun.set()
         job_submitted.wait(TIMEOUT_S)
-        trainer.meanwhile()
+        trainer.serve_exchanges()
         may_end.wait(TIMEOUT_S)
         return 1.0
 

@@ -175,7 +175,7 @@ def test_killed_member_resumes_with_its_key_and_steps(tmp_path: Path) -> None:
     restarted_weights = Weights(start=0.0)
     restarted_weights.w[:] = checkpoint  # from the user's own checkpoint
     past = read_saved_member(tmp_path / "member")
-    rejoined = LoopMember(model(restarted_weights), options(tmp_path / "b", past=past), 0, "numbers")
+    rejoined = LoopMember(model(restarted_weights), options(tmp_path / "b", resume_from=past), 0, "numbers")
     assert rejoined.key == second.key and rejoined._trainer.steps >= 40
     assert rejoined._trainer.policy.trust.distrusted == {b"bad"}
     assert rejoined.saved().port == past.port > 0, "the old port is reused"
@@ -317,17 +317,17 @@ def test_one_slow_sync_does_not_exhaust_sync_budget(monkeypatch: pytest.MonkeyPa
     loop = LoopTrainer(model(weights), seed=1, clock=lambda: clock[0])
     loop.sync.may_step.set()
     loop.sync.is_alone = False
-    real_sync_some = loop.sync.mirror.sync_some
+    real_sync_buckets = loop.sync.mirror.sync_buckets
 
     def slow_sync(seconds: float) -> Callable[..., bool]:
         def copy(has_time: Callable[[], bool]) -> bool:
             clock[0] += seconds
-            return real_sync_some(lambda: True)
+            return real_sync_buckets(lambda: True)
 
         return copy
 
     def count_syncs(steps: int, seconds: float) -> int:
-        loop.sync.mirror.sync_some = slow_sync(seconds)  # type: ignore[method-assign]
+        loop.sync.mirror.sync_buckets = slow_sync(seconds)  # type: ignore[method-assign]
         before = loop.sync._syncs
         for _ in range(steps):
             clock[0] += 0.01
@@ -427,7 +427,7 @@ def test_member_with_stale_checkpoint_downloads_swarm_model(tmp_path: Path) -> N
     while first.progress < 0.1:
         time.sleep(0.01)
     restarted_weights = Weights(start=-100.0)
-    rejoined = LoopMember(model(restarted_weights), options(tmp_path / "b", past=past), 0, "numbers")
+    rejoined = LoopMember(model(restarted_weights), options(tmp_path / "b", resume_from=past), 0, "numbers")
     for _ in range(2_000):
         if np.abs(restarted_weights.w - 5.0).max() < 0.5:
             break
@@ -697,7 +697,7 @@ def test_mirror_can_be_read_and_written_during_partial_sync() -> None:
     weights = Weights(start=1.0)
     loop = LoopTrainer(model(weights), seed=1)
     loop.sync.store.x[:] += 1.0
-    assert not loop.sync.mirror.sync_some(lambda: False)
+    assert not loop.sync.mirror.sync_buckets(lambda: False)
     local_weights = loop.sync.mirror.read()
     loop.sync.mirror.write(np.zeros_like(local_weights))
     assert not weights.w.any()

@@ -34,7 +34,7 @@ def test_sync_applies_each_change_exactly_once(seed: int, delay: int) -> None:
                 mirror.copy[: weights.size] += change
                 total += change
             case "sync":
-                mirror.sync_some(lambda: rng.random() < 0.5)
+                mirror.sync_buckets(lambda: rng.random() < 0.5)
     mirror.sync()
     assert np.all(weights.w == total), f"seed {seed}"
     assert np.all(mirror.copy[: weights.size] == total), f"seed {seed}"
@@ -46,9 +46,9 @@ def test_sync_some_stops_when_time_is_up() -> None:
     weights = Weights(bucket=100)
     mirror = Mirror(weights, 768)
     weights.w += 1.0
-    assert not mirror.sync_some(lambda: False)
+    assert not mirror.sync_buckets(lambda: False)
     rounds = 1
-    while not mirror.sync_some(lambda: False):
+    while not mirror.sync_buckets(lambda: False):
         rounds += 1
     assert rounds > 6 and mirror.copy[:700].all()
 
@@ -56,7 +56,7 @@ def test_sync_some_stops_when_time_is_up() -> None:
 def test_overwrite_replaces_tensors_during_partial_sync() -> None:
     weights = Weights(delay=2)
     mirror = Mirror(weights, 768)
-    mirror.sync_some()  # starts bucket copies without finishing them
+    mirror.sync_buckets()  # starts bucket copies without finishing them
     mirror.copy[:700] = 5.0
     mirror.overwrite()
     weights.w += 1.0

@@ -160,7 +160,7 @@ def test_forged_momentum_never_raises_a_blocks_peak(seed: int) -> None:
         assert offer.momentum is not None
         codes = np.clip(offer.momentum.codes + rng.integers(-2, 14, BLOCKS), 0, 200).astype(np.uint8)
         planes = np.full((2, DIM // 8), rng.choice([0, 255]), np.uint8)
-        forged = replace(offer.momentum, codes=codes, signs=planes[0], outer=planes[1] | 255)
+        forged = replace(offer.momentum, codes=codes, signs=planes[0], magnitude_bits=planes[1] | 255)
         answer, _ = victim.respond(replace(offer, momentum=forged))
         liar.replica.forget(1)
         victim.offer(with_moments=True)

@@ -376,7 +376,7 @@ def offer_to_malicious_peer(member: Member, fraction: float = 1.0) -> MixStatist
     """Exchange with a peer that fails every block, and sends 1e6 for any requested values."""
     offer = member.offer(fraction)
     n = offer.blocks.size
-    requested = offer.offered.lost
+    requested = offer.offered.requested_copies
     copies = (
         Copies(np.full(requested, 1e6, np.float32), np.full(requested * BLOCK, 127, np.int8)) if requested else None
     )
@@ -650,7 +650,7 @@ def test_second_moments_of_version_0_5_are_averaged_and_answered_in_its_form(new
 def test_square_means_convert_to_the_levels_of_version_0_5_and_back() -> None:
     older = SquareMeans(np.uint8([[120, 112, 104, 96, 119, 110, 10, 0]])).to_legacy_format()
     assert older.codes.tolist() == [120]
-    assert (older.signs[::4] // 255 + 2 * (older.outer[::4] // 255)).tolist() == [3, 2, 1, 0, 3, 2, 0, 0]
+    assert (older.signs[::4] // 255 + 2 * (older.magnitude_bits[::4] // 255)).tolist() == [3, 2, 1, 0, 3, 2, 0, 0]
     assert SquareMeans.from_legacy_format(older).codes.tolist() == [[120, 112, 104, 96, 120, 112, 96, 96]]
 
 

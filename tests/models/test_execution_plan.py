@@ -23,7 +23,7 @@ from gossip.kernels.tile import ADD, MASKED, PLAIN, ZEROS
 from gossip.models.execution_plan import plan
 from gossip.models.layers import Layer, Shape, preset_layers, resolve_layers, size
 from gossip.models.layout import parameter_layout
-from gossip.models.memory_allocation import Lifetime, place
+from gossip.models.memory_allocation import Lifetime, assign_offsets
 from gossip.models.model import build_model
 from gossip.models.operations import operations
 
@@ -92,7 +92,7 @@ def test_input_image_gets_no_gradients() -> None:
 def test_arrays_with_overlapping_lifetimes_do_not_share_memory(specs: list[tuple[int, int, int]]) -> None:
     """Overlapping tensors would silently corrupt the gradients of some architectures."""
     lifetimes = [Lifetime(length, min(a, b), max(a, b)) for length, a, b in specs]
-    end = place(lifetimes, 100)
+    end = assign_offsets(lifetimes, 100)
     for first, second in itertools.combinations(lifetimes, 2):
         if first.first_use <= second.last_use and second.first_use <= first.last_use:
             assert first.offset + first.size <= second.offset or second.offset + second.size <= first.offset
@@ -103,7 +103,7 @@ def test_arrays_with_overlapping_lifetimes_do_not_share_memory(specs: list[tuple
 def test_plain_chain_needs_gradient_memory_for_only_two_layers() -> None:
     """This reuse halves the workspace compared with keeping all gradients."""
     lifetimes = [Lifetime(10, first_use=time - 1, last_use=time) for time in range(9)]
-    assert place(lifetimes, 0) == 20
+    assert assign_offsets(lifetimes, 0) == 20
 
 
 @pytest.mark.parametrize("seed", range(60))

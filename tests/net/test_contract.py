@@ -101,7 +101,7 @@ class Simulated(Backend):
 
     def stall(self, sender: Host) -> None:
         """Throttle the upload of `sender`, so that its messages stay queued."""
-        self._network.places[sender.key] = HostProfile(upload_bytes_per_s=1e-3)
+        self._network.host_profiles[sender.key] = HostProfile(upload_bytes_per_s=1e-3)
 
     def close(self) -> None:
         pass

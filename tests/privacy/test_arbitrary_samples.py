@@ -108,11 +108,11 @@ class QueryReplayer:
 
     def check(self, baseline: Path, with_extra: Path, read_options: ReadOptions, *, joins: bool) -> None:
         """Assert that both data sets give equal outputs, and that at most one encoded sample differs."""
-        swarm = begin_with(Own(data=baseline, reading=read_options)) if joins else None
+        swarm = begin_with(Own(data=baseline, read_options=read_options)) if joins else None
         outputs = []
         for path in (baseline, with_extra):
             self._monkeypatch.setenv("XDG_STATE_HOME", str(Path(f"{path}.state").resolve()))
-            member_data = Own(data=path, budget=Budget(8), reading=read_options)
+            member_data = Own(data=path, budget=Budget(8), read_options=read_options)
             experiment = swarm or begin_with(member_data)
             folder = in_form(member_data, swarm.recipe).folder if swarm else Path(experiment.node.data_dir)
             # The manifest has a hash of all synthetic samples, which are all that the node reads.

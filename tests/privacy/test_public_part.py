@@ -134,10 +134,10 @@ def test_reuse_does_not_depend_on_a_class_that_only_the_second_swarm_has() -> No
 def test_release_is_not_reused_after_the_schema_drops_a_column() -> None:
     path = write_patients("t.csv")
     schema = open_source(path).schema.to_toml()
-    begin_with(Own(data=path, budget=BUDGET, reading=schema_options(schema)))
+    begin_with(Own(data=path, budget=BUDGET, read_options=schema_options(schema)))
     edited_options = schema_options(schema.replace("ward = {", 'ward = { role = "ignore",'))
     with pytest.raises(DataError, match="--total-epsilon"):
-        begin_with(Own(data=path, budget=BUDGET, reading=edited_options))
+        begin_with(Own(data=path, budget=BUDGET, read_options=edited_options))
 
 
 @pytest.mark.parametrize(("questions", "rows"), [(9, 301), (9, 100), (8, 300)])
@@ -160,7 +160,7 @@ def test_new_rows_of_released_groups_count_against_budget() -> None:
                 label=[*"ab"] * 50 if start else [*"ba"] * 50,
             ),
             budget=BUDGET,
-            reading=ReadOptions(group="who"),
+            read_options=ReadOptions(group="who"),
         )
         for start in (0, 500)
     )
@@ -239,7 +239,7 @@ def test_schema_mistake_is_reported_before_the_release() -> None:
         Own(
             data=path,
             budget=BUDGET,
-            reading=read_options,
+            read_options=read_options,
             say=lambda line: releases_at_line.update({line: list(ledger.releases())}),
         )
     )
@@ -265,7 +265,7 @@ SCHEMA_WITHOUT_WARD = 'classes = ["ill", "well"]\n[columns]\nfever.type = "numbe
 def test_typo_in_schema_is_refused_before_budget_is_spent(schema_line: str, message: str) -> None:
     options = schema_options(SCHEMA_WITHOUT_WARD + schema_line)
     with pytest.raises((DataError, SpecError), match=message):
-        begin_with(Own(data=write_patients("t.csv"), budget=BUDGET, reading=options))
+        begin_with(Own(data=write_patients("t.csv"), budget=BUDGET, read_options=options))
     assert not list(ledger.releases())
 
 
@@ -276,5 +276,5 @@ def test_unlisted_column_is_reported_before_budget_is_spent() -> None:
 
     options = schema_options(SCHEMA_WITHOUT_WARD)
     with pytest.raises(KeyboardInterrupt):
-        begin_with(Own(data=write_patients("t.csv"), budget=BUDGET, reading=options, say=cancel_on_warning))
+        begin_with(Own(data=write_patients("t.csv"), budget=BUDGET, read_options=options, say=cancel_on_warning))
     assert not list(ledger.releases())

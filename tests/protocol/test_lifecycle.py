@@ -92,7 +92,7 @@ class LifecycleHarness:
         """Link `peer`, and deliver its member list."""
         self.links.up.setdefault(peer, self.now)
         self.sequence += 1
-        reading = self.progress.reading
+        reading = self.progress.clock_reading
         status = Status(self.sequence, phase=phase, samples=samples, swarm_samples=samples)
         self.membership.on_updates(peer, (Update(peer, "x:1", 0, State.ALIVE, status), *others), self.now)
         return self.record(
@@ -297,9 +297,9 @@ def test_restarted_node_stops_training_to_download_when_far_behind() -> None:
     download_index = effects.index(ev.TakeFragments())
     request_index = next(n for n, e in enumerate(effects) if isinstance(e, ev.Send) and e.message == FragmentRequest(0))
     assert stop_index < download_index < request_index
-    reading = restarted.progress.reading
+    reading = restarted.progress.clock_reading
     restarted.serve_download()
-    assert restarted.lifecycle.phase == Phase.TRAINING and restarted.progress.reading >= reading
+    assert restarted.lifecycle.phase == Phase.TRAINING and restarted.progress.clock_reading >= reading
     assert restarted.event_names() == ["training", "far_behind", "donors_compared", "state_received", "training"]
     assert restarted.checkpoint_timing.next_deadline() < math.inf
     assert restarted.receive_status(A, Phase.TRAINING, samples=TOTAL * 3 // 4) == [], "it downloads only once"

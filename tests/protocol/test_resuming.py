@@ -44,7 +44,7 @@ class RestartedNode:
 
     def is_far_behind_peer(self, peer: bytes, samples: int) -> bool:
         """Deliver the peer's status, and return whether the node now finds the swarm far ahead."""
-        reading = self.progress.reading
+        reading = self.progress.clock_reading
         self.receive_status(peer, Phase.TRAINING, samples=samples)
         return self.resuming.is_far_behind(reading)
 
@@ -121,7 +121,7 @@ def test_at_least_one_of_jointly_restarted_nodes_keeps_its_state(saved: list[int
         now = step / 10
         restarted.progress.advance(now)
         reports = [report for report in all_reports if report[0] != key]
-        before = restarted.progress.reading
+        before = restarted.progress.clock_reading
         if reports and rng.random() < 0.7:
             peer, phase, samples = rng.choice(reports)
             restarted.receive_status(peer, phase, samples=samples)
@@ -132,7 +132,7 @@ def test_at_least_one_of_jointly_restarted_nodes_keeps_its_state(saved: list[int
         elif restarted.source == Source.OWN and restarted.resuming.is_far_behind(before):
             restarted.source = Source.SWARM
         phase = Phase.TRAINING if restarted.source == Source.OWN else Phase.JOINING
-        all_reports.append((key, phase, int(restarted.progress.reading[0])))
+        all_reports.append((key, phase, int(restarted.progress.clock_reading[0])))
         sources = [node.source for node in swarm.values()]
         assert Source.SWARM not in sources or Source.OWN in sources
 

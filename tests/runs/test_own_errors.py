@@ -15,7 +15,7 @@ from gossip.protocol.interface.messages import Phase, Score, State, Status, Upda
 from gossip.protocol.members.membership import Membership
 from gossip.protocol.run_state.scores import Scores
 from gossip.runs.class_report import class_notes
-from gossip.runs.node_result import with_own_data
+from gossip.runs.node_result import member_data_metrics
 from gossip.runs.own_errors import worse_on_own
 
 CLASSES = ("sick", "well")
@@ -29,7 +29,7 @@ def member_result(own: tuple[Score, ...], others: tuple[Score, ...], *, are_fina
     membership.on_updates(peer, (Update(peer, "h:2", 0, State.ALIVE, status),), 0.0)
     scores = Scores(membership)
     scores.on_evaluated(own, is_last=True)
-    return with_own_data(scores, CLASSES, 0.0, {label for label, _, _ in own})
+    return member_data_metrics(scores, CLASSES, 0.0, {label for label, _, _ in own})
 
 
 def test_only_the_member_with_swapped_labels_is_warned() -> None:

@@ -10,7 +10,7 @@ import numpy as np
 from gossip.data.store import Dataset
 from gossip.models.layers import resolve_layers
 from gossip.models.model import build_model
-from gossip.runs.node_result import with_own_data
+from gossip.runs.node_result import member_data_metrics
 from gossip.sim.machine import Machine, Timing
 from gossip.sim.swarm import SimSwarm, SwarmSettings
 from gossip.sim.workers import InlineWorkers
@@ -67,7 +67,7 @@ class OwnDataSwarm(SimSwarm):
         """Return the accuracy fields of a member's result."""
         evaluation = self.trainers[name].evaluate_probe()
         labels = [label for label, _, _ in evaluation.scores]
-        return with_own_data(self.nodes[name].node.scores, CLASSES, evaluation.accuracy, labels)
+        return member_data_metrics(self.nodes[name].node.scores, CLASSES, evaluation.accuracy, labels)
 
     def class_accuracy(self, name: str, label: str) -> float:
         """Return the accuracy of a member's model on new rows of one class."""

@@ -140,7 +140,7 @@ def test_chunks_are_reassigned_after_a_crash() -> None:
     assert held[0] == CHUNK_COUNT and all(count < 0.6 * CHUNK_COUNT for count in held[1:])
     lost = scenario.workers["n3"].assigned
     scenario.swarm.kill("n3")
-    scenario.run(10.0, lambda: first.node.membership.members.living == 3)
+    scenario.run(10.0, lambda: first.node.membership.members.alive_count == 3)
     scenario.run(
         5.0, lambda: {*lost} <= {chunk for n in scenario.swarm.alive() for chunk in scenario.workers[n.name].assigned}
     )

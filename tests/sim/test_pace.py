@@ -78,7 +78,7 @@ def measure_links(rates: list[float], delay_s: float, step_s: float, seconds: in
     swarm = SimSwarm(7, AUTO_PACING, NetworkModel(delay_s, delay_s / 4))
     for number, rate in enumerate(rates):
         node = swarm.add(f"n{number}", ("n0",) if number else (), timing=Timing(step_s, **MLP_MESSAGE_SIZES))
-        swarm.network.places[node.key] = HostProfile(upload_bytes_per_s=rate)
+        swarm.network.host_profiles[node.key] = HostProfile(upload_bytes_per_s=rate)
     assert swarm.run(20, lambda: all(node.node.phase == Phase.TRAINING for node in swarm.alive()))
     swarm.run(20)
     # Ignore suspicions during start-up.

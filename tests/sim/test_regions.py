@@ -31,7 +31,7 @@ class TwoRegions:
     def __init__(self, model: NetworkModel) -> None:
         self.world = World(5)
         self.network = Network(self.world, model)
-        self.network.places[FAR] = HostProfile(region=1)
+        self.network.host_profiles[FAR] = HostProfile(region=1)
         self.arrivals: dict[bytes, list[float]] = {key: [] for key in (HERE, NEAR, FAR)}
         self.ledgers = {key: Ledger() for key in self.arrivals}
         self.hosts: dict[bytes, SimTransport] = {key: self._attach(key) for key in self.arrivals}

@@ -254,7 +254,7 @@ def test_a_bucket_takes_one_upload_and_one_download(gpu: Gpu) -> None:
     gpu.take_counts()
     flat.wait()
     assert gpu.take_counts() == (0, 0, is_mps)
-    assert mirror.sync_some() == is_mps and (is_mps or mirror.sync_some())
+    assert mirror.sync_buckets() == is_mps and (is_mps or mirror.sync_buckets())
     assert gpu.take_counts() == (1, 1, is_mps)
     mirror.overwrite()
     assert gpu.take_counts() == (1, 0, 1) and flat.peek(0, 1) is None
@@ -269,7 +269,7 @@ def test_mirror_keeps_steps_and_exchanges_during_async_copies(device: Any, dtype
     for _ in range(10):
         tensors[0] += 1.0
         mirror.copy += 1.0
-        mirror.sync_some()
+        mirror.sync_buckets()
     mirror.sync()
     assert (as_blocks(tensors) == 20.0).all() and (mirror.copy == 20.0).all()
 

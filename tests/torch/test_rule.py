@@ -92,7 +92,7 @@ class TrainerPair:
         self.loop = LoopTrainer(user_model(self.model, self.optimizer), number, 0, POLICY, lambda: self._time)
         hook_steps(self.model, self.optimizer, self.loop.step_controls, self.loop.sync.on_step)
         for trainer in self.built_in, self.loop:
-            trainer.replica.outer._levels = np.zeros((trainer.replica.store.blocks, 256), np.int32)
+            trainer.replica.outer_momentum._levels = np.zeros((trainer.replica.store.blocks, 256), np.int32)
             trainer.begin(0)
             trainer.set_progress(0.0, 1 / STEPS)
 

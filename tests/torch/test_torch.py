@@ -265,7 +265,7 @@ def test_mirror_syncs_with_real_cuda_device(tmp_path: Path) -> None:
         with torch.no_grad():
             parameter += 1.0
         mirror.copy[:900_000] += 1.0
-        mirror.sync_some()
+        mirror.sync_buckets()
     mirror.sync()
     assert torch.all(parameter == 400.0) and (mirror.copy[:900_000] == 400.0).all()
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from gossip.live.status import _swarm_summary, report_past
+from gossip.live.status import _swarm_summary, saved_status_report
 from gossip.protocol.interface.routes import meeting_point_address
 from gossip.runs import RunFolder
 from gossip.spec import from_table
@@ -80,7 +80,7 @@ def test_pytorch_loop_counts_steps(tmp_path: Path, width: int) -> None:
     loop = from_table({"name": "loop", "model": {"torch": ["weight 4"]}, "train": {"samples": 500, "batch": 1}})
     live = live_report(node("n0"), **_swarm_summary([], loop, {}))
     assert headlines(live)[1] == "0.0% of 500 steps, 0 steps/s"
-    past = report_past(RunFolder.create(loop, tmp_path / "run")) | {"run": "runs/loop", "nodes": [node("n0")]}
+    past = saved_status_report(RunFolder.create(loop, tmp_path / "run")) | {"run": "runs/loop", "nodes": [node("n0")]}
     for report in (live, past):
         text = "\n".join(render(report, width))
         assert "samples" not in text and ("12,346" in text) == (width == 120)

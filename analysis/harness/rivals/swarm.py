@@ -73,7 +73,7 @@ class BaselineSwarm:
         for number in range(nodes):
             order_seed = int.from_bytes(hashlib.sha256(f"{seed} n{number}".encode()).digest()[:4], "big")
             learner = Learner(task, number % len(task.shards), order_seed, steps)
-            self._network.places[node_key(number)] = conditions.place(rng, number)
+            self._network.host_profiles[node_key(number)] = conditions.place(rng, number)
             # `gossip simulate` also draws each node's reachability and clock. Two unused draws keep the random sequence
             # identical, so that each node gets the same speed as in that command.
             rng.random()

@@ -33,7 +33,7 @@ from gossip.errors import GossipError, NetworkError, SpecError, cause
 from gossip.history import NodeHistory
 from gossip.live.find_swarm import mint_run_ticket, swarm_of_run
 from gossip.live.owner_client import connect_client, find_owner_key
-from gossip.live.status import report_now
+from gossip.live.status import live_status_report
 from gossip.observe import write_atomically
 from gossip.protocol.interface.messages import Status, Update
 from gossip.protocol.interface.routes import parse_meeting_point
@@ -160,7 +160,7 @@ def _query_members(run: RunFolder) -> tuple[dict[str, Any], list[Update]]:
         raise SpecError(f"{run.path}: no node has begun to train there yet, so nobody could join")
     with connect_client(location) as client:
         client.refresh()
-        swarm = report_now(client, {})["swarm"]
+        swarm = live_status_report(client, {})["swarm"]
         live_members = [record.update for record in client.alive_members()]
     if not any(member.address for member in live_members):
         raise NetworkError(f"{run.path}: no member accepts connections, so nobody could join; see --listen")

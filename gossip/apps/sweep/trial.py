@@ -142,7 +142,7 @@ def run_trial(
     evaluations = 0
 
     def outcome(end: str) -> Outcome:
-        return Outcome(end, trainer.samples, round(time.perf_counter() - started_at, 3), trainer.broke_at)
+        return Outcome(end, trainer.samples, round(time.perf_counter() - started_at, 3), trainer.non_finite_layer)
 
     while trainer.samples < samples:
         if is_stopped():

@@ -54,7 +54,7 @@ class NetworkPartition:
                     self._given_up = 0
         recently_dead = [m.key for m in members.gone() if m.state == State.DEAD and now - m.since <= DEATH_WINDOW_S]
         newly_dead = [peer for peer in recently_dead if peer not in self._lost]
-        alive = members.living + 1
+        alive = members.alive_count + 1
         threshold = max(GROUP_MIN if alive > 1 else 1, GROUP_SHARE * (len(recently_dead) + alive))
         if newly_dead and len(recently_dead) >= threshold:
             self._began_at = self._began_at if self._lost else now

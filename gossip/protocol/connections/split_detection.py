@@ -34,7 +34,7 @@ class SplitDetection:
         if now < self._next_check_at:
             return []
         self._next_check_at = now + CHECK_EVERY_S
-        local_count = self._membership.members.living + 1
+        local_count = self._membership.members.alive_count + 1
         peer_counts = {peer: self._reported_count(peer) for peer in linked}
         differing = [
             peer

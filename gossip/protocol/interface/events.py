@@ -333,7 +333,7 @@ class Turn:
     """A peer's position in the cyclic order in which each block is offered to partners (exchanging/partners.py)."""
 
     cycle: tuple[bytes, ...]  # the partners' keys
-    place: int  # the peer's index in `cycle`
+    peer_index: int  # the peer's index in `cycle`
     is_first: bool  # our key is lower than the peer's
 
 

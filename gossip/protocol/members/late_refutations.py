@@ -73,4 +73,4 @@ class LateRefutations:
         return [Send(peer, News(refutations[:UPDATES_MAX]))] if refutations else []
 
     def _may_miss_refutations(self) -> bool:
-        return self.has_nat_members or self._members.living > UPDATES_MAX
+        return self.has_nat_members or self._members.alive_count > UPDATES_MAX

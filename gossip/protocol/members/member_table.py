@@ -102,7 +102,7 @@ class MemberTable(dict[bytes, Member]):
     # -- Queries -------------------------------------------------------------------------------------
 
     @property
-    def living(self) -> int:
+    def alive_count(self) -> int:
         """The number of living members, including suspects."""
         return len(self._living)
 

@@ -102,12 +102,12 @@ class Membership:
     @property
     def silence_s(self) -> float:
         """Time without a new status after which a member is suspected."""
-        return SILENT_S + SILENT_S_PER_MEMBER * min(len(self.members), 2 * self.members.living)
+        return SILENT_S + SILENT_S_PER_MEMBER * min(len(self.members), 2 * self.members.alive_count)
 
     @property
     def reachable_count(self) -> int:
         """The number of other living members, or 0 while this node is cut off from all of them."""
-        return 0 if self.cut_off_from else self.members.living
+        return 0 if self.cut_off_from else self.members.alive_count
 
     def alive(self) -> list[Member]:
         return list(self.members.alive())
@@ -322,7 +322,7 @@ class Membership:
 
         The swarm counts as fully connected if we are linked with every member, and at most one member cannot be dialed.
         """
-        if len(linked) < self.members.living or self.members.suspects:
+        if len(linked) < self.members.alive_count or self.members.suspects:
             return self.broadcast_updates(linked)
         others = self.alive()
         if any(member.key not in linked for member in others) or sum(not member.address for member in others) > 1:
@@ -344,7 +344,7 @@ class Membership:
         return [Emit("refuted", {"said": State(update.state).name.lower(), "incarnation": self.incarnation})]
 
     def _add_member(self, update: Update, now: float, first_hand: bool) -> list[Effect]:
-        if update.state >= State.DEAD and not first_hand and len(self.members) - self.members.living >= GONE_KEPT:
+        if update.state >= State.DEAD and not first_hand and len(self.members) - self.members.alive_count >= GONE_KEPT:
             return []  # we probably dropped this long-gone member already, so do not add it again
         if len(self.members) >= MEMBERS_KNOWN_MAX:
             self._make_room(now, room_for=1)
@@ -501,7 +501,7 @@ class Membership:
         return suspect.since + self._probes.timeout_s(suspect.key) - PROBE_TIMEOUT_S
 
     def _suspicion_s(self) -> float:
-        return SUSPICION_S * max(1.0, math.log2(self.members.living + 1) / 3)
+        return SUSPICION_S * max(1.0, math.log2(self.members.alive_count + 1) / 3)
 
     def _retransmit_count(self) -> int:
         return RETRANSMIT_FACTOR * max(1, len(self.members)).bit_length()

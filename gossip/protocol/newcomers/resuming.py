@@ -69,7 +69,7 @@ class Resuming:
     def begin(self, seeds: Iterable[tuple[bytes, str]], now: float) -> None:
         """Start waiting for answers from `seeds`, the members being dialed, as (key, comma-separated addresses)."""
         self._waits_for = {peer: addresses.split(",") for peer, addresses in seeds}
-        self._saved_at = self._progress.reading
+        self._saved_at = self._progress.clock_reading
         self._deadline = now + FIRST_REPORT_S if self._waits_for else math.inf
         self.is_open = True
 
@@ -92,12 +92,12 @@ class Resuming:
         self._waits_for_report &= swarm_reading is None
         return Source.SWARM if swarm_reading is not None and self._is_far(swarm_reading, self._saved_at) else Source.OWN
 
-    def is_far_behind(self, reading: tuple[float, float]) -> bool:
-        """Return whether the swarm turns out to be far ahead of `reading`, our clock before the last message."""
-        self.is_open = self.is_open and (self._waits_for_report or not self._is_far(reading, self._saved_at))
+    def is_far_behind(self, clock_reading: tuple[float, float]) -> bool:
+        """Return whether the swarm turns out to be far ahead of `clock_reading`, our clock before the last message."""
+        self.is_open = self.is_open and (self._waits_for_report or not self._is_far(clock_reading, self._saved_at))
         swarm_reading = self._progress.clock.median_peer_reading() if self.is_open else None
         self._waits_for_report &= swarm_reading is None
-        return swarm_reading is not None and self._is_far(swarm_reading, reading)
+        return swarm_reading is not None and self._is_far(swarm_reading, clock_reading)
 
     def is_left_alone(self, has_links: bool, now: float) -> bool:
         """Return whether a node that waits for the swarm's state has had no link for ALONE_AFTER_S."""

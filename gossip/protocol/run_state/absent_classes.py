@@ -33,7 +33,7 @@ class AbsentClasses:
 
     def on_steps(self, now: float) -> list[Effect]:
         """Update the absent classes and take a snapshot if due. Called after each report of the trainer."""
-        counts = self._members.living, len(self._members.suspects)
+        counts = self._members.alive_count, len(self._members.suspects)
         if counts == self._counts and now < self._checked_at + CHECK_EVERY_S:
             return []
         self._counts = counts

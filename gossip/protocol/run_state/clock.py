@@ -305,7 +305,7 @@ class SwarmClock:
         The lower median of the batch sizes is used, so that a single member cannot inflate this tolerance.
         """
         batch_sizes = [m.status.samples / m.status.step for m in peers if m.status.step > 0]
-        return (self._membership.members.living + 1) * lower_median(batch_sizes)
+        return (self._membership.members.alive_count + 1) * lower_median(batch_sizes)
 
     def _rates(self, sampled_members: list[Member], now: float, include_own: bool) -> list[float]:
         """Returns the reported speeds of the training members, plus this node's speed if `include_own` is set.

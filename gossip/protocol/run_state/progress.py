@@ -65,7 +65,7 @@ class RunProgress:
 
         The estimate extrapolates our own samples, so it can reach 1 before the last steps if our trainer stalls.
         """
-        return self.share(self.reading)
+        return self.share(self.clock_reading)
 
     def fraction_with(self, own_samples: int) -> float:
         """Returns the progress, given this node's exact sample count. The result is exact if there are no peers."""
@@ -86,13 +86,13 @@ class RunProgress:
         return seconds * per_s * self.early.speed_up
 
     @property
-    def reading(self) -> tuple[float, float]:
+    def clock_reading(self) -> tuple[float, float]:
         """The current reading of the clock: (samples of all members, run time in seconds)."""
         return self.clock.samples, self.clock.run_s
 
-    def share(self, reading: tuple[float, float]) -> float:
+    def share(self, clock_reading: tuple[float, float]) -> float:
         """Returns the progress that corresponds to a clock reading, under the run's current limits."""
-        return self.early.progress_at(self._share_of_limit(reading))
+        return self.early.progress_at(self._share_of_limit(clock_reading))
 
     @property
     def is_cooling_down(self) -> bool:
@@ -196,8 +196,8 @@ class RunProgress:
 
     # -- Internals --------------------------------------------------------------------------------------
 
-    def _share_of_limit(self, reading: tuple[float, float]) -> float:
-        samples, run_s = reading
+    def _share_of_limit(self, clock_reading: tuple[float, float]) -> float:
+        samples, run_s = clock_reading
         return max(samples / self.samples_total, run_s / self._time_s)
 
     def _evaluations_due(self) -> int:
@@ -211,7 +211,7 @@ class RunProgress:
 
     def _check_end(self, now: float) -> None:
         if self.clock.has_begun and not self._has_stopped:
-            self.early.count(self._share_of_limit(self.reading), self.run_s, now)
+            self.early.count(self._share_of_limit(self.clock_reading), self.run_s, now)
         # Once training has started, an end reason is final. Before that, it is recomputed at every call, because a
         # joining node's information may still change.
         if self._ends_with_peers:
