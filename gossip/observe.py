@@ -157,7 +157,9 @@ class EventLog:
             self._stream.flush()
         except (OSError, ValueError) as error:
             if self.dropped == 0:
-                self._console.say(f"cannot write events any more ({cause(error)}); training goes on without them")
+                self._console.say(
+                    f"cannot write events any more ({cause(error)}); training continues without an event log"
+                )
             self.dropped += 1
         self._console.on_event(event)
 

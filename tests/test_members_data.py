@@ -131,7 +131,8 @@ def test_column_in_another_unit_is_reported(tmp_path: Path) -> None:
     swarm = begin_with(Own(data=tmp_path / "a.csv", label="kind"))
     warnings = in_form(Own(data=tmp_path / "b.csv"), swarm.recipe).warning_lines
     assert warnings == (
-        "columns unlike the swarm's; in another unit, or in other words?: 1 (cholesterol: the swarm's are 2 to 10)",
+        "columns whose values differ from the swarm's, perhaps in their unit or category names: "
+        "1 (cholesterol: the swarm's are 2 to 10)",
     )
 
 
@@ -146,7 +147,7 @@ def test_shared_samples_include_every_class(swarm: Experiment) -> None:
 
 
 def test_founding_a_swarm_with_one_class_raises() -> None:
-    with pytest.raises(GossipError, match="only the class cat; name those that others will bring"):
+    with pytest.raises(GossipError, match="only the class cat; list the classes that other members will add"):
         begin_with(images("cat"), ["cats"])
 
 

@@ -91,9 +91,11 @@ def block_gradients(trainer: Trainer) -> None:
 
 
 FAULTS = {
-    "rate 30 times too high": Case(trainer_factory(learning_rate=1.5)),
-    "rate raised 30 times": Case(trainer_factory(), lambda trainer: setattr(trainer, "learning_rate", 1.5)),
-    "rate 100,000 times too low": Case(trainer_factory(learning_rate=5e-7)),
+    "learning rate 30 times too high": Case(trainer_factory(learning_rate=1.5)),
+    "learning rate multiplied by 30 during the run": Case(
+        trainer_factory(), lambda trainer: setattr(trainer, "learning_rate", 1.5)
+    ),
+    "learning rate 100,000 times too low": Case(trainer_factory(learning_rate=5e-7)),
     "labels shuffled": Case(
         lambda: single_trainer(make_experiment(), health_scenarios.with_shuffled_labels(cached_dataset("mnist")))
     ),
@@ -104,9 +106,9 @@ FAULTS = {
     "a layer gets no gradient": Case(
         trainer_factory(["dense 64", "relu", "dense 32", "relu", "dense 10"]), block_gradients
     ),
-    "adamw rate 100 times too high": Case(trainer_factory(optimizer="adamw", learning_rate=0.1)),
-    "24 layers without norms": Case(trainer_factory(["dense 64", "relu"] * 24 + ["dense 10"])),
-    "a number that is not finite": Case(trainer_factory(), lambda trainer: trainer.x.put(3, np.nan)),
+    "adamw learning rate 100 times too high": Case(trainer_factory(optimizer="adamw", learning_rate=0.1)),
+    "24 layers without normalisation": Case(trainer_factory(["dense 64", "relu"] * 24 + ["dense 10"])),
+    "a weight becomes NaN": Case(trainer_factory(), lambda trainer: trainer.x.put(3, np.nan)),
 }
 START_OF_LONG_RUN = {"steps": 5_000, "evaluate_every": 5_000, "run_steps": TWO_HOURS_OF_STEPS}
 HEALTHY = {
@@ -122,14 +124,14 @@ HEALTHY = {
     "mlp two layers": Case(trainer_factory(TABLE_LAYERS)),
     "mlp large batch": Case(trainer_factory(batch=512, learning_rate=0.1)),
     **{
-        f"long: the start of two hours, table {n}": Case(partial(table_trainer, n, 5.0), **START_OF_LONG_RUN)
+        f"long: the start of a two-hour run, table {n}": Case(partial(table_trainer, n, 5.0), **START_OF_LONG_RUN)
         for n in (1, 2, 3)
     },
-    "long: the start of two hours, mlp": Case(trainer_factory(), **START_OF_LONG_RUN),
-    "long: an easy table to the end": Case(partial(table_trainer, 1, 5.0), steps=100_000, evaluate_every=2_500),
-    "long: a noisy table to the end": Case(partial(table_trainer, 1, 0.7), steps=100_000, evaluate_every=2_500),
+    "long: the start of a two-hour run, mlp": Case(trainer_factory(), **START_OF_LONG_RUN),
+    "long: a full run on easy tabular data": Case(partial(table_trainer, 1, 5.0), steps=100_000, evaluate_every=2_500),
+    "long: a full run on noisy tabular data": Case(partial(table_trainer, 1, 0.7), steps=100_000, evaluate_every=2_500),
     "very short: 20 steps": Case(trainer_factory(), steps=20, evaluate_every=1),
-    "very short: 100 steps of a table": Case(partial(table_trainer, 1, 5.0), steps=100, evaluate_every=2),
+    "very short: 100 steps on tabular data": Case(partial(table_trainer, 1, 5.0), steps=100, evaluate_every=2),
     "slow: mlp, 73 steps": Case(trainer_factory(), steps=73, evaluate_every=2),
     "slow: mlp, 300 steps": Case(trainer_factory(), steps=300, evaluate_every=7),
     "slow: lenet, 73 steps": Case(trainer_factory("lenet"), steps=73, evaluate_every=2),

@@ -83,7 +83,7 @@ def audit(where: str, member: str, data_dir: str) -> None:
             click.echo(f"gossip: {error}", err=True)
     print_json({"members": results})
     if failed_names := [result["name"] for result in results if result["verdict"] == "unsound"]:
-        click.echo(f"gossip: not the work that they claim: {', '.join(failed_names)}", err=True)
+        click.echo(f"gossip: these members did not do the work that they claim: {', '.join(failed_names)}", err=True)
         sys.exit(1)
 
 
@@ -148,9 +148,9 @@ def _print_result(result: dict[str, Any], width: int) -> None:
     reason = result["why"]
     if not reason:
         reason = (
-            f"made its {result['steps']:,} steps: the losses of {result['steps_computed']} agree "
-            f"({result['loss_correlation']:.2f}, expected {result['loss_correlation_expected']:.2f}), and its gradient "
-            f"({result['gradient_cosine']:.4f})"
+            f"made its {result['steps']:,} steps: the losses of {result['steps_computed']} recomputed steps match "
+            f"(correlation {result['loss_correlation']:.2f}, expected {result['loss_correlation_expected']:.2f}), "
+            f"and its gradient matches (cosine similarity {result['gradient_cosine']:.4f})"
         )
     key = result["key"][:8]
     name = "" if result["name"] == key else printable(result["name"])

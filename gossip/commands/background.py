@@ -104,16 +104,16 @@ def stop_local_node(target: str, timeout_s: float, kill: bool) -> None:
     outcome = stop_node(run, timeout_s, kill, lambda pid: click.echo(f"{run_path}: asked process {pid} to leave"))
     result = outcome["result"] or {}
     if outcome["killed"]:
-        click.echo(f"{run_path}: killed; its last checkpoint stays")
+        click.echo(f"{run_path}: killed; its last checkpoint is kept")
     elif "steps" in result:
         accuracy = f", accuracy {result['accuracy']:.2%}" if has_model(result) and result.get("looked_at") else ""
         if accuracy and (note := accuracy_note(result)):
             accuracy += f" ({note})"
-        click.echo(f"{run_path}: it said goodbye at step {result['steps']:,}{accuracy}; everything is saved")
+        click.echo(f"{run_path}: the node left the swarm at step {result['steps']:,}{accuracy}; everything is saved")
     else:
         click.echo(f"{run_path}: the node ended without saving a result; see the end of {run_path}/{LOG_NAME}")
     if result.get("outcome") not in COMPLETED:
-        click.echo(f"go on with\n  gossip node --run-dir {run_path}")
+        click.echo(f"to resume, run\n  gossip node --run-dir {run_path}")
     print_json(outcome)
     if not result and not outcome["killed"]:
         raise GossipError("what the node had learnt since its last checkpoint is lost")

@@ -191,7 +191,9 @@ def _print_mistakes(mistakes: Sequence[Mistake], classes: tuple[str, ...]) -> No
         return
     text_columns = [Column(header, overflow="fold") for header in ("sample", "class", "taken for")]
     confidence_column = Column("sure", justify="right", no_wrap=True)
-    table = Table(*text_columns, confidence_column, title="surest mistakes", title_justify="left", pad_edge=False)
+    table = Table(
+        *text_columns, confidence_column, title="most confident mistakes", title_justify="left", pad_edge=False
+    )
     if any(mistake.values for mistake in mistakes):
         table.add_column("misled by", overflow="fold")
     for mistake in mistakes[:TOP_MISTAKES_SHOWN]:

@@ -52,7 +52,7 @@ def _validate_class_mappings(pairs: tuple[str, ...]) -> tuple[str, ...]:
 
 classes = text_option(
     "--classes NAME,...",
-    "With DATA that starts a swarm: classes that others will bring.  [default: only those in DATA]",
+    "With DATA that starts a swarm: classes that other members will add.  [default: only those in DATA]",
     read=_validate_class_names,
 )
 time = text_option(

@@ -63,7 +63,7 @@ def rent_missing(calls: Calls, is_confirmed: bool, only: tuple[str, ...]) -> dic
         raise GossipError("the run is over, so no machine is rented for it; collect fetches the models")
     if hosts_to_rent:
         for reason in sorted({str(error) for label, error in inaccessible.items() if label in (only or inaccessible)}):
-            console.print(f"cannot rent all: {reason}", markup=False)
+            console.print(f"cannot rent all machines: {reason}", markup=False)
         announce(fleet, hosts_to_rent, console)
         if not is_confirmed and not sys.stdin.isatty():
             raise SpecError("cannot ask for confirmation without a terminal; give --yes to rent without asking")
@@ -84,4 +84,4 @@ def release_machines(calls: Calls) -> None:
         with console.status("deleting the rented machines; done once none has been listed for 30 s"):
             Fleet(state, deployment).delete_all(console.print)
         state.save(deployment)
-        console.print("nothing rented is left")
+        console.print("no rented machines remain")

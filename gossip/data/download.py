@@ -142,7 +142,7 @@ def download(file: RecipeFile, path: Path, report: Progress, pause: Callable[[fl
                 errors.append(f"{host}: {error}{web.proxy_note}")
         if part.content and part.is_on_disk:
             errors.append(
-                f"{_format_progress(len(part.content), file.bytes)} have arrived, and the next try goes on from there"
+                f"{_format_progress(len(part.content), file.bytes)} have arrived, and the next attempt fetches the rest"
             )
         raise DownloadError("; ".join(errors))
     finally:

@@ -42,9 +42,7 @@ DECODE_ERRORS = (
 )
 PIXELS_MAX = 90_000_000  # 360 MB once decoded
 # A large JPEG is decoded at a reduced size, but at least this many times the target size, so that no detail is lost.
-JPEG_OVERSAMPLING = (
-    2  # a JPEG is decoded at least this many times as large as the image, so that reducing it loses nothing
-)
+JPEG_OVERSAMPLING = 2
 DIGIT_SHARE = 20 / 28  # size of a digit relative to the image, as in MNIST
 DIGIT_CONTRAST = 16  # in grey levels; a picture with less contrast counts as blank
 # A transparent drawing gets a black background if that gives this many times the contrast of a white background.

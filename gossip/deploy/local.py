@@ -376,7 +376,7 @@ class Launcher:
         except (OSError, ValueError) as error:
             if not self._has_reported_log_error:
                 self._has_reported_log_error = True
-                self.console.say(f"cannot write {self.run_folder.events} any more ({cause(error)}); the run goes on")
+                self.console.say(f"cannot write {self.run_folder.events} any more ({cause(error)}); the run continues")
         self.console.on_event(event)
 
     def _running(self) -> list[LocalNode]:

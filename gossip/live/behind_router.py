@@ -85,7 +85,9 @@ class BehindRouter:
             transport.set_mapped_address(address)
             opened_message = f"opened port {address} at the router; `gossip ticket RUN` prints a ticket that names it"
             transport.call_soon(
-                partial(notify, opened_message if address else "lost its port at the router, and keeps trying")
+                partial(
+                    notify, opened_message if address else "this node lost its port at the router, and keeps trying"
+                )
             )
 
         try:
@@ -99,7 +101,7 @@ class BehindRouter:
                 self.close()
                 raise
             retry_note = ", and keeps trying" if self._mapping else ""
-            notify(f"goes on without an open port{retry_note}: {error}")
+            notify(f"this node continues without an open port{retry_note}: {error}")
             return
         transport.set_mapped_address(address)
         notify(f"opened port {address} at the router ({self._mapping.protocol}); it is closed when this node leaves")

@@ -147,7 +147,7 @@ def _run_once(experiment: Experiment | None, options: NodeOptions, console: Cons
         elif guard_warning := flood_protection_warning():
             console.say(guard_warning)
         if previous_run is None and secret is not None and ticket is not None:
-            console.say(f"waits for the first node at {options.ticket}")
+            console.say(f"waiting for the first node at {options.ticket}")
         live_node.enter(experiment, ticket, secret, say=notify)
         if live_node.entry.experiment.recipe.is_own:
             options = with_local_data(options, machine.data_dir)

@@ -207,7 +207,7 @@ def claim_run_folder(
         return _claim_folder(run_dir, read_previous_run, must_resume=must_resume, fresh=options.fresh)
     if must_resume:
         raise SpecError(
-            "expected an experiment file, --join TICKET to take the swarm's, or --run-dir of a run to go on with"
+            "expected an experiment file, --join TICKET to use a swarm's experiment, or --run-dir of a run to resume"
         )
     if secret is not None and not options.fresh:
         _refuse_if_finished(secret, under)
@@ -374,7 +374,7 @@ def _claim_folder(
                 raise SpecError(f"{path}: holds a run already; choose another --run-dir or remove it")
             folder_claim.previous_run = read_previous_run(run)
         elif must_resume:
-            raise SpecError(f"{path}: no run there to go on with; expected an experiment file or --join TICKET")
+            raise SpecError(f"{path}: no run there to resume; expected an experiment file or --join TICKET")
     except GossipError:
         folder_claim.release()
         raise

@@ -487,7 +487,7 @@ def _swarm_experiment(local_experiment: Experiment | None, welcome: Welcome) -> 
     merged_experiment = local_experiment.with_features_of(swarm_experiment).owned_by(swarm_experiment.owner)
     if merged_experiment.hash != swarm_experiment.hash or local_experiment.owner not in ("", swarm_experiment.owner):
         raise NetworkError(
-            f"could not join: BAD_SPEC, the swarm sent experiment {swarm_experiment.hash.hex()} and not the one we "
-            "brought; join without a spec to take it"
+            f"could not join: BAD_SPEC, the swarm sent experiment {swarm_experiment.hash.hex()}, which "
+            "differs from this node's experiment; join without a spec to use the swarm's experiment"
         )
     return merged_experiment

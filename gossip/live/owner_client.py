@@ -331,7 +331,9 @@ def _single_match(
         )
     others = _format_members([key for key in alive_keys if key != own_key], names)
     problem = "this is your own node" if matches else "no member has this name or key"
-    raise SpecError(f"{query}: {problem}; " + (f"the others are {others}{hint}" if others else "nobody else is there"))
+    raise SpecError(
+        f"{query}: {problem}; " + (f"the others are {others}{hint}" if others else "there are no other members")
+    )
 
 
 def _format_members(keys: list[str], names: dict[str, str]) -> str:

@@ -23,7 +23,7 @@ def on_standard_input(stop: StopButton) -> bool:
     """Read the launcher's pipe on stdin. Return True if it sent data; at end of file, request a shutdown."""
     if standard_input().read():
         return True
-    stop.press("the launcher is gone")
+    stop.press("the launcher has exited")
     return False
 
 
@@ -33,7 +33,7 @@ def wait_to_be_stopped() -> NoReturn:
     wakeup_writer.setblocking(False)
     signal.set_wakeup_fd(wakeup_writer.fileno())  # signal.pause() would miss a signal that comes just before it
     with on_signals(lambda number, frame: None, signal.SIGINT, signal.SIGTERM):
-        print("waits to be stopped", flush=True)
+        print("this node is idle until it is stopped", flush=True)
         wakeup_reader.recv(1)
     sys.exit(0)
 

@@ -94,7 +94,7 @@ class Fingerprint(msgspec.Struct, frozen=True):
             is_quantized = self.frozen[names[0]].storage != FLOATS
             advice = "quantize them from the same dtype" if is_quantized else "initialise new layers with the same seed"
             return (
-                f"ours has frozen parameters with other values: {_format_list(names, ', ')}. "
+                f"the local model has frozen parameters with other values: {_format_list(names, ', ')}. "
                 f"Load the same weights as the others, and {advice}"
             )
         return ""

@@ -83,9 +83,9 @@ def first_difference(local_names: Sequence[str], swarm_names: Sequence[str]) -> 
     """Describe the first difference between two model descriptions, or return "" if they are equal."""
     for local, remote in zip_longest(local_names, swarm_names):
         if local is None or remote is None:
-            return f"only ours has {local}" if remote is None else f"only the swarm's has {remote}"
+            return f"only the local model has {local}" if remote is None else f"only the swarm's model has {remote}"
         if local != remote:
-            return f"ours has {local}, the swarm's {remote}"
+            return f"the local model has {local}, but the swarm's model has {remote}"
     return ""
 
 

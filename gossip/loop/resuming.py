@@ -27,7 +27,8 @@ from gossip.runs import RunFolder, RunLock
 from gossip.runs.swarmfile import read_swarm_file
 from gossip.spec import Experiment
 
-# Tests whether a description fits our model, whichever parameters are frozen.
+# A function that takes the tensor descriptions saved with a run (`experiment.model.torch`), and returns whether they
+# match this process's model. It ignores which parameters are frozen.
 ModelMatcher = Callable[[tuple[str, ...]], bool]
 
 
@@ -76,7 +77,7 @@ def find_resumable_member(
             raise
     if options.run_dir is not None and (options.run_dir / "run.json").exists():
         problem = (
-            "another member trains here now"
+            "another member is using this folder"
             if locked_folder
             else "holds a run that is over, or of another model or swarm"
         )

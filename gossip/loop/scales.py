@@ -63,8 +63,9 @@ class Scales:
         ):
             self._has_warned_of_inputs = True
             yield (
-                f"the model's inputs have a size of about {2**self._log_inputs:g} here, and {peer_value:g} on other "
-                "members. One model cannot fit both: normalise the inputs in the same way everywhere"
+                f"the model's inputs have a root mean square of about {2**self._log_inputs:g} here, "
+                f"and {peer_value:g} on other members. "
+                "One model cannot fit both: normalise the inputs in the same way everywhere"
             )
 
 

@@ -26,7 +26,8 @@ class MixStatistics:
     displacement_rms: float  # root mean square of the update, over the mixed blocks
     relative_distance: float  # |peer - own| / |own| on mixed blocks; the offerer estimates it from the answer
     momentum_mixed: int = 0  # blocks whose momentum or second moments were averaged too
-    # Blocks that were replaced by this peer's values because no peer could decode them.
+    # Indices of local blocks that were overwritten with the exchange partner's values. This happens if a block is so
+    # far from the peers' values that they cannot decode it (codec/unreadable_blocks.py).
     replaced_blocks: tuple[int, ...] = ()
     is_fully_accepted: bool = True  # false if some or all of the update was rejected as harmful
 

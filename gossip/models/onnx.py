@@ -102,7 +102,7 @@ def save_onnx(portable: PortableModel, out: Path) -> dict[str, Any]:
     try:
         write_atomically(out, data)
     except OSError as error:
-        raise SpecError(f"{out}: cannot be written ({error.strerror}); choose another place") from error
+        raise SpecError(f"{out}: cannot be written ({error.strerror}); choose another path") from error
     return {
         "onnx": str(out),
         "bytes": len(data),

@@ -286,7 +286,7 @@ class SwarmClient:
         """Learn the experiment and the owner's public key from the member's welcome. Raises NetworkError."""
         welcome = self._transport.welcome_from(peer)
         if welcome is None:
-            raise NetworkError("the member that let us in is gone; try again")
+            raise NetworkError("the member that accepted the connection is no longer reachable; try again")
         self.experiment = spec.from_canonical(welcome.spec)
         self.swarm = SwarmName(self.experiment.hash, self._swarm_id or swarm_id(welcome.swarm_key))
         self._key = welcome.swarm_key

@@ -50,7 +50,7 @@ _LOCAL_ERRORS: dict[int | None, str] = {
 }
 
 _REFUSALS = {
-    frames.NOT_THERE: ("NOT_THERE", "that node does not wait at the meeting point {}"),
+    frames.NOT_THERE: ("NOT_THERE", "that node is not registered at the meeting point {}"),
     frames.BUSY: ("BUSY", "the meeting point {} has too many calls"),
     frames.NO_RELAY: (
         "NO_RELAY",
@@ -338,7 +338,7 @@ class MeetingSession:
 
     def _on_greeting(self, frame: frames.Frame, writer: asyncio.StreamWriter) -> None:
         if not isinstance(frame, frames.Challenge) or frame.magic != frames.MAGIC:
-            raise PeerError("MALFORMED", "no challenge of this version")
+            raise PeerError("MALFORMED", "expected a challenge of this protocol version")
         self._proof = prove(self._keys.secret, frame.key)
         self._writer = writer
         self._observed_address = frames.unpack_address(frame.observed_address)

@@ -109,7 +109,9 @@ def parse_ticket(text: str) -> Ticket:
     if len(body) < _HEAD.size:  # a few ordinary words are valid base32, too
         raise NetworkError("this is not a ticket; expected the long word that `gossip ticket RUN` prints on a member")
     if _with_checksum(body) != raw:
-        raise NetworkError("this ticket has a typo or a missing piece (its checksum is wrong); copy it again, whole")
+        raise NetworkError(
+            "this ticket has a typo or a missing piece (its checksum is wrong); copy the whole ticket again"
+        )
     version, swarm, ticket_id, ticket_key, expiry, count = _HEAD.unpack_from(body)
     if version not in (_VERSION, _VERSION_AFTER_BAN):
         raise NetworkError(
@@ -129,7 +131,7 @@ def _parse_seeds(rest: bytes, count: int) -> tuple[tuple[str, bytes], ...]:
         key = rest[1 + length : 1 + length + KEY_BYTES]
         rest = rest[1 + length + KEY_BYTES :]
         if len(key) != KEY_BYTES:
-            raise NetworkError("this ticket ends in the middle of a member's address; copy it again, whole")
+            raise NetworkError("this ticket ends in the middle of a member's address; copy the whole ticket again")
         seeds.append((checked_addresses(address.decode("ascii", errors="replace")), key))
     if rest:
         raise NetworkError("this ticket has unexpected data at its end; ask for a new one")

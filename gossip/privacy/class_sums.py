@@ -70,8 +70,10 @@ def sample_around(samples: Samples, count: int, random: np.random.Generator) -> 
 def pool_class_means(releases: Sequence[Samples], classes: int) -> Samples:
     """Combine all members' releases into a mean direction for each class.
 
-    A class depends only on the members that claim to hold it. Each member's sums are scaled down until their total norm
-    is at most the median member's. So a dishonest member has no more weight, over all classes, than an ordinary one.
+    The direction of a class is computed only from the members that released samples of that class. Each member's
+    feature vectors are summed per class, and the norms of these sums are added up. If this total exceeds the median of
+    all members' totals, the member's sums are scaled down to that median. So a dishonest member has no more weight,
+    over all classes, than a typical member.
 
     Args:
         releases: The synthetic samples of each member.

@@ -120,7 +120,7 @@ def make_or_reuse_release(request: Request, notify: Callable[[str], object]) -> 
             (release for release in earlier_releases if _is_reusable(release, request, fingerprint)), None
         )
         if reusable_release and budget.total is None:
-            notify("these data were released before; that release is used again, which spends nothing")
+            notify("these data were released before; that release is used again, which spends no privacy budget")
             _warn_of_new_classes(reusable_release, request, notify)
             return reusable_release, _compose_releases(earlier_releases)
         total = _compose_releases([*earlier_releases, request])
@@ -236,7 +236,7 @@ def _warn_before_release(request: Request, notify: Callable[[str], object]) -> N
     for line in data_warnings:
         notify(f"warning: {line}")
     if (data_warnings or accuracy_loss >= ACCURACY_LOSS_WARNING) and sys.stdout.isatty():
-        notify(f"the release follows in {CANCEL_WINDOW_S} s; until then, Ctrl-C spends nothing")
+        notify(f"the release follows in {CANCEL_WINDOW_S} s; until then, Ctrl-C spends no privacy budget")
         time.sleep(CANCEL_WINDOW_S)
     if budget.delta * count >= 1:
         notify(

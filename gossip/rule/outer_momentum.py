@@ -32,8 +32,9 @@ from gossip.kernels import anchors
 from gossip.kernels.blocks import BLOCK
 from gossip.rule.layout import Blocks, Floats
 
-# The largest value of r, the fraction of an exchange's update that the momentum repeats. The repetition counteracts the
-# steady drift between members with non-IID data. With a larger fraction, members with IID data overshoot each other.
+# The largest value of r in the formulas above. The fraction r of an exchange's update d enters the next momentum step,
+# which therefore moves the block further in the direction of d. This counteracts the steady drift between the models of
+# members with non-IID data. With a larger r, the models of members with IID data would move past each other.
 REPEATED_SHARE = 0.3
 LEVEL_MAX = np.iinfo(np.int16).max
 

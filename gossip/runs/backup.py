@@ -102,7 +102,7 @@ class Backup:
                     self._guard.close()
                 self._thread.join(KILL_WAIT_S)
                 waited_s = time.perf_counter() - (started_at if stop_time is None else stop_time)
-                return f"it was not done within {waited_s:.0f} s"
+                return f"it did not finish within {waited_s:.0f} s"
             self._thread.join(min(remaining_s, POLL_EVERY_S))
         return ""
 

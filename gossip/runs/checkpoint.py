@@ -132,8 +132,8 @@ class Checkpoints:
                 errors.append(str(error) if str(path) in str(error) else f"{path}: {error}")
         if errors:
             raise SpecError(
-                f"{'; '.join(errors)}. Put a copy of one of them back (a backup has the newest), or start anew with "
-                "--fresh"
+                f"{'; '.join(errors)}. Put a copy of one of them back (a backup has the newest), "
+                "or start a new run with --fresh"
             )
         return None, []
 

@@ -253,7 +253,7 @@ class _Trial:
                 jitter_s=0.02,
                 loss=rng.uniform(0, 0.3),
                 link_life_s=rng.choice([2.0, 10.0, 1e6]),
-                strays=0.7,
+                strays=0.7,  # the fraction of in-flight messages that still arrive after their connection breaks
             )
         elif kind == "pause" and running:
             swarm.pause(rng.choice(running), rng.uniform(0.5, 6))
@@ -339,7 +339,7 @@ class _Trial:
         if all(node.node.lifecycle.final_averaging.by_download for node in members):
             first, *others = (self._models[node.name] for node in members)
             require(warned or all(np.array_equal(first, x) for x in others), "all nodes end with the same model")
-            require(not (warned and are_linked), "members that are all linked complete the final mean")
+            require(not (warned and are_linked), "the final averaging completes if every pair of members is connected")
 
     def _bytes_transmitted(self, node: SimNode) -> float:
         """Return the bytes that have left a node's uplink so far."""

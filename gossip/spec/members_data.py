@@ -273,8 +273,8 @@ def prepare_founder_data(local_data: Own, classes: Sequence[str] = ()) -> Prepar
     all_classes = natural_sorted({*source.classes, *extra_classes})
     if len(all_classes) < 2:
         raise SpecError(
-            f"{local_data.name}: only the class {all_classes[0]}; name those that others will bring: --classes "
-            f"{all_classes[0]},OTHER"
+            f"{local_data.name}: only the class {all_classes[0]}; list the classes that other members will add: "
+            f"--classes {all_classes[0]},OTHER"
         )
     if local_data.budget and not schema:
         check_public_names(source, classes, local_data.name)

@@ -49,7 +49,7 @@ OUTLIER_ROWS_MIN = 3
 # A value is clearly outside if its distance from the range exceeds this fraction of the range's width.
 CLIP_MARGIN = 0.1
 CLIPPED_SHARE_MIN = 0.05  # the fraction of rows that must be clearly outside
-MISMATCH_WARNING = "columns unlike the swarm's; in another unit, or in other words?"
+MISMATCH_WARNING = "columns whose values differ from the swarm's, perhaps in their unit or category names"
 COLUMNS_BYTES_MAX = 40_000  # limits the features added for constant columns, so the recipe fits into the experiment
 # If a column was constant in the first member's table, at least one of its scaled features must span this range (max -
 # min) for the model to learn from it. In trials, a range of 0.16 was enough and 0.04 was not.

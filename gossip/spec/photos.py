@@ -138,7 +138,7 @@ def forecast_of_features(source: Source) -> str:
     duration = f"{seconds} s" if seconds < 120 else f"{seconds / 60:,.0f} min"
     return (
         f"{count:,} photos; computing {subject} with {photos.backbone}, once, in about {duration}; "
-        "Ctrl-C keeps what is done"
+        "Ctrl-C keeps the progress so far"
     )
 
 

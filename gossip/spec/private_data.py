@@ -38,7 +38,7 @@ from gossip.spec.members_tables import PUBLIC_NAME_ROWS_MIN, report_rare_words
 from gossip.spec.own_data import Preparation, Prepared, is_prepared, open_prepared, write_file
 
 GUARANTEE_FILE = "privacy.json"
-RESTART_ADVICE = "start again with the same DATA and --epsilon, which spends nothing"
+RESTART_ADVICE = "start again with the same DATA and --epsilon, which spends no privacy budget"
 # Numbers of synthetic held-out samples, on which a node measures whether training has converged.
 HELD_OUT_PHOTOS = 100
 HELD_OUT_ROWS = 1_000

@@ -8,7 +8,7 @@ from gossip.errors import SpecError
 
 DURATION_EXPECTED = 'a number above 0 and a unit, such as "90 s", "30 min", "2 h" or "3 days"'
 SHARE_EXPECTED = 'a percentage from 0 to 100, such as "5%"'
-FACTOR_EXPECTED = 'a factor from 1 on, such as "10x"'
+FACTOR_EXPECTED = 'a factor of at least 1, such as "10x"'
 SIZE_EXPECTED = 'a number and a unit, such as "500 MB" or "4 GB"'
 RATE_EXPECTED = 'a number and a unit, such as "1 mbit/s" or "200 kB/s"'
 NUMBER_MAX = 1e15  # larger numbers are assumed to be typos

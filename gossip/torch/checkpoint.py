@@ -155,7 +155,7 @@ def _reading(file: Path, parts: dict[str, Any]) -> Iterator[dict[str, Any]]:
 
 def _error_summary(error: Exception) -> str:
     """Return an error's first line, and also the second if the first only introduces a list."""
-    lines = [line.strip() for line in (cause(error) or "it ends too soon").splitlines()]
+    lines = [line.strip() for line in (cause(error) or "the file is truncated").splitlines()]
     return " ".join(lines[: 2 if lines[0].endswith(":") else 1])
 
 

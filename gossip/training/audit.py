@@ -162,7 +162,7 @@ class Judge:
         recent = np.arange(len(trend)) >= len(trend) - _judged_steps(work, config)
         comparable = recent & (trend <= ratio_max * trend[-1]) & (trend >= trend[-1] / ratio_max)
         if comparable.sum() < config.comparable_steps_min:
-            return "unclear", f"it has made {work.steps:,} steps, too few to tell; try again later"
+            return "unclear", f"it has made {work.steps:,} steps, too few to audit; try again later"
         if comparable.sum() < recent.sum() / 2:
             return "unclear", "its loss has changed too much in its latest steps; try again later"
         comparison = self._compare(steps, work, comparable, config.sampled_steps, claims.progress)

@@ -49,7 +49,7 @@ CHARACTER_WIDTH = 6.9
 MARKS = {
     "joined": ("M 0 -6.5 L 6 4.5 L -6 4.5 Z", "joined mid-run"),
     "killed": ("M -5 -5 L 5 5 M -5 5 L 5 -5", "killed"),
-    "left": ("M -4.5 -4.5 H 4.5 V 4.5 H -4.5 Z", "said goodbye"),
+    "left": ("M -4.5 -4.5 H 4.5 V 4.5 H -4.5 Z", "left the swarm"),
     "finished": ("M -3.5 0 A 3.5 3.5 0 1 1 3.5 0 A 3.5 3.5 0 1 1 -3.5 0 Z", "finished"),
 }
 

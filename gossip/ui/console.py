@@ -411,9 +411,9 @@ PROBLEM_NOTES: dict[str, Callable[[Event], str]] = {
     "meeting_point_back": lambda e: f"waiting at the meeting point {e.get('point', '-')} again",
     "checkpoint_refused": lambda e: _with_reason(e, "a checkpoint cannot be used, going back to the one before"),
     "checkpoint_failed": lambda e: _with_reason(
-        e, "no checkpoint could be written, training goes on and the last one stays"
+        e, "no checkpoint could be written, training continues and the previous checkpoint is kept"
     ),
-    "backup_failed": lambda e: _with_reason(e, "no backup could be made, training goes on"),
+    "backup_failed": lambda e: _with_reason(e, "no backup could be made, training continues"),
     "backup_given_up": lambda e: _with_reason(
         e, f"the last backup was not finished, the run itself is in {e.get('run', 'its folder')}"
     ),
@@ -448,7 +448,7 @@ NODE_NOTES: dict[str, Callable[[Event], str]] = {
     "state_received": lambda e: f"model received from {', '.join(e.get('donors') or ['the swarm'])}",
     "member_alive": lambda e: f"{_peer(e)} is here",
     "member_dead": lambda e: _with_reason(e, f"{_peer(e)} is dead"),
-    "member_left": lambda e: f"{_peer(e)} {'is banned' if 'banned' in e.get('why', '') else 'said goodbye'}",
+    "member_left": lambda e: f"{_peer(e)} {'is banned' if 'banned' in e.get('why', '') else 'left the swarm'}",
     "link_refused": lambda e: (
         ""
         if e.get("is_known") or e.get("is_expected")

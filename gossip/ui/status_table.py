@@ -95,7 +95,7 @@ def _ignored_notes(nodes: list[Report]) -> Iterator[str]:
     ignoring_nodes = [node for node in live_nodes if node.get("ignores")]
     for node in live_nodes:
         if names := [other["name"] for other in ignoring_nodes if node["key"][:8] in other["ignores"]]:
-            yield f"{node['name']} is ignored by {abbreviate_names(names)}: its model is far from theirs"
+            yield f"{node['name']} is ignored by {abbreviate_names(names)}: its model is far from their models"
 
 
 def _link_notes(nodes: list[Report]) -> Iterator[str]:
@@ -121,7 +121,7 @@ def _link_notes(nodes: list[Report]) -> Iterator[str]:
 def _version_notes(nodes: list[Report]) -> Iterator[str]:
     versions = {node.get("version") for node in nodes if node["state"] in ("alive", "suspect")}
     if OLDER in versions:
-        yield f"{OLDER}: these members do not tell their version, and their names may be missing"
+        yield f"{OLDER}: these members do not report their version, and their names may be missing"
     if None in versions and any(node.get("version") for node in nodes):
         yield "?: no member that answered knows this member's version and name"
 

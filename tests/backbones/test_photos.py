@@ -212,7 +212,7 @@ def test_invalid_photo_list_raises_data_error(folder: Path) -> None:
     for inputs, message in (
         ([path, folder / "gone.jpg"], "gone.jpg: cannot be read"),
         ([path], "1 images and 2 labels"),
-        ([path, 7], r"images\[1\]: a int"),
+        ([path, 7], r"images\[1\]: a value of type int"),
         ([closed, path], "closed or damaged"),
     ):
         with pytest.raises(DataError, match=message):
@@ -228,7 +228,7 @@ def test_time_estimate_counts_only_uncached_photos(folder: Path) -> None:
     forecast = plan_preparation(write_photos(folder, count=2, seed=1), backbone="tiny").forecast()
     assert (
         forecast.startswith("36 photos; computing the features of 6 of them")
-        and "Ctrl-C keeps what is done" in forecast
+        and "Ctrl-C keeps the progress so far" in forecast
     )
 
 

@@ -96,7 +96,7 @@ def test_predict_refuses_invalid_input(run: RunFolder) -> None:
     for inputs, message in (
         ([], "images: none"),
         (RED.transpose(2, 0, 1), "may be 3 grey photos, or one photo with its channels first"),
-        ([RED, 7], r"images\[1\]: a int"),
+        ([RED, 7], r"images\[1\]: a value of type int"),
         (np.zeros((5, 4096), np.uint8), "expected the pixels of a photo"),
         (np.zeros((2, 1, 25, 1), np.float32), r"expected \[n, 1, 24, 1\]"),
         (np.full((2, 1, 24, 1), np.nan), "only finite numbers"),

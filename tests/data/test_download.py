@@ -150,7 +150,9 @@ def test_malformed_url_is_skipped(server: Server, fetch: Downloader, url: str) -
 def test_later_download_resumes_the_partial_file(server: Server, fetch: Downloader) -> None:
     """The bytes from a failed attempt stay on disk."""
     server.responses = [send_rest(max_bytes=200_000), send(b"", 404)]
-    with pytest.raises(DataError, match=r"404 Not Found; 200\.0 of 300\.1 kB have arrived, and the next try goes on"):
+    with pytest.raises(
+        DataError, match=r"404 Not Found; 200\.0 of 300\.1 kB have arrived, and the next attempt fetches"
+    ):
         fetch(server.url)
     server.responses = [send_rest()]
     assert fetch(server.url) == CONTENT and server.ranges[-1] == "bytes=200000-"

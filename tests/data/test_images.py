@@ -140,7 +140,7 @@ def test_exif_orientation_is_applied(tmp_path: Path, suffix: str, orientation: i
 @pytest.mark.parametrize("suffix", ["gif", "png", "webp", "tif", "avif"])
 def test_animation_yields_its_first_frame(tmp_path: Path, suffix: str) -> None:
     if suffix == "avif" and not features.check("avif"):
-        pytest.skip("this Pillow reads no AVIF")
+        pytest.skip("this build of Pillow cannot read AVIF")
     frames = [Image.new("RGB", (28, 28), (shade,) * 3) for shade in (200, 20, 90)]
     path = tmp_path / f"film.{suffix}"
     frames[0].save(path, save_all=True, append_images=frames[1:])

@@ -134,7 +134,7 @@ def test_non_utf8_folder_names_are_decoded(tmp_path: Path) -> None:
     try:
         (root / "old").rename(root / os.fsdecode(b"\xe9lan"))
     except OSError:
-        pytest.skip("this file system takes UTF-8 alone")
+        pytest.skip("this file system accepts only UTF-8 names")
     assert {*labels(root).values()} == {"dog", "élan"}
 
 

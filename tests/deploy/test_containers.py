@@ -208,6 +208,6 @@ def test_container_waiting_to_join_exits_on_sigterm(image: Image, tmp_path: Path
     volume = image.new_volume(tmp_path)
     (volume / "secret").write_text("0123456789abcdef" * 4)
     container = image.start(volume, "node", "--join", "127.0.0.1:7700", "--secret", "secret")
-    assert container.next_line() == "waits for the first node at 127.0.0.1:7700"
+    assert container.next_line() == "waiting for the first node at 127.0.0.1:7700"
     container.stop()
     assert container.wait(60.0)[0] == 128 + signal.SIGTERM

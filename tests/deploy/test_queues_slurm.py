@@ -76,7 +76,7 @@ def run_lifecycle(lab: Laboratory, login: LabMachine, cluster: Cluster, spec: Pa
     assert lab.nodes()["n1"]["state"] == "queued"
 
     cluster.ask("scancel", "--partition=urgent")
-    assert "n0 said goodbye" in lab.swarm("down")
+    assert "n0 left the swarm" in lab.swarm("down")
     assert cluster.jobs() == []
     assert {node["state"] for node in lab.nodes().values()} == {"left"}
 

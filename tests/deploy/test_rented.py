@@ -184,7 +184,7 @@ def test_up_is_idempotent_and_down_deletes_everything(user: User) -> None:
     assert not [line for line in user.state()["commands"] if "create" in line or "run-instances" in line]
 
     down = user.invoke("down")
-    assert "nothing rented is left" in down.output and down.exit_code == 0, down.output
+    assert "no rented machines remain" in down.output and down.exit_code == 0, down.output
     assert (user.state()["machines"], user.state()["resources"]) == ({}, [])
 
 
@@ -214,7 +214,7 @@ def test_up_rents_nothing_from_a_cloud_that_cannot_be_listed(user: User) -> None
 
     user.set_state(refusals=[("^az ", "ERROR: Please run 'az login'")])
     result = user.invoke(*user.up)
-    assert "cannot rent all: Microsoft Azure: you are not logged in" in result.output
+    assert "cannot rent all machines: Microsoft Azure: you are not logged in" in result.output
     assert "4 machines to rent" in result.output and len(user.state()["machines"]) == 4
 
 
@@ -383,7 +383,7 @@ def test_up_continues_after_one_refused_machine(user: User) -> None:
 def test_missing_cloud_program_is_reported(user: User) -> None:
     (user.programs / "az").unlink()
     if shutil.which("az"):
-        pytest.skip("this machine has an az of its own")
+        pytest.skip("the real Azure CLI (az) is installed on this machine")
     assert "az is not installed on this machine" in " ".join(user.invoke(*user.up).output.split())
 
 
@@ -403,7 +403,7 @@ def test_partial_listing_is_not_taken_as_deletion(user: User, why: str, monkeypa
     assert len(user.state()["machines"]) == 2
     monkeypatch.setattr(fleet, "DELETE_TIMEOUT_S", 60.0)
     user.set_state(listing_failure="")
-    assert "nothing rented is left" in user.invoke("down", "--purge").output
+    assert "no rented machines remain" in user.invoke("down", "--purge").output
     assert (user.state()["machines"], user.state()["resources"]) == ({}, [])
 
 
@@ -422,7 +422,7 @@ def test_empty_listing_in_another_account_is_not_taken_as_deletion(user: User, n
     assert down.exit_code == 1 and "cannot confirm that all rented machines are deleted" in down.output
     assert user.state()["machines"] == machines
     user.set_state(accounts={})
-    assert "nothing rented is left" in user.invoke("down", "--purge").output
+    assert "no rented machines remain" in user.invoke("down", "--purge").output
 
 
 def test_down_keeps_machines_if_the_cloud_does_not_answer(user: User, tmp_path: Path) -> None:

@@ -115,7 +115,7 @@ def test_refused_port_is_fatal_only_for_founder_without_meeting_point(network: F
     assert not network.open_ports
     network.start(open_port=True, meet=(POINT,))
     network.start(SEED, open_port=True)
-    assert network.messages == ["goes on without an open port, and keeps trying: the router refused"] * 2
+    assert network.messages == ["this node continues without an open port, and keeps trying: the router refused"] * 2
     assert not network.mapped
 
 

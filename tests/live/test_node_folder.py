@@ -192,7 +192,7 @@ def test_known_members_are_saved_once_a_second(tmp_path: Path) -> None:
 
 def test_mistyped_run_dir_is_not_created(tmp_path: Path) -> None:
     """An empty folder would shadow a later run with the same name under runs/."""
-    with pytest.raises(SpecError, match="no run there to go on with"):
+    with pytest.raises(SpecError, match="no run there to resume"):
         claim_run_folder(NodeOptions(run_dir=tmp_path / "typo"), None)
     assert not (tmp_path / "typo").exists()
 

@@ -58,7 +58,7 @@ def test_error_truncates_long_member_list() -> None:
     keys = [f"{number:08x}" * 8 for number in range(LISTED_MEMBERS_MAX + 5)]
     with pytest.raises(SpecError, match=f" and 5 more{KEY_HINT}$"):
         resolve_member(keys, keys, "n7", {}, own="")
-    with pytest.raises(SpecError, match="nobody else is there"):
+    with pytest.raises(SpecError, match="there are no other members"):
         resolve_member([N0], [N0], "n7", {}, own=N0)
 
 

@@ -214,7 +214,7 @@ def test_table_shows_versions_and_names_as_plain_text(experiment: Experiment) ->
     text = console.export_text()
     for row in (r"61616161 \[red\]Anna :cat: .* 0\.4\.0", r"62626262 - .* <0\.4\.0", r"63636363 \? .* \?"):
         assert re.search(row, text), text
-    assert "<0.4.0: these members do not tell their version" in text and "?: no member" in text
+    assert "<0.4.0: these members do not report their version" in text and "?: no member" in text
 
 
 def test_members_reported_only_by_partitioned_node_are_not_counted(experiment: Experiment) -> None:
@@ -243,4 +243,4 @@ def test_report_lists_ignored_members(experiment: Experiment) -> None:
     client: Any = SimpleNamespace(banned=[], registers={}, **attributes)
     report = live_status_report(client, {})
     assert [(node["ignores"], node["is_ignored"]) for node in report["nodes"]] == [(["62626262"], False), ([], True)]
-    assert "62626262 is ignored by 61616161: its model is far from theirs" in headlines(report)
+    assert "62626262 is ignored by 61616161: its model is far from their models" in headlines(report)

@@ -95,7 +95,7 @@ def test_steps_are_reported_until_stop() -> None:
     loop = FakeMainLoop(trainer)
     loop.workers.submit(ev.StartTraining(ramp_steps=0))
     first, second = loop.wait_for(ev.StepsDone), loop.wait_for(ev.StepsDone)
-    assert 0 < first.steps <= 2, "after every two steps, or after a long one"
+    assert 0 < first.steps <= 2, "progress is reported every two steps, or after one slow step"
     assert 0 < second.steps - first.steps <= 2
     assert second.samples == second.steps * EXPERIMENT.train.batch
     assert first.step_s > 0
@@ -106,7 +106,7 @@ def test_steps_are_reported_until_stop() -> None:
     assert reports[-1].steps == steps, "stopping reports the remaining steps"
 
 
-@pytest.mark.skipif(not IS_X86, reason="x86 alone is slow with denormals, and has the register")
+@pytest.mark.skipif(not IS_X86, reason="denormals are slow, and are flushed, only on x86")
 def test_trainer_thread_flushes_denormals() -> None:
     """The momentum of dead units decays into denormal floats, which are slow on x86.
 

@@ -471,7 +471,9 @@ def test_newcomer_downloads_momentum(tmp_path: Path) -> None:
 def test_mismatched_model_is_refused_with_the_difference(tmp_path: Path) -> None:
     """The error names the tensor that differs, and the existing swarm keeps running."""
     with LoopMember(model(Weights(), "a 3", "b 4"), options(tmp_path / "a"), 1_000, "numbers") as first:
-        with pytest.raises(GossipError, match="this model is not the swarm's: ours has b 5, the swarm's b 4"):
+        with pytest.raises(
+            GossipError, match="this model is not the swarm's: the local model has b 5, but the swarm's model has b 4"
+        ):
             LoopMember(model(Weights(), "a 3", "b 5"), options(tmp_path / "b", first.ticket), 0, "numbers")
         assert first.members == 1 and not first.is_over
 
@@ -511,7 +513,7 @@ def test_step_in_forked_process_raises_error(tmp_path: Path) -> None:
 
 def test_first_difference_describes_missing_tensor() -> None:
     assert first_difference(["a 1", "b 2"], ["a 1", "b 2"]) == ""
-    assert first_difference(["a 1"], ["a 1", "b 2"]) == "only the swarm's has b 2"
+    assert first_difference(["a 1"], ["a 1", "b 2"]) == "only the swarm's model has b 2"
 
 
 @pytest.mark.slow
@@ -574,7 +576,7 @@ def test_restarted_founder_rejoins_its_swarm(tmp_path: Path, with_ticket: bool) 
 
 def test_folder_of_another_run_is_refused(tmp_path: Path) -> None:
     with LoopMember(model(Weights()), options(tmp_path / "a"), 1_000, "numbers") as first:
-        with pytest.raises(GossipError, match="a: another member trains here now; choose another folder"):
+        with pytest.raises(GossipError, match="a: another member is using this folder; choose another folder"):
             LoopMember(model(Weights()), options(tmp_path / "a"), 1_000, "numbers")
         first.step()
     with pytest.raises(GossipError, match="a: holds a run that is over, or of another model or swarm"):

@@ -151,7 +151,7 @@ def test_dial_reports_unreachable_meeting_point(make_node: MakeNode) -> None:
 
 def test_dial_reports_unregistered_member(make_node: MakeNode, point: MeetingPoint) -> None:
     refusal = dial_until_refused(make_node(), b"p" * 32, meeting_point_address(f"127.0.0.1:{point.port}"))
-    assert refusal.code == "UNREACHABLE" and "does not wait" in refusal.reason
+    assert refusal.code == "UNREACHABLE" and "is not registered" in refusal.reason
 
 
 def test_dial_reports_exhausted_relay(make_node: MakeNode) -> None:

@@ -219,7 +219,7 @@ def test_join_with_backbone_adopts_swarm_features(
         for experiment, expected_error in (
             (make_experiment("other"), "backbone is tiny.* is other"),
             (make_experiment("none"), "backbone is tiny.* is none"),
-            (make_experiment("tiny", 30), "not the one we brought"),
+            (make_experiment("tiny", 30), "differs from this node's experiment"),
         ):
             with pytest.raises(NetworkError, match=expected_error):
                 enter(make_node(is_member=False), experiment, ticket, within_s=20.0)

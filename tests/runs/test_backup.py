@@ -101,7 +101,7 @@ def test_aborted_command_leaves_no_process(tmp_path: Path) -> None:
     with pipe.open() as reader:
         assert reader.readline() == "ready\n"
         stop_requested_at = time.perf_counter() - SHUTDOWN_TIMEOUT_S
-        assert "it was not done within" in fixture.backup.last(fixture.save(2), lambda: stop_requested_at)
+        assert "it did not finish within" in fixture.backup.last(fixture.save(2), lambda: stop_requested_at)
         assert reader.read() == ""
     assert fixture.results.empty(), "the timeout must be returned by `Backup.last`, not passed to the callback"
 
@@ -118,7 +118,7 @@ def test_stop_request_shortens_the_wait_for_the_final_backup(tmp_path: Path) -> 
         return poll_times[1] if len(poll_times) > 1 else None
 
     started_at = time.perf_counter()
-    assert "it was not done within" in fixture.backup.last(fixture.save(1), stop_requested_at)
+    assert "it did not finish within" in fixture.backup.last(fixture.save(1), stop_requested_at)
     assert time.perf_counter() - started_at < 30
 
 

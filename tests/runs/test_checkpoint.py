@@ -207,7 +207,7 @@ def test_load_raises_if_all_checkpoints_are_corrupt(checkpoints: Checkpoints) ->
     """Starting from scratch silently would discard hours of training."""
     for step in (1, 2):
         checkpoints.save(step, arrays(step), NOTES).write_bytes(b"rotten")
-    with pytest.raises(SpecError, match=r"(?s)checkpoint-2.*checkpoint-1.*start anew with --fresh"):
+    with pytest.raises(SpecError, match=r"(?s)checkpoint-2.*checkpoint-1.*start a new run with --fresh"):
         checkpoints.load()
 
 

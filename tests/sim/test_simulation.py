@@ -91,7 +91,7 @@ def test_simulation_writes_same_files_as_live_run(spec: Path, tmp_path: Path) ->
         (["--loss", "120%"], "expected a percentage from 0 to 100"),
         (["--nodes", "0"], "0 is not in the range"),
         (["--bandwidth", "fast"], "expected a rate"),
-        (["--speed-spread", "0.5x"], "expected a factor from 1 on"),
+        (["--speed-spread", "0.5x"], "expected a factor of at least 1"),
         (["--partition", "30s"], "such as 30s@60s"),
         (["--churn", "often"], "expected a share of the nodes per minute"),
         (["--preset", "mars"], "'lan', 'wan', 'home', 'hostile'"),

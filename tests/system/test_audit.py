@@ -48,7 +48,7 @@ def test_audit_flags_a_member_that_does_not_train(start: Start, start_node: Star
         audit.wait(60.0)
         verdicts += [report["verdict"] for report in audit.json()["members"]]
     assert (verdicts[-1], audit.wait()) == ("unsound", 1), verdicts
-    assert "not the work that they claim" in audit.err.read_text()
+    assert "these members did not do the work that they claim" in audit.err.read_text()
 
     # The timeout is long, because a member that was just audited may make the next audit wait.
     single_audit = start("audit", first.run, "first", "--json").result(60.0)

@@ -120,7 +120,7 @@ def test_mismatched_run_folder_is_refused(start_node: Start, write_spec: WriteSp
         (("--run-dir", node.run, "--key", tmp_path / "x.key"), "no key there"),
         (("--run-dir", node.run, "--fresh"), "holds a run already; choose another --run-dir or remove it"),
         (("--run-dir", finished), "this run is finished"),
-        (("--run-dir", tmp_path / "nothing"), "no run there to go on with"),
+        (("--run-dir", tmp_path / "nothing"), "no run there to resume"),
     ):
         refused = start_node(*args, name=f"refused-{len(expected)}")
         assert refused.wait() == (3 if "finished" in expected else 1)  # 3 tells systemd not to restart
@@ -181,7 +181,7 @@ def test_corrupt_checkpoint_falls_back_to_the_older_one(start: Start, start_node
         path.write_bytes(b"rotten")
     last = start("node", "--run-dir", first.run, name="node", prefix=PACED)
     assert last.wait() == 1
-    assert "damaged" in last.err.read_text() and "start anew with --fresh" in last.err.read_text()
+    assert "damaged" in last.err.read_text() and "start a new run with --fresh" in last.err.read_text()
 
 
 @pytest.mark.slow

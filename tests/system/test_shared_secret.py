@@ -30,7 +30,7 @@ def test_swarm_starts_in_any_order_and_survives_losing_the_founders_disk(
     spec = write_spec(train_samples=1_000_000)
     founder_args = (spec, "--secret", secret, "--listen", f"tcp://{address}", "--shard", 0)
     joiner = start_node("--join", address, "--secret", secret, "--stay", "--shard", 1, name="other", **FAST_STEPS)
-    joiner.wait_for_text("waits for the first node")
+    joiner.wait_for_text("waiting for the first node")
     first = start_node(*founder_args, name="first", **FAST_STEPS)
     joiner.wait_for("status", 60.0, lambda event: event["members"] == 2 and event["progress"] > 0.05)
     first.process.kill()
@@ -47,11 +47,11 @@ def test_swarm_starts_in_any_order_and_survives_losing_the_founders_disk(
     assert start("stop", "--run", replacement.run, "--yes").wait() == 0
     # The run is over. With --stay the process keeps running, and does not train again after a restart.
     assert replacement.wait(180.0) == 0
-    joiner.wait_for_text("waits to be stopped", 60.0)
+    joiner.wait_for_text("this node is idle until it is stopped", 60.0)
     assert joiner.process.poll() is None
     joiner.process.send_signal(signal.SIGTERM)
     assert joiner.wait() == 0
     restarted_joiner = start_node("--join", address, "--secret", secret, "--stay", name="other")
-    restarted_joiner.wait_for_text("waits to be stopped")
+    restarted_joiner.wait_for_text("this node is idle until it is stopped")
     restarted_joiner.process.send_signal(signal.SIGTERM)
     assert restarted_joiner.wait() == 0

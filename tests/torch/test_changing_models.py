@@ -112,7 +112,7 @@ def test_newcomers_and_resumed_members_get_unfrozen_layer(tmp_path: Path) -> Non
                 assert distance(model[2], first.model[2]) < 0.05
                 with newcomer.mean() as models:
                     assert models == 2
-        with pytest.raises(GossipError, match="not the swarm's: ours has frozen parameters"):
+        with pytest.raises(GossipError, match="not the swarm's: the local model has frozen parameters"):
             join(pretrained(seed=2), tmp_path / "e", first.ticket)
         gossip_torch.save(tmp_path / "run.pt", first)
     with join(first.model, tmp_path / "a", optimizer=first.optimizer) as rejoined:
@@ -124,7 +124,10 @@ def test_newcomers_and_resumed_members_get_unfrozen_layer(tmp_path: Path) -> Non
 
 def test_a_model_that_was_never_frozen_is_refused(tmp_path: Path) -> None:
     """Admitting a fully trainable model would force all members to exchange their frozen backbones."""
-    with join(pretrained(), tmp_path / "a") as first, pytest.raises(GossipError, match=r"ours has 0\.weight"):
+    with (
+        join(pretrained(), tmp_path / "a") as first,
+        pytest.raises(GossipError, match=r"the local model has 0\.weight"),
+    ):
         join(pretrained().requires_grad_(True), tmp_path / "b", first.ticket)
 
 

@@ -160,7 +160,9 @@ def test_both_members_are_warned_of_different_rates_and_input_scales(
 
     def are_warned() -> bool:
         printed.append(capsys.readouterr().err)
-        return all("".join(printed).count(words) == 2 for words in ("the learning rate is", "inputs have a size"))
+        # Both members print to this process's stderr, so each warning must appear twice.
+        expected_warnings = ("the learning rate is", "inputs have a root mean square")
+        return all("".join(printed).count(warning) == 2 for warning in expected_warnings)
 
     with (
         join(pretrained(), tmp_path / "a") as first,

@@ -93,7 +93,9 @@ def test_join_refuses_invalid_arguments(tmp_path: Path) -> None:
     with swarm:
         with pytest.raises(GossipError, match="in a swarm already"):
             join(model, tmp_path / "b", steps=10)
-        with pytest.raises(GossipError, match=r"ours has 0.weight 16x3, the swarm's 0.weight 16x2"):
+        with pytest.raises(
+            GossipError, match=r"the local model has 0.weight 16x3, but the swarm's model has 0.weight 16x2"
+        ):
             join(torch.nn.Sequential(torch.nn.Linear(3, 16)), tmp_path / "b", swarm.ticket)
 
 
@@ -256,7 +258,7 @@ def test_mirror_handles_any_tensor_shape() -> None:
     assert torch.allclose(torch.cat([tensor.reshape(-1) for tensor in tensors]), flat + 1.0, atol=1e-6)
 
 
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="needs an NVIDIA card")
+@pytest.mark.skipif(not torch.cuda.is_available(), reason="needs an NVIDIA GPU")
 def test_mirror_syncs_with_real_cuda_device(tmp_path: Path) -> None:
     """Neither steps nor exchanges are lost while asynchronous copies are in progress."""
     parameter = torch.nn.Parameter(torch.zeros(900, 1000, device="cuda"))

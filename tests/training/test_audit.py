@@ -135,7 +135,7 @@ def test_work_that_could_be_computed_on_demand_is_unclear(work: Work) -> None:
 @pytest.mark.parametrize(
     ("changes", "why"),
     [
-        ({"comparable_steps_min": STEPS}, "too few to tell"),
+        ({"comparable_steps_min": STEPS}, "too few to audit"),
         ({"sampled_steps": 32, "sampled_steps_in_doubt": 32, "genuine_sigmas": 6.0}, "match its samples poorly"),
     ],
 )

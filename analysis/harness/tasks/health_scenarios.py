@@ -160,8 +160,8 @@ HEALTHY_SCENARIOS = {
         f"{n} nodes, {part}, {preset}": partial(simulate_swarm, n, part, preset=preset)
         for n, part, preset in PARTITIONS
     },
-    "nodes come, go and return": partial(simulate_swarm, 8, "classes(3)", churn_per_min=1, step_s=0.05),
-    "nodes tenfold apart in speed": partial(simulate_swarm, 6, "dirichlet(0.3)", speed_spread=10),
+    "nodes join, leave and rejoin": partial(simulate_swarm, 8, "classes(3)", churn_per_min=1, step_s=0.05),
+    "node speeds differ by a factor of 10": partial(simulate_swarm, 6, "dirichlet(0.3)", speed_spread=10),
     **{f"shipped {name}": partial(bundled_experiment, name) for name in SAMPLES_BY_EXPERIMENT},
     "fine-tuning": fine_tuning,
     "gossip demo": demo,

@@ -234,13 +234,13 @@ class Store:
         """Requeue a job. Raises SpecError if it has not ended."""
         state = self.job(job_id).state
         if not self._change(job_id, FINAL_STATES, state=WAITING, why="", status=None, began=0, ended=0, tries=0):
-            raise SpecError(f"job {job_id} is {state}; expected one that has ended")
+            raise SpecError(f"job {job_id} is {state}; expected a job that has ended")
 
     def set_priority(self, job_id: int, priority: int) -> None:
         """Change a job's priority. Raises SpecError if it is not waiting."""
         state = self.job(job_id).state
         if not self._change(job_id, (WAITING,), priority=priority):
-            raise SpecError(f"job {job_id} is {state}; expected one that waits")
+            raise SpecError(f"job {job_id} is {state}; expected a job that is waiting")
 
     # -- Scheduler and supervisor actions ------------------------------------------------------------
 

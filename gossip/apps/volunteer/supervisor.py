@@ -42,7 +42,7 @@ from gossip.protocol.run_state.commands import BANNED
 
 POLL_EVERY_S = 0.25  # short, because training must stop within two seconds of the user's key press
 RETRY_S = 600.0  # the wait before retrying when the connection is saturated or the directory has no open run
-NO_PEERS_REASON = "nobody else is there"
+NO_PEERS_REASON = "there are no other members"
 # The first and the longest wait before rejoining a run after a failure. The wait doubles with each failure.
 BACKOFF_S, BACKOFF_MAX_S = 60.0, 3600.0
 # The number of attempts to rejoin a run that the directory no longer lists. They span hours, so the run has probably

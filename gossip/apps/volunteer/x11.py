@@ -91,7 +91,7 @@ def _request(server: socket.socket, data: bytes) -> bytes:
         if reply[0] == REPLY:
             return reply
         if reply[0] == 0:
-            raise EOFError("the X server refuses")
+            raise EOFError("the X server refuses the connection")
 
 
 def _receive(server: socket.socket, count: int) -> bytes:

@@ -287,7 +287,7 @@ def _build_source(
             f"files and their labels, or names such as cat_1.jpg with --label {FILE_NAME}"
             + "".join(f"; {line}" for line in report_lines)
         )
-    diagnostics.add("labels of which no picture is left", *sorted({item.label for item in items} - classes))
+    diagnostics.add("labels with no remaining pictures", *sorted({item.label for item in items} - classes))
     names = [item.name for item in unique_items]
     for name in [name for name in names if name.lower().endswith(MULTI_FRAME_SUFFIXES)][:FRAME_CHECKS_MAX]:
         with contextlib.suppress(DataError):  # the error is reported when the file is decoded

@@ -75,7 +75,9 @@ def as_photo(image: Any, name: str) -> PhotoInput:
     if isinstance(image, Image.Image):
         image = _upright_values(image, name)
     if not hasattr(image, "__array__"):
-        raise DataError(f"{name}: a {type(image).__name__}; expected a picture file or an array of pixels")
+        raise DataError(
+            f"{name}: a value of type {type(image).__name__}; expected a picture file or an array of pixels"
+        )
     values = np.asarray(image)
     is_grey = values.ndim == 2 and values.shape[1] <= ASPECT_RATIO_MAX * values.shape[0]
     is_coloured = values.ndim == 3 and (values.shape[2] in CHANNELS or values.shape[0] in CHANNELS)

@@ -319,7 +319,7 @@ def _busy_warning(measured: dict[str, Any]) -> list[str]:
     return [
         "",
         "Times are for a machine with nothing else to do.",
-        f"This one is busy: steps take {times} as long now.",
+        f"This machine is busy: steps take {times} as long now.",
     ]
 
 

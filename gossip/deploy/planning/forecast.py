@@ -71,7 +71,7 @@ def _estimate_host(
     host: HostFigures, experiment: Experiment, swarm: MeasuredSwarm, cap: float
 ) -> tuple[dict[str, float], dict[str, Any]]:
     """Return the traffic of one node on this host, and the host's entry in the estimate."""
-    assert host.costs is not None, "only hosts whose steps were timed come here"
+    assert host.costs is not None, "expected a host whose steps were timed"
     costs = msgspec.structs.replace(host.costs, step_s=host.slots / host.steps_per_s)
     round_trip_s = statistics.median(swarm.round_trips_s(host.host) or [ROUND_TRIP_S])
     cap = min([cap, *(rates[host.host] / host.slots for rates in swarm.bandwidths() if host.host in rates)])

@@ -299,7 +299,7 @@ class Operations(Calls):
             outcome = self.on_hosts(hosts, work)
             for label, answer in outcome.answers.items():
                 stopped = [name for name in answer["stopped"] if name not in answer["killed"]]
-                parts = [f"{', '.join(stopped)} said goodbye"] if stopped else []
+                parts = [f"{', '.join(stopped)} left the swarm"] if stopped else []
                 parts += (
                     [f"{', '.join(answer['killed'])} killed after {STOP_TIMEOUT_S:.0f} s"] if answer["killed"] else []
                 )

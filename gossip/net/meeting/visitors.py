@@ -276,7 +276,7 @@ class ClientConnection(asyncio.BufferedProtocol):
     def _on_frame(self, frame: frames.Frame, now: float) -> None:
         if self._verifier is None:
             if frame != frames.Hello():
-                raise PeerError("MALFORMED", "no hello of this version")
+                raise PeerError("MALFORMED", "no hello message of this protocol version")
             self._verifier = Verifier()
             self.send(frames.Challenge(frames.MAGIC, self._verifier.challenge, self.packed_address))
             return
@@ -285,7 +285,7 @@ class ClientConnection(asyncio.BufferedProtocol):
                 self.send(frame)
             case frames.Register(key, proof):
                 if self.key or not self._verifier.accepts(key, proof):
-                    raise PeerError("REPLAYED", "no fresh proof of this key")
+                    raise PeerError("REPLAYED", "no fresh proof that the client owns this key")
                 self.key = key
                 self._state.register(self)
                 self.send(frames.Accepted())

@@ -108,7 +108,7 @@ def _outlier_finding(key: bytes) -> Emit:
     return Emit.finding(
         "ignored member",
         f"the model of member {_short_name(key)} is far from the others'",
-        "its updates are ignored until it is near again",
+        "its updates are ignored until its model is close to the other models again",
         f"ask its user to check for {CAUSES}",
     )
 
@@ -116,7 +116,7 @@ def _outlier_finding(key: bytes) -> Emit:
 def _ignored_finding(own_key: bytes) -> Emit:
     return Emit.finding(
         "ignored by the others",
-        f"the other members ignore this one ({_short_name(own_key)}), because its model is far from theirs",
+        f"the other members ignore this one ({_short_name(own_key)}), because its model is far from their models",
         "this member's training does not affect the common model, and its model is periodically replaced by that model",
         f"check for {CAUSES}. Once that is fixed, it is accepted again",
     )

@@ -182,7 +182,7 @@ def test_set_priority_requires_a_waiting_job(queue: QueueHarness) -> None:
     job = queue.add()
     queue.store.set_priority(job, -5)
     assert queue.states(job) == [RUNNING]
-    with pytest.raises(SpecError, match="job 1 is running; expected one that waits"):
+    with pytest.raises(SpecError, match="job 1 is running; expected a job that is waiting"):
         queue.store.set_priority(job, 5)
 
 

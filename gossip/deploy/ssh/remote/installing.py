@@ -123,7 +123,10 @@ def _install_wheels(home: Home, gossip_wheel: Path, system_packages: bool, is_of
 
 
 def proxy_note() -> str:
-    """Return a hint about the configured proxy, without its password, since pip's last error line omits it."""
+    """Return a hint that names the configured proxy, or "" if there is no proxy.
+
+    The hint is needed because pip's last error line does not mention the proxy. It never includes the proxy's password.
+    """
     for name in ("PIP_PROXY", "https_proxy", "HTTPS_PROXY", "http_proxy", "HTTP_PROXY"):
         if os.environ.get(name):
             host = re.search(r"(?:^|@|://)([\w.-]+(?::\d+)?)/?$", os.environ[name])

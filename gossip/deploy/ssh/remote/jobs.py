@@ -53,7 +53,7 @@ class JobFolder(NodeFolder):
     def status(self) -> dict:
         report = super().status()
         if self.job and self.job.is_waiting:
-            report |= {"state": "queued", "why": self.job.reason or "it waits for its turn"}
+            report |= {"state": "queued", "why": self.job.reason or "the job is waiting in the queue"}
         return report
 
     def error_line(self) -> str:
