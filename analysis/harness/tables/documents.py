@@ -73,15 +73,16 @@ def headlines() -> str:
     speeds = [statistics.median(cell_values(SPEED, line, f"batch {n}")) for line in SPEED.lines for n in (32, 128)]
     gains = {line: median(LANGUAGE_MODEL, line, "share of the pooled gain, %") for line in LANGUAGE_MODEL.lines}
     sentences = [
-        "**Few bytes.** On non-IID MNIST, eight simulated nodes reach "
+        "**Bytes.** On non-IID MNIST, eight simulated nodes reach "
         f"{accuracy_and_traffic('gossip, default settings')} sent by each. "
-        f"Uncompressed all-reduce reaches {accuracy_and_traffic('all-reduce, float32')}.",
-        "**Texts stay at home.** Three simulated members that fine-tune distilgpt2 on different texts get "
+        f"Uncompressed all-reduce reaches {accuracy_and_traffic('all-reduce, float32')}, "
+        f"and 4-bit DiLoCo {accuracy_and_traffic('DiLoCo, 4 bits, H = 16')}.",
+        "**Language models.** Three simulated members that fine-tune distilgpt2 on different texts get "
         f"{gains['gossip']} % of the improvement in loss that pooling their texts would give, in one run of 500 steps.",
-        "**So do photos.** Ten simulated members with a pretrained backbone tell 102 classes apart with "
+        "**Photos.** Ten simulated members with a pretrained backbone tell 102 classes apart with "
         f"{median(PRETRAINED, '`dinov2-small`', '10 members')} % accuracy. Pooling their photos gives "
         f"{median(PRETRAINED, '`dinov2-small`', 'logistic regression')} %.",
-        f"**A fast trainer.** On one CPU core, the built-in Numba trainer is {min(speeds):.1f} to {max(speeds):.1f} "
+        f"**Speed.** On one CPU core, the built-in Numba trainer is {min(speeds):.1f} to {max(speeds):.1f} "
         "times as fast as PyTorch, over five models from an MLP to ResNet-20.",
     ]
     return "\n".join(f"- {sentence}" for sentence in sentences)
