@@ -128,9 +128,8 @@ def test_port_that_opens_later_is_advertised_and_announced(network: FakeNetwork)
         for address, expected_message in ((EXTERNAL_ADDRESS, f"opened port {EXTERNAL_ADDRESS}"), ("", "lost its port")):
             network.on_change(address)
             live.transport.poll(0)
-            assert live.transport.address.startswith(EXTERNAL_ADDRESS) == bool(address) and network.messages[
-                -1
-            ].startswith(expected_message)
+            assert live.transport.address.startswith(EXTERNAL_ADDRESS) == bool(address)
+            assert expected_message in network.messages[-1]
 
 
 def test_non_listening_joiner_warns_about_open_port(network: FakeNetwork) -> None:

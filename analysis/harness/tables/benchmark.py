@@ -152,11 +152,11 @@ class Benchmark:
                 trials[key] = self.run(case, TUNING_SEED, settings)
             return self.score(trials[key])
 
-        best = {name: case[name] for name in self.tunes if name in case}
+        best = {name: float(case[name]) for name in self.tunes if name in case}
         for name in list(best):
             for _ in range(DOUBLINGS_MAX):
                 value = best[name]
-                half = max(1, value // 2) if name in self.integer_settings else value / 2
+                half = max(1.0, value // 2) if name in self.integer_settings else value / 2
                 best = max([best, best | {name: half}, best | {name: 2 * value}], key=score)
         return list(trials.values())
 
