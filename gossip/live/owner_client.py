@@ -45,7 +45,7 @@ class CommandResult:
 
 
 def connect_client(swarm: FoundSwarm) -> SwarmClient:
-    """Connect to a swarm, which must have a permit.
+    """Connect to a swarm. `swarm.permit`, the credential with which a client is admitted, must be set.
 
     Raises:
         NetworkError: If no member answers, or the run is over.
@@ -307,8 +307,8 @@ def resolve_member(alive_keys: list[str], known_keys: list[str], query: str, nam
         SpecError: If there is no single match. The message lists the candidates.
     """
     matches = _matching_keys(alive_keys, known_keys, query, names)
-    has_nameless = not matches and any(key != own and key[:8] not in names for key in alive_keys)
-    hint = ". For a name that gossip thanks shows, give the key beside it" if has_nameless else ""
+    has_unnamed_member = not matches and any(key != own and key[:8] not in names for key in alive_keys)
+    hint = ". For a name that gossip thanks shows, give the key beside it" if has_unnamed_member else ""
     return _single_match(matches, alive_keys, query, names, own, hint)
 
 

@@ -94,7 +94,10 @@ def options_for_restart(
 
 
 def with_local_data(options: NodeOptions, data_dir: str) -> NodeOptions:
-    """Add the member's own data and their path to the options, if it has any. The data default to `data_dir`."""
+    """Add the member's local data, if any, to the options: `own` describes the data, and `brought` is their path.
+
+    The data default to `data_dir`.
+    """
     member_data = options.own or (Own(data=Path(data_dir)) if data_dir else None)
     if member_data is None or (
         isinstance(member_data.data, Path) and is_prepared(member_data.data) and options.own is None
@@ -106,7 +109,10 @@ def with_local_data(options: NodeOptions, data_dir: str) -> NodeOptions:
 
 
 def data_options_to_save(options: NodeOptions, prepared: Prepared) -> dict[str, Any]:
-    """Return the entry "own" of run.json, with which a restart without DATA reads the data in the same way."""
+    """Return the entry "own" of run.json, with which a restart without DATA reads the data in the same way.
+
+    Its key "same_as" maps the member's own labels to the swarm's classes.
+    """
     label = options.own.label if options.own else options.label
     read_options = {"schema": options.read_options.schema_file, "group": options.read_options.group}
     return {"classes": options.classes, "label": label, "same_as": prepared.class_by_label, **read_options}
@@ -167,7 +173,10 @@ def _command_for_new_run(new_options: NodeOptions, options: NodeOptions, previou
 
 
 def _previous_data(options: NodeOptions, saved_options: dict[str, Any], notify: Callable[[str], object]) -> Own | None:
-    """Return the previous start's data so that they are read again, or None to use their prepared copy."""
+    """Return the previous start's data so that they are read again, or None to use their prepared copy.
+
+    `options.brought` is the path of these data.
+    """
     if not options.brought:
         return None
     if saved_options and Path(options.brought).exists():

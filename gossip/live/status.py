@@ -59,11 +59,12 @@ def live_status_report(client: SwarmClient, names: dict[str, str]) -> Report:
 
 
 def _unreachable_members(client: SwarmClient) -> set[bytes]:
-    cut_off = {key for key, member in client.members.items() if member.update.status.cut_off_from}
+    """Return the keys of the members that we know of only through a node that has lost contact with its peers."""
+    isolated_keys = {key for key, member in client.members.items() if member.update.status.cut_off_from}
     return {
         member.update.key
         for member in client.alive_members()
-        if member.reported_by in cut_off and not member.is_first_hand
+        if member.reported_by in isolated_keys and not member.is_first_hand
     }
 
 
@@ -177,6 +178,7 @@ def _absent_classes(alive_members: Iterable[MemberRecord], experiment: Experimen
 
 
 def _node_report(member: MemberRecord, names: dict[str, str], latest_s: float) -> Report:
+    """Return one member's entry in the report. `latest_s` is the longest run time that any live member reports."""
     update = member.update
     status = member.update.status
     key = update.key.hex()

@@ -68,11 +68,11 @@ class StopButton(contextlib.ExitStack):
             raise NetworkError(f"{reason}: this node was still starting")
         self._wake()
 
-    def _on_signal(self, number: int, frame: object) -> None:
-        if number in hangup_signals():  # the terminal is gone, so the next print would fail
+    def _on_signal(self, signal_number: int, frame: object) -> None:
+        if signal_number in hangup_signals():  # the terminal is gone, so the next print would fail
             redirect_to_null(1)
             redirect_to_null(2)
         if self.reason is not None:
             os.write(2, SHOW_CURSOR + b"\nstopped at once\n" if os.isatty(2) else b"stopped at once\n")
-            os._exit(128 + number)
-        self.press(f"stopped by {signal.Signals(number).name}")
+            os._exit(128 + signal_number)
+        self.press(f"stopped by {signal.Signals(signal_number).name}")

@@ -75,16 +75,15 @@ class LiveWorkers:
         self._deliver = deliver
         self._wake = wake
         self._is_wake_due = False  # only the trainer's thread uses this
-        self._is_small = (
+        self._is_small_model = (
             trainer.replica.store.exchanged <= SMALL_MODEL_MAX and trainer.store_thread is WorkerThread.TRAINER
         )
         self._mailboxes: dict[WorkerThread, queue.SimpleQueue[_Job | None]] = {
             worker: queue.SimpleQueue() for worker in _WORKER_THREADS
         }
         self._post_to_loop = post_to_loop
-        self._exchange_jobs: deque[_RunOnceJob] = (
-            deque()
-        )  # jobs in the trainer's mailbox that may also run within a step
+        # The jobs in the trainer's mailbox that may also run within a step.
+        self._exchange_jobs: deque[_RunOnceJob] = deque()
         trainer.period = first_period(every_steps)
         trainer.serve_exchanges = self._serve_exchanges
         self._is_stepping = False
@@ -104,13 +103,15 @@ class LiveWorkers:
         elif isinstance(effect, ev.StopTraining):
             self._post(WorkerThread.TRAINER, self._stop)
         elif isinstance(effect, ev.Evaluate):
-            self._advance([_timed(stage) for stage in self._work.chain(effect)], None, self._post)
+            self._advance([_with_duration(stage) for stage in self._work.chain(effect)], None, self._post)
         elif not isinstance(effect, _EXCHANGES):
             self._advance(self._work.chain(effect), None, self._post)
-        elif self._is_small:
+        elif self._is_small_model:
             self._post_exchange(WorkerThread.TRAINER, partial(self._run_exchange_inline, self._work.chain(effect)))
         else:
-            self._advance([self._metered(stage) for stage in self._work.chain(effect)], None, self._post_exchange)
+            self._advance(
+                [self._with_cpu_accounting(stage) for stage in self._work.chain(effect)], None, self._post_exchange
+            )
 
     def run_on_saver_thread(self, job: _Job) -> None:
         """Run a job on the thread that writes to the disk. It must not raise."""
@@ -170,7 +171,7 @@ class LiveWorkers:
         self._deliver(event)
         self._wake()
 
-    def _metered(self, stage: Stage) -> Stage:
+    def _with_cpu_accounting(self, stage: Stage) -> Stage:
         """Wrap a stage so that its CPU time is added to the cost of exchanges."""
 
         def work(value: Any) -> Any:
@@ -228,9 +229,8 @@ class LiveWorkers:
                 job = mailbox.get(timeout=wait_s)
             except queue.Empty:
                 continue
-            if not isinstance(
-                job, _RunOnceJob
-            ):  # only exchange jobs are known to be short, so wake the main loop first
+            # Only exchange jobs are known to be short, so wake the main loop before any other job.
+            if not isinstance(job, _RunOnceJob):
                 self._wake_if_due()
             if job is None:
                 return
@@ -278,7 +278,7 @@ class LiveWorkers:
         self._deliver_now(self._trainer.pause())  # the steps since the last report count too
 
 
-def _timed(stage: Stage) -> Stage:
+def _with_duration(stage: Stage) -> Stage:
     """Wrap an evaluation stage so that its result includes its duration."""
 
     def work(value: Any) -> Any:
@@ -292,7 +292,7 @@ def _timed(stage: Stage) -> Stage:
 
 
 class _RunOnceJob:
-    """A job that is in two queues, and runs once."""
+    """A job that is queued both in the trainer's mailbox and in `_exchange_jobs`. Only its first call runs it."""
 
     def __init__(self, job: _Job) -> None:
         self.is_done = False

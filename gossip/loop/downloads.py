@@ -82,7 +82,7 @@ class _Source:
     """The state of the download from one member."""
 
     addresses: str  # the member's addresses; set to "" after dialing, so that they are dialed only once
-    missing: deque[int]
+    missing: deque[int]  # indices of the fragments that still have to be requested
     # Send time of each unanswered request, by fragment index.
     requested_at: dict[int, float] = field(default_factory=dict)
     window: int = 1  # the most requests that may be in flight
@@ -126,10 +126,10 @@ class Download:
 
         Yields whenever it has nothing to do until more has arrived.
         """
-        for number, (addresses, key) in enumerate(peers):
+        for peer_index, (addresses, key) in enumerate(peers):
             self._sources[key] = source = _Source(addresses, deque(self._requests))
             # Each member starts at a different fragment, so that an incomplete download still covers the model.
-            source.missing.rotate(number * len(self._requests) // len(peers))
+            source.missing.rotate(peer_index * len(self._requests) // len(peers))
         while self._sources and should_continue():
             for key, source in self._sources.items():
                 self._send_requests(key, source)
@@ -172,8 +172,8 @@ class Download:
             return
         now = self._clock()
         source.lost_at = math.inf
-        is_quick = reply.refusal is None and now < asked_at + SLOW_REPLY_S
-        source.window = min(self._window_max, source.window + 1) if is_quick else max(2, source.window - 1)
+        is_quick_reply = reply.refusal is None and now < asked_at + SLOW_REPLY_S
+        source.window = min(self._window_max, source.window + 1) if is_quick_reply else max(2, source.window - 1)
         if reply.refusal == "NO_SUCH_FRAGMENT":
             del self._sources[reply.peer]
             return

@@ -32,7 +32,7 @@ class FrozenPart:
     Attributes:
         unfrozen: The mask of the tensors that have been unfrozen, and are now exchanged with peers.
         full_mask: The mask of all tensors that could be unfrozen.
-        newly_trained: Returns the mask of the tensors that the loop now trains, and that are not exchanged yet.
+        newly_trained: Returns the mask of the tensors that the user's loop trains, but that are not exchanged yet.
         sketch: Random projections of the tensors that are not exchanged.
         has_unstable_digest: Whether equal models may have different digests, as after quantization or rounding to
             float16.

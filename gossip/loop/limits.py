@@ -27,8 +27,8 @@ SMALL_MAX = 1 << 19  # the most values that a small model has
 # Models with more values than this are streamed. Smaller models get a CPU copy, because averaging with low-rank
 # compression needs one.
 STREAMED_ABOVE = MODEL_MAX
-STREAMED_MAX = 16_000_000_000
-COPIED_MAX = MODEL_BLOCKS_MAX * BLOCK
+STREAMED_MAX = 16_000_000_000  # the most values that a streamed model may have
+COPIED_MAX = MODEL_BLOCKS_MAX * BLOCK  # the most values that a model with a CPU copy may have
 STREAMED_BYTES = 0.5  # peak extra memory for a streamed model, in bytes per parameter
 COPIED_BYTES = 20  # peak extra memory for a model with a CPU copy, in bytes per parameter
 # Additional bytes per parameter for outer momentum, which is momentum on the model's change over many steps.
@@ -54,18 +54,18 @@ def is_streamed(values: int, rule: Rule | None) -> bool:
     Raises:
         SpecError: If the model exceeds a size limit or the free memory.
     """
-    streams = values > STREAMED_ABOVE and type(rule) is Rule and type(rule.codec) is Lattice
-    values_max = STREAMED_MAX if streams else COPIED_MAX
+    should_stream = values > STREAMED_ABOVE and type(rule) is Rule and type(rule.codec) is Lattice
+    values_max = STREAMED_MAX if should_stream else COPIED_MAX
     if values > values_max:
-        condition = "" if streams else " with a rule or codec of your own"
+        condition = "" if should_stream else " with a rule or codec of your own"
         raise SpecError(
             f"this model trains {values:,} parameters; expected at most {values_max:,}{condition}: {ADVICE}"
         )
-    needed = values * (STREAMED_BYTES if streams else COPIED_BYTES)
-    free = available_memory()
-    if needed > free:
+    needed_bytes = values * (STREAMED_BYTES if should_stream else COPIED_BYTES)
+    free_bytes = available_memory()
+    if needed_bytes > free_bytes:
         raise SpecError(
-            f"exchanging {values:,} parameters takes {needed / 1e9:.2f} GB of memory beside the model, and "
-            f"{free / 1e9:.2f} GB are free: {ADVICE}"
+            f"exchanging {values:,} parameters takes {needed_bytes / 1e9:.2f} GB of memory beside the model, and "
+            f"{free_bytes / 1e9:.2f} GB are free: {ADVICE}"
         )
-    return streams
+    return should_stream

@@ -119,15 +119,15 @@ def holding_mean(transfer: ModelTransfer, sync: LoopSteps, peers: Peers, within_
     # Back up the local model first. Peers that download it while the tensors hold the mean are served from the backup.
     with closing(transfer.new_fragment_buffer()) as bodies, sync.whole.set_aside() as read_local:
         wait_for(peers.download(members, requests, on_fragment, lambda: sync.clock() < deadline))
-        complete = [key for key in members if bodies.count(key) == len(requests)]
-        ignored.update(transfer.outliers_among(bodies, complete, {peers.key: read_local}))
-        complete = [key for key in complete if key not in ignored]
-        if not complete:  # our own model has to fill in what has not arrived
+        complete_members = [key for key in members if bodies.count(key) == len(requests)]
+        ignored.update(transfer.outliers_among(bodies, complete_members, {peers.key: read_local}))
+        complete_members = [key for key in complete_members if key not in ignored]
+        if not complete_members:  # the local model must supply the fragments that have not arrived
             ignored.discard(peers.key)
         includes_local = peers.key not in ignored
         members = [key for key in members if key not in ignored]
         sync.whole.write(transfer.mean_fragments(bodies, members, read_local if includes_local else None))
-        yield MeanCounts(len(complete) + int(includes_local), len(ignored))
+        yield MeanCounts(len(complete_members) + int(includes_local), len(ignored))
 
 
 class FinalMean:
@@ -157,38 +157,40 @@ class FinalMean:
                 sources = sorted(sources, key=lambda key: (-steps_by_member[key], key))[:MEAN_MODELS_MAX]
                 if others:
                     yield from self._gather(bodies, sources)
-                complete = sorted(key for key in sources if bodies.count(key) == len(self._requests))
-                for key in transfer.outliers_among(bodies, complete, {}):
+                complete_members = sorted(key for key in sources if bodies.count(key) == len(self._requests))
+                for key in transfer.outliers_among(bodies, complete_members, {}):
                     member_name = "this member" if key == peers.key else f"member {key.hex()[:8]}"
                     peers.notify(f"the final mean leaves out the model of {member_name}, which is far from the others'")
-                    complete.remove(key)
+                    complete_members.remove(key)
                     sources.remove(key)
-                digest = hashlib.sha256(b"".join(complete)).digest()[:START_DIGEST_BYTES]
+                digest = hashlib.sha256(b"".join(complete_members)).digest()[:START_DIGEST_BYTES]
                 peers.set_status(final_mean=digest)
                 yield from self._wait("to get the mean", lambda status: bool(status.final_mean))
                 final_statuses = peers.statuses(include_departed=True)
                 yield from peers.end_run()  # before writing the mean, so that no peer downloads it as our own model
             # Include peers that have finished without waiting for us.
             others |= {key: status for key, status in final_statuses.items() if status.final_mean}
-            differing = sum(
-                not complete or key not in final_statuses or final_statuses[key].final_mean != digest for key in others
+            differing_count = sum(
+                not complete_members or key not in final_statuses or final_statuses[key].final_mean != digest
+                for key in others
             )
-            if has_mean := bool(complete) and not (differing and complete == [peers.key]):
-                sync.whole.write(transfer.mean_fragments(bodies, complete))
+            if has_mean := bool(complete_members) and not (differing_count and complete_members == [peers.key]):
+                sync.whole.write(transfer.mean_fragments(bodies, complete_members))
             else:
                 sync.sync_now()  # peers that run version 0.4.0 finish by pairwise averaging, so apply their updates
-        if not differing and others and len(complete) < len(sources):
-            peers.notify(f"the final mean has only {len(complete)} of {len(sources)} members' models")
-        if differing:
-            outcome = f"the mean of {len(complete)} of {len(sources)} models" if has_mean else "its own model"
+        if not differing_count and others and len(complete_members) < len(sources):
+            peers.notify(f"the final mean has only {len(complete_members)} of {len(sources)} members' models")
+        if differing_count:
+            outcome = f"the mean of {len(complete_members)} of {len(sources)} models" if has_mean else "its own model"
             warnings.warn(
-                f"the final averaging is incomplete: this member has {outcome}, and {differing} of the other "
+                f"the final averaging is incomplete: this member has {outcome}, and {differing_count} of the other "
                 f"{len(others)} may have a different one. Members have left, could not be reached, stayed in their "
                 "`with` block, or need a newer gossip. To have one model, copy one member's to the others",
                 stacklevel=6,
             )
 
     def _gather(self, bodies: FragmentBuffer, sources: list[bytes]) -> Waits[None]:
+        """Fill `bodies` with the encoded fragments of the models of `sources`, which may include this member."""
         local_key = self._peers.key
         others = [key for key in sources if key != self._peers.key]
         received = 0

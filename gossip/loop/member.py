@@ -144,7 +144,7 @@ class LoopMember:
         self._thread = threading.get_ident()
         self._polls_since_step = 0
         self._is_alone = False
-        self._has_compared = False
+        self._has_compared_fingerprints = False
         self._join(model, options, lock)
         try:
             self._check_model_matches_swarm(model.names)
@@ -165,8 +165,8 @@ class LoopMember:
         `names` is the local model's description.
         """
         self._compare_fingerprints(names)
-        is_same = self._model.names in (names, without_external_tensors(names))
-        if not is_same and not self._model.frozen.matches_by_sketch(self._node.others):
+        has_same_description = self._model.names in (names, without_external_tensors(names))
+        if not has_same_description and not self._model.frozen.matches_by_sketch(self._node.others):
             raise ModelMismatchError(names, self._model.names)
 
     def _may_change_model(self, names: tuple[str, ...]) -> bool:
@@ -188,12 +188,12 @@ class LoopMember:
     def _compare_fingerprints(self, names: tuple[str, ...]) -> None:
         """Raise ModelMismatchError if the fingerprints differ. Runs once, when a peer with our layout is known."""
         local = self._options.fingerprint
-        if self._has_compared:
+        if self._has_compared_fingerprints:
             return
         members = list(self._node.statuses())
         if not members:
             return
-        self._has_compared = True
+        self._has_compared_fingerprints = True
         if not (others := self._fetch_fingerprints(members[:FINGERPRINTS_ASKED])):
             self._node.notify(
                 "no member has sent its model's settings, so they were not compared; "
@@ -529,7 +529,7 @@ class LoopMember:
     def __exit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Leave the swarm. At the end of the run the members average a last time first, and the model gets the mean."""
+        """Leave the swarm. If the run is over, first do the final averaging, and load the mean into the model."""
         # Sync the model first, because the node's final averaging waits for this sync.
         self._sync.leave(is_consistent=exc_type is None)
         if exc_type is None and not self._node.is_over:
@@ -556,7 +556,7 @@ class LoopMember:
                     self._sync.sync_now()
 
     def wait_for_end(self) -> None:
-        """Stay in the swarm without further steps, so that the end of the `with` block brings the final model.
+        """Stay in the swarm without further steps, so that the final model is loaded when the `with` block ends.
 
         Returns when the run is over, no other member trains, or nobody has made a step for ten minutes.
         """
@@ -570,7 +570,7 @@ class LoopMember:
         self._node.notify("this member has made its steps, and waits for the final model; Ctrl-C leaves without it")
         linked_at = time.perf_counter()
         progress = Progress(lambda _: None, math.inf if ignore_idle else IDLE_S)
-        first_step_by = math.inf if ignore_idle else linked_at + FIRST_STEP_S + 2 * self._sync.step_s
+        first_step_deadline = math.inf if ignore_idle else linked_at + FIRST_STEP_S + 2 * self._sync.step_s
         while (
             not self._node.has_ended.wait(0.1)
             and not self._node.is_over
@@ -587,8 +587,8 @@ class LoopMember:
                 self._node.notify("no other member is left, so this one leaves before the end of the run")
                 break
             if self._node.cut_off_from or any(status.step for status in self._node.others):
-                first_step_by = math.inf
-            elif time.perf_counter() > first_step_by:
+                first_step_deadline = math.inf
+            elif time.perf_counter() > first_step_deadline:
                 break
             yield 0.0
         if not (ignore_idle or self._node.is_over):

@@ -23,7 +23,7 @@ from gossip.protocol.interface.wire_events import FramesReceived, LinkDown, Wire
 Deliver = Callable[[Reply | LinkDown], object]
 
 
-class Sending(Protocol):
+class LinkTransport(Protocol):
     """A node's transport, live or simulated."""
 
     def send(self, peer: bytes, frames: Sequence[bytes], kind: str) -> bool: ...
@@ -34,12 +34,12 @@ class Sending(Protocol):
 class MemberLinks:
     """Sends fragment requests over a node's links, and intercepts the replies before the protocol sees them."""
 
-    def __init__(self, transport: Sending, spec_hash: bytes) -> None:
+    def __init__(self, transport: LinkTransport, spec_hash: bytes) -> None:
         self._transport = transport
         self._parse_reply = partial(reply_from_event, spec_hash, PayloadKind.FRAGMENT)
         self._requests: queue.SimpleQueue[tuple[bytes, FragmentRequest, Deliver]] = queue.SimpleQueue()
         # Callbacks of open requests, by peer key and fragment index.
-        self._awaited: dict[bytes, dict[int, Deliver]] = {}
+        self._callbacks: dict[bytes, dict[int, Deliver]] = {}
 
     def request(self, peer: bytes, request: FragmentRequest, deliver: Deliver) -> None:
         """Queue a request, from any thread. The node's thread calls `deliver` with the reply, or with LinkDown."""
@@ -51,7 +51,7 @@ class MemberLinks:
         while not self._requests.empty():
             peer, request, deliver = self._requests.get()
             if self._transport.send(peer, (wire.encode_message(request),), wire.kind_of_message(request)):
-                self._awaited.setdefault(peer, {})[request.index] = deliver
+                self._callbacks.setdefault(peer, {})[request.index] = deliver
             elif self._transport.is_up(peer):  # the link's send queue is full
                 deliver(Reply(peer, request.index, refusal="BUSY"))
             else:
@@ -59,13 +59,13 @@ class MemberLinks:
 
     def consume_event(self, event: WireEvent) -> bool:
         """Deliver a transport event to the request that awaits it. Return True if the event was consumed."""
-        if not isinstance(event, FramesReceived | LinkDown) or not (awaited := self._awaited.get(event.peer)):
+        if not isinstance(event, FramesReceived | LinkDown) or not (callbacks := self._callbacks.get(event.peer)):
             return False
         if isinstance(event, LinkDown):
-            for deliver in dict.fromkeys(self._awaited.pop(event.peer).values()):
+            for deliver in dict.fromkeys(self._callbacks.pop(event.peer).values()):
                 deliver(event)
-        elif (reply := self._parse_reply(event)) is not None and reply.number in awaited:
-            awaited.pop(reply.number)(reply)
+        elif (reply := self._parse_reply(event)) is not None and reply.number in callbacks:
+            callbacks.pop(reply.number)(reply)
             return True
         return False
 

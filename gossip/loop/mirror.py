@@ -40,7 +40,7 @@ class FlatTensors(Protocol):
     def peek(self, first: int, end: int) -> Vector | None:
         """Return a zero-padded copy of the values [first, end), or None unless all tensors are in CPU memory.
 
-        This is the only method that other threads than the user's may call.
+        This is the only method that may be called outside the training loop's thread.
         """
 
     def begin(self, bucket: int, change: Vector) -> None:
@@ -67,7 +67,7 @@ class Mirror:
         self._tensors = tensors
         bucket_size_max = max(bucket.stop - bucket.start for bucket in tensors.buckets)
         self._exact, self._rounded = np.empty((2, bucket_size_max), np.float32)
-        self._next = 0  # the bucket to begin next
+        self._next_bucket = 0  # the bucket to begin next
         self._in_flight: deque[int] = deque()
         self.sync()
 
@@ -84,24 +84,24 @@ class Mirror:
         Raises:
             SpecError: If the user has replaced the tensors.
         """
-        if self._next == 0:
+        if self._next_bucket == 0:
             self._tensors.check()
-        while self._is_unfinished:
+        while self._has_buckets_left:
             if self._in_flight and (blocking or self._tensors.is_ready(self._in_flight[0])):
                 self._end(self._in_flight.popleft())
-            elif self._next < len(self._tensors.buckets) and len(self._in_flight) < IN_FLIGHT_MAX:
-                self._begin(self._next)
-                self._next += 1
+            elif self._next_bucket < len(self._tensors.buckets) and len(self._in_flight) < IN_FLIGHT_MAX:
+                self._begin(self._next_bucket)
+                self._next_bucket += 1
             else:
                 return False
-            if not has_time() and self._is_unfinished:
+            if not has_time() and self._has_buckets_left:
                 return False
-        self._next = 0
+        self._next_bucket = 0
         return True
 
     def sync(self) -> None:
         """Sync all buckets, now."""
-        self._next = 0
+        self._next_bucket = 0
         self.sync_buckets(blocking=True)
 
     def overwrite(self) -> None:
@@ -125,13 +125,13 @@ class Mirror:
             self._tensors.write(index, values[bucket], np.empty_like(values[bucket]))
 
     @property
-    def _is_unfinished(self) -> bool:
-        return self._next < len(self._tensors.buckets) or bool(self._in_flight)
+    def _has_buckets_left(self) -> bool:
+        return self._next_bucket < len(self._tensors.buckets) or bool(self._in_flight)
 
     def _cancel(self) -> None:
         while self._in_flight:
             self._end(self._in_flight.popleft(), keep_result=False)
-        self._next = 0
+        self._next_bucket = 0
 
     def _begin(self, index: int) -> None:
         bucket = self._tensors.buckets[index]

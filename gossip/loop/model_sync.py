@@ -78,18 +78,18 @@ class ModelSync(LoopSteps):
         self.replica = Replica(self.store, seed, policy)
         self.whole = CopiedModel(model, self.mirror, self.lock, lambda: self._must_overwrite)
         self._tensors = model.tensors
-        self._has_norms = bool(model.running_variances)
+        self._has_batch_norm = bool(model.running_variances)
         # A small model is synced in a single pass, which also applies the update rule. For a larger model, the
         # trainer's thread applies the rule, and the rule's changes reach the model with the next sync.
         self.is_small = size <= limits.SMALL_MAX
         self._must_overwrite = False  # x came from other members, and is to replace the model
-        self._is_downloaded = False  # x is a newcomer's download, and not the final mean
+        self._is_downloaded = False  # x is the model that this member downloaded on joining, not the final mean
         self._synced_at_s = clock()
         self._sync_start_step = steps
-        self._rule_applied_at = steps  # the step up to which the update rule has been applied
+        self._rule_applied_at_step = steps  # the step up to which the update rule has been applied
         self._completed_sync_start_step = self._completed_sync_end_step = steps
         # Mirrors left in the current sync; the model goes last, so it is the least stale.
-        self._pending: list[Mirror] = []
+        self._pending_mirrors: list[Mirror] = []
         self._syncs = self._syncs_with_peers = self._exchanges_synced = 0
         self._credit_s = 0.0  # unspent time budget
         self._cost_s = 0.0  # moving average of the time spent syncing after a step
@@ -111,7 +111,7 @@ class ModelSync(LoopSteps):
         self.wait_while_paused(math.inf)
         self.do_jobs()
         self.count()
-        if self._is_due():
+        if self._is_sync_due():
             self._tensors.wait()  # the loop's own work is not charged to the sync
             if self.lock.acquire(blocking=False):
                 try:
@@ -172,18 +172,20 @@ class ModelSync(LoopSteps):
 
     def _apply_rule(self) -> None:
         """Apply the update rule for the steps that x now contains. The caller holds the lock."""
-        steps = self._completed_sync_end_step - self._rule_applied_at
-        self._rule_applied_at = self._completed_sync_end_step
+        steps = self._completed_sync_end_step - self._rule_applied_at_step
+        self._rule_applied_at_step = self._completed_sync_end_step
         if steps and self.may_step.is_set():
             self.replica.policy.on_steps(self.store.x, steps, self.progress_at(self.steps))
 
-    def _is_due(self) -> bool:
+    def _is_sync_due(self) -> bool:
         if self._must_overwrite:
             return True
         if self.is_alone and self._stepped_at_s < self._synced_at_s + ALONE_EVERY_S:
             return False
-        is_needed = self._pending or self.steps >= self.period_ended_at + self.every
-        return self._credit_s > (0.0 if is_needed else self._cost_s)  # an extra sync must not delay a needed one
+        is_sync_required = self._pending_mirrors or self.steps >= self.period_ended_at + self.every
+        return self._credit_s > (
+            0.0 if is_sync_required else self._cost_s
+        )  # an extra sync must not delay a required sync
 
     def _sync_some(self) -> None:
         if self._must_overwrite:
@@ -191,15 +193,15 @@ class ModelSync(LoopSteps):
             return
         started_at = self.clock()
         deadline = math.inf if self.is_small else started_at + self._credit_s
-        if not self._pending:
+        if not self._pending_mirrors:
             self._sync_start_step = self.steps
             with_second_moments = self._syncs % SECOND_MOMENTS_EVERY == 0
-            self._pending = [
+            self._pending_mirrors = [
                 mirror for mirror in self._mirrors if mirror is not self.second_moment_mirror or with_second_moments
             ]
-        while self._pending and self._pending[-1].sync_buckets(lambda: self.clock() < deadline):
-            self._pending.pop()
-        if not self._pending:
+        while self._pending_mirrors and self._pending_mirrors[-1].sync_buckets(lambda: self.clock() < deadline):
+            self._pending_mirrors.pop()
+        if not self._pending_mirrors:
             self._on_synced(ends_period=self.steps >= self.period_ended_at + self.every)
         took_s = min(self.clock() - started_at, OUTLIER_RATIO * self._cost_s or math.inf)
         self._cost_s += (took_s - self._cost_s) * (0.1 if self._cost_s else 1.0)
@@ -207,7 +209,7 @@ class ModelSync(LoopSteps):
 
     def _sync_all(self, with_rule: bool = True) -> None:
         if self._must_overwrite:
-            if self._is_downloaded and self.is_small and self._has_norms:
+            if self._is_downloaded and self.is_small and self._has_batch_norm:
                 self.whole.keep_statistics(self.store.x, self.mirror.read())
             self.store.variances.clip(self.store.x)
             for mirror in filter(None, (self.mirror, self._momentum)):  # a download has no second moments
@@ -217,7 +219,7 @@ class ModelSync(LoopSteps):
         for mirror in self._mirrors:
             mirror.sync()
         self._sync_start_step = self.steps
-        self._pending = []
+        self._pending_mirrors = []
         self._last_sync_requested = False
         self._last_sync.notify()
         self._on_synced(ends_period=True, with_rule=with_rule)

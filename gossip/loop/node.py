@@ -116,13 +116,13 @@ class BackgroundNode:
         self.rate_scale = 1.0
         self.received = 0.0  # the share of the swarm's model that has arrived
         self._final_exchanges = 0  # completed exchanges of the final averaging
-        self._is_cut_short = False  # the final averaging ended early
+        self._is_final_averaging_cut_short = False  # the final averaging ended early
         self.total_steps = 0  # the run's length, in steps of all members together
         self.members: tuple[bytes, ...] = ()  # keys of the training members, including this one
         self.cut_off_from = 0  # the number of members that are unreachable because no link is left
         self.is_left_alone = False  # all other members have left a run that is not over
         self._linked_at = time.perf_counter()
-        self._has_reported_cut_off = False
+        self._has_reported_isolation = False
         self.others: tuple[Status, ...] = ()  # statuses of the training peers
         # Mask of the tensors that any member has unfrozen; see frozen_part.py.
         self.unfrozen = trainer.model.frozen.unfrozen
@@ -149,7 +149,7 @@ class BackgroundNode:
         # The hash that identifies this run and layout in messages, the swarm's secret keys, and this node's links.
         self._swarm: tuple[bytes, SwarmKeys, MemberLinks] | None = None
         self._ticket: Ticket | None = None
-        self._ticket_at = 0.0  # when the ticket's addresses are next updated
+        self._next_ticket_update_at = 0.0  # when the ticket's addresses are next updated
         trainer.sync.is_over = lambda: self.is_over or self.has_ended.is_set()
         self._is_stopped = False
         self._thread = threading.Thread(target=self._run_and_record_failure, name="gossip", daemon=True)
@@ -212,7 +212,7 @@ class BackgroundNode:
                 break
             yield 0.0
         self.stop("the loop has ended")
-        if self._is_cut_short or not has_ended:
+        if self._is_final_averaging_cut_short or not has_ended:
             self.notify("the final averaging is incomplete, so the members' models differ; connections may be slow")
         return has_ended
 
@@ -301,7 +301,7 @@ class BackgroundNode:
             spec_hash = (int.from_bytes(live.entry.experiment.hash) ^ engine.layout).to_bytes(8)
             links = MemberLinks(live.transport, spec_hash)
             self._swarm = spec_hash, engine.node.keys, links
-            main.run(lambda: self._each_round(engine, live.entry, links), links.consume_event)
+            main.run(lambda: self._on_loop_iteration(engine, live.entry, links), links.consume_event)
             live.addresses.write_now(engine.node)
             if self.is_over:
                 outcome = "finished"
@@ -331,7 +331,7 @@ class BackgroundNode:
                 return False
         return True
 
-    def _each_round(self, engine: Engine, entry: Entry, links: MemberLinks) -> None:
+    def _on_loop_iteration(self, engine: Engine, entry: Entry, links: MemberLinks) -> None:
         """Serve the user's thread, once in each iteration of the main loop."""
         links.send_requests()
         key = engine.node.keys.key
@@ -349,7 +349,7 @@ class BackgroundNode:
         self.rate_scale = node.rate_scale.value
         self.received = node.joiner.share
         self._final_exchanges = node.lifecycle.final_averaging.averaged
-        self._is_cut_short = node.lifecycle.final_averaging.is_cut_short
+        self._is_final_averaging_cut_short = node.lifecycle.final_averaging.is_cut_short
         self.total_steps = node.progress.samples_total
         self.ends_by_download = node.lifecycle.final_averaging.by_download
         self.is_over = self.is_over or node.lifecycle.final_averaging.has_begun
@@ -359,15 +359,15 @@ class BackgroundNode:
         if self._frozen.full_mask:
             self.unfrozen |= self._frozen.merged_mask([member.status for member in alive])
         if members != self.members:  # otherwise keep the same tuple, because samplers detect changes by identity
-            left = [member for member in node.membership.members.gone() if member.key in self.members]
+            departed_members = [member for member in node.membership.members.gone() if member.key in self.members]
             self.is_left_alone = not self.others and any(
-                m.state == State.LEFT and not stopping.has_ended(m) for m in left
+                m.state == State.LEFT and not stopping.has_ended(m) for m in departed_members
             )
             self.members = members
-        if time.perf_counter() >= self._ticket_at:
-            self._ticket_at = time.perf_counter() + TICKET_EVERY_S
+        if time.perf_counter() >= self._next_ticket_update_at:
+            self._next_ticket_update_at = time.perf_counter() + TICKET_EVERY_S
             self._renew_ticket(node)
-        self._notify_if_cut_off(node.membership.cut_off_from)
+        self._notify_if_isolated(node.membership.cut_off_from)
         self._trainer.policy.outliers.still_faulty = [
             member.key
             for member in alive
@@ -380,20 +380,20 @@ class BackgroundNode:
                 self._counted_steps = node.lifecycle.last_report.steps
                 self._count_changed.notify()
 
-    def _notify_if_cut_off(self, members: int) -> None:
-        if not members:
-            if self._has_reported_cut_off:
+    def _notify_if_isolated(self, unreachable_count: int) -> None:
+        if not unreachable_count:
+            if self._has_reported_isolation:
                 self.notify("this member is no longer cut off")
             self._linked_at = time.perf_counter()
-            self._has_reported_cut_off = False
-        elif not self._has_reported_cut_off and (
+            self._has_reported_isolation = False
+        elif not self._has_reported_isolation and (
             not self._frozen.full_mask or time.perf_counter() > self._linked_at + RESTART_S
         ):
-            self._has_reported_cut_off = True
+            self._has_reported_isolation = True
             self.notify(
                 "no link to any other member: this one is cut off, trains alone, and keeps trying to reach them"
             )
-        self.cut_off_from = members
+        self.cut_off_from = unreachable_count
 
     def _renew_ticket(self, node: Node) -> None:
         """Update the ticket with the addresses of the current members, neighbours first."""
@@ -430,7 +430,7 @@ class BackgroundNode:
         transport = live.transport
         self._wake = transport.wake
         self.key = transport.key
-        # A member that never got the swarm's model must not go on alone.
+        # A member that never received the swarm's model must not resume training by itself.
         has_state = saved is not None and (bool(saved.notes) or invitation is None)
         live.enter(None if options.ticket else self._experiment, invitation, has_state=has_state, say=options.on_notice)
         self._check_same_model(live.entry.experiment)

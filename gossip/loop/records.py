@@ -31,6 +31,6 @@ def _record(key: bytes, state: str, status: Status) -> dict[str, Any]:
         "accuracy": status.accuracy if status.accuracy >= 0 else None,
         "bytes_sent": status.bytes_sent,
         "bytes_received": status.bytes_received,
-        "ignores": status.ignored_names,
-        "is_ignored": status.is_ignored,
+        "ignores": status.ignored_names,  # the peers that this member treats as outliers
+        "is_ignored": status.is_ignored,  # whether its peers treat this member as an outlier
     }

@@ -40,7 +40,7 @@ class SavedMember(msgspec.Struct, frozen=True, kw_only=True):
     folder: str  # the run folder
     port: int = 0  # the port that peers dial
     policy: dict[str, Any] = {}  # the averaging algorithm's state, from `ExchangePolicy.state`
-    unfrozen: Mask = "0"
+    unfrozen: Mask = "0"  # the tensors that have been unfrozen since the run began
 
     def write(self, path: Path) -> None:
         """Write this member as JSON, readable only by the file's owner. Raises OSError."""
@@ -82,7 +82,7 @@ class SavedProgress(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def from_text(cls, text: str) -> SavedProgress | None:
-        """Parse what `text` has returned. Warns and returns None if it is damaged."""
+        """Parse the output of the method `text`. Warns and returns None if it is damaged."""
         try:
             return msgspec.json.decode(text, type=cls)
         except (TypeError, ValueError) as error:

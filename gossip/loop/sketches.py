@@ -38,8 +38,9 @@ def sketch(samples: Sequence[Vector], size: int) -> bytes:
     scales = [max(MAGNITUDE_MIN, float(np.sqrt(np.mean(sample**2)))) for sample in parts]
     values = np.concatenate([sample / scale for sample, scale in zip(parts, scales, strict=True)])
     summary = [np.log(scales).mean()]
-    for number in range(size // 2 - 1):  # the weights come from a hash, so they do not depend on NumPy's version
-        weights = np.frombuffer(hashlib.shake_128(bytes([number])).digest(values.size), np.int8) + 0.5
+    for projection_index in range(size // 2 - 1):
+        # The weights come from a hash, so they do not depend on NumPy's version.
+        weights = np.frombuffer(hashlib.shake_128(bytes([projection_index])).digest(values.size), np.int8) + 0.5
         summary.append(np.dot(weights, values) / np.linalg.norm(weights))
     return np.array(summary, "<f2").tobytes()
 

@@ -38,7 +38,7 @@ class LoopSteps(ABC):
     """
 
     replica: Replica
-    whole: WholeModel
+    whole: WholeModel  # reads and writes the whole model, for example when a peer downloads it
     store_thread: WorkerThread  # the thread on which exchanges access the parameter store
 
     def __init__(self, steps: int, clock: Callable[[], float]) -> None:
@@ -62,7 +62,7 @@ class LoopSteps(ABC):
         self.clock = clock
         self._stepped_at_s = clock()
         self._jobs: deque[Job] = deque()  # bounded, because the protocol limits its outstanding requests
-        self._is_posted = threading.Event()
+        self._job_posted = threading.Event()
 
     @property
     @abstractmethod
@@ -100,7 +100,7 @@ class LoopSteps(ABC):
 
     @abstractmethod
     def after_last_step(self) -> None:
-        """Do the work that the final averaging waits for, when the optimizer steps after the end of the run."""
+        """Do the work that the final averaging waits for. Called for each optimizer step after the run has ended."""
 
     @abstractmethod
     def apply_rule(self) -> None:
@@ -149,7 +149,7 @@ class LoopSteps(ABC):
         later.
         """
         self._jobs.append(job)
-        self._is_posted.set()
+        self._job_posted.set()
 
     def do_jobs(self, timeout_s: float = 0.0, may_begin: Callable[[], bool] = lambda: True) -> None:
         """Do the jobs that are waiting, in order.
@@ -163,13 +163,13 @@ class LoopSteps(ABC):
             self.may_step.wait(timeout_s)
             return
         if timeout_s:
-            self._is_posted.clear()
+            self._job_posted.clear()
             if not self._jobs:
-                self._is_posted.wait(timeout_s)
-        if (waiting := len(self._jobs)) and may_begin():
+                self._job_posted.wait(timeout_s)
+        if (job_count := len(self._jobs)) and may_begin():
             with self.lock:
                 self._before_jobs()
-                for _ in range(waiting):
+                for _ in range(job_count):
                     self._do_next_job()
 
     def _do_next_job(self) -> None:
@@ -186,4 +186,4 @@ class LoopSteps(ABC):
                 raise
 
     def _before_jobs(self) -> None:  # noqa: B027
-        """Prepare the tensors."""
+        """Hook for subclasses: prepare the tensors for the jobs that are about to access them."""

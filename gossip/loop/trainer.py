@@ -81,7 +81,7 @@ class LoopTrainer:
         self.batch = 1
         self.learning_rate = 0.0
         self.rate_scale = 1.0
-        self._reported_steps = self._reported_period = steps
+        self._reported_steps = self._reported_period_end = steps
         self._clock = clock
         self._reported_at_s = clock()
         self._step_times_s: deque[float] = deque(maxlen=TIMED_REPORTS)
@@ -183,9 +183,9 @@ class LoopTrainer:
         sync = self.sync
         sync.apply_rule()
         is_due = sync.has_long_steps or sync.steps >= sync.report_at or self._clock() > self._reported_at_s + REPORT_S
-        if sync.period_ended_at == self._reported_period and not (is_due and sync.steps > self._reported_steps):
+        if sync.period_ended_at == self._reported_period_end and not (is_due and sync.steps > self._reported_steps):
             return None
-        self._reported_period = sync.period_ended_at
+        self._reported_period_end = sync.period_ended_at
         return self._report()
 
     def pause(self) -> ev.StepsDone:
@@ -218,9 +218,9 @@ class LoopTrainer:
         The node notices the end of the run only when steps are reported. Halving the remaining distance makes reports
         more frequent near the end, and each report improves the estimate.
         """
-        reported = self._reported_steps
-        self.sync.progress_at = lambda steps: progress + per_step * (steps - reported)
-        self.sync.report_at = reported + (1.0 - progress) / per_step / 2 if per_step > 0 else math.inf
+        reported_steps = self._reported_steps
+        self.sync.progress_at = lambda steps: progress + per_step * (steps - reported_steps)
+        self.sync.report_at = reported_steps + (1.0 - progress) / per_step / 2 if per_step > 0 else math.inf
 
     def add_shared_samples(self, parcel: bytes) -> None:
         """Ignore training samples that a peer has shared, because the user's loop loads its own data."""

@@ -40,7 +40,7 @@ class WholeModel(ABC):
 
     def __init__(self, model: UserModel) -> None:
         self._model = model
-        self.is_set_aside = False  # the tensors hold another model for now
+        self.is_set_aside = False  # whether the tensors temporarily hold another model
         self._served_copy: Read | None = None  # if set, downloads read this copy instead of the tensors
         self._serving_lock = threading.Lock()  # held while `_served_copy` is replaced or read
 
@@ -111,13 +111,13 @@ class WholeModel(ABC):
 
 
 class CopiedModel(WholeModel):
-    """A model with a CPU mirror. `is_ahead` returns True while the mirror holds a model that the tensors lack."""
+    """A model with a CPU mirror. `is_ahead` returns True while the mirror is waiting to overwrite the tensors."""
 
     def __init__(self, model: UserModel, mirror: Mirror, lock: threading.RLock, is_ahead: Callable[[], bool]) -> None:
         super().__init__(model)
         self._mirror = mirror
         self._lock = lock
-        self._is_ahead = is_ahead
+        self._is_mirror_ahead = is_ahead
         self._local_values: Vector | None = None
 
     def read(self, blocks: Blocks) -> Vector:
@@ -144,7 +144,7 @@ class CopiedModel(WholeModel):
                 x[indices] = local_values[indices]
 
     def _read_for_download(self, blocks: Blocks) -> Vector:
-        values = None if self._is_ahead() else self._peek(blocks)
+        values = None if self._is_mirror_ahead() else self._peek(blocks)
         return self.read(blocks) if values is None else values
 
     @contextmanager
@@ -169,7 +169,7 @@ class StreamedModel(WholeModel):
         self._clock = clock
         self._folder = Path()
         self._snapshot: Snapshot | None = None  # serves downloads of a model on a GPU
-        self._is_start = False  # whether the snapshot is the file of the starting weights
+        self._snapshot_is_starting_weights = False  # whether the snapshot is the file of the starting weights
         self._snapshot_changes = 0
         self._renew_at = 0.0
         self._requested_at = self._failed_at = -math.inf
@@ -187,17 +187,17 @@ class StreamedModel(WholeModel):
         self._folder = start.path.parent
         if start.is_new:
             self._snapshot = start
-            self._is_start = True
+            self._snapshot_is_starting_weights = True
             self._snapshot_changes = self._changes()
 
     def refresh_shared(self) -> None:
         now = self._clock()
-        is_wanted = now < self._requested_at + SNAPSHOT_IDLE_S
+        has_recent_request = now < self._requested_at + SNAPSHOT_IDLE_S
         is_stale = self._changes() != self._snapshot_changes
-        if self._snapshot is not None and is_stale and (not is_wanted or now > self._renew_at):
+        if self._snapshot is not None and is_stale and (not has_recent_request or now > self._renew_at):
             self._delete_snapshot()
         if (
-            is_wanted
+            has_recent_request
             and self._snapshot is None
             and self._served_copy is None
             and now > self._failed_at + SNAPSHOT_IDLE_S
@@ -220,10 +220,10 @@ class StreamedModel(WholeModel):
 
     def _delete_snapshot(self) -> None:
         with self._serving_lock:
-            if self._snapshot is not None and not self._is_start:
+            if self._snapshot is not None and not self._snapshot_is_starting_weights:
                 self._snapshot.path.unlink(missing_ok=True)
             self._snapshot = None
-            self._is_start = False
+            self._snapshot_is_starting_weights = False
 
     def _read_for_download(self, blocks: Blocks) -> Vector | None:
         if (values := self._peek(blocks)) is not None:

@@ -56,7 +56,10 @@ class OptimizerState(Protocol):
 
 
 class ExternalOptimizerState:
-    """The `OptimizerState` of an external optimizer. Holds only the moments that exchanges may average."""
+    """The `OptimizerState` of an external optimizer. Holds only the moments that exchanges may average.
+
+    `squares` holds Adam's second moments.
+    """
 
     def __init__(self, momentum: Vector | None = None, squares: Vector | None = None) -> None:
         self.momentum = momentum
@@ -109,7 +112,7 @@ class ArrayStore(ParameterStore):
         self._optimizer = optimizer = optimizer or ExternalOptimizerState()
         self.shares_momentum = shares_momentum and optimizer.momentum is not None
         self.has_second_moments = optimizer.has_second_moments
-        projected = [
+        low_rank_tensors = [
             tensor
             for tensor in (tensors if x.size <= MODEL_MAX else ())
             if not any(span.start <= tensor.start < span.stop for span in frozen.spans)
@@ -117,7 +120,7 @@ class ArrayStore(ParameterStore):
         self.layout = Layout(
             self.blocks,
             [*self.statistics, *buffers, *frozen.spans],
-            tensors=projected,
+            tensors=low_rank_tensors,
             exchanged=frozen.exchanged // BLOCK,
             is_adam=self.has_second_moments,
         )

@@ -42,8 +42,8 @@ class TrustConfig:
     # -- Without common samples: a peer's distance, as a multiple of the median peer's --
 
     # A peer is an outlier beyond this multiple of the largest median distance so far. An honest peer that is the only
-    # one to train on some class reaches 4 while its updates are ignored, so a lower value would exclude it for good. A
-    # learning rate that is 100 times too high gives 20 or more.
+    # one to train on some class reaches a ratio of 4 while its updates are ignored, so a lower value would exclude it
+    # permanently. A learning rate that is 100 times too high gives a ratio of 20 or more.
     outlier_ratio: float = 6.0
     # A peer that is as far away as an unrelated model is an outlier beyond this multiple of the current median.
     # Accepted honest peers stay near 1.3, and random weights give 3 to 4 when members are far apart themselves.

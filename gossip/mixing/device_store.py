@@ -70,10 +70,10 @@ class DeviceStore(ParameterStore):
         self._next_block = int(np.random.default_rng(seed).integers(model.blocks))
         self._regions = Regions(model.blocks, seed)
         # `| 1` makes the strides odd, so that the samples do not line up with the rows of a tensor.
-        self._stride = model.trained_blocks // RULE_SAMPLE_BLOCKS | 1
-        self._rule_blocks = np.arange(0, model.trained_blocks, self._stride, dtype=np.int32)
-        stride = model.trained_blocks // MOMENTS_SAMPLE_BLOCKS | 1
-        self._moments_blocks = np.arange(0, model.trained_blocks, stride, dtype=np.int32)
+        self._rule_stride = model.trained_blocks // RULE_SAMPLE_BLOCKS | 1
+        self._rule_blocks = np.arange(0, model.trained_blocks, self._rule_stride, dtype=np.int32)
+        moments_stride = model.trained_blocks // MOMENTS_SAMPLE_BLOCKS | 1
+        self._moments_blocks = np.arange(0, model.trained_blocks, moments_stride, dtype=np.int32)
         self.layout = Layout(self._rule_blocks.size, is_adam=model.has_second_moments)
         self.has_invalid_blocks = False  # a survey has found a non-finite block
         self.reads = 0  # how often the rule's sample has been fetched
@@ -156,8 +156,8 @@ class DeviceStore(ParameterStore):
 
     def restrict_to_rule_sample(self, update: Update, failed: Mask) -> tuple[Update, Mask]:
         peer, blocks, levels, scales, norm = update
-        is_sampled = (blocks % self._stride == 0) & (blocks < self.model.trained_blocks)
-        sample_blocks = blocks[is_sampled] // self._stride
+        is_sampled = (blocks % self._rule_stride == 0) & (blocks < self.model.trained_blocks)
+        sample_blocks = blocks[is_sampled] // self._rule_stride
         sampled_update = Update(peer, sample_blocks, levels[is_sampled], scales[is_sampled], norm)
         return sampled_update, failed[is_sampled]
 

@@ -62,16 +62,21 @@ class Distance(NamedTuple):
         """Measure the distance in the blocks marked by `is_judged`. Return None if none of them moved or failed."""
         has_moved = applied.levels.any(1) & is_judged
         has_failed = applied.failed & is_judged
-        moved = np.count_nonzero(has_moved)
-        failed = np.count_nonzero(has_failed)
+        moved_count = np.count_nonzero(has_moved)
+        failed_count = np.count_nonzero(has_failed)
         squares = applied.moved_squares
         if not is_judged.all():
             squares = float(
                 np.square(applied.levels[has_moved] * applied.scales[has_moved, None], dtype=np.float64).sum()
             )
-        measured = 2 * math.sqrt(squares / (BLOCK * moved)) if moved else 0.0  # an update goes half of the way
-        if failed and applied.failure_levels:
-            return cls(measured, failed / (moved + failed), applied.failure_levels * rms(applied.scales[has_failed]))
+        # An update covers half of the distance to the peer, hence the factor 2.
+        measured = 2 * math.sqrt(squares / (BLOCK * moved_count)) if moved_count else 0.0
+        if failed_count and applied.failure_levels:
+            return cls(
+                measured,
+                failed_count / (moved_count + failed_count),
+                applied.failure_levels * rms(applied.scales[has_failed]),
+            )
         return cls(measured) if measured else None
 
     def estimate(self, previous: float) -> float:
@@ -90,7 +95,8 @@ class _Peer:
     distance: float = 0.0  # the larger of `mean` and the latest distance
     seen_at: int = 0  # the total count of accepted updates at the time of this peer's last update
     strikes: int = 0  # number of updates in which the peer was too far away, minus the number in which it was near
-    # Stays set until no strikes are left: a faulty member is briefly near after each download.
+    # Whether the peer is reported to the user. The flag stays set until no strikes are left, because a faulty member is
+    # briefly near after each download.
     is_reported: bool = False
     steps: int = 0  # the peer's step count and ours, at its last update
     own_steps: int = 0
@@ -192,7 +198,11 @@ class Outliers:
         own_norm: Callable[[], float],
         is_training: bool,
     ) -> bool:
-        """Test both conditions of the module docstring. `current` is the larger of `latest` and the peer's average."""
+        """Test both conditions of the module docstring.
+
+        `latest` is the peer's distance in this update, and `current` is the larger of that and its moving average.
+        `typical` is the typical distance m.
+        """
         config = self._config
         allowance = self._allowance(peer, others)
         limit = config.outlier_ratio * allowance * max(self.peak, typical)
@@ -222,9 +232,11 @@ class Outliers:
 
     def _baseline_peers(self, without: _Peer) -> list[_Peer]:
         """Return the longest-known active peers, so that an attacker's new keys cannot shift the median."""
-        since = self._accepted_updates - self._config.horizon
+        inactive_up_to = self._accepted_updates - self._config.horizon
         active = [
-            other_peer for other_peer in self._peers.values() if other_peer.seen_at > since and other_peer.distance
+            other_peer
+            for other_peer in self._peers.values()
+            if other_peer.seen_at > inactive_up_to and other_peer.distance
         ]
         # Reported peers are included: if they become the majority, it is we who are far from the swarm.
         return [other_peer for other_peer in active if other_peer is not without][: self._config.baseline_peers - 1]
@@ -248,7 +260,7 @@ def unrelated_models(samples: Mapping[bytes, Vector], config: TrustConfig, norm_
     Args:
         samples: The same parameters of each member's model, float32[n], by its key.
         config: The thresholds.
-        norm_ratio_min: A model within this multiple of the central model's norm is always kept.
+        norm_ratio_min: A model within this multiple of the most central model's norm is always kept.
 
     Returns:
         The keys of those models. Empty if there are fewer than three models.
@@ -260,13 +272,13 @@ def unrelated_models(samples: Mapping[bytes, Vector], config: TrustConfig, norm_
         key: median_low(rms(values - samples[other]) for other in samples if other != key)
         for key, values in samples.items()
     }
-    central = samples[min(distances, key=distances.__getitem__)]
+    central_model = samples[min(distances, key=distances.__getitem__)]
     typical = median_low(distances.values())
 
     def limit_for(values: Vector) -> float:
         """Return a model's distance limit. One measurement is noisy, so a similar model gets the wider limit."""
-        ratio = config.outlier_ratio if cosine(values, central) > RELATED_COSINE else config.unrelated_ratio
-        return max(ratio * typical, norm_ratio_min * rms(central))
+        ratio = config.outlier_ratio if cosine(values, central_model) > RELATED_COSINE else config.unrelated_ratio
+        return max(ratio * typical, norm_ratio_min * rms(central_model))
 
     return [key for key, distance in distances.items() if distance > limit_for(samples[key])]
 

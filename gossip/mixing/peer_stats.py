@@ -45,7 +45,7 @@ class PeerStats:
     on_trial: int = 0  # number of further updates that get a trial because the peer is new
     seen_at: int = 0  # the total count of updates at the time of this peer's last update
     length: float = 0.0  # RMS norm of the last update, before any of it was dropped
-    is_suspect: bool = False  # the last update needs a trial
+    is_suspect: bool = False  # whether the last update needs a trial
     updates: int = 0  # number of updates in these statistics
     effect: float = 0.0  # mean and variance of what its updates add to the loss, as a share of the loss
     variance: float = 0.0
@@ -53,8 +53,11 @@ class PeerStats:
     strikes: int = 0  # number of reverted updates, minus the number of updates that have passed a trial since
     ignored: int = 0  # number of further updates to ignore
     persistence: MeanCosine = field(default_factory=lambda: MeanCosine(prior=2))  # cosine of updates with `direction`
-    uphill: MeanCosine = field(default_factory=MeanCosine)  # cosine with the mean gradient on common samples
-    checked: MeanCosine = field(default_factory=MeanCosine)  # cosine with fresh gradients
+    # The cosine of updates with the mean gradient on common samples. It is positive if the updates raise the loss.
+    uphill: MeanCosine = field(default_factory=MeanCosine)
+    # The cosine of updates with a freshly computed gradient. It is measured only if the peer seems harmful or
+    # persistent.
+    checked: MeanCosine = field(default_factory=MeanCosine)
     direction: NDArray[np.float32] | None = None  # the mean update, in a sample of the coordinates
 
     def add(self, update: Update, gradient: NDArray[np.float32], config: TrustConfig) -> None:

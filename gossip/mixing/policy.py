@@ -52,7 +52,7 @@ class ExchangePolicy:
         self.forget_distances()
         # Low-rank updates differ from block updates in norm and effect, so they have separate statistics.
         self._low_rank_trust = Trust(config.trust, statistics)
-        self._has_samples = False
+        self._has_common_samples = False
         self.rule_state = self._rule.init(layout)
         self.controls = self._controls_at(0.0)  # the rule's settings for the next step
         self.steps = 0
@@ -101,7 +101,7 @@ class ExchangePolicy:
     @property
     def judges_by_distance(self) -> bool:
         """Whether updates are judged by `is_near`, because there are no common samples for `accepted_share`."""
-        return self.config.trust.enabled and not self._has_samples
+        return self.config.trust.enabled and not self._has_common_samples
 
     def forget_distances(self) -> None:
         """Discard all recorded distances, for example after a download has replaced the model."""
@@ -142,7 +142,7 @@ class ExchangePolicy:
 
     @property
     def judges_low_rank(self) -> bool:
-        return self._has_samples and self.config.trust.enabled
+        return self._has_common_samples and self.config.trust.enabled
 
     def accepts_low_rank(self, update: Update, x: Vector) -> bool:
         """Return whether a low-rank update is accepted in full. If not, subtract it from x."""
@@ -223,7 +223,7 @@ class ExchangePolicy:
         """Judge updates on common samples from now on. See `Trust.use_common_samples`."""
         self.trust.use_common_samples(loss, gradient)
         self._low_rank_trust.use_common_samples(loss, gradient)
-        self._has_samples = True
+        self._has_common_samples = True
         # Distances are no longer measured from now on, so a peer that is marked as an outlier would stay marked
         # forever.
         self.forget_distances()

@@ -44,9 +44,9 @@ class LowRankExchanges:
         self._momentum = moments if isinstance(moments, np.ndarray) else None
         # For each tensor, whether its next projections carry the factors of Adam's second moments.
         self.are_factors_due = np.zeros(len(policy.layout.tensors), np.bool_)
-        self._open: dict[int, Subspace] = {}  # by exchange id
+        self._open: dict[int, Subspace] = {}  # the directions of each unanswered offer, by exchange id
         # By exchange id, the projections of x that we sent and their mixing weight. Kept only if round trips are long.
-        self._sent: dict[int, tuple[Vector, float]] = {}
+        self._sent_projections: dict[int, tuple[Vector, float]] = {}
         self._next_allowed_step = 0.0  # our step from which the link's budget allows more projections
 
     @property
@@ -83,7 +83,7 @@ class LowRankExchanges:
         data, subspace = self.low_rank.offer(x, movement, sent_momentum, group, weights, factors)
         self._open[exchange_id] = subspace
         if policy.config.rule.is_delayed(policy.rule_state.round_trip):
-            self._sent[exchange_id] = subspace.project(x), weights[0]
+            self._sent_projections[exchange_id] = subspace.project(x), weights[0]
         # `cost` is the number of steps whose byte budget this offer uses up. Unused budget from earlier steps carries
         # over, but at most `cost` steps' worth.
         cost = len(data) / (LINK_SHARE * policy.rule_state.bytes_per_step)
@@ -119,7 +119,7 @@ class LowRankExchanges:
         update is then corrected so that it leads from the current x towards the peer. The two nodes' updates no longer
         cancel exactly, which does less harm than applying a stale update.
         """
-        sent_offer = self._sent.pop(exchange_id, None)
+        sent_offer = self._sent_projections.pop(exchange_id, None)
         if self._open.pop(exchange_id, None) is None or answer is None:
             return
         if sent_offer is not None:
@@ -133,7 +133,7 @@ class LowRankExchanges:
 
     def forget(self, exchange_id: int) -> None:
         self._open.pop(exchange_id, None)
-        self._sent.pop(exchange_id, None)
+        self._sent_projections.pop(exchange_id, None)
 
     def _factors(self, group: Group) -> bytes:
         moments = self._store.moments

@@ -75,7 +75,7 @@ class Incoming(NamedTuple, Generic[Part]):
 
 @dataclass(slots=True)
 class _OpenOffer:
-    offered: AnyOffered
+    offered: AnyOffered  # the codec's record of the offer, which is needed to decode and apply the answer
     step: int  # our step count when the offer was made
     is_timed_out: bool = False  # the answer has timed out, so the blocks may be offered again
 
@@ -301,11 +301,11 @@ class Replica:
                 self.outer_momentum.forget(blocks[is_coarse])
         mixed = _successful_blocks(blocks, applied.failed)
         own_moments = None
-        averaged = 0
+        moment_block_count = 0
         if offer.momentum is not None and is_fully_accepted and mixed.size:
             own_moments = self._quantise_moments(moments, mixed, isinstance(offer.momentum, SquareMeans))
-            averaged = self._average_moments(moments, mixed, offer.momentum, ~applied.failed)
-        stats = MixStatistics.of(applied, averaged, is_fully_accepted)
+            moment_block_count = self._average_moments(moments, mixed, offer.momentum, ~applied.failed)
+        stats = MixStatistics.of(applied, moment_block_count, is_fully_accepted)
         self.counts.on_answered(stats)
         self._on_mixed(mixed, update, applied.failed)
         answer = self.coder.answer(x, offer, peer_update, own_moments, peer)
@@ -362,10 +362,10 @@ class Replica:
         if not is_fully_accepted and update.norm > 0.0:
             self.answers_not_fully_applied += 1
         mixed = _successful_blocks(blocks, applied.failed)
-        averaged = 0
+        moment_block_count = 0
         if answer.momentum is not None and is_fully_accepted:
-            averaged = self._average_moments(moments, mixed, answer.momentum, ~applied.failed[~answer.failed])
-        stats = MixStatistics.of(applied, averaged, is_fully_accepted, replaced_blocks)
+            moment_block_count = self._average_moments(moments, mixed, answer.momentum, ~applied.failed[~answer.failed])
+        stats = MixStatistics.of(applied, moment_block_count, is_fully_accepted, replaced_blocks)
         self.counts.on_applied(stats)
         self._on_mixed(np.append(mixed, replaced_blocks) if replaced_blocks else mixed, update, applied.failed)
         self.outer_momentum.forget(np.array(replaced_blocks, np.int32))

@@ -18,9 +18,9 @@ def highest(scores: NDArray[np.float32], count: int) -> NDArray[np.int64]:
     if not 0 < count < scores.size:
         return np.arange(min(count, scores.size))
     if scores.size <= EXACT_MAX:
-        unselected = scores.size - count
+        unselected_count = scores.size - count
         is_selected = np.zeros(scores.size, np.bool_)
-        is_selected[scores.argpartition(unselected)[unselected:]] = True
+        is_selected[scores.argpartition(unselected_count)[unselected_count:]] = True
         return is_selected.nonzero()[0]
     keys = scores.view(np.int32) >> 16
     counts_from_top = np.cumsum(np.bincount(keys)[::-1])

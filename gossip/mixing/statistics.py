@@ -58,12 +58,12 @@ class ExchangeCounts:
 
     offers: int = 0
     answers: int = 0  # answers that we gave to peers' offers
-    applied: int = 0  # answers of peers to our offers
+    applied: int = 0  # peers' answers to our offers that we have applied
     blocks_mixed: int = 0
     blocks_failed: int = 0
     blocks_refused: int = 0
     momentum_mixed: int = 0  # blocks whose moments were averaged
-    draws: int = 0  # how often momentum was quantised: each time takes a new random seed
+    draws: int = 0  # how often momentum was quantised; each quantisation derives its random seed from this count
     failed_share: float = 0.0  # recent share of failed blocks
     # Moving average of the distance to peers' models. Only offers update it, because answers do not contain the peer's
     # parameters.

@@ -58,6 +58,7 @@ class Trust:
         spans = [np.arange(span.start // BLOCK, -(-span.stop // BLOCK)) for span in statistics]
         self._config = config
         self._statistics_blocks = np.concatenate(spans) if spans else None
+        # The numbers of trials, of comparisons with a fresh gradient, and of reverted updates.
         self.trials = self.checks = self.reverted = 0
         # Number of updates that were reverted only at the next step. The peer's model keeps its side of such an update.
         self.reverted_late = 0
@@ -137,9 +138,11 @@ class Trust:
     def on_own_loss(self, loss: float, *vectors: Vector) -> bool:
         """Record a training loss. If it has jumped, test recent updates, and return whether any were reverted."""
         config = self._config
-        is_usual = loss - self._own_loss <= config.loss_jump_sigmas * self._own_variance**0.5
-        recent = () if is_usual or self._steps < config.min_observations else reversed(self._updates_since_step)
-        reverted = sum(self._fails_trial(update, vectors) for update in recent)
+        is_usual_loss = loss - self._own_loss <= config.loss_jump_sigmas * self._own_variance**0.5
+        updates_to_test = (
+            () if is_usual_loss or self._steps < config.min_observations else reversed(self._updates_since_step)
+        )
+        reverted = sum(self._fails_trial(update, vectors) for update in updates_to_test)
         self._updates_since_step.clear()
         self.reverted_late += reverted
         if reverted:
@@ -195,7 +198,7 @@ class Trust:
         config = self._config
         peer = self._peers.get(key)
         is_large = norm > config.length_ratio_max * self._baseline.length
-        is_due = peer is None or is_large or self._updates % config.memory == 0
+        is_baseline_due = peer is None or is_large or self._updates % config.memory == 0
         if peer is None:
             if len(self._peers) == PEERS_MAX:
                 del self._peers[min(self._peers, key=lambda other: self._peers[other].seen_at)]
@@ -203,7 +206,7 @@ class Trust:
         self._updates = peer.seen_at = self._updates + 1
         previous_norm = peer.length
         peer.length = norm
-        if is_due:
+        if is_baseline_due:
             active = [stats for stats in self._peers.values() if stats.seen_at > self._updates - self._horizon]
             self._baseline = PeerBaseline.of(active[: config.baseline_peers], config)
         return peer, self._baseline.length if len(self._peers) > 1 else previous_norm
@@ -253,8 +256,8 @@ class Trust:
         if not (self._persistence_score(peer) or self._harm_score(peer)) or self._is_exempt(peer):
             return 1.0
         peer.is_suspect |= self.gradient is not None and len(update.blocks) >= config.wide_share * len(self.gradient)
-        is_due = peer.checked.count < config.min_observations or peer.updates % config.min_observations == 0
-        if is_due and self._common_gradient is not None:
+        is_check_due = peer.checked.count < config.min_observations or peer.updates % config.min_observations == 0
+        if is_check_due and self._common_gradient is not None:
             self.checks += 1
             gradient = self._common_gradient().reshape(-1, BLOCK)
             product, squares = products(gradient, update.blocks, update.levels, update.scales)
@@ -264,8 +267,8 @@ class Trust:
     def _trust_score(self, peer: PeerStats) -> float:
         """Return how far to trust a peer, 0 to 1, by comparing its updates with those of others."""
         config = self._config
-        helps = peer.checked.count >= config.min_observations and peer.checked.value < config.helpful_cosine
-        if helps or self._is_exempt(peer):
+        is_helpful = peer.checked.count >= config.min_observations and peer.checked.value < config.helpful_cosine
+        if is_helpful or self._is_exempt(peer):
             return 1.0
         trust = 1.0 - self._harm_score(peer)
         persistence = self._persistence_score(peer)

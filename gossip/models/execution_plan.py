@@ -50,7 +50,7 @@ Winograd = Callable[[int, int], int]  # (channels, filters) -> the m of F(m x m,
 
 @dataclass(frozen=True, slots=True)
 class Sizes:
-    """Size of one thread's workspace; values, prepared and scratch count float32 numbers."""
+    """The size of one thread's workspace. `values`, `prepared` and `scratch` are counts of float32 numbers."""
 
     groups: int  # groups of 16 samples in a micro-batch
     values: int  # activations and their gradients, for one group
@@ -93,8 +93,8 @@ def plan(
     prepared = _place_prepared(rows, ops)
     values = _place_grads(rows, ops, _place_values(rows, ops))
     values += LANES * LANES  # padding, since 16 x 16 transposes may read past the last feature
-    groups = _groups(ops, values, batch, 1 if rows["winograd"].any() else GROUPS_MIN)
-    scratch = max(LANES * _round_up_to_lanes(size(layers[0].input)), *(_scratch(row, groups) for row in rows))
+    groups = _groups_per_micro_batch(ops, values, batch, 1 if rows["winograd"].any() else GROUPS_MIN)
+    scratch = max(LANES * _round_up_to_lanes(size(layers[0].input)), *(_scratch_floats(row, groups) for row in rows))
     channels = max((op.layer.output[2] for op in ops if op.layer.kind == "batchnorm"), default=1)
     sizes = Sizes(groups, values, max(1, prepared), scratch + ROWS * VECTORS * LANES, channels)
     _check_memory(sizes, batch)
@@ -149,9 +149,9 @@ def _place_prepared(rows: np.ndarray, ops: Sequence[Operation]) -> int:
         row["prepared_at"] = end
         if op.layer.kind == "conv":
             m = int(row["winograd"])
-            taps = op.layer.kernel
+            kernel_size = op.layer.kernel
             weights = op.layer.weights
-            end += weights + (2 * (m + taps - 1) ** 2 * (weights // taps**2) if m else 0)
+            end += weights + (2 * (m + kernel_size - 1) ** 2 * (weights // kernel_size**2) if m else 0)
         elif op.layer.kind == "batchnorm":
             end += CACHE_ROWS * op.layer.output[2]
     return end
@@ -206,7 +206,7 @@ def _gradient_targets(op: Operation) -> list[tuple[str, Tensor]]:
 # -- Micro-batches and limits --------------------------------------------------------------------------------
 
 
-def _groups(ops: Sequence[Operation], values: int, batch: int, min_groups: int) -> int:
+def _groups_per_micro_batch(ops: Sequence[Operation], values: int, batch: int, min_groups: int) -> int:
     """Return the groups per micro-batch: as many as fit into the cache, or the whole batch for a batchnorm."""
     batch_groups = -(-batch // LANES)
     if any(op.layer.kind == "batchnorm" for op in ops):
@@ -223,7 +223,7 @@ def _check_memory(sizes: Sizes, batch: int) -> None:
         )
 
 
-def _scratch(row: np.void, groups: int) -> int:
+def _scratch_floats(row: np.void, groups: int) -> int:
     """Return the floats of scratch memory that a layer needs to transpose or transform its inputs."""
     if row["kind"] == table.DENSE:
         return groups * LANES * _round_up_to_lanes(int(row["channels"]))

@@ -42,5 +42,5 @@ def _matches(name: str, pattern: str) -> bool:
 
 
 def _format_names(names: list[str]) -> str:
-    rest = len(names) - NAMES_SHOWN
-    return ", ".join(names[:NAMES_SHOWN]) + (f" and {rest} more" if rest > 0 else "")
+    unlisted_count = len(names) - NAMES_SHOWN
+    return ", ".join(names[:NAMES_SHOWN]) + (f" and {unlisted_count} more" if unlisted_count > 0 else "")

@@ -41,8 +41,8 @@ def parameter_layout(layers: Sequence[Layer]) -> dict[str, Slot]:
     layer flattens an image in the order (row, column, channel).
     """
     shapes = [
-        (f"{number}.{layer.kind}.{name}", shape, name in STATISTICS)
-        for number, layer in enumerate(layers)
+        (f"{layer_index}.{layer.kind}.{name}", shape, name in STATISTICS)
+        for layer_index, layer in enumerate(layers)
         for name, shape in _shapes(layer).items()
     ]
     layout: dict[str, Slot] = {}

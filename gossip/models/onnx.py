@@ -3,8 +3,9 @@
 Input "images": uint8[n, height, width, channels], pixels as in an image file; the normalisation is part of the graph.
 Output "logits": float32[n, classes]; their softmax gives the probabilities. The names of the classes are metadata.
 
-The input of a table's model is "rows": float32[n, columns], the numbers as they are in the table, NaN where one is
-missing; the graph scales them. Metadata: "columns", a list of (name, low, high) for the usual ranges, and "label".
+The input of a tabular model is "rows": float32[n, columns], the raw values with NaN for a missing value; the graph
+scales them. Metadata: "columns", a list of (name, low, high) with each column's usual range, and "label", the name of
+the label column.
 A model with any other float input takes "features": float32[n, height, width, channels].
 
 If a model has a backbone (a frozen, pretrained feature extractor), the graph includes the backbone and takes "images".
@@ -120,7 +121,7 @@ class _ModelGraph(Graph):
 
     def __init__(self, portable: PortableModel) -> None:
         super().__init__(*input_of(portable))
-        self._marked: dict[str, str] = {}
+        self._shortcuts_by_name: dict[str, str] = {}
         self._parameters = portable.parameters
         if portable.backbone:
             self._backbone(portable)
@@ -155,7 +156,7 @@ class _ModelGraph(Graph):
             case "relu":
                 self.add("Relu")
             case "mark":
-                self._marked[layer.name] = self.last_output
+                self._shortcuts_by_name[layer.name] = self.last_output
             case "add":
                 self.add("Add", self._shortcut(layer))
 
@@ -216,26 +217,26 @@ class _ModelGraph(Graph):
 
         ONNX's GroupNormalization is avoided because it is recent, and its definition has changed between opsets.
         """
-        parts = np.ones(layer.parts, np.float32), np.zeros(layer.parts, np.float32)
+        unit_scale_and_zero_bias = np.ones(layer.parts, np.float32), np.zeros(layer.parts, np.float32)
         self.add("Reshape", self.integers(0, layer.parts, -1))
-        self.add("InstanceNormalization", *map(self.constant, parts), epsilon=EPSILON)
+        self.add("InstanceNormalization", *map(self.constant, unit_scale_and_zero_bias), epsilon=EPSILON)
         self._reshape(layer.output)
         self.add("Mul", self.constant(params["weight"].reshape(-1, 1, 1)))
         self.add("Add", self.constant(params["bias"].reshape(-1, 1, 1)))
 
     def _shortcut(self, layer: Layer) -> str:
         """Return a residual connection's shortcut tensor, subsampled by `stride` and padded with zero channels."""
-        shortcut = self._marked[layer.name]
-        newest = self.last_output
+        shortcut = self._shortcuts_by_name[layer.name]
+        main_branch_output = self.last_output
         if layer.stride > 1:
             ends = np.iinfo(np.int64).max
             # The inputs of Slice: starts, ends, axes and steps.
-            numbers = ([0, 0], [ends, ends], [2, 3], [layer.stride, layer.stride])
-            shortcut = self.add("Slice", *(self.integers(*n) for n in numbers), read=shortcut)
+            slice_inputs = ([0, 0], [ends, ends], [2, 3], [layer.stride, layer.stride])
+            shortcut = self.add("Slice", *(self.integers(*n) for n in slice_inputs), read=shortcut)
         if padding := layer.output[2] - layer.other[2]:
             pads = [0, layer.padding, 0, 0, 0, padding - layer.padding, 0, 0]
             shortcut = self.add("Pad", self.integers(*pads), read=shortcut)
-        self.last_output = newest
+        self.last_output = main_branch_output
         return shortcut
 
     def _reshape(self, shape: Shape) -> None:

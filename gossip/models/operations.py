@@ -24,7 +24,7 @@ class Tensor:
     features: int
     needs_grads: bool  # the operation that produces it, or an earlier one, is trainable
     has_relu: bool = False  # it is the output of a ReLU, so its gradient is 0 where its value is 0
-    is_marked: bool = False
+    is_marked: bool = False  # a "mark" layer has saved it as a shortcut
 
 
 @dataclass(slots=True, eq=False)
@@ -74,6 +74,7 @@ def _can_fuse_sum(last: Operation, layer: Layer) -> bool:
 
 
 def _add(operation: Operation, other: Tensor) -> None:
+    """Make the operation add the shortcut `other` to its output."""
     operation.other = other
     operation.output.needs_grads |= other.needs_grads
 

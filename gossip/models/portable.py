@@ -70,6 +70,7 @@ class Description(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
         dtype: The type of the training samples: uint8 pixels or float32 features.
         backbone, backbone_sha256: The frozen feature extractor and the checksum of its weights, which are not in the
             file; "" for none.
+        formats: How the raw values of a table's columns are parsed, such as which codes mean a missing value.
     """
 
     layers: Annotated[tuple[str, ...], Meta(min_length=1, max_length=256)]

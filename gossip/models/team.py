@@ -55,7 +55,7 @@ class Team:
         """Create a team with one workspace per thread. The workspaces must share their flags and partial sums."""
         self._shared = _Shared(table, workspaces)
         self._helper_gradients = np.zeros((0, 0), np.float32)
-        self._is_ready = False
+        self._has_started_helpers = False
         self.limit = len(workspaces)  # most threads to use; may change between steps
 
     def loss_and_grad(
@@ -63,7 +63,7 @@ class Team:
     ) -> float:
         """Run `step.loss_and_grad` on `size` threads, at most one per group of 16 samples in the batch."""
         shared = self._shared
-        if not self._is_ready:
+        if not self._has_started_helpers:
             self._start_helpers(x, gradient, samples, smoothing)
         job = (x, gradient, self._helper_gradients, samples, smoothing)
         shared.job = (int(shared.flags[team.STARTED]) + 1, *job, size)
@@ -75,12 +75,13 @@ class Team:
         size = len(self._shared.workspaces)
         self._helper_gradients = np.zeros((size - 1, x.size), np.float32)
         single_workspace = shared.workspaces[0]._replace(size=1)
+        # Compile the kernel with a single-threaded call before the helpers start.
         step.loss_and_grad_together(
             shared.table, x, gradient, self._helper_gradients, samples, smoothing, single_workspace
-        )  # compile the kernel with a single-threaded call before the helpers start
+        )
         for rank in range(1, size):
             threading.Thread(target=shared.run_helper, args=(rank,), name=f"trainer-{rank}", daemon=True).start()
-        self._is_ready = True
+        self._has_started_helpers = True
 
     def _start_step(self) -> None:
         shared = self._shared
@@ -90,6 +91,6 @@ class Team:
                 shared.wakers[rank].release()
 
     def __del__(self) -> None:
-        if self._is_ready:
+        if self._has_started_helpers:
             self._shared.job = None
             self._start_step()

@@ -23,13 +23,15 @@ class MultiAddressDialer:
 
     def __init__(self, transport: ZmqTransport) -> None:
         self._transport = transport
-        self._untried: dict[bytes, list[tuple[str, float]]] = {}  # by member: addresses, and their connect timeouts
+        self._untried_addresses: dict[
+            bytes, list[tuple[str, float]]
+        ] = {}  # by member: addresses, and their connect timeouts
 
     def __contains__(self, key: bytes) -> bool:
-        return key in self._untried
+        return key in self._untried_addresses
 
     def __len__(self) -> int:
-        return len(self._untried)
+        return len(self._untried_addresses)
 
     def dial(self, key: bytes, addresses: str, connect_s: float = DIAL_TIMEOUT_S) -> None:
         """Start dialing a member, unless it is linked, is being dialed, or has no address.
@@ -39,10 +41,10 @@ class MultiAddressDialer:
             addresses: Its addresses, separated by commas.
             connect_s: The total TCP connect timeout, which is divided among the direct addresses.
         """
-        if not addresses or key in self._untried or self._transport.is_up(key):
+        if not addresses or key in self._untried_addresses or self._transport.is_up(key):
             return
         candidates = addresses.split(",")
-        self._untried[key] = [
+        self._untried_addresses[key] = [
             (address, DIAL_TIMEOUT_S if parse_meeting_point(address) else connect_s / len(candidates))
             for address in candidates
         ]
@@ -50,7 +52,7 @@ class MultiAddressDialer:
 
     def hang_up(self, key: bytes) -> None:
         """End the dial or the link."""
-        self._untried.pop(key, None)
+        self._untried_addresses.pop(key, None)
         self._transport.hang_up(key)
 
     def retry_if_refused(self, event: WireEvent) -> bool:
@@ -59,12 +61,12 @@ class MultiAddressDialer:
         Returns:
             True if another address is being tried. The caller should then ignore the event.
         """
-        if isinstance(event, LinkRefused) and event.dialed and self._untried.get(event.peer):
+        if isinstance(event, LinkRefused) and event.dialed and self._untried_addresses.get(event.peer):
             self._dial_next(event.peer)
             return True
         if isinstance(event, LinkUp) or (isinstance(event, LinkRefused) and event.dialed):
-            self._untried.pop(event.peer, None)
+            self._untried_addresses.pop(event.peer, None)
         return False
 
     def _dial_next(self, key: bytes) -> None:
-        self._transport.dial(key, *self._untried[key].pop(0))
+        self._transport.dial(key, *self._untried_addresses[key].pop(0))

@@ -32,7 +32,7 @@ class Admission:
         self._verifier: HelloVerifier | None = None
         self._banned: dict[bytes, None] = {}
         # by ZAP domain: the only key allowed in it, and that peer's IP address
-        self._expected: dict[bytes, tuple[bytes, str]] = {}
+        self._expected_peers: dict[bytes, tuple[bytes, str]] = {}
         self._domain_count = 0
         self.zap = context.zmq_context.socket(zmq.REP)
         self.zap.bind(_ZAP_ENDPOINT)
@@ -59,11 +59,11 @@ class Admission:
         """
         self._domain_count += 1
         domain = b"%d" % self._domain_count
-        self._expected[domain] = peer, host
+        self._expected_peers[domain] = peer, host
         return domain
 
     def forget(self, domain: bytes) -> None:
-        del self._expected[domain]
+        del self._expected_peers[domain]
 
     def answer_zap(self, now: float) -> None:
         """Answer pending ZAP requests. Accept any key that is not banned or blocked; `verify` checks the hello later.
@@ -96,7 +96,7 @@ class Admission:
 
     def _may_enter(self, key: bytes, domain: bytes, host: str, now: float) -> bool:
         if domain != LISTENER_DOMAIN:
-            expected_key, host = self._expected.get(domain, (b"", ""))
+            expected_key, host = self._expected_peers.get(domain, (b"", ""))
             if key != expected_key:
                 return False
         return key not in self._banned and self._guard.may_enter(key, host, now)

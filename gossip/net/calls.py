@@ -34,10 +34,10 @@ from gossip.protocol.interface.wire_events import AddressTried, LinkRefused
 POINT_FAILED = "POINT_FAILED"  # the code of a dial that fails because the point is down, busy or has no relay
 NO_NETWORK = "NO_NETWORK"  # the code of a dial that fails because this machine has no network access
 # Maps call failures that are not the meeting point's fault to the error code that the dial reports.
-_CODES = {"NOT_THERE": "UNREACHABLE", NO_NETWORK: NO_NETWORK}
+_DIAL_ERROR_CODES = {"NOT_THERE": "UNREACHABLE", NO_NETWORK: NO_NETWORK}
 SESSIONS_MAX = 16  # limited because each session has a thread, and other members choose the meeting points
 CALLERS_MAX = 256  # max. introductions that are remembered in case the caller requests a relay
-_NO_CONNECTION = ("UNREACHABLE", "NO_HANDSHAKE")  # hole punching failures after which the relay is tried
+_RELAY_FALLBACK_CODES = ("UNREACHABLE", "NO_HANDSHAKE")  # hole punching failures after which the relay is tried
 _UNKNOWN_HOST = "0.0.0.0"  # flood control treats all callers with an unknown address as this host
 
 
@@ -88,7 +88,7 @@ class _Call:
     session: MeetingSession
     deadline: float  # when the wait for the meeting point's answer times out
     stage: _Stage = _Stage.CALLING
-    token: str = ""
+    token: str = ""  # identifies the introduction when we ask the meeting point for a relay
     # Set if hole punching connected, but the handshake failed.
     handshake_failure: LinkRefused | AddressTried | None = None
 
@@ -134,7 +134,7 @@ class Calls:
         return "; ".join(self._problems.values()) if all(self._problems.values()) else ""
 
     def outages(self) -> dict[str, str]:
-        """Return the reason for each of our meeting points that is unreachable."""
+        """Return the error for each meeting point at which we want to be registered but cannot connect."""
         return dict(self._outages)
 
     def call(self, peer: bytes, address: str, now: float, *, is_probe: bool, may_punch: bool = True) -> None:
@@ -173,7 +173,7 @@ class Calls:
         )
         if call is None:
             return False
-        if result.code not in _NO_CONNECTION:
+        if result.code not in _RELAY_FALLBACK_CODES:
             self._calls.remove(call)
             return False
         call.handshake_failure = result if result.code == "NO_HANDSHAKE" else None
@@ -202,10 +202,10 @@ class Calls:
     def _close_idle_session(self) -> None:
         """Close the least recently used idle session. Raises NetworkError if none is idle."""
         in_use = {*self._problems, *(call.session.point for call in self._calls)}
-        idle = next((point for point in self._sessions if point not in in_use), None)
-        if idle is None:
+        idle_point = next((point for point in self._sessions if point not in in_use), None)
+        if idle_point is None:
             raise NetworkError(f"{SESSIONS_MAX} other meeting points are in use already")
-        self._sessions.pop(idle).close()
+        self._sessions.pop(idle_point).close()
 
     def _on_event(self, session: MeetingSession, event: MeetingEvent, now: float) -> Iterator[CallAction]:
         calls = [call for call in self._calls if call.session is session]
@@ -238,7 +238,7 @@ class Calls:
                     None,
                 ):
                     self._calls.remove(call)
-                    yield call.failure(reason, _CODES.get(code, POINT_FAILED))
+                    yield call.failure(reason, _DIAL_ERROR_CODES.get(code, POINT_FAILED))
 
     def _on_called(self, point: str, introduction: Introduced) -> Iterator[CallAction]:
         self._callers[point, introduction.token] = introduction

@@ -51,9 +51,8 @@ from gossip.util.text import join_first_names
 WELCOME_TIMEOUT_S = 4.0  # timeout from a dial to the member's welcome; meeting points take longer
 ANSWER_TIMEOUT_S = 3.0
 ASK_EVERY_S = 0.3  # interval between requests for the member list while a command spreads
-CONCURRENT_DIALS_MAX = (
-    4  # concurrent dials to members that have not confirmed a command; each also reports on its neighbours
-)
+# Limit on concurrent dials to members that have not confirmed a command. Each of them also reports on its neighbours.
+CONCURRENT_DIALS_MAX = 4
 # Timeout for collecting versions and names. A member behind a firewall must not delay `gossip status` for long.
 NAMES_TIMEOUT_S = 1.5
 # Limits on the members dialed to collect names, concurrently and in total. Each member reports the names of about eight
@@ -110,8 +109,8 @@ class SwarmClient:
         self._dialed: set[bytes] = set()  # members that were dialed for a lasting link
         self._swarm_id = swarm
         self._key = b""  # the secret swarm key, once a member has admitted us
-        self._command: Command | None = None  # is sent over every new link
-        self._new_key: SwarmKey | None = None  # is sent over new links to `_new_key_recipients`
+        self._command: Command | None = None  # the latest command, which is sent over every new link
+        self._new_key: SwarmKey | None = None  # the swarm key after a ban; sent over new links to `_new_key_recipients`
         # Only members from before the ban get the new key, since later arrivals may have joined with the revoked key.
         self._new_key_recipients: list[bytes] = []
         self._transport = ZmqTransport(KeyPair.new(), Ledger())
@@ -279,8 +278,8 @@ class SwarmClient:
         ):
             self._dialed_for_names.add(key)
             self._name_dials.add(key)
-            has_several = "," in record.update.address
-            self._dials.dial(key, record.update.address, NAMES_TIMEOUT_S if has_several else DIAL_TIMEOUT_S)
+            has_several_addresses = "," in record.update.address
+            self._dials.dial(key, record.update.address, NAMES_TIMEOUT_S if has_several_addresses else DIAL_TIMEOUT_S)
 
     def _on_welcome(self, peer: bytes) -> None:
         """Learn the experiment and the owner's public key from the member's welcome. Raises NetworkError."""

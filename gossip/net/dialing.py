@@ -33,7 +33,8 @@ from gossip.protocol.interface.wire_events import (
     WireEvent,
 )
 
-# The stages that a dial goes through, in order, each with the error message for a dial that fails there.
+# The stages that a dial goes through, in order: TCP connect, CURVE handshake, and waiting for the welcome. Each stage
+# is named by the error code of a dial that fails there, and maps to the error message.
 _FAILURES = {
     "UNREACHABLE": "nothing answers there; is that node running, and its port open to us?",
     "NO_HANDSHAKE": "the connection ends during the handshake: that node has stopped and something else has its port, "
@@ -63,7 +64,7 @@ class AddressProbe(Attempts):
         self.address = address
         self._final_deadline = now + DIAL_TIMEOUT_S
         self.deadline = self._final_deadline  # when the attempt at the current IP address times out
-        self._code = "UNREACHABLE"  # the result if nothing more happens
+        self._code = "UNREACHABLE"  # the error code to report if the probe gets no further
         self._lookup = None if isinstance(target, ConnectPlan) else target
         if isinstance(target, ConnectPlan):
             self.deadline = now + PUNCH_S if target.route is Route.PUNCHED else self._final_deadline
@@ -277,7 +278,7 @@ class DialedLink(Attempts):
         except PeerError as error:
             return self._fail(error.code, str(error))
         if isinstance(reply, HelloRefusal):
-            return self._fail(reply.code, self._reason(reply))
+            return self._fail(reply.code, self._refusal_message(reply))
         if refusal := rule_refusal(self._context.greeting, reply.greeting):
             return self._fail(refusal.code, refusal.reason)
         self.is_up = True
@@ -295,7 +296,7 @@ class DialedLink(Attempts):
             observed_address=observed_address,
         )
 
-    def _reason(self, refusal: HelloRefusal) -> str:
+    def _refusal_message(self, refusal: HelloRefusal) -> str:
         """Return the message to show the user for a refusal.
 
         A member creates a fresh permit for each dial. If the peer considers it expired, their clocks differ.

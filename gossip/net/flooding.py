@@ -63,8 +63,8 @@ class _LeakyBuckets:
         return self._level(sender, now) > self._seconds_max
 
     def _level(self, sender: Hashable, now: float) -> float:
-        seconds, since = self._levels.get(sender, (0.0, now))
-        return max(0.0, seconds - (now - since) * self._drain_rate)
+        seconds, updated_at = self._levels.get(sender, (0.0, now))
+        return max(0.0, seconds - (now - updated_at) * self._drain_rate)
 
 
 @dataclass(slots=True)
@@ -127,15 +127,17 @@ class FloodGuard:
 
     def peers_to_cut_off(self, now: float) -> list[PeerCutOff]:
         """Apply the charges since the last call, and return the peers to disconnect."""
-        verdicts = []
+        cut_off_events = []
         for peer, charges in self._charges.items():
             if peer in self._network_by_key:
                 self._addresses.add(self._network_by_key[peer], charges.seconds, now)
             self._keys.add(peer, charges.seconds + charges.links * KEY_LINK_COST_S, now)
             if self._keys.is_over_limit(peer, now) and not self.blocked_seconds_left(peer, now):
-                verdicts.append(PeerCutOff(peer, f"it floods this node: {charges.cause}", self._block_key(peer, now)))
+                cut_off_events.append(
+                    PeerCutOff(peer, f"it floods this node: {charges.cause}", self._block_key(peer, now))
+                )
         self._charges.clear()
-        return verdicts
+        return cut_off_events
 
     def may_enter(self, peer: bytes, host: str, now: float) -> bool:
         """Record a connection from the IP address `host`, authenticated as `peer`.

@@ -107,6 +107,7 @@ class Incoming:
         )
 
     def _replace(self, peer: bytes, newer: Acceptor, now: float) -> Iterator[WireEvent]:
+        """Close the peer's links at all acceptors except `newer`, which has just admitted it."""
         for older in self._acceptors():
             if older is not newer and older.is_up(peer):
                 older.hang_up(peer, now, LINGER_S)

@@ -92,6 +92,7 @@ class _Seed:
 
     @property
     def has_answered(self) -> bool:
+        """Whether the seed has refused us permanently, or each of its addresses has failed at least once."""
         return self.is_final or len(self.refusals) == len(self.addresses)
 
     @property

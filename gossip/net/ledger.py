@@ -13,7 +13,8 @@ from typing import Literal, NamedTuple
 
 Direction = Literal["sent", "received"]
 
-# A CURVE MESSAGE is its name with length (8), nonce (8), authenticator (16), flags (1), then the frame itself.
+# The bytes that a CURVE MESSAGE command puts before a frame: the command's name with its length (8), the nonce (8), the
+# authenticator (16) and flags (1).
 CURVE_OVERHEAD_BYTES = 33
 # A frame's header is flags + length: the length takes 1 byte up to 255, else 8.
 SHORT_FRAME_BYTES_MAX = 255

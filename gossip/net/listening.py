@@ -53,7 +53,7 @@ class Listener(Acceptor):
     def check_timers(self, now: float) -> Iterator[WireEvent]:
         blocked_networks = self._context.guard.blocked_networks(now)
         if blocked_networks != self._ignored_networks:
-            self._ignore(blocked_networks)
+            self._set_packet_filter(blocked_networks)
         yield from super().check_timers(now)
 
     def _bind(self, endpoint: str) -> tuple[str, int]:
@@ -66,7 +66,7 @@ class Listener(Acceptor):
         host, _, port = self.socket.getsockopt_string(zmq.LAST_ENDPOINT).removeprefix("tcp://").rpartition(":")
         return host, int(port)
 
-    def _ignore(self, networks: list[str]) -> None:
+    def _set_packet_filter(self, networks: list[str]) -> None:
         self._ignored_networks = networks
         # if the filter cannot be set, `_on_accepted` closes each connection instead
         with contextlib.suppress(OSError), tcp.borrow_socket(self._listening_fd) as sock:

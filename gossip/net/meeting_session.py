@@ -137,21 +137,22 @@ class MeetingSession:
         self._keys = keys
         self._source_port = source_port
         self._wake = wake
-        self._registers = registers
+        self._should_register = registers
         self._events: collections.deque[MeetingEvent] = collections.deque(maxlen=_EVENTS_MAX)
         self._lock = threading.RLock()  # guards `_is_closed` and `_events`
-        self._is_closed = self._is_lost = False
+        self._is_closed = self._has_reported_outage = False
         self._request_ids = itertools.count(1)
         self._pending_requests: dict[int, _Request] = {}
         self._tokens: dict[str, bytes] = {}  # the peer of each introduction for which no relay is offered yet
         self._incoming_call_limit = RateLimiter(DEFAULTS.calls_by_callee, time.perf_counter())
         self._last_request_at = 0.0
-        self._writer: asyncio.StreamWriter | None = None  # once the point has greeted us
-        self._proof = b""  # for the latest connection; empty if the point has not greeted us on it
+        self._writer: asyncio.StreamWriter | None = None  # set once the point has answered our hello
+        # Our proof of key ownership for the latest connection; empty until the point has answered our hello on it.
+        self._proof = b""
         self._observed_address = self._proxy = ""
-        self._is_needed = asyncio.Event()
-        self._is_looked_up = asyncio.Event()
-        self._resolver = NameLookup(lambda: self._post(self._is_looked_up.set))
+        self._connection_needed = asyncio.Event()
+        self._lookup_finished = asyncio.Event()
+        self._resolver = NameLookup(lambda: self._post(self._lookup_finished.set))
         self._loop = asyncio.SelectorEventLoop()
         self._task = self._loop.create_task(self._stay_connected())
         self._thread = threading.Thread(target=self._run, name="meeting", daemon=True)
@@ -180,7 +181,7 @@ class MeetingSession:
         return events
 
     def close(self) -> None:
-        """Ends the connection and the thread. `wake` is not called afterwards."""
+        """End the connection and the thread. `wake` is not called afterwards."""
         with self._lock:
             self._post(self._task.cancel)
             self._is_closed = True
@@ -210,9 +211,9 @@ class MeetingSession:
             self._writer.write(frames.encode(frame))
 
     def _register(self) -> None:
-        if not self._registers:
-            self._registers = True
-            self._is_needed.set()
+        if not self._should_register:
+            self._should_register = True
+            self._connection_needed.set()
             if self._writer:
                 self._send(frames.Register(self._keys.public, self._proof))
 
@@ -225,42 +226,42 @@ class MeetingSession:
         self._last_request_at = time.perf_counter()
         reason = f"the meeting point {self.point} does not answer"
         self._loop.call_later(CALL_TIMEOUT_S, self._fail, frame.number, "UNREACHABLE", reason)
-        self._is_needed.set()
+        self._connection_needed.set()
         self._send(frame)
 
-    def _fail(self, number: int, code: str, reason: str) -> None:
-        if request := self._pending_requests.pop(number, None):
+    def _fail(self, request_id: int, code: str, reason: str) -> None:
+        if request := self._pending_requests.pop(request_id, None):
             self._report(CallFailed(request.peer, code, reason))
 
     async def _stay_connected(self) -> None:
         retry_s = RETRY_FIRST_S
         while True:
-            while not (self._registers or self._pending_requests):
-                self._is_needed.clear()
-                await self._is_needed.wait()
+            while not (self._should_register or self._pending_requests):
+                self._connection_needed.clear()
+                await self._connection_needed.wait()
             began_at = time.perf_counter()
             reason = await self._connect_and_serve()
-            if not reason or (self._proof and not self._registers and not self._pending_requests):
+            if not reason or (self._proof and not self._should_register and not self._pending_requests):
                 continue
             if time.perf_counter() - began_at > RETRY_MAX_S and self._proof:
                 retry_s = RETRY_FIRST_S
             self._on_lost(reason)
-            self._is_needed.clear()
+            self._connection_needed.clear()
             with contextlib.suppress(TimeoutError):  # a new call ends the backoff early
                 async with asyncio.timeout(retry_s * random.uniform(0.5, 1.0)):  # jitter spreads out the reconnections
-                    await self._is_needed.wait()
+                    await self._connection_needed.wait()
             retry_s = min(2 * retry_s, RETRY_MAX_S)
 
     def _on_lost(self, reason: str) -> None:
-        if not self._is_lost:
-            self._is_lost = True
+        if not self._has_reported_outage:
+            self._has_reported_outage = True
             self._report(Lost(reason))
         # Fail the pending requests only if this connection never got an answer. A server that did answer may just be
         # restarting, so the requests are kept and resent on the next connection.
         if not self._proof:
             code = "NO_NETWORK" if reason in _LOCAL_ERRORS.values() else "UNREACHABLE"
-            for number in list(self._pending_requests):
-                self._fail(number, code, f"the meeting point {self.point} cannot be reached: {reason}")
+            for request_id in list(self._pending_requests):
+                self._fail(request_id, code, f"the meeting point {self.point} cannot be reached: {reason}")
 
     async def _connect_and_serve(self) -> str:
         """Connect and handle frames. Return why the connection failed or ended; "" if it was no longer needed."""
@@ -289,8 +290,8 @@ class MeetingSession:
         """Return a connection to the first of the point's IP addresses that answers. Raises OSError or NetworkError."""
         lookup = self._resolver.look_up(self.point)
         while not lookup.done():
-            await self._is_looked_up.wait()
-            self._is_looked_up.clear()
+            await self._lookup_finished.wait()
+            self._lookup_finished.clear()
         if lookup.exception() and not outgoing_address():
             raise NetworkError(_NO_ROUTE)
         failure: Exception = NetworkError("its name has no address")
@@ -311,26 +312,28 @@ class MeetingSession:
         """
         parser = frames.Parser()
         writer.write(frames.encode(frames.Hello()))
-        is_answer_due = True
+        is_awaiting_answer = True
         sent_at = time.perf_counter()
         while (
-            self._registers or self._pending_requests or time.perf_counter() < self._last_request_at + IDLE_DISCONNECT_S
+            self._should_register
+            or self._pending_requests
+            or time.perf_counter() < self._last_request_at + IDLE_DISCONNECT_S
         ):
-            remaining_s = sent_at + (ANSWER_TIMEOUT_S if is_answer_due else KEEP_ALIVE_S) - time.perf_counter()
+            remaining_s = sent_at + (ANSWER_TIMEOUT_S if is_awaiting_answer else KEEP_ALIVE_S) - time.perf_counter()
             try:
                 async with asyncio.timeout(remaining_s):
                     data = await reader.read(1_024)
             except TimeoutError:
-                if is_answer_due:
+                if is_awaiting_answer:
                     raise
                 self._send(frames.KeepAlive())
-                is_answer_due = True
+                is_awaiting_answer = True
                 sent_at = time.perf_counter()
                 continue
             if not data:
                 raise NetworkError("it has closed the connection")
             for frame in parser.feed(data):
-                is_answer_due = False
+                is_awaiting_answer = False
                 if self._writer:
                     self._on_frame(frame, writer.get_extra_info("sockname")[1])
                 else:
@@ -342,31 +345,31 @@ class MeetingSession:
         self._proof = prove(self._keys.secret, frame.key)
         self._writer = writer
         self._observed_address = frames.unpack_address(frame.observed_address)
-        if self._registers:
+        if self._should_register:
             self._send(frames.Register(self._keys.public, self._proof))
         else:
-            self._is_lost = False
+            self._has_reported_outage = False
         for request in self._pending_requests.values():
             self._send(request.frame)
 
     def _on_frame(self, frame: frames.Frame, source_port: int) -> None:
         match frame:
-            case frames.Accepted() if self._registers and not self.is_registered:
+            case frames.Accepted() if self._should_register and not self.is_registered:
                 self.is_registered = True
-                self._is_lost = False
+                self._has_reported_outage = False
                 self._report(Registered(self._observed_address))
             case frames.Introduction():
                 self._on_introduction(frame, source_port)
             case frames.RelayOffer(token) if self._tokens.pop(token.hex(), None):
                 self._pending_requests = {
-                    number: request
-                    for number, request in self._pending_requests.items()
-                    if request.frame != frames.RelayRequest(number, token)
+                    request_id: request
+                    for request_id, request in self._pending_requests.items()
+                    if request.frame != frames.RelayRequest(request_id, token)
                 }
                 self._report(RelayOffered(token.hex(), self._proxy))
-            case frames.Refusal(number, code):
+            case frames.Refusal(request_id, code):
                 name, reason = _REFUSALS.get(code, _REFUSALS[frames.BUSY])
-                self._fail(number, name, reason.format(self.point))
+                self._fail(request_id, name, reason.format(self.point))
 
     def _on_introduction(self, frame: frames.Introduction, source_port: int) -> None:
         if request := self._pending_requests.pop(frame.number, None):

@@ -199,8 +199,12 @@ def _attempt(transport: ZmqTransport, key: bytes, address: str) -> Iterator[Find
         yield Finding(name, OK, f"handshake done, welcome{route}")
         return
     code, reason = (verdict.code, verdict.reason) if verdict else ("NO_WELCOME", "no answer")
-    is_unreached = point and code in TRANSIENT_CODES - {NO_NETWORK}
-    fix = f"gossip doctor --meet {point}; on the member's machine: gossip status" if is_unreached else _fix_for(code)
+    has_failed_via_meeting_point = point and code in TRANSIENT_CODES - {NO_NETWORK}
+    fix = (
+        f"gossip doctor --meet {point}; on the member's machine: gossip status"
+        if has_failed_via_meeting_point
+        else _fix_for(code)
+    )
     yield Finding(name, WARN, f"{code}: {reason}", fix)
 
 
@@ -273,18 +277,18 @@ class _MemberCheck:
         """Measure the download speed: request fragments of the member's model one by one, as a joining node does."""
         received_bytes = 0
         seconds = 0.0
-        is_slow = False
+        has_timed_out = False
         for index in range(FRAGMENTS):
             start_time = time.perf_counter()
             answer = self._ask(FragmentRequest(index), lambda m: isinstance(m, int | Refusal), FRAGMENT_TIMEOUT_S)
             if not isinstance(answer, int):
-                is_slow = answer is None
+                has_timed_out = answer is None
                 break
             received_bytes = received_bytes + answer
             seconds = seconds + time.perf_counter() - start_time
             if seconds > DOWNLOAD_S:
                 break
-        if not received_bytes and is_slow:
+        if not received_bytes and has_timed_out:
             description = f"no part of the member's model arrived within {FRAGMENT_TIMEOUT_S:g} s"
             return Finding("download", WARN, description, SLOW_LINK_ADVICE)
         if not received_bytes:

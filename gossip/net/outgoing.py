@@ -76,7 +76,7 @@ class Outgoing:
 
     def dial(self, peer: bytes, address: str, now: float, connect_s: float = DIAL_TIMEOUT_S) -> list[WireEvent]:
         """Start dialing `peer`, unless it is linked or already being dialed."""
-        is_dialed = any(link.peer == peer and not _is_introduced(link) for link in self.links)
+        is_dialed = any(link.peer == peer and not _is_punch_via_member(link) for link in self.links)
         if is_dialed or self._is_up(peer) or self.calls.is_calling(peer):
             return []
         if not parse_meeting_point(address):
@@ -98,7 +98,7 @@ class Outgoing:
         plan = ConnectPlan(Route.PUNCHED, address, self.source.port)
         if not dials:
             return self._accept(Accept(peer, plan, address), now)
-        if self._is_up(peer) or any(link.peer == peer and _is_introduced(link) for link in self.links):
+        if self._is_up(peer) or any(link.peer == peer and _is_punch_via_member(link) for link in self.links):
             return []
         return self._connect(peer, address, plan, now)
 
@@ -187,7 +187,7 @@ class Outgoing:
             return [refusal]
         # Retry with the earlier swarm key. A hole punch cannot be retried here, because another member has to arrange
         # it again; the next punch will use the earlier key.
-        return [refusal] if _is_introduced(link) else self.dial(link.peer, link.address, now)
+        return [refusal] if _is_punch_via_member(link) else self.dial(link.peer, link.address, now)
 
     def _run_action(self, action: CallAction, now: float) -> list[WireEvent]:
         """Carry out the next action of a call at a meeting point."""
@@ -245,8 +245,8 @@ class Outgoing:
         """Raise NetworkError if `peer` is this node or is blocked, or if too many links are open."""
         if peer == self._context.keys.public:
             raise NetworkError("this key is our own")
-        if refused_s := self._context.guard.blocked_seconds_left(peer, now):
-            raise NetworkError(f"it flooded this node, and is refused for another {refused_s:.0f} s")
+        if blocked_s := self._context.guard.blocked_seconds_left(peer, now):
+            raise NetworkError(f"it flooded this node, and is refused for another {blocked_s:.0f} s")
         if len(self.links) + self.calls.count(is_probe=False) >= LINKS_DIALED_MAX:
             raise NetworkError(f"{LINKS_DIALED_MAX} links are open already")
 
@@ -260,7 +260,7 @@ class Outgoing:
             )
 
 
-def _is_introduced(link: DialedLink) -> bool:
+def _is_punch_via_member(link: DialedLink) -> bool:
     """Return whether another member arranged this hole punch.
 
     In that case `link.address` is the punch's target. If a meeting point arranged the punch, `link.address` is the

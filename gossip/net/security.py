@@ -298,7 +298,7 @@ REVOKED = (
 
 @dataclass(frozen=True, slots=True)
 class Admitted:
-    """A hello that verified."""
+    """The result of verifying a valid hello."""
 
     peer: bytes
     address: str
@@ -376,7 +376,10 @@ def encode_refusal(refusal: HelloRefusal) -> bytes:
 
 
 def parse_reply(frame: bytes, peer: bytes) -> Welcome | HelloRefusal:
-    """Parse the answer of `peer` to our hello. Refusals look alike in every protocol version. Raises PeerError."""
+    """Parse the answer of `peer` to our hello. Raises PeerError.
+
+    Refusals have the same format in every protocol version.
+    """
     is_refusal = frame[:4] == _MAGIC and frame[5:6] == _REFUSED and len(frame) <= REPLY_BYTES_MAX
     if is_refusal:
         return _parse_refusal(frame[6:])

@@ -197,8 +197,8 @@ class BacklogGuard:
             return False
         self._next_check_at = now + CHECK_EVERY_S
         received = received_bytes(self.connection)
-        heartbeats = 2 * HEARTBEAT_BYTES * (now - self._last_check_at)
-        self._unread = max(0.0, self._unread + received - self._received - heartbeats)
+        heartbeat_bytes = 2 * HEARTBEAT_BYTES * (now - self._last_check_at)
+        self._unread = max(0.0, self._unread + received - self._received - heartbeat_bytes)
         self._last_check_at = now
         self._received = received
         if self._unread <= (BACKLOG_BYTES_MAX if has_hello else CONTROL_BYTES_MAX):

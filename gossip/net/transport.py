@@ -6,6 +6,7 @@ LinkUp, when the first link opens, and one LinkDown, when the last link closes.
 
 A permit is the expiring credential with which a node authenticates. A meeting point is a rendezvous server for nodes
 behind NAT.
+
 The transport does not interpret frames. Unless a method says otherwise, call it only on the thread that created the
 transport.
 """
@@ -125,7 +126,7 @@ class ZmqTransport:
         )
         self._links_up: Counter[bytes] = Counter()  # the number of open links to each peer
         self._inputs: list[WireEvent] = []
-        self._drops: Counter[tuple[bytes | None, str]] = Counter()
+        self._drops_since_poll: Counter[tuple[bytes | None, str]] = Counter()
         self._watched: dict[int, Callable[[], object]] = {}
         self._callbacks: deque[Callable[[], object]] = deque()
         self._wake_reader, self._wake_writer = socket.socketpair()
@@ -268,10 +269,10 @@ class ZmqTransport:
         self._queue_events(self._outgoing.poll(ready, now))
         if now >= self._next_address_check_at:
             self._check_addresses(now)
-        dropped = [FramesDropped(*source, count) for source, count in self._drops.items()]
+        dropped = [FramesDropped(*source, count) for source, count in self._drops_since_poll.items()]
         inputs = self._inputs + dropped
         self._inputs = []
-        self._drops.clear()
+        self._drops_since_poll.clear()
         return inputs
 
     def wake(self) -> None:
@@ -326,7 +327,7 @@ class ZmqTransport:
                         del self._links_up[peer]
                         self._inputs.append(event)
                 case FramesDropped(peer=source, code=code, count=count):
-                    self._drops[source, code] += count
+                    self._drops_since_poll[source, code] += count
                     self.dropped[code] += count
                 case _:
                     self._inputs.append(event)
@@ -363,5 +364,5 @@ class ZmqTransport:
     def _wait_ms(self, timeout_s: float) -> int:
         if self._inputs:
             return 0
-        until_s = min(self._incoming.next_deadline(), self._outgoing.next_deadline()) - self._clock()
-        return math.ceil(1000 * max(0.0, min(timeout_s, until_s, WAIT_S_MAX)))
+        until_deadline_s = min(self._incoming.next_deadline(), self._outgoing.next_deadline()) - self._clock()
+        return math.ceil(1000 * max(0.0, min(timeout_s, until_deadline_s, WAIT_S_MAX)))

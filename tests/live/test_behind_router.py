@@ -48,7 +48,7 @@ class FakeNetwork:
     refusal: str = ""  # the error with which the router refuses a mapping
     problem: str = ""  # the error that registering at the meeting points reports
     protocol: str = "PCP"
-    mapped: str = ""
+    mapped: str = ""  # the external address that the transport has been given
     open_ports: list[int] = field(default_factory=list)
     points: list[str] = field(default_factory=list)
     messages: list[str] = field(default_factory=list)

@@ -143,7 +143,7 @@ def test_new_ticket_overrides_stored_member_address(tmp_path: Path) -> None:
     node_folder.release()
 
 
-def test_running_run_of_same_experiment_is_reported(tmp_path: Path) -> None:
+def test_claim_reports_active_folder_of_same_experiment(tmp_path: Path) -> None:
     """Starting a second swarm for the same experiment is usually a mistake."""
     run = RunFolder.create(EXPERIMENT, tmp_path / "run")
     write_node_files(run, KeyPair.new())

@@ -109,11 +109,8 @@ def test_member_is_resolved_by_display_name(member_names: MemberNames) -> None:
         ("Anna", make_names({N1: "Anna", N2: "Anna"}), f"2 members have this name .*{N1}.*{N2}"),
         ("Anna", make_names({N1: "Anna", N2: "\u0410nna"}), "2 members"),  # with a Cyrillic A
         ("Anna", make_names({N1: "Anna", N2: "anna "}), "2 members"),
-        (
-            "Anna",
-            make_names({N0: "", N1: "Anna", N2: ""}, {N0: {DEPARTED: "Anna"}}),
-            "2 members",
-        ),  # the impostor has left
+        # The other member with this name has left.
+        ("Anna", make_names({N0: "", N1: "Anna", N2: ""}, {N0: {DEPARTED: "Anna"}}), "2 members"),
         ("n1", make_names({N2: "n1"}), "2 members"),
         (N1[:8], make_names({N2: N1[:8]}), f"2 members .*{N1}"),
         ("Anna", make_names({N0: "", N2: ""}, {N2: {N1: "Anna"}}), "only through other members.*a1a1b1b1"),

@@ -54,7 +54,7 @@ def swarm(rule: Rule | None) -> Iterator[Ticket]:
 @pytest.mark.parametrize("older_end", ["accepting", "dialing"])
 @pytest.mark.parametrize("rule", [Rule(name="mine"), Rule(codec=Float32())])
 def test_rule_mismatch_error_names_both_rules(rule: Rule, older_end: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Version 0.4.0 does not compare rules, so the check must work even if only one side of the link makes it."""
+    """Version 0.4.0 does not compare rules, so the check must work even if only one side of the link runs it."""
     monkeypatch.setattr(f"gossip.net.{older_end}.rule_refusal", lambda *greetings: None)
     expected_error = (
         f"BAD_RULE.*'{rule.name}' with codec '{rule.codec.name}'.*swarm has rule 'gossip' with codec 'lattice'; ask"
@@ -83,7 +83,7 @@ def test_restart_with_different_rule_raises(tmp_path: Path, monkeypatch: pytest.
             LoopMember(model(Weights()), options(tmp_path / "b", resume_from=saved_state), 0, "numbers")
 
 
-def test_greeting_omits_default_names_and_fits_longest() -> None:
+def test_greeting_omits_default_rule_names_and_longest_names_fit_routing_id() -> None:
     assert wire.encode_greeting(msg.Greeting(7, "0.4.0", "Anna")) == msgpack.packb([7, "0.4.0", "Anna"])
     a, b = (
         msg.Greeting(2**64 - 1, "1" * msg.VERSION_CHARS_MAX, "\U0001f600" * msg.NAME_CHARS_MAX, name, name)

@@ -1,4 +1,8 @@
-"""Tests the reports of `gossip status`, for live swarms and for runs that have ended."""
+"""Tests the reports of `gossip status`, for live swarms and for runs that have ended.
+
+In a report, "heard_s" is the age of a member's status in seconds, and "cut_off_from" is the number of members that it
+has lost contact with.
+"""
 
 from __future__ import annotations
 

@@ -45,12 +45,12 @@ class FakeMainLoop:
         self.inbox: queue.SimpleQueue[ev.Input] = queue.SimpleQueue()
         self.wakes = 0
         self._delivered: queue.SimpleQueue[ev.Input] = queue.SimpleQueue()
-        self._waking = threading.Lock()
+        self._wake_mutex = threading.Lock()
         stages = EffectStages(trainer)
         self.workers = LiveWorkers(trainer, stages, every_steps, self._delivered.put, self._wake, step_s_min)
 
     def _wake(self) -> None:
-        with self._waking:
+        with self._wake_mutex:
             self.wakes += 1
             for event in drain(self._delivered):
                 self.inbox.put(event)
@@ -195,22 +195,22 @@ def test_exchange_does_not_wait_for_the_end_of_a_long_step(monkeypatch: pytest.M
     """With 125 million parameters a step takes 0.2 s. Offer, answer and apply would each wait for one such step."""
     trainer = make_trainer()
     loop = FakeMainLoop(trainer)
-    has_begun, job_submitted, may_end = threading.Event(), threading.Event(), threading.Event()
+    step_has_begun, job_submitted, step_may_end = threading.Event(), threading.Event(), threading.Event()
 
     def long_step() -> float:
-        has_begun.set()
+        step_has_begun.set()
         job_submitted.wait(TIMEOUT_S)
         trainer.serve_exchanges()
-        may_end.wait(TIMEOUT_S)
+        step_may_end.wait(TIMEOUT_S)
         return 1.0
 
     monkeypatch.setattr(trainer, "step", long_step)
     loop.workers.submit(ev.StartTraining(ramp_steps=0))
-    has_begun.wait(TIMEOUT_S)
+    step_has_begun.wait(TIMEOUT_S)
     loop.workers.submit(ev.PickBlocks(exchange_id=7, fraction=0.25, skip_in_flight=False))
     job_submitted.set()
     assert loop.wait_for(ev.OfferReady).exchange_id == 7
-    may_end.set()
+    step_may_end.set()
     loop.workers.submit(ev.StopTraining())
     loop.workers.submit(ev.PickBlocks(exchange_id=8, fraction=0.25, skip_in_flight=False))
     assert loop.wait_for(ev.OfferReady).exchange_id == 8

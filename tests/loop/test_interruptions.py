@@ -23,9 +23,9 @@ from tests.loop.numbers import Weights, model
 @pytest.fixture(autouse=True)
 def ctrl_c_raises() -> Iterator[None]:
     """Restore the default SIGINT handler, because a process started in the background ignores the signal."""
-    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    previous_handler = signal.signal(signal.SIGINT, signal.default_int_handler)
     yield
-    signal.signal(signal.SIGINT, before)
+    signal.signal(signal.SIGINT, previous_handler)
 
 
 @pytest.mark.parametrize(("presses", "expected"), [(1, "begun done next"), (2, "begun begun done next")])

@@ -174,11 +174,11 @@ def test_killed_member_resumes_with_its_key_and_steps(tmp_path: Path) -> None:
 
     restarted_weights = Weights(start=0.0)
     restarted_weights.w[:] = checkpoint  # from the user's own checkpoint
-    past = read_saved_member(tmp_path / "member")
-    rejoined = LoopMember(model(restarted_weights), options(tmp_path / "b", resume_from=past), 0, "numbers")
+    saved_member = read_saved_member(tmp_path / "member")
+    rejoined = LoopMember(model(restarted_weights), options(tmp_path / "b", resume_from=saved_member), 0, "numbers")
     assert rejoined.key == second.key and rejoined._trainer.steps >= 40
     assert rejoined._trainer.policy.trust.distrusted == {b"bad"}
-    assert rejoined.saved().port == past.port > 0, "the old port is reused"
+    assert rejoined.saved().port == saved_member.port > 0, "the old port is reused"
     assert np.abs(restarted_weights.w - checkpoint).max() < 0.5, "the checkpoint's weights are kept"
     for _ in range(600):
         if first.members == 2:
@@ -421,13 +421,13 @@ def test_member_with_stale_checkpoint_downloads_swarm_model(tmp_path: Path) -> N
     weights = Weights(start=5.0)
     first = LoopMember(model(weights), options(tmp_path / "a"), 4_000, "numbers")
     second = LoopMember(model(Weights()), options(tmp_path / "b", first.ticket), 0, "numbers")
-    past = second.saved()
+    saved_member = second.saved()
     second._node.stop("as if killed")
     thread = train_in_thread(first, weights, 5.0)
     while first.progress < 0.1:
         time.sleep(0.01)
     restarted_weights = Weights(start=-100.0)
-    rejoined = LoopMember(model(restarted_weights), options(tmp_path / "b", resume_from=past), 0, "numbers")
+    rejoined = LoopMember(model(restarted_weights), options(tmp_path / "b", resume_from=saved_member), 0, "numbers")
     for _ in range(2_000):
         if np.abs(restarted_weights.w - 5.0).max() < 0.5:
             break
@@ -588,10 +588,10 @@ def test_ban_revokes_old_tickets(tmp_path: Path) -> None:
     """After a ban, `ticket` returns a new valid ticket, and joining with the old ticket reports the revocation."""
     weights = [Weights(start=float(number)) for number in range(3)]
     first = LoopMember(model(weights[0]), options(tmp_path / "a"), 10**9, "numbers")
-    old = first.ticket
-    bad = LoopMember(model(weights[1]), options(tmp_path / "b", old), 0, "numbers")
+    old_ticket = first.ticket
+    banned_member = LoopMember(model(weights[1]), options(tmp_path / "b", old_ticket), 0, "numbers")
     with first:
-        thread = train_in_thread(bad, weights[1], 2.0)
+        thread = train_in_thread(banned_member, weights[1], 2.0)
         with gossip.connect(tmp_path / "a") as swarm:
             result = swarm.ban(str(read_swarm_file(tmp_path / "b").key))
             assert not result.missing and swarm.status()["swarm"]["members"] == 1
@@ -601,10 +601,10 @@ def test_ban_revokes_old_tickets(tmp_path: Path) -> None:
         assert not thread.is_alive(), "the banned member has stopped"
         wait_until(lambda: parse_ticket(first.ticket).has_later_key)
         with pytest.raises(GossipError, match="TICKET_REVOKED"):
-            LoopMember(model(weights[2]), options(tmp_path / "c", old), 0, "numbers")
+            LoopMember(model(weights[2]), options(tmp_path / "c", old_ticket), 0, "numbers")
         for number, ticket in enumerate((first.ticket, result.ticket)):
-            with LoopMember(model(weights[2]), options(tmp_path / f"new{number}", ticket), 0, "numbers") as late:
-                assert parse_ticket(late.ticket).swarm_id == parse_ticket(old).swarm_id
+            with LoopMember(model(weights[2]), options(tmp_path / f"new{number}", ticket), 0, "numbers") as joiner:
+                assert parse_ticket(joiner.ticket).swarm_id == parse_ticket(old_ticket).swarm_id
 
 
 def wait_until(condition: Callable[[], bool], within_s: float = 120.0) -> None:
@@ -647,12 +647,12 @@ def test_rule_update_reaches_small_model_immediately_and_medium_model_at_next_sy
 
     class Clipping(Rule):
         def step(self, state: State, x: Any, steps: int) -> None:
-            counted.append(steps)
+            rule_step_counts.append(steps)
             x.clip(max=1.0, out=x)
 
     monkeypatch.setattr(limits, "SMALL_MAX", small_max)
     weights = Weights()
-    counted = []
+    rule_step_counts = []
     loop = stepping_loop(weights, Clipping())
     weights.w += 5.0
     loop.sync.count()
@@ -660,7 +660,7 @@ def test_rule_update_reaches_small_model_immediately_and_medium_model_at_next_sy
         loop.sync.on_step()
         loop.poll()
         assert (weights.w == value).all()
-    assert counted == [2, 1]
+    assert rule_step_counts == [2, 1]
 
 
 def test_sync_budget_starts_high_then_follows_heterogeneity() -> None:

@@ -41,7 +41,7 @@ def test_sync_applies_each_change_exactly_once(seed: int, delay: int) -> None:
     assert not mirror.copy[weights.size :].any()
 
 
-def test_sync_some_stops_when_time_is_up() -> None:
+def test_sync_buckets_stops_when_time_is_up() -> None:
     """Each call still makes some progress, so the sync ends however slow a bucket is."""
     weights = Weights(bucket=100)
     mirror = Mirror(weights, 768)

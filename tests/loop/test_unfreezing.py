@@ -59,7 +59,10 @@ def step_until(condition: Callable[[], bool], *loop_members: LoopMember) -> None
 def test_members_reconnect_after_unfreezing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, listen: str, unfreezing: tuple[int, ...]
 ) -> None:
-    """Covers both members unfreezing in the same step, and a member that only dials out, as behind NAT."""
+    """Covers both members unfreezing in the same step, and a member that only dials out, as behind NAT.
+
+    `unfreezing` holds the indices of the members that unfreeze their parameters.
+    """
     monkeypatch.setattr(isolation, "GRACE_S", 0.0)  # report lost connections without delay, as after a slow restart
     networks = (Network(), Network())
     notices = []

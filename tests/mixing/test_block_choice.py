@@ -22,7 +22,7 @@ from gossip.mixing.replica import Replica
 STATISTICS = [(slice(3 * BLOCK, 3 * BLOCK + 8), slice(3 * BLOCK + 8, 3 * BLOCK + 16))]
 
 
-def by_block(*values: float) -> np.ndarray:
+def vector_of_blocks(*values: float) -> np.ndarray:
     """Return a vector with one block for each value, filled with that value."""
     return np.float32(values).repeat(BLOCK)
 
@@ -34,19 +34,19 @@ def offered_block(replica: Replica, movement: np.ndarray) -> int:
 
 
 def test_sgd_prefers_a_block_with_large_gradients() -> None:
-    replica = Replica(ArrayStore(by_block(1, 1, 1, 1), ExternalOptimizerState(by_block(1, 5, 1, 1))))
-    assert offered_block(replica, by_block(0.3, 0.2, 0.1, 0.1)) == 1
+    replica = Replica(ArrayStore(vector_of_blocks(1, 1, 1, 1), ExternalOptimizerState(vector_of_blocks(1, 5, 1, 1))))
+    assert offered_block(replica, vector_of_blocks(0.3, 0.2, 0.1, 0.1)) == 1
 
 
 def test_offer_prefers_trained_blocks_to_running_statistics() -> None:
-    replica = Replica(ArrayStore(by_block(1, 1, 1, 1), running_variances=STATISTICS))
-    assert offered_block(replica, by_block(0.1, 0.2, 0.1, 1.0)) == 1
+    replica = Replica(ArrayStore(vector_of_blocks(1, 1, 1, 1), running_variances=STATISTICS))
+    assert offered_block(replica, vector_of_blocks(0.1, 0.2, 0.1, 1.0)) == 1
 
 
 def test_running_statistics_come_first_in_the_final_averaging() -> None:
-    replica = Replica(ArrayStore(by_block(1, 1, 1, 1), running_variances=STATISTICS))
+    replica = Replica(ArrayStore(vector_of_blocks(1, 1, 1, 1), running_variances=STATISTICS))
     replica.policy.on_pause()
-    assert offered_block(replica, by_block(0.1, 0.2, 0.1, 0.01)) == 3
+    assert offered_block(replica, vector_of_blocks(0.1, 0.2, 0.1, 0.01)) == 3
 
 
 @pytest.mark.parametrize(

@@ -29,14 +29,16 @@ def restore_blocks(symbols: np.ndarray, own_values: np.ndarray, bits: int) -> tu
     Both arrays are [blocks, BLOCK], in lattice steps.
     """
     count = len(symbols)
-    highest = 2 ** (bits - 1)
+    top_bit_value = 2 ** (bits - 1)
     parities = np.empty(count, np.uint32)
-    received = symbols.ravel() % np.uint8(highest)
+    received = symbols.ravel() % np.uint8(top_bit_value)
     checks = np.zeros(count, np.uint16)
     syndromes.compute(symbols.ravel(), bits, parities, checks)
     rows = np.arange(count, dtype=np.int32)
     codes = np.full(count, CODE_OF_ONE, np.uint8)
-    syndromes.restore((own_values / highest).astype(np.float32).ravel(), rows, bits, codes, parities, checks, received)
+    syndromes.restore(
+        (own_values / top_bit_value).astype(np.float32).ravel(), rows, bits, codes, parities, checks, received
+    )
     return (received.reshape(symbols.shape) == symbols).all(1), checks == 0
 
 
@@ -64,7 +66,8 @@ def test_a_block_that_cannot_be_corrected_fails_its_check() -> None:
 def run_exchanges(members: tuple[Member, Member], **options: object) -> tuple[int, float]:
     """Run 15 steps, each followed by an exchange.
 
-    Returns the bytes of the last exchange, and the fraction of the squared distance between the models that it left.
+    Returns the size of the last exchange in bytes, and the ratio of the models' squared distance after it to that
+    before it.
     """
     i, j = members
     for _ in range(15):

@@ -77,10 +77,10 @@ def test_swarm_converges_to_the_optimum_of_all_data(
     history = swarm.train(800, every, fraction, rate=0.1)
     optima_spread = float(np.sqrt(np.mean((swarm.optima - swarm.optima.mean(0)) ** 2)))
     second_half = history[len(history) // 2 :]
-    failed = sum(s.failed for s in second_half) / sum(s.blocks for s in second_half)
+    failed_share = sum(s.failed for s in second_half) / sum(s.blocks for s in second_half)
     assert swarm.distance() < 0.04 * optima_spread
     assert swarm.error() < 0.1 * optima_spread
-    assert failed < 0.15
+    assert failed_share < 0.15
 
 
 def test_swarm_converges_when_every_fifth_answer_is_lost() -> None:

@@ -66,7 +66,7 @@ def test_newcomer_to_a_converged_swarm_is_accepted(outliers: Outliers) -> None:
     assert accepts(outliers, b"newcomer", 1)
 
 
-def test_rounding_error_of_a_download_makes_no_outlier(outliers: Outliers) -> None:
+def test_rounding_error_of_a_download_does_not_make_a_peer_an_outlier(outliers: Outliers) -> None:
     assert all(run_rounds(outliers, healthy=1e-4, other=7e-3, norm=1))
 
 
@@ -116,7 +116,7 @@ def test_reported_peer_stays_ignored_while_its_learning_rate_is_too_high(outlier
     assert run_rounds(outliers, healthy=1, other=4)[-1]
 
 
-def test_many_new_peers_neither_shift_the_median_nor_fill_the_memory(outliers: Outliers) -> None:
+def test_many_new_peers_neither_shift_the_median_nor_exceed_the_record_limit(outliers: Outliers) -> None:
     for number in range(2 * PEERS_MAX):
         assert all(accepts(outliers, bytes([key]), 1) for key in range(7))
         assert not accepts(outliers, number.to_bytes(4), 50)

@@ -51,7 +51,10 @@ def receive(trainer: Trainer, peer: bytes, distance: float) -> float:
 
 
 def restarted(trainer: Trainer, change=lambda counters: None, **options: bool) -> Trainer:
-    """Return a new trainer restored from this one's state, after passing its counters through JSON."""
+    """Return a new trainer restored from this one's state, after passing its counters through JSON.
+
+    `change` may modify the counters in place before they are restored.
+    """
     state = trainer.state()
     restored = make_trainer(**options)
     counters = json.loads(json.dumps(state.counters, allow_nan=False))

@@ -413,8 +413,8 @@ def test_lost_block_is_replaced_in_the_next_exchange(new_store: NewStore) -> Non
 def test_lost_block_is_replaced_when_offers_hold_a_part_of_the_model(new_store: NewStore) -> None:
     """In a partial offer, the block's position in the message differs from its index in the model."""
     subject, *others = swarm(new_store)
-    taken = [subject.exchange_with(others[number % 3], 1 / 6).offerer.replaced_blocks for number in range(10)]
-    assert taken.count((DIVERGED_BLOCK,)) == 1
+    replacements = [subject.exchange_with(others[number % 3], 1 / 6).offerer.replaced_blocks for number in range(10)]
+    assert replacements.count((DIVERGED_BLOCK,)) == 1
     assert np.abs(subject.x - others[0].x).max() < 0.02
 
 
@@ -432,7 +432,7 @@ def test_diverged_block_is_detected_although_one_peer_has_the_same_values(new_st
     assert subject.exchange_with(others[0]).offerer.replaced_blocks == (DIVERGED_BLOCK,)
 
 
-def test_peer_that_has_lost_a_block_gives_no_copy(new_store: NewStore) -> None:
+def test_peer_sends_no_copy_of_a_block_that_is_lost_there_too(new_store: NewStore) -> None:
     """If the peer sends no copy, the block is offered normally until three more peers have failed to decode it."""
     subject, other, *rest = swarm(new_store, diverged=2)
     for peer in rest:
@@ -506,7 +506,9 @@ def add_near_peers(member: Member) -> None:
 
 
 @pytest.mark.parametrize("outlier_offers", [True, False])
-def test_outlier_is_ignored_and_still_moves_towards_us(new_store: NewStore, outlier_offers: bool) -> None:
+def test_outlier_is_ignored_and_still_moves_towards_the_healthy_member(
+    new_store: NewStore, outlier_offers: bool
+) -> None:
     outlier, healthy = pair(new_store, seed=2)
     add_near_peers(healthy)
     before = healthy.x.copy()
@@ -516,7 +518,7 @@ def test_outlier_is_ignored_and_still_moves_towards_us(new_store: NewStore, outl
     assert norm(outlier.x - healthy.x) < 0.7 * distance
 
 
-def test_distant_running_statistics_make_no_outlier(new_store: NewStore) -> None:
+def test_distant_running_statistics_do_not_make_a_peer_an_outlier(new_store: NewStore) -> None:
     """With non-IID data, honest members' running statistics are much further apart than their weights."""
     i, j = pair(new_store, seed=3, movement=1e-4)
     add_near_peers(j)
@@ -552,8 +554,8 @@ def test_offerer_that_drops_part_of_an_update_changes_the_sum(new_store: NewStor
     before = total(i, j)
     i_before = i.x.copy()
     assert not i.exchange_with(j).offerer.is_fully_accepted
-    cancels, stays = (np.abs(residual) < 1e-6 for residual in (total(i, j) - before, i.x - i_before))
-    assert (cancels | stays).all() and 0.1 < cancels.mean() < 0.9
+    keeps_sum, is_unchanged = (np.abs(residual) < 1e-6 for residual in (total(i, j) - before, i.x - i_before))
+    assert (keeps_sum | is_unchanged).all() and 0.1 < keeps_sum.mean() < 0.9
     assert i.replica.answers_not_fully_applied == 1
 
 
@@ -619,9 +621,8 @@ def forge_moments(victim: Member, liar: Member, code: int) -> None:
     assert victim.replica.counts.momentum_mixed > 30 * BLOCKS
 
 
-RANDOM_GRADIENT_SCALES = np.exp2(
-    np.random.default_rng(5).uniform(-6, 0, DIM)
-)  # a different gradient scale for each parameter
+# Gradient scales, one for each parameter.
+RANDOM_GRADIENT_SCALES = np.exp2(np.random.default_rng(5).uniform(-6, 0, DIM))
 FIRST_HALF_TINY = np.repeat([1e-4, 1.0], DIM // 2)
 
 
@@ -640,18 +641,18 @@ def test_second_moments_are_averaged_in_groups_and_keep_their_shape_within_each(
 def test_second_moments_of_version_0_5_are_averaged_and_answered_in_its_form(new_store: NewStore) -> None:
     i, j = adam_member(new_store, 1, np.ones(DIM)), adam_member(new_store, 2, FIRST_HALF_TINY)
     mean = j.adam.squares.mean()
-    highest = np.full(BLOCKS * BLOCK_BYTES, 255, np.uint8)
-    all_at_the_mean = Momentum(0, np.full(BLOCKS, 120, np.uint8), highest, highest)
+    all_bits_set = np.full(BLOCKS * BLOCK_BYTES, 255, np.uint8)
+    all_at_the_mean = Momentum(0, np.full(BLOCKS, 120, np.uint8), all_bits_set, all_bits_set)
     answer, stats = j.respond(replace(i.offer(), momentum=all_at_the_mean))
     assert isinstance(answer.momentum, Momentum) and stats.momentum_mixed == BLOCKS
     assert j.adam.squares[: DIM // 2].mean() == pytest.approx(mean / 2, rel=0.1)
 
 
 def test_square_means_convert_to_the_levels_of_version_0_5_and_back() -> None:
-    older = SquareMeans(np.uint8([[120, 112, 104, 96, 119, 110, 10, 0]])).to_legacy_format()
-    assert older.codes.tolist() == [120]
-    assert (older.signs[::4] // 255 + 2 * (older.magnitude_bits[::4] // 255)).tolist() == [3, 2, 1, 0, 3, 2, 0, 0]
-    assert SquareMeans.from_legacy_format(older).codes.tolist() == [[120, 112, 104, 96, 120, 112, 96, 96]]
+    legacy = SquareMeans(np.uint8([[120, 112, 104, 96, 119, 110, 10, 0]])).to_legacy_format()
+    assert legacy.codes.tolist() == [120]
+    assert (legacy.signs[::4] // 255 + 2 * (legacy.magnitude_bits[::4] // 255)).tolist() == [3, 2, 1, 0, 3, 2, 0, 0]
+    assert SquareMeans.from_legacy_format(legacy).codes.tolist() == [[120, 112, 104, 96, 120, 112, 96, 96]]
 
 
 @pytest.mark.parametrize("scale", [1.0, 1e-3])

@@ -12,8 +12,8 @@ from gossip.mixing import selection
 def test_histogram_selection_matches_exact_partitioning(count: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ties, which are common at the end of a run, must still yield exactly `count` indices."""
     scores = np.random.default_rng(1).integers(0, 9, 100).astype(np.float32)
-    partitioned = selection.highest(scores, count)
+    exact_indices = selection.highest(scores, count)
     monkeypatch.setattr(selection, "EXACT_MAX", 5)
-    counted = selection.highest(scores, count)
-    assert counted.size == count and (np.diff(counted) > 0).all()
-    assert np.array_equal(np.sort(scores[counted]), np.sort(scores[partitioned]))
+    histogram_indices = selection.highest(scores, count)
+    assert histogram_indices.size == count and (np.diff(histogram_indices) > 0).all()
+    assert np.array_equal(np.sort(scores[histogram_indices]), np.sort(scores[exact_indices]))

@@ -121,9 +121,9 @@ def test_steadily_harmful_peer_loses_trust(loss: float, reported: set[bytes]) ->
 
 @pytest.mark.parametrize(("statistics", "is_fully_accepted"), [((slice(10, 20),), True), ((), False)])
 def test_running_statistics_do_not_affect_trust(statistics: tuple[slice, ...], is_fully_accepted: bool) -> None:
-    """Running statistics have no true gradient: that entry holds their difference from the batch statistics.
+    """Running statistics have no true gradient: their gradient entries hold running minus batch statistics.
 
-    An honest peer's updates may correlate with it for a long time, which must not count as harm.
+    An honest peer's updates may correlate with these entries for a long time, which must not count as harm.
     """
     model = Quadratic()
     model.trust = make_trust(lambda samples: 1.0, statistics=statistics)
@@ -221,9 +221,9 @@ def test_suspect_peer_gets_a_trial_when_its_update_covers_the_model(blocks: int,
 def test_new_keys_do_not_shift_the_baseline() -> None:
     """An attacker's twenty new keys outnumber seven old peers, but must not make its large updates seem normal."""
     model = Quadratic()
-    old = (*HONEST, b"sixth", b"seventh")
+    old_peers = (*HONEST, b"sixth", b"seventh")
     for _ in range(3):
-        assert all(model.receive(model.update(peer, 0.01)) == 1.0 for peer in old)
+        assert all(model.receive(model.update(peer, 0.01)) == 1.0 for peer in old_peers)
         assert all(model.receive(model.update(bytes([key]), 1.0)) < 0.05 for key in range(20))
 
 

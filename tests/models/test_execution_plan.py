@@ -115,16 +115,16 @@ def test_live_tensors_are_never_overwritten_in_random_models(seed: int) -> None:
     table, sizes = plan(layers, parameter_layout(layers), 32, lambda channels, filters: 4)
     steps = operations(layers, parameter_layout(layers))
     owner = np.full(sizes.values, -1)
-    names = {
-        tensor: name for name, tensor in enumerate({id(t): t for s in steps for t in (s.source, s.output)}.values())
+    tensor_ids = {
+        tensor: index for index, tensor in enumerate({id(t): t for s in steps for t in (s.source, s.output)}.values())
     }
 
     def write(tensor, offset) -> None:
         assert offset + LANES * tensor.features <= sizes.values - LANES * LANES
-        owner[offset : offset + LANES * tensor.features] = names[tensor]
+        owner[offset : offset + LANES * tensor.features] = tensor_ids[tensor]
 
     def holds(tensor, offset) -> bool:
-        return bool((owner[offset : offset + LANES * tensor.features] == names[tensor]).all())
+        return bool((owner[offset : offset + LANES * tensor.features] == tensor_ids[tensor]).all())
 
     write(steps[0].source, table[0]["input_at"])
     for row, step in zip(table, steps, strict=True):
@@ -132,7 +132,7 @@ def test_live_tensors_are_never_overwritten_in_random_models(seed: int) -> None:
         assert step.other is None or holds(step.other, row["other_at"])
         assert row["cache_at"] + 2 * row["parts"] * LANES <= row["output_at"] or not row["parts"]
         write(step.output, row["output_at"])
-    values = owner.copy()
+    owner_after_forward = owner.copy()
     write(steps[-1].output, table[-1]["output_grads_at"])
     for row, step in zip(table[::-1], reversed(steps), strict=True):
         assert not step.learns or holds(step.output, row["output_grads_at"])
@@ -142,8 +142,8 @@ def test_live_tensors_are_never_overwritten_in_random_models(seed: int) -> None:
                 assert holds(step.output, row["output_grads_at"])
                 assert row[f"{prefix}start"] == ZEROS or holds(tensor, offset) or step.other is step.source
                 write(tensor, offset)
-    is_activation = values >= 0
-    assert (owner[is_activation] == values[is_activation]).all(), "gradients have overwritten activations"
+    is_activation = owner_after_forward >= 0
+    assert (owner[is_activation] == owner_after_forward[is_activation]).all(), "gradients have overwritten activations"
 
 
 # -- Memory ------------------------------------------------------------------------------------------------
@@ -174,8 +174,8 @@ def test_workspace_size_matches_documented_formula() -> None:
     layers: tuple[Layer, ...] = resolve_layers(preset_layers("cifar"), (32, 32, 3), 10)
     sizes = plan(layers, parameter_layout(layers), 32, no_winograd)[1]
     tensors = [size(layers[0].input), *(size(layer.output) for layer in layers if layer.kind != "relu")]
-    neighbours = max(a + b for a, b in itertools.pairwise(tensors[1:]))
-    assert sizes.values == LANES * (sum(tensors) + neighbours + LANES)
+    largest_adjacent_pair = max(a + b for a, b in itertools.pairwise(tensors[1:]))
+    assert sizes.values == LANES * (sum(tensors) + largest_adjacent_pair + LANES)
 
 
 def test_oversized_batchnorm_batch_is_refused_before_allocation() -> None:

@@ -39,7 +39,7 @@ def test_feature_of_one_equals_pixel_of_255() -> None:
     assert feature_gradient == pytest.approx(pixel_gradient, abs=1e-5)
 
 
-def test_features_without_columns_go_through_chunks_and_batches_unchanged(tmp_path: Path) -> None:
+def test_non_tabular_features_go_through_chunks_and_batches_unchanged(tmp_path: Path) -> None:
     """Features from a pretrained encoder must survive being written to data files (chunks) and batched.
 
     Flip augmentation must reverse the order of the floats, not the order of their bytes.

@@ -58,16 +58,20 @@ def test_every_preset_round_trips(tmp_path: Path, preset: str) -> None:
 
 def test_format_version_rises_only_for_newer_features(tmp_path: Path) -> None:
     layers = resolve_layers(("dense classes",), (1, 1280, 1), 3)
-    head = layers, CLASSES, (0,), (0.05,), np.ones(1281 * 3, np.float32)
-    backbone_file = pack(*head, dtype="float32", backbone="tiny", backbone_sha256="ab" * 32)
+    classifier_arguments = layers, CLASSES, (0,), (0.05,), np.ones(1281 * 3, np.float32)
+    backbone_file = pack(*classifier_arguments, dtype="float32", backbone="tiny", backbone_sha256="ab" * 32)
     loaded_model = write_and_read(tmp_path / "model", backbone_file)
     assert (loaded_model.backbone, loaded_model.backbone_sha256, loaded_model.shape) == (
         "tiny",
         "ab" * 32,
         (1, 1280, 1),
     )
-    assert b'"gossip-4"' in backbone_file and b'"gossip-3"' in pack(*head, dtype="float32") and b'"gossip-2"' in FILE
-    assert b"backbone" not in FILE + pack(*head, dtype="float32")
+    assert (
+        b'"gossip-4"' in backbone_file
+        and b'"gossip-3"' in pack(*classifier_arguments, dtype="float32")
+        and b'"gossip-2"' in FILE
+    )
+    assert b"backbone" not in FILE + pack(*classifier_arguments, dtype="float32")
 
 
 def test_loaded_model_gives_same_predictions(tmp_path: Path) -> None:
@@ -118,7 +122,7 @@ def test_format_1_is_still_readable(tmp_path: Path) -> None:
     assert loaded_model.layers == LAYERS and loaded_model.x.tobytes() == X.tobytes() and loaded_model.std == (0.2, 1.0)
 
 
-def _set(path: str, value: Any) -> Callable[[dict[str, Any]], None]:
+def _header_setter(path: str, value: Any) -> Callable[[dict[str, Any]], None]:
     def change(header: dict[str, Any]) -> None:
         *parents, last = path.split("/")
         for key in parents:
@@ -130,7 +134,7 @@ def _set(path: str, value: Any) -> Callable[[dict[str, Any]], None]:
 
 def _with_description(**overrides: Any) -> bytes:
     description = json.loads(json.loads(FILE[8 : 8 + struct.unpack_from("<Q", FILE)[0]])["__metadata__"]["model"])
-    return with_changed_header(_set("__metadata__/model", json.dumps(description | overrides)))
+    return with_changed_header(_header_setter("__metadata__/model", json.dumps(description | overrides)))
 
 
 DATA_OFFSET = 8 + struct.unpack_from("<Q", FILE)[0]
@@ -146,23 +150,29 @@ BAD_FILES = {
     "deep header": (struct.pack("<Q", 2 * 10**5) + b'{"a":' + b"[" * 2 * 10**5, "its header is not JSON"),
     "no metadata": (safetensors.numpy.save({"a": X}), "not a model of gossip"),
     "newer": (
-        with_changed_header(_set("__metadata__/format", "gossip-6")),
+        with_changed_header(_header_setter("__metadata__/format", "gossip-6")),
         "written by a newer gossip in format 6.*update gossip",
     ),
-    "strange format": (with_changed_header(_set("__metadata__/format", "gossip-²")), "not a model of gossip"),
+    "strange format": (with_changed_header(_header_setter("__metadata__/format", "gossip-²")), "not a model of gossip"),
     "wrong shape": (
-        with_changed_header(_set("0.conv.weight/shape", [2, 3, 3, 3])),
+        with_changed_header(_header_setter("0.conv.weight/shape", [2, 3, 3, 3])),
         r"0.conv.weight is declared as F32\[2, 3, 3, 3\], its layer needs F32\[2, 3, 3, 2\]",
     ),
-    "wrong dtype": (with_changed_header(_set("0.conv.bias/dtype", "F64")), r"0.conv.bias is declared as F64\[2\]"),
+    "wrong dtype": (
+        with_changed_header(_header_setter("0.conv.bias/dtype", "F64")),
+        r"0.conv.bias is declared as F64\[2\]",
+    ),
     "no entry": (with_changed_header(lambda header: header.pop("0.conv.bias")), "its layers need 0.conv.bias"),
-    "extra tensor": (with_changed_header(_set("9.conv.bias", {})), "'9.conv.bias', which none of its layers has"),
-    "wrong entry": (with_changed_header(_set("0.conv.bias", [])), "0.conv.bias is declared as"),
+    "extra tensor": (
+        with_changed_header(_header_setter("9.conv.bias", {})),
+        "'9.conv.bias', which none of its layers has",
+    ),
+    "wrong entry": (with_changed_header(_header_setter("0.conv.bias", [])), "0.conv.bias is declared as"),
     "wrong offsets": (
-        with_changed_header(_set("0.conv.bias/data_offsets", [0, 2**62])),
+        with_changed_header(_header_setter("0.conv.bias/data_offsets", [0, 2**62])),
         "0.conv.bias is not stored where",
     ),
-    "overlap": (with_changed_header(_set("0.conv.bias/data_offsets", [0, 8])), "overlap or leave gaps"),
+    "overlap": (with_changed_header(_header_setter("0.conv.bias/data_offsets", [0, 8])), "overlap or leave gaps"),
     "larger layers": (
         _with_description(layers=["dense 16000000", "dense classes"], input=[1, 1, 2]),
         "need 0.dense.weight",

@@ -19,7 +19,7 @@ BODY_BYTES_MAX = 128
 TOKEN_BYTES = 16
 NO_ADDRESS = bytes(18)
 # Codes of a Refusal.
-NOT_THERE = 1
+NOT_THERE = 1  # the callee is not registered
 BUSY = 2
 NO_RELAY = 3
 
@@ -92,7 +92,7 @@ class Introduction:
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """The answer to a Call or RelayRequest that fails."""
+    """The answer to a Call or RelayRequest that fails. `number` is that request's id."""
 
     number: int
     code: int
@@ -100,7 +100,7 @@ class Refusal:
 
 @dataclass(frozen=True, slots=True)
 class RelayRequest:
-    """The caller's request for a relay, sent when the direct connection has failed."""
+    """The caller's request for a relay, sent when the direct connection has failed. `number` is the request's id."""
 
     number: int
     token: bytes

@@ -32,9 +32,8 @@ class Limits:
     relays_max: int = 1_000
 
     frames_by_connection: Rate = Rate(per_s=50, burst=200)
-    calls_by_connection: Rate = Rate(
-        per_s=4, burst=32
-    )  # below `calls_by_callee`, so that one caller cannot lock out others
+    # This limit is below `calls_by_callee`, so that one caller cannot lock out others.
+    calls_by_connection: Rate = Rate(per_s=4, burst=32)
     calls_by_address: Rate = Rate(per_s=50, burst=500)
     calls_by_callee: Rate = Rate(per_s=10, burst=64)  # a whole classroom may join with the same ticket
 

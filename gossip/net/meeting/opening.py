@@ -1,9 +1,9 @@
-"""Encodes and parses the opening of a relay connection: a marker and a one-time token.
+"""Encodes and parses the preamble of a relay connection: a marker and a one-time token.
 
-The relay server (the meeting point) removes the opening from the stream, and sends no reply.
+The relay server (the meeting point) removes the preamble from the stream, and sends no reply.
 
 Two writers share the connection: libzmq writes the signature of its wire protocol (ZMTP), and our code writes the
-opening. Either may arrive first. libzmq sends nothing more until the peer answers.
+preamble. Either may arrive first. libzmq sends nothing more until the peer answers.
 
 libzmq's SOCKS5 client could send the token instead, but is not safe with an untrusted proxy: in version 4.3.5, a
 fragmented reply overruns its buffer. This module does no I/O.
@@ -15,7 +15,7 @@ from gossip.errors import PeerError
 from gossip.net.meeting.frames import TOKEN_BYTES
 
 _MARKER = b"\x80gsmt"
-_OPENING_BYTES = len(_MARKER) + TOKEN_BYTES
+_PREAMBLE_BYTES = len(_MARKER) + TOKEN_BYTES
 # The first byte and the length of the ZMTP signature (ZeroMQ RFC 23).
 _SIGNATURE = 0xFF
 _SIGNATURE_BYTES = 10
@@ -49,11 +49,11 @@ class OpeningReader:
 
     def _extract_token(self) -> bytes:
         start = _SIGNATURE_BYTES if self.buffered.startswith(bytes([_SIGNATURE])) else 0
-        opening = self.buffered[start : start + _OPENING_BYTES]
-        if not _MARKER.startswith(opening[: len(_MARKER)]):
+        preamble = self.buffered[start : start + _PREAMBLE_BYTES]
+        if not _MARKER.startswith(preamble[: len(_MARKER)]):
             raise PeerError("MALFORMED", "a relay connection without a token")
-        if len(opening) < _OPENING_BYTES:
+        if len(preamble) < _PREAMBLE_BYTES:
             return b""
-        self.buffered = self.buffered[:start] + self.buffered[start + _OPENING_BYTES :]
+        self.buffered = self.buffered[:start] + self.buffered[start + _PREAMBLE_BYTES :]
         self._has_token = True
-        return opening[len(_MARKER) :]
+        return preamble[len(_MARKER) :]

@@ -55,7 +55,7 @@ class Forwarder:
         self._counters = counters
         rate = limits.relay_bytes_per_s
         self._rate_limiter = RateLimiter(Rate(rate, rate * _BURST_S), time.perf_counter())
-        self._is_sink_full = self._is_too_fast = False
+        self._is_sink_full = self._is_rate_exceeded = False
         # Under a low rate limit, read less at a time, so that the pause after a read does not delay heartbeats.
         self.read_bytes = int(max(256, min(READ_BYTES, rate * _BURST_S)))
         sink.set_write_buffer_limits(READ_BYTES)
@@ -75,19 +75,19 @@ class Forwarder:
             self._counters.relayed_bytes += len(data)
             self._sink.write(data)
             if wait_s := self._rate_limiter.spend(len(data), now):
-                self._set_too_fast(True)
-                asyncio.get_running_loop().call_later(wait_s, self._set_too_fast, False)
+                self._set_rate_exceeded(True)
+                asyncio.get_running_loop().call_later(wait_s, self._set_rate_exceeded, False)
 
     def set_sink_full(self, is_full: bool) -> None:
         self._is_sink_full = is_full
         self._pause_or_resume()
 
-    def _set_too_fast(self, is_too_fast: bool) -> None:
-        self._is_too_fast = is_too_fast
+    def _set_rate_exceeded(self, is_rate_exceeded: bool) -> None:
+        self._is_rate_exceeded = is_rate_exceeded
         self._pause_or_resume()
 
     def _pause_or_resume(self) -> None:
-        if self._is_sink_full or self._is_too_fast:
+        if self._is_sink_full or self._is_rate_exceeded:
             self._source.pause_reading()
         else:
             self._source.resume_reading()

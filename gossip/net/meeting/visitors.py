@@ -181,9 +181,9 @@ class MeetingState:
         for client, token in zip(introduction.clients, introduction.tokens, strict=True):
             client.send(frames.RelayOffer(token))
 
-    def _refuse(self, caller: ClientConnection, number: int, code: int) -> None:
+    def _refuse(self, caller: ClientConnection, request_id: int, code: int) -> None:
         self.counters.over_limit += 1
-        caller.send(frames.Refusal(number, code))
+        caller.send(frames.Refusal(request_id, code))
 
 
 class ClientConnection(asyncio.BufferedProtocol):

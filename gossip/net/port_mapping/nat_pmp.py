@@ -12,11 +12,11 @@ from gossip.net.port_mapping.datagrams import ask
 from gossip.net.port_mapping.interface import Client, Lease, MappingError, require_public
 
 _VERSION = 0
-_ADDRESS = 0
-_MAP_TCP = 2
+_ADDRESS = 0  # the opcode that asks for the router's outside address
+_MAP_TCP = 2  # the opcode that maps a TCP port
 _RESPONSE = 0x80
 _MAP_REQUEST = struct.Struct("!BB2xHHI")  # version, opcode, inside port, outside port, lifetime (section 3.3)
-_HEADER = struct.Struct("!BBH4x")  # of every response: version, opcode, result
+_HEADER = struct.Struct("!BBH4x")  # the start of every response: version, opcode, result
 _HOST = struct.Struct("!I")  # section 3.2
 _MAPPING = struct.Struct("!HHI")  # inside port, outside port, lifetime
 _RESULTS = {  # section 3.5

@@ -15,7 +15,7 @@ _DESCRIPTION = "gossip"  # shown in the router's list of mappings
 _FALLBACK_PORT_COUNT = 4  # random ports to try if the requested port is refused; with UPnP, the client chooses
 # Error codes after which a permanent lease is requested instead of a timed lease. The standard code is 725, but some
 # routers send 402 ("invalid arguments") or 501 ("action failed").
-_MAY_NEED_PERMANENT = ("725", "402", "501")
+_PERMANENT_LEASE_CODES = ("725", "402", "501")
 _CONFLICT = "718"
 
 
@@ -70,9 +70,9 @@ class UpnpClient(Client):
         """
         if not (entry := self._entry(port)):
             return False
-        is_by_gossip = port == self._outside_port or entry.get("NewPortMappingDescription") == _DESCRIPTION
+        is_our_mapping = port == self._outside_port or entry.get("NewPortMappingDescription") == _DESCRIPTION
         target = entry["NewInternalClient"], entry.get("NewInternalPort")
-        return target != (self._local_ip, str(self.port)) or not is_by_gossip
+        return target != (self._local_ip, str(self.port)) or not is_our_mapping
 
     def _add(self, port: int, lifetime_s: int, *, may_replace: bool = True) -> None:
         target = {"NewInternalPort": self.port, "NewInternalClient": self._local_ip, "NewEnabled": 1}
@@ -81,7 +81,7 @@ class UpnpClient(Client):
                 "AddPortMapping", port, **target, NewPortMappingDescription=_DESCRIPTION, NewLeaseDuration=lifetime_s
             )
         except RefusedError as error:
-            if error.code in _MAY_NEED_PERMANENT and lifetime_s:
+            if error.code in _PERMANENT_LEASE_CODES and lifetime_s:
                 self._add(port, 0, may_replace=may_replace)
             elif error.code == _CONFLICT and may_replace and self._entry(port) and not self._is_taken(port):
                 self._call("DeletePortMapping", port)  # this router does not renew in place
