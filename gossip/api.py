@@ -79,6 +79,7 @@ class Run:
 
         If members train on their own data, `result["untested"]` lists the classes that the accuracy does not cover.
         """
+        # "saved_instead" describes the best node's model, if that model was saved instead of the mean of all models.
         if best_node_model := self.result.get("saved_instead"):
             return float(best_node_model["accuracy"])
         mean_model = self.result.get("accuracy_of_mean_model")
@@ -138,7 +139,7 @@ class Run:
         """
         events = list(read_events(RunFolder(self.folder).events))
         records: dict[tuple[float, int], dict[str, Any]] = {}
-        for moment in moments_of(events, "held_out_loss"):
+        for moment in moments_of(events, "held_out_loss"):  # here `accuracy_mean` holds the mean loss
             loss_only = {"accuracy_mean": None, "accuracy_min": None, "loss_mean": moment.accuracy_mean}
             records[moment.seconds, moment.samples] = moment._asdict() | loss_only
         for moment in moments_of(events):
@@ -310,7 +311,7 @@ def begin(
     if folder is not None and read_swarm_file(Path(folder)) is not None:
         return _run_member(None, replace(options, own=local_data), folder, on_progress, on_ticket)
     spec = begin_with(local_data, classes, time)
-    options = replace(options, brought=local_data.path, label=local_data.label)
+    options = replace(options, brought=local_data.path, label=local_data.label)  # `brought`: this member's data path
     return _run_member(spec, options, folder, on_progress, on_ticket)
 
 

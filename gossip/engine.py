@@ -121,7 +121,7 @@ class Engine:
         self._on_discarded_message = on_discarded_message
         self._encode = encode
         self._decode = decode
-        self._checks = SignatureCheckLimiter()
+        self._signature_limiter = SignatureCheckLimiter()
         # For each peer: the current whole second, and the bytes of unknown messages received during that second.
         self._unknown_traffic: dict[bytes, tuple[int, int]] = {}
         self._deadline: float | None = None  # cache of `node.next_deadline()`, cleared by every input
@@ -162,7 +162,7 @@ class Engine:
             self._observe("peer_cut_off", fields)
         else:
             if isinstance(event, LinkDown):
-                self._checks.forget(event.peer)
+                self._signature_limiter.forget(event.peer)
                 self._unknown_traffic.pop(event.peer, None)
             self.handle(event)
 
@@ -246,7 +246,7 @@ class Engine:
         if not is_new:
             return
         description = f"command {command.sequence}, {command.name!r}"
-        if not self._checks.take(peer, self._clock.now()):
+        if not self._signature_limiter.take(peer, self._clock.now()):
             raise PeerError("TOO_MANY_COMMANDS", f"{description}: this peer has exceeded its limit of signature checks")
         if not self._verify(command):
             raise PeerError("BAD_SIGNATURE", f"{description}: not signed by this swarm's owner for this swarm")

@@ -83,10 +83,10 @@ class NodeHistory:
     shard: int = 0
     began_at: float = 0.0  # when the node last started
     curve_points_max: int = RATE_WINDOW  # `statuses` is thinned evenly to between this many and twice as many entries
-    key: str = ""  # the key prefix by which peers refer to it
+    key: str = ""  # the key prefix by which peers refer to the node
     address: str = ""
     phase: str = "started"
-    heard_at: float = 0.0
+    heard_at: float = 0.0  # the time of the node's latest event
     metrics: Event = field(default_factory=dict)  # the latest value of each metric
     status: Event = field(default_factory=dict)  # the latest `status` event
     statuses: list[Event] = field(default_factory=list)  # reduced to CURVE_FIELDS
@@ -94,9 +94,9 @@ class NodeHistory:
     links: set[str] = field(default_factory=set)  # the key prefixes of its neighbours
     relayed: set[str] = field(default_factory=set)  # neighbours that are connected through a relay
     is_late: bool = False  # whether the node joined a run that was already in progress
-    joined_at: float | None = None  # when it started to train
+    joined_at: float | None = None  # when the node started to train
     ended_at: float | None = None
-    end: str = ""  # one of ENDS; "" while it runs
+    end: str = ""  # the node's outcome, one of ENDS; "" while the node runs
     why: str = ""  # the reason for a failure
     result: Event | None = None  # its `finished` event
 
@@ -225,7 +225,7 @@ def cut_off_note(report: Event) -> str:
     names = report.get("cut_off")
     if isinstance(names, list) and names:
         return f"{abbreviate_names([str(name) for name in names])} ended cut off from the other members"
-    members = report.get("cut_off_from")
+    members = report.get("cut_off_from")  # the number of members that the node cannot reach
     if not members:
         return ""
     others = f"{members} member{'' if members == 1 else 's'}"
@@ -239,6 +239,7 @@ def _own_data_note(report: Event) -> str:
 
     This happens in swarms in which each member evaluates on its own private data.
     """
+    # "own_copy": one member's local model was evaluated. "own_copies": each member's local model was evaluated.
     kind = report.get("accuracy_of")
     untested = report.get("untested")
     if kind == "own_copies":
@@ -511,12 +512,12 @@ def parse_event(line: str) -> Event | None:
 
 
 def finding_line(event: Event) -> str:
-    """Format a `finding` event as a message for the user."""
+    """Format a `finding` event for the user: the observation ("saw"), its meaning ("means") and a remedy ("try")."""
     return f"{event['saw']}: {event['means']}. Try: {event['try']}"
 
 
 def accepted_again_line(event: Event) -> str:
-    """Format an `accepted_again` event as a message for the user."""
+    """Format an `accepted_again` event, which says that a member's updates are accepted after being rejected."""
     if "peer" in event:
         return f"the model of member {event['peer']} is near the others' again, and its updates are accepted"
     return "the other members accept this one's updates again"

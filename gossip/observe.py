@@ -78,7 +78,7 @@ class EventFile:
         """
         self._path = path
         self._bytes_max = bytes_max
-        self._started: dict[str, str] = {}  # the latest `started` line of each node
+        self._started_lines: dict[str, str] = {}  # the latest `started` line of each node
         self._file = path.open("ab", buffering=0)
         self._bytes = self._file.tell()
         if self._bytes:
@@ -94,7 +94,7 @@ class EventFile:
         self._append(line)
         event = parse_event(line) if '"event":"started"' in line else None
         if event:
-            self._started[event["node"]] = line
+            self._started_lines[event["node"]] = line
 
     def flush(self) -> None:
         """Does nothing: the file is unbuffered."""
@@ -124,7 +124,7 @@ class EventFile:
         finally:
             self._file = self._path.open("ab", buffering=0)
         self._bytes = 0
-        for line in self._started.values():
+        for line in self._started_lines.values():
             self._append(line)
 
 
@@ -145,8 +145,8 @@ class EventLog:
         self._console = console
         self.dropped = 0
         self._second = 0
-        self._written: Counter[str] = Counter()  # event name -> number of events in the current second
-        self._left_out: Counter[str] = Counter()
+        self._counts_this_second: Counter[str] = Counter()  # by event name
+        self._omitted_counts: Counter[str] = Counter()
 
     def __call__(self, name: str, fields: dict[str, Any]) -> None:
         event = {"t": round(self._wall_clock(), 4), "node": self._node, "event": name, **fields}
@@ -168,12 +168,12 @@ class EventLog:
         second = int(event["t"])
         if second != self._second:
             self._second = second
-            self._written.clear()
-        self._written[name] += 1
-        if self._written[name] > EVENTS_PER_S_MAX:
-            self._left_out[name] += 1
+            self._counts_this_second.clear()
+        self._counts_this_second[name] += 1
+        if self._counts_this_second[name] > EVENTS_PER_S_MAX:
+            self._omitted_counts[name] += 1
             return True
-        if left_out := self._left_out.pop(name, 0):
+        if left_out := self._omitted_counts.pop(name, 0):
             event["left_out"] = left_out
         return False
 

@@ -105,7 +105,7 @@ def test_confusion_matrix_escapes_class_names(capsys: pytest.CaptureFixture[str]
     assert "\x1b" not in text
 
 
-def test_a_table_of_mistakes_loses_no_digits_in_a_narrow_terminal(
+def test_confusion_counts_are_not_truncated_in_a_narrow_terminal(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("COLUMNS", "50")

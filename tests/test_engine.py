@@ -91,7 +91,7 @@ def test_first_node_starts_training_immediately() -> None:
     assert [type(effect) for effect in harness.work] == [ev.SetProgress, ev.StartTraining]
 
 
-def test_a_joiner_dials_its_seeds_and_trains_later() -> None:
+def test_joining_node_dials_its_seeds_and_does_not_train_yet() -> None:
     """A joining node must download the swarm's model before it can train."""
     harness = EngineHarness(seeds=((PEER, "p:1"), (OTHER, "o:1")))
     assert harness.calls == [("dial", PEER, "p:1"), ("dial", OTHER, "o:1")] and not harness.work

@@ -202,7 +202,7 @@ def test_reading_current_state_parses_few_lines_of_long_log(tmp_path: Path, monk
     run = write_run(tmp_path, *events)
     parsed: list[str] = []
     monkeypatch.setattr(history, "parse_event", lambda line: parsed.append(line) or parse_event(line))
-    brief = run.history(only_present=True)
+    brief = run.history(only_present=True)  # reads only what the nodes' current state needs
     brief_line_count = len(parsed)
     full = run.history()
     assert brief_line_count < 3_000 < len(parsed) - brief_line_count

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 CHECKOUT = Path(__file__).parents[1]
-HEAVY = ("numba", "numpy", "zmq", "torch", "PIL")
+HEAVY_PACKAGES = ("numba", "numpy", "zmq", "torch", "PIL")
 
 
 def run_python(*words: str, cwd: Path, **env: str) -> subprocess.CompletedProcess[str]:
@@ -35,7 +35,7 @@ def test_startup_is_fast_and_imports_no_heavy_packages(words: tuple[str, ...], t
         assert result.returncode == 0, result.stderr
     loaded = {line.rpartition("|")[2].strip() for line in result.stderr.splitlines()}
     assert "gossip" in loaded
-    assert not loaded & set(HEAVY)
+    assert not loaded & set(HEAVY_PACKAGES)
     assert min(times_s) < 0.5
 
 

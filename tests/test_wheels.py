@@ -21,7 +21,7 @@ import pytest
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("wheels")]
 
 CHECKOUT = Path(__file__).parents[1]
-PAGE = (CHECKOUT / "docs/windows.md").read_text(encoding="utf-8")
+WINDOWS_DOC = (CHECKOUT / "docs/windows.md").read_text(encoding="utf-8")
 PLATFORMS = {
     "Windows on x86-64": "x86_64-pc-windows-msvc",
     "Windows on ARM": "aarch64-pc-windows-msvc",
@@ -46,7 +46,7 @@ class Resolver:
     def __init__(self, folder: Path) -> None:
         uv = pytest.importorskip("uv", reason="needs the extra `wheels`").find_uv_bin()
         index, certificates = json.loads(subprocess.check_output([sys.executable, "-c", PRINT_PIP_SETTINGS]))
-        (date,) = re.findall(r"up to (\d{4}-\d\d-\d\d)", PAGE)
+        (date,) = re.findall(r"up to (\d{4}-\d\d-\d\d)", WINDOWS_DOC)
         config = folder / "uv.toml"
         config.write_text(
             f'exclude-newer = "{date}T00:00:00Z"\n[[index]]\nurl = {json.dumps(index)}\ndefault = true\n'
@@ -58,7 +58,7 @@ class Resolver:
         if certificates:
             self._environment["SSL_CERT_FILE"] = certificates
 
-    def without_wheels(self, requirements: str, system: str, python: str) -> list[str]:
+    def packages_without_wheels(self, requirements: str, system: str, python: str) -> list[str]:
         """Return the packages that an installer would have to build."""
         command = [*self._command, f"--python-platform={PLATFORMS[system]}", f"--python-version={python}"]
         result = subprocess.run(command, input=requirements, env=self._environment, capture_output=True, text=True)
@@ -79,13 +79,13 @@ def documented_requirements() -> str:
 
 
 def test_every_documented_system_has_wheels(resolver: Resolver) -> None:
-    table = dict(re.findall(r"^\| (.+) \| (3\.[\d., ]+) \|$", PAGE, re.MULTILINE))
+    table = dict(re.findall(r"^\| (.+) \| (3\.[\d., ]+) \|$", WINDOWS_DOC, re.MULTILINE))
     assert table.keys() == PLATFORMS.keys()
-    (advised_python,) = re.findall(r"uv tool install --python (\S+)", PAGE)
+    (advised_python,) = re.findall(r"uv tool install --python (\S+)", WINDOWS_DOC)
     assert [system for system in table if advised_python not in table[system]] == ["Windows on ARM"]
 
     def problems(target: tuple[str, str]) -> list[str]:
-        return [f"{target}: {name}" for name in resolver.without_wheels(documented_requirements(), *target)]
+        return [f"{target}: {name}" for name in resolver.packages_without_wheels(documented_requirements(), *target)]
 
     first, *others = [(system, python) for system in table for python in table[system].split(", ")]
     assert not problems(first)  # resolve one target first, to fill the cache for the parallel runs
@@ -94,9 +94,9 @@ def test_every_documented_system_has_wheels(resolver: Resolver) -> None:
 
 
 def test_check_finds_a_python_that_is_too_new(resolver: Resolver) -> None:
-    assert resolver.without_wheels("lz4==4.4.5", "Windows on x86-64", "3.15") == ["lz4"]
+    assert resolver.packages_without_wheels("lz4==4.4.5", "Windows on x86-64", "3.15") == ["lz4"]
 
 
 def test_check_finds_missing_upper_bounds_for_intel_macs(resolver: Resolver) -> None:
     unbounded = re.sub(r",<[\d.]+", "", documented_requirements())
-    assert {"cryptography", "numba"} <= set(resolver.without_wheels(unbounded, "macOS on Intel", "3.13"))
+    assert {"cryptography", "numba"} <= set(resolver.packages_without_wheels(unbounded, "macOS on Intel", "3.13"))

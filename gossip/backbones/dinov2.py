@@ -63,13 +63,13 @@ class _Block:
         self._output = Dense(block.output)
         # The MLP's hidden layer is computed in slices of `width` units, so that its activations stay in the L2 cache.
         width, hidden = block.fc2.weight.shape
-        self._parts = []
+        self._mlp_slices = []
         for first in range(0, hidden, width):
             units = slice(first, first + width)
             bias_factor = np.float32(1 if first == 0 else 0)  # the output bias is added only once
             fc1 = Dense(Layer(block.fc1.weight[units], block.fc1.bias[units]), GELU)
             fc2 = Dense(Layer(block.fc2.weight[:, units], block.fc2.bias * bias_factor))
-            self._parts.append((fc1, fc2))
+            self._mlp_slices.append((fc1, fc2))
 
     def update(self, x: Floats, count: int, scratch: Scratch) -> None:
         """Replace the first `count` tokens of x, float32[tokens, width], by the block's outputs."""
@@ -84,5 +84,5 @@ class _Block:
         attend(queries, keys, values, HEADS, scratch("scores", tokens + width // HEADS + 1, PANEL), normed)
         self._output(normed, x, residual=True)
         self._norm2(x, normed)
-        for fc1, fc2 in self._parts:
+        for fc1, fc2 in self._mlp_slices:
             fc2(fc1(normed, hidden), x, residual=True)

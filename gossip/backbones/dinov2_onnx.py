@@ -1,4 +1,7 @@
-"""DINOv2-small as ONNX nodes, in the patterns that runtimes fuse. Tokens are float32[n, tokens, width]."""
+"""DINOv2-small as ONNX nodes, in the patterns that runtimes fuse. Tokens are float32[n, tokens, width].
+
+A node's first input is the previous node's output, unless `read` names another tensor.
+"""
 
 from __future__ import annotations
 

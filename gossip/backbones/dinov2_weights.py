@@ -48,7 +48,7 @@ def prepare(tensors: Tensors) -> Weights:
     return Weights(
         patches=Layer.named(tensors, "embeddings.patch_embeddings.projection"),
         class_token=tensors["embeddings.cls_token"].ravel(),
-        positions=_interpolated(tensors["embeddings.position_embeddings"][0]),
+        positions=_interpolate_positions(tensors["embeddings.position_embeddings"][0]),
         blocks=tuple(_block(tensors, f"encoder.layer.{number}") for number in range(depth)),
         norm=Layer.named(tensors, "layernorm"),
     )
@@ -70,15 +70,15 @@ def _block(tensors: Tensors, prefix: str) -> Block:
     )
 
 
-def _interpolated(positions: Floats) -> Floats:
+def _interpolate_positions(positions: Floats) -> Floats:
     """Return the position embeddings of the class token and a square grid, resized to GRID by GRID."""
     side = round((len(positions) - 1) ** 0.5)
-    resize = _bicubic(side, GRID)
+    resize = _bicubic_matrix(side, GRID)
     rows = np.tensordot(resize, positions[1:].reshape(side, side, -1), axes=1)
     return np.concatenate([positions[:1], (resize @ rows).reshape(GRID * GRID, -1)], dtype=np.float32)
 
 
-def _bicubic(old: int, new: int) -> Floats:
+def _bicubic_matrix(old: int, new: int) -> Floats:
     """Return the [new, old] matrix of PyTorch's bicubic resizing (Keys 1981, a = -0.75; no antialiasing)."""
     a = -0.75
     centres = (np.arange(new)[:, None] + 0.5) * old / new - 0.5

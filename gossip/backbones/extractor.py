@@ -34,11 +34,11 @@ class Extractor:
     def __init__(self, backbone: Backbone) -> None:
         self.backbone = backbone
         self._network: Network | None = None
-        self._loading = threading.Lock()
+        self._load_lock = threading.Lock()
 
     def load(self) -> Network:
         """Return the network, downloading and reading its weights if necessary. Raises DataError."""
-        with self._loading:
+        with self._load_lock:
             if self._network is None:
                 tensors = weights.tensors(self.backbone)
                 self._network = importlib.import_module(self.backbone.module).Network(tensors)

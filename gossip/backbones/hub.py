@@ -52,9 +52,9 @@ class HubError(DataError):
 
 def endpoint() -> str:
     """Return the hub's or mirror's URL without a final slash. Raises HubError in offline mode, or if malformed."""
-    offline = "HF_HUB_OFFLINE" if os.environ.get("HF_HUB_OFFLINE") else "TRANSFORMERS_OFFLINE"
-    if os.environ.get(offline, "").upper() in TRUE_VALUES:
-        raise HubError(f"{offline} is set", f"unset {offline}")
+    offline_variable = "HF_HUB_OFFLINE" if os.environ.get("HF_HUB_OFFLINE") else "TRANSFORMERS_OFFLINE"
+    if os.environ.get(offline_variable, "").upper() in TRUE_VALUES:
+        raise HubError(f"{offline_variable} is set", f"unset {offline_variable}")
     text = os.environ.get("HF_ENDPOINT", "").strip().rstrip("/") or PUBLIC_HUB
     is_url = re.fullmatch(r"https?://([\w.-]+|\[[0-9a-f:.]+\])(:\d{1,5})?(/\S*)?", text, re.IGNORECASE | re.ASCII)
     with suppress(ValueError):  # a malformed IPv6 address, or a port above 65535

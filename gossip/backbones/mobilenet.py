@@ -1,4 +1,4 @@
-"""The forward pass of MobileNetV3-Large: the 1,280 numbers that its classifier reads."""
+"""The forward pass of MobileNetV3-Large: it computes the 1,280 features that are the input of its classifier."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class _Block:
         self._expand = Dense(block.expand, self._activation) if block.expand else None
         self._weight = with_padded_channels(flush_tiny_weights(block.depthwise.weight[:, 0].transpose(1, 2, 0)))
         self._bias = with_padded_channels(block.depthwise.bias)
-        self._shape = SHAPES.index((len(self._weight), block.stride))
+        self._shape_index = SHAPES.index((len(self._weight), block.stride))
         self._gate = (Dense(block.gate[0], RELU), Dense(block.gate[1], HARD_SIGMOID)) if block.gate else None
         self._project = Dense(block.project)
         self._stride = block.stride
@@ -59,7 +59,7 @@ class _Block:
         channels = len(self._bias)
         expanded = self._expand(x, scratch("expanded", len(x), channels)) if self._expand else x
         y = scratch("y", pixels, channels)
-        depthwise(expanded, math.isqrt(len(x)), self._weight, self._bias, self._shape, self._activation, y)
+        depthwise(expanded, math.isqrt(len(x)), self._weight, self._bias, self._shape_index, self._activation, y)
         if self._gate:
             squeeze, excite = self._gate
             mean = _mean(y, scratch)

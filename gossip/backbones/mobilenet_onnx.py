@@ -1,4 +1,7 @@
-"""MobileNetV3-Large as ONNX nodes. Tensors are float32[n, channels, height, width]."""
+"""MobileNetV3-Large as ONNX nodes. Tensors are float32[n, channels, height, width].
+
+A node's first input is the previous node's output, unless `read` names another tensor.
+"""
 
 from __future__ import annotations
 

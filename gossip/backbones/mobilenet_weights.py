@@ -51,27 +51,29 @@ class Weights:
 def prepare(tensors: Tensors) -> Weights:
     """Build the weights from the tensors of timm's mobilenetv3_large_100."""
     return Weights(
-        stem=_folded(tensors, "conv_stem", "bn1"),
+        stem=_fold_batch_norm(tensors, "conv_stem", "bn1"),
         blocks=tuple(
             _block(tensors, f"blocks.{stage}.{number}", 1 if number else stride, hard_swish)
             for stage, (blocks, stride, hard_swish) in enumerate(STAGES)
             for number in range(blocks)
         ),
-        last=_folded(tensors, "blocks.6.0.conv", "blocks.6.0.bn1"),
+        last=_fold_batch_norm(tensors, "blocks.6.0.conv", "blocks.6.0.bn1"),
         head=Layer.named(tensors, "conv_head"),
     )
 
 
 def _block(tensors: Tensors, prefix: str, stride: int, hard_swish: bool) -> Block:
-    expands = f"{prefix}.conv_pwl.weight" in tensors
-    names = ("conv_pw", "conv_dw", "conv_pwl") if expands else ("conv_dw", "conv_pw")
-    layers = [_folded(tensors, f"{prefix}.{name}", f"{prefix}.bn{number}") for number, name in enumerate(names, 1)]
+    has_expansion = f"{prefix}.conv_pwl.weight" in tensors
+    names = ("conv_pw", "conv_dw", "conv_pwl") if has_expansion else ("conv_dw", "conv_pw")
+    layers = [
+        _fold_batch_norm(tensors, f"{prefix}.{name}", f"{prefix}.bn{number}") for number, name in enumerate(names, 1)
+    ]
     gate = None
     if f"{prefix}.se.conv_reduce.weight" in tensors:
         gate = Layer.named(tensors, f"{prefix}.se.conv_reduce"), Layer.named(tensors, f"{prefix}.se.conv_expand")
-    inputs = layers[0].weight.shape[1 if expands else 0]
+    inputs = layers[0].weight.shape[1 if has_expansion else 0]
     return Block(
-        expand=layers[0] if expands else None,
+        expand=layers[0] if has_expansion else None,
         depthwise=layers[-2],
         stride=stride,
         gate=gate,
@@ -81,7 +83,7 @@ def _block(tensors: Tensors, prefix: str, stride: int, hard_swish: bool) -> Bloc
     )
 
 
-def _folded(tensors: Tensors, convolution: str, norm: str) -> Layer:
+def _fold_batch_norm(tensors: Tensors, convolution: str, norm: str) -> Layer:
     factors: Floats = tensors[f"{norm}.weight"] / np.sqrt(tensors[f"{norm}.running_var"] + np.float32(EPSILON))
     centred = Layer(tensors[f"{convolution}.weight"], -tensors[f"{norm}.running_mean"]).scaled(factors)
     return Layer(centred.weight, centred.bias + tensors[f"{norm}.bias"])

@@ -31,8 +31,8 @@ IR_VERSION = 8
 class Graph:
     """A graph under construction, with one input. `last_output` is the tensor that the next node reads."""
 
-    def __init__(self, name_of_input: str, dtype: str, sides: Sequence[int]) -> None:
-        """Start a graph whose input is dtype[n, *sides]. Raises MissingExtraError if onnx is not installed."""
+    def __init__(self, name_of_input: str, dtype: str, input_shape: Sequence[int]) -> None:
+        """Start a graph whose input is dtype[n, *input_shape]. Raises MissingExtraError if onnx is not installed."""
         try:
             import onnx
         except ModuleNotFoundError as error:
@@ -40,7 +40,7 @@ class Graph:
                 f"an export needs the onnx package, which is not installed: {install_extra('onnx')}"
             ) from error
         element_type = onnx.helper.np_dtype_to_tensor_dtype(np.dtype(dtype))
-        self._input = onnx.helper.make_tensor_value_info(name_of_input, element_type, ["n", *sides])
+        self._input = onnx.helper.make_tensor_value_info(name_of_input, element_type, ["n", *input_shape])
         self._nodes: list[NodeProto] = []
         self._constants: list[TensorProto] = []
         self.last_output = name_of_input

@@ -102,7 +102,7 @@ def tensors(backbone: Backbone) -> dict[str, NDArray[np.float32]]:
     for name, entry in json.loads(content[8:start]).items():
         if entry.get("dtype") == "F32":
             first, end = entry["data_offsets"]
-            # A copy, because a header of odd length misaligns the numbers, and a view would keep the file in memory.
+            # Copy the array: a header of odd length misaligns the floats, and a view would keep the file in memory.
             arrays[name] = (
                 np.frombuffer(content, "<f4", (end - first) // 4, start + first).reshape(entry["shape"]).copy()
             )

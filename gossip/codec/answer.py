@@ -30,7 +30,7 @@ from gossip.protocol.interface.messages import BODY_BYTES_MAX
 class Copies:
     """The responder's values of blocks that the offerer asks to replace (unreadable_blocks.py).
 
-    They are quantised to 8 bits: each value is level * peak / 127.
+    They are quantised to 8 bits: each value is level * peak / 127, where peak is its block's largest magnitude.
     """
 
     peaks: np.ndarray  # float32[n], finite; 0 if the responder has no usable copy
@@ -42,11 +42,11 @@ class Answer:
     """The update that the responder added to its own values, for the blocks of one offer, in the offer's order."""
 
     range_codes: np.ndarray  # uint8[n], 1..RANGE_CODE_MAX: the responder's own ranges
-    failed: np.ndarray  # bool[n]: refused or not readable; both sides leave these blocks as they are
+    failed: np.ndarray  # bool[n]: the blocks that were refused or undecodable; both sides leave them unchanged
     levels: np.ndarray  # int8[n * BLOCK], in half lattice steps, |level| < 2^(bits - 1); 0 on failed blocks
     # If requested: the responder's moments before mixing, for the blocks that did not fail.
     momentum: BlockMoments | None = None
-    copies: Copies | None = None  # values of the blocks that the offer asks for, if any; these count as failed
+    copies: Copies | None = None  # values of the blocks that the offer asks for, if any; they are marked failed
     bits: int = 4  # as in the offer
     is_compact: bool = False  # as in the offer
 

@@ -123,7 +123,7 @@ class Float32(Compressor):
         return np.frombuffer(answer, "<f4").reshape(blocks, BLOCK)
 
 
-class _Offered(NamedTuple):
+class _OfferRecord(NamedTuple):
     blocks: Blocks
     with_momentum: bool
 
@@ -134,8 +134,8 @@ class _Offer(NamedTuple):
     momentum: BlockMoments | None
 
     @property
-    def offered(self) -> _Offered:
-        return _Offered(self.blocks, self.momentum is not None)
+    def offered(self) -> _OfferRecord:
+        return _OfferRecord(self.blocks, self.momentum is not None)
 
 
 class _Answer(NamedTuple):
@@ -182,17 +182,21 @@ class _Coder(Coder):
         dropped[~applied.levels.any(1)] = True  # whole blocks compress better
         return _Answer(applied.failed, dropped, payload, momentum, applied.levels)
 
-    def apply(self, x: Vector, offered: _Offered, answer: _Answer) -> Applied:
+    def apply(self, x: Vector, offered: _OfferRecord, answer: _Answer) -> Applied:
         return self._add(x, offered.blocks, -answer.update, answer.failed, answer.failed)
 
     def _add(self, x: Vector, blocks: Blocks, update: Rows, failed: Mask, unmoved: Mask) -> Applied:
-        """x += update and ref = x in the blocks that do not fail. `update` becomes what was added."""
+        """Add `update` to x in the blocks that do not fail, and copy these blocks to ref.
+
+        `ref` holds each parameter's value after its last exchange. `update` is set to 0 in place in the blocks that
+        fail, and in the `unmoved` blocks, which must keep their values.
+        """
         values = x.reshape(-1, BLOCK)[blocks]
         peaks = np.abs(values).max(1)
         refused = ~failed & (np.abs(update).max(1) > UPDATE_MULTIPLE_MAX * np.maximum(peaks, 1.0, dtype=np.float64))
         failed = failed | refused | ~(np.abs(values + update).max(1) <= MAGNITUDE_MAX)
         values = values[~failed]
-        gap_squares = 4 * _sum_of_squares(update[~failed])
+        gap_squares = 4 * _sum_of_squares(update[~failed])  # |peer - x|^2, since the update is half the difference
         update[failed | unmoved] = 0.0
         mixed = blocks[~failed]
         x.reshape(-1, BLOCK)[mixed] = self._ref.reshape(-1, BLOCK)[mixed] = values + update[~failed]
@@ -244,6 +248,7 @@ class _Coder(Coder):
         return join(*name_parts(self._codec.name), *bitmaps, *payload, *momentum_parts(message.momentum))
 
     def decode_offer(self, body: bytes, closed: Mask | None = None) -> _Offer:
+        """Decode a peer's offer. `closed` marks the frozen blocks, which must not be offered."""
         reader = Reader(body).expect_codec(self._codec.name)
         blocks = take_blocks(reader, self._n_blocks, self.blocks_max(0, False), closed)
         payload = self._take_payload(reader, blocks.size)
@@ -253,7 +258,7 @@ class _Coder(Coder):
             raise malformed(f"{blocks.size} blocks offered: their answer would not fit into a body")
         return _Offer(blocks, payload, momentum)
 
-    def decode_answer(self, body: bytes, offered: _Offered) -> _Answer:
+    def decode_answer(self, body: bytes, offered: _OfferRecord) -> _Answer:
         reader = Reader(body).expect_codec(self._codec.name)
         n = offered.blocks.size
         failed = take_bits(reader, "failed_bitmap", n)

@@ -29,7 +29,7 @@ class Difference(NamedTuple):
 
     values: Vector
     noise: Vector
-    is_from_start: bool  # relative to the starting weights; otherwise the values are absolute
+    is_from_start: bool  # whether the values are relative to the initial weights, rather than absolute
 
 
 def bits_for(values: Vector, noise: float) -> int:

@@ -90,7 +90,7 @@ class Coder(ABC):
     thread.
     """
 
-    needs_survey = True  # all blocks must be measured before the next exchange
+    needs_survey = True  # whether `measure` must cover all blocks (a survey) before the next exchange
 
     @abstractmethod
     def blocks_max(self, bits: int, with_momentum: bool) -> int:
@@ -98,14 +98,17 @@ class Coder(ABC):
 
     @abstractmethod
     def measure(self, x: Vector, drift: Vector, blocks: Blocks) -> None:
-        """Write `|x - ref|^2` of these blocks to drift, float32[all blocks]; -1 for one that cannot be offered."""
+        """Write each block's `|x - ref|^2` to drift, float32[all blocks], or -1 if the block cannot be offered."""
 
     @abstractmethod
     def offer(self, x: Vector, blocks: Blocks, bits: int, momentum: BlockMoments | None) -> AnyOffer: ...
 
     @abstractmethod
     def respond(self, x: Vector, offer: Any, unmoved: Mask) -> Applied:
-        """Move x half way to the offer, except in `unmoved` blocks. May raise PeerError before x changes."""
+        """Move x half way to the offered values. May raise PeerError before x changes.
+
+        The `unmoved` blocks keep their values, because a concurrent exchange with the same peer covers them.
+        """
 
     @abstractmethod
     def answer(self, x: Vector, offer: Any, applied: Applied, momentum: BlockMoments | None, peer: bytes) -> AnyAnswer:
@@ -159,9 +162,9 @@ class Coder(ABC):
         return ()
 
     def allow(self, blocks: Blocks, distances: Vector) -> None:  # noqa: B027
-        """Prepare these blocks for peers that differ by a rounding error of `distances`, float32[n] (rms).
+        """Keep these blocks decodable although the peers' values differ from ours by a known rounding error.
 
-        Any thread may call it.
+        `distances`, float32[n], holds each block's rms error. Any thread may call this method.
         """
 
     def range_codes(self, blocks: slice) -> NDArray[np.uint8]:

@@ -29,7 +29,7 @@ from gossip.kernels.blocks import BLOCK
 from gossip.kernels.ranges import DRIFT_MULTIPLE, INITIAL_RANGE, RANGE_MAX, RANGES, range_codes
 from gossip.protocol.interface.messages import COMPACT_BITS, DEFAULT_CODEC
 
-# Widens the ranges of a compact offer that sends 3 bits, which can be decoded only within about 0.7 of its range.
+# A compact offer (offer.py) of 3 bits can be decoded only within about 0.7 of its ranges, so this factor widens them.
 COMPACT_RANGE_FACTOR = np.float32(2**0.5)
 # The rms difference, as a share of the range, at which a block's largest difference exceeds the range.
 FAILED_DISTANCE = 0.25
@@ -57,7 +57,11 @@ class LatticeCoder(Coder):
     """
 
     def __init__(self, ref: Vector, blocks: int = 0, rows_of: Callable[[Blocks], Blocks] = np.asarray) -> None:
-        """If x and ref hold only part of the model, pass its total `blocks`, and `rows_of` to map blocks to rows."""
+        """Create the coder. `ref` holds each parameter's value after its last exchange.
+
+        If x and ref hold only part of the model, pass the model's number of `blocks`, and a function `rows_of` that
+        maps block indices to their row indices in x.
+        """
         self._ref = ref
         self._rows_of = rows_of
         self.ranges = np.zeros(blocks or ref.size // BLOCK, np.float32)
@@ -72,12 +76,14 @@ class LatticeCoder(Coder):
         return encode_offer(offer, self.ranges.size)
 
     def decode_offer(self, body: bytes, closed: Mask | None = None) -> Offer:
+        """Decode a peer's offer. `closed` marks the frozen blocks, which must not be offered."""
         return decode_offer(body, self.ranges.size, closed)
 
     def measure(self, x: Vector, drift: Vector, blocks: Blocks) -> None:
         exchange.measure(x, self._ref, self._rows_of(blocks), self.ranges, drift, blocks)
 
     def on_surveyed(self) -> None:
+        """Update the median range, after `measure` has covered every block."""
         sampled_ranges = self.ranges[:: -(-self.ranges.size // MODEL_BLOCKS_MAX)]
         nonzero_ranges = sampled_ranges[sampled_ranges > 0.0]
         middle = nonzero_ranges.size // 2
@@ -148,6 +154,7 @@ class LatticeCoder(Coder):
         )
 
     def on_followed(self, blocks: Blocks, applied: Applied, share: float) -> None:
+        """Record that the caller has accepted the fraction `share` of an update."""
         ranges_before, _ = applied.context
         if share < 1.0:  # undo the ranges' growth too, or the peer's next update could be that much larger
             self.ranges[blocks] = ranges_before + np.float32(share) * (self.ranges[blocks] - ranges_before)
@@ -177,6 +184,7 @@ class LatticeCoder(Coder):
         return tuple(replaced_blocks)
 
     def allow(self, blocks: Blocks, distances: Vector) -> None:
+        """Widen the blocks' ranges, so that they cover peers whose values differ by `distances` (rms)."""
         self.ranges[blocks] = np.fmax(self.ranges[blocks], np.minimum(DRIFT_MULTIPLE * distances, RANGE_MAX))
 
     def range_codes(self, blocks: slice) -> NDArray[np.uint8]:

@@ -51,7 +51,7 @@ class Momentum:
 class SquareMeans:
     """n blocks of one node's second moments, as `gossip.mixing.second_moments` writes them."""
 
-    codes: np.ndarray  # uint8[n, GROUPS], 0..RANGE_CODE_MAX
+    codes: np.ndarray  # uint8[n, GROUPS], 0..RANGE_CODE_MAX: each group's mean, on a logarithmic scale
 
     def only(self, mask: np.ndarray) -> SquareMeans:
         """Return the means of the blocks selected by `mask`, bool[n]."""
@@ -88,7 +88,8 @@ def momentum_parts(momentum: BlockMoments | None) -> tuple[Part, ...]:
         Part("momentum_key", KEY.pack(momentum.key), is_uniform=True),
         Part("momentum_scales", momentum.codes.tobytes()),
         Part("momentum_signs", momentum.signs.tobytes(), is_uniform=True),
-        Part("momentum_outer", momentum.magnitude_bits.tobytes()),  # one bit in twelve is set, so lz4 shrinks it
+        # "outer" refers to the larger of the two magnitudes. Only one bit in twelve is set, so lz4 shrinks this part.
+        Part("momentum_outer", momentum.magnitude_bits.tobytes()),
     )
 
 

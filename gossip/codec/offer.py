@@ -4,12 +4,12 @@ A *block* is 256 consecutive values of the model's flat parameter vector. Each v
 bits of its quantised value (lattice.py). The peer, called the *responder*, replies with an *answer* (answer.py). A
 block's *range* is the largest difference between two nodes' values at which one node can still decode the other's.
 
-A block takes 131 bytes at 4 bits per parameter, and up to 65 more with momentum. A bitmap has one bit for each block
-of the model. The number of bits per parameter follows from the length of the symbols.
+A block takes 131 bytes at 4 bits per parameter, and up to 65 more with momentum. A bitmap with one bit for each block
+of the model says which blocks are offered. The decoder infers the bits per parameter from the length of the symbols.
 
-A *compact* offer replaces the highest bit of all symbols by 4 bytes for each block
-(kernels/syndromes.py), and gets a Huffman-coded answer. That saves a fifth of the bytes, for more CPU time. An empty
-part in place of the symbols marks it.
+A *compact* offer omits the highest bit of each symbol. Instead it sends 32 parity bits for each block, called a
+*syndrome* (kernels/syndromes.py), and its answer is Huffman-coded. That saves a fifth of the bytes, but takes more CPU
+time. A zero-length field after the checksums tells the decoder that the offer is compact.
 
 An offer is a single message body of at most 1 MiB. To average more of a large model, a node starts several independent
 exchanges. So nothing has to be reassembled, and a lost message affects only its own blocks.
@@ -78,10 +78,11 @@ class Offer:
     range_codes: np.ndarray  # uint8[n], 0..RANGE_CODE_MAX; 0 requests the responder's values, see `Copies`
     checks: np.ndarray  # uint16[n], a checksum for each block
     symbols: np.ndarray  # uint8[n * BLOCK], below 2^bits
-    momentum: BlockMoments | None = None  # the offerer's moments; the responder is asked for its own in return
+    momentum: BlockMoments | None = None  # the offerer's optimizer moments; they also request the responder's
     bits: int = 4  # per parameter, one of BITS or of COMPACT_BITS
     is_compact: bool = False
-    syndromes: np.ndarray | None = None  # uint32[n] in a compact offer as received, whose symbols lack the highest bit
+    # uint32[n]. Only a decoded compact offer has syndromes, and its symbols lack their highest bit.
+    syndromes: np.ndarray | None = None
 
     @property
     def offered(self) -> Offered:

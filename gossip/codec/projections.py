@@ -4,8 +4,8 @@ The projections are prepended to the two messages with which nodes average their
 *answer*:
 
     body      MARK, the projections' length as uint32, the projections, the codec's own body
-    offer     HEADER, directions in 4 bits, projections of x in float32, those of the momentum in 8 bits
-    answer    the update of x in 8 bits, that of the momentum in 8 bits
+    offer     HEADER, directions in 4 bits, projections of x in float32, projections of the momentum in 8 bits
+    answer    the update of x in 8 bits, the update of the momentum in 8 bits
 
 Momentum is optional, and factors of Adam's second moments may take its place (rule/factored_moments.py). Values in 8
 bits follow a float32 scale for each direction. Directions have no scale: both sides normalise them.
@@ -80,8 +80,8 @@ class Group:
         self.projections = int(self._rows.sum())  # number of values in all projections
         self.directions = int(self._columns.sum())  # number of values in all directions
         self.direction_bytes = (self.directions + 1) // 2
-        self.rounded_bytes = 4 * self._rows.size + self.projections
-        self.factor_bytes = int(self.shapes[:, 1:3].sum())
+        self.rounded_bytes = 4 * self._rows.size + self.projections  # size of the projections in 8 bits, with scales
+        self.factor_bytes = int(self.shapes[:, 1:3].sum())  # size of the second moments' row and column means
 
     def encode_directions(self, directions: Vector) -> bytes:
         nibbles = np.zeros(2 * self.direction_bytes, np.uint8)
@@ -99,6 +99,7 @@ class Group:
         return directions
 
     def encode_rounded(self, projections: Vector) -> bytes:
+        """Encode projections in 8 bits, with a float32 scale for each direction."""
         scales, levels = _quantise(projections, self._rows, 127)
         return scales.astype("<f4").tobytes() + levels.tobytes()
 

@@ -43,15 +43,15 @@ class UnreadableBlocks:
     def __init__(self, n_blocks: int) -> None:
         self._failed_by = np.zeros(n_blocks, np.uint16)
         self._cleared_by = np.full(n_blocks, -1, np.int32)  # key prefix of the peer that last cleared the failures
-        self._peers: dict[bytes, int] = {}  # key -> number, in the order in which they failed
+        self._peers: dict[bytes, int] = {}  # peer's key -> index that selects its bit, in order of first use
 
     def on_decoded_by(self, blocks: NDArray[np.int32], peer: bytes) -> None:
         """Record that these blocks were mixed successfully with `peer`."""
         failed_blocks = blocks.compress(self._failed_by.take(blocks))
         if failed_blocks.size:
-            reader = int.from_bytes(peer[:3])
-            self.reset_failures(failed_blocks[self._cleared_by[failed_blocks] != reader])
-            self._cleared_by[failed_blocks] = reader
+            peer_prefix = int.from_bytes(peer[:3])
+            self.reset_failures(failed_blocks[self._cleared_by[failed_blocks] != peer_prefix])
+            self._cleared_by[failed_blocks] = peer_prefix
 
     def reset_failures(self, blocks: NDArray[np.int32] | slice) -> None:
         """Mark these blocks as readable again, for example after another node's values have replaced them."""
@@ -111,10 +111,10 @@ class UnreadableBlocks:
         copies = answer.copies
         assert copies is not None
         own_peaks, _ = quantised(x.reshape(-1, BLOCK)[rows[requested]].ravel())
-        is_taken = (copies.peaks > 0) & (copies.peaks <= GROWTH_MAX * own_peaks) & self._is_lost(blocks[requested])
-        positions = requested[is_taken]
+        is_accepted = (copies.peaks > 0) & (copies.peaks <= GROWTH_MAX * own_peaks) & self._is_lost(blocks[requested])
+        positions = requested[is_accepted]
         values = np.empty(copies.levels.size, np.float32)
         absmax.dequantise(copies.peaks, copies.levels, values)
         for vector in (x, ref):
-            vector.reshape(-1, BLOCK)[rows[positions]] = values.reshape(-1, BLOCK)[is_taken]
+            vector.reshape(-1, BLOCK)[rows[positions]] = values.reshape(-1, BLOCK)[is_accepted]
         return positions

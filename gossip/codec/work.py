@@ -28,8 +28,8 @@ class Work:
     """A member's evidence of its training, taken between two steps.
 
     Attributes:
-        shard: The index of the shard that it trains on.
-        steps: The number of its steps since it joined.
+        shard: The index of the shard that the member trains on.
+        steps: The number of the member's steps since it joined.
         samples: The number of samples in those steps.
         losses: float32[n], the losses of its latest steps, oldest first.
         batches: uint32[n], the batch sizes of the same steps.
@@ -47,7 +47,10 @@ class Work:
 
 
 def audited_parameters(dim: int, number: int) -> slice:
-    """Return the evenly spaced parameters whose gradient audit `number` checks. A member cannot predict them."""
+    """Return the evenly spaced parameters whose gradient an audit checks.
+
+    `number` is the audit's random challenge, so a member cannot predict these parameters.
+    """
     stride = -(-dim // GRADIENT_MAX)
     return slice(number % stride, dim, stride)
 
@@ -65,7 +68,10 @@ def encode_work(work: Work) -> bytes:
 
 
 def decode_work(body: bytes, dim: int, number: int) -> Work:
-    """Decode the evidence for audit `number`, for a model of `dim` parameters. Raises PeerError("DECODE_FAILED")."""
+    """Decode the evidence for a model of `dim` parameters. Raises PeerError("DECODE_FAILED").
+
+    `number` is the audit's random challenge.
+    """
     reader = Reader(body, WORK_BYTES_MAX)
     shard, steps, samples, loss_count = _COUNTS.unpack(reader.take("counts", _COUNTS.size))
     if loss_count > STEPS_MAX or loss_count > steps:

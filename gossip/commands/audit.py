@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from gossip.training.audit import Judge
 
 COMPARED_PEERS_MIN = 2  # compare a member's loss with at least this many peers, since a single one could lie
-# Verdict -> what is printed, and its colour.
+# Verdict -> what is printed, and its colour. "sound" means that the member performed the steps that it claims.
 VERDICT_STYLES = {
     "sound": ("ok", "green"),
     "unsound": ("BAD", "red"),
@@ -69,13 +69,13 @@ def audit(where: str, member: str, data_dir: str) -> None:
         members = _select_members(client, member, names)
         reason = _unauditable_reason(client.experiment)
         judge = None if reason else _build_judge(client, data_dir)
-        width = max((len(names.get(peer.update.key.hex()[:8], "")) for peer in members), default=0)
+        name_width = max((len(names.get(peer.update.key.hex()[:8], "")) for peer in members), default=0)
         for peer in members:
             key = peer.update.key.hex()
             result = {"key": key, "name": names.get(key[:8], key[:8])}
             result |= _audit_member(client, judge, peer) if judge else {"verdict": "unchecked", "why": reason}
             results.append(result)
-            _print_result(result, width)
+            _print_result(result, name_width)
     if swarm.run is not None:
         try:
             note_audits(swarm.run.path, results)
@@ -139,11 +139,11 @@ def _audit_member(client: Auditor, judge: Judge, peer: MemberRecord) -> dict[str
         evidence.claimed_status.samples, evidence.claimed_status.samples_per_s, evidence.seconds, progress, others_loss
     )
     verdict = judge.judge(peer.update.key, evidence.work, evidence.challenge, claims)
-    sizes = {"bytes": evidence.bytes, "seconds": round(evidence.seconds, 2)}
-    return {"verdict": verdict.outcome, "why": verdict.why, **verdict.figures, **sizes}
+    audit_cost = {"bytes": evidence.bytes, "seconds": round(evidence.seconds, 2)}
+    return {"verdict": verdict.outcome, "why": verdict.why, **verdict.figures, **audit_cost}
 
 
-def _print_result(result: dict[str, Any], width: int) -> None:
+def _print_result(result: dict[str, Any], name_width: int) -> None:
     mark, colour = VERDICT_STYLES[result["verdict"]]
     reason = result["why"]
     if not reason:
@@ -154,5 +154,10 @@ def _print_result(result: dict[str, Any], width: int) -> None:
         )
     key = result["key"][:8]
     name = "" if result["name"] == key else printable(result["name"])
-    columns = [click.style(f"{mark:<3}", fg=colour), *([f"{name:<{width}}"] if width else []), key, printable(reason)]
+    columns = [
+        click.style(f"{mark:<3}", fg=colour),
+        *([f"{name:<{name_width}}"] if name_width else []),
+        key,
+        printable(reason),
+    ]
     click.echo("  ".join(columns))

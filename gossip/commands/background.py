@@ -21,11 +21,11 @@ if TYPE_CHECKING:
     from gossip.deploy.background import DetachedConsole
 
 STOP_TIMEOUT_S = 60.0  # default of --patience: how long a node may take to leave and save
-NOT_PASSED_ON = ("detach", "detached", "follow", "ticket")  # parameters that --detach handles itself
+UNFORWARDED_PARAMETERS = ("detach", "detached", "follow", "ticket")  # parameters that --detach handles itself
 
 
 def rebuild_arguments(context: click.Context, without: tuple[str, ...] = ()) -> list[str]:
-    """Rebuild the current command's arguments for a new node, except for NOT_PASSED_ON and `without`."""
+    """Rebuild the current command's arguments for a new node, except for UNFORWARDED_PARAMETERS and `without`."""
     argv = []
     for parameter in context.command.params:
         value = context.params.get(parameter.name or "")
@@ -34,7 +34,7 @@ def rebuild_arguments(context: click.Context, without: tuple[str, ...] = ()) -> 
         is_given |= parameter.name in cleared_parameters(context)
         if value is False and parameter.secondary_opts:
             argv.append(parameter.secondary_opts[0])
-        if parameter.name in (*NOT_PASSED_ON, *without) or not is_given:
+        if parameter.name in (*UNFORWARDED_PARAMETERS, *without) or not is_given:
             continue
         for item in value if isinstance(value, tuple) else (value,):
             if isinstance(parameter, click.Option):
@@ -105,7 +105,7 @@ def stop_local_node(target: str, timeout_s: float, kill: bool) -> None:
     result = outcome["result"] or {}
     if outcome["killed"]:
         click.echo(f"{run_path}: killed; its last checkpoint is kept")
-    elif "steps" in result:
+    elif "steps" in result:  # "looked_at" is the number of evaluated samples
         accuracy = f", accuracy {result['accuracy']:.2%}" if has_model(result) and result.get("looked_at") else ""
         if accuracy and (note := accuracy_note(result)):
             accuracy += f" ({note})"

@@ -354,11 +354,11 @@ def _sample_report(data_set: Prepared) -> FileSummary:
     return load_file_summary(data_set.folder)
 
 
-def _initial_model_backbone(trained: PortableModel, backbone_option: str, name: str) -> str:
+def _initial_model_backbone(initial_model: PortableModel, backbone_option: str, name: str) -> str:
     """Return the backbone of the initial model, or "none". Raises SpecError if the user asks for another."""
     from gossip.spec.photos import requested_backbone
 
-    model_backbone = trained.backbone or "none"
+    model_backbone = initial_model.backbone or "none"
     if not backbone_option:
         return model_backbone
     backbone = requested_backbone(backbone_option)

@@ -13,6 +13,7 @@ from gossip.util.overrides import with_overrides
 
 
 def test_every_heuristic_changes_a_setting_that_exists() -> None:
+    """`heuristic.off` holds the overrides that switch the heuristic off."""
     assert all(
         with_overrides(DEFAULT_TUNING, heuristic.off) != DEFAULT_TUNING
         for heuristic in ablation.HEURISTICS.values()

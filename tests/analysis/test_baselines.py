@@ -167,7 +167,7 @@ def test_local_sgd_with_period_one_keeps_models_identical(digits: Task) -> None:
     assert (models(swarm) == swarm.nodes[0].learner.x).all()
 
 
-def test_packed_mean_is_identical_on_all_nodes_and_within_two_roundings() -> None:
+def test_packed_mean_is_identical_on_all_nodes_and_within_two_rounding_errors() -> None:
     vectors = np.random.default_rng(1).uniform(-7, 7, (5, 3_001)).astype(np.float32)
     expected = vectors.mean(0)
     swarm_of_quadratics(5).run(lambda node: packed_mean(node, vectors[node.number], INT4))

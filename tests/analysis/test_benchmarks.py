@@ -1,4 +1,8 @@
-"""Tests that the documents match the stored results, and that run.py tunes, resumes and detects changed code."""
+"""Tests that the documents match the stored results, and that run.py tunes, resumes and detects changed code.
+
+A benchmark is one table in the documents. A case holds the arguments of one cell. A row is the stored result of one
+case with one seed, and its `figures` are the measured metrics. A rate is a learning rate.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,7 @@ def test_a_document_agrees_with_the_rows(path: Path) -> None:
 
 
 @FOR_EACH_TABLE
-def test_every_cell_has_all_its_seeds_from_committed_code(table: Benchmark) -> None:
+def test_every_cell_was_measured_with_all_seeds_on_committed_code(table: Benchmark) -> None:
     stored_rows = rows.read(table.name)
     for case in table.cases():
         seeds = sorted(row.seed for row in table.reported_rows(case, stored_rows))
@@ -163,6 +167,7 @@ def test_crashed_worker_gives_a_short_error_and_keeps_stored_rows(
 
 
 def test_repeat_detects_edited_rows(toy: Benchmark) -> None:
+    """`repeat` reruns a sample of the stored rows, and returns whether their metrics are reproduced."""
     assert run.repeat([toy], 6)
     rows.write("toy", [msgspec.structs.replace(row, figures={"accuracy": row.seed + 3}) for row in rows.read("toy")])
     assert not run.repeat([toy], 6)
@@ -212,7 +217,7 @@ def test_cells_are_chosen_by_their_arguments(only: str, count: int) -> None:
     assert sum(matches(case, only.split()) for case in catalog.BANDWIDTH.cases()) == count
 
 
-def test_case_with_narrower_code_stays_current_when_other_files_change(toy: Benchmark, tmp_path: Path) -> None:
+def test_case_with_its_own_source_list_is_not_stale_when_other_files_change(toy: Benchmark, tmp_path: Path) -> None:
     (tmp_path / "rival.py").write_text("WIDTH = 2")
     toy = replace(toy, narrower_code=lambda case: ["rival.py"] if case["best"] == 8 else [])
     run.measure(toy, toy.cases())

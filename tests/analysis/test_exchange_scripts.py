@@ -76,7 +76,7 @@ def test_a_delayed_exchange_frees_its_blocks_even_if_the_answer_is_lost(lost: fl
 
 @pytest.mark.parametrize(("near", "far"), [(7, 8), (3, 12)])
 def test_far_weight_gives_the_requested_frequency_of_remote_partners(near: int, far: int) -> None:
-    """This holds for any sizes of the regions. A node that is alone in its region keeps the weight 1."""
+    """`near` and `far` count the peers inside and outside a node's region. Without near peers, the weight is 1."""
     weight = regions.far_weight(0.25, near, far)
     assert far * weight / (near + far * weight) == pytest.approx(0.25 * far / (near + far))
     assert regions.far_weight(0.25, 0, far) == 1.0

@@ -1,4 +1,7 @@
-"""Tests how the race scores its hosts, and runs one short race with a crash and a newcomer."""
+"""Tests the race, a benchmark that measures how long each training method takes to reach a target accuracy.
+
+The tests cover how the hosts' models are scored, and run one short race with a crash and a newcomer.
+"""
 
 from __future__ import annotations
 
@@ -43,8 +46,9 @@ def test_target_check_agrees_with_a_full_evaluation() -> None:
 
 
 @pytest.mark.slow
-def test_first_successful_snapshot_of_each_host_counts(tmp_path: Path) -> None:
+def test_host_reaches_the_target_at_its_first_passing_snapshot(tmp_path: Path) -> None:
     scoring = pytest.importorskip("harness.race.scoring")
+    # A snapshot is a saved model, named HOST-TIME. Here a model is one value, and reaches the target if that is 1.
     for name, value in {"0-11.0": 0, "0-12.0": 1, "0-13.0": 1, "1-11.5": 0}.items():
         np.float32([value]).tofile(tmp_path / f"{name}.snapshot")
     reached_at = {}

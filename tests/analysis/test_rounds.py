@@ -76,7 +76,7 @@ def test_int2_error_is_near_the_optimal_quantiser() -> None:
 
 
 @pytest.mark.parametrize("count", [1, 100, 128, 4096])
-def test_sparse_loco_sends_the_largest_of_each_chunk(count: int) -> None:
+def test_sparse_loco_sends_the_largest_magnitudes_of_each_chunk(count: int) -> None:
     chunks = noise(2 * sparse_loco.CHUNK).reshape(2, -1)
     is_largest = np.abs(chunks) >= np.sort(np.abs(chunks))[:, [-count]]
     received = rounds.round_trip(chunks.ravel(), sparse_loco.top_k_packing(count)).reshape(2, -1)
@@ -84,7 +84,7 @@ def test_sparse_loco_sends_the_largest_of_each_chunk(count: int) -> None:
 
 
 @pytest.mark.parametrize("bytes_max", [150, 1000, 5000])
-def test_sparse_loco_fills_its_bytes_and_never_exceeds_them(bytes_max: int) -> None:
+def test_sparse_loco_nearly_fills_but_never_exceeds_its_byte_budget(bytes_max: int) -> None:
     """A round's traffic is computed by compressing zeros, so the compressed size must not depend on the values."""
     packing = sparse_loco.packing_for_budget(20_000, bytes_max)
     (length,) = {len(packing.pack(x)) for x in (noise(20_000), np.sort(noise(20_000)), np.zeros(20_000, np.float32))}

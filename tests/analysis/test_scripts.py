@@ -158,14 +158,14 @@ def test_traffic_tables_handle_a_single_node() -> None:
 
 def test_learning_curve_of_a_resumed_run_excludes_downtime() -> None:
     """The node is stopped with Ctrl-C after 2 s, started again 1,000 s later, and stopped after 3 more."""
-    stop_fields = {"outcome": "left", "looked_at": 10_000}
+    finished_fields = {"outcome": "left", "looked_at": 10_000}  # "looked_at" is the number of evaluated samples
     events = [
         event(0, "a", "training"),
         evaluation(1, "a", 0.5, 10),
-        event(2, "a", "finished", accuracy=0.55, **stop_fields),
+        event(2, "a", "finished", accuracy=0.55, **finished_fields),
         event(1002, "a", "training"),
         evaluation(1004, "a", 0.7, 30),
-        event(1005, "a", "finished", accuracy=0.75, **stop_fields),
+        event(1005, "a", "finished", accuracy=0.75, **finished_fields),
     ]
     curve = [(moment.seconds, moment.accuracy_mean) for moment in moments_of(events)]
     assert curve == [(1, 0.5), (4, 0.7), (5, 0.75)]
@@ -223,6 +223,7 @@ def test_read_run_accepts_a_single_nodes_folder(run: finished_runs.Run, tmp_path
 
 
 def points(law: Any, serial: float) -> list[Point]:
+    """Return timings for 1 to 8 nodes that follow a scaling law with the serial fraction `serial`."""
     return [Point(n, 1.0, 0.9, 60.0, 60.0 / law(serial, n)) for n in (1, 2, 4, 8)]
 
 

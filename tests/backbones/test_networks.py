@@ -19,7 +19,7 @@ from gossip.backbones.kernels.layers import check_pixels
 
 # Table 1 of Howard et al. 2019. Each entry has timm's block name, the stride, and flags for hard-swish,
 # squeeze-and-excitation and a residual connection.
-MOBILENET = """
+MOBILENET_BLOCKS = """
     0.0 1 0 0 1    1.0 2 0 0 0    1.1 1 0 0 1    2.0 2 0 1 0    2.1 1 0 1 1
     2.2 1 0 1 1    3.0 2 1 0 0    3.1 1 1 0 1    3.2 1 1 0 1    3.3 1 1 0 1
     4.0 1 1 1 0    4.1 1 1 1 1    5.0 2 1 1 0    5.1 1 1 1 1    5.2 1 1 1 1
@@ -51,10 +51,10 @@ def mobilenet(tensors: dict[str, Any], images: Any) -> Any:
         return functional.batch_norm(x, *(tensors[f"{norm}.{part}"] for part in parts)) if norm else x
 
     x = functional.hardswish(layer(images, "conv_stem", "bn1", 2))
-    for name, *numbers in np.reshape(MOBILENET.split(), (-1, 5)):
-        stride, is_hard, is_gated, is_residual = map(int, numbers)
+    for name, *numbers in np.reshape(MOBILENET_BLOCKS.split(), (-1, 5)):
+        stride, uses_hard_swish, is_gated, is_residual = map(int, numbers)
         block = f"blocks.{name}."
-        activation = functional.hardswish if is_hard else functional.relu
+        activation = functional.hardswish if uses_hard_swish else functional.relu
         if name == "0.0":
             y = layer(activation(layer(x, block + "conv_dw", block + "bn1")), block + "conv_pw", block + "bn2")
         else:

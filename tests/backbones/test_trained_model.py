@@ -125,6 +125,7 @@ def test_model_file_needs_matching_weights_only_for_photos(
 
 
 def test_checkpoint_and_run_list_record_backbone(run: RunFolder) -> None:
+    # `found.x` is the flat parameter vector in the model file.
     checkpoint = run.checkpoints.save(1, {"x": load_model(run.model).found.x}, {})
     assert open_checkpoint(run.path, checkpoint).predict(BLUE)[0] == ["blue"]
     row = read_row(run.path, "run")
@@ -160,7 +161,7 @@ def test_only_a_few_photos_are_read_ahead() -> None:
     assert len(started) <= PREFETCH_PER_CORE * available_cores()
 
 
-def first_tile(sheet: Path) -> str:
+def first_thumbnail_colour(sheet: Path) -> str:
     """Return the dominant colour of the first thumbnail in an image of thumbnails, or "" if it is grey."""
     colour = Image.open(sheet).getpixel((80, 80))
     return ("red", "green", "blue")[np.argmax(colour)] if len({*colour}) > 1 else ""
@@ -169,13 +170,18 @@ def first_tile(sheet: Path) -> str:
 def test_eval_mistakes_show_photos_or_explain_missing_previews(run: RunFolder, tmp_path: Path) -> None:
     sheet = tmp_path / "wrong.png"
     report = json_result("eval", run.path, "--mistakes", sheet)
-    assert [entry["name"][:6] for entry in report["mistakes"]] == ["green/"] * 2 and first_tile(sheet) == "green"
+    assert [entry["name"][:6] for entry in report["mistakes"]] == ["green/"] * 2 and first_thumbnail_colour(
+        sheet
+    ) == "green"
     page = mistakes_report(run.path)
     pixels = np.frombuffer(base64.b64decode(page["mistakes"][0]["pixels"]), np.uint8).reshape(page["shape"])
     assert pixels.mean(axis=(0, 1)).argmax() == 1 and not page["no_pictures"] and not page["is_of_table"]
     for name in (PREVIEWS, NAMES):  # as on a node that got the features from a peer
         (recipe_cache_folder(run.experiment().recipe) / name).unlink()
-    assert "only their features" in gossip("eval", run.path, "--mistakes", sheet).output and first_tile(sheet) == ""
+    assert (
+        "only their features" in gossip("eval", run.path, "--mistakes", sheet).output
+        and first_thumbnail_colour(sheet) == ""
+    )
     page = mistakes_report(run.path)
     assert "only their features" in page["no_pictures"] and page["mistakes"][0]["name"].startswith("sample")
 
@@ -186,7 +192,7 @@ def test_eval_on_folder_skips_unknown_classes_and_unreadable_files(run: RunFolde
     (new_photos / "red").rename(new_photos / "Red")
     (new_photos / "green" / "0.jpg").write_text("no picture")
     report = json_result("eval", run.model, "--data-dir", new_photos, "--mistakes", tmp_path / "wrong.png")
-    assert (report["samples"], report["accuracy"], first_tile(tmp_path / "wrong.png")) == (8, 0.5, "green")
+    assert (report["samples"], report["accuracy"], first_thumbnail_colour(tmp_path / "wrong.png")) == (8, 0.5, "green")
     printed = gossip("eval", run.model, "--data-dir", new_photos).output
     assert "does not know, left out: 4 (pink)" in printed and "cannot be read, left out: 1 (green/0.jpg)" in printed
     assert json_result("eval", run.model, "--data-dir", tmp_path / "cache")["samples"] == 6, "prepared data work too"
@@ -198,7 +204,7 @@ def test_eval_extracts_features_from_pixel_dataset(run: RunFolder, tmp_path: Pat
     report = json_result(
         "eval", run.path, "--recipe", folder / RECIPE, "--data-dir", folder, "--mistakes", tmp_path / "a.png"
     )
-    assert report["accuracy"] == pytest.approx(2 / 3) and first_tile(tmp_path / "a.png") == "green"
+    assert report["accuracy"] == pytest.approx(2 / 3) and first_thumbnail_colour(tmp_path / "a.png") == "green"
     assert "the model knows the classes blue" in str(gossip("eval", run.path, "--recipe", "glyphs").exception)
 
 
@@ -210,7 +216,7 @@ def test_eval_uses_all_photos_of_a_members_folder(tmp_path: Path, monkeypatch: p
     peer_photos = write_photos(tmp_path / "theirs", ("blue", "green"), seed=1)
     report = json_result("eval", run.model, "--data-dir", peer_photos, "--mistakes", tmp_path / "b.png")
     assert (report["samples"], report["accuracy"]) == (20, 0.5), "all photos count, not only held-out ones"
-    assert first_tile(tmp_path / "a.png") == first_tile(tmp_path / "b.png") == "green"
+    assert first_thumbnail_colour(tmp_path / "a.png") == first_thumbnail_colour(tmp_path / "b.png") == "green"
 
 
 def test_dashboard_loads_backbone_once_without_blocking_requests(

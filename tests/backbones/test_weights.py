@@ -35,9 +35,9 @@ from gossip.backbones.weights import WeightsError
 from gossip.data import download
 from gossip.errors import SpecError
 
-PINNED = f"/tests/tiny/resolve/{TINY.revision}/model.safetensors"
-MAIN = "/tests/tiny/resolve/main/model.safetensors"
-ALTERED = WEIGHTS[:-1] + bytes([WEIGHTS[-1] ^ 1])
+PINNED_PATH = f"/tests/tiny/resolve/{TINY.revision}/model.safetensors"
+MAIN_BRANCH_PATH = "/tests/tiny/resolve/main/model.safetensors"
+ALTERED_WEIGHTS = WEIGHTS[:-1] + bytes([WEIGHTS[-1] ^ 1])
 REPOSITORY = "models--tests--tiny"
 close_session = getattr(_http, "close_session", None) or _http.reset_sessions  # renamed in version 1
 
@@ -49,7 +49,7 @@ class FakeHub:
     """
 
     def __init__(self) -> None:
-        self.files: dict[str, bytes | str | int] = {PINNED: WEIGHTS}
+        self.files: dict[str, bytes | str | int] = {PINNED_PATH: WEIGHTS}
         self.headers = {"X-Repo-Commit": TINY.revision, "ETag": TINY.sha256, "RateLimit": '"resolvers";r=0;t=240'}
         self.disconnect_at: int | None = None
         self.before_answer: Callable[[], object] = lambda: None
@@ -164,7 +164,7 @@ def test_weights_are_downloaded_once(server: FakeHub, capsys: pytest.CaptureFixt
     assert not weights.is_available_locally(TINY)
     path = weights.fetch(TINY)
     assert weights.is_available_locally(TINY) and weights.fetch(TINY) == path and path.read_bytes() == WEIGHTS
-    assert server.requests == [(PINNED, 0)] and [*path.parent.iterdir()] == [path]
+    assert server.requests == [(PINNED_PATH, 0)] and [*path.parent.iterdir()] == [path]
     assert capsys.readouterr().err.startswith("downloading the weights of tiny")
 
 
@@ -184,8 +184,8 @@ def test_only_a_token_in_the_environment_is_sent(server: FakeHub, token: str, mo
 
 
 def test_download_is_retried_after_rate_limit_resets(server: FakeHub) -> None:
-    server.files[PINNED] = 429
-    server.on_client_sleep = lambda seconds: seconds >= 240 and server.files.update({PINNED: WEIGHTS})
+    server.files[PINNED_PATH] = 429
+    server.on_client_sleep = lambda seconds: seconds >= 240 and server.files.update({PINNED_PATH: WEIGHTS})
     assert weights.fetch(TINY).read_bytes() == WEIGHTS
 
 
@@ -199,15 +199,17 @@ def test_failed_download_raises_instead_of_falling_back(
     """The error suggests raw pixels or a cached backbone, but neither is chosen automatically."""
     for name in BACKBONES.keys() - {"tiny"}:
         monkeypatch.delitem(BACKBONES, name)
-    monkeypatch.setitem(BACKBONES, "other", replace(TINY, name="other", sha256=hashlib.sha256(ALTERED).hexdigest()))
-    write_file(weights.cache_file(BACKBONES["other"]), ALTERED)
-    server.files = {PINNED: status}
+    monkeypatch.setitem(
+        BACKBONES, "other", replace(TINY, name="other", sha256=hashlib.sha256(ALTERED_WEIGHTS).hexdigest())
+    )
+    write_file(weights.cache_file(BACKBONES["other"]), ALTERED_WEIGHTS)
+    server.files = {PINNED_PATH: status}
     with pytest.raises(WeightsError, match=f"{message}.*--backbone other is here already; --backbone none"):
         gossip.experiment(write_photos(Path("photos")))
 
 
 def test_error_names_blocked_redirect_host(server: FakeHub) -> None:
-    server.files = {PINNED: f"http://localhost:{closed_port()}/file"}
+    server.files = {PINNED_PATH: f"http://localhost:{closed_port()}/file"}
     error = fetch_error()
     assert "localhost, to which 127.0.0.1 redirects, cannot be reached" in error and "allow localhost in" in error
 
@@ -249,7 +251,7 @@ def test_tensors_are_aligned_after_a_header_of_any_length() -> None:
 
 
 def test_a_broken_download_is_resumed_through_a_redirect(server: FakeHub) -> None:
-    server.files = {PINNED: "/cdn", "/cdn": WEIGHTS}
+    server.files = {PINNED_PATH: "/cdn", "/cdn": WEIGHTS}
     server.disconnect_at = 500
     assert "broke off" in fetch_error()
     server.requests = []
@@ -258,8 +260,10 @@ def test_a_broken_download_is_resumed_through_a_redirect(server: FakeHub) -> Non
     assert server.requests == [("/cdn", 0), ("/cdn", 500)]
 
 
-@pytest.mark.parametrize("path", [PINNED, MAIN])
-@pytest.mark.parametrize("content", [ALTERED, WEIGHTS[:-9], WEIGHTS + b"more"], ids=["altered", "short", "long"])
+@pytest.mark.parametrize("path", [PINNED_PATH, MAIN_BRANCH_PATH])
+@pytest.mark.parametrize(
+    "content", [ALTERED_WEIGHTS, WEIGHTS[:-9], WEIGHTS + b"more"], ids=["altered", "short", "long"]
+)
 def test_corrupt_download_is_refused_and_deleted(server: FakeHub, path: str, content: bytes) -> None:
     server.files = {path: content}
     error = fetch_error()
@@ -269,12 +273,12 @@ def test_corrupt_download_is_refused_and_deleted(server: FakeHub, path: str, con
 
 def test_a_mirror_may_have_only_the_main_branch(server: FakeHub, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HF_ENDPOINT", f"{server.url}/mirror")
-    server.files = {f"/mirror{MAIN}": WEIGHTS}
+    server.files = {f"/mirror{MAIN_BRANCH_PATH}": WEIGHTS}
     assert weights.fetch(TINY).read_bytes() == WEIGHTS
 
 
 def test_a_login_page_is_recognised(server: FakeHub) -> None:
-    server.files = {PINNED: b"<html>"}
+    server.files = {PINNED_PATH: b"<html>"}
     server.headers = {}
     assert "log in to this network" in fetch_error()
 
@@ -295,7 +299,7 @@ def test_a_proxy_is_used(server: FakeHub, name: str, monkeypatch: pytest.MonkeyP
     monkeypatch.setenv("HF_ENDPOINT", "http://hub.invalid")
     monkeypatch.setenv(name, server.url)
     assert "went through the proxy 127.0.0.1" in fetch_error()
-    server.files = {f"http://hub.invalid{PINNED}": WEIGHTS}
+    server.files = {f"http://hub.invalid{PINNED_PATH}": WEIGHTS}
     assert weights.fetch(TINY).read_bytes() == WEIGHTS
 
 
@@ -340,13 +344,13 @@ def test_concurrent_fetches_download_once(server: FakeHub) -> None:
     server.before_answer = lambda: time.sleep(0.05)
     with ThreadPoolExecutor(3) as pool:
         assert set(pool.map(weights.fetch, [TINY] * 3)) == {weights.cache_file(TINY)}
-    assert server.requests == [(PINNED, 0)]
+    assert server.requests == [(PINNED_PATH, 0)]
 
 
 # -- Caches ---------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("content", [ALTERED, WEIGHTS[:100]], ids=["altered", "short"])
+@pytest.mark.parametrize("content", [ALTERED_WEIGHTS, WEIGHTS[:100]], ids=["altered", "short"])
 def test_damaged_cache_file_is_reported_offline_and_replaced_online(
     content: bytes, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture
 ) -> None:
@@ -374,7 +378,7 @@ def test_damaged_cache_file_is_reported_offline_and_replaced_online(
 def test_a_hugging_face_cache_is_used(server: FakeHub, name: str, file: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(name, "~/mine")
     path = write_file(file)
-    write_file(f"mine/{REPOSITORY}/snapshots/older/model.safetensors", ALTERED)
+    write_file(f"mine/{REPOSITORY}/snapshots/older/model.safetensors", ALTERED_WEIGHTS)
     assert weights.is_available_locally(TINY) and weights.fetch(TINY) == path and not server.requests
 
 
@@ -440,13 +444,13 @@ def test_backbone_name_takes_precedence_over_unrelated_folder() -> None:
     ("name", "content", "message"),
     [
         ("model.safetensors", b"version https://git-lfs.github.com/spec/v1\n", "git lfs pull"),
-        ("model.safetensors", ALTERED, "another checksum"),
+        ("model.safetensors", ALTERED_WEIGHTS, "another checksum"),
         ("model.safetensors", WEIGHTS[:100], r"\(100 bytes\) is incomplete"),
         ("pytorch_model.bin", b"", "no weights found"),
     ],
     ids=["pointer", "altered", "short", "none"],
 )
-def test_a_folder_without_the_weights_is_explained(name: str, content: bytes, message: str) -> None:
+def test_error_says_why_a_folder_has_no_valid_weights(name: str, content: bytes, message: str) -> None:
     write_file(f"copy/{name}", content)
     with pytest.raises(SpecError, match=message):
         weights.resolve_backbone("copy")

@@ -75,6 +75,7 @@ class Endpoint:
         return self.coder.encode_offer(self.last_offer).body
 
     def answer(self, body: bytes, crossing: tuple[int, ...] = ()) -> bytes:
+        """Answer an offer. `crossing` holds the ids of our own offers that are in transit to the same peer."""
         answer, _ = self.replica.respond(self.replica.decode_offer(body), crossing=crossing)
         self.last_answer = answer.part
         return self.replica.encode_answer(answer).body
@@ -84,6 +85,7 @@ class Endpoint:
 
 
 def pair(codec: Codec = FLOAT32, **options: Any) -> tuple[Endpoint, Endpoint]:
+    """Return two endpoints. In the tests, `i` is the offerer and `j` is the responder, unless they swap roles."""
     return Endpoint(codec, 1, **options), Endpoint(codec, 2, **options)
 
 
@@ -185,7 +187,7 @@ def test_offer_that_fails_in_respond_is_reported_as_unreadable() -> None:
 
 
 @pytest.mark.parametrize(("peer_codec", "own_codec"), [(Lattice(), FLOAT32), (FLOAT32, Lattice()), (SIGNS, FLOAT32)])
-def test_messages_of_another_codec_are_refused_by_name(peer_codec: Codec, own_codec: Codec) -> None:
+def test_message_of_another_codec_raises_error_that_names_both_codecs(peer_codec: Codec, own_codec: Codec) -> None:
     i, j = pair(peer_codec)
     reader = Endpoint(own_codec, 3)
     reader.offer()

@@ -174,9 +174,9 @@ def test_copies_of_lost_blocks_round_trip() -> None:
     answer = dataclasses.replace(answer, copies=Copies(peaks, levels))
     answer = with_momentum(rng, answer, int((~answer.failed).sum()))
     assert_equal(decode_answer(encode_answer(answer).body, offered(with_momentum=True, lost=2)), answer)
-    for wrong in (0, 1, 3):
+    for wrong_count in (0, 1, 3):
         with pytest.raises(PeerError):
-            decode_answer(encode_answer(answer).body, offered(with_momentum=True, lost=wrong))
+            decode_answer(encode_answer(answer).body, offered(with_momentum=True, lost=wrong_count))
 
 
 def test_offer_requesting_too_many_lost_blocks_is_refused() -> None:
@@ -344,12 +344,12 @@ def test_unrequested_momentum_is_refused() -> None:
     body = encode_answer(with_momentum(rng, random_answer(rng, n=9, failed_share=0), 9)).body
     with pytest.raises(PeerError, match="after the last part"):
         decode_answer(body, offered())
-    nothing_read = encode_answer(with_momentum(rng, random_answer(rng, n=9, failed_share=1), 0)).body
+    all_blocks_failed_body = encode_answer(with_momentum(rng, random_answer(rng, n=9, failed_share=1), 0)).body
     with pytest.raises(PeerError, match="after the last part"):
-        decode_answer(nothing_read, offered(with_momentum=True))
+        decode_answer(all_blocks_failed_body, offered(with_momentum=True))
 
 
-def test_an_offer_of_too_many_blocks_is_refused_before_its_arrays() -> None:
+def test_offer_of_too_many_blocks_is_refused_before_its_arrays_are_read() -> None:
     n_blocks = 8 * (offer_blocks_max(BITS[0], False) // 8 + 1)
     with pytest.raises(PeerError, match="blocks offered, expected 1 to"):
         decode_offer(join(Part("block_bitmap", b"\xff" * (n_blocks // 8))).body, n_blocks)

@@ -62,13 +62,13 @@ class RequireKeyMiddleware:
             await self._app(scope, receive, send)
             return
 
-        async def send_protected(message: Message) -> None:
+        async def send_with_security_headers(message: Message) -> None:
             if message["type"] == "http.response.start":
                 MutableHeaders(scope=message).update(SECURITY_HEADERS)
             await send(message)
 
         handler = self._intercept(Request(scope, receive)) or self._app
-        await handler(scope, receive, send_protected)
+        await handler(scope, receive, send_with_security_headers)
 
     def _intercept(self, request: Request) -> Response | None:
         """Return an error or login redirect for the request, or None if the application should handle it."""

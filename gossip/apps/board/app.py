@@ -31,7 +31,7 @@ from gossip.errors import GossipError, SpecError
 from gossip.observe import strict_json
 from gossip.runs.listing import Listing, mark, marks, shown_state
 
-PAGE = Path(__file__).parent / "page"
+PAGE = Path(__file__).parent / "page"  # the folder with the page's HTML, scripts and style sheet
 LIVE_UPDATE_INTERVAL_S = 1.0
 # The maximum number of runs that one request may compare.
 COMPARED_RUNS_MAX = 20
@@ -142,6 +142,7 @@ class Board:
             return {"jobs": []}
         self._listing.rows()  # refreshes the mapping between jobs and runs
         with Store() as store:
+            # "view" is the id of the job's run, to which the page links.
             return {"jobs": [job.to_dict() | {"view": self._run_id(job.run)} for job in store.jobs()]}
 
     def _run_id(self, run: str) -> str:

@@ -105,11 +105,11 @@ def _points(log: RunHistory, last_exported: LastExported) -> Iterator[Point]:
     """
     for number, node in enumerate(log.nodes.values()):
         for curve in node_curves(node, 0.0, 2 * POINTS_MAX):
-            figure = curve["figure"]
-            omit_node_name = len(log.nodes) == 1 or (number == 0 and figure in last_exported)
+            metric = curve["figure"]
+            omit_node_name = len(log.nodes) == 1 or (number == 0 and metric in last_exported)
             for t, step, value in zip(curve["t"], curve["step"], curve["y"], strict=True):
                 yield Point(
-                    round(1000 * t), int(step), figure if omit_node_name else f"{figure}/{node.name}", float(value)
+                    round(1000 * t), int(step), metric if omit_node_name else f"{metric}/{node.name}", float(value)
                 )
 
 

@@ -22,7 +22,7 @@ class Extractors:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._loading: dict[Backbone, Future[Extractor]] = {}
+        self._futures: dict[Backbone, Future[Extractor]] = {}
 
     def get_if_loaded(self, backbone: Backbone) -> Extractor | None:
         """Return the backbone's extractor, or None while it is still loading.
@@ -31,16 +31,16 @@ class Extractors:
             GossipError: If loading failed. The next call tries again.
         """
         with self._lock:
-            future = self._loading.get(backbone)
+            future = self._futures.get(backbone)
             if future is None:
-                future = self._loading[backbone] = Future()
+                future = self._futures[backbone] = Future()
                 # Use a daemon thread: a thread pool would keep the server from exiting during a download.
                 threading.Thread(target=_load, args=(backbone, future), name="backbone", daemon=True).start()
         if not wait([future], WAIT_S).done:
             return None
         with self._lock:
-            if future.exception() and self._loading.get(backbone) is future:
-                del self._loading[backbone]
+            if future.exception() and self._futures.get(backbone) is future:
+                del self._futures[backbone]
         return future.result()
 
 

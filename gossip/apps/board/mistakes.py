@@ -53,7 +53,7 @@ class BackgroundEvaluator:
         self._evaluate_run = evaluate or _evaluate_run
         self._lock = threading.Lock()
         self._reports: dict[Path, _CachedReport] = {}
-        self._waiting: dict[Path, ModelVersion] = {}  # the queue of runs; the first is being evaluated
+        self._queued_runs: dict[Path, ModelVersion] = {}  # the first run is being evaluated
 
     def poll(self, run: Path, *, is_run_active: bool) -> dict[str, Any]:
         """Return the latest report, and start an evaluation if the model has changed since.
@@ -76,17 +76,17 @@ class BackgroundEvaluator:
         with self._lock:
             cached = self._reports.get(run)
             if cached is None or (cached.version != version and time.perf_counter() > cached.valid_until):
-                is_idle = not self._waiting
-                self._waiting.setdefault(run, version)  # a page asks every second until there is an answer
+                is_idle = not self._queued_runs
+                self._queued_runs.setdefault(run, version)  # a page asks every second until there is an answer
                 if is_idle:  # otherwise the running worker thread picks it up
                     threading.Thread(target=self._work, name="examiner", daemon=True).start()
-            return (cached.report if cached else {}) | {"is_working": run in self._waiting}
+            return (cached.report if cached else {}) | {"is_working": run in self._queued_runs}
 
     def _work(self) -> None:
         """Evaluate the queued runs in order. At most one thread runs this method."""
         while True:
             with self._lock:
-                run, version = next(iter(self._waiting.items()))
+                run, version = next(iter(self._queued_runs.items()))
             started_at = time.perf_counter()
             report = self._evaluate_run(run)
             ended_at = time.perf_counter()
@@ -97,8 +97,8 @@ class BackgroundEvaluator:
                 )
                 if len(self._reports) > CACHED_REPORTS_MAX:
                     del self._reports[next(iter(self._reports))]
-                del self._waiting[run]
-                if not self._waiting:
+                del self._queued_runs[run]
+                if not self._queued_runs:
                     return
 
 
@@ -137,7 +137,7 @@ def _evaluate_run(run: Path) -> dict[str, Any]:
         return {"said": f"The model's mistakes cannot be shown: {error_lines[-1][:300]}"}
 
 
-# -- Evaluation subprocess -- -----------------------------------------------------------------------------------------
+# -- Evaluation subprocess --------------------------------------------------------------------------------------------
 
 
 def mistakes_report(run: Path) -> dict[str, Any]:
@@ -166,7 +166,7 @@ def mistakes_report(run: Path) -> dict[str, Any]:
         raise SpecError(NO_CHECKPOINT_MESSAGE)
     model = open_model(run) if newest.parent == run else open_checkpoint(run, newest)
     recipe = model.recipe
-    assert recipe is not None  # an experiment has one
+    assert recipe is not None  # a run's model always has a recipe (the description of its data set)
     recipe, data_dir = real_data(recipe, model.data_dir)
     # Viewing a page must not start a download.
     if any(find_local_file(recipe, file, data_dir) is None for file in recipe.files):

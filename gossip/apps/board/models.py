@@ -32,7 +32,7 @@ def serialize_model(run: Path) -> dict[str, Any]:
         GossipError: If the run has no readable model.
     """
     model = open_model(run)
-    model_file = model.found
+    model_file = model.found  # the contents of model.safetensors
     offset = 0
     offsets: dict[int, dict[str, int]] = {}  # layer index -> parameter name -> offset
     arrays = []
@@ -54,12 +54,12 @@ def serialize_model(run: Path) -> dict[str, Any]:
         "classes": list(model_file.classes),
         "shape": model.shape,
         "backbone": model.backbone,
-        "fit": model.fit,
+        "fit": model.fit,  # how a picture is resized to `shape`
         "mean": model_file.mean,
         "std": model_file.std,
         "layers": layers,
         "is_light_on_dark": recipe is not None and not model.is_of_table and expects_light_digits(model),
-        "is_of_table": model.is_of_table,
+        "is_of_table": model.is_of_table,  # whether the data is tabular
         "columns": model.columns,
         # How far a scaled table value may lie outside [0, 1]; see util/table_scale.py.
         "reach": REACH if model_file.dtype == "float32" else 0,
@@ -79,7 +79,7 @@ def preprocess_picture(run: Path, picture: bytes, extractors: Extractors) -> dic
         GossipError: If the model, its backbone or the image cannot be read.
     """
     model = open_model(run)
-    pixels = model.seen(picture)
+    pixels = model.seen(picture)  # the image as the model receives it
     result = {"pixels": base64.b64encode(pixels.tobytes()).decode()}
     if not model.backbone:
         return result

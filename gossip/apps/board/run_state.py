@@ -102,8 +102,8 @@ def _node(node: NodeHistory, names: dict[str, str]) -> dict[str, Any]:
         "sent_per_s": node.per_s("bytes_sent"),
         "links": sorted({names.get(peer, peer[:8]) for peer in node.links}),
         "relayed": sorted({names.get(peer, peer[:8]) for peer in node.relayed}),
-        "cut_off_from": node.metrics.get("cut_off_from", 0),
-        "is_ignored": node.metrics.get("is_ignored", False),
+        "cut_off_from": node.metrics.get("cut_off_from", 0),  # the number of members that the node cannot reach
+        "is_ignored": node.metrics.get("is_ignored", False),  # whether the other members reject the node's updates
         "sent_to": {names.get(peer, peer): sent for peer, sent in _bytes_sent_by_peer(result).items()},
         "by_kind": result.get("bytes_by_kind") or {},
         **(dict(_metrics(node.metrics)) if node.metrics.get("event") == "metrics" else {}),

@@ -51,8 +51,8 @@ def apprise_notifier(urls: Sequence[str]) -> Notifier:
         if failed:
             is_web = not all(kind.startswith("mailto") for kind in failed)
             proxies = [proxy for scheme in ("http", "https") if is_web and (proxy := proxy_for(scheme))]
-            suspects = ", and ".join(("the address", "the network", *proxies))
-            raise GossipError(f"{', '.join(failed)} did not accept the message; check {suspects}")
+            possible_causes = ", and ".join(("the address", "the network", *proxies))
+            raise GossipError(f"{', '.join(failed)} did not accept the message; check {possible_causes}")
 
     return notify
 
@@ -115,7 +115,10 @@ class Watch:
                 self._try_notify(f"{name}: {row['state']}", _result(row))
 
     def _catch_up(self, name: str, log: RunHistory) -> None:
-        """Handle a problem from before the first poll, unless the owner has sent a command since."""
+        """Handle a problem from before the first poll, unless the owner has sent a command since.
+
+        Only findings with "is_certain" count: their evidence is strong enough to change or end the run.
+        """
         events = [event for event in log.moments if event["event"] == "command" or event.get("is_certain")]
         if events and events[-1]["event"] == "finding":
             self._on_event(name, events[-1])

@@ -34,7 +34,7 @@ from gossip.util.web import WebClient, describe_untrusted
 __all__ = ["Entry", "trainings"]
 
 TIMEOUT_S = 20.0  # the timeout of each connection attempt and each read
-SHOWN_MAX = 5  # at most this many rejected entries are reported individually
+REJECTIONS_SHOWN_MAX = 5  # at most this many rejected entries are reported individually
 RESPONSE_BYTES_MAX = 64 << 10  # limit for every response except the list of runs
 READ_BYTES = 64 << 10
 
@@ -65,8 +65,8 @@ def trainings(
         store = EntryStore(existing_folder(address))
         rejections += store.rescan(now)
         entries = store.entries
-    hidden_count = len(rejections) - SHOWN_MAX
-    for line in (*rejections[:SHOWN_MAX], *([f"{hidden_count} more"] if hidden_count > 0 else [])):
+    hidden_count = len(rejections) - REJECTIONS_SHOWN_MAX
+    for line in (*rejections[:REJECTIONS_SHOWN_MAX], *([f"{hidden_count} more"] if hidden_count > 0 else [])):
         (say or _print)(f"left out {line}")
     return [signed_entry.entry for signed_entry in entries.values() if signed_entry.entry.expires > now]
 

@@ -18,7 +18,7 @@ from gossip.apps.directory.choosing import DEFAULT_HELP_HOURS, hours_saved
 from gossip.apps.directory.entry import Entry
 from gossip.spec.units import duration
 
-SHOWN_MAX = 200  # a phone would take seconds to render more runs
+RUNS_SHOWN_MAX = 200  # a phone would take seconds to render more runs
 HERE = Path(__file__).parent
 STYLES = HERE.parent / "board" / "page" / "board.css", HERE / "page.css"
 SCRIPT = HERE / "page.js"
@@ -32,8 +32,8 @@ def page(entries: Iterable[Entry], now: float) -> str:
         (entry for entry in entries if entry.expires > now),
         key=lambda entry: -hours_saved(entry, now, DEFAULT_HELP_HOURS),
     )
-    hidden_count = len(open_runs) - SHOWN_MAX
-    cards = "\n".join(_card(entry, now) for entry in open_runs[:SHOWN_MAX])
+    hidden_count = len(open_runs) - RUNS_SHOWN_MAX
+    cards = "\n".join(_card(entry, now) for entry in open_runs[:RUNS_SHOWN_MAX])
     more_link = (
         f'<p class="soft">and {hidden_count:,} more in the <a href="list">whole list</a></p>'
         if hidden_count > 0

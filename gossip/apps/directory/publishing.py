@@ -41,7 +41,7 @@ from gossip.runs import RunFolder
 from gossip.ui.streams import printable
 from gossip.util.text import parse_json
 
-DISK_BYTES = 300e6  # disk space for a node's event log and a small model, excluding data
+BASE_DISK_BYTES = 300e6  # disk space for a node's event log and a small model, excluding data
 # Bytes of disk space per model parameter: three checkpoints, each with three float32 vectors (the weights, the momentum
 # and a reference copy).
 DISK_BYTES_PER_PARAMETER = 36
@@ -132,7 +132,7 @@ class Publisher:
         )
         return {
             "memory_bytes": int(memory),
-            "disk_bytes": int(DISK_BYTES + disk + DISK_BYTES_PER_PARAMETER * parameters),
+            "disk_bytes": int(BASE_DISK_BYTES + disk + DISK_BYTES_PER_PARAMETER * parameters),
             "needs_own_data": recipe.is_own,
             "parameters": parameters,
             "samples": recipe.train_samples,
@@ -184,12 +184,14 @@ def _try_all(destinations: Iterable[str], action: Callable[[str], object]) -> No
 
 def median_speed_fields(members: Iterable[Status]) -> dict[str, Any]:
     """Return the entry's fields for median training speed and upload rate, to two significant digits."""
-    working = [status for status in members if status.samples and status.samples_per_s > 0]
+    training_members = [status for status in members if status.samples and status.samples_per_s > 0]
     rates = {
-        "samples_per_s": [status.samples_per_s for status in working],
+        "samples_per_s": [status.samples_per_s for status in training_members],
         # A single member has no exchange traffic, so its upload rate is meaningless.
         "upload_bytes_per_s": [
-            status.bytes_sent / status.samples * status.samples_per_s for status in working if len(working) > 1
+            status.bytes_sent / status.samples * status.samples_per_s
+            for status in training_members
+            if len(training_members) > 1
         ],
     }
     return {name: min(RATE_MAX, float(f"{statistics.median(values):.2g}")) for name, values in rates.items() if values}

@@ -29,7 +29,7 @@ class Output:
 
     def __init__(self, run: Path, name: str) -> None:
         """Open both files in the run's folder. Raises OSError on failure."""
-        self.last = ""  # the last line that is not empty
+        self.last = ""  # the command's last non-empty output line
         self._name = name
         self._log = (run / "output.log").open("ab", buffering=0)
         self._path = run / "events.jsonl"
@@ -55,7 +55,7 @@ class Output:
         self._events.close()
 
     def read(self, process: subprocess.Popen[bytes], timeout_s: float) -> bool:
-        """Process the available output, waiting up to `timeout_s`. Returns True once the command has closed it."""
+        """Process the available output, waiting up to `timeout_s`. Returns True at the end of the output."""
         assert process.stdout is not None
         fd = process.stdout.fileno()
         if time.perf_counter() > self._touched_at + TOUCH_EVERY_S:

@@ -26,7 +26,7 @@ EXPLODED_FACTOR = 30.0
 EXPLOSION_WINDOW = 60
 RECOVERY_RATIO = 0.95  # the loss is recovering if its average is below this fraction of the recent maximum
 # Recognises reinforcement learning, where the loss can grow with the reward.
-_MAY_RISE = re.compile(r"\b(?:episode|reward|return)s?\s*[:=]?\s*[-+]?\d", re.IGNORECASE)
+_REINFORCEMENT_LEARNING_LINE = re.compile(r"\b(?:episode|reward|return)s?\s*[:=]?\s*[-+]?\d", re.IGNORECASE)
 
 
 class PrintedLosses:
@@ -39,7 +39,7 @@ class PrintedLosses:
         self._high_means: deque[float] = deque(maxlen=HIGH_STREAK)  # averages since the loss has been too high
         self._non_finite: list[tuple[float, float]] = []  # (step, loss) for the current streak of non-finite losses
         self._last_normal_index = BASELINE_LOSSES  # index of the last loss that was near the baseline
-        self._may_rise = False
+        self._loss_may_rise = False
         self._reported_kinds: set[str] = set()
 
     def on_line(self, line: str, metrics: Mapping[str, float], step: float) -> list[Finding]:
@@ -50,7 +50,7 @@ class PrintedLosses:
             metrics: The metrics parsed from it. The loss may be non-finite.
             step: The step at which they are plotted.
         """
-        self._may_rise = self._may_rise or _MAY_RISE.search(line) is not None
+        self._loss_may_rise = self._loss_may_rise or _REINFORCEMENT_LEARNING_LINE.search(line) is not None
         if "loss" not in metrics:
             return []
         loss = metrics["loss"]
@@ -69,7 +69,7 @@ class PrintedLosses:
         return self._report_once(not_finite(int(step), loss))
 
     def _on_loss(self, step: int, loss: float) -> list[Finding]:
-        self._may_rise |= loss < 0
+        self._loss_may_rise |= loss < 0
         self._count += 1
         if self._count <= BASELINE_LOSSES:
             self._mean += (loss - self._mean) / self._count
@@ -78,7 +78,7 @@ class PrintedLosses:
         self._mean += EMA_WEIGHT * (loss - self._mean)
         if self._mean <= NORMAL_FACTOR * self._baseline:
             self._last_normal_index = self._count
-        if self._may_rise or self._mean <= EXPLODED_FACTOR * self._baseline:
+        if self._loss_may_rise or self._mean <= EXPLODED_FACTOR * self._baseline:
             self._high_means.clear()
             return []
         if not self._high_means and self._count > self._last_normal_index + EXPLOSION_WINDOW:

@@ -42,12 +42,10 @@ from gossip.util.shipped import PACKAGE
 
 POLL_EVERY_S = 0.5
 RESCAN_EVERY_S = 30.0  # all jobs are scanned at least this often, even if no change was detected
-ORPHAN_POLL_EVERY_S = (
-    2.0  # interval for polling an orphaned remote job; long, because all users share Slurm's controller
-)
-START_BACKOFF_S = (
-    10.0  # back-off after a supervisor died before starting its job, since an immediate retry would fail too
-)
+# The interval for polling an orphaned remote job. It is long, because all users share Slurm's controller.
+ORPHAN_POLL_EVERY_S = 2.0
+# The back-off after a supervisor died before starting its job. An immediate retry would fail too.
+START_BACKOFF_S = 10.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,10 +102,10 @@ class Scheduler:
         self._store = store
         self._machine = machine
         self._start = start or (lambda job: _start_module("gossip.apps.queue.supervisor", str(job.id)))
-        self._claims: dict[int, int] = {}  # the supervisor's process id, by job
+        self._supervisor_pids: dict[int, int] = {}  # by the id of the claimed job
         # Job id -> when its supervisor was found dead, and when to poll next.
         self._orphans: dict[int, tuple[float, float]] = {}
-        self._starts_after = 0.0
+        self._backoff_until = 0.0
         self._last_scan = Scan((-1, -1))
 
     def run(self, stays: bool = False) -> None:
@@ -140,7 +138,7 @@ class Scheduler:
         jobs_by_id = {job.id: job for job in jobs}
         full_backends = set()  # backends on which a job is waiting for capacity; later jobs must not overtake that job
         for job in jobs:
-            if job.state != WAITING or time.perf_counter() < self._starts_after or not self._is_ready(job, jobs_by_id):
+            if job.state != WAITING or time.perf_counter() < self._backoff_until or not self._is_ready(job, jobs_by_id):
                 continue
             backend = get_backend(job.place).name
             if backend in full_backends or not self._has_capacity(job, jobs_by_id):
@@ -148,7 +146,7 @@ class Scheduler:
             elif self._store.claim(
                 job.id, self._free_gpus(jobs_by_id)[: job.gpus] if get_backend(job.place).is_local else ()
             ):
-                self._claims[job.id] = self._start(job)
+                self._supervisor_pids[job.id] = self._start(job)
                 jobs_by_id[job.id] = self._store.job(job.id)
         return jobs_by_id
 
@@ -157,12 +155,12 @@ class Scheduler:
         scan = self._last_scan
         now = time.perf_counter()
         scan.has_work = any(map(_is_open, jobs.values()))
-        scan.until = min(now + RESCAN_EVERY_S, self._starts_after if self._starts_after > now else math.inf)
+        scan.until = min(now + RESCAN_EVERY_S, self._backoff_until if self._backoff_until > now else math.inf)
         if self._orphans:
             scan.until = now
         for job in jobs.values():
             if job.state == CLAIMED:
-                supervisor = self._claims.get(job.id, 0)
+                supervisor = self._supervisor_pids.get(job.id, 0)
                 scan.processes.add((supervisor, process_identity(supervisor)))
             elif _holds_resources(job):
                 scan.processes.add((job.pid, job.process))
@@ -172,9 +170,9 @@ class Scheduler:
         if job.state != CLAIMED and _holds_resources(job) and not is_alive(job.pid, job.process):
             if self._has_ended(job):
                 self._store.end(job.id, INTERRUPTED, why=INTERRUPTED_REASON)  # a cancelled job remains cancelled
-        elif job.state == CLAIMED and not process_identity(self._claims.get(job.id, 0)):
-            if self._claims.pop(job.id, 0) and self._store.job(job.id).state == CLAIMED:
-                self._starts_after = time.perf_counter() + START_BACKOFF_S
+        elif job.state == CLAIMED and not process_identity(self._supervisor_pids.get(job.id, 0)):
+            if self._supervisor_pids.pop(job.id, 0) and self._store.job(job.id).state == CLAIMED:
+                self._backoff_until = time.perf_counter() + START_BACKOFF_S
             self._store.release(job.id)
 
     def _has_ended(self, job: Job) -> bool:
@@ -193,7 +191,7 @@ class Scheduler:
 
     def _is_ready(self, job: Job, jobs: dict[int, Job]) -> bool:
         """Return whether the job needs only free capacity to start. Later jobs may overtake one that is not ready."""
-        dependencies = [jobs[number] for number in job.after]
+        dependencies = [jobs[job_id] for job_id in job.after]
         failed = next(
             (
                 dependency
@@ -233,6 +231,7 @@ class Scheduler:
         )
 
     def _free_gpus(self, jobs: dict[int, Job]) -> list[int]:
+        """Return the indices of the unused GPUs. `job.cards` holds the indices of a job's GPUs."""
         busy_gpus = {gpu for job in jobs.values() if _holds_resources(job) for gpu in job.cards}
         return [gpu for gpu in range(self._machine.gpus) if gpu not in busy_gpus]
 

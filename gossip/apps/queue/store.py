@@ -66,13 +66,13 @@ class Job:
     priority: int  # jobs with a higher priority start first
     after: tuple[int, ...]  # the ids of the jobs that must succeed first
     retries: int  # the maximum number of retries after a failure
-    tries: int
-    limit_s: float
+    tries: int  # the number of times that the job has been started
+    limit_s: float  # the time limit
     cores: int
     memory: int
     gpus: int
     disk: int
-    cards: tuple[int, ...]  # the indices of its GPUs
+    cards: tuple[int, ...]  # the indices of the job's GPUs
     state: str
     why: str  # the reason for the state, if any
     added: float
@@ -81,7 +81,7 @@ class Job:
     status: int | None  # the exit status
     pid: int  # the supervisor's process id; 0 once the command has ended
     process: str  # a token that distinguishes the supervisor from a later process with the same pid
-    run: str  # the folder with its output
+    run: str  # the folder with the job's output
 
     def to_dict(self) -> dict[str, Any]:
         """Return the job as a dict, for --json and the board."""

@@ -176,7 +176,7 @@ def _environment(store: Store, job: Job) -> dict[str, str]:
     backend = get_backend(job.place)
     saved_env = store.environment(job.id) if backend.shares_file_system else None
     overrides = {"PYTHONUNBUFFERED": "1"}  # so that output reaches the log immediately
-    if job.cards:
+    if job.cards:  # the indices of the job's GPUs
         overrides["CUDA_VISIBLE_DEVICES"] = ",".join(map(str, job.cards))
     base_env = dict(os.environ) if saved_env is None else saved_env
     return without_stale_job_variables(base_env, runs_as_new_job=not backend.is_local) | overrides

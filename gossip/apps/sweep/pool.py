@@ -33,12 +33,12 @@ class _Worker:
 
 @dataclass(slots=True)
 class Pool:
-    """Up to `size` workers, started on demand. Each receives `shared` as its first message."""
+    """Up to `size` workers, started on demand. Each first receives `shared`, the settings of all trials."""
 
     shared: dict[str, Any]
     size: int
     logs: Path  # the folder for the workers' standard error
-    _started: int = 0
+    _started_count: int = 0
     _workers: dict[str, _Worker] = field(default_factory=dict)
     _processes: AttachedProcesses = field(default_factory=AttachedProcesses)
 
@@ -48,6 +48,7 @@ class Pool:
 
     @property
     def busy(self) -> list[Trial]:
+        """The trials that are being trained."""
         return [worker.trial for worker in self._workers.values() if worker.trial is not None]
 
     def start(self, trial: Trial) -> None:
@@ -92,9 +93,9 @@ class Pool:
         self._workers.clear()
 
     def _start_worker(self) -> _Worker:
-        name = f"worker-{self._started}"
+        name = f"worker-{self._started_count}"
         log = self.logs / f"{name}.log"
-        self._started += 1
+        self._started_count += 1
         try:
             process = self._processes.start(name, [sys.executable, "-m", "gossip", "sweep", "worker"], log, threads=1)
         except OSError as error:

@@ -21,7 +21,7 @@ from gossip.spec import SECTIONS
 from gossip.util.text import parse_toml
 
 Point = dict[str, Any]
-"""One combination: value by key, such as {"train.batch": 64}."""
+"""One combination of hyperparameter values, by key, such as {"train.batch": 64}."""
 
 POINTS_MAX = 10_000
 DIGITS = 3  # significant digits of drawn numbers; more would be meaningless, and tedious to type

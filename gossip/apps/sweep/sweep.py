@@ -37,21 +37,21 @@ class Sweep:
     pool: Pool
     stop_early: bool = False
     on_change: Callable[[Sweep, TrialProgress | None], None] = lambda sweep, trial: None
-    stopped_by: int = 0  # the number of the signal that stopped it
+    stopped_by: int = 0  # the number of the signal that stopped the sweep, or 0
     _progress: dict[str, TrialProgress] = field(default_factory=dict)  # the started trials, by trial key
-    _waiting: deque[Trial] = field(default_factory=deque)
+    _waiting_trials: deque[Trial] = field(default_factory=deque)
 
     def __post_init__(self) -> None:
         for trial in self.trials:
             if trial.key in self.folder.records:
                 self._progress[trial.key] = self.folder.records[trial.key]
             else:
-                self._waiting.append(trial)
+                self._waiting_trials.append(trial)
 
     @property
     def ended(self) -> int:
         """The number of trials that have ended."""
-        return len(self.trials) - len(self._waiting) - len(self.pool.busy)
+        return len(self.trials) - len(self._waiting_trials) - len(self.pool.busy)
 
     @property
     def unsaved(self) -> int:
@@ -83,15 +83,15 @@ class Sweep:
         """Train all trials, or stop on SIGINT or SIGTERM. Trials that have not ended by then start again next time."""
         with on_signals(self._on_signal, signal.SIGINT, signal.SIGTERM):
             try:
-                while (self._waiting or self.pool.busy) and not self.stopped_by:
-                    while self._waiting and self.pool.has_free_worker:
-                        self._start_trial(self._waiting.popleft())
+                while (self._waiting_trials or self.pool.busy) and not self.stopped_by:
+                    while self._waiting_trials and self.pool.has_free_worker:
+                        self._start_trial(self._waiting_trials.popleft())
                     for trial, message in self.pool.read(POLL_EVERY_S):
                         self._on_message(trial, message)
             finally:
                 for trial in self.pool.busy:  # interrupted trials are not saved
                     del self._progress[trial.key]
-                    self._waiting.appendleft(trial)
+                    self._waiting_trials.appendleft(trial)
                 self.pool.close()
 
     def _start_trial(self, trial: Trial) -> None:
@@ -125,7 +125,7 @@ class Sweep:
 
     def _finish_trial(self, progress: TrialProgress, message: dict[str, Any]) -> None:
         progress.state = message["end"]
-        if progress.state == "diverged":
+        if progress.state == "diverged":  # "broke_at" names the first layer with non-finite values
             layer_note = f"; first in {message['broke_at']}" if message["broke_at"] else ""
             progress.why = f"the loss was not finite after {message['samples']:,} samples{layer_note}"
         elif progress.state != "stopped":

@@ -1,6 +1,6 @@
 """Trains one trial of a hyperparameter sweep on a single node, and evaluates it on a validation split.
 
-The test set is not used. Settings chosen by their test accuracy would no longer have an independent test.
+The test set is not used. If settings were chosen by test accuracy, that accuracy would be a biased estimate.
 
 The setting `data.sample` selects a random subset of the training data, such as "10%". The setting `train.samples` is
 the length of training: the total number of samples processed.

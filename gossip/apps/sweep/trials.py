@@ -35,8 +35,8 @@ class BaseConfig:
 
     def experiment(self, point: Mapping[str, Any], seed: int | None = None) -> Experiment:
         """Return the experiment with a point's values applied. Raises SpecError if it is invalid."""
-        seeded = {} if seed is None else {"seed": seed}
-        return parse(self.text, self.path, {**self.changes, **point, **seeded})
+        seed_override = {} if seed is None else {"seed": seed}
+        return parse(self.text, self.path, {**self.changes, **point, **seed_override})
 
     def shared(self) -> Experiment:
         """Return the first point's experiment, whose name, seed, data and classes all trials share."""

@@ -42,14 +42,14 @@ def _serve() -> None:
     stdin = os.fdopen(take_standard_input(), "rb")
     threading.Thread(target=_read, args=(stdin, messages, stop_keys), daemon=True).start()
     flush_denormals()
-    shared = messages.get()
-    base = base_from_json(shared["base"])
-    experiment = base.shared()
+    sweep_config = messages.get()
+    base = base_from_json(sweep_config["base"])
+    experiment = base.shared()  # the experiment whose data and seed all trials share
     data_split: Split | None = None
     while True:
         trial = Trial(**messages.get())
         try:
-            data_split = data_split or split(experiment, load_dataset(experiment.recipe, shared["data_dir"]))
+            data_split = data_split or split(experiment, load_dataset(experiment.recipe, sweep_config["data_dir"]))
             _train(base, trial, data_split, stop_keys)
         except GossipError as error:
             _send(trial, {"end": "failed", "why": str(error)})

@@ -15,7 +15,7 @@ from gossip.apps.volunteer.status import VolunteerStatus
 from gossip.observe import strict_json
 from gossip.ui.streams import printable
 
-CLEAR = "\r\x1b[K"
+CLEAR_LINE = "\r\x1b[K"
 
 
 class StatusConsole:
@@ -30,7 +30,7 @@ class StatusConsole:
         self._folder = folder
         self._saved_line = ""
         self._as_json = as_json
-        self._is_live = sys.stdout.isatty() and not as_json
+        self._updates_in_place = sys.stdout.isatty() and not as_json
         self._printed_line = ""
         self._printed_key: tuple[str, ...] = ()  # the state, title and reason of the last printed status
 
@@ -41,23 +41,23 @@ class StatusConsole:
         if self._folder is not None and line != self._saved_line:
             self._saved_line = line
             write_status_line(self._folder, line)
-        if line == self._printed_line or not (self._is_live or self._as_json or key != self._printed_key):
+        if line == self._printed_line or not (self._updates_in_place or self._as_json or key != self._printed_key):
             return
         self._printed_line = line
         self._printed_key = key
         if self._as_json:
             print(strict_json({"t": round(time.time(), 3), **status.event()}), flush=True)
-        elif self._is_live:
-            print(CLEAR + line[: shutil.get_terminal_size().columns - 1], end="", flush=True)
+        elif self._updates_in_place:
+            print(CLEAR_LINE + line[: shutil.get_terminal_size().columns - 1], end="", flush=True)
         else:
             print(line, flush=True)
 
     def say(self, line: str) -> None:
         """Print a message above the status line."""
-        print(f"{CLEAR if self._is_live else ''}{printable(line)}", file=sys.stderr, flush=True)
-        if self._is_live:
+        print(f"{CLEAR_LINE if self._updates_in_place else ''}{printable(line)}", file=sys.stderr, flush=True)
+        if self._updates_in_place:
             print(self._printed_line[: shutil.get_terminal_size().columns - 1], end="", flush=True)
 
     def close(self) -> None:
-        if self._is_live:
+        if self._updates_in_place:
             print()

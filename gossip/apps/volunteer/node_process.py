@@ -80,9 +80,9 @@ class NodeProcess:
         # The queueing delay of this machine's internet connection, from the node's latest status events.
         self.queue_delays_s = deque[float](maxlen=SATURATED_REPORTS)
         self._alone_timeout_s = ALONE_TIMEOUT_S if use_long_timeout else FIRST_PEER_TIMEOUT_S
-        self.leave_reason = ""  # "" until it is asked to leave
+        self.leave_reason = ""  # "" until the node is asked to leave
         self.result: Event = {}
-        self._peer_seen_at = 0.0  # when it last knew of another member
+        self._peer_seen_at = 0.0  # when the node last knew of another member
         self._log = run_dir.with_suffix(".log")
         self._traffic_log = traffic_log
         self._kill_at = 0.0

@@ -60,10 +60,10 @@ class PausePolicy:
         self._limits = limits
         self._traffic_log = traffic_log
         self._root = root
-        self._system = buses[0]
+        self._system_bus = buses[0]
         self._idle_monitor = UserIdleMonitor(root, runtime, *buses)
         self._warn = warn
-        self._warned = set[str]()
+        self._warned_conditions = set[str]()
         self._capped_until: datetime | None = None  # the end of the period whose cap is reached
 
     def pause_reason(self, now: datetime, bytes_per_s: float = 0.0, *, is_running: bool = False) -> Pause | None:
@@ -111,7 +111,7 @@ class PausePolicy:
         return Pause("this machine is on battery", "you plug it in") if is_on_battery else None
 
     def _check_connection(self) -> Pause | None:
-        metered = is_metered(self._system)
+        metered = is_metered(self._system_bus)
         if metered is None and self._limits.traffic is None:
             self._warn_undetectable("whether its connection is metered", "set a cap with --traffic 5GB/month")
         return Pause("this connection is metered", "an unmetered one is available") if metered else None
@@ -127,6 +127,6 @@ class PausePolicy:
         return Pause("you are using this machine", f"it has been idle for {IDLE_AFTER_S / 60:.0f} minutes")
 
     def _warn_undetectable(self, condition: str, advice: str) -> None:
-        if condition not in self._warned:
-            self._warned.add(condition)
+        if condition not in self._warned_conditions:
+            self._warned_conditions.add(condition)
             self._warn(f"this machine does not report {condition}: {advice}")

@@ -19,7 +19,7 @@ from gossip.platforms.desktop import seconds_since_user_input
 IDLE_AFTER_S = 300.0  # about as long as desktops wait before they turn off the screen
 LOGIND = "org.freedesktop.login1"
 MUTTER = "org.gnome.Mutter.IdleMonitor"
-IN_USE = 0.0
+IN_USE = 0.0  # the idle time of a session that is in use
 TERMINALS = ("pts/[0-9]*", "tty[1-9]*", "ttys[0-9][0-9][0-9]")  # patterns in /dev; the last one is for macOS
 
 
@@ -95,8 +95,8 @@ class UserIdleMonitor:
             session: The session bus.
         """
         self._root = root
-        self._system = system
-        self._session = session
+        self._system_bus = system
+        self._session_bus = session
         self._terminals = Terminals(root)
         self._wayland = WaylandIdleMonitor(runtime, IDLE_AFTER_S)
         self.detects_desktop_input = False  # whether any source reports keyboard and mouse input
@@ -112,11 +112,11 @@ class UserIdleMonitor:
         """Query the most precise available source. logind's hint is last, since desktops may fail to clear it."""
         sources: tuple[Callable[[], float | None], ...] = (
             seconds_since_user_input,
-            lambda: gnome_idle_seconds(self._session),
+            lambda: gnome_idle_seconds(self._session_bus),
             self._wayland.idle_seconds,
             # Under Wayland, the X server sees only what is typed into X programs.
             lambda: None if self._wayland.has_compositor else x11_idle_seconds(self._root / "tmp/.X11-unix"),
-            lambda: logind_idle_seconds(self._system, now),
+            lambda: logind_idle_seconds(self._system_bus, now),
         )
         for source in sources:
             idle_s = source()

@@ -152,7 +152,7 @@ class RunStore:
         Args:
             run: The run.
             source: The `run_source_id` of the address where it was found.
-            is_over: Whether this machine is done with it.
+            is_over: Whether the run has ended, or its owner has banned this machine.
 
         Raises:
             SpecError: If the file cannot be written.

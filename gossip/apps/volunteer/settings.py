@@ -33,14 +33,14 @@ class Settings:
     """The command-line options as typed. Omitted options are empty."""
 
     address: str
-    key: str = ""
-    when: str = ""
-    cpu: str = ""
+    key: str = ""  # the access key of a private listing of runs
+    when: str = ""  # "idle" trains only while nobody uses the machine
+    cpu: str = ""  # the percentage of the cores to use
     traffic: str = ""
     hours: str = ""
     listen: str = ""
     priority: str = ""
-    meet: Sequence[str] = ()
+    meet: Sequence[str] = ()  # the addresses of meeting points, which connect nodes behind routers
     open_port: bool = False
 
     def node_options(self) -> tuple[str, ...]:

@@ -27,7 +27,7 @@ class VolunteerStatus:
     bytes_sent: int = 0
     bytes_received: int = 0
     why: str = ""  # the reason for a pause
-    until: str = ""
+    until: str = ""  # when the pause ends, such as "22:00" or "you plug it in"
 
     def line(self) -> str:
         """Format the status as one line. Numbers are rounded, so that the line rarely changes."""

@@ -78,7 +78,7 @@ class Supervisor:
         self._wait_reason = ""
         self._wait_until = 0.0  # monotonic time
         self._failures: dict[str, tuple[int, float]] = {}  # run id -> (failure count, time of the next attempt)
-        self._report_at = 0.0
+        self._next_report_at = 0.0
         self._has_read_directory = False  # the directory has answered once, so its address is right
         self._has_explained_slow_start = self._is_stopping = False
 
@@ -117,14 +117,14 @@ class Supervisor:
                 node.leave(NO_PEERS_REASON)
             node.poll()
             self._explain_slow_start(node)
-            self._report(node)
+            self._report_address(node)
         elif pause is None:
             self._start_node()
-            pause = self._backoff()
+            pause = self._backoff_pause()
         if self.node is not None:
             self._show(self.node.state)
         elif pause is not None:
-            self._show("resting", pause)
+            self._show("resting", pause)  # this machine waits; "paused" would mean that the run's owner paused the run
 
     def _explain_slow_start(self, node: NodeProcess) -> None:
         if not (self._has_explained_slow_start or node.members) and time.perf_counter() > node.began_at + SLOW_START_S:
@@ -134,25 +134,30 @@ class Supervisor:
                 hint = "; other programs come first unless you add --priority normal"
             self.console.say(f"still preparing: the first start downloads data and compiles{hint}")
 
-    def _report(self, node: NodeProcess) -> None:
+    def _report_address(self, node: NodeProcess) -> None:
         """Report the node's address to the directory, on a thread so that user input is still noticed."""
-        if node.is_training and node.members > 1 and is_url(self.address) and time.perf_counter() >= self._report_at:
-            self._report_at = time.perf_counter() + REFRESH_S
+        if (
+            node.is_training
+            and node.members > 1
+            and is_url(self.address)
+            and time.perf_counter() >= self._next_report_at
+        ):
+            self._next_report_at = time.perf_counter() + REFRESH_S
             self.traffic_log.add(REPORT_BYTES, date.today())
             args = self.address, self.key, node.run, self.store.run_path(node.run)
             threading.Thread(target=report, args=args, name="report", daemon=True).start()
 
     def _pause_reason(self, now: datetime) -> Pause | None:
         bytes_per_s = self.node.meter.bytes_per_s() if self.node else 0.0
-        return self.policy.pause_reason(now, bytes_per_s, is_running=self.node is not None) or self._backoff()
+        return self.policy.pause_reason(now, bytes_per_s, is_running=self.node is not None) or self._backoff_pause()
 
-    def _backoff(self) -> Pause | None:
+    def _backoff_pause(self) -> Pause | None:
         left_s = self._wait_until - time.perf_counter()
         if left_s <= 0:
             return None
         return Pause(self._wait_reason, time.strftime("%H:%M", time.localtime(time.time() + left_s)))
 
-    def _wait(self, reason: str, seconds: float = RETRY_S) -> None:
+    def _start_backoff(self, reason: str, seconds: float = RETRY_S) -> None:
         self._wait_reason = reason
         self._wait_until = time.perf_counter() + seconds
 
@@ -196,7 +201,7 @@ class Supervisor:
                 raise
             if run := self._retry_unlisted(joined_runs):
                 return run
-            self._wait(str(error))
+            self._start_backoff(str(error))
             return None
         finally:  # count even a failed download, since a long list takes megabytes
             self._count_download(sum(received))
@@ -217,12 +222,12 @@ class Supervisor:
         if run := self._retry_unlisted([candidate for candidate in joined_runs if candidate.id not in listed_ids]):
             return run
         if ready_runs:
-            self._wait(f"none of {len(ready_runs)} runs fits: {describe_shortfall(ready_runs, *free_bytes)}")
+            self._start_backoff(f"none of {len(ready_runs)} runs fits: {describe_shortfall(ready_runs, *free_bytes)}")
         elif unfinished_runs:
             next_s = min(self._failures[candidate.id][1] for candidate in unfinished_runs) - now
-            self._wait("no open run can be joined now", min(RETRY_S, next_s))
+            self._start_backoff("no open run can be joined now", min(RETRY_S, next_s))
         elif is_directory(self.address):
-            self._wait("the directory has no run that this machine can join now")
+            self._start_backoff("the directory has no run that this machine can join now")
         else:
             if self._previous_node is None:
                 self.console.show(VolunteerStatus(state="over", title=listed_runs[0].title))
@@ -259,7 +264,7 @@ class Supervisor:
         assert self.node is not None
         self.node.on_event(event)
         if event["event"] == "prepared":
-            self._report_at = time.perf_counter() + REPORT_AFTER_S
+            self._next_report_at = time.perf_counter() + REPORT_AFTER_S
         elif event["event"] == "started":
             self.store.show_title(self.node.run)
             if not has_published_experiment(self.node.run, self.store.run_path(self.node.run)):
@@ -269,7 +274,7 @@ class Supervisor:
         elif event["event"] == "meeting_point_lost":
             self.console.say(f"the meeting point {event['point']} cannot be reached: {event['why']}")
         elif is_saturated(self.node.queue_delays_s):
-            self._wait("the connection is saturated")
+            self._start_backoff("the connection is saturated")
 
     def _on_exit(self) -> None:
         assert self.node is not None
@@ -298,7 +303,7 @@ class Supervisor:
         reason = node.leave_reason or node.exit_reason()
         if not is_directory(self.address) and not node.is_training and not self.store.has_joined(node.run):
             raise GossipError(reason)
-        if time.perf_counter() > node.began_at + BACKOFF_MAX_S:  # it ran for a long time, so the backoff starts over
+        if time.perf_counter() > node.began_at + BACKOFF_MAX_S:  # the node ran for long, so reset the backoff
             self._failures.pop(node.run.id, None)
         count = self._failures.get(node.run.id, (0, 0.0))[0] + 1
         wait_s = min(BACKOFF_MAX_S, BACKOFF_S * 2 ** (count - 2)) if count > 1 else 0.0

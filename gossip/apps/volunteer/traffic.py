@@ -18,7 +18,7 @@ from gossip.observe import strict_json, write_atomically
 from gossip.runs.early_traffic import EarlyTraffic
 from gossip.spec.units import parse_byte_size
 
-EXPECTED = 'a size for each month or day, such as "5GB/month" or "200MB/day"'
+EXPECTED_FORMAT = 'a size for each month or day, such as "5GB/month" or "200MB/day"'
 SHUTDOWN_TRAFFIC_S = 3.0  # a node may keep sending and receiving for this long after it is asked to stop
 RUNNING_MARGIN = 0.002  # a running node is stopped when only this fraction of the cap is left
 START_MARGIN = 0.02  # share of a cap that must be left to start a node; with less, joining alone could use it up
@@ -46,7 +46,7 @@ def parse_traffic_cap(text: str) -> Cap:
     if period.strip() in ("", "month", "day"):
         with contextlib.suppress(SpecError):
             return Cap(parse_byte_size(size), "day" if period.strip() == "day" else "month")
-    raise SpecError(f"{text!r}: expected {EXPECTED}")
+    raise SpecError(f"{text!r}: expected {EXPECTED_FORMAT}")
 
 
 class ByteCounts(NamedTuple):
@@ -70,7 +70,7 @@ class TrafficLog:
         """Load the log. A damaged file is renamed, and an unreadable one raises SpecError."""
         self._path = path
         self._write_at = 0.0
-        self._unwritten = 0
+        self._unwritten_bytes = 0
         self._days: dict[str, ByteCounts] = {}
         try:
             saved_days = json.loads(path.read_text(encoding="utf-8"))
@@ -89,8 +89,8 @@ class TrafficLog:
         if not traffic.total:
             return
         self._days[str(today)] = self._days.get(str(today), ByteCounts()).plus(traffic)
-        self._unwritten += traffic.total
-        if time.perf_counter() >= self._write_at or self._unwritten >= UNWRITTEN_MAX:
+        self._unwritten_bytes += traffic.total
+        if time.perf_counter() >= self._write_at or self._unwritten_bytes >= UNWRITTEN_MAX:
             self.write()
 
     def usage(self, period: Literal["month", "day"], today: date) -> ByteCounts:
@@ -102,7 +102,7 @@ class TrafficLog:
     def write(self) -> None:
         """Save the log. If that fails, for example on a full disk, counting continues in memory."""
         self._write_at = time.perf_counter() + WRITE_EVERY_S
-        self._unwritten = 0
+        self._unwritten_bytes = 0
         self._days = dict(sorted(self._days.items())[-RETENTION_DAYS:])
         with contextlib.suppress(OSError):
             write_atomically(self._path, strict_json(self._days).encode(), mode=0o600)
@@ -113,8 +113,8 @@ class Meter:
 
     def __init__(self, run_dir: Path) -> None:
         """Create the meter for the node in `run_dir`, before that node starts."""
-        self._early = EarlyTraffic(run_dir)
-        self._early.request()
+        self._early_traffic = EarlyTraffic(run_dir)  # reports the node's traffic before its first status event
+        self._early_traffic.request()
         self._counted = ByteCounts()
         self._has_status = False
         self._recent: deque[tuple[float, float, int]] = deque(maxlen=5)  # (unix time, monotonic time, new bytes)
@@ -128,17 +128,17 @@ class Meter:
             return ByteCounts()
         if not self._has_status:
             self._has_status = True
-            self._early.end()
+            self._early_traffic.end()
         return self._count(ByteCounts(event["line_sent"], event["line_received"]), float(event["t"]))
 
     def poll(self) -> ByteCounts:
         """Return the new traffic of a node that is still downloading its data, and writes no events yet."""
-        return ByteCounts() if self._has_status else self._count(ByteCounts(*self._early.read()), time.time())
+        return ByteCounts() if self._has_status else self._count(ByteCounts(*self._early_traffic.read()), time.time())
 
     def close(self) -> ByteCounts:
         """Return the uncounted traffic of a node that has exited."""
         last = self.poll()
-        self._early.end()
+        self._early_traffic.end()
         return last
 
     def _count(self, total: ByteCounts, logged_at: float) -> ByteCounts:

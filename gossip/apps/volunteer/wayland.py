@@ -15,7 +15,7 @@ from pathlib import Path
 from gossip.platforms.network import unix_socket
 
 # The ids of the Wayland objects that this client uses. The protocol requires DISPLAY to be 1.
-DISPLAY, REGISTRY, SYNCED, SEAT, NOTIFIER, NOTICE = range(1, 7)
+DISPLAY, REGISTRY, SYNC_CALLBACK, SEAT, NOTIFIER, IDLE_NOTIFICATION = range(1, 7)
 INTERFACE_IDS = {"wl_seat": SEAT, "ext_idle_notifier_v1": NOTIFIER}
 ANSWER_WITHIN_S = 0.3  # the socket timeout; a reply that takes longer is read during a later call
 # Just after login, KDE's compositor (KWin) has created its socket but does not respond yet. A user who has just logged
@@ -49,12 +49,12 @@ class WaylandIdleMonitor:
         self._runtime = runtime
         self._after_s = after_s
         self._socket: socket.socket | None = None
-        self._unsupported: set[Socket] = set()  # compositors without idle notifications
+        self._unsupported_compositors: set[Socket] = set()  # they send no idle notifications
 
     @property
     def has_compositor(self) -> bool:
         """Whether a compositor was running at the last `idle_seconds`. A crash can leave a dead socket behind."""
-        return self._socket is not None or bool(self._unsupported)
+        return self._socket is not None or bool(self._unsupported_compositors)
 
     def idle_seconds(self) -> float | None:
         """Return `after_s` if the user is idle, 0 if active, and None if no compositor reports it."""
@@ -67,31 +67,31 @@ class WaylandIdleMonitor:
                     self._read()
             self._socket.setblocking(False)
         except (_UnsupportedError, struct.error):
-            self._unsupported.add(self._display)
+            self._unsupported_compositors.add(self._display)
             self._close()
             return None
         except (OSError, EOFError):
             self._close()
             return None
-        if not self._is_synced and time.perf_counter() > self._connected_at + START_S:
+        if not self._is_subscribed and time.perf_counter() > self._connected_at + START_S:
             return None
         return self._after_s if self._is_idle else 0.0
 
     def _connect(self) -> bool:
         """Connect to a compositor, and return whether there was one. May raise OSError."""
         displays = _sockets(self._runtime)
-        self._unsupported &= set(displays)
+        self._unsupported_compositors &= set(displays)
         for display in displays:
-            if display not in self._unsupported and self._open(display[0]):
+            if display not in self._unsupported_compositors and self._open(display[0]):
                 self._display = display
                 self._connected_at = time.perf_counter()
                 self._unread = b""
                 self._is_idle = False
-                self._is_synced = False
+                self._is_subscribed = False
                 # Our object id -> (name, interface) of each global that we need.
                 self._globals: dict[int, tuple[int, str]] = {}
                 self._send(DISPLAY, 1, REGISTRY)  # get_registry
-                self._send(DISPLAY, 0, SYNCED)  # sync: the reply follows the announcements of all globals
+                self._send(DISPLAY, 0, SYNC_CALLBACK)  # sync: the reply follows the announcements of all globals
                 return True
         return False
 
@@ -111,8 +111,8 @@ class WaylandIdleMonitor:
             raise _UnsupportedError
         for object_id, (name, interface) in self._globals.items():
             self._send(REGISTRY, 0, name, interface, 1, object_id)  # bind
-        self._send(NOTIFIER, 1, NOTICE, int(self._after_s * 1000), SEAT)  # get_idle_notification
-        self._is_synced = True
+        self._send(NOTIFIER, 1, IDLE_NOTIFICATION, int(self._after_s * 1000), SEAT)  # get_idle_notification
+        self._is_subscribed = True
         self._socket.setblocking(False)
 
     def _send(self, target: int, opcode: int, *values: int | str) -> None:
@@ -150,9 +150,9 @@ class WaylandIdleMonitor:
             interface = body[8 : 7 + length].decode(errors="replace")
             if interface in INTERFACE_IDS:
                 self._globals.setdefault(INTERFACE_IDS[interface], (name, interface))
-        elif sender == SYNCED:
+        elif sender == SYNC_CALLBACK:
             self._subscribe()
-        elif sender == NOTICE:
+        elif sender == IDLE_NOTIFICATION:
             self._is_idle = opcode == 0  # event 0 is "idled" and event 1 is "resumed"
 
     def _close(self) -> None:

@@ -63,9 +63,9 @@ def _query_idle_time(server: socket.socket, cookie: bytes) -> float | None:
     padded = name + bytes(-len(name) % 4) + cookie + bytes(-len(cookie) % 4)
     # Connection setup: "l" selects little-endian, and the protocol version is 11.0.
     server.sendall(struct.pack("<BxHHHHxx", ord("l"), 11, 0, len(name), len(cookie)) + padded)
-    is_open, _, size = struct.unpack("<B5sH", _receive(server, 8))
+    setup_status, _, size = struct.unpack("<B5sH", _receive(server, 8))
     setup = _receive(server, 4 * size)
-    if is_open != 1:
+    if setup_status != 1:  # 1 means success
         return None
     vendor_bytes, formats = struct.unpack_from("<16xH3xB", setup)
     # The screens follow a 32-byte header, the vendor name padded to 4 bytes, and 8 bytes per pixmap format.

@@ -13,10 +13,10 @@ from gossip.kernels.lanes import LANES, VECTOR, lanes, multiply_add
 LINEAR, RELU, HARD_SIGMOID, HARD_SWISH, GELU = range(5)
 
 # The normal distribution's tail beyond x is 0.5 / polynomial(x) ** 16, within 1.5e-7 (Abramowitz and Stegun 26.2.19).
-_TAIL = (1.0, 0.0498673470, 0.0211410061, 0.0032776263, 0.0000380036, 0.0000488906, 0.0000053830)
+_TAIL_COEFFICIENTS = (1.0, 0.0498673470, 0.0211410061, 0.0032776263, 0.0000380036, 0.0000488906, 0.0000053830)
 _TAIL_END = 8.0  # the tail is taken as constant from here, so that the power does not overflow
 # Taylor coefficients of 2 ** x. The error is below 4e-6 for abs(x) <= 0.5.
-_POWER = tuple(math.log(2) ** n / math.factorial(n) for n in range(6))
+_EXP2_COEFFICIENTS = tuple(math.log(2) ** n / math.factorial(n) for n in range(6))
 _EXPONENT_MIN = -64.0  # products with smaller powers could be denormals, which are slow
 # Adding this constant to a float32 x rounds x to an integer. The lowest bits of the sum then hold round(x) + 127, which
 # is the exponent field of 2 ** round(x).
@@ -61,7 +61,7 @@ def power_of_two(typing_context, exponent):
         fraction = builder.fsub(x, builder.fsub(rounded, _splat(_ROUNDER)))
         int_vector = ir.VectorType(ir.IntType(32), LANES)
         integer_power = builder.shl(builder.bitcast(rounded, int_vector), ir.Constant(int_vector, [23] * LANES))
-        return builder.fmul(builder.bitcast(integer_power, VECTOR), _polynomial(builder, _POWER, fraction))
+        return builder.fmul(builder.bitcast(integer_power, VECTOR), _polynomial(builder, _EXP2_COEFFICIENTS, fraction))
 
     return lanes(lanes), emit
 
@@ -91,7 +91,7 @@ def _hard_swish(builder, x):
 def _gelu(builder, x):
     """Compute GELU as relu(x) - |x| * tail(|x|)."""
     magnitude = _minimum(builder, _maximum(builder, x, builder.fneg(x)), _splat(_TAIL_END))
-    power = _polynomial(builder, _TAIL, magnitude)
+    power = _polynomial(builder, _TAIL_COEFFICIENTS, magnitude)
     for _ in range(4):
         power = builder.fmul(power, power)
     return multiply_add(builder, builder.fdiv(magnitude, power), _splat(-0.5), _relu(builder, x))

@@ -9,6 +9,7 @@ from gossip.kernels import compiling
 from gossip.kernels.cache_folder import shared_folder
 
 _LOCAL_SOURCES = b"".join(path.read_bytes() for path in sorted(Path(__file__).parent.glob("*.py")))
+# The cache key: a hash of the source files in this folder and in gossip/kernels/.
 SOURCES = hashlib.sha256(compiling.KERNEL_SOURCES_HASH.encode() + _LOCAL_SOURCES).hexdigest()
 
 

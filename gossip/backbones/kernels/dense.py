@@ -56,10 +56,11 @@ def flush_tiny_weights(weight: Floats) -> Floats:
 
 @kernel
 def _dense(x, panels, bias, activation, start, out):
+    """out = activation(x @ weights + bias). `start` is ZEROS to overwrite `out`, or ADD to accumulate into it."""
     (rows, outputs) = out.shape
-    x_row = x.shape[1]
+    x_row_stride = x.shape[1]
     inputs = panels.shape[1]
-    lines = inputs * VECTORS
+    lines = inputs * VECTORS  # the number of cache lines in a panel
     for band in range(0, rows, BAND):
         for first in range(0, outputs, PANEL):
             vectors = min(VECTORS, (outputs - first) // LANES)
@@ -73,10 +74,11 @@ def _dense(x, panels, bias, activation, start, out):
                 fetched += count
                 height = min(ROWS, rows - row)
                 tile = at(out, row * outputs + first)
+                # The argument lines are: tile size and mode, output, left operand, right operand, and loop counts.
                 multiply(
                     height, vectors, start, np.intp(PLAIN),
                     tile, outputs, np.intp(LANES), tile, tile,
-                    at(x, row * x_row), x_row, np.intp(1), np.intp(0),
+                    at(x, row * x_row_stride), x_row_stride, np.intp(1), np.intp(0),
                     panel, np.intp(LANES), np.intp(PANEL), np.intp(0),
                     np.intp(1), inputs,
                 )  # fmt: skip

@@ -86,14 +86,15 @@ def _exponentiate(scores, rows):
 
 
 @kernel
-def _product(left, left_row, left_step, rows, steps, right, vectors, out):
-    """out = left @ right, where left is [rows, steps] with the given strides, and `right` and `out` are panels."""
+def _product(left, left_row_stride, left_column_stride, rows, inner_size, right, vectors, out):
+    """out = left @ right. `left` is [rows, inner_size] with the given strides, and `right` and `out` are panels."""
     for row in range(0, rows, ROWS):
         tile = ptr_add(out, row * PANEL)
+        # The argument lines are: tile size and mode, output, left operand, right operand, and loop counts.
         multiply(
             min(ROWS, rows - row), vectors, np.intp(ZEROS), np.intp(PLAIN),
             tile, np.intp(PANEL), np.intp(LANES), tile, tile,
-            ptr_add(left, row * left_row), left_row, left_step, np.intp(0),
+            ptr_add(left, row * left_row_stride), left_row_stride, left_column_stride, np.intp(0),
             right, np.intp(LANES), np.intp(PANEL), np.intp(0),
-            np.intp(1), steps,
+            np.intp(1), inner_size,
         )  # fmt: skip

@@ -12,7 +12,7 @@ from gossip.backbones.kernels.layers import Floats, Layer, normalised
 from gossip.kernels.lanes import LANES, at, load, store
 
 # The normalised value for each byte and channel, float32[256, 3].
-_LEVELS = normalised(np.arange(256, dtype=np.uint8)[:, None])
+_NORMALISED_VALUES = normalised(np.arange(256, dtype=np.uint8)[:, None])
 
 
 class FirstConvolution:
@@ -30,12 +30,12 @@ class FirstConvolution:
         """Convolve uint8[side, side, 3] pixels into out, float32[windows, outputs]. `residual` is as for `Dense`."""
         side = len(pixels) + 2 * self._padding
         image, windows = self._scratch("image", side, side, 3), self._scratch("windows", len(out), 3 * self._size**2)
-        _im2col(np.array(pixels, np.uint8, order="C"), _LEVELS, self._size, self._stride, image, windows)
+        _im2col(np.array(pixels, np.uint8, order="C"), _NORMALISED_VALUES, self._size, self._stride, image, windows)
         return self._dense(windows, out, residual=residual)
 
 
 @kernel
-def _im2col(pixels, levels, size, stride, image, windows):
+def _im2col(pixels, normalised_values, size, stride, image, windows):
     """Normalise the pixels into `image`, and copy each window to a row of `windows`.
 
     The copy moves whole SIMD vectors, and may run past the end of a row. So `image` and `windows` need the spare memory
@@ -47,7 +47,7 @@ def _im2col(pixels, levels, size, stride, image, windows):
         source, target = at(pixels, y * len(pixels) * 3), at(image, ((y + padding) * side + padding) * 3)
         for x in range(0, 3 * len(pixels), 3):
             for colour in range(3):
-                target[x + colour] = at(levels, colour)[3 * source[x + colour]]
+                target[x + colour] = at(normalised_values, colour)[3 * source[x + colour]]
     row_values = 3 * size
     written = 0
     for top in range(0, side - size + 1, stride):

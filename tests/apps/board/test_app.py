@@ -142,7 +142,7 @@ def test_links_use_node_names_and_are_cleared_for_killed_node(client: TestClient
 
 
 @pytest.mark.posix("symbolic links")
-def test_only_runs_of_the_folder_are_shown(client: TestClient, tmp_path: Path) -> None:
+def test_run_ids_outside_the_board_folder_are_rejected(client: TestClient, tmp_path: Path) -> None:
     write_run(tmp_path.parent, f"{tmp_path.name}-other", status())
     for name in (f"../{tmp_path.name}-other", "/etc", "", "no", "a\0b"):
         response = client.get("/api/run", params={"id": name})
@@ -254,7 +254,7 @@ def test_requeueing_a_job_restarts_the_scheduler(
         job_id = store.add(["true"], folder="/", cores=1, run=str(tmp_path / "a"))
         store.cancel(job_id)
     [job] = client.get("/api/queue").json()["jobs"]
-    assert (job["state"], job["view"]) == ("cancelled", "a")
+    assert (job["state"], job["view"]) == ("cancelled", "a")  # "view" is the id of the job's run
     [job] = client.post("/api/job", json={"id": job_id, "do": "again"}, headers={HEADER: "1"}).json()["jobs"]
     assert job["state"] == "waiting" and scheduler_starts
     assert client.post("/api/job", json={"id": job_id, "do": "burn"}, headers={HEADER: "1"}).status_code == 400

@@ -141,16 +141,16 @@ def test_drawn_digit_is_classified(address: str, browser: Any, tmp_path: Path) -
     page = browser.new_context(accept_downloads=True).new_page()
     page.goto(address)
     page.click("text=Draw")
-    assert stroke(page) == "1"
+    assert classify_vertical_stroke(page) == "1"
     with page.expect_download() as download:
         page.click("text=Save this page")
     download.value.save_as(tmp_path / "draw.html")
     page = browser.new_context(offline=True).new_page()
     page.goto((tmp_path / "draw.html").as_uri())
-    assert stroke(page) == "1"
+    assert classify_vertical_stroke(page) == "1"
 
 
-def stroke(page: Any) -> str:
+def classify_vertical_stroke(page: Any) -> str:
     """Draw a vertical line on the drawing pad, and return the predicted class."""
     box = page.wait_for_selector(".pad").bounding_box()
     x, top, bottom = (box["x"] + box["width"] / 2, box["y"] + 0.2 * box["height"], box["y"] + 0.8 * box["height"])

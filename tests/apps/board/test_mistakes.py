@@ -1,4 +1,7 @@
-"""Tests the web dashboard's report of misclassified samples, which uses the newest model and only local data."""
+"""Tests the web dashboard's report of misclassified samples, which uses the newest model and only local data.
+
+In a report, "is_working" means that an evaluation is pending, and "said" holds a message for the user.
+"""
 
 from __future__ import annotations
 

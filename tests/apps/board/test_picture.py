@@ -31,7 +31,7 @@ from gossip.training.building import build_experiment_model
 KEY = "k" * 32
 CHROMIUM = shutil.which("chromium")
 SHAPES: tuple[tuple[int, int, int], ...] = ((28, 28, 1), (32, 32, 3), (24, 40, 3))
-FITS: tuple[Fit, ...] = ("pad", "crop", "digit")
+FITS: tuple[Fit, ...] = ("pad", "crop", "digit")  # the ways to resize an image to a model's input shape
 
 
 @pytest.fixture(scope="module")

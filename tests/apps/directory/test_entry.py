@@ -21,25 +21,25 @@ def test_signed_entry_round_trips() -> None:
     assert (parsed.title, parsed.memory_bytes, parsed.until) == ("Camera traps", 10**9, None)
 
 
-VALID = signed_dict(entry())
-OTHER_OWNERS = signed_dict(entry(title="Mine"), OTHER_KEY)
+VALID_ENTRY = signed_dict(entry())
+OTHER_OWNERS_ENTRY = signed_dict(entry(title="Mine"), OTHER_KEY)
 
 
 @pytest.mark.parametrize(
     ("code", "document", "after_s"),
     [
-        ("changed", VALID | {"title": "Buy my coins"}, 0),
-        ("changed", VALID | {"needs": VALID["needs"] | {"memory": 1}}, 0),
-        ("changed", VALID | {"signature": OTHER_OWNERS["signature"]}, 0),
-        ("changed", VALID | {"more": 1}, 0),
-        ("forged", OTHER_OWNERS | {"id": VALID["id"]}, 0),
-        ("forged", VALID | {"owner": OTHER_KEY.public}, 0),
-        ("old", VALID, HOUR),
+        ("changed", VALID_ENTRY | {"title": "Buy my coins"}, 0),
+        ("changed", VALID_ENTRY | {"needs": VALID_ENTRY["needs"] | {"memory": 1}}, 0),
+        ("changed", VALID_ENTRY | {"signature": OTHER_OWNERS_ENTRY["signature"]}, 0),
+        ("changed", VALID_ENTRY | {"more": 1}, 0),
+        ("forged", OTHER_OWNERS_ENTRY | {"id": VALID_ENTRY["id"]}, 0),
+        ("forged", VALID_ENTRY | {"owner": OTHER_KEY.public}, 0),
+        ("old", VALID_ENTRY, HOUR),
         ("unreadable", signed_dict(entry(title="\x1b[2J")), 0),
         ("unreadable", signed_dict(entry(expires=NOW + 2 * VALID_MAX_S)), 0),
-        ("unreadable", VALID | {"needs": 5}, 0),
-        ("unreadable", VALID | {"signature": "?"}, 0),
-        ("unreadable", VALID | {"description": "x" * 200_000}, 0),
+        ("unreadable", VALID_ENTRY | {"needs": 5}, 0),
+        ("unreadable", VALID_ENTRY | {"signature": "?"}, 0),
+        ("unreadable", VALID_ENTRY | {"description": "x" * 200_000}, 0),
         ("unreadable", {}, 0),
     ],
 )

@@ -52,12 +52,12 @@ def resumed_language_model(rng: random.Random) -> Iterator[str]:
         yield f"step={step} loss={2.31 - 0.12 * (step - 50_000) / 12_000 + rng.gauss(0, 0.03):.4f}"
 
 
-def fine_tuned(rng: random.Random) -> Iterator[str]:
+def fine_tuning(rng: random.Random) -> Iterator[str]:
     """Print a noisy loss that starts near its minimum."""
     yield from (f"step={step} loss={0.05 * rng.lognormvariate(0, 0.7):.5f}" for step in range(2_000))
 
 
-def sum_of_an_epoch(rng: random.Random) -> Iterator[str]:
+def running_epoch_sum(rng: random.Random) -> Iterator[str]:
     """Print the running sum of each epoch's losses, as many beginners' progress bars do."""
     for _ in range(3):
         total = 0.0
@@ -66,7 +66,7 @@ def sum_of_an_epoch(rng: random.Random) -> Iterator[str]:
             yield f"loss={total:.3f}"
 
 
-def negative(rng: random.Random) -> Iterator[str]:
+def negative_loss(rng: random.Random) -> Iterator[str]:
     """Print a negative loss, like the log-likelihood loss of a flow or a mixture model."""
     yield from (f"step={step} loss={-step / 100 + rng.gauss(0, 0.3):.3f}" for step in range(2_000))
 
@@ -88,7 +88,7 @@ def episodes(rng: random.Random) -> Iterator[str]:
     yield from (f"Episode {number} Score: {number % 200} Loss: {0.01 + number / 50:.3f}" for number in range(1_000))
 
 
-def reinforcement(rng: random.Random) -> Iterator[str]:
+def reinforcement_learning(rng: random.Random) -> Iterator[str]:
     """Print a loss that grows with the reward."""
     yield from (f"step {step} reward: {step / 10} loss: {0.01 + step / 100}" for step in range(2_000))
 
@@ -107,13 +107,13 @@ def mixed_precision(rng: random.Random) -> Iterator[str]:
         yield f"step {step} loss {'inf' if step in (0, 1, 200) else loss}"
 
 
-HEALTHY: list[Callable[[random.Random], Iterator[str]]] = [
-    five_folds, folds_without_steps, shared_step_counter, gan, sum_of_an_epoch, harder_data, search, episodes,
-    resumed_language_model, fine_tuned, negative, reinforcement, best_so_far, mixed_precision,
+HEALTHY_PROGRAMS: list[Callable[[random.Random], Iterator[str]]] = [
+    five_folds, folds_without_steps, shared_step_counter, gan, running_epoch_sum, harder_data, search,
+    episodes, resumed_language_model, fine_tuning, negative_loss, reinforcement_learning, best_so_far, mixed_precision,
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize("program", HEALTHY, ids=lambda program: program.__name__)
+@pytest.mark.parametrize("program", HEALTHY_PROGRAMS, ids=lambda program: program.__name__)
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 5))])
 def test_healthy_program_has_no_findings(program: Callable[[random.Random], Iterator[str]], seed: int) -> None:
     assert finding_kinds(program(random.Random(seed))) == []

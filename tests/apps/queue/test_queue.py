@@ -80,6 +80,7 @@ def test_job_waits_for_its_dependencies(queue: QueueHarness) -> None:
 
 
 def test_each_job_gets_its_own_gpus(queue: QueueHarness) -> None:
+    """`cards` holds the indices of a job's GPUs."""
     jobs = [queue.add(gpus=1) for _ in range(3)]
     assert queue.states(*jobs) == [RUNNING, RUNNING, WAITING]
     assert sorted(queue.store.job(job_id).cards for job_id in jobs[:2]) == [(0,), (1,)]

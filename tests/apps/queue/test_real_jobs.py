@@ -90,7 +90,7 @@ def test_cancelled_job_gets_time_to_save(tmp_path: Path) -> None:
     wait_until((tmp_path / "ready").exists, 30.0, "it runs")
     assert gossip(tmp_path, "cancel", "1").stdout == "job 1: cancelled\n"
     with Store(tmp_path / "queue.sqlite") as store:
-        wait_until(lambda: store.job(1).pid == 0, 30.0, "it has ended")
+        wait_until(lambda: store.job(1).pid == 0, 30.0, "it has ended")  # the pid is 0 once the command has exited
     assert read_if_exists(tmp_path / "log") == "saved\n"
     assert json.loads(read_if_exists(tmp_path / "runs/two/run.json"))["result"]["outcome"] == "cancelled"
 
@@ -141,7 +141,7 @@ def test_start_failures_are_reported_with_a_reason(tmp_path: Path) -> None:
     )
 
 
-NOISY = r"""
+NOISY_PROGRAM = r"""
 import os, sys
 for step in range(3000):
     os.write(1, b"\r%d%% step=%d loss=%f" % (step // 30, step, 1 / (step + 1)))
@@ -153,7 +153,7 @@ sys.exit(3)
 
 def test_binary_and_high_volume_output_is_handled(tmp_path: Path) -> None:
     """The output has a progress bar, megabytes of binary data, and a last line without a newline."""
-    gossip(tmp_path, "add", "--name", "noisy", "--", sys.executable, "-c", NOISY)
+    gossip(tmp_path, "add", "--name", "noisy", "--", sys.executable, "-c", NOISY_PROGRAM)
     assert wait(tmp_path, 60.0) == {1: "failed"}
     with Store(tmp_path / "queue.sqlite") as store:
         assert store.job(1).why == "exit status 3: last words"
@@ -204,11 +204,11 @@ def test_power_cuts_lose_no_job(tmp_path: Path) -> None:
 
 def simulate_power_cut(folder: Path) -> None:
     """Kill all of this queue's processes at once, as a power cut would."""
-    mark = f"GOSSIP_QUEUE={folder}".encode()
+    queue_variable = f"GOSSIP_QUEUE={folder}".encode()
     for _ in range(3):  # a process may have just started another
         for process in psutil.process_iter():
             with contextlib.suppress(OSError, psutil.Error):
-                if process.pid != os.getpid() and mark in Path(f"/proc/{process.pid}/environ").read_bytes():
+                if process.pid != os.getpid() and queue_variable in Path(f"/proc/{process.pid}/environ").read_bytes():
                     process.send_signal(signal.SIGKILL)
 
 

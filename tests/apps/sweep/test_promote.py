@@ -71,7 +71,7 @@ def test_promotion_keeps_explicit_scaling(tmp_path: Path) -> None:
     assert parse(text, tmp_path / "x.toml").train.scaling == "none"
 
 
-def test_promoted_preset_or_layers_replace_existing_layers(tmp_path: Path) -> None:
+def test_promoting_a_preset_or_layer_list_replaces_the_existing_layers(tmp_path: Path) -> None:
     text, has_comments = promote(tmp_path, TEXT, {"model.preset": "lenet"})
     assert has_comments and "dense 64" not in text and parse(text, tmp_path / "x.toml").model.preset == "lenet"
     text, has_comments = promote(tmp_path, TEXT, {"model.layers": ["dense 7", "relu", "dense 10"]})

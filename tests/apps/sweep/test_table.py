@@ -32,7 +32,7 @@ def render_table(width: int) -> str:
 
 
 @pytest.mark.parametrize("width", [100, 50])
-def test_best_is_on_top_and_reasons_are_below(width: int) -> None:
+def test_table_lists_best_row_first_and_stop_reasons_last(width: int) -> None:
     """A row may lack a key, because an extended sweep can vary different keys."""
     lines = render_table(width).splitlines()
     best, other = (next(k for k, line in enumerate(lines) if value in line) for value in ("0.003", " mlp"))

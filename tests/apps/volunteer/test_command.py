@@ -170,7 +170,7 @@ def test_unit_allows_writing_the_identity_folder(tmp_path: Path, monkeypatch: py
     assert f"Environment=XDG_CONFIG_HOME={tmp_path}/config" in lines
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
     before = set(tmp_path.rglob("*"))
-    # Reserving a node number writes a file into the identity folder, as a starting node does.
+    # A starting node reserves a number among its user's nodes, which writes a file into the identity folder.
     NodeNumber(Person.new(), bytes(8)).release()
     (written,) = set(tmp_path.rglob("*")) - before
     assert str(written.parent) in writable

@@ -135,7 +135,7 @@ def test_volunteer_joins_through_reported_addresses(start: Start, tmp_path: Path
     assert read_swarm_file(run).key in [contact.key for contact in contacts(address, published["id"])]
 
 
-def test_volunteer_gets_features_and_needs_no_weights(start: Start, tmp_path: Path) -> None:
+def test_volunteer_downloads_features_and_needs_no_backbone_weights(start: Start, tmp_path: Path) -> None:
     """The volunteer downloads precomputed features, so it does not need the pretrained backbone's weights."""
     args = ("node", write_experiment(tmp_path / "user"), "--listen", LOOPBACK, "--run-dir", "owner")
     owner = start(*args, name="owner", GOSSIP_CACHE=str(tmp_path / "user" / "cache"))
@@ -198,7 +198,7 @@ def test_key_press_frees_the_machine_until_it_is_idle_again(start: Start, tmp_pa
         nodes.append(supervisor.node)
         type_at_terminal(tmp_path, "pts/0", 0)
 
-    def check_that_it_leaves(supervisor: Supervisor) -> None:
+    def check_that_node_leaves(supervisor: Supervisor) -> None:
         assert nodes[0].leave_reason == "you are using this machine"
 
     def become_idle(supervisor: Supervisor) -> None:
@@ -220,7 +220,7 @@ def test_key_press_frees_the_machine_until_it_is_idle_again(start: Start, tmp_pa
     supervise(
         ScriptedUser(
             (has_exchanged, press_a_key),
-            (lambda supervisor: True, check_that_it_leaves),
+            (lambda supervisor: True, check_that_node_leaves),
             (lambda supervisor: supervisor.node is None, become_idle),
             (has_exchanged, lambda supervisor: start("stop", "--run", tmp_path / "owner", "--yes", name="stop")),
         )
@@ -229,7 +229,7 @@ def test_key_press_frees_the_machine_until_it_is_idle_again(start: Start, tmp_pa
 
 
 @pytest.mark.root
-def test_cap_is_not_exceeded_by_more_than_one_percent(start: Start, tmp_path: Path) -> None:
+def test_traffic_cap_is_not_exceeded_by_more_than_one_percent(start: Start, tmp_path: Path) -> None:
     """Traffic is measured at the network interface, including packet headers."""
     cap = 5_000_000
     with two_machines() as (owner_machine, volunteer_machine):

@@ -30,7 +30,7 @@ def test_lowest_priority_sets_nice_scheduler_and_io_class() -> None:
 
 
 @pytest.mark.skipif(not Path("/proc/self/autogroup").exists(), reason="needs Linux with autogroups")
-def test_lowest_priority_lowers_the_autogroup_until_leaving() -> None:
+def test_autogroup_priority_is_lowered_and_can_be_restored() -> None:
     """Linux autogroups divide CPU time equally among sessions, so the whole session's priority must be lowered."""
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, start_new_session=True) as process:
         set_lowest_priority(psutil.Process(process.pid))
@@ -71,7 +71,7 @@ def test_throttle_enforces_fractional_cores(cores: float) -> None:
     """No suspension may exceed a second, or peers would consider the node dead."""
     process = Process()
     throttle = CpuThrottle(cast(psutil.Process, process), cores)
-    now = running_clock = 100.3
+    now = running_clock = 100.3  # `running_clock` advances only while the process is not suspended
     while now < 200.3:
         due_s = throttle.poll(now)
         assert 0.001 <= due_s <= 1

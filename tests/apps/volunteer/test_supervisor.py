@@ -177,11 +177,11 @@ def test_node_that_is_a_zombie_on_macos_can_be_asked_to_leave(tmp_path: Path, mo
     """On macOS, killpg raises PermissionError for a zombie."""
     killpg = os.killpg
 
-    def as_on_macos(group: int, number: int) -> None:
+    def killpg_as_on_macos(group: int, number: int) -> None:
         killpg(group, number)
         raise PermissionError
 
-    monkeypatch.setattr(os, "killpg", as_on_macos)
+    monkeypatch.setattr(os, "killpg", killpg_as_on_macos)
     scenario = Scenario(tmp_path)
     scenario.supervise(then="sys.stdin.read()", until=lambda supervisor: True)
     assert scenario.statuses[-1].state == "leaving"
