@@ -36,7 +36,7 @@ momentum = 0.9
 every_steps = 8
 blocks = 0.25
 """
-ALONE_STEPS = 500  # as a baseline, a separate model is trained on each shard for this many steps
+BASELINE_STEPS = 500  # as a baseline, a separate model is trained on each shard for this many steps
 
 
 def run_demo(run_dir: Path | None) -> dict[str, Any]:
@@ -63,7 +63,7 @@ def run_demo(run_dir: Path | None) -> dict[str, Any]:
         note("n1 says goodbye")
 
     launcher.schedule = [(lambda: launcher.progress >= 1 / 3, join), (can_remove_nodes, remove_nodes)]
-    result = launcher.run(alone_steps=ALONE_STEPS)
+    result = launcher.run(alone_steps=BASELINE_STEPS)
     spec = launcher.run_folder.path / "spec.toml"
     launcher.console.say(
         f"\nAcross two machines: start the first with\n  gossip node {shell.quote(spec)} --listen 7700\n"

@@ -346,8 +346,8 @@ def collect(folder: Path, name: str, checkpoints: bool) -> None:
     all_results = {node.name: fetched_result(folder / node.name) for node in operations.deployment.nodes}
     results = {node: result for node, result in all_results.items() if result.get("accuracy") is not None}
     accuracies = {node: result["accuracy"] for node, result in results.items()}
-    # Prefer nodes whose accuracy was measured on all members' data and that stayed connected. A node that left early
-    # was tested only on its own samples ("own_copy"), which often inflates its accuracy.
+    # Prefer nodes whose accuracy was measured on all members' data and that stayed connected (no "cut_off_from"). A
+    # node that left early was tested only on its own samples ("own_copy"), which often inflates its accuracy.
     best = max(
         results,
         key=lambda node: (
@@ -497,6 +497,7 @@ def _open_operations(state: StateFolder) -> Operations:
 
 
 def _bring_up(state: StateFolder, is_confirmed: bool, only: tuple[str, ...] = ()) -> None:
+    """Rent missing machines and start the nodes. If `only` is not empty, it holds the labels of the hosts to start."""
     from gossip.commands.renting import rent_missing
     from gossip.deploy.ssh.operations import Operations
     from gossip.ui.console import format_count

@@ -32,7 +32,7 @@ from gossip.ui.contact_sheet import CAPTIONED_TILE, captioned_sheet, drawable_cl
 # Thresholds for the mean brightness (0 to 1) of the training images. Below DARK_MEAN_MAX, the images are probably light
 # on a dark background. Above BRIGHT_MEAN_MIN, they are probably dark on a light background.
 DARK_MEAN_MAX, BRIGHT_MEAN_MIN = 0.4, 0.6
-WRITTEN_WITHIN_S = 5.0  # maximum time between a node's final checkpoint and its model file
+MODEL_WRITE_DELAY_MAX_S = 5.0  # maximum time between a node's final checkpoint and its model file
 MISTAKES_SHOWN = 3  # the number of confusions listed per class if the confusion matrix does not fit the terminal
 TOP_MISTAKES_SHOWN = 10  # the number of misclassified samples printed; --mistakes and --json give more
 PICTURES_SHOWN = 60
@@ -57,8 +57,8 @@ def evaluate_run(name: str, data_dir: str, recipe_name: str = "", mistakes: Path
     """
     trained = open_model(name)
     _warn_if_model_is_stale(trained.path)
-    is_list = mistakes is not None and mistakes.suffix.lower() == CSV_SUFFIX
-    if mistakes is not None and not is_list:
+    writes_csv = mistakes is not None and mistakes.suffix.lower() == CSV_SUFFIX
+    if mistakes is not None and not writes_csv:
         if trained.is_of_table:
             raise SpecError(
                 f"{mistakes}: table rows cannot be drawn as a picture; expected a name that ends in {CSV_SUFFIX}"
@@ -68,11 +68,11 @@ def evaluate_run(name: str, data_dir: str, recipe_name: str = "", mistakes: Path
     held_out = held_out_for(trained, name, data_dir, recipe_name)
     say(*held_out.notes)
     dataset, labels, classes = held_out.dataset, held_out.dataset.test_labels, trained.classes
-    evaluation = examine(trained, dataset, labels, max_mistakes=len(labels) if is_list else MISTAKES_MAX)
+    evaluation = examine(trained, dataset, labels, max_mistakes=len(labels) if writes_csv else MISTAKES_MAX)
     _print_confusion(evaluation.confusion, classes)
     _print_mistakes(evaluation.mistakes, classes)
     if mistakes is not None:
-        if is_list:
+        if writes_csv:
             _list_mistakes(mistakes, evaluation.mistakes, classes)
         else:
             _draw_mistakes(mistakes, evaluation.mistakes, classes, held_out)
@@ -144,7 +144,7 @@ def _should_invert(pixels: np.ndarray, trained: TrainedModel) -> tuple[bool, str
 def _warn_if_model_is_stale(run: Path) -> None:
     """Warn if the model file is older than the checkpoints, as when a resumed node was killed before it saved."""
     checkpoints = RunFolder(run).checkpoints.paths() if run.is_dir() else []
-    if checkpoints and _latest_mtime(*checkpoints) > _latest_mtime(RunFolder(run).model) + WRITTEN_WITHIN_S:
+    if checkpoints and _latest_mtime(*checkpoints) > _latest_mtime(RunFolder(run).model) + MODEL_WRITE_DELAY_MAX_S:
         print(
             "this model is older than the run's last checkpoint: start the node again "
             f"(gossip node --run-dir {shell.quote(run)}), and stop it for a newer one",

@@ -96,7 +96,7 @@ def _held_out_member_data(model: TrainedModel, recipe: Recipe, data_path: Path) 
     dataset = load_dataset(recipe, folder, parts=("test",))
     notes = [f"{data_path.name} may be a member's data, so only the part that a member holds out counts"]
     if not recipe.backbone:
-        with suppress(DataError):  # a failure here loses only the warnings
+        with suppress(DataError):  # the table is read only for its warnings, so a failure is harmless
             notes += held_out_table(data_path, model, recipe)[1] if is_table(data_path) else []
         return HeldOut(dataset, notes)
     return HeldOut(dataset, [*notes, *prepared.warning_lines], previews_of(recipe, folder, dataset))

@@ -69,8 +69,8 @@ def meet(port: int, host: str, relay_rate: float | None, relay_per_day: float | 
     """
     with contextlib.suppress(KeyboardInterrupt), meeting_point(port, host, relay_rate, relay_per_day) as point:
         try:
-            for number in (signal.SIGINT, signal.SIGTERM):
-                signal.signal(number, signal.default_int_handler)
+            for signal_number in (signal.SIGINT, signal.SIGTERM):
+                signal.signal(signal_number, signal.default_int_handler)
             click.echo(startup_message(point))
             report_changes(point, time.sleep)
         finally:

@@ -39,9 +39,9 @@ def option(
     """
 
     def callback(context: click.Context, parameter: click.Parameter, value: Any) -> Any:
-        is_left_out = value in (None, ()) or value == parameter.default == ""
+        is_omitted = value in (None, ()) or value == parameter.default == ""
         try:
-            return value if read is None or is_left_out else read(value)
+            return value if read is None or is_omitted else read(value)
         except SpecError as error:
             raise click.BadParameter(str(error)) from error
 

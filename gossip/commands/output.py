@@ -55,7 +55,7 @@ def progress(description: str = "preparing your data") -> Iterator[Callable[...,
     def report(done: int, total: int, detail: str = "") -> None:
         bar.update(task, completed=done, total=total, description=detail)
         if not bar.live.is_started:
-            bar.start()  # started late, because a download may show its own bar first
+            bar.start()  # only at the first report, because a download may show its own bar before that
             console.show_cursor()  # Ctrl-C ends the process immediately, which would leave the cursor hidden
 
     try:

@@ -151,15 +151,18 @@ def release_synthetic_data(
 def data_for_joining(
     data: Path, same_as: Sequence[str], label_column: str, backbone: str, read_options: ReadOptions, *, may_ask: bool
 ) -> Own:
-    """Describe the data of a joining member. `may_ask` allows prompts about ambiguous classes, at a terminal."""
+    """Describe the data of a joining member.
+
+    `same_as` holds the values of --as. `may_ask` allows prompts about ambiguous classes, at a terminal.
+    """
     from gossip.spec.members_data import Own
 
-    answers = dict(map(_split_class_mapping, same_as))
+    class_by_label = dict(map(_split_class_mapping, same_as))
     ask = _ask_for_class if may_ask and sys.stdin.isatty() else None
     return Own(
         data=data,
         label=label_column,
-        answers=answers,
+        answers=class_by_label,
         ask=ask,
         report=progress_lines(),
         backbone=backbone,

@@ -24,7 +24,9 @@ from gossip.ui.streams import printable
 if TYPE_CHECKING:
     from gossip.live.find_swarm import FoundSwarm
 
-NEW_TICKET = "Earlier tickets are no longer valid. To let others join, give them this one, which is valid for a day:"
+NEW_TICKET_NOTICE = (
+    "Earlier tickets are no longer valid. To let others join, give them this one, which is valid for a day:"
+)
 where = option(
     "--run RUN|HOST:PORT|TICKET",
     "Swarm to control: a run's folder, a ticket, or a member's address. An address needs a run of that swarm in runs/.",
@@ -79,6 +81,7 @@ def stop(here: str, where: str | None, yes: bool, key_file: Path | None, kill: b
 
     Example: gossip stop runs/mnist-mlp
     """
+    # `here` is the RUN argument (this machine's node), and `where` is the value of --run (the whole swarm).
     if where is None:
         stop_local_node(here, patience_s, kill)
     elif here:
@@ -209,7 +212,7 @@ def send_owner_command(
         warning = (
             "Members older than version 0.3.0 ignore bans, and let others in with old tickets. " if unconfirmed else ""
         )
-        click.echo(warning + NEW_TICKET)
+        click.echo(warning + NEW_TICKET_NOTICE)
         click.echo(
             f"gossip node --join {delivery.ticket}" if delivery.ticket else "gossip ticket RUN, where a node runs"
         )
@@ -225,7 +228,7 @@ def is_terminal() -> bool:
 def _ask_whether_to_end(swarm: FoundSwarm) -> None:
     """Ask whether to end the run on every node. Raises click.Abort unless the answer is yes.
 
-    `gossip stop RUN` and `gossip stop --run RUN` look alike, and only the first can be undone.
+    `gossip stop RUN` and `gossip stop --run RUN` look alike, and only `gossip stop RUN` can be undone.
     """
 
     from gossip.runs.pidfile import running_pid

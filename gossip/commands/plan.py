@@ -60,8 +60,8 @@ def plan(
     reuses the result.
 
     With IID data, the command also estimates the speed-up: how much sooner the nodes reach the accuracy that a single
-    node has after train.samples samples, how many samples they need, and at what size more machines stop helping. With
-    a backbone there is no speed-up.
+    node has after train.samples samples, how many samples they need, and at what size more machines stop helping. This
+    estimate is omitted with a backbone, because a single node trains the small classifier sooner than a swarm does.
 
     Example: gossip plan experiment.toml --nodes 16 --upload "2 mbit/s"
     """

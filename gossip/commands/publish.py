@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 POLL_EVERY_S = 2.0  # how often --keep checks whether the run is over
 DEFAULT_VALID_S = 86_400.0
-REFRESHED_VALID_S = 3_600.0  # the default with --keep; shorter, so that an ended run disappears soon
+DEFAULT_VALID_WITH_KEEP_S = 3_600.0  # --keep refreshes the entry, and a short validity lets an ended run disappear soon
 
 
 @click.command()
@@ -86,7 +86,7 @@ def publish(
         )
     elif title is not None:
         publisher = Publisher(folder, key_file, title, description)
-        valid_s = valid_s or (REFRESHED_VALID_S if keep else DEFAULT_VALID_S)
+        valid_s = valid_s or (DEFAULT_VALID_WITH_KEEP_S if keep else DEFAULT_VALID_S)
         entry = publisher.publish(places, valid_s)
         _print_published(entry, places)
         if keep:

@@ -17,7 +17,7 @@ SECTIONS = {
     "Use more machines": ("deploy", "meet", "queue", "doctor", "unit", "warmup"),
 }
 # Commands that Windows cannot run: what each needs, and what to do instead.
-NEED_POSIX = {
+POSIX_ONLY_COMMANDS = {
     "deploy": "Linux or macOS; run it in WSL, or start gossip node --join TICKET on each machine",
     "queue": "Linux or macOS; run your commands one after another, or compare settings with gossip sweep",
     "unit": "Linux with systemd; use gossip node --detach, or gossip volunteer TICKET --install to start at each login",
@@ -25,13 +25,13 @@ NEED_POSIX = {
 
 
 class SectionedGroup(click.Group):
-    """A command group that lists its commands under SECTIONS, and rejects the NEED_POSIX commands on Windows."""
+    """A command group that lists its commands under SECTIONS, and rejects POSIX_ONLY_COMMANDS on Windows."""
 
     def resolve_command(
         self, context: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        if IS_WINDOWS and args[0] in NEED_POSIX and not {*args} & {*context.help_option_names}:
-            raise SpecError(f"the {args[0]} command needs {NEED_POSIX[args[0]]}")
+        if IS_WINDOWS and args[0] in POSIX_ONLY_COMMANDS and not {*args} & {*context.help_option_names}:
+            raise SpecError(f"the {args[0]} command needs {POSIX_ONLY_COMMANDS[args[0]]}")
         return super().resolve_command(context, args)
 
     def format_commands(self, context: click.Context, formatter: click.HelpFormatter) -> None:

@@ -236,8 +236,8 @@ def _run_trials(first_seed: int, count: int) -> None:
         print_json({"error": str(failure).splitlines()[0]})
         sys.exit(1)
     exchanges = sum(report.exchanges for report in reports)
-    half_finished = sum(report.half_finished for report in reports)
-    drift = max(report.drift for report in reports)
+    half_finished = sum(report.half_finished for report in reports)  # exchanges that changed only one of the two models
+    drift = max(report.drift for report in reports)  # how far such exchanges moved the mean model
     # The seeds of trials in which the checks against malicious updates wrongly isolated an honest node.
     isolating_seeds = [report.seed for report in reports if report.kept_apart]
     kinds = dict(sorted(Counter(report.kind.value for report in reports).items()))

@@ -17,14 +17,14 @@ from gossip.errors import GossipError, SpecError, writing_to
 from gossip.platforms.limits import available_cores
 
 
-class _RunByDefault(click.Group):
-    """`gossip sweep SPEC` is `gossip sweep run SPEC`."""
+class _DefaultToRunGroup(click.Group):
+    """A command group whose default subcommand is `run`: `gossip sweep SPEC` means `gossip sweep run SPEC`."""
 
     def parse_args(self, context: click.Context, args: list[str]) -> list[str]:
         return super().parse_args(context, args if args and args[0] in self.commands else ["run", *args])
 
 
-@click.group(cls=_RunByDefault)
+@click.group(cls=_DefaultToRunGroup)
 def sweep() -> None:
     """Train with different settings and rank the results.
 
@@ -43,7 +43,7 @@ def worker() -> None:
     serve()
 
 
-def _jobs(text: str) -> int:
+def _parse_jobs(text: str) -> int:
     if text == "auto":
         return available_cores()
     if text.isascii() and text.isdigit() and 1 <= int(text) <= 1024:
@@ -81,7 +81,7 @@ def _jobs(text: str) -> int:
     "After a third of its samples, stop a trial that is worse than the median of the others at that point.",
     default=None,
 )
-@option("--jobs", "Number of trials to run at once, one core each.", default="auto", read=_jobs)
+@option("--jobs", "Number of trials to run at once, one core each.", default="auto", read=_parse_jobs)
 @option("--folder", "Folder for the trials.  [default: runs/NAME-sweep]", type=FOLDER)
 @data.backbone
 @data_dir
@@ -141,12 +141,12 @@ def run(
             }
         rows = sweep_folder.add_points(request.points)
         trials = list_trials(rows, request.seed, request.seeds)
-        shared = {"base": base.to_json(), "data_dir": data_dir}
+        worker_config = {"base": base.to_json(), "data_dir": data_dir}
         with SweepConsole() as console:
-            pool = Pool(shared, min(jobs, len(trials)), sweep_folder.path)
+            pool = Pool(worker_config, min(jobs, len(trials)), sweep_folder.path)
             runner = Sweep(sweep_folder, rows, trials, pool, request.stop_early, console.on_change)
             console.show_plan(runner)
-            if runner.unsaved:
+            if runner.unsaved:  # the number of trials without a saved result
                 warm_up("sweep")  # compile the Numba kernels once here, instead of in every worker
                 runner.run()
         console.show(runner.standings(), f"{experiment.name}, best first")

@@ -143,6 +143,7 @@ def format_value(value: Any) -> str:
 def _table(rows: Sequence[Row], title: str, console: Console, width: int) -> RenderableType:
     keys = list(dict.fromkeys(key for row in rows for key in row.point))
     key_columns = [short_key(key).replace("_", "_\n", 1) for key in keys]
+    # The column "s" holds the training time in seconds, and "end" holds the trial's state.
     columns = ["trial", *key_columns, "accu-\nracy", "loss", "samples", "s", "end"]
     drop_order = ("s", "samples", "loss")
     return table_that_fits(title, columns, [_cells(row, keys) for row in rows], drop_order, console, width)

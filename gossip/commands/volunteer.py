@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 STARTUP_APP = "gossip volunteer"
 LOG_NAME = "volunteer.log"
-RESTART_S = 60
+RESTART_S = 60  # the delay before the Windows startup app restarts a failed supervisor
 
 
 @click.command()
@@ -69,7 +69,7 @@ def volunteer(address: str, is_installed: bool, is_removed: bool, **option_value
         sys.stdout = sys.stderr = (folder / LOG_NAME).open("w", encoding="utf-8", errors="replace", buffering=1)
     if is_removed:
         forget_settings(folder)
-        (_remove_startup_app if IS_WINDOWS else _remove)(folder)
+        (_remove_startup_app if IS_WINDOWS else _remove_systemd_unit)(folder)
         return
     if address == "-":
         address = sys.stdin.read(8192).strip()
@@ -86,7 +86,7 @@ def volunteer(address: str, is_installed: bool, is_removed: bool, **option_value
         existing_folder(address)
     run_source_id(settings.address)  # validate the address now, not when the machine first becomes idle
     if is_installed:
-        (_add_startup_app if IS_WINDOWS else _install)(settings, folder)
+        (_add_startup_app if IS_WINDOWS else _install_systemd_unit)(settings, folder)
     elif is_startup_app:
         _supervise_while_installed(folder)
     else:
@@ -134,8 +134,8 @@ def _supervise(settings: Settings, folder: Path, as_json: bool) -> None:
     console = StatusConsole(as_json=as_json, folder=folder)
     traffic_log = TrafficLog(folder / "traffic.json")
     policy = PausePolicy(limits, traffic_log, Path("/"), user_runtime(), (system_bus(), session_bus()), console.say)
-    if missing := flood_protection_warning():
-        console.say(missing)
+    if warning := flood_protection_warning():
+        console.say(warning)
     if sys.platform == "darwin" and settings.priority != "normal":
         console.say("idle priority needs Linux: here the node only runs with nice 19, and may slow other programs down")
     launch = Launch(settings.node_options(), has_lowest_priority=settings.priority != "normal", share=limits.share)
@@ -148,7 +148,7 @@ def _supervise(settings: Settings, folder: Path, as_json: bool) -> None:
         lock.release()
 
 
-def _install(settings: Settings, folder: Path) -> None:
+def _install_systemd_unit(settings: Settings, folder: Path) -> None:
     from gossip.deploy import systemd
 
     systemd.require_linux("leave --install out, and keep the command running in a terminal")
@@ -164,7 +164,7 @@ def _install(settings: Settings, folder: Path) -> None:
     say(*systemd.install_warnings(), err=True)
 
 
-def _remove(folder: Path) -> None:
+def _remove_systemd_unit(folder: Path) -> None:
     from gossip.deploy.systemd import VOLUNTEER_UNIT, uninstall
 
     if not uninstall(VOLUNTEER_UNIT):

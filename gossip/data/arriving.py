@@ -23,8 +23,8 @@ from gossip.errors import DataError
 
 # The minimum size of a round. A few chunks suffice, because each is a random sample of the data set. The minimum number
 # of samples amortises the 0.1 ms that planning a round takes.
-ROUND = 8  # chunks
-ROUND_SAMPLES = 2_048
+ROUND_CHUNKS_MIN = 8
+ROUND_SAMPLES_MIN = 2_048
 
 
 class ArrivingData:
@@ -35,7 +35,8 @@ class ArrivingData:
         test_images, test_labels: The held-out samples received so far, in order of arrival.
     """
 
-    # As in `Dataset`: these samples are not one node's local data, and are not synthetic or shared by a peer.
+    # As in `Dataset`: the samples are not one node's local data (`is_own`), and are neither synthetic nor shared by a
+    # peer (`is_given`).
     is_own = is_given = False
 
     def __init__(self, manifest: Manifest, mean: tuple[float, ...], memory_bytes: float) -> None:
@@ -44,7 +45,7 @@ class ArrivingData:
         self.manifest = manifest
         self.mean = mean
         self.rows = max(chunks)  # samples per slot
-        self.round = max(ROUND, -(-ROUND_SAMPLES // self.rows))
+        self.round = max(ROUND_CHUNKS_MIN, -(-ROUND_SAMPLES_MIN // self.rows))  # chunks per round
         size = self.rows * sample_bytes(manifest.shape, manifest.dtype)
         self.slot_count = min(len(chunks), max(2 * self.round, int(min(memory_bytes, 2**62) // size)))
         # The operating system commits pages on the first write, so unused slots cost no memory.
@@ -109,14 +110,14 @@ class ChunkSampler(BatchSampler):
         self._seed = seed
         self._draw: Draw = shuffled
         self._lock = threading.Lock()
-        self._available = set(available)
-        self._assigned = sorted(self._available)
+        self._available_chunks = set(available)
+        self._assigned_chunks = sorted(self._available_chunks)
         # The chunks of this epoch's past, current and planned rounds.
-        self._done: set[int] = set()
+        self._used_chunks: set[int] = set()
         self._slots: dict[int, tuple[int, int]] = {}  # chunk in memory -> its slot, and number of samples
         self._round: list[int] = []
-        self._planned = self._plan()
-        while self._planned and not self._slots:
+        self._planned_chunks = self._plan()
+        while self._planned_chunks and not self._slots:
             self.load()
         if not self._slots:
             raise DataError("none of the downloaded data can be read")
@@ -138,10 +139,13 @@ class ChunkSampler(BatchSampler):
         return self._order
 
     def state(self) -> dict[str, Any]:
-        """Return the position in the epoch as JSON-compatible data for `restore`."""
+        """Return the position in the epoch as JSON-compatible data for `restore`.
+
+        "round" lists the chunks of the current round. "done" is a hex bitmap of the chunks used in this epoch.
+        """
         flags = np.zeros(len(self._data.manifest.chunks), np.bool_)
         with self._lock:
-            flags[list(self._done - set(self._planned))] = True
+            flags[list(self._used_chunks - set(self._planned_chunks))] = True
         return {
             "epoch": self.epoch,
             "rounds": self.rounds,
@@ -166,9 +170,9 @@ class ChunkSampler(BatchSampler):
         with self._lock:
             self.epoch = epoch
             self.rounds = rounds
-            self._done = done
-            self._planned = [chunk for chunk in current if chunk in self._available]
-        if self._planned != current or not current:
+            self._used_chunks = done
+            self._planned_chunks = [chunk for chunk in current if chunk in self._available_chunks]
+        if self._planned_chunks != current or not current:
             return
         self.load()
         if all(chunk in self._slots for chunk in current):
@@ -176,21 +180,21 @@ class ChunkSampler(BatchSampler):
             self._order = self._shuffled_indices(current)
             self.position = min(position, len(self._order))
             with self._lock:
-                self._planned = self._plan()
+                self._planned_chunks = self._plan()
             self.on_planned()
 
     def _next_order(self) -> None:
         """Advance to the planned round if it is loaded. Otherwise repeat the current round."""
         with self._lock:
-            if self._planned and all(chunk in self._slots for chunk in self._planned):
-                self._round = self._planned
-                self._planned = []
+            if self._planned_chunks and all(chunk in self._slots for chunk in self._planned_chunks):
+                self._round = self._planned_chunks
+                self._planned_chunks = []
             elif not self._round:  # the first round starts with the chunks that are loaded
-                self._round = [chunk for chunk in self._planned if chunk in self._slots]
-                self._planned = [chunk for chunk in self._planned if chunk not in self._slots]
+                self._round = [chunk for chunk in self._planned_chunks if chunk in self._slots]
+                self._planned_chunks = [chunk for chunk in self._planned_chunks if chunk not in self._slots]
             self.rounds += 1
-            self._planned = self._planned or self._plan()
-            is_loaded = all(chunk in self._slots for chunk in self._planned)
+            self._planned_chunks = self._planned_chunks or self._plan()
+            is_loaded = all(chunk in self._slots for chunk in self._planned_chunks)
         self._order = self._shuffled_indices(self._round)
         self.position = 0
         if not is_loaded:
@@ -198,17 +202,17 @@ class ChunkSampler(BatchSampler):
 
     def _plan(self) -> list[int]:
         """Choose the next round among the available chunks, preferring those not yet used in this epoch."""
-        remaining = [chunk for chunk in self._assigned if chunk not in self._done]
+        remaining = [chunk for chunk in self._assigned_chunks if chunk not in self._used_chunks]
         if not remaining:
             self.epoch += 1
-            self._done.clear()
-            remaining = self._assigned
-        candidates = [chunk for chunk in remaining if chunk in self._available] or [
-            c for c in self._assigned if c in self._available
+            self._used_chunks.clear()
+            remaining = self._assigned_chunks
+        candidates = [chunk for chunk in remaining if chunk in self._available_chunks] or [
+            c for c in self._assigned_chunks if c in self._available_chunks
         ]
         rng = random.Random(f"{self._seed} {self.epoch} {self.rounds}")
         planned = rng.sample(candidates, min(self._data.round, len(candidates)))
-        self._done.update(planned)
+        self._used_chunks.update(planned)
         return planned
 
     def _shuffled_indices(self, chunks: Iterable[int]) -> NDArray[np.int64]:
@@ -222,14 +226,14 @@ class ChunkSampler(BatchSampler):
     def assign(self, chunks: Iterable[int]) -> None:
         """Train on these chunks from the next round on."""
         with self._lock:
-            self._assigned = sorted(chunks)
-            self._done -= set(self._planned)
-            self._planned = []
+            self._assigned_chunks = sorted(chunks)
+            self._used_chunks -= set(self._planned_chunks)
+            self._planned_chunks = []
 
     def arrived(self, chunk: int) -> None:
         """Mark a chunk as downloaded, so that later rounds can use it."""
         with self._lock:
-            self._available.add(chunk)
+            self._available_chunks.add(chunk)
 
     def load(self) -> list[int]:
         """Read the chunks of the next round into memory.
@@ -243,7 +247,7 @@ class ChunkSampler(BatchSampler):
         lost: list[int] = []
         while True:
             with self._lock:
-                chunk = next((chunk for chunk in self._planned if chunk not in self._slots), None)
+                chunk = next((chunk for chunk in self._planned_chunks if chunk not in self._slots), None)
                 slot = None if chunk is None else self._free_slot()
             if chunk is None or slot is None:
                 return lost
@@ -254,8 +258,8 @@ class ChunkSampler(BatchSampler):
                     self._slots[chunk] = slot, count
                     continue
                 lost.append(chunk)
-                self._available.discard(chunk)
-                self._planned = [other for other in self._planned if other != chunk]
+                self._available_chunks.discard(chunk)
+                self._planned_chunks = [other for other in self._planned_chunks if other != chunk]
 
     def _free_slot(self) -> int | None:
         """Return an empty slot, evicting an unneeded chunk if necessary. Return None if all slots are needed."""
@@ -264,6 +268,6 @@ class ChunkSampler(BatchSampler):
         if free is not None:
             return free
         for chunk in self._slots:
-            if chunk not in self._round and chunk not in self._planned:
+            if chunk not in self._round and chunk not in self._planned_chunks:
                 return self._slots.pop(chunk)[0]
         return None

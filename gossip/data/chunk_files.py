@@ -35,7 +35,7 @@ class ChunkFiles:
         self._files: list[RecipeFile] = chunk_files(recipe, manifest)
         self._folders = list(dict.fromkeys(folders))
         self._paths: dict[int, Path] = {}
-        self._checked: set[int] = set()
+        self._verified_chunks: set[int] = set()
         # The unfinished downloads, by chunk number.
         self._parts: dict[int, PartialDownload] = {}
 
@@ -65,15 +65,15 @@ class ChunkFiles:
             content = self._paths[number].read_bytes()
         except (KeyError, OSError):
             content = b""
-        if number not in self._checked and hashlib.sha256(content).hexdigest() != self._files[number].sha256:
+        if number not in self._verified_chunks and hashlib.sha256(content).hexdigest() != self._files[number].sha256:
             self._forget(number)
             return None
-        self._checked.add(number)
+        self._verified_chunks.add(number)
         return content or None
 
     def read_range(self, number: int, offset: int, size: int) -> bytes | None:
         """Read up to `size` bytes of a chunk at `offset`. Return None if the chunk is missing or damaged."""
-        if number not in self._checked and self.read(number) is None:
+        if number not in self._verified_chunks and self.read(number) is None:
             return None
         try:
             with self._paths[number].open("rb") as file:
@@ -138,7 +138,7 @@ class ChunkFiles:
     def _store(self, number: int, content: bytes) -> None:
         write_atomically(self._cache_path(number), content, durable=False)
         self._paths[number] = self._cache_path(number)
-        self._checked.add(number)
+        self._verified_chunks.add(number)
 
     def _files_in(self, folder: Path, pattern: str) -> Iterator[tuple[int, Path]]:
         """Yield (chunk number, path) for each file that matches `pattern`, whose first group is the number."""
@@ -154,7 +154,7 @@ class ChunkFiles:
 
     def _forget(self, number: int) -> None:
         self._paths.pop(number, None)
-        self._checked.discard(number)
+        self._verified_chunks.discard(number)
 
     def _cache_path(self, number: int) -> Path:
         return self._folders[0] / chunk_name(number)

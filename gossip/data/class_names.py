@@ -24,7 +24,7 @@ WORD_LENGTH_MIN = 3  # shorter words are not checked for plurals or typos: "type
 # With at most this many numeric classes, the numbers are treated as arbitrary codes, such as 0 for healthy. With more
 # classes, they are assumed to mean the same to everyone, as digits, grades and years do.
 CODE_CLASSES_MAX = 3
-COMPARED_CLASSES_MAX = 1_000  # with more classes, a data set's splits are not matched by plurals or accents
+COMPARED_CLASSES_MAX = 1_000  # above this, plurals and accents are not matched between train and test labels
 NAME_CACHE_SIZE = 1 << 17  # twice the maximum number of classes
 
 # Combining accents of Latin, Greek and Cyrillic. Other scripts' marks are significant, as is the stroke of "not equal".
@@ -80,8 +80,8 @@ class LabelMatches:
 def match_labels(labels: Collection[str], classes: Sequence[str], answers: Mapping[str, str]) -> LabelMatches:
     """Match local labels to the swarm's classes.
 
-    Numeric codes such as 0 and 1 always need confirmation, because other members may use them the other way round. So
-    do two labels that match one class, such as glass and glasses, unless they differ only in case or spaces.
+    Numeric codes such as 0 and 1 always need confirmation, because other members may use them the other way round. Two
+    labels that match one class, such as glass and glasses, also need it, unless they differ only in case or spaces.
 
     Args:
         labels: The labels in the local data.
@@ -141,7 +141,7 @@ def additional_classes(declared: Sequence[str], existing: Sequence[str]) -> list
     A plural normally matches its singular. But if the user declares both "glass" and "glasses", they are two classes.
     """
     matches = {name: same_class(name, existing) for name in declared}
-    exact = {
+    exactly_matched_classes = {
         match
         for name, match in matches.items()
         if _normalise_case_and_spaces(name) == _normalise_case_and_spaces(match)
@@ -149,7 +149,8 @@ def additional_classes(declared: Sequence[str], existing: Sequence[str]) -> list
     return [
         name
         for name, match in matches.items()
-        if not match or (match in exact and _normalise_case_and_spaces(name) != _normalise_case_and_spaces(match))
+        if not match
+        or (match in exactly_matched_classes and _normalise_case_and_spaces(name) != _normalise_case_and_spaces(match))
     ]
 
 

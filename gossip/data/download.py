@@ -189,7 +189,7 @@ def _fetch(
     pause: Callable[[float], object],
 ) -> bytes:
     """Download a file from one URL, with retries. Raises DownloadError on a permanent error or after the last retry."""
-    initial_bytes = most_bytes = len(part.content)
+    initial_bytes = furthest_offset = len(part.content)
     delays = iter(RETRY_DELAYS_S)
     while True:
         is_resumed = bool(part.content)
@@ -215,8 +215,8 @@ def _fetch(
             is_unreachable = isinstance(error, urllib.error.URLError) and len(part.content) == initial_bytes
             if is_unreachable or isinstance(error, http.client.InvalidURL):
                 raise DownloadError(reason) from error
-        if len(part.content) > most_bytes:
-            most_bytes = len(part.content)
+        if len(part.content) > furthest_offset:
+            furthest_offset = len(part.content)
             delays = iter(RETRY_DELAYS_S)
         delay_s = next(delays, None)
         if delay_s is None or retry_after_s > RETRY_AFTER_MAX_S:

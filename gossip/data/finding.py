@@ -26,14 +26,14 @@ LEVELS_MAX = 4
 
 def recognise(data: bytes | bytearray, contents: Mapping[int, str]) -> bytes | None:
     """Return `data` or its gunzipped form, whichever matches `contents` (size in bytes -> SHA-256), else None."""
-    if _is_known(data, contents):
+    if _matches_size_and_hash(data, contents):
         return bytes(data)
     try:
         with gzip.GzipFile(fileobj=io.BytesIO(data)) as file:
             data = file.read(max(contents) + 1)
     except ARCHIVE_READ_ERRORS:
         return None
-    return data if _is_known(data, contents) else None
+    return data if _matches_size_and_hash(data, contents) else None
 
 
 def search(folder: Path, contents: Mapping[int, str]) -> tuple[bytes, Path] | None:
@@ -50,7 +50,7 @@ def search(folder: Path, contents: Mapping[int, str]) -> tuple[bytes, Path] | No
     return None
 
 
-def _is_known(data: bytes | bytearray, contents: Mapping[int, str]) -> bool:
+def _matches_size_and_hash(data: bytes | bytearray, contents: Mapping[int, str]) -> bool:
     return len(data) in contents and hashlib.sha256(data).hexdigest() == contents[len(data)]
 
 

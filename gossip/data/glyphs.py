@@ -14,15 +14,14 @@ from PIL import Image, ImageDraw, ImageFilter, ImageFont
 
 from gossip.data.recipes import Recipe
 
-GENERATOR_VERSION = (
-    1  # version of this drawing code; increase it with every change, because it is part of the cache's key
-)
+# The version of this drawing code. Increase it with every change, because it is part of the cache's key.
+GENERATOR_VERSION = 1
 SIDE = 28
 # Each shape is rendered once as a template of about twice the image size. Images are warped copies of the templates.
 TEMPLATE_SIDE = 64
 STROKE_WIDTHS = (0, 1, 2, 3)  # in template pixels; each digit has one template per width
 # The warp is a sine wave with this many periods across a template.
-WAVES = 1.5
+WARP_PERIODS = 1.5
 BATCH_IMAGES = 500  # images drawn at a time, so that temporary arrays fit the CPU's caches
 
 
@@ -51,7 +50,7 @@ def _draw(templates: NDArray[np.float32], labels: NDArray[np.uint8], rng: np.ran
     image = _warp_templates(
         templates,
         labels * widths + rng.randint(widths, size=n),
-        _matrices(rng, n, size=(0.9, 1.25), max_angle=0.25, max_shear=0.25),
+        _random_linear_maps(rng, n, size=(0.9, 1.25), max_angle=0.25, max_shear=0.25),
         rng.uniform(-2.5, 2.5, (n, 2)),
         # The two amplitudes and two phases of the warp.
         rng.uniform((-1.5, -1.5, -np.pi, -np.pi), (1.5, 1.5, np.pi, np.pi), (n, 4)),
@@ -64,7 +63,7 @@ def _draw(templates: NDArray[np.float32], labels: NDArray[np.uint8], rng: np.ran
         distractor = _warp_templates(
             templates,
             rng.randint(len(templates), size=n),
-            _matrices(rng, n, size=(0.6, 1.1), max_angle=np.pi, max_shear=0.3),
+            _random_linear_maps(rng, n, size=(0.6, 1.1), max_angle=np.pi, max_shear=0.3),
             radius[:, None] * np.stack([np.cos(angle), np.sin(angle)], axis=1),
             np.zeros((n, 4)),
         )
@@ -97,7 +96,7 @@ def _templates() -> NDArray[np.float32]:
     return (np.stack(smooth) / 255).astype(np.float32)
 
 
-def _matrices(
+def _random_linear_maps(
     rng: np.random.RandomState, n: int, size: tuple[float, float], max_angle: float, max_shear: float
 ) -> NDArray[np.float64]:
     """Draw linear maps from image to template, float64[n, 2, 2], that scale each axis, shear and rotate.
@@ -137,7 +136,7 @@ def _warp_templates(
     coordinates = (matrices @ (grid - shifts[:, :, None])).astype(np.float32)
     rows = coordinates[:, 0]
     columns = coordinates[:, 1]
-    wave = np.float32(WAVES * 2 * np.pi / TEMPLATE_SIDE)
+    wave = np.float32(WARP_PERIODS * 2 * np.pi / TEMPLATE_SIDE)
     row_amplitude, column_amplitude, row_phase, column_phase = bends.astype(np.float32).T[:, :, None]
     rows, columns = (
         rows + row_amplitude * np.sin(wave * columns + row_phase),

@@ -18,8 +18,8 @@ from numpy.typing import NDArray
 from gossip.errors import DataError
 
 UNSIGNED_BYTES = 0x08
-KINDS = {8: "bytes", 9: "signed bytes", 11: "16-bit numbers", 12: "32-bit numbers", 13: "floats", 14: "doubles"}
-SIZES_MAX = 4  # dimensions: the number of images, height, width, channels
+TYPE_NAMES = {8: "bytes", 9: "signed bytes", 11: "16-bit numbers", 12: "32-bit numbers", 13: "floats", 14: "doubles"}
+DIMENSIONS_MAX = 4  # images, height, width, channels
 GZIP_MAGIC = b"\x1f\x8b"
 
 
@@ -36,7 +36,7 @@ def parse_idx(data: bytes, shape: tuple[int, ...]) -> NDArray[np.uint8]:
         header = file.read(len(expected))
         if header != expected:
             expectation = f"{_format_shape(shape)} bytes, as the recipe says"
-            raise DataError(f"holds {_describe_header(header + file.read(4 * SIZES_MAX))}, expected {expectation}")
+            raise DataError(f"holds {_describe_header(header + file.read(4 * DIMENSIONS_MAX))}, expected {expectation}")
         # One byte more than expected: it shows that a file is too long, and makes gzip verify its checksum at the end.
         body = file.read(size + 1)
     except EOFError as error:
@@ -54,9 +54,9 @@ def _describe_header(data: bytes) -> str:
     if not data:
         return "nothing"
     kind, count = data[2:4] if len(data) > 3 else (0, 0)
-    if data[:2] != b"\0\0" or kind not in KINDS or not 0 < count <= SIZES_MAX or len(data) < 4 + 4 * count:
+    if data[:2] != b"\0\0" or kind not in TYPE_NAMES or not 0 < count <= DIMENSIONS_MAX or len(data) < 4 + 4 * count:
         return "no idx header"
-    return f"{_format_shape(struct.unpack_from(f'>{count}I', data, 4))} {KINDS[kind]}"
+    return f"{_format_shape(struct.unpack_from(f'>{count}I', data, 4))} {TYPE_NAMES[kind]}"
 
 
 def _format_shape(shape: tuple[int, ...]) -> str:

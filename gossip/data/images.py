@@ -49,7 +49,7 @@ DIGIT_CONTRAST = 16  # in grey levels; a picture with less contrast counts as bl
 CONTRAST_RATIO = 4
 ORIENTATION = 274  # the EXIF tag
 # Orientation -> how to turn the picture upright.
-UPRIGHT = {
+TRANSPOSE_BY_ORIENTATION = {
     2: Image.Transpose.FLIP_LEFT_RIGHT,
     3: Image.Transpose.ROTATE_180,
     4: Image.Transpose.FLIP_TOP_BOTTOM,
@@ -99,8 +99,8 @@ def read_image(
             if file.width * file.height > PIXELS_MAX:
                 raise Image.DecompressionBombError
             if exact and sorted(file.size) != sorted((width, height)):  # EXIF rotation may swap the sides
-                raise _wrong_size(name, file, shape)
-            picture = _upright(_to_8_bits(file, name), file)
+                raise _wrong_size_error(name, file, shape)
+            picture = _apply_exif_orientation(_to_8_bits(file, name), file)
             picture = _flatten_transparency(
                 picture.convert(INTERMEDIATE_MODES.get(picture.mode, picture.mode)), MODES[channels]
             )
@@ -114,7 +114,7 @@ def read_image(
             " an intact one, such as a PNG"
         ) from error
     if exact and picture.size != (width, height):
-        raise _wrong_size(name, picture, shape)
+        raise _wrong_size_error(name, picture, shape)
     return np.array(_resized(picture, (width, height), fit), dtype=np.uint8).reshape(shape)
 
 
@@ -175,7 +175,7 @@ def _formats() -> tuple[str, ...]:
     return tuple(name for name in FORMATS if name in Image.OPEN)
 
 
-def _wrong_size(name: str, picture: Image.Image, shape: Shape) -> DataError:
+def _wrong_size_error(name: str, picture: Image.Image, shape: Shape) -> DataError:
     return DataError(
         f"{name}: {picture.height}x{picture.width} pixels, expected {shape[0]}x{shape[1]} (height x width)"
     )
@@ -227,11 +227,11 @@ def _to_8_bits(picture: Image.Image, name: str) -> Image.Image:
     return result
 
 
-def _upright(picture: Image.Image, file: Image.Image) -> Image.Image:
+def _apply_exif_orientation(picture: Image.Image, file: Image.Image) -> Image.Image:
     """Apply the file's EXIF orientation to the picture. Damaged EXIF data are ignored."""
     file.load()  # Pillow rotates TIFF files itself when it loads them, and then removes the tag
     try:
-        transpose = UPRIGHT.get(file.getexif().get(ORIENTATION, 1))
+        transpose = TRANSPOSE_BY_ORIENTATION.get(file.getexif().get(ORIENTATION, 1))
     except DECODE_ERRORS:
         return picture
     return picture if transpose is None else picture.transpose(transpose)

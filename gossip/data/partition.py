@@ -106,8 +106,8 @@ def parse_partition(text: str) -> Partition:
 def shard_of_key(public_key: bytes, seed: int, shards: int) -> int:
     """Choose a node's shard by hashing its public key with the seed.
 
-    Hashes can collide, so some shards may get two nodes and other shards none. Nodes that have consecutive numbers
-    avoid this by using their number instead.
+    Hashes can collide, so some shards may get two nodes and other shards none. Nodes that are numbered
+    consecutively avoid this by using their number modulo `shards` instead.
     """
     digest = hashlib.sha256(b"gossip shard" + seed.to_bytes(8, "big") + public_key).digest()
     return int.from_bytes(digest[:8], "big") % shards

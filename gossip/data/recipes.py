@@ -53,6 +53,7 @@ ColumnName = Annotated[str, Meta(min_length=1, max_length=COLUMN_CHARS_MAX)]
 Columns = Annotated[tuple[tuple[ColumnName, float, float], ...], Meta(max_length=4096)]
 ClassName = Annotated[str, Meta(min_length=1, max_length=64)]
 Role = Literal["train_images", "train_labels", "test_images", "test_labels", "manifest"]
+# The values of a recipe's `format`, some of which have a prefix:
 # "cropped-": pictures were cropped to size instead of padded. This is not a separate key, because nodes compare their
 # recipes, and version 0.1.0 rejects unknown keys.
 # "own": there are no files. Each member trains on its own data, in the shape that the recipe describes.
@@ -124,7 +125,7 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     # recipes omit these keys, because nodes compare recipes and versions before 0.3.0 do not know them.
     columns: Columns | UnsetType = UNSET
     label: Annotated[str, Meta(max_length=COLUMN_CHARS_MAX)] | UnsetType = UNSET
-    formats: ColumnFormats | UnsetType = UNSET  # units and codes of those columns, if any; 0.5.0 refuses this key
+    formats: ColumnFormats | UnsetType = UNSET  # columns' units and missing-value codes; version 0.5.0 rejects this key
     # Set if the samples are features of photos: the backbone that computed them, and the checksum of its weights.
     backbone: RecipeName | UnsetType = UNSET
     backbone_sha256: Sha256 | UnsetType = UNSET

@@ -55,9 +55,8 @@ from gossip.platforms.folders import user_cache, user_temporary
 from gossip.util.atomic_files import write_atomically
 
 SET_CACHE_COMMAND = shell.set_variable("GOSSIP_CACHE", "FOLDER")
-DECODER_VERSION = (
-    2  # version of the code that reads zipped pictures; increase it when zips.py changes the resulting pixels
-)
+# The version of the code that reads zipped pictures. Increase it when zips.py changes the resulting pixels.
+DECODER_VERSION = 2
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -372,7 +371,7 @@ def _unzip(recipe: Recipe, data_dir: str, progress: Progress | None) -> tuple[In
             missing = f"{recipe.name}: {expected - image_count:,} of {expected:,} {role.replace('_', ' ')} are missing"
             if not image_count or expected > entries:
                 raise DataError(f"{missing} in its zip files; does the recipe name them all?")
-            # The hashes show that these are the right files. So the recipe has counted folders, .DS_Store and the like.
+            # The hashes match, so the recipe's author must have counted folders, .DS_Store and the like as samples.
             corrected_setting = f"{role.replace('images', 'samples')} = {image_count}"
             _warn_once(
                 f"{missing}: the recipe seems to count other files, too; continuing with {corrected_setting}: correct "

@@ -47,8 +47,8 @@ CLASSES_SHOWN = 10  # the number of class names that an error message lists
 
 UTF_8, ENCRYPTED = 0x800, 0x1  # in ZipInfo.flag_bits
 FOLDER = 0x10  # in ZipInfo.external_attr
-# Encodings to try for names without the flag UTF_8: Macs write UTF-8 without it, Windows and old tools a regional code
-# page.
+# Encodings to try for names without the flag UTF_8. Macs write UTF-8 without setting the flag. Windows and old tools
+# write a regional code page.
 ENCODINGS = (
     "utf-8", "cp437", "cp850", "cp1252", "cp852", "cp1250", "cp866", "cp1251", "cp737", "cp1253", "mac_roman",
     "cp932", "gbk", "big5", "euc_kr",
@@ -88,7 +88,7 @@ def _pictures(archive: zipfile.ZipFile, classes: tuple[str, ...]) -> list[tuple[
     labels = _labels(classes)
     members = [member for member in archive.infolist() if member.file_size or not member.external_attr & FOLDER]
     encodings = ENCODINGS if any(map(has_unknown_encoding, members)) else ENCODINGS[:1]
-    decodings = [_labelled(members, encoding, labels) for encoding in encodings]
+    decodings = [_label_entries(members, encoding, labels) for encoding in encodings]
     unknown_names = [next((name for label, name, _ in entries if label is None), "") for entries in decodings]
     if all(unknown_names):
         name = min(unknown_names, key=lambda name: "\ufffd" in name)  # preferably one that could be decoded
@@ -123,7 +123,7 @@ def has_unknown_encoding(member: zipfile.ZipInfo) -> bool:
     return not (member.flag_bits & UTF_8 or member.filename.isascii()) and member.filename == member.orig_filename
 
 
-def _labelled(members: list[zipfile.ZipInfo], encoding: str, labels: dict[str, int]) -> LabelledEntries:
+def _label_entries(members: list[zipfile.ZipInfo], encoding: str, labels: dict[str, int]) -> LabelledEntries:
     """Decode the names of the picture entries and label them. The label is None if the folder matches no class."""
     entries: LabelledEntries = []
     for member in members:

@@ -35,8 +35,8 @@ from gossip.runs.pidfile import running_pid
 from gossip.ui.console import JOIN_LINE, NodeConsole
 
 LOG_NAME, OLDER_LOG_NAME = "node.log", "node.1.log"
-# The log is rotated at this size. A node that logs little reaches it after some months, but ten unauthorized connection
-# attempts per second fill the log in two hours.
+# The log is rotated at this size. A quiet node reaches it after some months, but ten unauthorized connection attempts
+# per second fill the log in two hours.
 LOG_BYTES_MAX = 8 * 2**20
 LOG_LINE_EVERY_S = 60.0  # interval between progress lines in the log
 # Any of these events shows that the node has started. "settling" is the model averaging after the last step.
@@ -191,7 +191,11 @@ def start_detached(args: Sequence[str], ticket: str = "") -> DetachedNode:
 
 
 def _read_reports(pipe: PipeReader) -> tuple[dict[str, Any], bool]:
-    """Return the node's merged start-up reports, and whether the node exited during start-up."""
+    """Return the node's merged start-up reports, and whether the node exited during start-up.
+
+    The keys are "run", "ticket", "notices", "began" (the first of `START_EVENTS`), and "log_bytes" (the offset in
+    node.log at which this process's output begins).
+    """
     reports: dict[str, Any] = {}
     unread = b""
     deadline = time.perf_counter() + START_TIMEOUT_S

@@ -34,7 +34,7 @@ PYTHON_MIN = (3, 11)
 BASE_MEMORY_BYTES = 250e6  # memory of a node with a small model: 160 to 220 MB were measured
 # A running backbone (a frozen, pretrained feature extractor) needs about this many times the size of its weights: for
 # the weights file, for a copy rearranged for the kernels, and for the activations.
-BACKBONE_COPIES = 3
+BACKBONE_MEMORY_FACTOR = 3
 # A value below a WARNING threshold is reported as a warning, and a value below an ERROR threshold as an error.
 OPEN_FILES_WARNING = 1024
 OPEN_FILES_ERROR = 256
@@ -67,8 +67,8 @@ def check_machine(experiment: Experiment | None, run_parent: Path) -> Iterator[F
     yield _open_files()
     yield _clock()
     yield _ipv6()
-    if missing := flood_protection_warning():
-        yield Finding("system", WARN, missing, "join only swarms that you trust, or use gossip node --listen none")
+    if warning := flood_protection_warning():
+        yield Finding("system", WARN, warning, "join only swarms that you trust, or use gossip node --listen none")
 
 
 def check_firewall(endpoint: str) -> Iterator[Finding]:
@@ -148,7 +148,7 @@ def memory_needed(experiment: Experiment | None) -> float:
     recipe = experiment.recipe
     data = (recipe.train_samples + recipe.test_samples) * (recipe.image_bytes + 1)
     if backbone := backbone_to_run(experiment):
-        data += BACKBONE_COPIES * backbone.bytes
+        data += BACKBONE_MEMORY_FACTOR * backbone.bytes
     if experiment.lacks_features:
         data += experiment.recipe_trained_on.pixel_bytes
         experiment = experiment.on_features(experiment.recipe_trained_on, "")

@@ -85,11 +85,11 @@ class Launcher:
         self.ticket = ""
         # (condition, action) pairs, used by the demo. The actions run in order, each once its condition holds.
         self.schedule: list[tuple[Callable[[], bool], Callable[[], None]]] = []
-        # Number of extra nodes that start with the others but join only at `admit`. They start early because starting
-        # on cores that are busy with training can take very long.
+        # Number of extra nodes that start with the others, but join only when `admit` is called. They start early
+        # because starting on cores that are busy with training can take very long.
         self.latecomers = 0
         self._processes = AttachedProcesses()
-        self._unadmitted: list[str] = []
+        self._unadmitted_names: list[str] = []
         self._has_training_begun = False
         self._has_reported_log_error = False
         self._data_ready_at = 0.0
@@ -160,7 +160,7 @@ class Launcher:
         if self.was_stopped and not self.survivors():
             print("gossip: stopped before any node had saved a model", file=sys.stderr)
             sys.exit(128 + self._stop_signal)
-        nodes = [child for child in self.children.values() if child.name not in self._unadmitted]
+        nodes = [child for child in self.children.values() if child.name not in self._unadmitted_names]
         survivors = self.survivors()
         steps = 0 if self.was_stopped else alone_steps
         result = combine_results(self.experiment, self.run_folder, nodes, survivors, steps)
@@ -200,7 +200,8 @@ class Launcher:
     def start(self) -> None:
         """Start the first node and, once its ticket is known, the others. Training begins when all are ready.
 
-        Otherwise the first node would train alone for seconds, and a short run might end before the last node joins.
+        Without that wait, the first node would train alone for seconds, and a short run might end before the last node
+        joins.
         """
         self.add_node()
         while not self.ticket and not self.was_stopped:
@@ -231,7 +232,7 @@ class Launcher:
 
     def watch(self) -> None:
         """Read events and carry out `schedule`, until every node has ended."""
-        while any(child.name not in self._unadmitted for child in self._running()):
+        while any(child.name not in self._unadmitted_names for child in self._running()):
             self._read(0.25)
             while not self.was_stopped and self.schedule and self.schedule[0][0]():
                 self.schedule.pop(0)[1]()
@@ -278,7 +279,7 @@ class Launcher:
         process = self._processes.start(name, command, folder / "stderr.log", threads)
         self.children[name] = LocalNode(name, shard, time.time(), process=process, folder=folder)
         if is_late:
-            self._unadmitted.append(name)
+            self._unadmitted_names.append(name)
         elif self.ticket:
             send_line(process, self.ticket.encode())
         if self.was_stopped:  # the signal may have arrived before this process was added to `self.children`
@@ -287,7 +288,7 @@ class Launcher:
 
     def admit(self) -> list[str]:
         """Give the latecomers a ticket, and return their names."""
-        names, self._unadmitted = self._unadmitted, []
+        names, self._unadmitted_names = self._unadmitted_names, []
         for name in names:
             send_line(self.children[name].process, self.ticket.encode())
         return names
@@ -355,7 +356,7 @@ class Launcher:
             child.ended_at = time.time()
         if child.end:
             return
-        if self.was_stopped or child.name in self._unadmitted:
+        if self.was_stopped or child.name in self._unadmitted_names:
             child.end = "left"
             return
         child.end = "failed"
@@ -382,12 +383,12 @@ class Launcher:
     def _running(self) -> list[LocalNode]:
         return [child for child in self.children.values() if child.process.returncode is None]
 
-    def _on_signal(self, number: int, frame: object) -> None:
+    def _on_signal(self, signal_number: int, frame: object) -> None:
         """Make all nodes leave gracefully on the first signal, and exit immediately on the second."""
         now = time.perf_counter()
         if self._stop_deadline is None:
             self._stop_deadline = now + self.stop_timeout_s
-            self._stop_signal = number
+            self._stop_signal = signal_number
         else:
             self._stop_deadline = min(self._stop_deadline, now + FORCED_STOP_TIMEOUT_S)
         for child in self._running():

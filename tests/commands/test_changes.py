@@ -48,31 +48,31 @@ class TrainingStartedError(Exception):
 def workspace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Create two folders of pictures and a table, and stub out training, peers and the router."""
 
-    def node(live: Any, options: Any, data: Any, *_: Any) -> None:
+    def fake_node(live: Any, options: Any, data: Any, *_: Any) -> None:
         facts = {"experiment": live.entry.experiment, "run": live.folder.name, "address": live.transport.address}
         counts = count_samples_by_class(data.prepared) if hasattr(data, "prepared") else {}
         raise TrainingStartedError(
             facts | {"options": options, "data": data, "counts": counts, "key": live.transport.key}
         )
 
-    def launcher(experiment: Any, **kwargs: Any) -> Any:
+    def fake_launcher(experiment: Any, **kwargs: Any) -> Any:
         def run(alone_steps: int) -> None:
             raise TrainingStartedError({"experiment": experiment, "alone_steps": alone_steps, **kwargs})
 
         return SimpleNamespace(run=run, run_swarm=run)
 
-    def welcome(*_: Any) -> Any:
+    def fake_join_swarm(*_: Any) -> Any:
         return SimpleNamespace(swarm_key=b"k" * 32, spec=RunFolder(Path("first")).experiment().canonical())
 
     monkeypatch.chdir(tmp_path)
     tiny_backbone.install(monkeypatch, tmp_path)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.setattr("gossip.privacy.gaussian.token_bytes", random.Random(1).randbytes)
-    monkeypatch.setattr("gossip.api.Launcher", launcher)
-    monkeypatch.setattr("gossip.deploy.local.Launcher", launcher)
-    monkeypatch.setattr("gossip.live.node._TrainingNode", node)
+    monkeypatch.setattr("gossip.api.Launcher", fake_launcher)
+    monkeypatch.setattr("gossip.deploy.local.Launcher", fake_launcher)
+    monkeypatch.setattr("gossip.live.node._TrainingNode", fake_node)
     monkeypatch.setattr("gossip.live.node_start.BehindRouter", Mock())
-    monkeypatch.setattr("gossip.live.node_start.join_swarm", welcome)
+    monkeypatch.setattr("gossip.live.node_start.join_swarm", fake_join_swarm)
     monkeypatch.setattr("gossip.runs.folder._environment", dict)  # skip collecting environment details, which is slow
     monkeypatch.setattr("gossip.data.sources.preparing.CHUNKS", 1)
     draw(Path("garden"), {"red": 6, "green": 6})
@@ -133,7 +133,7 @@ class Change(NamedTuple):
 
 FOUNDER = "node garden --classes blue --time 70s"
 JOINER = "node yard --join TICKET"
-FROM_FILE = "node garden.toml"
+NODE_FROM_FILE = "node garden.toml"
 NODE_OPTION_CHECKS: dict[str, Callable[[Any], object]] = {
     "--listen none": lambda started: not started.address,
     "--advertise 127.0.0.1:9": lambda started: started.address == "127.0.0.1:9",
@@ -154,7 +154,7 @@ TRAIN_OPTION_CHECKS: dict[str, Callable[[Any], object]] = {
     "--run-dir other": lambda started: started.run_dir == Path("other"),
     "--backbone tiny": lambda started: started.experiment.recipe.backbone == "tiny",
 }
-PRIVATE = "garden --backbone tiny --epsilon 8"
+PRIVATE_DATA_ARGS = "garden --backbone tiny --epsilon 8"
 # The output shows the combined privacy loss of all uses of the data, including the first start with epsilon 8.
 PRIVACY_OPTION_CHECKS: dict[str, Callable[[Any], object]] = {
     "--epsilon 4 --total-epsilon 10": lambda started: "epsilon 9.3" in started.output,
@@ -162,7 +162,11 @@ PRIVACY_OPTION_CHECKS: dict[str, Callable[[Any], object]] = {
     "--total-epsilon 20": lambda started: "epsilon 12.2 " in started.output,
 }
 CHANGES = [
-    *(Change(f"{command} {PRIVATE}", *case) for command in ("node", "train") for case in PRIVACY_OPTION_CHECKS.items()),
+    *(
+        Change(f"{command} {PRIVATE_DATA_ARGS}", *case)
+        for command in ("node", "train")
+        for case in PRIVACY_OPTION_CHECKS.items()
+    ),
     Change(
         "node garden --backbone tiny",
         "--epsilon 8",
@@ -198,10 +202,10 @@ CHANGES = [
         "--key new.key",
         lambda started: started.run == "yard-2" and f"--run-dir {Path('runs/yard')}" in started.output,
     ),
-    Change(f"{FROM_FILE} --shard 0", "--shard 1", lambda started: started.options.shard == 1, is_refused=True),
-    Change(FROM_FILE, "--data-dir yard", lambda started: started.experiment.node.data_dir == "yard"),
+    Change(f"{NODE_FROM_FILE} --shard 0", "--shard 1", lambda started: started.options.shard == 1, is_refused=True),
+    Change(NODE_FROM_FILE, "--data-dir yard", lambda started: started.experiment.node.data_dir == "yard"),
     Change(
-        f"{FROM_FILE} --run-dir a",
+        f"{NODE_FROM_FILE} --run-dir a",
         "--backbone tiny",
         lambda started: started.experiment.recipe.backbone == "tiny",
         is_refused=True,
@@ -260,7 +264,7 @@ def test_data_argument_conflicts_with_data_dir_option(command: str) -> None:
 @pytest.mark.parametrize("restart", ["node garden", "node --run-dir runs/garden", "node runs/garden/spec.toml --fresh"])
 def test_private_member_stays_private(restart: str) -> None:
     """A node that was started with differential privacy keeps it after a restart without --epsilon."""
-    before = start(f"node {PRIVATE}").data.shared
+    before = start(f"node {PRIVATE_DATA_ARGS}").data.shared
     assert start(restart).data.shared == start(restart).data.shared == before != ()
     with pytest.raises(GossipError, match="began with --epsilon"):
         start("node garden --share 50% --run-dir runs/garden")
@@ -301,7 +305,7 @@ def test_new_port_that_is_taken_is_refused() -> None:
         start(f"{FOUNDER} --listen 127.0.0.1:{other.getsockname()[1]}")
 
 
-EDITS: dict[str, tuple[str, Callable[[], object]]] = {
+DATA_EDITS: dict[str, tuple[str, Callable[[], object]]] = {
     "photos added": ("garden", lambda: draw(Path("garden"), {"red": 9}, seed=3)),
     "photo removed": ("garden", lambda: Path("garden/red/IMG_0.png").unlink()),
     "photo moved": ("garden", lambda: Path("garden/red/IMG_0.png").rename("garden/green/IMG_9.png")),
@@ -314,9 +318,9 @@ EDITS: dict[str, tuple[str, Callable[[], object]]] = {
 }
 
 
-@pytest.mark.parametrize("edit", EDITS)
+@pytest.mark.parametrize("edit", DATA_EDITS)
 def test_saved_experiment_picks_up_changed_data(edit: str) -> None:
-    data, change = EDITS[edit]
+    data, change = DATA_EDITS[edit]
     before = start(f"train {data}").experiment
     saved = Path(data).with_suffix(".toml")
     saved.write_text(saved.read_text().replace("learning_rate = 0.02", "learning_rate = 0.03"))
@@ -329,7 +333,7 @@ def test_saved_experiment_picks_up_changed_data(edit: str) -> None:
     assert call(gossip.train, before).experiment.recipe == started.experiment.recipe
 
 
-def test_saved_experiment_keeps_its_backbone_and_outlives_its_folder() -> None:
+def test_saved_experiment_keeps_its_backbone_and_works_after_data_folder_moves() -> None:
     start("train garden --backbone tiny")
     shutil.move("yard/grey", "garden")
     recipe = start("train garden.toml").experiment.recipe
@@ -345,12 +349,12 @@ def test_prepared_data_without_origin_warns_it_may_be_stale() -> None:
 
 def test_resumed_run_keeps_its_original_shared_data() -> None:
     start("train garden")
-    start(FROM_FILE)
+    start(NODE_FROM_FILE)
     Path("garden/red/IMG_0.png").touch()
-    assert start(FROM_FILE).run == "garden"
+    assert start(NODE_FROM_FILE).run == "garden"
     shutil.move("yard/grey", "garden")
     assert "keeps the data that it began with" in start("node --run-dir runs/garden").output
-    started = start(FROM_FILE)
+    started = start(NODE_FROM_FILE)
     assert (
         started.run == "garden-2"
         and "differs in the data" in started.output
@@ -359,9 +363,10 @@ def test_resumed_run_keeps_its_original_shared_data() -> None:
 
 
 @pytest.mark.parametrize("names_data", [True, False])
-@pytest.mark.parametrize("edit", EDITS)
+@pytest.mark.parametrize("edit", DATA_EDITS)
 def test_restarted_member_reads_its_data_again(edit: str, names_data: bool) -> None:
-    data, change = EDITS[edit]
+    """`names_data` says whether the restart command has the DATA argument, or only --run-dir."""
+    data, change = DATA_EDITS[edit]
     before = start(f"node {data}")
     restart = f"node {data}" if names_data else f"node --run-dir runs/{before.run}"
     change()

@@ -15,6 +15,7 @@ SPEC = '[data]\nrecipe = "glyphs"\n[model]\npreset = "mlp"\n'
 
 
 def find(tmp_path: Path, *args: str) -> Result:
+    """Run `gossip lr-find` on SPEC with these additional arguments."""
     (tmp_path / "small.toml").write_text(SPEC)
     picture = str(tmp_path / "new" / "small.svg")
     return CliRunner().invoke(cli, ["lr-find", str(tmp_path / "small.toml"), "--picture", picture, *args])

@@ -54,19 +54,19 @@ def test_rows_unlike_the_training_data_are_counted_and_marked(table_run: RunFold
     new_rows = tmp_path / "new.csv"
     out = tmp_path / "answers.csv"
     new_rows.write_text("pressure,age\n3,20\nabout 30,20\n30000,20\n")
-    marks = [[], ["pressure: not a number"], ["pressure: far out of range"]]
+    row_problems = [[], ["pressure: not a number"], ["pressure: far out of range"]]
     report = json_result("predict", table_run.path, new_rows, "--out", out)
-    assert [answer["problems"] for answer in report["answers"]] == marks
+    assert [answer["problems"] for answer in report["answers"]] == row_problems
     assert [(problem["rows"], problem["examples"]) for problem in report["problems"]] == [
         (1, ["about 30"]),
         (1, ["30000"]),
     ]
     with out.open(newline="") as file:
-        assert [row["problems"] for row in csv.DictReader(file)] == ["".join(mark) for mark in marks]
+        assert [row["problems"] for row in csv.DictReader(file)] == ["".join(texts) for texts in row_problems]
     lines = gossip("predict", table_run.path, new_rows).output.splitlines()
     assert ["!" in line for line in lines[:3]] == [False, True, True] and lines[3].startswith("2 of 3 rows are unlike")
     with pytest.warns(DataWarning, match="2 of 3 rows"):
-        assert open_model(table_run.path).predict(new_rows).problems == marks
+        assert open_model(table_run.path).predict(new_rows).problems == row_problems
     new_rows.write_text("pressure,age\n3,20\n45,0\n")
     assert json_result("predict", table_run.path, new_rows, "--out", out)["problems"] == []
     assert out.read_text().startswith("name,class,high,low\n")
@@ -104,7 +104,9 @@ def test_legacy_pixel_format_model_gets_clipped_rows(table_run: RunFolder, tmp_p
         ("age,pressure\n3,much\n", "'pressure' holds words; expected numbers"),
     ],
 )
-def test_other_columns_are_refused(table_run: RunFolder, tmp_path: Path, rows: str, message: str) -> None:
+def test_predict_refuses_missing_or_non_numeric_columns(
+    table_run: RunFolder, tmp_path: Path, rows: str, message: str
+) -> None:
     (tmp_path / "new.csv").write_text(rows)
     with pytest.raises(DataError, match=message):
         open_model(table_run.path).predict(tmp_path / "new.csv")
@@ -125,7 +127,7 @@ def test_standalone_model_file_predicts_new_rows(
     assert [name for name, _, _ in model_file.columns] == ["pressure", "age"] and model_file.label == "label"
 
 
-def without_columns(run: RunFolder) -> None:
+def remove_column_names(run: RunFolder) -> None:
     """Rewrite the run's model file without column names, as earlier versions wrote it."""
     model_file = read(run.model)
     run.model.write_bytes(
@@ -137,7 +139,7 @@ def test_legacy_model_takes_columns_from_prepared_data(
     table_run: RunFolder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Model files of earlier versions do not store the column names."""
-    without_columns(table_run)
+    remove_column_names(table_run)
     (tmp_path / "new.csv").write_text("age,pressure\n3,2\n")
     assert json_result("predict", table_run.path, tmp_path / "new.csv")["answers"][0]["class"] == "low"
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "elsewhere"))

@@ -145,7 +145,7 @@ def test_load_reports_deleted_chunks() -> None:
     assert set(count_draws(data, sampler, 400)) & set(range(1, 30, 2))
 
 
-def test_chunks_are_appended_in_order_of_arrival() -> None:
+def test_held_out_chunks_are_appended_in_order_of_arrival() -> None:
     data = ArrivingData(make_manifest(3, 4), (0.5,), 1e9)
     assert len(data.test_labels) == 0
     data.add_test_chunk(5, chunk_content(5))

@@ -66,7 +66,7 @@ def test_numeric_codes_need_confirmation() -> None:
 
 
 @pytest.mark.parametrize("answers", [{"dog": "cat"}, {"cats": "dog"}])
-def test_answer_with_an_unknown_name_is_rejected(answers: dict[str, str]) -> None:
+def test_class_mapping_with_an_unknown_name_is_rejected(answers: dict[str, str]) -> None:
     """The option --as maps a label to a class. A typo in it must not silently drop pictures."""
     with pytest.raises(DataError, match="no class 'dog'"):
         match_labels(["cats"], ["cat", "fox"], answers)
@@ -115,7 +115,7 @@ def test_equivalent_symbols_match() -> None:
         assert match_labels([label], [name, "other"], {}).names == {label: name}
 
 
-def test_typing_errors_and_equal_numbers_are_proposed() -> None:
+def test_class_is_suggested_for_a_typo_or_an_equal_number() -> None:
     for label, name in pairs_in_both_orders("giraffe|girafe; tumour|tumor; red panda|red pnada; 7|07; 2|2.0"):
         assert match_labels([label], [name, "other"], {}).unsure == {label: name}
 

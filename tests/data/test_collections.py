@@ -84,7 +84,7 @@ def test_data_look_reports_files_by_detected_type(tmp_path: Path, monkeypatch: p
     monkeypatch.chdir(tmp_path)
     root = write(tmp_path / "in", photos_in("*") | MIXED_FILES)
     (root / "tulip").mkdir()
-    for _ in ("prepared", "cached"):
+    for _ in ("prepared", "cached"):  # the second call reads the cache, and must report the same
         output = CliRunner().invoke(cli, ["data", "look", "in", "--json"]).stdout
         summary = json.loads(output.splitlines()[-1])["files"]
         left_out = {entry["reason"]: entry["count"] for entry in summary["left_out"]}
@@ -194,7 +194,7 @@ def photos_with_prefixes(*prefixes: str) -> dict[str, bytes]:
 
 
 @pytest.mark.parametrize("prefixes", [("train_", "test_"), ("train/a", "val/b"), ("GOPR", "DJI_")])
-def test_file_names_of_splits_and_cameras_are_not_classes(tmp_path: Path, prefixes: tuple[str, str]) -> None:
+def test_split_and_camera_prefixes_in_file_names_are_not_classes(tmp_path: Path, prefixes: tuple[str, str]) -> None:
     with pytest.raises(DataError, match="without a class"):
         open_source(write(tmp_path, photos_with_prefixes(*prefixes)))
 
@@ -331,8 +331,8 @@ def test_reencoded_duplicate_is_removed_from_test_set(tmp_path: Path) -> None:
     out = tmp_path / "out"
     dataset = load_dataset(prepare(planned, out, "test"), str(out))
     trained = {source.items[n].name for part, batch in planned.batches if part == "train" for n in batch}
-    seen = {name[:-4] for name in trained}
-    assert {*dataset.test_names} == {item.name for item in source.items if item.name[:-4] not in seen}
+    trained_stems = {name[:-4] for name in trained}
+    assert {*dataset.test_names} == {item.name for item in source.items if item.name[:-4] not in trained_stems}
     assert [[*CLASS_COUNTS][label] for label in dataset.test_labels] == [
         name.split("/")[0] for name in dataset.test_names
     ]

@@ -60,7 +60,7 @@ def parse_column(cells: list[object]) -> np.ndarray:
         "${}/month",
     ],
 )
-def test_numbers_with_unit_or_mark_are_parsed(template: str) -> None:
+def test_numbers_with_a_unit_or_annotation_are_parsed(template: str) -> None:
     np.testing.assert_allclose(parse_column([template.format(number) for number in NUMBERS]), NUMBERS)
 
 
@@ -98,7 +98,7 @@ def test_codes_for_missing_values_are_detected(codes: list[object]) -> None:
         [1, 10, 100, 1000],
     ],
 )
-def test_ordinary_extremes_are_not_codes(values: list[int]) -> None:
+def test_ordinary_extreme_values_are_not_missing_value_codes(values: list[int]) -> None:
     assert np.isfinite(parse_column(values * 10)).all()
 
 
@@ -133,7 +133,7 @@ def test_lost_information_is_reported_with_column_and_share(cells: list[object],
 
 
 @pytest.mark.parametrize("template", ["{}000", "{}.5", "${}", "{} kg"])
-def test_quantity_as_label_is_refused(template: str) -> None:
+def test_regression_target_as_label_is_refused(template: str) -> None:
     rng = random.Random(1)
     prices = [template.format(round(rng.gauss(200, 20))) for _ in range(900)]
     with pytest.raises(DataError, match=r"price has \d+ different.*quantity.*--label"):

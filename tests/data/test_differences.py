@@ -16,6 +16,7 @@ from gossip.data.sources.source import DataDiagnostics
 from gossip.data.sources.table import Table
 
 Draw = Callable[[np.random.Generator, int], np.ndarray]
+# Distributions of typical table columns. Each function draws n values.
 POPULATIONS: dict[str, Draw] = {
     "grams": lambda rng, n: rng.normal(1500, 300, n),
     "centimetres": lambda rng, n: rng.normal(172, 9, n),

@@ -253,7 +253,9 @@ def test_errors_name_the_proxy(
     assert (proxy in retries) == (status == 503) and "hunter2" not in f"{error.value}{retries}"
 
 
-def test_all_proxy_is_never_bypassed(server: Server, fetch: Downloader, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_proxy_variable_is_never_bypassed(
+    server: Server, fetch: Downloader, monkeypatch: pytest.MonkeyPatch
+) -> None:
     proxy = server.url.split("/")[2]
     monkeypatch.setenv("http_proxy", "")
     monkeypatch.setenv("all_proxy", f"http://{proxy}")

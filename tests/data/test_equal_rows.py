@@ -99,7 +99,7 @@ def test_duplicates_too_frequent_for_one_split_are_reported(tmp_path: Path) -> N
     assert ": 20 (" in line
 
 
-def test_a_swarm_of_an_earlier_version_still_holds_out_by_name(tmp_path: Path) -> None:
+def test_swarm_of_an_earlier_version_splits_by_row_name(tmp_path: Path) -> None:
     """Changing the split would move rows that the swarm has already trained on into the test set."""
     rows = patients(100)
     recipe, _ = prepare_first_member(write_table(tmp_path / "a.csv", rows))

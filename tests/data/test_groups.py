@@ -110,7 +110,7 @@ def test_photos_listed_in_a_table_are_grouped() -> None:
     assert open_with_schema(path, source.schema.to_toml()).items == source.items
 
 
-def test_group_moved_to_one_split_lands_where_other_members_put_it() -> None:
+def test_group_in_both_splits_is_moved_to_the_split_that_other_members_choose() -> None:
     """Two members may share a patient, while only one member's table has a split column."""
     options = ReadOptions(group="id")
     with_split = open_source(write_visits("id", split=["train", "train", "test"] * 100), options=options)
@@ -119,7 +119,7 @@ def test_group_moved_to_one_split_lands_where_other_members_put_it() -> None:
 
 
 @pytest.mark.parametrize("title", ["subject", "family", "device_name"])
-def test_words_under_an_ambiguous_title_stay_a_feature_with_a_warning(title: str) -> None:
+def test_text_column_with_an_ambiguous_title_stays_a_feature_with_a_warning(title: str) -> None:
     """A subject such as "History" may determine the label without identifying anybody."""
     words = [f"topic {letter}" for letter in "abcdefghijklmnopqrstuvwx"]
     source = open_source(write_columns(**{title: words * 5}, price=range(120)))

@@ -65,7 +65,7 @@ def test_a_gzip_bomb_is_not_unpacked() -> None:
     assert peak_bytes < 1 << 21
 
 
-def test_a_header_that_promises_terabytes_allocates_nothing() -> None:
+def test_header_declaring_terabytes_is_rejected_before_allocation() -> None:
     """The header is validated before any memory is allocated."""
     oversized = gzip.compress(struct.pack(">IIII", 0x0803, 2**31, 2**10, 2**10))
     with pytest.raises(DataError, match="holds 2,147,483,648 x 1,024 x 1,024 bytes, expected 2 x 3 x 4"):

@@ -93,7 +93,7 @@ def test_nan_pixels_are_rejected(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("mode", ["1", "L", "P", "RGB", "RGBA", "CMYK", "YCbCr"])
 @pytest.mark.parametrize("shape", [(28, 28, 1), (28, 28, 3)])
-def test_ordinary_pictures_decode_as_in_0_1_0(tmp_path: Path, mode: str, shape: tuple[int, int, int]) -> None:
+def test_ordinary_pictures_decode_as_in_version_0_1_0(tmp_path: Path, mode: str, shape: tuple[int, int, int]) -> None:
     """Nodes compare data sets by their pixels, so decoding must not change between versions."""
     colours = np.dstack((shades(), shades().T, shades()[::-1]))
     path = tmp_path / {"YCbCr": "picture.jpg", "CMYK": "picture.tif"}.get(mode, "picture.png")

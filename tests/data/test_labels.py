@@ -33,6 +33,7 @@ def labels(path: Path, label_option: str = "") -> dict[str, str]:
     return {item.name: item.label for item in open_source(path, label_option).items}
 
 
+# In this COCO file, a picture's class is the parity of its index times the length of its name in CLASSES.
 COCO: dict[str, Any] = {
     "images": [{"id": number, "file_name": name} for number, name in enumerate(NAMES)],
     "annotations": [{"image_id": n, "category_id": len(label * n) % 2} for n, label in enumerate(CLASSES)],

@@ -62,6 +62,7 @@ def test_decimal_mark_is_inferred_from_other_columns_and_model_range(low: float,
 
 @pytest.mark.parametrize(("other", "largest"), [("0,5", 4500), ("0.5", 4.5), ("7", 4.5), ("a, b", 4.5)])
 def test_training_table_decimal_mark_is_inferred_across_columns(other: str, largest: float) -> None:
+    """`other` is the cell of a second column. It decides whether the income 4.500 is read as 4500 or as 4.5."""
     rows = [["income", "x", "label"], *[["4.500", other, "a"], ["1.200", other, "b"]] * 5]
     source = without_rare_words(table_source(guess_header(rows), "t", DataDiagnostics()))
     assert source.columns[0][2] == largest

@@ -46,12 +46,12 @@ def test_class_sets_cover_all_classes_evenly(class_count: int, shards: int, data
     order = np.array(data.draw(st.permutations(range(class_count))))
     sets = class_sets(class_count, shards, k, order)
     assert all(len(set(classes)) == len(classes) == k for classes in sets)
-    holders = np.bincount(np.concatenate(sets), minlength=class_count)
-    assert holders.min() >= 1
-    assert holders.max() - holders.min() <= 1
+    shards_per_class = np.bincount(np.concatenate(sets), minlength=class_count)
+    assert shards_per_class.min() >= 1
+    assert shards_per_class.max() - shards_per_class.min() <= 1
 
 
-def test_four_shards_of_three_hold_all_ten_digits() -> None:
+def test_four_shards_of_three_classes_cover_all_ten_digits() -> None:
     """This is the example in the docstring of `class_sets`, and the partition that `gossip demo` uses."""
     assert class_sets(10, 4, 3, np.arange(10)) == [[0, 1, 2], [3, 4, 5], [6, 7, 8], [9, 0, 3]]
 
@@ -83,7 +83,7 @@ def test_dirichlet_shards_are_equal_in_size_and_unequal_in_classes() -> None:
     ["", "random", "classes", "classes(0)", "classes(2.5)", "classes(-1)", "classes(3) iid", "iid(3)",
      "dirichlet(0)", "dirichlet(nan)", "dirichlet(1e400)", "dirichlet(1.2.3)"],
 )  # fmt: skip
-def test_an_unknown_partition_lists_the_known_ones(text: str) -> None:
+def test_error_for_an_unknown_partition_lists_the_valid_forms(text: str) -> None:
     """The error message shows the valid syntax."""
     with pytest.raises(SpecError, match=r'expected "iid", "dirichlet\(alpha\)"'):
         parse_partition(text)

@@ -91,12 +91,12 @@ def test_prepare_resumes_after_interruption(pictures: Path, tmp_path: Path, stop
     reader = planned.source.reader
     pixels: Callable[..., np.ndarray] = reader.pixels
 
-    def count(*args: object) -> np.ndarray:
+    def counting_pixels(*args: object) -> np.ndarray:
         nonlocal decoded
         decoded += 1
         return pixels(*args)
 
-    reader.pixels = count  # type: ignore[method-assign]
+    reader.pixels = counting_pixels  # type: ignore[method-assign]
     assert prepare(planned, out, "test") == recipe
     assert files(out) == files(tmp_path / "uninterrupted")
     assert decoded == 60 - sum(len(indices) for _, indices in planned.batches[1:stop_at])

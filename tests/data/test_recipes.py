@@ -35,7 +35,7 @@ def test_built_in_recipes_survive_a_json_round_trip(name: str) -> None:
     assert msgspec.convert(json.loads(sent), Recipe) == recipe
 
 
-def test_a_path_is_relative_to_the_experiment_file(tmp_path: Path) -> None:
+def test_recipe_path_is_relative_to_the_experiment_file(tmp_path: Path) -> None:
     """A folder with an experiment file and its recipe must still work after it is moved."""
     (tmp_path / "tiny.toml").write_text(VALID_RECIPE)
     assert find_recipe("tiny.toml", beside=tmp_path).shape == (2, 2, 1)
@@ -106,7 +106,7 @@ def test_recipe_name_is_case_insensitive() -> None:
         ("mnist", "82cf7824d493d3eb"),
     ],
 )
-def test_built_in_recipes_are_unchanged_since_0_1_0(name: str, digest: str) -> None:
+def test_built_in_recipes_are_unchanged_since_version_0_1_0(name: str, digest: str) -> None:
     """Nodes compare a hash that covers the recipe. A new key would keep old and new versions from training together."""
     text = json.dumps(msgspec.to_builtins(find_recipe(name)), sort_keys=True)
     assert hashlib.sha256(text.encode()).hexdigest()[:16] == digest

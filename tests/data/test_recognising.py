@@ -25,10 +25,10 @@ def text(separator: str = ",", preamble: str = "") -> bytes:
     return (preamble + "".join(f"{separator.join(row)}\n" for row in ROWS)).encode()
 
 
-def census(end: str = "") -> str:
+def census(label_suffix: str = "") -> str:
     """Return a table like UCI's adult.data: no header, spaces after commas, "?" cells and an empty last line."""
     rows = (
-        f"{20 + n * 7 % 30}, {('State', 'Private', '?')[n % 3]}, {n % 9}, {('<=50K', '>50K')[n % 2]}{end}\n"
+        f"{20 + n * 7 % 30}, {('State', 'Private', '?')[n % 3]}, {n % 9}, {('<=50K', '>50K')[n % 2]}{label_suffix}\n"
         for n in range(60)
     )
     return "".join(rows) + "\n"

@@ -14,7 +14,7 @@ CLASSES = 10
 
 
 @given(st.lists(st.integers(1, 60), min_size=2, max_size=12), st.integers(0, 2**32 - 1), st.data())
-def test_sample_is_stratified_and_includes_every_class(sizes: list[int], seed: int, data: st.DataObject) -> None:
+def test_subset_is_stratified_and_includes_every_class(sizes: list[int], seed: int, data: st.DataObject) -> None:
     """Rare classes must not disappear from a subsample."""
     labels = np.random.RandomState(seed).permutation(np.repeat(np.arange(len(sizes)), sizes)).astype(np.uint8)
     size = data.draw(st.integers(len(sizes), len(labels)))
@@ -29,8 +29,8 @@ def test_sample_is_stratified_and_includes_every_class(sizes: list[int], seed: i
     assert (counts >= np.floor(exact) - tiny_classes).all()
 
 
-def test_sample_is_determined_by_the_seed() -> None:
-    """Every node computes the sample independently."""
+def test_subset_is_determined_by_the_seed() -> None:
+    """Every node computes the subset independently, so all nodes must get the same one."""
     labels = (np.arange(1000) % CLASSES).astype(np.uint8)
     sample = parse_sample("10%")
     assert sample.take(labels, CLASSES, 7).tolist() == sample.take(labels.copy(), CLASSES, 7).tolist()
@@ -53,6 +53,6 @@ def test_default_selects_all_data() -> None:
 @pytest.mark.parametrize(
     "text", ["0%", "0", "101%", "-5", "ten", "10", "1.5", "%", "0.1%", "1001", "10 percent", 0, -1]
 )
-def test_invalid_sample_is_rejected(text: str | int) -> None:
+def test_invalid_subset_size_is_rejected(text: str | int) -> None:
     with pytest.raises(SpecError, match="expected"):
         parse_sample(text).check(1000, CLASSES, 20)

@@ -411,7 +411,7 @@ def test_thousands_of_classes_are_accepted_but_prices_are_refused(tmp_path: Path
         open_source(path, "price")
 
 
-def test_a_table_of_pixels_becomes_pictures(tmp_path: Path) -> None:
+def test_table_of_pixel_values_is_read_as_images(tmp_path: Path) -> None:
     """Kaggle distributes MNIST in this format."""
     pixels = np.random.RandomState(1).randint(0, 256, (20, 81))
     rows = [("label", *(f"pixel{n}" for n in range(81)))]
@@ -493,7 +493,7 @@ def cifar_batch(numbers: list[int]) -> bytes:
     ("train", "test", "meta"),
     [([f"data_batch_{n}" for n in range(1, 6)], "test_batch", "batches.meta"), (["train"], "test", "meta")],
 )
-def test_all_of_cifars_batches_are_read_and_no_other_file(
+def test_all_cifar_batches_are_read_and_other_files_are_ignored(
     tmp_path: Path, train: list[str], test: str, meta: str
 ) -> None:
     files = {name: cifar_batch([n, n + 5]) for n, name in enumerate(train)}
@@ -556,10 +556,8 @@ def pickled(labels: bytes) -> dict[str, bytes]:
         b"N" + b"\x85" * 60_000,  # deeply nested tuples
         b"]" * 60_000 + b"a" * 59_999,
         b"]q\x01h\x01a",  # a list that holds itself
-        b"N"
-        + b"".join(
-            b"q%ch%ch%c\x87" % (n, n, n) for n in range(1, 100)
-        ),  # each level repeats the previous one three times
+        # Nested tuples in which each level holds the previous level three times.
+        b"N" + b"".join(b"q%ch%ch%c\x87" % (n, n, n) for n in range(1, 100)),
         b"}N" + b"\x85" * 60_000 + b"K\x01s",  # a key that Python cannot hash
         b"\x8b" + (3_000).to_bytes(4, "little") + b"\x01" * 3_000,  # a number of 7,000 digits
     ],

@@ -83,11 +83,11 @@ def server(tmp_path: Path) -> Iterator[str]:
     """A web server of tmp_path/site on loopback; yields its url."""
     (tmp_path / "site").mkdir()
 
-    class Quiet(SimpleHTTPRequestHandler):
+    class QuietHandler(SimpleHTTPRequestHandler):
         def log_message(self, *_: object) -> None:
             pass
 
-    http = ThreadingHTTPServer(("127.0.0.1", 0), partial(Quiet, directory=str(tmp_path / "site")))
+    http = ThreadingHTTPServer(("127.0.0.1", 0), partial(QuietHandler, directory=str(tmp_path / "site")))
     thread = threading.Thread(target=http.serve_forever, kwargs={"poll_interval": 0.01})
     thread.start()
     yield f"http://127.0.0.1:{http.server_port}"
@@ -157,7 +157,7 @@ def test_valid_copy_is_used_instead_of_a_damaged_one(
     assert "givne: no such folder" in capsys.readouterr().err
 
 
-def test_labels_beyond_the_classes_are_refused(tmp_path: Path) -> None:
+def test_out_of_range_labels_are_refused(tmp_path: Path) -> None:
     """Such labels would index past the end of the model's outputs."""
     write_files(tmp_path)
     labels = gzip.compress(struct.pack(">2I", 0x0801, 3) + bytes([0, 2, 0]), mtime=0)
@@ -365,7 +365,7 @@ def test_cached_files_follow_the_umask(tmp_path: Path, server: str, cache: Path)
 
 
 def zip_recipe(folder: Path, train_samples: int) -> Recipe:
-    """Return a recipe of three pictures for training, in two folders, and one for tests."""
+    """Return a recipe of three training pictures in two class folders, and one test picture."""
     folder.mkdir(exist_ok=True)
     files = []
     for role, shades in (("train_images", (10, 20, 30)), ("test_images", (40,))):
@@ -392,7 +392,9 @@ def zip_recipe(folder: Path, train_samples: int) -> Recipe:
     )
 
 
-def test_sample_count_that_includes_folders_only_warns(tmp_path: Path, capsys: pytest.CaptureFixture) -> None:
+def test_recipe_that_counts_folders_as_samples_loads_with_a_warning(
+    tmp_path: Path, capsys: pytest.CaptureFixture
+) -> None:
     """The hashes prove that the files are right, so the actual number of pictures is used."""
     recipe = zip_recipe(tmp_path / "data", train_samples=5)
     for _ in range(2):
@@ -410,7 +412,7 @@ def test_sample_count_that_includes_folders_only_warns(tmp_path: Path, capsys: p
         load_dataset(zip_recipe(tmp_path / "data", train_samples=6), str(tmp_path / "data"))
 
 
-def test_cache_from_0_1_0_is_ignored(tmp_path: Path, cache: Path) -> None:
+def test_cache_from_version_0_1_0_is_ignored(tmp_path: Path, cache: Path) -> None:
     """Version 0.1.0 decoded 16-bit and transparent pictures incorrectly, so its cached pixels must not be used."""
     recipe = zip_recipe(tmp_path / "data", train_samples=3)
     key = hashlib.sha256(msgspec.json.encode((recipe, GENERATOR_VERSION, PIL.__version__))).hexdigest()[:16]

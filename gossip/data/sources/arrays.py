@@ -53,15 +53,15 @@ def from_arrays(parts: Sequence[Part], name: str, classes: Sequence[str] = ()) -
     """
     images: list[NDArray[Any]] = []
     items: list[Item] = []
-    titles: list[str] = []  # column names, if the arrays are tabular
+    column_names: list[str] = []  # stays empty unless the arrays are tabular
     for samples, labels, is_held_out in parts:
         values = _as_array(samples, name)
         label_texts = labels_to_strings(labels, name)
         if not values.size:
             raise DataError(f"{name}: no images: an array of the shape {list(values.shape)}")
         if values.ndim == 2 and values.dtype.kind in "buif" and not _are_flattened_images(values):
-            titles = [str(title) for title in getattr(samples, "columns", [])]
-            titles = titles or [f"column {number + 1}" for number in range(values.shape[1])]
+            column_names = [str(title) for title in getattr(samples, "columns", [])]
+            column_names = column_names or [f"column {number + 1}" for number in range(values.shape[1])]
             images.append(values.astype(np.float64))
         else:
             images.append(as_pixels(values, name))
@@ -74,15 +74,19 @@ def from_arrays(parts: Sequence[Part], name: str, classes: Sequence[str] = ()) -
     if classes and {item.label for item in items} <= {str(number) for number in range(len(classes))}:
         items = [item._replace(label=classes[int(item.label)]) for item in items]
     joined = np.concatenate(images)
-    if not titles:
+    if not column_names:
         return Source(items, Pixels(joined))
     features = (
-        feature for title, values in zip(titles, joined.T, strict=True) for feature in numeric_features(title, values)
+        feature
+        for title, values in zip(column_names, joined.T, strict=True)
+        for feature in numeric_features(title, values)
     )
     columns, rows = fit_and_scale(features)
 
     def cells() -> dict[str, list[str]]:
-        return {title: [f"{number:.15g}" for number in values] for title, values in zip(titles, joined.T, strict=True)}
+        return {
+            title: [f"{number:.15g}" for number in values] for title, values in zip(column_names, joined.T, strict=True)
+        }
 
     return Source(items, Pixels(rows), columns=columns, cells=cells, dtype="float32")
 

@@ -28,11 +28,12 @@ SKETCH_SIDE = 8  # images are pooled to this height and width for the pairwise c
 # The number of held-out pictures that `find_leaked_frames` examines.
 VIDEO_CHECK_SAMPLES = 16
 DISTANCE_BATCH_ROWS = 256  # rows of the distance matrix that are computed at a time
-# A picture's sixth-nearest neighbour is its reference neighbour, so up to six versions of a picture can be found.
+# A picture's distances are compared with the distance to its sixth-nearest neighbour, the "reference neighbour". So up
+# to six versions of a picture can be found.
 NEIGHBOUR_RANK = 6
 # A duplicate must be this many times closer than the reference neighbour. The threshold is relative, because all
 # pictures from a fixed camera are similar. Among 3,060 photos of Caltech-101, a ratio of 6 found all 60
-# recompressed copies, and a ratio of 8 found 58.
+# recompressed copies, and a ratio of 8 found 58. The keys are the dtypes of pixels and of features.
 DISTANCE_RATIOS = {"uint8": 6, "float32": 3}
 # At this size, 918 resized and recompressed photos of Caltech-101 all had a correlation above 0.98 with their original.
 COMPARISON_SHAPE = (24, 24, 1)
@@ -129,7 +130,7 @@ def _find_album_label(pictures: Sequence[set[str]]) -> str:
     the pictures of two other classes.
     """
     sizes = Counter(label for labels in pictures for label in labels)
-    shared: dict[str, Counter[str]] = {}
+    shared: dict[str, Counter[str]] = {}  # label -> the number of pictures that it shares with each other label
     for labels in pictures:
         for label in labels if 1 < len(labels) <= NEIGHBOUR_RANK else ():
             shared.setdefault(label, Counter()).update(labels - {label})

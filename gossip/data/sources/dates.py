@@ -19,10 +19,12 @@ from gossip.data.sources.schema import DateOrder as Order
 from gossip.util.text import normalised
 
 EPOCH = "1970-01-01"
-ENGLISH = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
-GERMAN = {"mär": 3, "mrz": 3, "mai": 5, "okt": 10, "dez": 12}
-MONTHS = {word: number for number, word in enumerate(ENGLISH, 1)} | GERMAN
+ENGLISH_MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
+GERMAN_MONTHS = {"mär": 3, "mrz": 3, "mai": 5, "okt": 10, "dez": 12}
+MONTHS = {word: number for number, word in enumerate(ENGLISH_MONTHS, 1)} | GERMAN_MONTHS
 
+# The regex groups: "half" is the a or p of AM/PM, "word" is the start of a month's name, and "mark" is the separator.
+# "a" and "b" are the day and the month, in an order that is not yet known.
 CLOCK = r"(?P<hour>\d{1,2}):(?P<minute>\d\d)(:(?P<second>\d\d)([.,]\d+)?)?( ?(?P<half>[ap])\.?m\.?)?"
 TIME = rf"([t ,]+{CLOCK}( ?(z|utc|gmt|[+-]\d\d:?(\d\d)?))?)?"
 WEEKDAY = r"([^\W\d_]{2,10}[., ]+)?"
@@ -56,7 +58,7 @@ class DateColumn:
     def __init__(self, cells: Sequence[str]) -> None:
         self._cells = cells
         self._parts: dict[str, Parts] = {}
-        self._unreadable = 0
+        self._unreadable_count = 0
         # Row counts by notation, for dates in which day and month cannot be confused.
         self._notations = Counter[str]()
         self._separators = Counter[str]()  # rows by separator, for dates that can be read in both orders
@@ -66,7 +68,7 @@ class DateColumn:
                 self._parts[cell] = parts
                 self._count(parts, count)
             elif cell.casefold() not in MISSING:
-                self._unreadable += count
+                self._unreadable_count += count
 
     def _count(self, parts: Parts, count: int) -> None:
         notation, _, first, second, _ = parts
@@ -81,7 +83,7 @@ class DateColumn:
     def has_dates(self, share: float) -> bool:
         """Return whether there is a date, and at least this share of the filled cells are dates."""
         dates = self._notations.total() + self._separators.total()
-        return dates > 0 and dates >= share * (dates + self._unreadable)
+        return dates > 0 and dates >= share * (dates + self._unreadable_count)
 
     def guess_order(self, preferred: Order | None = None) -> Order | None:
         """Guess whether the day or the month comes first, from the unambiguous dates such as 24/12/2026.

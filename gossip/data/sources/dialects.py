@@ -21,7 +21,7 @@ from gossip.util.text import BYTE_ORDER_MARKS, normalised
 # The candidate delimiters, in order of preference. The comma is last, because it may be a decimal mark instead.
 SEPARATORS = "\t;|,"
 SNIFFED_ROWS = 200
-ALIGNED = re.compile(r"(?=(?s:.*)\S[ \t]{2,}\S)[\d\s.e+-]+", re.IGNORECASE)  # numbers in columns, padded with spaces
+SPACE_ALIGNED_NUMBERS = re.compile(r"(?=(?s:.*)\S[ \t]{2,}\S)[\d\s.e+-]+", re.IGNORECASE)
 # Spaces count as the delimiter if they split this fraction of the lines into the same number of cells.
 REGULAR_SHARE_MIN = 0.9
 SINGLE_COLUMN = "\x1f"  # a delimiter that does not occur in text
@@ -31,7 +31,7 @@ ATTRIBUTE = re.compile(r"""^[ \t]*@attribute[ \t]+(?:'(.*?)'|"(.*?)"|(\S+))""", 
 
 
 def guess_encoding(data: bytes) -> str:
-    """Return the encoding that a byte-order mark or the first character shows, or else UTF-8 if that is valid."""
+    """Return the encoding that a byte-order mark or a leading zero byte indicates, or else UTF-8 if that is valid."""
     for mark, encoding in BYTE_ORDER_MARKS:
         # A UTF-8 mark is not conclusive, because lines in another encoding may have been appended to the file.
         if data.startswith(mark) and encoding != "utf-8":
@@ -142,7 +142,7 @@ def guess_separator(text: str) -> str:
     """Return the delimiter that gives most of the first lines equally many cells, or "" if none gives two."""
     lines = text.split("\n", SNIFFED_ROWS)[:SNIFFED_ROWS]
     start = "\n".join(lines)
-    if ALIGNED.fullmatch(start) and len({len(line.split()) for line in lines if line.strip()}) == 1:
+    if SPACE_ALIGNED_NUMBERS.fullmatch(start) and len({len(line.split()) for line in lines if line.strip()}) == 1:
         return ""
 
     def regularity(separator: str) -> float:

@@ -27,11 +27,12 @@ from gossip.data.sources.table import DATE_FEATURE_NAME, find_title
 # An outlier lies this many range widths outside the range: 16 standard deviations from a normal distribution's mean.
 OUTLIER_WIDTHS = 3.0
 # A column is in another unit if this share of its values lies on one side of the range, and its median is this many
-# widths outside. The margin keeps the years that follow 2010-2026 from being reported.
+# widths outside. The margin prevents a false report for a column of years, such as 2027 after 2010-2026.
 SHIFTED_SHARE = 0.9
 SHIFTED_MEDIAN_WIDTHS = 0.25
 ROWS_MIN = 5  # values needed to judge a column as a whole
-# (count, fraction): `count` distinct values, all below `fraction` of the range's larger end, suggest a larger unit.
+# Pairs of (count, fraction). A column seems to use a larger unit (kg for g) if it has at least `count` distinct values,
+# and all of them are below `fraction` of the larger end of the original range.
 LARGER_UNIT_THRESHOLDS = ((10, 1 / 40), (50, 1 / 8))
 # With this many values, sampling noise alone does not move the median logarithm outside the original range.
 LOG_ROWS_MIN = 20
@@ -163,7 +164,7 @@ def _check_numbers(source: str, texts: Sequence[str], features: Features) -> Mis
             first, last = (np.datetime64(round(edge), "D") for edge in (low, high))
             yield "far out of range", _widths_outside(values, low, high) > OUTLIER_WIDTHS, f"{first} to {last}"
         return
-    # A long tail reaches far beyond any range, so such a column is judged by its logarithm.
+    # A long-tailed column has valid values far outside its range, so its last feature, the logarithm, is checked.
     (last_name, start, end), numbers = value_features[-1]
     is_far = _widths_outside(numbers, start, end) > OUTLIER_WIDTHS
     if len(value_features) == 1:

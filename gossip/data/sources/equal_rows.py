@@ -21,7 +21,7 @@ SAMPLED_ROWS = 2_000
 CHANCE_DUPLICATES_MAX = 0.5
 # Hashing is also not used if the copies of one row exceed both this fraction of the table and this count. Keeping them
 # together would distort the sizes of the splits.
-COPIES_SHARE = 0.05
+COPIES_SHARE_MAX = 0.05
 COPIES_ALLOWED = 3
 
 
@@ -35,14 +35,15 @@ def held_out_by_content(source: Source, share: float, min_class_size: int) -> se
             are identical.
 
     Returns:
-        The held-out indices, or None if there are so few distinct rows that the model would miss common cases.
+        The held-out indices, or None if rows repeat so often that holding out all copies of a row would hide a common
+        case from training. The caller then has to split the rows in another way.
     """
     count = len(source.items)
     if count < 2 or _expected_coincidental_duplicates(source) >= CHANCE_DUPLICATES_MAX:
         return None
     hashes = [int.from_bytes(hashlib.sha256(_row(source, index).tobytes()).digest()[:8]) for index in range(count)]
     copies = Counter(hashes)
-    if len(copies) < 2 or max(copies.values()) > max(COPIES_ALLOWED, COPIES_SHARE * count):
+    if len(copies) < 2 or max(copies.values()) > max(COPIES_ALLOWED, COPIES_SHARE_MAX * count):
         repeated = [item.name for item, row_hash in zip(source.items, hashes, strict=True) if copies[row_hash] > 1]
         source.diagnostics.add(
             "repeated rows that may be both trained on and held out, which inflates the accuracy", *repeated

@@ -56,7 +56,7 @@ def numeric_features(title: str, values: NDArray[np.float64], *, has_codes: bool
     features = [(title, values)]
     finite_values = values[np.isfinite(values)]
     if formula := _long_tail_formula(title, finite_values):
-        features.append((formula, _compute(formula, title, values)))
+        features.append((formula, _compute_numeric_feature(formula, title, values)))
     if has_codes or len(finite_values) < (1 - MISSING_SHARE) * len(values):
         features.append((f"{title} is missing", np.isnan(values).astype(np.float64)))
     return features
@@ -157,7 +157,8 @@ def compute_named_features(
         columns: The rows' cells, by title.
         table: The table's name in errors.
         fields: How to read the columns. The notation of any other column is guessed from its cells.
-        row_by_row: Accept a wholly unreadable column, so that no row decides whether the others are read.
+        row_by_row: Accept a wholly unreadable column. Otherwise, one readable row could decide whether all the other
+            rows are accepted.
 
     Returns:
         float64[n, features], with NaN for missing values.
@@ -216,7 +217,7 @@ def compute_named_features(
                 np.isin(indices, [index_by_category.get(synonym, -1) for synonym in synonyms]).astype(np.float64)
             )
         else:
-            features.append(_compute(name, source, numbers(title)))
+            features.append(_compute_numeric_feature(name, source, numbers(title)))
     return np.stack(features, axis=1)
 
 
@@ -292,7 +293,7 @@ def _long_tail_formula(title: str, finite_values: NDArray[np.float64]) -> str:
     return f"asinh({title} / {10.0 ** np.floor(np.log10(median_magnitude)):g})"
 
 
-def _compute(name: str, source: str, values: NDArray[np.float64]) -> NDArray[np.float64]:
+def _compute_numeric_feature(name: str, source: str, values: NDArray[np.float64]) -> NDArray[np.float64]:
     if name == f"{source} is missing":
         return np.isnan(values).astype(np.float64)
     if name == f"log({source})":

@@ -167,7 +167,7 @@ def _code_repeats_min(row_count: int) -> int:
 def _missing_codes(values: NDArray[np.float64]) -> list[float]:
     """Return the largest set of lowest and highest values that look like missing-value codes."""
     repeats_min = _code_repeats_min(len(values))
-    sample = values[:: 1 + len(values) // 20_000]  # a code that this misses is too rare to matter
+    sample = values[:: 1 + len(values) // 20_000]  # a code that this subsample misses is too rare to matter
     numbers, counts = np.unique(sample[np.isfinite(sample)], return_counts=True)
     if len(numbers) < 3:
         return []
@@ -182,8 +182,11 @@ def _missing_codes(values: NDArray[np.float64]) -> list[float]:
         if all(CONVENTIONAL_CODE.fullmatch(f"{number:.15g}") for number in candidates):
             # The factor 1.5 keeps 99 from becoming a code in a column of years such as 92, 95, 99.
             is_apart = gap > 1 and min(map(abs, candidates)) > 1.5 * abs(nearest)
-            is_impossible = gap > 1 or max(candidates) <= -99 or (gap > 0.1 and len(real_values) > CATEGORY_VALUES_MAX)
-            return is_apart or (max(candidates) < 0 <= nearest and is_impossible)
+            # In a column without negative values, a negative candidate needs less distance to count as a code.
+            is_far_enough_if_negative = (
+                gap > 1 or max(candidates) <= -99 or (gap > 0.1 and len(real_values) > CATEGORY_VALUES_MAX)
+            )
+            return is_apart or (max(candidates) < 0 <= nearest and is_far_enough_if_negative)
         # Any other code, such as 0 or -200, is a whole number that is frequent enough to stretch the usual range.
         is_plausible = candidates[0].is_integer() and count_of.get(candidates[0], 1) > len(sample) / 100
         return (

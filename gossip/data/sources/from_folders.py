@@ -33,7 +33,7 @@ from gossip.errors import DataError
 FOLDER_LEVELS_OPTION = re.compile(r"folder:(-?[1-9]\d?(?:\+-?[1-9]\d?)*)")  # a value of --label
 ARCHIVE_ENDING = re.compile(r"(?<=.)(-samples( ?\(\d+\))?)?(\.(zip|tm|tar(\.\w+)?|t[gx]z|tbz2))?$", re.IGNORECASE)
 # A level with many folders of a few pictures each has one folder per photographed object, not per class. The picture
-# limits apply at depth 0 and depth 1. The first limit is lower, because a user may really have small classes.
+# limits apply at depth 0 and depth 1. The limit at depth 0 is lower, because a user may really have small classes.
 OBJECT_FOLDERS_MIN = 6
 PICTURES_PER_OBJECT_MAX = (2, 4)
 
@@ -50,7 +50,7 @@ class Folders:
 
     def __init__(self, paths: Mapping[str, str], known_classes: Sequence[str] = ()) -> None:
         self._folder_by_picture = {name: path.rpartition("/")[0] for name, path in paths.items()}
-        self._sizes = Counter(self._folder_by_picture.values())
+        self._sizes = Counter(self._folder_by_picture.values())  # the number of pictures in each folder
         self._known_classes = known_classes
         self._components = {  # for each folder, the path components that may still be its class
             folder: [
@@ -60,9 +60,9 @@ class Folders:
             ]
             for folder in self._sizes
         }
-        self._held_out: dict[str, bool] = {}
+        self._is_held_out_by_folder: dict[str, bool] = {}
         self._skipped_names: dict[str, None] = {}
-        self._dropped: set[str] = set()
+        self._dropped_folders: set[str] = set()
         self._in_both_splits = in_both_splits(self._sizes)
         self._drop_trash_folders()
         while self._skip_split_level() or self._skip_containers():
@@ -71,7 +71,7 @@ class Folders:
 
     def is_held_out(self, name: str) -> bool | None:
         """Return whether a picture is in a held-out folder, or None if its folders name no split."""
-        return self._held_out.get(self._folder_by_picture[name])
+        return self._is_held_out_by_folder.get(self._folder_by_picture[name])
 
     def label(self, diagnostics: DataDiagnostics, *, is_last_resort: bool = False) -> list[Item]:
         """Infer the class level and return an item for each picture in a class folder.
@@ -88,10 +88,10 @@ class Folders:
         explanation = "which hold the pictures"
         if not subfolders:
             return []
-        are_classes = any(map(self._is_known, subfolders)) or (
+        are_classes = any(map(self._is_known_class, subfolders)) or (
             is_last_resort and subfolders.keys() <= self._in_both_splits
         )
-        if not are_classes and self._are_generic(0):
+        if not are_classes and self._are_non_class_folders(0):
             raise DataError(
                 f"the folders {format_examples(subfolders)} look like dates, devices or single items, not classes; "
                 "sort the pictures into a folder per class, or add a table of labels; "
@@ -100,7 +100,11 @@ class Folders:
         if inner := self._subfolders(1):
             option = self._label_option(1) if self._is_nested() else "--label folder:-1"
             explanation = f"each with all its subfolders ({format_examples(inner)}); for those as classes: {option}"
-            if not any(map(self._is_known, subfolders)) and self._is_nested() and not self._are_generic(1):
+            if (
+                not any(map(self._is_known_class, subfolders))
+                and self._is_nested()
+                and not self._are_non_class_folders(1)
+            ):
                 if have_common_subfolders(subfolders.values()):
                     return self._label_ambiguous_levels(diagnostics)
                 if min(map(len, subfolders.values())) > 1:
@@ -117,18 +121,18 @@ class Folders:
         diagnostics.classes_from = (
             f"the folders at level {levels} ({format_examples(subfolders)}), {explanation}{skipped_note}"
         )
-        if False in self._held_out.values():
-            unsplit = [folder for folder in labels if folder not in self._held_out]
+        if False in self._is_held_out_by_folder.values():
+            unsplit = [folder for folder in labels if folder not in self._is_held_out_by_folder]
             if unsplit:
                 diagnostics.classes_from += f"; taken for training data too: {format_examples(unsplit)}"
-        doubtful = [name for name in suspicious_classes(subfolders) if not self._is_known(name)]
+        doubtful = [name for name in suspicious_classes(subfolders) if not self._is_known_class(name)]
         doubtful = [] if {*doubtful} == self._in_both_splits else doubtful
         diagnostics.add(
             "classes named like a date, a device, a copy or trash; move them away if they are not classes", *doubtful
         )
         diagnostics.leave_out(
             f"pictures in trash and other folders that are not classes; {self._label_option(0)} reads them",
-            *(name for name, folder in self._folder_by_picture.items() if folder in self._dropped),
+            *(name for name, folder in self._folder_by_picture.items() if folder in self._dropped_folders),
         )
         return self._items(labels, diagnostics)
 
@@ -145,16 +149,16 @@ class Folders:
                 )
                 if (
                     any(is_held_out_name(name) is not None for _, name in selected_components)
-                    or folder in self._dropped
+                    or folder in self._dropped_folders
                 ):
-                    self._held_out[folder] = any(held_out_flags)
+                    self._is_held_out_by_folder[folder] = any(held_out_flags)
         if not labels:
             raise DataError(
                 f"--label {option}: no picture is nested that deeply; "
                 f"the pictures are in {format_examples(self._sizes) or 'no folder'}"
             )
-        classes = {label for folder, label in labels.items() if folder not in self._dropped}
-        trash_folders = (folder for folder in labels if folder in self._dropped and labels[folder] in classes)
+        classes = {label for folder, label in labels.items() if folder not in self._dropped_folders}
+        trash_folders = (folder for folder in labels if folder in self._dropped_folders and labels[folder] in classes)
         diagnostics.add("trash folders, read because of --label; move them away to leave them out", *trash_folders)
         diagnostics.classes_from = f"the folders that --label {option} names ({format_examples(labels.values())})"
         return self._items(labels, diagnostics)
@@ -176,7 +180,7 @@ class Folders:
         inner = self._label_option(1)
         combined_option = f"{outer}+{inner.partition(':')[2]}"
         if any(
-            self._is_known(f"{components[0][1]} {components[1][1]}")
+            self._is_known_class(f"{components[0][1]} {components[1][1]}")
             for components in self._components.values()
             if components[1:]
         ):
@@ -189,14 +193,16 @@ class Folders:
 
     def _items(self, labels: Mapping[str, str], diagnostics: DataDiagnostics) -> list[Item]:
         labels_by_parent: dict[str, list[str]] = {}
-        for folder in sorted(labels, key=lambda folder: (bool(self._held_out.get(folder)), -self._sizes[folder])):
+        for folder in sorted(
+            labels, key=lambda folder: (bool(self._is_held_out_by_folder.get(folder)), -self._sizes[folder])
+        ):
             components = self._components.get(folder)
             parent = _path_prefix(components[0][0] - 1 if components else -1, folder)
             labels_by_parent.setdefault(parent, []).append(labels[folder])
         canonical = canonical_spellings(labels_by_parent.values())
         diagnostics.add("folders taken for the same class", *(f"{a} as {b}" for a, b in canonical.items() if a != b))
         return [
-            Item(name, canonical[labels[folder]], self._held_out.get(folder))
+            Item(name, canonical[labels[folder]], self._is_held_out_by_folder.get(folder))
             for name, folder in self._folder_by_picture.items()
             if folder in labels
         ]
@@ -208,7 +214,7 @@ class Folders:
         trash_folders = {
             name
             for name in all_names - self._in_both_splits
-            if is_discard_folder(name, all_names) and not self._is_known(name)
+            if is_discard_folder(name, all_names) and not self._is_known_class(name)
         }
         self._drop(lambda components: any(name in trash_folders for _, name in components))
 
@@ -221,9 +227,9 @@ class Folders:
             "/".join(name for _, name in self._components[folder])
             for folder in self._components.keys() - dropped_folders
         } - {""}
-        if len(rest) < 2 and not any(map(self._is_known, rest)):
+        if len(rest) < 2 and not any(map(self._is_known_class, rest)):
             return False
-        self._dropped |= dropped_folders
+        self._dropped_folders |= dropped_folders
         self._components = {
             folder: components for folder, components in self._components.items() if folder not in dropped_folders
         }
@@ -236,7 +242,7 @@ class Folders:
         """
         for depth in range(min(map(len, filter(None, self._components.values())), default=0)):
             subfolders = self._subfolders(depth)
-            if all(map(self._is_known, subfolders)) or not (role_by_name := partition_roles(subfolders)):
+            if all(map(self._is_known_class, subfolders)) or not (role_by_name := partition_roles(subfolders)):
                 continue
             self._skipped_names |= dict.fromkeys(
                 name for name in role_by_name if len(role_by_name) > 1 and not role_by_name[name].name
@@ -246,7 +252,7 @@ class Folders:
                     level, name = components.pop(depth)
                     role = role_by_name[name]
                     if role.is_held_out is not None:
-                        self._held_out[folder] = role.is_held_out
+                        self._is_held_out_by_folder[folder] = role.is_held_out
                     if role.name:
                         components.insert(depth, (level, role.name))
             return True
@@ -258,7 +264,7 @@ class Folders:
         Returns whether anything changed.
         """
         subfolders = self._subfolders()
-        unknown_folders = {name: inner for name, inner in subfolders.items() if not self._is_known(name)}
+        unknown_folders = {name: inner for name, inner in subfolders.items() if not self._is_known_class(name)}
         unsorted = (unsorted_folders(subfolders) & unknown_folders.keys()) - self._in_both_splits
         generic_names = {
             name for name in unknown_folders if is_generic_name(name) or is_held_out_name(name) is not None
@@ -268,7 +274,7 @@ class Folders:
             (components[0][1], name) for components in self._components.values() for _, name in components[1:]
         ]
         with_named_subfolders = {outer for outer, name in nested_pairs if not is_generic_name(name)}
-        containers = {outer for outer, name in nested_pairs if outer in unknown_folders and self._is_known(name)}
+        containers = {outer for outer, name in nested_pairs if outer in unknown_folders and self._is_known_class(name)}
         is_generic = len(generic_names) == len(subfolders) or (
             2 * len(generic_names) >= len(subfolders) and have_common_subfolders(subfolders.values())
         )
@@ -291,18 +297,21 @@ class Folders:
             if components[1:]
         }
         if {False, True} <= {*inner.values()}:
-            self._held_out |= {folder: is_held_out for folder, is_held_out in inner.items() if is_held_out is not None}
+            self._is_held_out_by_folder |= {
+                folder: is_held_out for folder, is_held_out in inner.items() if is_held_out is not None
+            }
         outermost = {folder: components[0][1] for folder, components in self._components.items() if components}
-        train_classes = {name for folder, name in outermost.items() if not self._held_out.get(folder)}
-        test_classes = {name for folder, name in outermost.items() if self._held_out.get(folder)}
+        train_classes = {name for folder, name in outermost.items() if not self._is_held_out_by_folder.get(folder)}
+        test_classes = {name for folder, name in outermost.items() if self._is_held_out_by_folder.get(folder)}
         if (
             len(test_classes) == 1
             and not same_class(min(test_classes), [*train_classes])
-            and not self._is_known(min(test_classes))
+            and not self._is_known_class(min(test_classes))
         ):
             self._drop(lambda components: components[0][1] in test_classes)
 
     def _skip(self, names: Collection[str]) -> None:
+        """Remove these outermost folder names from the class candidates, and record the split that they name."""
         self._skipped_names |= dict.fromkeys(sorted(names))
         for folder, components in self._components.items():
             if (
@@ -310,7 +319,7 @@ class Folders:
                 and components[0][1] in names
                 and (part := is_held_out_name(components.pop(0)[1])) is not None
             ):
-                self._held_out[folder] = part
+                self._is_held_out_by_folder[folder] = part
 
     # -- The levels that remain; `depth` counts them from 0 ------------------------------------------------------
 
@@ -337,7 +346,7 @@ class Folders:
         shallow = sum(self._sizes[folder] for folder, components in self._components.items() if len(components) == 1)
         return all(self._subfolders().values()) and 10 * shallow <= self._sizes.total()
 
-    def _are_generic(self, depth: int) -> bool:
+    def _are_non_class_folders(self, depth: int) -> bool:
         """Return whether the folders at `depth` are named after dates, devices or single objects.
 
         In subfolders, any name with a digit, such as "plant 1", counts as an object.
@@ -348,7 +357,7 @@ class Folders:
         if (
             len(sizes) >= OBJECT_FOLDERS_MIN
             and max(sizes.values()) <= PICTURES_PER_OBJECT_MAX[depth]
-            and (depth or not self._held_out)
+            and (depth or not self._is_held_out_by_folder)
         ):
             return True
         if depth:
@@ -362,7 +371,7 @@ class Folders:
         ).most_common(1)
         return f"--label folder:{level}"
 
-    def _is_known(self, name: str) -> bool:
+    def _is_known_class(self, name: str) -> bool:
         return bool(self._known_classes and same_class(name, self._known_classes))
 
 

@@ -32,8 +32,8 @@ def is_frame(data: Any) -> bool:
 def has_named_columns(data: Any) -> bool:
     """Return whether this is a table for `from_frame`, and neither a single row nor images."""
     if isinstance(data, list | tuple):
-        return bool(data) and any(isinstance(name, str) for name in _by_name(data[0]) or ())
-    return is_frame(data) or (not hasattr(data, "iloc") and _by_name(data) is not None)
+        return bool(data) and any(isinstance(name, str) for name in _as_dict_by_column(data[0]) or ())
+    return is_frame(data) or (not hasattr(data, "iloc") and _as_dict_by_column(data) is not None)
 
 
 def from_frame(frame: Any, labels: Any = None, options: ReadOptions = INFER) -> tuple[Source, bytes]:
@@ -80,7 +80,7 @@ def extract_columns(data: Any) -> tuple[list[str], list[Cells]]:
     """
     if is_frame(data):
         return [*map(str, data.columns)], [_cells(data.iloc[:, index]) for index in range(data.shape[1])]
-    by_name = _by_name(data)
+    by_name = _as_dict_by_column(data)
     may_hold_columns = isinstance(data, Mapping) or not hasattr(data, "index")  # a Series or namedtuple is one row
     if (
         by_name
@@ -94,7 +94,7 @@ def extract_columns(data: Any) -> tuple[list[str], list[Cells]]:
             raise DataError(f"table: columns of {min(lengths):,} to {max(lengths):,} cells; expected one length")
         return [*map(str, by_name)], [*columns]
     is_sequence = isinstance(data, list | tuple) or (isinstance(data, np.ndarray) and data.ndim == 1)
-    records = [*map(_by_name, data)] if by_name is None and is_sequence else [by_name]
+    records = [*map(_as_dict_by_column, data)] if by_name is None and is_sequence else [by_name]
     rows = [row for row in records if row is not None]
     if 0 < len(rows) < len(records):
         raise DataError(f"table: row {records.index(None) + 1} has no column names, but others do; name all, or none")
@@ -102,7 +102,7 @@ def extract_columns(data: Any) -> tuple[list[str], list[Cells]]:
     return [*map(str, names)], [[_text(row.get(name)) for row in rows] for name in names]
 
 
-def _by_name(data: Any) -> dict[Any, Any] | None:
+def _as_dict_by_column(data: Any) -> dict[Any, Any] | None:
     """Convert a row or table to a dict keyed by column name, or return None if it has no names."""
     if names := getattr(getattr(data, "dtype", None), "names", None):
         return {name: data[name] for name in names}

@@ -10,9 +10,10 @@ from gossip.data.sources.account import format_examples
 from gossip.data.sources.parts import is_held_out_path
 from gossip.data.sources.source import DataDiagnostics, Item
 
-NUMBERED = re.compile(r"([^\W\d][^.]*)\.\d+")  # as in "cat.12"
+LABEL_DOT_NUMBER = re.compile(r"([^\W\d][^.]*)\.\d+")  # as in "cat.12"
 LAST_NUMBER = re.compile(r"(\(\d+\)|(?<!\d)\d+)\Z")  # as in "cat (12)" and "cat_12"
-TEACHABLE = re.compile(r"(?:.*\.(?:tm|zip)/)?(.+)-!-\d+\.\w+")  # in a project file; the class may have a slash
+# A picture in a Teachable Machine project. Its class may contain a slash.
+TEACHABLE_MACHINE_NAME = re.compile(r"(?:.*\.(?:tm|zip)/)?(.+)-!-\d+\.\w+")
 DEVICE_PREFIX = re.compile(  # default file name prefixes of cameras, scanners and programs
     r"(img|image|dsc[nf]?|pict?|picture|photo|pxl|mvi?|p|frame|file|scan|screenshot|untitled|whatsapp|bild|foto"
     r"|gopr|dji|cimg|imgp|imag|mvimg|vlcsnap)(?![^\W\d_])",
@@ -26,7 +27,9 @@ def label_teachable_machine(names: Sequence[str], diagnostics: DataDiagnostics, 
     `is_packed` means that the pictures come from a project archive, in which a class name may contain a slash.
     """
     matches = {
-        name: TEACHABLE.fullmatch(name if is_packed else name.rpartition("/")[2]) for name in names if "-!-" in name
+        name: TEACHABLE_MACHINE_NAME.fullmatch(name if is_packed else name.rpartition("/")[2])
+        for name in names
+        if "-!-" in name
     }
     items = [Item(name, match[1]) for name, match in matches.items() if match]
     diagnostics.classes_from = "the names of the files, as Teachable Machine writes them"
@@ -46,14 +49,14 @@ def label_by_file_name(names: Sequence[str], diagnostics: DataDiagnostics, *, is
         competition's test/1.jpg, are allowed.
     """
     stems = {name: PurePosixPath(name).stem for name in names}
-    labels = {name: _before_dot(stem) or _before_number(stem) for name, stem in stems.items()}
+    labels = {name: _label_before_dot(stem) or _label_before_number(stem) for name, stem in stems.items()}
     items = [Item(name, label) for name, label in labels.items() if label]
     classes = [*dict.fromkeys(item.label for item in items)]
     explanation = "" if is_requested else ", since no folders or table give any"
     diagnostics.classes_from = f"the names of the files ({format_examples(classes)}){explanation}"
     all_labelled = all(label or is_held_out_path(name.rpartition("/")[0]) for name, label in labels.items())
     is_plausible = all_labelled and len(classes) * 2 <= len(items) and not any(map(DEVICE_PREFIX.match, classes))
-    have_dots = all_labelled and all(_before_dot(PurePosixPath(item.name).stem) for item in items)
+    have_dots = all_labelled and all(_label_before_dot(PurePosixPath(item.name).stem) for item in items)
     train_labels, test_labels = (
         {item.label for item in items if is_held_out_path(item.name) is part} for part in (False, True)
     )
@@ -62,13 +65,13 @@ def label_by_file_name(names: Sequence[str], diagnostics: DataDiagnostics, *, is
     return items if is_requested or ((is_plausible or have_dots) and not are_splits) else []
 
 
-def _before_dot(stem: str) -> str:
+def _label_before_dot(stem: str) -> str:
     """Return "cat" for "cat.12", or "" for a name of another form."""
-    match = NUMBERED.fullmatch(stem)
+    match = LABEL_DOT_NUMBER.fullmatch(stem)
     return match[1] if match else ""
 
 
-def _before_number(stem: str) -> str:
+def _label_before_number(stem: str) -> str:
     """Return "cat" for "cat_12", "cat 12" or "cat (12)", or "" unless the name is a word followed by a number."""
     number = LAST_NUMBER.search(stem)
     prefix = stem[: number.start()] if number else ""

@@ -53,6 +53,7 @@ TABLES_MAX = 50  # candidate label tables that are opened per folder
 MULTI_FRAME_SUFFIXES = (".tif", ".tiff", ".gif", ".webp")
 FRAME_CHECKS_MAX = 200  # files that are checked for additional frames
 FILE_NAME = "filename"  # a value of --label
+# The reasons for leaving a picture out, as they are shown to the user.
 NOT_IN_CLASS_FOLDER = "pictures outside the class folders"
 NOT_IN_TABLE = "pictures that no table names"
 UNLABELLED = "pictures without a class"
@@ -78,7 +79,7 @@ def from_pictures(tree: Tree, path: Path, label: str, options: ReadOptions, tabl
         tree: The files.
         path: Their origin, for messages.
         label: A table's column, "filename", levels of folders as in "folder:2" and "folder:1+2", or "" to guess.
-        options: With `known_classes`, pictures of a single class are enough.
+        options: The schema, grouping and privacy settings. With `known_classes`, pictures of one class are enough.
         table: The file that lists the pictures, if the user has named one.
 
     Raises:
@@ -107,7 +108,7 @@ def _label_by_schema(tree: Tree, path: Path, label: str, options: ReadOptions, t
         )
     schema = labelling_report.table_schema = with_options(schema, path.name, label, options.group)
     items: list[Item] = []
-    for name in [table] if table else _tables(tree.names, tree.pictures):
+    for name in [table] if table else _label_table_candidates(tree.names, tree.pictures):
         try:
             rows = read_table(tree.read(name), name, labelling_report, schema, is_private=options.is_private)
             cells = columns_in_schema(rows, schema, name)
@@ -233,7 +234,7 @@ def _strategies(tree: Tree, label: str, options: ReadOptions) -> Iterator[Strate
         return
     yield by_tables([name for name in tree.names if name.rpartition("/")[2].lower() in HUGGING_FACE_TABLES])
     yield partial(_label_by_sidecar, tree, label), UNLABELLED
-    tables = _tables(tree.names, pictures)
+    tables = _label_table_candidates(tree.names, pictures)
     if not label:
         yield by_name(label_teachable_machine, is_packed="manifest.json" in tree.sizes)
         is_last_resort = not tables and not label_by_file_name(pictures, DataDiagnostics())
@@ -376,7 +377,7 @@ def _empty_folders(tree: Tree, diagnostics: DataDiagnostics) -> list[str]:
     return sorted(str(folder) for folder in candidates if str(folder.parent) in outer and not is_hidden(folder.name))
 
 
-def _tables(names: list[str], pictures: list[str]) -> list[str]:
+def _label_table_candidates(names: list[str], pictures: list[str]) -> list[str]:
     """Return the files that may be label tables, excluding per-picture sidecar files."""
     file_names = {*names}
     sidecars = {_sidecar_name(name, suffix, file_names) for name in pictures for suffix in LABEL_FILES}

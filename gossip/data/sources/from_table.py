@@ -55,8 +55,8 @@ def label_by_table(
 ) -> list[Item]:
     """Label pictures from a table that lists their file names.
 
-    Names are looked up in the table's folder first, then in its split, then everywhere, because train.csv and
-    test.csv may both list 1.jpg.
+    Names are looked up in the table's folder first, then in its split (train or test), then everywhere, because
+    train.csv and test.csv may both list 1.jpg.
 
     Args:
         rows: The table's rows.
@@ -80,7 +80,7 @@ def label_by_table(
         [name for name in pictures if is_held_out_path(name) is is_held_out] if is_held_out is not None else []
     )
     attempts = (
-        _label_among(rows, candidates, table, diagnostics, label_option, dialect, options)
+        _label_candidate_pictures(rows, candidates, table, diagnostics, label_option, dialect, options)
         for candidates in (in_same_folder, in_same_split, pictures)
         if candidates
     )
@@ -108,7 +108,7 @@ def has_picture_column(rows: Sequence[Sequence[str]], pictures: Sequence[str]) -
     return False
 
 
-def _label_among(
+def _label_candidate_pictures(
     rows: Rows,
     pictures: Sequence[str],
     table: str,
@@ -143,7 +143,7 @@ def _label_among(
     fields = {title: Field(role=roles.get(title, "ignore")) for title in titles}
     schema = Schema(dialect=replace(dialect, header=any(headers)), columns=fields)
     labels = ["" if text.casefold() in UNLABELLED else text for text in labels]
-    items = _items(row_pictures, labels, columns, schema, diagnostics)
+    items = _items_by_picture(row_pictures, labels, columns, schema, diagnostics)
     if not items:
         raise DataError(f"{table}: names pictures, but its column of labels is empty")
     multi_label_names = [name for name, rows_of_name in items.items() if len({item.label for item in rows_of_name}) > 1]
@@ -186,10 +186,10 @@ def label_by_schema(
     label = schema.column_with("label")
     diagnostics.classes_from = f"the column {label} of {name}, as the schema says"
     labels = declared_labels(columns[label].text, schema.classes)
-    return _single_label_items(_items(row_pictures, labels, columns, schema, diagnostics), name, diagnostics)
+    return _single_label_items(_items_by_picture(row_pictures, labels, columns, schema, diagnostics), name, diagnostics)
 
 
-def _items(
+def _items_by_picture(
     pictures: Sequence[str | None],
     labels: Sequence[str],
     columns: Mapping[str, TableColumn],
@@ -215,7 +215,8 @@ def _items(
 def _find_header(rows: Rows, row_pictures: Sequence[str | None], column: int) -> tuple[Sequence[str], int]:
     """Return the column names (all "" without a header) and the index of the row after the header.
 
-    A title or a row of units may surround the header, so a row with a label-like name or the most cells is chosen.
+    A caption or a row of units may be next to the header. So the header is taken to be the row that has a name such
+    as "label", or else the row with the most filled cells.
     """
     begin = next(index for index, name in enumerate(row_pictures) if name is not None)
     above = [index for index in range(begin) if not is_picture(rows[index][column])]

@@ -73,7 +73,7 @@ def group_ids(cells: Sequence[str]) -> list[str]:
 
 
 def guess_group(columns: Mapping[str, TableColumn], labels: Sequence[str]) -> str:
-    """Return the title of a column of repeated identifiers, or "". If several qualify, choose the fewest groups."""
+    """Return the title of a column of repeated identifiers, or "". Prefer the column with the fewest groups."""
     titles = [title for title, column in columns.items() if _is_repeated_identifier(title, column, labels)]
     return min(titles, key=lambda title: len(columns[title].counts), default="")
 
@@ -152,7 +152,7 @@ def _is_repeated_identifier(title: str, column: TableColumn, labels: Sequence[st
     if has_id_word and words[-1] != "name":
         return True
     # A "subject" may be a person or a field of study. Under such an ambiguous title, words such as "History" are
-    # category names. Having one label per value proves nothing then, because a predictive category has that too.
+    # treated as categories even if each word has a single label, because that is also true of a predictive category.
     are_numbered = 2 * sum(any(map(str.isdecimal, cell)) for cell in column.counts) > groups
     if words[0] in AMBIGUOUS_WORDS and not (are_numbered and words[0] == "subject"):
         return are_numbered and may_be_group(column, labels)

@@ -14,9 +14,9 @@ from gossip.util.text import parse_json
 
 # Limits on empty cells: in total, and per filled cell for large tables. Without them, one long row or new keys in
 # every row could expand a short file into a table that exhausts the memory.
-BLANKS_MAX = 2_000_000
-BLANKS_PER_CELL = 30
-COCO = {"images", "annotations", "categories"}  # the keys of COCO's files, which iNaturalist and others use as well
+EMPTY_CELLS_MAX = 2_000_000
+EMPTY_PER_FILLED_CELL_MAX = 30
+COCO_KEYS = {"images", "annotations", "categories"}  # iNaturalist and other data sets use COCO's format as well
 
 
 def rows_from_json(text: str, name: str) -> list[list[str]]:
@@ -65,7 +65,7 @@ def rows_from_records(records: list[Any], keys: Sequence[str], malformed: list[s
 
 
 def _lookup(record: dict[str, Any], key: str) -> Any:
-    """Return a record's value. The key "embedding 3" also stands for the third number in "embedding"."""
+    """Return a record's value. The key "embedding 3" also matches the third number in the field "embedding"."""
     if title := find_title(key, record):
         return record[title]
     base_key, _, position = key.rpartition(" ")
@@ -77,7 +77,7 @@ def _lookup(record: dict[str, Any], key: str) -> Any:
 
 def refuse_sparse_table(rows: int, columns: int, filled: int, name: str) -> None:
     """Raise DataError if a table of this size with only `filled` non-empty cells is too sparse."""
-    if rows * columns - filled > max(BLANKS_MAX, BLANKS_PER_CELL * filled):
+    if rows * columns - filled > max(EMPTY_CELLS_MAX, EMPTY_PER_FILLED_CELL_MAX * filled):
         raise DataError(
             f"{name}: {rows:,} rows and {columns:,} columns, but {filled / rows:.1f} cells in a row; expected the same "
             "columns in all rows"
@@ -106,7 +106,7 @@ def _rows(document: Any, name: str) -> list[list[Any]]:
     Raises KeyError, TypeError or AttributeError if it is not a table, and DataError if it is too sparse.
     """
     if isinstance(document, dict):
-        if document.keys() >= COCO:
+        if document.keys() >= COCO_KEYS:
             return _coco_rows(document)
         lists = [value for value in document.values() if isinstance(value, list)]
         if len(lists) < len(document) or len(document) == 1:  # {"version": 1, "data": [...]}

@@ -77,8 +77,8 @@ def unify_label_spellings(cells: Sequence[str], table: str, diagnostics: DataDia
         counts[label] += cell_counts[cell]
     spellings: dict[str, str] = {}
     for label, _ in counts.most_common():
-        spellings.setdefault(_comparable(label), label)
-    canonical = {label: spellings[_comparable(label)] for label in counts}
+        spellings.setdefault(_comparison_key(label), label)
+    canonical = {label: spellings[_comparison_key(label)] for label in counts}
     changed = [f"{label} as {spelling}" for label, spelling in canonical.items() if label != spelling]
     diagnostics.add(f"labels of {table} that differ only in case or punctuation, treated as the same", *changed)
     return [canonical[labels[cell]] for cell in cells]
@@ -88,14 +88,14 @@ def declared_labels(cells: Sequence[str], classes: Sequence[str]) -> list[str]:
     """Map each cell independently to one of the declared classes, or to "" if it matches none."""
 
     def key(label: str) -> str:
-        return _comparable(re.sub(r"^(-?\d+)\.0$", r"\1", " ".join(label.split())))
+        return _comparison_key(re.sub(r"^(-?\d+)\.0$", r"\1", " ".join(label.split())))
 
     by_key = {key(name): name for name in classes}
     by_cell = {cell: by_key.get(key(cell)) or same_class(cell, classes) for cell in set(cells) - {"", *classes}}
     return [by_cell.get(cell, cell) for cell in cells]
 
 
-def _comparable(label: str) -> str:
+def _comparison_key(label: str) -> str:
     text = normalised("NFKC", label).casefold().rstrip(". ")
     return text if len(text) > 1 else label
 

@@ -131,9 +131,8 @@ def report_categories(
     counts = Counter(cells)
     category_by_cell = {cell: normalise_category(cell) or "nothing" for cell in counts}
     rare = {cell for cell, category in category_by_cell.items() if category not in encoded}
-    if (
-        len({category_by_cell[cell] for cell in rare}) > 1
-    ):  # a single rare category is still identified by all features being 0
+    # A single rare category loses no information, because it is the only one whose features are all 0.
+    if len({category_by_cell[cell] for cell in rare}) > 1:
         heading = f"cells of {title} with a word too rare for a feature, all treated alike"
         diagnostics.add_encoding_warning(heading, [cell or "empty" for cell in cells if cell in rare], len(cells))
     spellings = Counter(category_by_cell.values())

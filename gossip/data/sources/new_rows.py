@@ -30,7 +30,7 @@ from gossip.data.sources.text_table import Rows
 from gossip.errors import DataError
 from gossip.util.column_format import ColumnFormat
 
-UNNAMED = re.compile(r"(column |_|f)?\d+")  # how gossip, namedtuple, NumPy and pandas call an unnamed column
+PLACEHOLDER_TITLE = re.compile(r"(column |_|f)?\d+")  # what gossip, namedtuple, NumPy and pandas call unnamed columns
 
 
 def new_rows(
@@ -94,7 +94,7 @@ def resolve_titles(headers: Sequence[str], titles: Sequence[str]) -> Sequence[st
     if len(own_titles) != len(titles) or all(find_title(title, own_titles) for title in titles):
         return own_titles
     is_positional = all(
-        (UNNAMED.fullmatch(header) or UNNAMED.fullmatch(title)) and not find_title(header, titles)
+        (PLACEHOLDER_TITLE.fullmatch(header) or PLACEHOLDER_TITLE.fullmatch(title)) and not find_title(header, titles)
         for header, title in zip(own_titles, titles, strict=True)
         if not find_title(header, [title])
     )

@@ -46,7 +46,7 @@ def table_source(
         name: The table's name in messages.
         diagnostics: Receives what is left out or guessed.
         label: The label column, or "" to find it.
-        options: The schema and the group.
+        options: The user's column settings (--schema), and the column of patient or object IDs (--group).
 
     Raises:
         DataError: If the table does not fit the schema, or has no usable label, feature or row.
@@ -64,7 +64,8 @@ def table_source(
     unlisted = [title for title in table.by_title() if not find_title(title, columns) and f"{title} 1" not in columns]
     if options.is_private:
         _refuse_misspelt_columns(schema, table, columns, unlisted, name)
-    # This affects 100 % of the rows. Warnings with a large share are shown before any privacy budget is spent.
+    # Report the unlisted columns as affecting 100 % of the rows, because warnings that affect many rows are shown
+    # before any privacy budget is spent.
     diagnostics.add_row_warning(f"columns of {name} that the schema does not list, left out", unlisted, len(unlisted))
     # Keep the unlisted columns as ignored columns. Privacy accounting uses them to recognise a table that has been used
     # before.
@@ -141,12 +142,13 @@ class _TableReader:
 
         def cells() -> dict[str, Sequence[str]]:
             return {
-                title: _as_written(select_rows(column, rows), decimal_marks[title]) for title, column in inputs.items()
+                title: _format_with_decimal_mark(select_rows(column, rows), decimal_marks[title])
+                for title, column in inputs.items()
             }
 
         reader = Pixels(images)
         formats = self._formats()
-        return Source(
+        return Source(  # None stands for `photos`, which a table does not have
             items, reader, self._diagnostics, features, self._label, cells, "float32", None, self._schema, formats
         )
 
@@ -283,7 +285,7 @@ def _is_among(cells: Sequence[str], values: set[str]) -> Mask:
     return np.fromiter(map(values.__contains__, cells), bool, len(cells))
 
 
-def _as_written(cells: Cells, decimal: str) -> Sequence[str]:
+def _format_with_decimal_mark(cells: Cells, decimal: str) -> Sequence[str]:
     """Format cells as text with the column's decimal mark, so that they can be parsed again."""
     if isinstance(cells, np.ndarray) and decimal != ".":
         return [text.replace(".", decimal) for text in as_text(cells)]

@@ -23,12 +23,12 @@ MISSING = {"", "na", "n/a", "nan", "null", "none", "?", "-", "--", ".", "inf", "
 # A column is numeric if this fraction of its non-empty cells parse. The remaining cells count as missing.
 PARSED_SHARE_MIN = 0.9
 SYMBOLS = "$€£¥%"  # ignored before and after any number
-DECISIVE_LEAD = 10_000  # stop scanning a column once one decimal mark leads by this many rows
+DECISIVE_LEAD = 10_000  # stop scanning once one decimal mark fits this many more rows than the other
 QUANTITY_CHARS_MAX = 48  # a longer cell is not a number with a unit
 
 EXPONENT = r"(e[+-]?\d+)?"
-WITH_POINT = re.compile(rf"[+-]?(\d+|[1-9]\d{{0,2}}(,\d{{3}})+|(?=\.\d))(\.\d*)?{EXPONENT}", re.IGNORECASE)
-WITH_COMMA = re.compile(rf"[+-]?(\d+|[1-9]\d{{0,2}}(\.\d{{3}})+|(?=,\d))(,\d*)?{EXPONENT}", re.IGNORECASE)
+POINT_DECIMAL_NUMBER = re.compile(rf"[+-]?(\d+|[1-9]\d{{0,2}}(,\d{{3}})+|(?=\.\d))(\.\d*)?{EXPONENT}", re.IGNORECASE)
+COMMA_DECIMAL_NUMBER = re.compile(rf"[+-]?(\d+|[1-9]\d{{0,2}}(\.\d{{3}})+|(?=,\d))(,\d*)?{EXPONENT}", re.IGNORECASE)
 # In India, the digits above the thousands are grouped in pairs: 1,20,000 is 120,000.
 INDIAN_GROUPING = re.compile(r"(?<![\d,])(?<!\d\.)[1-9]\d?(?:,\d\d){1,8},\d{3}(?!,?\d)")
 INDIAN_GROUPING_MIN = 100_000  # smaller numbers are written as in English
@@ -42,14 +42,15 @@ CURRENCY_FIRST = re.compile(
     r"(USD|EUR|GBP|CHF|JPY|CNY|INR|CAD|AUD|BRL|SEK|NOK|DKK|PLN|ZAR|Rs\.?|Rp|kr\.?|[A-Z]{1,2}\$|[\u20a0-\u20c0]) ?(.+)"
 )
 _NUMBER = r"[+-]?[.,]?\d(?:[\d.,]*\d)?(?:[eE][+-]?\d+)?"
-ONE_TERM = re.compile(rf"({_NUMBER}) ?((?:[^\d\s.,:;/+_()-]|/(?=\D))\S{{0,15}}(?: [^\d\s]{{1,8}})?)")  # 246 kW
-TWO_TERMS = re.compile(rf"""(\d+) ?(ft|'|lbs?|h|hrs?|m(?=.*s)|min|y|years?) ?({_NUMBER}) ?([a-z"']+)""")  # 5 ft 11 in
+NUMBER_WITH_UNIT = re.compile(rf"({_NUMBER}) ?((?:[^\d\s.,:;/+_()-]|/(?=\D))\S{{0,15}}(?: [^\d\s]{{1,8}})?)")  # 246 kW
+# For example, 5 ft 11 in.
+TWO_NUMBERS_WITH_UNITS = re.compile(rf"""(\d+) ?(ft|'|lbs?|h|hrs?|m(?=.*s)|min|y|years?) ?({_NUMBER}) ?([a-z"']+)""")
 
 
 def is_number(cell: str) -> bool:
     """Return whether a cell is a number without a unit, with either decimal mark."""
     text = _normalise(cell)
-    return bool(WITH_POINT.fullmatch(text) or WITH_COMMA.fullmatch(text))
+    return bool(POINT_DECIMAL_NUMBER.fullmatch(text) or COMMA_DECIMAL_NUMBER.fullmatch(text))
 
 
 def parse_numbers(
@@ -109,21 +110,21 @@ def guess_decimal_mark(counts: Mapping[str, int]) -> DecimalMark | None:
 
     `counts` maps each distinct cell to its number of rows.
     """
-    lead_of_comma = 0
+    comma_minus_point_rows = 0
     for cell, count in counts.items():
         if "," in cell or "." in cell:
             number = _normalise(cell)
             if not number[-1:].isdecimal() or not number[:1].isdecimal():
                 number, _ = split_quantity(cell, marks=True)[-1]
-            if WITH_COMMA.fullmatch(number):
-                lead_of_comma += count
-            if WITH_POINT.fullmatch(number):
-                lead_of_comma -= count
-            if abs(lead_of_comma) > DECISIVE_LEAD:
+            if COMMA_DECIMAL_NUMBER.fullmatch(number):
+                comma_minus_point_rows += count
+            if POINT_DECIMAL_NUMBER.fullmatch(number):
+                comma_minus_point_rows -= count
+            if abs(comma_minus_point_rows) > DECISIVE_LEAD:
                 break
-    if not lead_of_comma:
+    if not comma_minus_point_rows:
         return None
-    return "," if lead_of_comma > 0 else "."
+    return "," if comma_minus_point_rows > 0 else "."
 
 
 def split_quantity(cell: str, marks: bool) -> list[tuple[str, str]]:
@@ -133,13 +134,13 @@ def split_quantity(cell: str, marks: bool) -> list[tuple[str, str]]:
         return [(text, "")]
     if marks:
         text = _normalise(MARKS.sub("", text))
-    if WITH_POINT.fullmatch(text) or WITH_COMMA.fullmatch(text):
+    if POINT_DECIMAL_NUMBER.fullmatch(text) or COMMA_DECIMAL_NUMBER.fullmatch(text):
         return [(text, "")]
     if match := CURRENCY_FIRST.fullmatch(text):
         return [(match[2], match[1])]
-    if match := TWO_TERMS.fullmatch(text):
+    if match := TWO_NUMBERS_WITH_UNITS.fullmatch(text):
         return [(match[1], match[2]), (match[3], match[4])]
-    if match := ONE_TERM.fullmatch(text):
+    if match := NUMBER_WITH_UNIT.fullmatch(text):
         return [(match[1], match[2])]
     return [(text, "")]
 
@@ -167,8 +168,8 @@ def _parse_cell(cell: str, decimal: DecimalMark, unit: str, marks: bool) -> floa
 
 def _parse_number(text: str, decimal: DecimalMark) -> float:
     if decimal == ",":
-        return float(text.replace(".", "").replace(",", ".")) if WITH_COMMA.fullmatch(text) else math.nan
-    return float(text.replace(",", "")) if WITH_POINT.fullmatch(text) else math.nan
+        return float(text.replace(".", "").replace(",", ".")) if COMMA_DECIMAL_NUMBER.fullmatch(text) else math.nan
+    return float(text.replace(",", "")) if POINT_DECIMAL_NUMBER.fullmatch(text) else math.nan
 
 
 def _normalise(cell: str) -> str:

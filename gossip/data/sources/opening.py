@@ -36,7 +36,7 @@ from gossip.util.text import normalised
 
 CIFAR10_FILE = re.compile(r"data_batch_\d+|test_batch|batches\.meta")
 CIFAR100_FILES = {"meta", "train", "test"}
-IDX_FILE = "-ubyte"
+IDX_SUFFIX = "-ubyte"
 EXPECTED = "expected pictures in a folder per class, called .jpg, .png or the like"
 # Advice for a folder without pictures, by the suffixes of the files in it.
 ADVICE = {
@@ -62,7 +62,7 @@ def open_source(path: Path, label: str = "", classes: Sequence[str] = (), option
         path: The data.
         label: A table's label column, by title or number, or a value for `from_pictures`; "" to find it.
         classes: The classes of an existing run or model. If they are given, data of a single class are accepted.
-        options: The user's schema and group.
+        options: The user's column settings (--schema), and the column of patient or object IDs (--group).
 
     Raises:
         DataError: If the data cannot be read.
@@ -157,7 +157,7 @@ def _from_table(path: Path, label: str, options: ReadOptions) -> Source:
             del data, text_columns  # frees their memory
             return table_source(table, path.name, diagnostics, label, options)
     if schema:
-        return _from_content(data, path.name, label, options)
+        return _from_table_content(data, path.name, label, options)
     rows, dialect = guess_rows(data, path.name, diagnostics, label, is_private=options.is_private)
     cells = {cell.rpartition("/")[2] for row in rows[:PICTURE_SEARCH_ROWS] for cell in row}
     # Detecting pictures by content opens every file, so do that only if the table mentions a nearby file.
@@ -179,7 +179,7 @@ def _from_table(path: Path, label: str, options: ReadOptions) -> Source:
     raise refusal
 
 
-def _from_content(data: bytes, name: str, label: str, options: ReadOptions) -> Source:
+def _from_table_content(data: bytes, name: str, label: str, options: ReadOptions) -> Source:
     diagnostics = DataDiagnostics()
     if options.schema:
         table = read_table(data, name, diagnostics, options.schema, is_private=options.is_private)
@@ -198,7 +198,7 @@ def _lists_pictures(rows: Sequence[Sequence[str]], pictures: list[str]) -> bool:
 def _open_without_pictures(tree: Tree, path: Path, label: str, options: ReadOptions) -> Source:
     """Open a folder or archive without pictures as idx, CIFAR, Parquet or .npz files, or as a single table."""
     bases = {name: PurePosixPath(name).name.lower() for name in tree.names}
-    idx = [name for name, base in bases.items() if base.removesuffix(".gz").endswith(IDX_FILE)]
+    idx = [name for name, base in bases.items() if base.removesuffix(".gz").endswith(IDX_SUFFIX)]
     if idx:
         return from_idx(tree, idx)
     if batches := [name for name, base in bases.items() if CIFAR10_FILE.fullmatch(base)]:
@@ -218,7 +218,7 @@ def _open_without_pictures(tree: Tree, path: Path, label: str, options: ReadOpti
     if len(data_files) == 1 and data_files[0].lower().endswith(".npz"):
         return from_npz(tree.read(data_files[0]), data_files[0])
     if len(data_files) == 1:
-        return _from_content(tree.read(data_files[0]), data_files[0], label, options)
+        return _from_table_content(tree.read(data_files[0]), data_files[0], label, options)
     if data_files and not any(name.lower().endswith(".npz") for name in data_files):
         first = "" if path.is_dir() else "unpack it, and "
         raise DataError(

@@ -37,7 +37,7 @@ from gossip.platforms.shell import install_extra
 from gossip.util.text import normalised, parse_json
 
 # Hive uses this value in a partition's folder name if the partition column is null.
-NO_VALUE = "__HIVE_DEFAULT_PARTITION__"
+HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"
 UNNAMED_INDEX = re.compile(r"__(index_level_\d+|null_dask_index)__")
 
 
@@ -62,7 +62,7 @@ def from_parquet(files: Mapping[str, Path], label_option: str = "", options: Rea
             schema = _schema(name, path)
             pictures = _picture_column(schema, label_option)
             if not pictures:
-                return _from_numbers(files, diagnostics, label_option, options)
+                return _from_feature_table(files, diagnostics, label_option, options)
             label = _label_column(schema, name, label_option, diagnostics)
             if label is None:
                 diagnostics.add("files without a column of labels, left out", name)
@@ -70,7 +70,7 @@ def from_parquet(files: Mapping[str, Path], label_option: str = "", options: Rea
             table = _read(name, path, [pictures, label])
             values = _values(table[label])
         names = _class_names(schema).get(label, [])
-        contents = _contents(table[pictures])
+        contents = _picture_bytes_column(table[pictures])
         all_names += names
         is_held_out = is_held_out_path(
             "/".join(component for component in name.split("/") if not component.startswith(f"{label}="))
@@ -121,7 +121,7 @@ def _partitions(name: str) -> dict[str, str]:
     """Parse the Hive partition columns and their values from a path such as site=north/year=2024/0.parquet."""
     pairs = (normalised("NFC", folder).partition("=") for folder in name.split("/")[:-1])
     return {
-        unquote(header): "" if cell == NO_VALUE else unquote(cell)
+        unquote(header): "" if cell == HIVE_NULL else unquote(cell)
         for header, is_pair, cell in pairs
         if header and is_pair
     }
@@ -186,7 +186,7 @@ def _picture_column(schema: Any, label_option: str) -> str:
     return max(scores, key=scores.__getitem__, default="")
 
 
-def _contents(column: Any) -> Any:
+def _picture_bytes_column(column: Any) -> Any:
     from pyarrow import compute, types
 
     return compute.struct_field(column, "bytes") if types.is_struct(column.type) else column
@@ -225,7 +225,7 @@ def _label_text(value: Any, names: list[str]) -> str:
     return value.decode(errors="replace") if isinstance(value, bytes) else str(value)
 
 
-def _from_numbers(
+def _from_feature_table(
     files: Mapping[str, Path], diagnostics: DataDiagnostics, label_option: str, options: ReadOptions
 ) -> Source:
     """Read tabular data. The pandas index is dropped, because it reveals the order in which rows were collected."""

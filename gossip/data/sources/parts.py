@@ -18,7 +18,8 @@ HELD_OUT_BY_SPLIT: dict[str, bool | None] = {
     **dict.fromkeys(("test", "testing", "val", "valid", "validation", "eval", "dev", "holdout"), True),
     **dict.fromkeys(("unlabelled", "unlabeled", "unsup", "pred", "predict"), None),
 }
-# The additional names here must be a folder's entire name: car_evaluation.csv is not a split.
+# HELD_OUT_BY_SPLIT, plus names that count as a split only if they are a folder's entire name. For example,
+# car_evaluation.csv is not a split.
 SPLITS = {
     **HELD_OUT_BY_SPLIT,
     **dict.fromkeys(("trainingsdaten", "entrenamiento", "entraînement", "treino", "treinamento", "训练集"), False),
@@ -55,7 +56,8 @@ IDENTIFIER = re.compile(r"[0-9a-f-]{20,}")  # a UUID or a checksum
 DISCARD_FOLDERS = re.compile(
     r"(recently )?deleted( items| photos| files)?|recycle bin|thumbnails?|duplicates|ipod photo cache"
 )
-COPIED = re.compile(r"(.+?)( ?\(\d+\)|[ _-]+(copy|kopie|copie|copia)( \d+)?)", re.IGNORECASE)  # "cat (1)", "cat - Copy"
+# For example, "cat (1)" or "cat - Copy".
+COPY_FOLDER_NAME = re.compile(r"(.+?)( ?\(\d+\)|[ _-]+(copy|kopie|copie|copia)( \d+)?)", re.IGNORECASE)
 TRASH = {"trash", "bin", "papierkorb", "corbeille", "papelera", "cestino", "prullenbak"}
 # Typical classes of data sets in which "trash" or "bin" is a real class, such as waste sorting.
 WASTE_CLASSES = re.compile(
@@ -193,7 +195,7 @@ def suspicious_classes(classes: Collection[str]) -> list[str]:
         for name in classes
         if is_discard_folder(name, classes) or (is_generic_name(name) and name not in simple_names)
     }
-    suspicious_names |= {name for name in classes if (copy := COPIED.fullmatch(name)) and copy[1] in classes}
+    suspicious_names |= {name for name in classes if (copy := COPY_FOLDER_NAME.fullmatch(name)) and copy[1] in classes}
     if sum(bool(WASTE_CLASSES.match(_normalise_name(name))) for name in classes) < min(2, len(classes) - 1):
         suspicious_names |= {name for name in classes if _normalise_name(name) in TRASH}
     return sorted(suspicious_names | unsorted_folders(classes) - {"test"})

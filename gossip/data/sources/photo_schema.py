@@ -40,7 +40,7 @@ def label_by_layout(tree: Tree, names: Sequence[str], layout: PhotoLayout, class
             item.name: [item.label] for item in label_by_file_name(names, DataDiagnostics(), is_requested=True)
         }
     else:
-        candidates = {name: _at_levels(path, layout.label) for name, path in folders.items()}
+        candidates = {name: _class_candidates(path, layout.label) for name, path in folders.items()}
     texts = list({text for photo_texts in candidates.values() for text in photo_texts})
     class_by_text = dict(zip(texts, declared_labels(texts, classes), strict=True))
     items = []
@@ -81,7 +81,7 @@ def _folders(path: str) -> list[str]:
     return [ARCHIVE_ENDING.sub("", folder, count=1) for folder in PurePosixPath(path).parent.parts]
 
 
-def _at_levels(folders: list[str], label: str) -> list[str]:
+def _class_candidates(folders: list[str], label: str) -> list[str]:
     """Return the candidate class names that the layout `label` selects from a path's folders."""
     if label == "folder":
         return folders

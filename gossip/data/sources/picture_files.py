@@ -31,7 +31,8 @@ CANNOT_OPEN = "files that cannot be opened"
 # Files that are skipped for these reasons may be photos that the user meant to train on.
 UNREADABLE_PHOTO_REASONS = (RAW, OTHER_FORMATS, PLACEHOLDERS, CANNOT_OPEN)
 
-# The suffix takes precedence: most raw photos are TIFF files, of which Pillow would read only the thumbnail.
+# The file suffixes for each reason. A suffix takes precedence over the file's signature, because most raw photos are
+# TIFF files, of which Pillow would read only the thumbnail.
 SUFFIXES = {
     RAW: "3fr arw cr2 cr3 crw dcr dng erf gpr iiq kdc mef mos mrw nef nrw orf pef raf raw rw2 rwl sr2 srf srw x3f",
     OTHER_FORMATS: "heic heif hif jxl jp2 j2k jxr psd xcf svg eps dcm exr hdr tga pcx qoi fits",
@@ -40,7 +41,7 @@ SUFFIXES = {
     ARCHIVES: "zip tm tar tgz tbz2 txz rar 7z",
     NO_PICTURES: "json txt cls xml xmp aae csv thm",  # sidecar files, which are not worth opening
 }
-BY_SUFFIX = {suffix: reason for reason, suffixes in SUFFIXES.items() for suffix in suffixes.split()}
+SKIP_REASON_BY_SUFFIX = {suffix: reason for reason, suffixes in SUFFIXES.items() for suffix in suffixes.split()}
 SIGNATURES = {
     RAW: rb".{4}ftypcrx |FUJIFILMCCD|IIR[OS]|MMOR|IIU\0|II\*\0.{4}CR",
     OTHER_FORMATS: rb".{4}ftyp(he[iv].|m[is]f1)|\xff\x0a|\0\0\0\x0c(JXL |jP  )|8BPS|.{128}DICM",
@@ -66,7 +67,7 @@ def skip_reason(name: str, read: Callable[[str, int], bytes]) -> str:
     """
     if is_picture(name):
         return ""
-    suffix_reason = BY_SUFFIX.get(name.rpartition(".")[2].lower(), "")
+    suffix_reason = SKIP_REASON_BY_SUFFIX.get(name.rpartition(".")[2].lower(), "")
     if suffix_reason in (NO_PICTURES, PLACEHOLDERS):
         return suffix_reason
     try:

@@ -15,15 +15,16 @@ import numpy as np
 
 from gossip.errors import DataError
 
+# The names of the supported opcodes, grouped by the kind of value that they create.
 NUMBERS = {"INT", "BININT", "BININT1", "BININT2", "LONG", "LONG1", "LONG4", "FLOAT", "BINFLOAT"}
 TEXTS = {
     "STRING", "BINSTRING", "SHORT_BINSTRING", "BINBYTES", "SHORT_BINBYTES", "BINBYTES8", "BINUNICODE",
     "SHORT_BINUNICODE", "BINUNICODE8", "UNICODE",
 }  # fmt: skip
 CONSTANTS = {"NONE": None, "NEWTRUE": True, "NEWFALSE": False}
-EMPTY = {"EMPTY_DICT": dict, "EMPTY_LIST": list, "EMPTY_TUPLE": tuple}
-TUPLES = {"TUPLE1": 1, "TUPLE2": 2, "TUPLE3": 3}
-ARRAY = "_reconstruct"
+EMPTY_CONTAINER_TYPES = {"EMPTY_DICT": dict, "EMPTY_LIST": list, "EMPTY_TUPLE": tuple}
+TUPLE_LENGTHS = {"TUPLE1": 1, "TUPLE2": 2, "TUPLE3": 3}
+ARRAY_CONSTRUCTOR = "_reconstruct"
 DTYPE = "dtype"
 NUMBER_MAX = 2**64
 DEPTH_MAX = 8  # nesting depth; images stored as lists need 5
@@ -42,7 +43,7 @@ class _NumpyCall:
         self.state: tuple[Any, ...] = ()
 
     def value(self) -> Any:
-        if self.name != ARRAY:
+        if self.name != ARRAY_CONSTRUCTOR:
             return self
         _, shape, kind, is_fortran, content = self.state
         code = _text(kind.arguments[0])
@@ -57,7 +58,7 @@ class _NumpyCall:
 def read_plain_pickle(content: bytes, name: str) -> dict[str, Any]:
     """Parse a pickled dictionary and decode its keys to strings. Raises DataError for any other content."""
     try:
-        document = _run(content)
+        document = _interpret_opcodes(content)
         # Each stored value takes at least one byte, so a much larger count means that references multiply the content.
         if _size(document, {}, DEPTH_MAX) > 2 * len(content):
             raise ValueError("too many references to the same lists")
@@ -81,7 +82,7 @@ def _size(value: Any, size_cache: dict[int, int], levels: int) -> int:
     return size_cache[id(value)]
 
 
-def _run(content: bytes) -> Any:
+def _interpret_opcodes(content: bytes) -> Any:
     """Interpret the opcodes and return the value. Raises ValueError for an unsupported opcode."""
     stack: list[Any] = []
     memo: dict[int, Any] = {}
@@ -105,7 +106,7 @@ def _run(content: bytes) -> Any:
                 raise ValueError("integer too large")
             stack.append(argument)
             continue
-        if opcode in EMPTY or opcode in TUPLES or opcode in ("TUPLE", "LIST", "DICT", "REDUCE"):
+        if opcode in EMPTY_CONTAINER_TYPES or opcode in TUPLE_LENGTHS or opcode in ("TUPLE", "LIST", "DICT", "REDUCE"):
             container_count += 1
             if container_count > CONTAINERS_MAX:
                 raise ValueError(f"more than {CONTAINERS_MAX:,} lists")
@@ -113,10 +114,10 @@ def _run(content: bytes) -> Any:
             stack.append(_MARK)
         elif opcode in CONSTANTS:
             stack.append(CONSTANTS[opcode])
-        elif opcode in EMPTY:
-            stack.append(EMPTY[opcode]())
-        elif opcode in TUPLES:
-            stack[-TUPLES[opcode] :] = [tuple(stack[-TUPLES[opcode] :])]
+        elif opcode in EMPTY_CONTAINER_TYPES:
+            stack.append(EMPTY_CONTAINER_TYPES[opcode]())
+        elif opcode in TUPLE_LENGTHS:
+            stack[-TUPLE_LENGTHS[opcode] :] = [tuple(stack[-TUPLE_LENGTHS[opcode] :])]
         elif opcode == "TUPLE":
             stack.append(tuple(pop_to_mark()))
         elif opcode in ("LIST", "DICT"):
@@ -136,7 +137,11 @@ def _run(content: bytes) -> Any:
             stack[-1].update(_build_dict(elements))
         elif opcode in ("GLOBAL", "STACK_GLOBAL"):
             module, name = argument.split(" ") if opcode == "GLOBAL" else (stack.pop(-2), stack.pop())
-            if (module.partition(".")[0], name) not in (("numpy", ARRAY), ("numpy", DTYPE), ("numpy", "ndarray")):
+            if (module.partition(".")[0], name) not in (
+                ("numpy", ARRAY_CONSTRUCTOR),
+                ("numpy", DTYPE),
+                ("numpy", "ndarray"),
+            ):
                 raise ValueError(name)
             stack.append(name)
         elif opcode == "REDUCE":

@@ -58,7 +58,7 @@ from gossip.util.text import parse_json
 
 # Chunks are small enough to download in seconds, and numerous enough to be divided among dozens of nodes.
 CHUNK_BYTES = 4 << 20
-CHUNKS = 64
+CHUNKS = 64  # the number of training chunks, unless that would make them larger than CHUNK_BYTES
 JOURNAL = "unfinished.jsonl"
 # The number of images that are inspected to choose the common image size.
 SAMPLED_ITEMS = 200
@@ -67,7 +67,7 @@ LARGE_SET_SIDE = 32
 # A data set with at least this many samples gets smaller images and a smaller held-out fraction.
 LARGE_SET_ITEMS = 20_000
 LARGE_SET_HELD_OUT = 0.1
-HELD_OUT_MAX = 10_000
+HELD_OUT_MAX = 10_000  # the default limit on the number of held-out samples
 PHOTO_SIDE_MIN = 32  # pixels; smaller images, such as digits, are often nearly equal without being copies
 PREFETCH_BATCHES = 2  # batches that are decoded ahead of the one being written
 TIMED_ITEMS = 8  # items that are decoded to estimate the total time
@@ -150,7 +150,7 @@ def plan(source: Source, options: ImageOptions, classes: Sequence[str] = ()) -> 
     held_out = {index for index, item in enumerate(source.items) if item.is_held_out}
     has_split = 0 < len(held_out) < len(source.items)
     if not has_split or (options.held_out is not None and not classes):
-        held_out = _held_out_of_member(source, dtype) if classes else _held_out(source, options)
+        held_out = _choose_member_held_out(source, dtype) if classes else _choose_held_out(source, options)
     # RandomState gives the same permutation in every version of numpy (NEP 19).
     order = np.random.RandomState(options.seed).permutation(len(source.items))
     parts: dict[Part, list[int]] = {
@@ -288,7 +288,7 @@ def _are_grey(source: Source, indices: Sequence[int]) -> bool:
     return True
 
 
-def _held_out(source: Source, options: ImageOptions) -> set[int]:
+def _choose_held_out(source: Source, options: ImageOptions) -> set[int]:
     """Choose the test indices at random, stratified by class."""
     count = len(source.items)
     share = options.held_out or min(
@@ -305,12 +305,12 @@ def _held_out(source: Source, options: ImageOptions) -> set[int]:
     return {index for indices in large_classes for index in indices[: max(1, round(share * len(indices)))]}
 
 
-def _held_out_of_member(source: Source, dtype: Dtype) -> set[int]:
+def _choose_member_held_out(source: Source, dtype: Dtype) -> set[int]:
     """Choose a member's test indices so that adding data later does not move training items into the test set.
 
     Each item is assigned by a hash of its name, so a class's held-out fraction only approximates HELD_OUT_SHARE. For
     float32 features, the content is hashed instead if possible, which keeps duplicates in one split across all members.
-    Swarms started by earlier versions use uint8 samples, so their existing split by name is unchanged.
+    Tables of uint8 samples are always split by name, so that swarms started by earlier versions keep their split.
     """
     if any(item.group for item in source.items):
         return held_out_by_group(source.items, HELD_OUT_SHARE, None)

@@ -18,15 +18,15 @@ from gossip.data.zips import ARCHIVE_READ_ERRORS
 from gossip.errors import DataError
 
 PARQUET_MAGIC = b"PAR1"  # magic bytes
-WORKBOOKS = {"xl/workbook.xml", "xl/workbook.bin", "content.xml"}  # every zip-based spreadsheet has one of these
+WORKBOOK_ENTRIES = {"xl/workbook.xml", "xl/workbook.bin", "content.xml"}  # every zip-based spreadsheet has one of these
 HEAD_BYTES = 1 << 18  # bytes inspected per file; enough for several rows even of pixel data
 REGULAR_SHARE_MIN = 0.8  # share of the first lines that must have the same number of cells
 FOLDER_TABLE_ROWS_MIN = 10  # rows that a file needs to be detected as a table within a folder
 INSPECTED_FILES_MAX = 50  # files inspected per folder
 # Suffixes of files that are never tables, even if their lines look regular.
 NON_TABLE_SUFFIXES = (".toml", ".names", ".md", ".py", ".svg", ".xml", ".html", ".log", ".npz", *ARCHIVE_SUFFIXES)
-CONTROL = re.compile(r"[\x00-\x08\x0e-\x19\x1b-\x1f]")  # marks binary data; 0x1A is allowed as the DOS end of file
-SETTING = re.compile(r"""^[ \t]*(\[+[\w. -]+\]+[ \t]*(#.*)?$|(?!sep=.$)[\w."-]+[ \t]*=)""", re.MULTILINE)  # TOML
+CONTROL_CHARACTER = re.compile(r"[\x00-\x08\x0e-\x19\x1b-\x1f]")  # marks binary data; 0x1A is DOS's end of file
+TOML_LINE = re.compile(r"""^[ \t]*(\[+[\w. -]+\]+[ \t]*(#.*)?$|(?!sep=.$)[\w."-]+[ \t]*=)""", re.MULTILINE)
 
 
 def is_table(path: Path) -> bool:
@@ -41,7 +41,7 @@ def is_table(path: Path) -> bool:
         head = _head(path)
         if zipfile.is_zipfile(path):
             with zipfile.ZipFile(path) as archive:
-                return not WORKBOOKS.isdisjoint(archive.namelist())
+                return not WORKBOOK_ENTRIES.isdisjoint(archive.namelist())
         return head[:4] == SPREADSHEET_MAGIC[1] or _is_text_table(head, min_rows=1)
     return False
 
@@ -52,7 +52,7 @@ def is_parquet(path: Path) -> bool:
         with path.open("rb") as file:
             magic = file.read(len(PARQUET_MAGIC) + 1)
         # Require a binary byte after the magic, because a CSV file may start with a column named PAR1.
-        if magic.startswith(PARQUET_MAGIC) and CONTROL.match(magic[-1:].decode("latin-1")):
+        if magic.startswith(PARQUET_MAGIC) and CONTROL_CHARACTER.match(magic[-1:].decode("latin-1")):
             return True
         return path.suffix.lower() == ".parquet" and not _is_text_table(_head(path), min_rows=2)
     return False
@@ -98,7 +98,7 @@ def _is_text_table(head: bytes, min_rows: int) -> bool:
     text = head.decode("utf-16" if is_utf_16 else "utf-8-sig", "replace").replace("\r\n", "\n").replace("\r", "\n")
     if len(head) == HEAD_BYTES and "\n" in text:
         text = text.rpartition("\n")[0]
-    if CONTROL.search(text) or SETTING.search(text):
+    if CONTROL_CHARACTER.search(text) or TOML_LINE.search(text):
         return False
     if re.match(r'\s*(\{\s*"|\[\s*[\[{])', text):
         # Accept JSON only if the user named this file (min_rows is then 1). JSON found in a folder is usually metadata.

@@ -4,8 +4,8 @@ Values outside that range are compressed monotonically: a value t range widths b
 t / (1 + t / REACH) beyond it. A model can thus distinguish ages 60 and 70 even if the original table ended at 40, while
 an outlier of 1e9 does no more harm than one of 100.
 
-REACH is thus the furthest that a feature can lie outside [0, 1]. Rows are shaped like images, so that image models
-can train on them.
+The constant REACH is the furthest that a feature can lie outside [0, 1]. Rows are shaped like images, so that image
+models can train on them.
 
 Data and models from versions before 0.4.0 use uint8 features instead, which are clipped to the range. The ONNX export
 (models/onnx.py) and the web dashboard (draw.js) implement the same two encodings.
@@ -26,7 +26,8 @@ from gossip.util.table_scale import REACH, SCALED_VALUE_MAX
 SIDE_MAX = 1024  # maximum image width; a longer feature vector wraps into several image rows
 RANGE_PERCENTILES = (1, 99)  # the percentiles that are mapped to 0 and 1
 PIXELS_MIN = 64  # the smallest flattened image that is recognised is 8 x 8
-# Half-width of the range given to a constant column. The small offset distinguishes it from any measured range.
+# Half-width of the range given to a constant column. The tiny excess over 0.5 lets `constant_from_range` tell this
+# range from a measured one.
 CONSTANT_HALF_WIDTH = 0.5 + 2**-21
 
 Column = tuple[str, float, float]  # name, and the usual range: the numbers that become 0 and 1

@@ -111,8 +111,10 @@ class Schema(msgspec.Struct, frozen=True, kw_only=True):
         if self.photos:
             lines += ["", "[photos]", *_toml_lines(msgspec.to_builtins(self.photos))]
         if self.columns:
-            always = ("format", "encoding", "delimiter", "header") if self.dialect.format == "csv" else ("format",)
-            dialect = {key: getattr(self.dialect, key) for key in always} | msgspec.to_builtins(self.dialect)
+            explicit_keys = (
+                ("format", "encoding", "delimiter", "header") if self.dialect.format == "csv" else ("format",)
+            )
+            dialect = {key: getattr(self.dialect, key) for key in explicit_keys} | msgspec.to_builtins(self.dialect)
             lines += ["", "[dialect]", *_toml_lines(dialect)]
             lines += ["", "[columns]", _COLUMNS_HELP, *_toml_lines(msgspec.to_builtins(self.columns))]
         return "\n".join(lines) + "\n"
@@ -251,11 +253,13 @@ def _convert(keys: Any, section: type[_Section], where: str) -> _Section:
         try:
             values[key] = msgspec.convert(value, types[key])
         except msgspec.ValidationError as error:
-            raise ValueError(f"{dotted_key} = {value!r}: {_expected(key, types[key], error)}") from error
+            raise ValueError(
+                f"{dotted_key} = {value!r}: {_describe_accepted_values(key, types[key], error)}"
+            ) from error
     return section(**values)
 
 
-def _expected(key: str, annotation: Any, error: Exception) -> str:
+def _describe_accepted_values(key: str, annotation: Any, error: Exception) -> str:
     if key == "delimiter":
         return r'expected one character, such as ";" or "\t"'
     if key == "label":

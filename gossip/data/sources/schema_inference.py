@@ -35,7 +35,7 @@ CODES_MAX = 10  # without a header, a first column with this few distinct values
 ROW_NUMBER_TITLES = {"", "index", "indexlevel0", "unnamed0", "no", "nr", "row", "rownumber", "rownames"}
 NUMBER_WORDS = {"no", "nr", "num", "number", "nummer", "key"}  # last word of an ID title, as in customer_no
 # Words that end in "id" without naming an identifier.
-NOT_IDS = {"acid", "fluid", "grid", "humid", "hybrid", "lipid", "liquid", "paid", "solid", "void"}
+NON_ID_WORDS = {"acid", "fluid", "grid", "humid", "hybrid", "lipid", "liquid", "paid", "solid", "void"}
 # A column of mostly unique cells counts as free text if their average length is at least this.
 FREE_TEXT_CHARS = 20
 
@@ -51,11 +51,11 @@ def infer_schema(
         table: The table, with at least one row.
         name: Its name in messages.
         label: The value of --label, or "".
-        options: With `is_private`, the guesses are checked and announced.
+        options: With `is_private`, each guess is checked not to depend on one row, and is reported to `on_guess`.
         diagnostics: Receives the guesses that the user should know of.
 
     Returns:
-        The schema, and the table's columns under its names.
+        The schema, and the table's columns, keyed by the schema's column names.
 
     Raises:
         DataError: If the label is unclear, a named column is absent, or one private row decides a guess.
@@ -126,7 +126,7 @@ class _Guesser:
         cells = split_compounds(split_named_compounds(by_title, options.known_columns), unsplit)
         self.columns = {title: TableColumn(column_cells) for title, column_cells in cells.items()}
         self.fields = infer_fields(self.columns)
-        self._reasons: dict[str, str] = {}  # why a column is ignored
+        self._ignore_reasons: dict[str, str] = {}  # why a column is ignored
         for title, column in self.columns.items():
             field = self.fields[title]
             if isinstance(column.cells, np.ndarray):
@@ -135,7 +135,7 @@ class _Guesser:
             if self._is_split(title):
                 self._set_role(title, "split")
             elif reason := self._reason_to_ignore(title):
-                self._reasons[title] = reason
+                self._ignore_reasons[title] = reason
                 self._set_role(title, "ignore")
 
     def schema(self) -> Schema:
@@ -146,7 +146,7 @@ class _Guesser:
             self.fields[group] = Field(role="group")
         for title in [title for title, field in self.fields.items() if field.role == "split"][1:]:
             self._set_role(title, "ignore")
-        for title, reason in self._reasons.items():
+        for title, reason in self._ignore_reasons.items():
             self.columns[title].clear_cache()
             if self.fields[title].role == "ignore":
                 self._diagnostics.add_feature_warning(f"columns of {self._name} {reason}, left out", title)
@@ -190,7 +190,7 @@ class _Guesser:
         word = normalise_title(header)
         if word in ROW_NUMBER_TITLES or not NUMBER_WORDS.isdisjoint(title_words(header)[-1:]):
             return True
-        return word.endswith("id") and word not in NOT_IDS
+        return word.endswith("id") and word not in NON_ID_WORDS
 
     def _are_row_numbers(self, values: NDArray[np.float64]) -> bool:
         """Return whether the values look like row identifiers. Without a header, they must be consecutive."""
@@ -273,7 +273,7 @@ def _refuse_unstable_guesses(table: Table, name: str, label: str, options: ReadO
             label_title = guesser.schema().column_with("label")
             if not options.known_classes:
                 counts = Counter(unify_label_spellings(guesser.columns[label_title].text, name, DataDiagnostics()))
-                # Rarer classes are refused with a message of their own.
+                # Rare classes are skipped here, because spec/private_data.py refuses them with its own error message.
                 common = {text for text, count in counts.items() if count >= EVIDENCE_ROWS}
                 spellings = common if len(rows) == len(table.columns[0]) else counts
                 guesses |= {f"the spelling of the class {text}": True for text in spellings}

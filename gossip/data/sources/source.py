@@ -95,7 +95,7 @@ class DataDiagnostics:
         return FileSummary(self.file_count, read, self.classes_from, (*left_out,))
 
     def add_feature_warning(self, kind: str, *names: str) -> None:
-        """Record a warning that no longer applies if an existing model's features replace this table's features."""
+        """Record a warning about this table's features. It is withdrawn if a model's features are used instead."""
         self._feature_warning_kinds.add(kind)
         self.add(kind, *names)
 

@@ -22,7 +22,7 @@ HEADER_SEARCH_ROWS = 20  # rows searched for the header, which may follow a titl
 # sheet is rejected if it exceeds both limits. Real tables pass, because a filled cell takes several bytes on disk.
 CELLS_ALWAYS_READ = 2_000_000
 CELLS_PER_BYTE = 10
-NOT_READ = "sheets of {} that are not read"
+UNREAD_SHEETS_HEADING = "sheets of {} that are not read"
 
 
 def read_spreadsheet(
@@ -72,14 +72,16 @@ def read_spreadsheet(
     is_largest = len(rows_by_sheet[chosen_sheet]) == max(map(len, rows_by_sheet.values()))
     reason = "is the largest" if is_largest else f"has the column {column!r}"
     others = [sheet for sheet in rows_by_sheet if sheet != chosen_sheet]
-    diagnostics.add(f"{NOT_READ.format(name)}, because {chosen_sheet!r} {reason}", *others)
-    diagnostics.add(f"hidden {NOT_READ.format(name)}", *(sheet for sheet in hidden if sheet not in rows_by_sheet))
+    diagnostics.add(f"{UNREAD_SHEETS_HEADING.format(name)}, because {chosen_sheet!r} {reason}", *others)
+    diagnostics.add(
+        f"hidden {UNREAD_SHEETS_HEADING.format(name)}", *(sheet for sheet in hidden if sheet not in rows_by_sheet)
+    )
     return chosen_sheet, ([_text(cell) for cell in row] for row in rows_by_sheet[chosen_sheet])
 
 
 def sheet_choice_hint(name: str, diagnostics: DataDiagnostics) -> str:
     """Return a suffix for error messages that says which sheet was read, or "" if there was only one."""
-    warning = next((line for line in diagnostics.lines() if line.startswith(NOT_READ.format(name))), "")
+    warning = next((line for line in diagnostics.lines() if line.startswith(UNREAD_SHEETS_HEADING.format(name))), "")
     return warning and f"; {warning}; --label COLUMN chooses the sheet that has this column"
 
 

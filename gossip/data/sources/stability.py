@@ -34,7 +34,7 @@ class UnstableGuessError(DataError):
 
 
 def refuse_unstable(guess: Guess, count: int, describe: Callable[[int], str]) -> None:
-    """Search for a sample without which a guess changes.
+    """Search for a sample whose removal changes a guess.
 
     Args:
         guess: Makes the guesses.

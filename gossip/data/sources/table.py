@@ -69,11 +69,11 @@ def find_title(wanted: str, titles: Collection[str]) -> str | None:
     """Return the title that equals `wanted`, if necessary ignoring case, spaces and punctuation."""
     if wanted in titles:
         return wanted
-    return {_comparable(title): title for title in titles}.get(_comparable(wanted))
+    return {_comparison_key(title): title for title in titles}.get(_comparison_key(wanted))
 
 
 @lru_cache(maxsize=1 << 15)  # each title of a wide table is looked up many times
-def _comparable(title: str) -> str:
+def _comparison_key(title: str) -> str:
     return "".join(letter for letter in title.casefold() if letter.isalnum()) or title
 
 
@@ -109,11 +109,11 @@ def split_named_compounds(columns: Mapping[str, Cells], wanted: Collection[str])
 
 def split_compounds(columns: Mapping[str, Cells], keep: Collection[str]) -> dict[str, Cells]:
     """Split each column whose cells hold several numbers, such as [0.1, 0.2] or 120/80, except those in `keep`."""
-    lengths = {title: _guess_length(cells) for title, cells in columns.items()}
+    lengths = {title: _guess_numbers_per_cell(cells) for title, cells in columns.items()}
     return _split(columns, {title: n for title, n in lengths.items() if n and not find_title(title, keep)})
 
 
-def _guess_length(cells: Cells) -> int:
+def _guess_numbers_per_cell(cells: Cells) -> int:
     """Return how many numbers nearly every cell holds, or 0 for an ordinary column."""
     if isinstance(cells, np.ndarray):
         return 0
@@ -138,6 +138,7 @@ def split_cell(cell: str) -> list[str]:
 
 
 def _split(columns: Mapping[str, Cells], lengths: Mapping[str, int]) -> dict[str, Cells]:
+    """Replace each column named in `lengths` by that many numeric columns: "bp" becomes "bp 1" and "bp 2"."""
     result: dict[str, Cells] = {}
     for title, cells in columns.items():
         if title not in lengths or isinstance(cells, np.ndarray):

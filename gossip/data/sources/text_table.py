@@ -38,7 +38,7 @@ from gossip.data.zips import ARCHIVE_READ_ERRORS
 from gossip.errors import DataError, cause
 
 SUFFIXES = (".csv", ".tsv", ".txt", ".jsonl", ".ndjson", ".json", *SPREADSHEETS)
-MALFORMED = "malformed lines of {}, such as with an unclosed quote, left out"
+MALFORMED_LINES_HEADING = "malformed lines of {}, such as with an unclosed quote, left out"
 CELL_PADDING = " \t\u00a0\ufeff"  # characters stripped from both ends of a cell
 # A first row of 0, 1, 2 ... counts as a header only if it has at least this many columns.
 NUMBERED_COLUMNS_MIN = 8
@@ -95,7 +95,7 @@ def read_table(
         rows = rows[header_index + 1 :]
     width = len(titles)
     row_count = len(rows) + len(malformed)
-    diagnostics.add_row_warning(MALFORMED.format(name), malformed, row_count)
+    diagnostics.add_row_warning(MALFORMED_LINES_HEADING.format(name), malformed, row_count)
     too_long = [", ".join(row) for row in rows if _trimmed_length(row) > width]
     diagnostics.add_row_warning(f"rows of {name} with more than {width} cells, left out", too_long, row_count)
     body = (_with_width(row, width) for row in rows if _trimmed_length(row) <= width)
@@ -132,7 +132,7 @@ def guess_header(rows: Rows, dialect: Dialect = Dialect(), label: str = "") -> T
 
 
 def read_rows(data: bytes, name: str, diagnostics: DataDiagnostics, column: str = "") -> Rows:
-    """Return only the rows of `guess_rows`."""
+    """Read a file like `guess_rows`, but return the rows without the dialect."""
     return guess_rows(data, name, diagnostics, column)[0]
 
 
@@ -161,11 +161,11 @@ def guess_rows(
         sheet, records = read_spreadsheet(data, name, diagnostics, column)
         dialect = Dialect(format="spreadsheet", sheet=sheet)
     else:
-        dialect, records = _guess_text(data, name, malformed, is_private)
+        dialect, records = _guess_dialect_and_split(data, name, malformed, is_private)
     if dialect.encoding == MIXED_ENCODING:
         diagnostics.add("not saved as UTF-8, so accents were guessed: if they look wrong, save it as UTF-8", name)
     rows = _strip_rows(records, name)
-    diagnostics.add_row_warning(MALFORMED.format(name), malformed, len(rows) + len(malformed))
+    diagnostics.add_row_warning(MALFORMED_LINES_HEADING.format(name), malformed, len(rows) + len(malformed))
     if is_private and len(rows) > 2:
         longest, second = heapq.nlargest(2, range(len(rows)), key=lambda index: len(rows[index]))
         if longest and _trimmed_length(rows[longest]) > len(rows[second]):
@@ -183,7 +183,7 @@ def guess_rows(
     return [_with_width(row, width) for row in rows], dialect
 
 
-def _guess_text(
+def _guess_dialect_and_split(
     data: bytes, name: str, malformed: list[str], is_private: bool
 ) -> tuple[Dialect, Iterable[Sequence[str]]]:
     encoding = guess_encoding(data)

@@ -66,17 +66,17 @@ class Tree(ABC):
 
     @cached_property
     def pictures(self) -> list[str]:
-        return [name for name, reason in self._reasons.items() if not reason]
+        return [name for name, reason in self._skip_reasons.items() if not reason]
 
     @cached_property
-    def _reasons(self) -> dict[str, str]:
+    def _skip_reasons(self) -> dict[str, str]:
         return {name: skip_reason(name, self.read) for name in self.names}
 
     def survey(self) -> DataDiagnostics:
         """Return diagnostics that count all files and record why each non-picture is left out."""
         diagnostics = DataDiagnostics()
         diagnostics.extend(self.diagnostics)
-        for name, reason in sorted([*self._reasons.items(), *self.all_skipped()]):
+        for name, reason in sorted([*self._skip_reasons.items(), *self.all_skipped()]):
             diagnostics.file_count += 1
             if reason:
                 diagnostics.leave_out(reason, name)
@@ -285,7 +285,7 @@ class TarTree(Tree):
         offset = self._offsets[name]
         size = min(size or self.sizes[name], self.sizes[name])
         if size > FILE_BYTES_MAX:
-            raise _too_large(name)
+            raise _too_large_error(name)
         content = read_at(self._file.fileno(), size, offset)
         if len(content) < size:
             raise DataError(f"{name}: cut off, because the tar file is incomplete")
@@ -363,7 +363,7 @@ def _is_utf_8(name: bytes) -> bool:
 def _read_with_limit(file: IO[bytes], name: str) -> bytes:
     content = read_at_most(file, FILE_BYTES_MAX + 1)
     if len(content) > FILE_BYTES_MAX:
-        raise _too_large(name)
+        raise _too_large_error(name)
     return content
 
 
@@ -375,7 +375,7 @@ def read_at_most(file: IO[bytes], size: int) -> bytes:
     return b"".join(buffers)
 
 
-def _too_large(name: str) -> DataError:
+def _too_large_error(name: str) -> DataError:
     return DataError(f"{name}: more than {FILE_BYTES_MAX >> 20} MB; expected smaller files")
 
 

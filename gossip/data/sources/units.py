@@ -44,14 +44,14 @@ _QUANTITIES = (
 def conversion_factor(unit: str, target: str) -> float | None:
     """Return the factor that converts a value from `unit` to `target`, or None if no conversion is known."""
     for sizes in _QUANTITIES:
-        size = _size(unit, sizes)
-        target_size = _size(target, sizes)
+        size = _unit_size(unit, sizes)
+        target_size = _unit_size(target, sizes)
         if size and target_size:
             return size / target_size
     return 1.0 if _normalise_unit(unit) == _normalise_unit(target) else None
 
 
-def _size(unit: str, sizes: dict[str, float]) -> float | None:
+def _unit_size(unit: str, sizes: dict[str, float]) -> float | None:
     """Look a unit up, ignoring case and a plural only if the exact spelling is unknown: mW is not MW."""
     if unit in sizes:
         return sizes[unit]

@@ -40,7 +40,7 @@ class Notice:
 
     url: str
     pattern: str
-    header: tuple[str, str] = ("", "")
+    header: tuple[str, str] = ("", "")  # the name and value of an HTTP header that the request needs
     token_url: str = ""  # a PUT to this URL returns the token that the request to `url` needs
 
 
@@ -60,23 +60,23 @@ class Cloud:
     example_type: str
     show_account: str  # command that prints the active account or project as JSON
     switch_account_hint: str  # tells the user how to switch back to {account}
-    image: str
-    arm_image: str
+    image: str  # the default operating system image
+    arm_image: str  # the default image for machine types with an ARM processor
     arm_types: str  # pattern that matches the machine types with an ARM processor
     hours_max: float = 720.0  # the longest allowed rental
 
     # Commands that set up the firewall of a zone or region. Commands with {ports} are skipped if the nodes need no open
     # port.
     setup: tuple[str, ...]
-    create: str
+    create: str  # command that creates one machine
     spot: str  # appended to `create` for a spot machine
     schedule_shutdown: str = ""  # sets or changes the shutdown time of an existing machine, if `create` cannot set it
     # Deletes {name} if `create` or `schedule_shutdown` has failed; needed only with `schedule_shutdown`.
     delete_by_name: str = ""
-    list: str
+    list: str  # command that lists the deployment's machines as JSON
     partial_listing_warning: str = r"(?!)"  # pattern of the warning that the output of `list` is incomplete
     parse_machines: Callable[[Any], Iterable[RentedMachine]]  # parses the JSON output of the `list` command
-    delete: str
+    delete: str  # command that deletes the machines {ids}
     teardown: tuple[str, ...]  # commands that undo `setup` once no machine is left in a zone or region
     price: str = ""  # command that prints the hourly price; "" if the provider has no such command
     parse_price: Callable[[Any], float] = float  # extracts the hourly price from the JSON output of `price`
