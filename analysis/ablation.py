@@ -36,8 +36,9 @@ from gossip.util.overrides import parse_overrides, with_overrides
 from harness.cli import ArgumentParser, Option, process_pool, run_script
 
 NON_IID = "dirichlet(0.3)"
-DELETED = "no longer exists"
+DELETED_NOTE = "no longer exists"
 # The positional arguments are the data split, the attack (see `gossip simulate --bad`) and the number of attackers.
+# With `own=0.0`, each member has only private data and shares none of it.
 SCENARIOS = {
     "iid": Scenario("iid"),
     "non-iid": Scenario(NON_IID),
@@ -58,8 +59,8 @@ SCENARIOS = {
     "four-nodes": Scenario("classes(3)", nodes=4),
     "32-nodes": Scenario(NON_IID, nodes=32),
 }
-HEALTHY = ("iid", "non-iid")
-ATTACKED = ("labels", "pull", "dissensus")
+HEALTHY = ("iid", "non-iid")  # the scenarios without attackers in which every heuristic is tried
+ATTACKED = ("labels", "pull", "dissensus")  # the standard scenarios with attackers
 
 
 class Heuristic(NamedTuple):
@@ -74,7 +75,8 @@ def _trust(*scenarios: str, **off: Any) -> Heuristic:
     return Heuristic({f"policy.trust.{name}": value for name, value in off.items()}, scenarios)
 
 
-# None: the heuristic was deleted, and its name is still accepted. Heuristics that share a setting are switched off
+# Each name is a label for the settings beside it; `TrustConfig` in gossip/mixing/config.py explains those of `_trust`.
+# None marks a deleted heuristic whose name is still accepted. Heuristics that share a setting are switched off
 # together.
 HEURISTICS: dict[str, Heuristic | None] = {
     "defence": _trust(*ATTACKED, enabled=False),
@@ -145,7 +147,11 @@ def run_all(runs: Sequence[Run], cache_file: Path | None) -> dict[Run, dict[str,
 
 
 def summarise_pairs(pairs: Sequence[tuple[dict[str, float], dict[str, float]]]) -> dict[str, Any]:
-    """Summarise the effect of an override, from one pair of (default, overridden) metrics per seed."""
+    """Summarise the effect of an override, from one pair of (default, overridden) metrics per seed.
+
+    "shipped_accuracy" is the accuracy with the defaults, and "points" is the override's change to it in percentage
+    points. "is_same" is true if the override changed neither accuracy nor traffic.
+    """
     points = [100 * (overridden["accuracy_mean"] - default["accuracy_mean"]) for default, overridden in pairs]
     ratios = [overridden.get("mb", 0.0) / default["mb"] for default, overridden in pairs]
     return {
@@ -165,7 +171,7 @@ def format_comparison(row: Mapping[str, Any]) -> str:
 
 def main() -> None:
     switches = "\n".join(
-        f"  {name:18} {dict(heuristic.off) if heuristic else DELETED}" for name, heuristic in HEURISTICS.items()
+        f"  {name:18} {dict(heuristic.off) if heuristic else DELETED_NOTE}" for name, heuristic in HEURISTICS.items()
     )
     parser = ArgumentParser(
         f"{__doc__}\nheuristics, and what switches each off:\n{switches}\n\nscenarios: {', '.join(SCENARIOS)}",
@@ -195,7 +201,7 @@ def main() -> None:
     else:
         for name in options.heuristics:
             if name not in selected:
-                print(f"{name:18} {DELETED}", file=sys.stderr if options.json else sys.stdout)
+                print(f"{name:18} {DELETED_NOTE}", file=sys.stderr if options.json else sys.stdout)
 
     def pair(name: str, scenario: str, seed: int) -> list[Run]:
         return [

@@ -55,7 +55,7 @@ from harness.simulation import mean_bytes_sent, open_simulation
 RATES = {"mnist-mlp": 0.1, "mnist-lenet": 0.05, "cifar": 0.03}
 NO_ATTACK = "none"
 # This attack affects only members that join in mid-run, so it needs --churn.
-NEEDS_CHURN = "donor"
+DONOR_ATTACK = "donor"
 DEFENCE_METHODS = (
     (Replica, "_apply_defence"),
     (Trainer, "_update_common_gradient"),
@@ -80,7 +80,7 @@ class Scenario:
     step_s: float = STEP_S
     new_keys: int = 0  # how often each attacker rejoins under a new key
     tuning: Tuning = DEFAULT_TUNING
-    own: float | None = None  # the part of its own data that each member shares; None: all have one data set
+    own: float | None = None  # fraction of its private data that each member shares; None: all use one data set
     model: str = "mnist-mlp"  # a key of MODELS
 
 
@@ -135,7 +135,7 @@ def simulate_attack(scenario: Scenario, seed: int) -> dict[str, float]:
         cpu_s: The CPU time of the simulation.
         one_sided_share: The fraction of exchanges in which the defence reverted only one side's update.
         defence_cpu_share: The time spent in the defence, relative to all other time.
-        backdoor_share: For that attack only, the fraction of samples with the trigger that are misclassified.
+        backdoor_share: The fraction of samples with the trigger that are misclassified; only for "backdoor".
     """
     setting = Setting(
         method="gossip", split=scenario.split, nodes=scenario.nodes, steps=scenario.steps, model=scenario.model
@@ -210,9 +210,9 @@ def main() -> None:
         json=False,
     )
     options = parser.parse_args()
-    attacks = options.attacks or [name for name in (NO_ATTACK, *ATTACKS) if options.churn or name != NEEDS_CHURN]
-    if NEEDS_CHURN in attacks and not options.churn:
-        parser.error(f"{NEEDS_CHURN} affects only members that join in mid-run: add --churn 0.3 --step-s 0.5")
+    attacks = options.attacks or [name for name in (NO_ATTACK, *ATTACKS) if options.churn or name != DONOR_ATTACK]
+    if DONOR_ATTACK in attacks and not options.churn:
+        parser.error(f"{DONOR_ATTACK} affects only members that join in mid-run: add --churn 0.3 --step-s 0.5")
     try:
         overrides = {"policy.trust.enabled": not options.undefended} | parse_overrides(options.set)
         tuning = with_overrides(DEFAULT_TUNING, overrides)

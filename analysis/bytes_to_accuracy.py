@@ -54,9 +54,9 @@ MODELS = {  # recipe, preset, standard deviation
     "mnist-lenet": ("mnist", "lenet", STD),
     "cifar": ("cifar10-jpg", "cifar", (1.0, 1.0, 1.0)),  # with inputs of variance 1 RATES would be too high
 }
-GOSSIP = ("gossip", "gossip-H2-f0.22", "gossip-H16-f0.5", "gossip-H32-f0.5", "gossip-H64-f0.5")
+GOSSIP_METHODS = ("gossip", "gossip-H2-f0.22", "gossip-H16-f0.5", "gossip-H32-f0.5", "gossip-H64-f0.5")
 METHODS = (
-    *GOSSIP,
+    *GOSSIP_METHODS,
     "none",
     "allreduce",
     *(f"fp32-pairs-H{every_steps}{momentum}" for every_steps in (1, 8, 32, 128) for momentum in ("", "-m")),
@@ -67,7 +67,7 @@ METHODS = (
     "choco-topk-H8",
     "noloco-H8",
 )
-QUICK = ("gossip", "none", "allreduce", "fp32-pairs-H8")
+QUICK_METHODS = ("gossip", "none", "allreduce", "fp32-pairs-H8")
 FIXED_GOSSIP_PATTERN = re.compile(r"gossip-H([1-9]\d*)-f([01](?:\.\d+)?)")
 
 
@@ -80,9 +80,9 @@ class Setting:
     nodes: int
     steps: int
     delay_steps: float = 1.0
-    loss: float = 0.0
+    loss: float = 0.0  # fraction of the exchange messages that are lost
     replaced: float = 0.0  # share of the nodes that are killed and replaced during the run
-    speed_spread: float = 4.0
+    speed_spread: float = 4.0  # step time of the slowest node, divided by that of the fastest
     model: str = "mnist-mlp"  # a key of MODELS
     optimizer: str = "sgd"
 
@@ -256,7 +256,7 @@ def main() -> None:
         parser.set_defaults(splits=["iid"], seeds=[1], steps=100)
     options = parser.parse_args()
     lacks_momentum = options.optimizer != "sgd"
-    default_methods = QUICK if options.quick else METHODS
+    default_methods = QUICK_METHODS if options.quick else METHODS
     methods = options.methods or [name for name in default_methods if not (lacks_momentum and name.endswith("-m"))]
     for name in methods:  # validate all names before the long runs start
         if name != "gossip" and not FIXED_GOSSIP_PATTERN.fullmatch(name):

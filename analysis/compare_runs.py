@@ -66,15 +66,15 @@ def final_metrics(run: Run) -> dict[str, Any]:
     """Return the run's final metrics. Shares are from 0 to 1, or None if no exchange was tried or no node finished."""
     nodes = run.result["nodes"]
     outcomes = [event for event in run.outcomes if event["exchanges"]]
-    done, failed = (sum(node[key] for node in nodes) for key in ("exchanges", "exchanges_failed"))
+    completed_count, failed = (sum(node[key] for node in nodes) for key in ("exchanges", "exchanges_failed"))
     blocks = [event["blocks_failed_share"] for event in outcomes]
     return {
         "accuracy_min": run.result["accuracy_min"],
         "accuracy_of_mean_model": run.result["accuracy_of_mean_model"],
         "seconds": run.result["seconds"],
         "bytes_sent": sum(node["bytes_sent"] for node in nodes),
-        "exchanges": done,
-        "exchanges_failed_share": failed / (done + failed) if done + failed else None,
+        "exchanges": completed_count,
+        "exchanges_failed_share": failed / (completed_count + failed) if completed_count + failed else None,
         "blocks_failed_share": sum(blocks) / len(blocks) if blocks else None,
     }
 

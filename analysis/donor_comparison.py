@@ -108,7 +108,11 @@ def rejection_ratio(comparison: DonorsCompared) -> float:
 
 
 def measure_joins(swarm: Swarm, joins: int) -> Iterator[Row]:
-    """Yield each newcomer's rejections of honest donors, and then the verdicts for each kind of lie."""
+    """Yield each newcomer's rejections of honest donors, and then the verdicts for each kind of lie.
+
+    A verdict says which donors were rejected: only the liar ("caught"), "both", only the honest donor ("other"), or
+    neither ("passed").
+    """
     honest_joins = []
     verdicts = defaultdict(Counter)
     for number in range(joins):

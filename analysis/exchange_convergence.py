@@ -6,9 +6,11 @@ In an exchange, two nodes average part of their models: one sends an offer, and 
 Four nodes train an MLP on three of MNIST's ten classes each, so alone none of them passes 32 %. The nodes step one
 after another in one process. Low-rank projections and the checks for harmful updates are disabled. The main result is
 the final accuracy of the worst node. "distance" is the largest distance of a node's model from the mean model, relative
-to that model's norm, before and after the final averaging. "failed", "refused" and "momentum_mixed" are the fractions
-of the offered blocks that could not be averaged for any reason, that were too far from the peer's values to be decoded,
-and whose momentum was averaged too. They leave out the first quarter of the run.
+to that model's norm, before and after the final averaging.
+
+Three results are fractions of the blocks that were offered after the first quarter of the run. "failed" blocks could
+not be averaged, for any reason. "refused" blocks were too far from the peer's values to be decoded. In "momentum_mixed"
+blocks, the momentum was averaged too.
 """
 
 import itertools
@@ -37,10 +39,10 @@ class DelayedExchanges:
     def __init__(self, replicas: list[Replica], delay: int, lost: float, seed: int) -> None:
         self._replicas = replicas
         self._delay = delay
-        self._lost = lost
+        self._lost_fraction = lost
         self._rng = random.Random(seed)
         self._ids = itertools.count()
-        self._due: dict[int, list[Callable[[], object]]] = defaultdict(list)
+        self._callbacks_by_step: dict[int, list[Callable[[], object]]] = defaultdict(list)
         self.statistics: list[MixStatistics] = []
 
     def offer(self, offerer: Replica, share: float, step: int, skip_in_flight: bool) -> None:
@@ -57,14 +59,16 @@ class DelayedExchanges:
                 offerer.apply, exchange_id, offerer.decode_answer(exchange_id, responder.encode_answer(answer).body)
             )
             forget = partial(offerer.forget, exchange_id)
-            self._due[step + 2 * self._delay].append(forget if self._rng.random() < self._lost else apply)
+            self._callbacks_by_step[step + 2 * self._delay].append(
+                forget if self._rng.random() < self._lost_fraction else apply
+            )
 
         if offer is not None:
-            self._due[step + self._delay].append(arrive)
+            self._callbacks_by_step[step + self._delay].append(arrive)
 
     def deliver(self, step: int) -> None:
-        while self._due and min(self._due) <= step:
-            for callback in self._due.pop(min(self._due)):
+        while self._callbacks_by_step and min(self._callbacks_by_step) <= step:
+            for callback in self._callbacks_by_step.pop(min(self._callbacks_by_step)):
                 callback()
 
 

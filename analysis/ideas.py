@@ -50,11 +50,11 @@ class Node:
     def __init__(self, trainer: Trainer, number: int) -> None:
         self.trainer = trainer
         self.key = bytes([number])
-        self.plain = plain_replica(trainer, number)
+        self.plain = plain_replica(trainer, number)  # a replica without the checks for harmful updates
         vectors = trainer.x, self.plain.store.ref, trainer.optimizer.momentum
         self.x, self.ref, self.momentum = (vector.reshape(-1, BLOCK) for vector in vectors)
 
-    def most_moved(self, share: float) -> NDArray[np.int64]:
+    def most_changed_blocks(self, share: float) -> NDArray[np.int64]:
         """Return the blocks that moved most since they were last averaged."""
         return np.argsort(((self.x - self.ref) ** 2).sum(1))[-math.ceil(share * len(self.x)) :]
 
@@ -82,7 +82,7 @@ def move(
 
 def exact_exchange(offerer: Node, responder: Node, share: float, with_momentum: bool = False) -> float:
     """Average the blocks that moved most, without quantisation."""
-    blocks = offerer.most_moved(share)
+    blocks = offerer.most_changed_blocks(share)
     move(offerer, responder, blocks, (offerer.x[blocks] - responder.x[blocks]) / 2)
     if with_momentum:
         offerer.momentum[blocks] = responder.momentum[blocks] = (
@@ -113,7 +113,7 @@ def error_corrected_exchange(
     `width` is the range that a block's code covers, in standard deviations of the difference between the two models.
     Both nodes are assumed to know that deviation.
     """
-    blocks = offerer.most_moved(share)
+    blocks = offerer.most_changed_blocks(share)
     difference = offerer.x[blocks] - responder.x[blocks]
     code_range = width * np.sqrt((difference**2).mean(1, keepdims=True)) + 1e-12
     is_decodable = (np.abs(difference) > code_range).sum(1, keepdims=True) <= errors

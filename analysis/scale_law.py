@@ -146,6 +146,7 @@ def join_storm() -> tuple[float, float]:
 def main() -> None:
     options = ArgumentParser(__doc__, nodes=[10, 100, 1_000], json=False).parse_args()
     rows = [{"nodes": nodes} | figures(1, nodes) for nodes in options.nodes]
+    # In the JSON output, "laws" holds one row of metrics for each number of nodes.
     storm_metrics = dict(zip(("storm_half_s", "storm_all_s"), join_storm(), strict=True))
     print(
         json.dumps({"laws": rows} | storm_metrics)

@@ -18,8 +18,14 @@ from harness.grid import Row, grid
 from harness.simulation import simulate
 
 LAN = PRESETS["lan"]
-DEFAULT_PLAN = {"nodes": 8, "step_s": 0.02, "conditions": LAN, "together": False, "evaluates_nodes": False}
-CASES = {  # each case's overrides of the default plan
+DEFAULT_SIMULATION_OPTIONS = {
+    "nodes": 8,
+    "step_s": 0.02,
+    "conditions": LAN,
+    "together": False,
+    "evaluates_nodes": False,
+}
+CASES = {  # each case's overrides of DEFAULT_SIMULATION_OPTIONS
     # Start the nodes together, or the run would end before all of them have joined.
     "fast-steps": {"step_s": 0.001, "together": True},
     "non-iid": {},
@@ -32,11 +38,11 @@ CASES = {  # each case's overrides of the default plan
 
 def measure(args: Namespace, case: str, scaling: str, seed: int) -> Row:
     """Return the accuracy of the honest nodes' mean model, the seconds, and the MB that a node sends."""
-    plan = DEFAULT_PLAN | CASES[case]
-    changes = {"data.partition": "dirichlet(0.3)" if case == "non-iid" else "iid", "data.shards": plan["nodes"]}
+    options = DEFAULT_SIMULATION_OPTIONS | CASES[case]
+    changes = {"data.partition": "dirichlet(0.3)" if case == "non-iid" else "iid", "data.shards": options["nodes"]}
     changes |= {"seed": seed, "train.samples": args.samples, "train.scaling": scaling}
-    result = simulate(gossip.experiment(args.spec, changes), seed=seed, **plan)
-    mb = sum(node.get("bytes_sent", 0) for node in result["nodes"]) / plan["nodes"] / 1e6
+    result = simulate(gossip.experiment(args.spec, changes), seed=seed, **options)
+    mb = sum(node.get("bytes_sent", 0) for node in result["nodes"]) / options["nodes"] / 1e6
     return {"accuracy": result["accuracy_of_mean_model"], "seconds": result["seconds"], "mb": mb}
 
 

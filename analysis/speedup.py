@@ -44,7 +44,7 @@ from harness.tasks.time_to_accuracy import GOSSIP, RunSearch, Swarm, check_metho
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-DIGITS = {
+DIGITS = {  # the default experiment, on synthetic digits
     "name": "digits",
     "model": {"preset": "mlp"},
     "train": {"samples": 12_000, "batch": 8, "learning_rate": 0.01, "scaling": "members"},  # one pass
@@ -111,7 +111,10 @@ def _fit_slope(points: Sequence[tuple[float, float]]) -> float | None:
 
 @dataclass(frozen=True, slots=True)
 class Scaling:
-    """The measured points for each number of nodes, and the serial fractions fitted to them."""
+    """The measured points for each number of nodes, and the serial fractions fitted to them.
+
+    `serial_same` is fitted to `same_data` by Amdahl's law, and `serial_more` to `more_data` by Gustafson's law.
+    """
 
     same_data: list[Point]
     more_data: list[Point]

@@ -51,8 +51,8 @@ class VolunteerSwarm:
         self._args = args
         self._always_online = always_online
         self._rng = random.Random(args.seed)
-        share = args.online / (args.online + args.away)
-        mean_online = 1 + round(share * args.volunteers)
+        online_fraction = args.online / (args.online + args.away)
+        mean_online = 1 + round(online_fraction * args.volunteers)
         machines = mean_online if always_online else 1 + args.volunteers
         data = {"data.recipe": args.recipe, "data.partition": "dirichlet(0.3)", "data.shards": machines}
         samples = round(mean_online * args.hours * args.steps * BATCH)
@@ -66,7 +66,7 @@ class VolunteerSwarm:
         self._trainers: dict[str, Trainer] = {}
         self._join(OWNER)
         for number in range(1, machines):
-            is_online = always_online or self._rng.random() < share
+            is_online = always_online or self._rng.random() < online_fraction
             self._swarm.world.after(self._random_duration_s(0.1 if is_online else args.away), self._join, str(number))
 
     def run(self) -> Iterator[Row]:
@@ -107,8 +107,8 @@ class VolunteerSwarm:
                 swarm.network.block_address(swarm.key_of(name), swarm.address_of(name))
             step_s = self._args.hour_s / self._args.steps * HOME.slowness(self._rng)
             offer, answer = (round(size * self._workload.parameters) for size in (OFFER_BYTES, ANSWER_BYTES))
-            pace = Timing(step_s, offer_bytes=offer, answer_bytes=answer)
-            swarm.add(name, () if name == OWNER else (OWNER,), pace, self._workers)
+            timing = Timing(step_s, offer_bytes=offer, answer_bytes=answer)
+            swarm.add(name, () if name == OWNER else (OWNER,), timing, self._workers)
         if name != OWNER and not self._always_online:
             swarm.world.after(self._random_duration_s(self._args.online), self._leave, name)
 

@@ -22,7 +22,7 @@ from harness.live.lab import LIVE_FOLDER, LOCALHOST, MNIST_SPEC, TIMEOUT_S, Lab,
 
 # Attacks that this script cannot run. "flood" and "projections" exist only in the simulator, and "donor" affects only
 # members that join in mid-run.
-NOT_LIVE = ("flood", "projections", "donor")
+UNSUPPORTED_ATTACKS = ("flood", "projections", "donor")
 HONEST_NODES = 4
 SIMULATION_OPTIONS = {"step_s": 0.002, "preset": gossip.Conditions(delay_s=0.001, jitter_s=0.0005), "together": True}
 
@@ -49,7 +49,7 @@ def measure(attack: str, samples: int) -> dict[str, Any]:
 
 
 def main() -> None:
-    live_attacks = ["none", *(name for name in ATTACKS if name not in NOT_LIVE)]
+    live_attacks = ["none", *(name for name in ATTACKS if name not in UNSUPPORTED_ATTACKS)]
     attacks = Option(["none", "random", "flip", "labels"], choices=live_attacks)
     args = ArgumentParser(
         __doc__, attacks=attacks, samples=Option(320_000, "training samples of all members"), json=False

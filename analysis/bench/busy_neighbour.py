@@ -1,4 +1,4 @@
-"""Measures how much a busy communication thread slows the training thread, and how long it waits for the GIL.
+"""Measures how much a busy communication thread slows training, and how long that thread waits for the GIL.
 
 In an exchange, two nodes average part of their models: one sends an offer, and the other returns an answer.
 
@@ -9,7 +9,7 @@ Both threads need the GIL, which a training step releases while its kernels run.
 "cost" is the CPU time of a step with the busy thread, divided by the time without it. The two conditions alternate, and
 the median of the paired ratios is reported, with the quartiles in "spread". "gap_ms" is the time between the ends of
 two consecutive turns during training. "alone_gap_ms" is the same without training, so it shows the delays that other
-programs cause.
+programs cause. "step_cpu_ms_beside" is the CPU time of a step while the busy thread runs.
 """
 
 import time

@@ -54,7 +54,7 @@ class Offer:
         self.blocks = blocks
         self.size = blocks.size * BLOCK
         self.symbols = scratch[: self.size]
-        self.moved = scratch[: self.size].view(np.int8)
+        self.moved = scratch[: self.size].view(np.int8)  # the answer's update, as the offerer unpacks it
         self.codes, self.answer_codes = np.empty((2, blocks.size), np.uint8)
         self.checks = np.empty(blocks.size, np.uint16)
         self.failed = np.empty(blocks.size, np.bool_)
@@ -69,7 +69,7 @@ def time_stages(parameters: int) -> Iterator[dict[str, float]]:
     offerer, responder = (replica.store for replica in random_replicas(parameters))
     all_blocks = np.arange(offerer.blocks, dtype=np.int32)
     blocks_max = offer_blocks_max(BITS, False)
-    median = float(RANGE_RMS * (offerer.x - responder.x).std())
+    median = float(RANGE_RMS * (offerer.x - responder.x).std())  # the median quantisation range of the blocks
     x, x_ref, y, y_ref = np.empty((4, offerer.x.size), np.float32)
     x_ranges, y_ranges, drift = np.empty((3, all_blocks.size), np.float32)
     scratch = np.empty(blocks_max * BLOCK, np.uint8)
@@ -140,7 +140,11 @@ def exchange_costs(offerer: Replica, responder: Replica, fraction: float, compac
 
 
 def whole_exchange(fraction: float, compact: bool = False) -> Row:
-    """Measure each side's CPU time for a complete exchange, including serialisation and Python overhead."""
+    """Measure each side's CPU time for a complete exchange, including serialisation and Python overhead.
+
+    "asking_ms" is the offerer's time, and "answering_ms" the responder's. `compact` selects the compact offer encoding
+    for slow links.
+    """
     offerer, responder = random_replicas(EXCHANGE_PARAMETERS)
     costs = []
     drift = 1e-3 * np.random.default_rng(2).standard_normal((2, offerer.store.x.size), np.float32)

@@ -12,9 +12,8 @@ A chunk is one file of a prepared data set.
                  chunk has reached some node.
     memory       Steps per second of an MLP whose memory limit is a quarter of the data's size, relative to the speed
                  with all the data in memory.
-    --kills N    `gossip data prepare`, and then a download, are started again and again, and ended by SIGKILL at a
-                 random moment, N times. No file may differ from an undisturbed run's, and at most one chunk may be sent
-                 again.
+    --kills N    `gossip data prepare` is killed by SIGKILL at a random moment and restarted, N times, and so is a
+                 download. No file may differ from an undisturbed run's, and at most one chunk may be sent again.
 
 arrival, swarm and memory need root: they use network namespaces and control groups.
 """
@@ -47,7 +46,7 @@ def decode_and_resize(content: bytes) -> np.ndarray:
 
 
 def measure_prepare(source: Path) -> Row:
-    """Compare the time of preparing a data set with the time that Pillow alone needs for its images."""
+    """Compare the time of preparing a data set with the time that Pillow alone needs for its images ("bare_s")."""
     tree = open_tree(source)
     options = ImageOptions(size=(IMAGE_SIZE, IMAGE_SIZE))
     rounds = []

@@ -29,7 +29,12 @@ from harness.live.lab import counter_rate, thread_cpu_s
 
 # This fraction of the run is skipped, so that each node's exchange rate has stabilised.
 WARMUP_PROGRESS = 0.25
-DENSE = {"train.batch": 512, "exchange.every_steps": 2, "exchange.blocks": 0.5, "exchange.momentum": "on"}
+DENSE_EXCHANGE_SETTINGS = {
+    "train.batch": 512,
+    "exchange.every_steps": 2,
+    "exchange.blocks": 0.5,
+    "exchange.momentum": "on",
+}
 THREAD_GROUPS = ("loop", "sockets", "workers")
 
 
@@ -70,7 +75,9 @@ def main() -> None:
     args = ArgumentParser(
         __doc__, spec=Argument(type=Path), nodes=2, data_dir="", dense=False, samples=samples, json=False
     ).parse_args()
-    changes = (DENSE if args.dense else {}) | ({"train.samples": args.samples} if args.samples else {})
+    changes = (DENSE_EXCHANGE_SETTINGS if args.dense else {}) | (
+        {"train.samples": args.samples} if args.samples else {}
+    )
     statuses: dict[str, list[Event]] = defaultdict(list)
 
     def poll(update: gossip.Progress) -> None:

@@ -142,7 +142,10 @@ class Member:
 
 
 def figures(**fields: Any) -> dict[str, float]:
-    """Measure one run for analysis/run.py, with accuracies in percent. `fields` are passed to `Run`."""
+    """Measure one run for analysis/run.py, with accuracies in percent. `fields` are passed to `Run`.
+
+    "last_accuracy" is the last member's accuracy, and "warned" counts the members that reported a training problem.
+    """
     torch.set_num_threads(1)
     run = Run(**fields)
     nodes = run.members - 1 if run.fault == "absent" else run.members

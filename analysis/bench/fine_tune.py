@@ -4,10 +4,11 @@ A swarm is the group of nodes (its members) that train one model together.
 
     python analysis/bench/fine_tune.py [--lora] [--members 2] [--steps 40] [--lead 10] [--model 350m] [--bits 0.025]
 
-Each member is a process with one thread in a network namespace, so this needs root. As a baseline, it times the plain
-training loop before it joins and after it has left, at a learning rate of 0. With --lead, the first member makes that
-many steps before the others join, and waits for them. `python analysis/run.py large-models` compares the loss with
-other methods. The models 350m (GPT-2's shape) and 1b (bfloat16, whose steps only add noise) have random weights.
+Each member is a process with one thread in a network namespace, so this needs root. As a baseline, each member times
+the plain training loop before it joins and after it has left, at a learning rate of 0. With --lead, the first member
+makes that many steps before the others join, and waits for them. `python analysis/run.py large-models` compares the
+loss with other methods. The models 350m (GPT-2's shape) and 1b (bfloat16, whose steps only add noise) have random
+weights.
 
 CPU times are per step. cpu_s covers all of a member's threads while it is in the swarm, and loop_cpu_s only the
 training loop's own work. Unlike cpu_s / plain_cpu_s, cpu_s / loop_cpu_s is not affected by drift in the machine's
@@ -145,7 +146,8 @@ def figures(method: str, megabytes: float = 0.0, **fields: Any) -> dict[str, flo
     """Measure one run for analysis/run.py. For a swarm, each metric is that of the worst member.
 
     Args:
-        method: "gossip", "untrained", "alone" (the first member only), "pooled", "local" or "diloco".
+        method: "gossip", "untrained", "alone" (the first member only), "pooled" (one machine with all members' data),
+            "local" (local SGD) or "diloco".
         megabytes: Each member's traffic budget with "local" and "diloco".
         **fields: Passed to `Task`.
     """

@@ -9,6 +9,9 @@ otherwise be mistaken for an effect of its messages. On a shared machine, a core
 the steps per second, but not the fraction of the core. Everything runs on loopback, between processes that this script
 starts. Needs Linux and two cores.
 
+The kinds of flood are undecodable frames (junk), undecodable model data (payloads), messages of 10,000 parts (parts),
+and repeated connections, either with one key (links) or with a new key each (keys).
+
     python analysis/bench/flood.py [--json] [--kinds junk payloads parts links keys] [--seconds 20] [--rounds 3]
 """
 
@@ -60,17 +63,17 @@ def measure_floods(lab: Lab, kinds: list[str], seconds: float) -> Iterator[dict[
     node, _ = lab.swarm(MNIST_SPEC | {"train.samples": 10**10}, [node_core, Loopback((*other_core.prefix, *PACED))])
     node.wait_for("status", TIMEOUT_S, lambda status: status["exchanges"] > 0)
     lab.start("busy", host=other_core, via=("nice", "-n", "19"), program=BUSY_LOOP)
-    after = measure_speed(node)
+    speed_after = measure_speed(node)
     for number, kind in enumerate(kinds, 2):
         flooder = lab.start(kind, node.ticket(), kind, seconds, f"127.0.0.{number}", host=other_core, program=FLOODER)
-        before = after
+        speed_before = speed_after
         flooded = measure_speed(node, flooder.process.wait)
         link_events, cut_off_events = (
             events_since(node, name, flooder.began_at) for name in ("link_up", "peer_cut_off")
         )
         assert link_events, flooder.diagnostics()
-        after = measure_speed(node)
-        steps, core = np.round(2 * flooded / (before + after), 3)
+        speed_after = measure_speed(node)
+        steps, core = np.round(2 * flooded / (speed_before + speed_after), 3)
         cut_off_s = round(cut_off_events[0]["t"] - link_events[0]["t"], 1) if cut_off_events else None
         row = {"steps_share": steps, "core_share": core, "cut_after_s": cut_off_s}
         log_progress(f"{kind}: {format_row(row)}")

@@ -90,7 +90,7 @@ def block_gradients(trainer: Trainer) -> None:
     trainer.optimizer.step = lambda x, *_: None
 
 
-FAULTS = {
+FAULTY_CASES = {
     "learning rate 30 times too high": Case(trainer_factory(learning_rate=1.5)),
     "learning rate multiplied by 30 during the run": Case(
         trainer_factory(), lambda trainer: setattr(trainer, "learning_rate", 1.5)
@@ -111,7 +111,7 @@ FAULTS = {
     "a weight becomes NaN": Case(trainer_factory(), lambda trainer: trainer.x.put(3, np.nan)),
 }
 START_OF_LONG_RUN = {"steps": 5_000, "evaluate_every": 5_000, "run_steps": TWO_HOURS_OF_STEPS}
-HEALTHY = {
+HEALTHY_CASES = {
     **{name: Case(trainer_factory(name, learning_rate=RATES.get(name, 0.05))) for name in PRESETS},
     **{
         f"mlp {optimizer} {rate} batch {batch}": Case(
@@ -188,10 +188,11 @@ def health_check_cost(steps: int = 20_000) -> float:
 
 
 def run_all_cases(args: Namespace) -> Iterator[Row]:
-    for name, case in (FAULTS | HEALTHY).items():
+    """Yield a row per case. "is_sick" says whether it has a fault, and "is_right" whether the findings match that."""
+    for name, case in (FAULTY_CASES | HEALTHY_CASES).items():
         if args.only in name:
             row = run_case(case, case.steps or args.steps // (10 if "resnet" in name else 1))
-            is_faulty = name in FAULTS
+            is_faulty = name in FAULTY_CASES
             yield {"run": name, "is_sick": is_faulty, **row, "is_right": bool(row["findings"]) == is_faulty}
     for name, scenario in (health_scenarios.FAULTY_SCENARIOS | health_scenarios.HEALTHY_SCENARIOS).items():
         if args.only in name and not (args.set and scenario in health_scenarios.IN_OTHER_PROCESSES):

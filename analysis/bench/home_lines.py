@@ -81,7 +81,10 @@ def simulate_typing(terminal: Path, rng: random.Random, starts_typing: bool) -> 
 
 
 def run_swarm(folder: Path | None, seed: int, at_home: bool) -> float:
-    """Run the volunteers, print a line for each, and return the mean accuracy of those that were online at the end."""
+    """Run the volunteers, print a line for each, and return the mean accuracy of those that were online at the end.
+
+    `at_home` selects the conditions of the run "home", as opposed to "calm".
+    """
     with machines(MEMBERS + 2) as (router, owner, *hosts), Lab(folder) as lab:
         if at_home:
             delay(router, [owner, *hosts], ROUND_TRIP_S)
@@ -94,16 +97,16 @@ def run_swarm(folder: Path | None, seed: int, at_home: bool) -> float:
         caps = [CAPS.get(number, DEFAULT_CAP) if at_home else DEFAULT_CAP for number in range(MEMBERS)]
         members = [lab.call(f"m{n}", volunteer, f"m{n}", address, caps[n], host=hosts[n]) for n in range(MEMBERS)]
 
-        def have_reported(event: str) -> Iterator[bool]:
+        def reported_by_each_member(event: str) -> Iterator[bool]:
             return (any(report["event"] == event for report in printed_json(member)) for member in members)
 
         def is_over() -> bool:
             time.sleep(0.5)  # reading all reports takes CPU time from the members
             for user in users:
                 next(user)
-            return any(have_reported("over"))
+            return any(reported_by_each_member("over"))
 
-        wait_until(lambda: all(have_reported("paused")), TIMEOUT_S, "all join")
+        wait_until(lambda: all(reported_by_each_member("paused")), TIMEOUT_S, "all join")
         lab.run("resume", "--run", "n0", host=owner)
         lab.run("stop", "n0", host=owner)
         start_time = time.monotonic()

@@ -30,9 +30,11 @@ from harness.live.homelab import Host, internet
 from harness.live.lab import GLYPHS_SPEC, TIMEOUT_S, Lab, counter_rate, events_since
 from harness.live.processes import GossipProcess, wait_until
 
-# The kinds of router, as defined in harness/live/homelab.py. "ipv6" is "masquerade" on an IPv6-only network.
+# The kinds of router, as defined in harness/live/homelab.py. "masquerade" is ordinary Linux NAT. The others add port
+# mapping ("upnp"), answer unsolicited SYNs with RST ("rst"), sit behind a second NAT ("double"), or choose random ports
+# ("random"). "ipv6" is "masquerade" on an IPv6-only network.
 CASES = ("upnp", "masquerade", "rst", "double", "random", "ipv6")
-SIX_HOMES = ("masquerade", "rst", "double") * 2
+SIX_ROUTER_KINDS = ("masquerade", "rst", "double") * 2
 SPEC = GLYPHS_SPEC | {"data.shards": 7, "train.samples": 10**9, "train.steps_per_s": 20}
 
 
@@ -85,9 +87,12 @@ def measure_case(case: str, tries: int) -> dict[str, Any]:
 
 
 def measure_traffic_shares(seconds: float) -> dict[str, Any]:
-    """Return each of seven nodes' share of the traffic, during `seconds` after all have made their first exchange."""
+    """Return each of seven nodes' share of the traffic, during `seconds` after all have made their first exchange.
+
+    "shares_reachable_first" lists all shares, beginning with that of the reachable node.
+    """
     with internet() as net, Lab() as lab:
-        nodes = start_swarm(lab, [net.public_host(), *(net.home(kind).machines[0] for kind in SIX_HOMES)])
+        nodes = start_swarm(lab, [net.public_host(), *(net.home(kind).machines[0] for kind in SIX_ROUTER_KINDS)])
         start_time = max(map(first_exchange_at, nodes))
         time.sleep(seconds)
         statuses = [events_since(node, "status", start_time) for node in nodes]
@@ -116,6 +121,7 @@ def main() -> None:
         parser.error(f"--seconds {args.seconds:g}: expected at least 10, so that each node reports several times")
     rows = [measure_case(case, args.tries) for case in args.cases]
     traffic_shares = measure_traffic_shares(args.seconds)
+    # "seven" holds the traffic shares of the seven-node swarm.
     print_result({"rows": rows, "seven": traffic_shares}, args.json, [*rows, traffic_shares])
 
 

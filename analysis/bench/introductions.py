@@ -31,6 +31,7 @@ PRIVATE_ADDRESS = "192.168.1.10:7700"  # the LAN address of every node behind NA
 
 
 def measure(args: Namespace, case: str, killed: bool, seed: int, reachable: str) -> Row:
+    """Simulate one run, in which "one" node or "all" nodes are `reachable`. If `killed`, the first node crashes."""
     sizes = {"seven": (7, 0.05, 300_000, "classes(3)"), "large": (args.nodes, 0.5, 4_000 * args.nodes, "iid")}
     nodes, step_s, samples, partition = sizes[case]
     data = {"data.recipe": args.data, "data.partition": partition, "data.shards": nodes}

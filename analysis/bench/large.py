@@ -121,14 +121,15 @@ class BurstEngine(Engine):
         elif isinstance(event, ev.Mixed) and self._open_exchanges.pop(event.exchange_id, 0):
             self._blocks_left = max(0, self._blocks_left - event.blocks)
             if not self._blocks_left:
+                # The event "asked" reports that the requested burst is complete.
                 self._observe("asked", {"seconds": self._now - self._burst_started_at, "bytes": self._burst_bytes})
 
     def _begin_exchanges(self) -> None:
         exchanges = self.node.exchanges
         self._open_exchanges = {
-            number: size
-            for number, size in self._open_exchanges.items()
-            if exchanges.offered_fraction(number) is not None
+            exchange_id: size
+            for exchange_id, size in self._open_exchanges.items()
+            if exchanges.offered_fraction(exchange_id) is not None
         }
         while (unoffered_blocks := self._blocks_left - sum(self._open_exchanges.values())) > 0:
             blocks = min(OFFER_BLOCKS_MAX, unoffered_blocks)
@@ -169,7 +170,7 @@ def memory_mb(members: list[GossipProcess], field: str) -> int:
 
 
 def compare_with_link(seconds: float, size: int) -> dict[str, float]:
-    """Compare the time that `size` bytes took with their transfer time at the link's full rate."""
+    """Compare the time that `size` bytes took with their transfer time at the link's full rate ("line_s")."""
     ideal = size / LINK_BYTES_PER_S
     return {"bytes": size, "seconds": round(seconds, 2), "line_s": round(ideal, 2), "ratio": round(seconds / ideal, 2)}
 
@@ -193,6 +194,7 @@ def measure(members: list[GossipProcess], parameters: int, seconds: float) -> di
         "exchange": compare_with_link(
             median(burst["seconds"] for burst in bursts), median(burst["bytes"] for burst in bursts)
         ),
+        # The fraction of the link's bandwidth that the first node used before the bursts, at its own exchange rate.
         "paced_share_of_line": round(counter_rate(statuses, "bytes_sent") / LINK_BYTES_PER_S, 4),
         "step_s": round(median(status["step_s"] for status in statuses), 3),
         "longest_gap_s": max(member.all("status")[-1]["longest_gap_s"] for member in members),

@@ -24,6 +24,10 @@ WINDOW_S = 10
 
 
 def measure(is_capped: bool, warm_up_s: float, seconds: int) -> dict[str, float]:
+    """Return the lowest and the highest utilisation of any window.
+
+    "whole_min" is the lower of the two hosts' overall utilisations, and "deaths" counts peers wrongly declared dead.
+    """
     options = ("--upload", "1 mbit/s") if is_capped else ()
     counter = "sent" if is_capped else "line"  # TCP payload, or whole packets
     with machines(2) as hosts, Lab() as lab:

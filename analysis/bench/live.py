@@ -14,10 +14,10 @@ quarter of the model every 128 steps, "gossip-auto" as much and as often as each
     start_s      time before the first step, which does not count: imports, compiling, handshakes
 
 With "iid", a quarter of the data each, the target is 97 %. With "classes(3)", three digits each, it is the best that
-any method of PyTorch reaches in --limit seconds. Then the same is run with the last worker killed (SIGKILL) after a
-third of the time, and each method gets 20 s more than undisturbed. With three digits each, what only that worker had
-seen is lost. Needs root, and PyTorch in the same environment. For a shorter comparison, use --rates 0.05 --samples
-480000.
+any method of PyTorch reaches in --limit seconds. Then each run is repeated with the last worker killed (SIGKILL) after
+a third of the time, and may take 20 s longer than the undisturbed run ("calm" in the JSON). With three digits each, the
+digits that only the killed worker held are lost. Needs root, and PyTorch in the same environment. For a shorter
+comparison, use --rates 0.05 --samples 480000.
 
     python analysis/bench/live.py [--lines 10mbit 100mbit] [--splits iid "classes(3)"] [--repeats 3] [--json]
 """
@@ -105,9 +105,10 @@ def run_once(setting: Setting, args: Namespace, target: float, undisturbed_s: fl
 
 
 def tune(first: Setting, args: Namespace, target: float) -> tuple[Setting, TimedRun]:
-    """Tune a method's learning rate and then its run length, and return the best setting and its run.
+    """Starting from the setting `first`, tune the learning rate and then the run length.
 
-    The best run reaches the target soonest. If no run reaches it, the most accurate run is the best.
+    Returns the best setting and its run. The best run reaches the target soonest. If no run reaches it, the most
+    accurate run is the best.
     """
 
     def rank(setting: Setting) -> tuple[float, float]:

@@ -6,8 +6,8 @@ simulated nodes.
     python analysis/bench/live_speedup.py SPEC --samples 170000 [--nodes 4] [--step 20ms] [--seeds 1 2 3]
 
 The swarm trains on --samples, live and simulated. Its speed-up is the time in which one simulated node reaches the same
-mean accuracy, divided by the swarm's time. Each live step is stretched: it sleeps until it has lasted --step, and
-reports the sleep as CPU time. Averaging with peers takes additional time, as it would on a slower machine.
+mean accuracy, divided by the swarm's time. Each live step sleeps until it has lasted --step, and reports the sleep as
+CPU time. Averaging with peers takes additional time, as it would on a slower machine.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def stretch_steps(step_s: float) -> None:
     step = trainer.Trainer.step
     slept_s = 0.0
 
-    def stretched_step(self: trainer.Trainer) -> float:
+    def slowed_step(self: trainer.Trainer) -> float:
         nonlocal slept_s
         start_time = time.monotonic()
         loss = step(self)
@@ -44,7 +44,7 @@ def stretch_steps(step_s: float) -> None:
         slept_s += remaining_s
         return loss
 
-    mock.patch.object(trainer.Trainer, "step", stretched_step).start()
+    mock.patch.object(trainer.Trainer, "step", slowed_step).start()
     mock.patch.object(trainer, "thread_time", lambda: time.thread_time() + slept_s).start()
 
 

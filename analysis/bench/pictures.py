@@ -26,7 +26,7 @@ from harness.cli import Argument, ArgumentParser, Option, report, run_script
 from harness.grid import Row, grid, temporary_folder
 
 NODES = 4
-HELD_OUT = 50
+HELD_OUT_PER_CLASS = 50
 MODELS = ("plain", "alone", "dealt", "unlike")
 CONVOLUTIONS = [text for width in (16, 32, 64) for text in (f"conv {width} 3x3 same", "relu", "maxpool 2")]
 PLAIN_CNN = {
@@ -43,7 +43,10 @@ def sample_dataset(pictures: Path, classes: int, per_class: int, seed: int, dest
         if len(files) <= per_class:
             raise SystemExit(f"{folder}: {len(files)} pictures; expected more than {per_class}, to hold some out")
         rng.shuffle(files)
-        for part, part_files in (("train", files[:per_class]), ("test", files[per_class : per_class + HELD_OUT])):
+        for part, part_files in (
+            ("train", files[:per_class]),
+            ("test", files[per_class : per_class + HELD_OUT_PER_CLASS]),
+        ):
             (destination / part / folder.name).mkdir(parents=True)
             for file in part_files:
                 shutil.copyfile(file, destination / part / folder.name / file.name)

@@ -5,15 +5,15 @@ joins a run.
 
     python analysis/bench/pretrained.py [--data FOLDER] [--only PART ...] [--seeds 3] [--backbones NAME ...]
 
-    accuracy  Caltech-101, 24 photos per class to train on and 6 held out, chosen at random: logistic regression with
-              the best of three penalties, and gossip's default head on 1, 4 and 10 simulated nodes with disjoint
-              classes
-    departure three simulated members with 14 photos per class train for two minutes; some classes look similar. One
-    member with three classes either stays or leaves after 30 % of the run. A fourth member joins with two more classes
-    after 45 %. The model is tested on unseen photos live      two `gossip node` processes with five classes of 20
-    photos each, and no cached features; tested on 100 new
-              photos. The second process starts when the first has printed its ticket
-    scale     time and peak memory for the features of 300 and 3,000 photos, with the fast backbone
+    accuracy   Caltech-101, 24 photos per class to train on and 6 held out, chosen at random: logistic regression with
+               the best of three penalties, and gossip's default head on 1, 4 and 10 simulated nodes with disjoint
+               classes
+    departure  three simulated members with 14 photos per class train for two minutes; some classes look similar. One
+               member with three classes either stays or leaves after 30 % of the run. A fourth member joins with two
+               more classes after 45 %. The model is tested on unseen photos
+    live       two `gossip node` processes with five classes of 20 photos each, and no cached features; tested on 100
+               new photos. The second process starts when the first has printed its ticket
+    scale      time and peak memory for the features of 300 and 3,000 photos, with the fast backbone
 
 FOLDER has a subfolder of 30 photos for each class; by default, GOSSIP_DATA/caltech101-subset is unpacked. The last
 two parts need an idle machine. `python analysis/caltech101.py` has the accuracy without a backbone.
@@ -168,7 +168,7 @@ def measure_departure(data: Path, backbone: str, seed: int, folder: Path) -> dic
     }
 
 
-def with_weights_only(backbone: str, cache: Path) -> dict[str, str]:
+def weights_only_cache_env(backbone: str, cache: Path) -> dict[str, str]:
     """Create a cache with the backbone's weights but no features, and return the environment variables to use it."""
     weights.fetch(BACKBONES[backbone])
     cache.mkdir()
@@ -181,7 +181,7 @@ def measure_live(data: Path, seed: int, folder: Path) -> dict[str, float]:
     """Train two real nodes on their own photos, and return the accuracy on unseen photos, the time and the traffic."""
     classes = [photos for photos in shuffled_classes(data, seed) if photos[0].parent.name != "BACKGROUND_Google"][:10]
     photo_folders = [copy_photos(classes[n::2], slice(20), folder / str(n) / "photos") for n in range(2)]
-    caches = [with_weights_only(BEST_BACKBONE, photo_folder.with_name("cache")) for photo_folder in photo_folders]
+    caches = [weights_only_cache_env(BEST_BACKBONE, photo_folder.with_name("cache")) for photo_folder in photo_folders]
 
     def start(number: int, *args: str) -> GossipProcess:
         node_args = "--run-dir", f"n{number}", "--listen", "tcp://127.0.0.1:0"
@@ -208,7 +208,7 @@ def measure_scale(data: Path, seed: int, folder: Path) -> dict[str, float]:
     metrics = {}
     for class_count in (10, 100):
         photos = copy_photos(shuffled_classes(data, seed)[:class_count], slice(30), folder / str(class_count))
-        env = os.environ | with_weights_only(FAST_BACKBONE, folder / f"cache{class_count}")
+        env = os.environ | weights_only_cache_env(FAST_BACKBONE, folder / f"cache{class_count}")
         start_time = time.monotonic()
         peak_kb = subprocess.check_output(
             [sys.executable, "-c", PREPARE_SCRIPT, photos, FAST_BACKBONE], env=env

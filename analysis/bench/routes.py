@@ -29,7 +29,9 @@ from harness.cli import ArgumentParser, Option, format_row, report, run_script
 from harness.live.homelab import Host, internet
 from harness.live.lab import TIMEOUT_S, Lab
 
-PAIRS = {  # the kinds of router at both ends, by IP version
+# The kinds of router at both ends, by IP version. "masquerade" is ordinary Linux NAT. The others answer unsolicited
+# SYNs with RST ("rst"), sit behind a second NAT ("double"), or choose random ports ("random").
+PAIRS = {
     4: [("masquerade", "masquerade"), ("rst", "rst"), ("double", "double"), ("masquerade", "random")],
     6: [("masquerade", "masquerade"), ("rst", "rst")],
 }

@@ -33,7 +33,7 @@ TABLES = {
     "1 %, 10 columns": ((19_800, 200), 10, 4),
 }
 # For each scenario, one tuple per member with its number of rows in each of the three classes.
-MEMBERS = {
+MEMBER_CLASS_COUNTS = {
     "disjoint classes": ((900, 0, 0), (0, 300, 0), (0, 0, 100)),
     "a few strays": ((900, 8, 0), (0, 900, 8), (8, 0, 900)),
     "opposite skews": ((900, 50, 50), (50, 900, 50), (50, 50, 900)),
@@ -70,7 +70,7 @@ def train_single_node(table: str, setting: str, seed: int) -> Row:
 
 def simulate_swarm(swarm: str, class_weights: str, seed: int) -> Row:
     changes = {"train.class_weights": class_weights, "train.weight_decay": WEIGHT_DECAY, "train.samples": 30_000}
-    members = MEMBERS[swarm]
+    members = MEMBER_CLASS_COUNTS[swarm]
     experiment = experiment_for(write_table([3_000] * 3, 6, 6, seed), nodes=3, changes=changes)
 
     def make_trainer(workload: Training, shard: int, order_seed: int, dataset: Dataset, *_: object) -> Trainer:
@@ -98,7 +98,7 @@ def main() -> None:
         if "tables" in args.only:
             report(grid(train_single_node, seeds, table=TABLES, setting=SETTINGS))
         if "members" in args.only:
-            report(grid(simulate_swarm, seeds, swarm=MEMBERS, class_weights=["none", "auto"]))
+            report(grid(simulate_swarm, seeds, swarm=MEMBER_CLASS_COUNTS, class_weights=["none", "auto"]))
 
 
 if __name__ == "__main__":

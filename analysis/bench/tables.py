@@ -21,7 +21,7 @@ from harness.cli import ArgumentParser, Option, format_row, run_script
 from harness.grid import Row, grid, temporary_folder
 
 SYNTHETIC_ROWS = 1_000
-HELD_OUT = 0.25
+HELD_OUT_FRACTION = 0.25
 PYDATASET_TABLES = {"fgl": "type", "crabs": "sp", "biopsy": "class", "titanic": "survived"}  # label columns
 
 
@@ -67,7 +67,9 @@ def load_tables() -> dict[str, Any]:
 def accuracies(table: Any, seed: int) -> Row:
     from sklearn import compose, ensemble, impute, linear_model, model_selection, pipeline, preprocessing
 
-    train, test = model_selection.train_test_split(table, test_size=HELD_OUT, stratify=table.label, random_state=seed)
+    train, test = model_selection.train_test_split(
+        table, test_size=HELD_OUT_FRACTION, stratify=table.label, random_state=seed
+    )
     numeric_steps = impute.SimpleImputer(), preprocessing.StandardScaler()
     categorical_steps = (
         impute.SimpleImputer(strategy="most_frequent"),

@@ -10,7 +10,8 @@ In an exchange, two nodes average part of their models: one sends an offer, and 
 The copies take their steps one after another, without a network or any latency. torch_swarm.py measures real links. A
 method's name includes its period: local-64 averages every 64 steps. gossip-4-0.1 runs gossip's exchange with a random
 peer every 4 steps, with a tenth of the blocks and with low-rank projections. The loss is the mean over the copies, on
-held-out text; MB are what a worker would send, without headers.
+held-out text; MB are what a worker would send, without headers. With the split "mixed" every copy samples from the
+whole text, and with "parts" from its own quarter.
 
 --nesterov tries an idea that gossip does not use: momentum on the sum of a copy's local steps between two exchanges.
 """
@@ -52,7 +53,7 @@ class Peer:
         self._velocity = np.zeros_like(self.loop.replica.store.x)
 
     def absorb_local_steps(self, momentum: float) -> None:
-        """Add the local steps since the last round to the copy that is exchanged, with Nesterov momentum."""
+        """Add the local steps since the last round to the replica's parameters, with Nesterov momentum."""
         x = self.loop.replica.store.x
         before = x.copy()
         self.loop.sync.sync_now()

@@ -4,6 +4,7 @@
 
 The model has the shape of GPT-2 small and trains on random tokens, with one thread per machine. `join_s` is how long
 the second machine waited for the model. Step times are measured on the first machine, before and after that join.
+`longest` is the longest step after the join, divided by the median step.
 """
 
 from __future__ import annotations

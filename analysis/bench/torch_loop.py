@@ -13,7 +13,8 @@ A peer process trains the same model throughout. Both use one thread. The measur
     process   the loop only copies its model, and a separate process exchanges with the peer
 
 *longest* is the longest step divided by the median step, as a median over the rounds. *copies* is the memory that
-joining takes, as a multiple of the size of the parameters.
+joining takes, as a multiple of the size of the parameters. *way* is the mode, and *of_alone* is the loop's speed
+relative to the mode "alone".
 """
 
 from __future__ import annotations

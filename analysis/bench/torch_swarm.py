@@ -79,7 +79,10 @@ def run_worker(number: int, ips: list[str], method: str, rate: float, split: str
 
 
 def current_metrics(workers: list[GossipProcess], sent: Curve, target: float) -> dict[str, Any]:
-    """Return the run's metrics so far. "seconds" and "mb" are None until all workers have reached the target loss."""
+    """Return the run's metrics so far. "seconds" and "mb" are None until all workers have reached the target loss.
+
+    "mb_whole" is the traffic of the whole run so far, whether or not the target was reached.
+    """
     curves = [printed_json(worker) for worker in workers]
     row = {"loss": None, "seconds": None, "mb": None}
     if not all(curves):

@@ -100,6 +100,7 @@ def main() -> None:
         train(model, data, args)
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     held_out = len(data["test_labels"])
+    # As in a gossip node's events, `looked_at` is the number of evaluated samples.
     emit("finished", accuracy=accuracy(model, data, held_out), looked_at=held_out)
     os._exit(0)  # skip gloo's shutdown, since the other workers may have ended already
 

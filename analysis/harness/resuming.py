@@ -31,15 +31,15 @@ def save_simulation(simulation: Simulation, path: Path) -> None:
     write_atomically(path, buffer.getvalue())
 
 
-def load_simulation(path: Path, unstarted: Simulation) -> Simulation:
+def load_simulation(path: Path, fresh_simulation: Simulation) -> Simulation:
     """Return the saved simulation, whose `run` continues it.
 
     Args:
         path: A file that `save_simulation` wrote.
-        unstarted: A new simulation of the same experiment. It provides the data, the model and the run folder, whose
-            event log will hold only the rest of the run.
+        fresh_simulation: A new simulation of the same experiment. It provides the data, the model and the run folder,
+            whose event log will hold only the rest of the run.
     """
-    parts = _unsaved_parts(unstarted)
+    parts = _unsaved_parts(fresh_simulation)
 
     class Unpickler(pickle.Unpickler):
         def persistent_load(self, index: int) -> object:

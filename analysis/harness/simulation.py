@@ -25,7 +25,7 @@ def open_simulation(experiment: Experiment, loops: UserLoops | None = None, **pl
         **plan: Fields of `Plan`, such as `nodes` and `seed`.
     """
     with TemporaryDirectory() as folder:
-        console = SimulationListener(experiment.name, None)
+        console = SimulationListener(experiment.name, None)  # no progress callback
         yield Simulation(experiment, Plan(**plan), run_dir=Path(folder), console=console, loops=loops)
 
 

@@ -48,7 +48,7 @@ def build(source: Path, folder: Path = FOLDER) -> Path:
     from nbclient import NotebookClient
 
     notebook = read_source(source)
-    if os.environ.get("GOSSIP_NOTEBOOKS") != "small":  # the outputs of small swarms never count as up to date
+    if os.environ.get("GOSSIP_NOTEBOOKS") != "small":  # small runs get no fingerprint, so they always count as stale
         notebook.metadata[FINGERPRINT_KEY] = fingerprint(source)
     client = NotebookClient(
         notebook,

@@ -31,7 +31,7 @@ class TrainerState:
     """Everything that a trainer needs to resume exactly, except for open exchanges.
 
     Attributes:
-        arrays: x, and the arrays of the optimizer and the replica; float32 or int32.
+        arrays: The flat parameter vector x, and the arrays of the optimizer and the replica; float32 or int32.
         counters: JSON-compatible values, including "steps".
     """
 
@@ -71,12 +71,12 @@ class NodeTrainer(Protocol):
     transfer: ModelTransfer  # this node's side of every model download
     store_thread: WorkerThread  # the thread on which the replica and its store may be used
     loss_thread: WorkerThread  # the thread on which `compare_donors` is called
-    exchange_cpu: ExchangeCpu  # the workers add to it
+    exchange_cpu: ExchangeCpu  # the worker threads add their exchanges' CPU time to this counter
 
     # The core sets these.
     period: int  # number of steps between two `StepsDone` reports to the core
     batch: int  # batch size
-    learning_rate: float  # at the schedule's peak
+    learning_rate: float  # the peak rate of the schedule
     rate_scale: float  # factor on the learning rate
 
     serve_exchanges: Callable[[], None]  # a long step calls this periodically to serve exchanges, which changes x
@@ -101,7 +101,7 @@ class NodeTrainer(Protocol):
         """Start training. After joining, the learning rate ramps up over `ramp_steps` steps; otherwise pass 0."""
 
     def advance(self) -> ev.StepsDone | ev.TrainingFailed | None:
-        """Make a step, or wait for the user's loop to make one or for `wake`. Return a report if one is due."""
+        """Make a step, or wait until the user's loop makes a step or `wake` is called. Return a report, if due."""
 
     def pause(self) -> ev.StepsDone:
         """Stop training until `begin` is called, and return a report of the unreported steps."""

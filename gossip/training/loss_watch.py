@@ -49,9 +49,9 @@ class _HighLoss:
     """Consecutive steps with a loss above the limit."""
 
     since_step: int
-    since: float  # this and `checked_at` are in full steps
-    checked_at: float
-    checked_loss: float  # the average at that time
+    since: float  # when the loss rose above the limit, in full steps
+    checked_at: float  # when the loss was last checked for a recovery, in full steps
+    checked_loss: float  # the average loss at that check
 
 
 class LossWatch:
@@ -69,9 +69,9 @@ class LossWatch:
         # instead if that is lower.
         self._start_loss = chance_loss
         self._first_loss = math.inf  # the only loss that no step has influenced
-        self._spread = 0.0
+        self._spread = 0.0  # moving average of the losses' absolute deviation from `mean`
         self._full_steps = 0.0
-        self._high: _HighLoss | None = None
+        self._high_loss: _HighLoss | None = None
         self._best_loss = math.inf  # the lowest average
         self._is_untrained = False
         self._reported: set[str] = set()
@@ -98,9 +98,9 @@ class LossWatch:
         self._spread += config.loss_spread_weight * (abs(loss - self.mean) - self._spread)
         self.mean += config.loss_average_weight * (loss - self.mean)
         self._best_loss = min(self._best_loss, self.mean)
-        if self.mean > self._limit():
-            return self._on_high(step)
-        self._high = None
+        if self.mean > self._loss_limit():
+            return self._on_high_loss(step)
+        self._high_loss = None
         return self._check_progress(step)
 
     @property
@@ -111,7 +111,7 @@ class LossWatch:
     def _has_learned_nothing(self) -> bool:
         return self._best_loss > self._config.no_progress_share * self._chance_loss
 
-    def _limit(self) -> float:
+    def _loss_limit(self) -> float:
         """Return the average above which the loss is too high."""
         config = self._config
         best = self._best_loss
@@ -123,24 +123,24 @@ class LossWatch:
         return min(above_chance, relapse)
 
     def _has_risen(self) -> bool:
-        """Whether a high loss was clearly lower before, or below chance."""
+        """Whether the loss, which is above the limit, has earlier been clearly lower or below the chance loss."""
         limit = self._config.above_chance_ratio * min(self._first_loss, self._best_loss) + self._spread
         return self._best_loss < self._chance_loss or self.mean > limit
 
-    def _on_high(self, step: int) -> list[Finding]:
+    def _on_high_loss(self, step: int) -> list[Finding]:
         config = self._config
         now = self._full_steps
-        high = self._high = self._high or _HighLoss(step, now, now, self.mean)
+        high = self._high_loss = self._high_loss or _HighLoss(step, now, now, self.mean)
         if now - high.checked_at < config.high_loss_steps:
             return []
         if self.mean < config.recovering_ratio * high.checked_loss:
-            self._high = None
+            self._high_loss = None
             return []
         high.checked_at = now
         high.checked_loss = self.mean
         if not self._has_risen():
             self.is_stuck = True
-            self._high = None
+            self._high_loss = None
             return self._check_progress(step)
         if now - high.since >= config.certain_after_steps:
             return self._report_once(_stays_high(step, step - high.since_step, self.mean, self._best_loss))

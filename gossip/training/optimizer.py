@@ -7,8 +7,8 @@ arrays have names, which checkpoints use too. The arithmetic is in gossip.kernel
 momentum too, and a node that joins downloads the momentum with the model.
 
 With Adam, exchanges average only the second moments: averaging the first moments too destroyed training in three of
-three runs. A download contains neither of Adam's moments. It uses 8 bits per value, which would round small second
-moments to 0, and Adam divides by them. So both moments are reset whenever part of x is loaded from another node.
+three runs. A download contains neither of Adam's moments, because its 8-bit values would round small second moments
+to 0, and Adam divides by them. So both moments are reset whenever part of x is loaded from another node.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ PART = 1 << 22
 class Step(NamedTuple):
     """The inputs of one optimizer step. A transform may change x and gradient."""
 
-    segments: NDArray[np.void]  # SEGMENT rows of gossip.kernels.optimizer
+    segments: NDArray[np.void]  # (start, end, kind) ranges of x; the dtype is gossip.kernels.optimizer.SEGMENT
     parts: list[NDArray[np.void]]  # the same parameters except Muon's, at most PART at a time
     serve_exchanges: Callable[[], None]  # called between parts; may change x
     x: Vector

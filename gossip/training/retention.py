@@ -53,8 +53,8 @@ class Retention:
         self._output_weights = next((span for span in layers if biases is not None and span.stop == biases.start), None)
         self.labels = np.zeros(0, np.int64)  # the labels of the retained classes
         self._average: Snapshot | None = None
-        self._latest: Snapshot | None = None
-        self._confirmed: Snapshot | None = None
+        self._latest_snapshot: Snapshot | None = None
+        self._confirmed_snapshot: Snapshot | None = None
         self._anchor: Snapshot | None = None  # its probabilities are empty if it was not made from a snapshot
         self._bias_gradient = np.zeros(0, np.float32)  # for each of `labels`, as of the last check
         self._steps = 0
@@ -63,12 +63,12 @@ class Retention:
         """Take a snapshot of the moving average of x, and mark the previous snapshot as confirmed.
 
         A departure is noticed with a delay, so the latest snapshot may already have forgotten a class. The next call
-        shows that every class was still being trained on when the previous snapshot was taken.
+        to this method confirms that every class was still being trained on when that snapshot was taken.
         """
         if self._average is None:
             self._average = Snapshot(x.copy(), np.zeros(len(self._biases), np.float32))
-        self._confirmed = self._latest
-        self._latest = self._average.copy()
+        self._confirmed_snapshot = self._latest_snapshot
+        self._latest_snapshot = self._average.copy()
 
     def on_step(self, x: Vector, gradient: Vector) -> None:
         """Update the moving average of x.
@@ -93,17 +93,17 @@ class Retention:
 
         If there is no snapshot, as on a node that has just joined, the current x becomes the anchor.
         """
-        is_new = not np.isin(labels, self.labels).all()
-        snapshot = self._confirmed or self._latest
+        has_new_class = not np.isin(labels, self.labels).all()
+        snapshot = self._confirmed_snapshot or self._latest_snapshot
         self.labels = np.array(labels, np.int64)
         self._bias_gradient = np.zeros(len(labels), np.float32)
         if not labels:
             self._anchor = None
-        elif is_new and snapshot is None:
+        elif has_new_class and snapshot is None:
             self.start_over(x)
-        elif is_new and snapshot is not None:
+        elif has_new_class and snapshot is not None:
             # Discard any newer snapshot, which may have been taken after the departure.
-            self._anchor = self._latest = snapshot
+            self._anchor = self._latest_snapshot = snapshot
             self._average = snapshot.copy()
             np.copyto(x, snapshot.x)
             return True
@@ -111,7 +111,7 @@ class Retention:
 
     def start_over(self, x: Vector) -> None:
         """Discard the snapshots after the model was replaced, and make x the anchor."""
-        self._confirmed = self._latest = self._average = None
+        self._confirmed_snapshot = self._latest_snapshot = self._average = None
         self._anchor = Snapshot(x.copy(), np.zeros(0, np.float32)) if self.labels.size else None
 
     def loss_and_grad(
@@ -143,11 +143,11 @@ class Retention:
             rows[self.labels] -= self._decay * anchor_rows[self.labels]
         if bias_indices.size:
             if self._steps % self.config.check_every_steps == 0:
-                self._bias_gradient = self._calibration(x, images, self._anchor.probabilities)
+                self._bias_gradient = self._calibration_gradient(x, images, self._anchor.probabilities)
             gradient[bias_indices] = self._bias_gradient
         return loss
 
-    def _calibration(self, x: Vector, images: NDArray[np.uint8], anchor_probabilities: Vector) -> Vector:
+    def _calibration_gradient(self, x: Vector, images: NDArray[np.uint8], anchor_probabilities: Vector) -> Vector:
         """Return the bias gradient that moves the retained classes towards their mean probabilities at the anchor."""
         assert isinstance(self._model, Classifying)
         config = self.config

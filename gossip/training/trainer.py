@@ -86,7 +86,8 @@ NewReplica = Callable[[ParameterStore, int, PolicyConfig], Replica]  # takes the
 class Trainer:
     """The built-in trainer: local training on one shard.
 
-    `x`, `gradient` and the optimizer's arrays are float32 vectors, padded with zeros to a whole number of blocks.
+    `x`, `gradient` and the optimizer's arrays are float32 vectors, padded with zeros to a whole number of blocks. `x`
+    holds the parameters, and `store.ref` holds each block of them as of its last exchange.
     """
 
     store_thread = loss_thread = WorkerThread.TRAINER
@@ -134,7 +135,9 @@ class Trainer:
         self.replica = new_replica(self.store, order_seed, policy)
         self.policy = self.replica.policy
         self.transfer = ModelTransfer(self.replica)
-        self._renormalising = model if running_statistic_slices(model) and isinstance(model, Renormalising) else None
+        self._renormalising_model = (
+            model if running_statistic_slices(model) and isinstance(model, Renormalising) else None
+        )
         self.batch = spec.initial_batch
         self.batches = Batches(dataset, shard, spec.batch_max, order_seed, spec.augmentation, spec.class_weights)
         self.steps = 0
@@ -154,8 +157,8 @@ class Trainer:
         self._shard_number = shard_number
         self._log = WorkLog()
         self.retention = Retention(model, decay=0.0 if spec.optimizer == "adamw" else spec.weight_decay)
-        self._absent: tuple[int, ...] = ()  # classes whose members have gone
-        self.learning_rate = spec.learning_rate  # at the schedule's peak; the swarm's owner may change it
+        self._absent: tuple[int, ...] = ()  # labels of the classes whose members have left
+        self.learning_rate = spec.learning_rate  # the schedule's peak rate; the swarm's owner may change it
         self.rate_scale = 1.0  # factor on the learning rate, with `train.scaling = "members"`
         self._spec = spec
         self._seed = seed
@@ -168,7 +171,7 @@ class Trainer:
         is_weighted_table = self.batches.weights is not None and dataset.train_images.shape[1] == 1
         self._probe_size = PROBE_ROWS_WEIGHTED if is_weighted_table else PROBE_SAMPLES
         self._choose_probe()
-        self.evaluated_max = self._probe_size  # most probe samples that `evaluate_probe` evaluates
+        self.evaluated_max = self._probe_size  # upper limit on the number of samples in `evaluate_probe`
         self.common: CommonSamples | None = None
         self._shared = SharedSamples(model.classes if isinstance(model, Layered) else 0)
         images = dataset.train_images
@@ -215,10 +218,10 @@ class Trainer:
     def advance(self) -> ev.StepsDone | ev.TrainingFailed | None:
         """Make a step and time it. Return a report after every `period` steps, or sooner if steps are slow."""
         started_at = thread_time()
-        exchanged_s = self.exchange_cpu.trainer_s
+        exchange_cpu_s = self.exchange_cpu.trainer_s
         loss = self.step()
-        exchanged_s = self.exchange_cpu.trainer_s - exchanged_s
-        gap_s = self._times.on_step(loss, thread_time() - started_at - exchanged_s)
+        exchange_cpu_s = self.exchange_cpu.trainer_s - exchange_cpu_s
+        gap_s = self._times.on_step(loss, thread_time() - started_at - exchange_cpu_s)
         self.longest_gap_s = max(self.longest_gap_s, gap_s)
         if not math.isfinite(loss):
             return ev.TrainingFailed(self.steps, loss, self.non_finite_layer)
@@ -295,8 +298,8 @@ class Trainer:
         """
         compute = self.model.loss_and_grad
         strength = 1.0 if self.retention.labels.size else self.policy.controls.renormalisation
-        if strength and self._renormalising is not None:
-            compute = partial(self._renormalising.loss_and_grad_renormalised, strength=strength)
+        if strength and self._renormalising_model is not None:
+            compute = partial(self._renormalising_model.loss_and_grad_renormalised, strength=strength)
         return self.retention.loss_and_grad(compute, self.x, images, labels, self.gradient)
 
     def take_snapshot(self) -> None:
@@ -381,7 +384,7 @@ class Trainer:
             evaluation = Evaluation.combine_parts(list(self.evaluate_in_slices()))
             evaluated_labels = self._dataset.test_labels[: len(evaluation.predictions)]
             return replace(_with_class_scores(evaluation, evaluated_labels), scores=())
-        evaluation = common = self.evaluate_probe()
+        evaluation = common = self.evaluate_probe()  # early stopping uses the accuracy and loss of `common`
         if not self._spec.early_stop_after:
             return evaluation
         # Evaluate the parameters as of their last exchange, because our steps since then favour our own classes.
@@ -414,7 +417,7 @@ class Trainer:
 
     def _evaluate_download(self, x: NDArray[np.float32]) -> Evaluation:
         stride = max(1, len(self._probe_labels) // COMPARE_SAMPLES)
-        # Contiguous: for other arrays Numba compiles the kernel once more, which takes seconds.
+        # Pass contiguous arrays. For strided arrays Numba would compile the kernel again, which takes seconds.
         images = self._probe_images[::stride]
         labels = self._probe_labels[::stride]
         return self.model.evaluate(x, np.ascontiguousarray(images), np.ascontiguousarray(labels))
@@ -427,7 +430,7 @@ class Trainer:
         if isinstance(self._dataset, Dataset) and len(labels) and labels.max() < classes and are_bounded(images):
             self._dataset = self._dataset.with_extra_samples(images, labels)
             self.batches.take(self._dataset, len(labels))
-            # Balance the classes as their owner does in training, or its updates would seem harmful.
+            # Balance the classes as the sharing peer does in its training, or that peer's updates would seem harmful.
             rows = np.arange(len(labels))
             self._shared.add(
                 images, labels, rows if self._spec.class_weights == "none" else balance_if_skewed(rows, labels)
@@ -477,11 +480,11 @@ class Trainer:
     def restore(self, state: TrainerState) -> None:
         """Continue where `state` was taken, with the samples in the same order. Raises DataError if it does not fit.
 
-        With an automatic batch size the last one is used until the machine's speed has been measured again.
+        With `batch = "auto"`, the saved batch size is used until the machine's speed has been measured again.
         """
         arrays = self._arrays()
         counters = state.counters
-        if "mixed_with" not in state.arrays:  # up to version 0.5.0
+        if "mixed_with" not in state.arrays:  # checkpoints of versions up to 0.5.0 lack this array
             del arrays["mixed_with"]
         for name, array in arrays.items():
             saved = state.arrays.get(name)
@@ -539,7 +542,8 @@ def _with_class_scores(evaluation: Evaluation, labels: NDArray[np.uint16]) -> Ev
 def batch_rate_factor(batch: int, initial_batch: int) -> float:
     """Return the factor on the learning rate for a batch that differs from the usual size.
 
-    Linear (Goyal et al. 2017, arXiv 1706.02677), so that a sample has the same weight in a batch of any size.
+    Up to LINEAR_SCALING_RATIO_MAX, the factor is linear in the batch size (Goyal et al. 2017, arXiv 1706.02677), so
+    that a sample has the same weight in a batch of any size.
     """
     ratio = batch / initial_batch
     return (

@@ -5,7 +5,8 @@ cache this takes a second. If kernels are missing, helper processes first compil
 core.
 
 Each *warm-up step* has a display name: "a step" compiles a training step, and "a shared step" compiles its
-multithreaded version. Kernels that are marked `shared` are compiled once, and linked into the kernels that call them.
+multithreaded version. Unrelated to that name, kernels with the `shared` decorator are compiled once, and linked into
+the kernels that call them.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
 from gossip.protocol.interface.messages import FragmentRequest, Purpose
 from gossip.transfer.files import ModelStorageFormat, Read, Snapshot
 
-# The largest rounding error of a download, as a share of the weights' rms. The loss grows with its square.
+# The largest rounding error of a download, as a share of the weights' rms. The loss grows with the error's square.
 NOISE_SHARE = 0.004
 # Extra bits per value in two cases: for models that are downloaded to compute a mean, because nothing corrects their
 # rounding error later, and for absolute values, which need many bits anyway.
@@ -71,16 +71,16 @@ class Differences:
     def encode(self, request: FragmentRequest, x: Vector) -> Encoded:
         """Encode the requested fragment, given its finite values x, float32[n, BLOCK]."""
         blocks = blocks_in(self.start.form.blocks, request.index)
-        is_same_start = request.start == self.digests[request.index]
+        has_same_starting_weights = request.start == self.digests[request.index]
         if request.purpose == Purpose.FINAL:
             encoded = self._encode(blocks, x, True, FINE_BITS, DISTANCE_SHARE * self.final_distance)
-            if is_same_start:
+            if has_same_starting_weights:
                 return encoded
             # Send the rounded values, so that this requester computes the same mean as the members that receive the
             # difference.
             rounded, _ = self.decode(blocks, encoded.body)
             return self._encode(blocks, rounded, False, BITS_MAX)
-        if is_same_start:
+        if has_same_starting_weights:
             is_refined_later = self.is_coarse and request.purpose == Purpose.JOIN
             return self._encode(blocks, x, True, 0 if is_refined_later else FINE_BITS)
         return self._encode(blocks, x, False, FINE_BITS)
@@ -93,7 +93,10 @@ class Differences:
     def _encode(
         self, blocks: Blocks, x: Vector, is_from_start: bool, extra_bits: int, allowed_error: float = 0.0
     ) -> Encoded:
-        """Choose a bit width and encode x. `allowed_error`, a share of the weights' rms, may lower the width."""
+        """Choose a bit width, and encode x or, if `is_from_start`, its difference from the starting weights.
+
+        `allowed_error`, a share of the weights' rms, may lower the width.
+        """
         # Send buffers and huge values unrounded. Running variances in one block may differ by many orders of magnitude.
         if blocks[-1] >= self.start.form.trained_blocks or np.abs(x).max() > MAGNITUDE_MAX / 2:
             return encode_difference(x, EXACT, False)

@@ -24,7 +24,7 @@ from gossip.errors import SpecError, cause
 from gossip.kernels.blocks import BLOCK
 from gossip.protocol.interface.messages import START_DIGEST_BYTES
 
-DISK_FULL_ADVICE = "free some space, or give join another folder"
+DISK_FULL_ADVICE = "free some space, or give join another folder"  # "join" is the function `gossip.torch.join`
 
 Read = Callable[[Blocks], Vector]  # reads consecutive blocks of a model as float32[n, BLOCK]
 

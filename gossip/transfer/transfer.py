@@ -44,7 +44,7 @@ class Received(NamedTuple):
 
     values: Vector  # float32[n, BLOCK]
     noise: Vector  # float32[n], the rms rounding error of each block
-    range_codes: NDArray[np.uint8]  # 0 if the sender's ranges are not known
+    range_codes: NDArray[np.uint8]  # the sender's quantisation range of each block, encoded; 0 if not known
     momentum: Vector | None
 
 
@@ -59,11 +59,11 @@ class ModelTransfer:
     def __init__(self, replica: Replica, differences: Differences | None = None) -> None:
         self.replica = replica
         self.differences = differences
-        self.is_final = False  # the model no longer changes, so it may be sent for the final mean
+        self.is_final = False  # true once the model has stopped changing, so that it may be sent for the final mean
         self.served = 0  # number of fragments served
         self._expects_download = True  # every member starts as a newcomer
         self._arrived: FragmentBuffer | None = None  # downloaded fragments, until they are accepted or dropped
-        self._donors: tuple[bytes, ...] = ()  # their donors after the comparison, best first
+        self._donors: tuple[bytes, ...] = ()  # the donors of those fragments, best first; set by `compare_donors`
 
     @property
     def digests(self) -> tuple[bytes, ...]:
@@ -203,8 +203,8 @@ class ModelTransfer:
                 own_values = own(blocks)
                 # The squared distance to the download is our own squared error plus noise^2. So our own error is the
                 # smaller of the two if that distance is below 2 noise^2.
-                is_near = np.square(own_values - values).mean(1) < 2 * np.square(noise)
-                values[is_near] = own_values[is_near]
+                is_own_more_accurate = np.square(own_values - values).mean(1) < 2 * np.square(noise)
+                values[is_own_more_accurate] = own_values[is_own_more_accurate]
             self.replica.load(blocks, values, range_codes, momentum, None if own is None else noise)
         self.replica.policy.forget_distances()
         self.drop()

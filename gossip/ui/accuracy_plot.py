@@ -83,11 +83,11 @@ def accuracy_picture(
         (0, f"{'steps made' if counts_steps else 'samples trained'} by the whole swarm", draw.count),
         (1, "bytes sent by the node itself", _format_bytes),
     )
-    for (column, label, unit), left in zip(axes, PANEL_LEFTS, strict=True):
+    for (column, label, format_tick), left in zip(axes, PANEL_LEFTS, strict=True):
         high = max([point[column] for point in points], default=0) or 1
         x = draw.Scale(0, high * 1.03, left, left + PANEL_WIDTH)
         y = draw.Scale(accuracy_low, 1.0, PANEL_TOP + PANEL_HEIGHT, PANEL_TOP)
-        x_ticks = {value: unit(value) for value in draw.ticks(x.low, x.high, 5)}
+        x_ticks = {value: format_tick(value) for value in draw.ticks(x.low, x.high, 5)}
         y_ticks = {value: f"{100 * value:.0f} %" for value in draw.ticks(y.low, y.high, 5)}
         body += draw.axes(x, y, x_ticks, y_ticks, label)
         body.append(draw.text(left, PANEL_TOP - 14, "test accuracy", weight=600))
@@ -138,10 +138,12 @@ class _Series:
 
     def line(self, x: draw.Scale, y: draw.Scale, column: int) -> Iterator[str]:
         if len(self.points) > 1:
-            thinned = self.points[:: math.ceil(len(self.points) / POINTS_MAX)]
-            if thinned[-1] is not self.points[-1]:
-                thinned.append(self.points[-1])
-            yield draw.polyline([(x(point[column]), y(point[2])) for point in thinned], self.colour, 1.8, self.dash)
+            downsampled_points = self.points[:: math.ceil(len(self.points) / POINTS_MAX)]
+            if downsampled_points[-1] is not self.points[-1]:
+                downsampled_points.append(self.points[-1])
+            yield draw.polyline(
+                [(x(point[column]), y(point[2])) for point in downsampled_points], self.colour, 1.8, self.dash
+            )
 
     def marks(self, x: draw.Scale, y: draw.Scale, column: int) -> Iterator[str]:
         if self.points and self.curve.end in MARKS:

@@ -205,6 +205,7 @@ COLUMN_DROP_ORDER = ("loss", "kB/s\ndown", "kB/s\nup", "peers", "failed", "ex-\n
 def _cells(row: NodeHistory) -> list[Cell]:
     """Return a row's cells, one for each of COLUMNS."""
     metrics = row.metrics
+    # "cut_off_from" is the number of members that an isolated node cannot reach.
     state = "cut off" if metrics.get("cut_off_from") and row.end not in GONE else row.state
     return [
         row.name,
@@ -361,6 +362,7 @@ def _format_class_accuracies(event: Event) -> str:
     listing = ", ".join(f"{name} {accuracy:.0%}" for accuracy, name in accuracies[:CLASSES_SHOWN])
     covers_all_members = not any(count["samples"] for count in event.get("untested", {}).values())
     source = "all members" if covers_all_members else "the members that stayed"
+    # With "from_class_sums", the final model was computed from class sums, and tested only on this member's samples.
     if event.get("from_class_sums") or event.get("accuracy_of") == "own_copy":
         source = "this member"
     elif "epsilon" in event:

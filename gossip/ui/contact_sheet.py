@@ -11,7 +11,7 @@ from PIL import Image, ImageDraw
 from gossip.ui.fonts import Writer
 
 COLUMNS = 12
-TILE = 64  # images are enlarged to at least this many pixels
+TILE = 64  # images are enlarged until their longer side has at least this many pixels
 GAP = 4
 MARGIN = 12
 BACKGROUND = "white"

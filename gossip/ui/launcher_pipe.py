@@ -13,7 +13,7 @@ HIGH_RATE_EVENTS = ("exchange_mixed", "exchange_answered", "exchange_skipped")
 # Events that the launcher needs. They are buffered while the pipe is full, up to a limit. All other events report
 # progress, and may be dropped, because newer ones follow.
 ESSENTIAL_EVENTS = ("ticket", "started", "ready", "training", "command", "evaluated", "finding", "finished")
-WAITING_BYTES_MAX = 1 << 20
+BUFFERED_BYTES_MAX = 1 << 20
 
 
 class LauncherPipeConsole:
@@ -27,7 +27,7 @@ class LauncherPipeConsole:
     def __init__(self, fd: int = 1) -> None:
         self._fd = fd
         self._buffer = bytearray()  # bytes that the pipe has not accepted yet
-        self._missed = 0
+        self._dropped_event_count = 0
 
     def __enter__(self) -> LauncherPipeConsole:
         self._pipe = PipeWriter(self._fd)
@@ -54,12 +54,12 @@ class LauncherPipeConsole:
         if name in HIGH_RATE_EVENTS:
             return
         is_flushed = self._flush()
-        if not is_flushed and (name not in ESSENTIAL_EVENTS or len(self._buffer) > WAITING_BYTES_MAX):
-            self._missed += 1
+        if not is_flushed and (name not in ESSENTIAL_EVENTS or len(self._buffer) > BUFFERED_BYTES_MAX):
+            self._dropped_event_count += 1
             return
-        if self._missed:
-            event = event | {"missed": self._missed}
-            self._missed = 0
+        if self._dropped_event_count:
+            event = event | {"missed": self._dropped_event_count}
+            self._dropped_event_count = 0
         self._buffer += strict_json(event).encode() + b"\n"
         self._flush()
 

@@ -2,6 +2,9 @@
 
 A swarm is the group of nodes (its members) that train one model together. A meeting point is a public rendezvous server
 that connects nodes behind NAT.
+
+A report's "when" is "now" if a running member answered, and "past" if the report was read from the run's folder. A
+node's "cut_off_from" is the number of members that it cannot reach while it is isolated.
 """
 
 from __future__ import annotations
@@ -64,8 +67,8 @@ def headlines(report: Report) -> list[str]:
         return _past_lines(report)
     time_s = swarm.get("time_s")
     unit = swarm.get("unit", "samples")
-    is_timed = time_s is not None and swarm["run_s"] / time_s >= swarm["samples"] / swarm["samples_total"]
-    length_text = f"of {duration(time_s)}" if is_timed else f"of {swarm['samples_total']:,} {unit}"
+    is_limited_by_time = time_s is not None and swarm["run_s"] / time_s >= swarm["samples"] / swarm["samples_total"]
+    length_text = f"of {duration(time_s)}" if is_limited_by_time else f"of {swarm['samples_total']:,} {unit}"
     remaining_text = "" if swarm["ends_in_s"] is None else f", about {duration(swarm['ends_in_s'])} left"
     return [
         f"{swarm['experiment']}: {format_count(swarm['members'], 'member')}, {swarm['training']} training, "
@@ -142,7 +145,7 @@ def _past_lines(report: Report) -> list[str]:
         if all(node.get("cut_off_from") for node in report["nodes"]):
             state_text += " here, cut off from the swarm"
     logged_at = swarm["last_event"]
-    when = (
+    last_event_text = (
         f"{time.strftime('%Y-%m-%d %H:%M:%S', time.localtime(logged_at))}, {duration(time.time() - logged_at)} ago"
         if logged_at
         else "never"
@@ -153,7 +156,7 @@ def _past_lines(report: Report) -> list[str]:
     note = accuracy_note(result) or swarm.get("accuracy_note")
     return [
         f"PAST: {swarm['experiment']} {state_text}; this is what {report['run']} says",
-        f"last event {when}; {swarm['progress']:.1%} done{outcome_text}"
+        f"last event {last_event_text}; {swarm['progress']:.1%} done{outcome_text}"
         + (f", accuracy {accuracy:.1%}" if accuracy is not None else ""),
         *([f"accuracy: {note}"] if note else []),
     ]

@@ -36,15 +36,15 @@ class _Output(io.FileIO):
         try:
             return super().write(data)
         except OSError as error:
-            is_run_active = signal.getsignal(signal.SIGINT) not in (
+            is_training = signal.getsignal(signal.SIGINT) not in (
                 signal.SIG_DFL,
                 signal.SIG_IGN,
                 signal.default_int_handler,
             )
             # Discard all later output, except for a full disk during a run, where space may be freed.
-            if is_broken_pipe(error) or not is_run_active:
+            if is_broken_pipe(error) or not is_training:
                 redirect_to_null(self.fileno())
-            if is_run_active:
+            if is_training:
                 return len(data)
             if is_broken_pipe(error):
                 raise BrokenPipeError(errno.EPIPE, "Broken pipe") from None  # click and rich then end without a message

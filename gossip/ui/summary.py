@@ -20,9 +20,9 @@ COLUMNS = (
 )  # fmt: skip
 # On a narrow terminal, columns are dropped in this order.
 DROP_ORDER = ("longest\ngap", "joined", "MB down", "failed", "ex-\nchanges", "MB up", "steps")
-# With more than ROWS_MAX nodes, the table lists only the ROWS_FEW least accurate nodes.
+# With more than ROWS_MAX nodes, the table lists only the LEAST_ACCURATE_ROWS least accurate nodes.
 ROWS_MAX = 24
-ROWS_FEW = 8
+LEAST_ACCURATE_ROWS = 8
 # With more nodes than this, the plot shows only the best, the median and the worst accuracy.
 CURVES_MAX = 16
 
@@ -46,12 +46,20 @@ def print_summary(result: dict[str, Any], console: SwarmConsole) -> None:
     """Print the table and the result."""
     terminal = console.console
     nodes = result["nodes"]
-    shown = nodes if len(nodes) <= ROWS_MAX else sorted(nodes, key=lambda node: node["accuracy"] or 0.0)[:ROWS_FEW]
-    title = result["name"] if shown is nodes else f"{result['name']}: the {ROWS_FEW} least accurate of {len(nodes)}"
+    shown = (
+        nodes
+        if len(nodes) <= ROWS_MAX
+        else sorted(nodes, key=lambda node: node["accuracy"] or 0.0)[:LEAST_ACCURATE_ROWS]
+    )
+    title = (
+        result["name"]
+        if shown is nodes
+        else f"{result['name']}: the {LEAST_ACCURATE_ROWS} least accurate of {len(nodes)}"
+    )
     terminal.print(table_that_fits(title, COLUMNS, map(_cells, shown), DROP_ORDER, terminal, terminal.width))
     console.say(_format_outcomes(nodes))
     for node in nodes:
-        if node["why"]:
+        if node["why"]:  # the error that ended the node
             console.say(f"{node['id']} failed: {node['why']}")
     if result.get("accuracy_alone_max") is not None:
         console.say(
@@ -72,7 +80,7 @@ def print_summary(result: dict[str, Any], console: SwarmConsole) -> None:
         console.say(f"apart    the nodes' models still differ, so {best['node']}'s is saved, not the mean")
     for line in class_lines(result):
         console.say(line)
-    console.say(f"{result['seconds']:.1f} s of training, {_traffic(result['bytes_by_kind'])}")
+    console.say(f"{result['seconds']:.1f} s of training, {_format_traffic(result['bytes_by_kind'])}")
     if inter_region_bytes := result.get("bytes_between_regions"):
         console.say(f"  {sum(inter_region_bytes.values()) / 1e6:.2f} of them between regions")
     console.say(f"picture  {result['picture']}")
@@ -103,7 +111,7 @@ def _format_outcomes(nodes: list[dict[str, Any]]) -> str:
     return f"{finished} of {format_count(len(nodes), 'node')} finished{others}"
 
 
-def _traffic(bytes_by_kind: dict[str, dict[str, int]]) -> str:
+def _format_traffic(bytes_by_kind: dict[str, dict[str, int]]) -> str:
     sent = {kind: count["sent"] for kind, count in bytes_by_kind.items() if count["sent"]}
     if not sent:
         return "nothing sent"

@@ -1,4 +1,4 @@
-"""Writes files that are either complete or absent, even after a crash or when several processes write the same one."""
+"""Writes files that are either complete or absent, even after a crash or with several concurrent writers."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from gossip.platforms.files import long_path, open_descriptor, replace_file
 # The errors that fsync(2) returns if a file system does not support it. Some shared and network file systems can sync
 # files but not folders, and return EINVAL (EBADF on BSD). EIO, ENOSPC and EDQUOT are not listed, because they mean that
 # data may have been lost.
-NO_SYNC = (errno.EINVAL, errno.EBADF, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS)
+SYNC_UNSUPPORTED_ERRNOS = (errno.EINVAL, errno.EBADF, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS)
 
 
 def write_atomically(path: Path, data: bytes | bytearray, mode: int = 0o666, *, durable: bool = True) -> None:
@@ -91,7 +91,7 @@ def sync(fd: int) -> None:
     try:
         os.fsync(fd)
     except OSError as error:
-        if error.errno not in NO_SYNC:
+        if error.errno not in SYNC_UNSUPPORTED_ERRNOS:
             raise
 
 

@@ -20,7 +20,7 @@ def with_overrides(config: Config, overrides: Mapping[str, Any]) -> Config:
     Raises:
         SpecError: If a name is not a field, or a value has the wrong type.
     """
-    valid_names = list(_names(config))
+    valid_names = list(_dotted_field_names(config))
     for name, value in overrides.items():
         if name not in valid_names:
             leaf = name.rpartition(".")[2]
@@ -45,11 +45,11 @@ def parse_overrides(assignments: Iterable[str]) -> dict[str, Any]:
     return overrides
 
 
-def _names(config: Any) -> Iterator[str]:
+def _dotted_field_names(config: Any) -> Iterator[str]:
     for field in fields(config):
         value = getattr(config, field.name)
         if is_dataclass(value):
-            yield from (f"{field.name}.{name}" for name in _names(value))
+            yield from (f"{field.name}.{name}" for name in _dotted_field_names(value))
         else:
             yield field.name
 
@@ -63,4 +63,5 @@ def _replace_nested(config: Any, path: list[str], value: Any, name: str) -> Any:
 
 
 def _kind(value: Any) -> type:
+    """Return the value's type, with int counted as float."""
     return float if type(value) is int else type(value)

@@ -13,8 +13,8 @@ def shipped_folder(name: str, in_checkout: str) -> Path:
     The package is tried first, because an installed package's parent is site-packages, where a folder such as
     `datasets` would belong to another project.
     """
-    inside = PACKAGE / name
-    return inside if inside.is_dir() else PACKAGE.parent / in_checkout
+    package_folder = PACKAGE / name
+    return package_folder if package_folder.is_dir() else PACKAGE.parent / in_checkout
 
 
 def recipe_folder() -> Path:

@@ -47,7 +47,7 @@ def proxy_for(scheme: str) -> str:
         return ""
     names = [name for name in os.environ if name.lower() in (f"{scheme}_proxy", "all_proxy")]
     source = max((name for name in names if os.environ[name] == proxy), default="the system's settings")
-    host = _split(proxy)[2]
+    host = _split_proxy_url(proxy)[2]
     return f"the proxy {host} (from {source})" if host else f"the proxy in {source}"
 
 
@@ -82,7 +82,7 @@ def _proxies() -> dict[str, str]:
     return {scheme: proxy for scheme in ("http", "https") if (proxy := configured.get(scheme) or configured.get("all"))}
 
 
-def _split(proxy: str) -> tuple[str, str, str]:
+def _split_proxy_url(proxy: str) -> tuple[str, str, str]:
     """Split a proxy URL into (SCHEME://, USER:PASSWORD, HOST:PORT), with "" for missing parts.
 
     A malformed host is also returned as "", because it might be part of a password.
@@ -112,7 +112,7 @@ class _Proxies(urllib.request.ProxyHandler):
         if _is_this_machine(urlsplit(req.full_url).hostname or "") or urllib.request.proxy_bypass(req.host):
             return None
         self.last_proxy = proxy_for(type)
-        scheme, credentials, host = _split(proxy)
+        scheme, credentials, host = _split_proxy_url(proxy)
         if not host:  # urllib's own error would quote the password
             raise urllib.error.URLError("the proxy's address is malformed; expected http://HOST:PORT")
         if scheme.lower().startswith("socks"):

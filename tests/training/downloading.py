@@ -7,10 +7,11 @@ from gossip.training.trainer import Trainer
 
 
 def download(newcomer: Trainer, donor: Trainer) -> None:
-    """Send all parts of `donor`'s model to `newcomer`, and have it evaluate them.
+    """Send all parts of `donor`'s model to `newcomer`, and have the newcomer evaluate them.
 
     The model is not loaded yet: the caller then calls `accept_download` or `transfer.drop`.
     """
+    # b"d" stands for the donor's public key.
     for request in newcomer.transfer.requests(Purpose.JOIN):
         encoded = donor.transfer.encode(request)
         assert encoded is not None

@@ -54,9 +54,9 @@ def work() -> Work:
     dataset = load_dataset(EXPERIMENT.recipe)
     shard = 1
     indices = EXPERIMENT.indices_of(shard, dataset.train_labels)
-    order = int.from_bytes(KEY[:4], "big")
+    order_seed = int.from_bytes(KEY[:4], "big")
     model = build_experiment_model(EXPERIMENT, threads=2)
-    options = {"order_seed": order, "shard_number": shard}
+    options = {"order_seed": order_seed, "shard_number": shard}
     trainer = Trainer(EXPERIMENT.train, EXPERIMENT.seed, model, dataset, indices, **options)
     assert trainer.collect_audit_evidence(AUDIT_NUMBER) == "NO_STEPS"
     for _ in range(STEPS):
@@ -72,7 +72,7 @@ def audit(judge: Judge, work: Work, key: bytes = KEY, **claims: float) -> Verdic
 
 
 def test_honest_work_is_sound(judge: Judge, work: Work) -> None:
-    """This also holds after encoding, in which the parameters lose 8 of their bits."""
+    """The work is encoded and decoded first, which rounds its parameters from 32 to 24 bits."""
     body = encode_work(work)
     assert len(body) < 3 * judge.parameters + 8 * STEPS + 4 * judge.parameters
     verdict = audit(judge, decode_work(body, judge.parameters, AUDIT_NUMBER))
@@ -86,8 +86,8 @@ def test_work_with_deflation_is_sound() -> None:
     dataset = load_dataset(experiment.recipe)
     model = build_experiment_model(experiment)
     indices = experiment.indices_of(0, dataset.train_labels)
-    order = int.from_bytes(KEY[:4], "big")
-    trainer = Trainer(experiment.train, experiment.seed, model, dataset, indices, order_seed=order)
+    order_seed = int.from_bytes(KEY[:4], "big")
+    trainer = Trainer(experiment.train, experiment.seed, model, dataset, indices, order_seed=order_seed)
     for _ in range(STEPS):
         trainer.step()
     work = trainer.collect_audit_evidence(AUDIT_NUMBER)
@@ -102,7 +102,7 @@ def test_work_on_other_samples_is_unsound(judge: Judge, work: Work) -> None:
     assert verdict.outcome == "unsound" and "its gradient does not match" in verdict.why, verdict
 
 
-def test_invented_losses_are_found_though_the_gradient_is_right(judge: Judge, work: Work) -> None:
+def test_invented_losses_are_detected_even_if_the_gradient_is_correct(judge: Judge, work: Work) -> None:
     """Simulates a member that computes only when it is audited. Some audits may be unclear, but none may be sound."""
     losses = np.random.default_rng(2).permutation(work.losses)
     for _ in range(AUDITS):
@@ -121,15 +121,15 @@ def test_claims_that_contradict_the_work_are_unsound(judge: Judge, work: Work) -
 
 def test_work_that_could_be_computed_on_demand_is_unclear(work: Work) -> None:
     """A slow answer or a restart makes the verdict "unclear", never "unsound"."""
-    judge = make_judge(sampled_steps=128)  # enough for honest losses, at a quarter of the cost
+    judge = make_judge(sampled_steps=128)  # enough to verify honest losses, at a quarter of the default cost
     speed = STEPS * BATCH / 24.0  # 10 ms per step, so the audited quarter of the steps took 6 s
     assert audit(judge, work, samples_per_s=speed, answer_s=0.4).outcome == "sound"
-    late = audit(judge, work, samples_per_s=speed, answer_s=0.6)
-    assert late.outcome == "unclear" and "took 0.6 s to answer" in late.why
+    late_verdict = audit(judge, work, samples_per_s=speed, answer_s=0.6)
+    assert late_verdict.outcome == "unclear" and "took 0.6 s to answer" in late_verdict.why
     restarted = audit(judge, replace(work, losses=work.losses[-500:], batches=work.batches[-500:]))
     assert restarted.outcome == "unclear" and "restarted 500 steps ago" in restarted.why
-    ahead = audit(judge, work, samples=0, samples_per_s=1.0)
-    assert ahead.outcome == "unclear" and "reported only 0" in ahead.why
+    unreported_steps_verdict = audit(judge, work, samples=0, samples_per_s=1.0)
+    assert unreported_steps_verdict.outcome == "unclear" and "reported only 0" in unreported_steps_verdict.why
 
 
 @pytest.mark.parametrize(
@@ -145,7 +145,7 @@ def test_a_stricter_config_leaves_honest_work_unclear(work: Work, changes: dict[
 
 
 def test_an_untrained_model_is_unsound_once_the_others_have_learned(work: Work) -> None:
-    """The limit is lowered here, so that the honest model counts as untrained."""
+    """`untrained_loss_share` is lowered here, so that the honest model counts as untrained."""
     judge = make_judge(sampled_steps=128, untrained_loss_share=0.0)
     assert audit(judge, work, others_loss=1.0).outcome == "sound"
     # The check applies once the other members' loss is below 0.4 * log(10) = 0.92.

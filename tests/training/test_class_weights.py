@@ -39,7 +39,7 @@ def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def patient_table(every: int = 20) -> tuple[NDArray[np.float64], list[str]]:
-    """Return a table in which one row in `every` is "ill". Those have higher values, but the classes overlap widely."""
+    """Return a table in which one row in `every` is "ill". Ill rows have higher values, but the classes overlap."""
     is_ill = np.arange(2_000) % every == 0
     rows = np.random.RandomState(1).normal(0.7 * is_ill[:, None], 1.0, (len(is_ill), 2))
     return rows, ["ill" if ill else "well" for ill in is_ill]
@@ -48,9 +48,9 @@ def patient_table(every: int = 20) -> tuple[NDArray[np.float64], list[str]]:
 def train(experiment: Experiment, steps: int) -> Trainer:
     dataset = load_dataset(experiment.recipe)
     rows = experiment.indices_of(0, dataset.train_labels)
-    order = int.from_bytes(KEY[:4], "big")
+    order_seed = int.from_bytes(KEY[:4], "big")
     trainer = Trainer(
-        experiment.train, experiment.seed, build_experiment_model(experiment), dataset, rows, order_seed=order
+        experiment.train, experiment.seed, build_experiment_model(experiment), dataset, rows, order_seed=order_seed
     )
     for step in range(steps):
         trainer.progress = step / steps
@@ -65,9 +65,11 @@ def make_dataset(*samples: int, is_own: bool = False) -> Dataset:
     return Dataset(images, labels, images, labels, is_own=is_own)
 
 
-def make_batches(dataset: Dataset, choice: str, rows: Any = None) -> Batches:
+def make_batches(dataset: Dataset, class_weights: str, rows: Any = None) -> Batches:
     rows = np.arange(len(dataset.train_labels)) if rows is None else rows
-    return Batches(dataset, rows, batch_max=2_000, order_seed=3, augmentation=Augmentation(), class_weights=choice)
+    return Batches(
+        dataset, rows, batch_max=2_000, order_seed=3, augmentation=Augmentation(), class_weights=class_weights
+    )
 
 
 def test_an_epoch_has_equally_many_samples_of_each_class() -> None:
@@ -98,10 +100,10 @@ def test_member_with_balanced_classes_trains_as_without_weights(samples: tuple[i
 
 
 def test_by_default_only_a_members_own_data_are_weighted() -> None:
-    shares = [
+    minority_shares = [
         make_batches(make_dataset(950, 50, is_own=is_own), "auto").next(1_000, 0)[1].mean() for is_own in (True, False)
     ]
-    assert shares == pytest.approx([0.5, 0.05], abs=0.01)
+    assert minority_shares == pytest.approx([0.5, 0.05], abs=0.01)
 
 
 @pytest.mark.parametrize(
@@ -129,9 +131,9 @@ def test_periodic_evaluation_includes_a_very_rare_class() -> None:
 
 
 def test_hyperparameter_sweep_ranks_by_balanced_accuracy() -> None:
-    def score(choice: str) -> float:
+    def score(class_weights: str) -> float:
         evaluations: list[TrialEvaluation] = []
-        trainer = train(experiment_for(*patient_table(), nodes=1, changes={"train.class_weights": choice}), 0)
+        trainer = train(experiment_for(*patient_table(), nodes=1, changes={"train.class_weights": class_weights}), 0)
         run_trial(trainer, 10_000, evaluations.append, lambda: False, is_balanced=True)
         return evaluations[-1].accuracy
 
@@ -173,7 +175,7 @@ def test_training_with_class_weights_can_be_verified_by_an_audit() -> None:
     assert verdict.outcome == "sound", verdict
 
 
-def test_eval_reports_missed_rare_class_and_best_balanced_model_is_saved(
+def test_eval_reports_missed_rare_class_and_model_with_best_balanced_accuracy_is_saved(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """An averaged model that always predicts the majority class has the highest accuracy, but must not be saved."""

@@ -78,7 +78,10 @@ def test_a_single_row_or_column_is_left_alone(shape: tuple[int, int]) -> None:
 
 @pytest.mark.parametrize("first", [0.0, 1.0, 1e-30, 1e12, 1e30, np.inf, np.nan])
 def test_steep_directions_are_found_after_degenerate_gradients(first: float) -> None:
-    """A constant gradient has rank 1 at most, so it leaves the other directions at 0."""
+    """Every entry of the first ten gradients is `first`.
+
+    Such a constant gradient has rank 1 at most, so it leaves the other directions at 0.
+    """
     scales = np.where(np.arange(COLUMNS) < deflation.RANK, 30.0, 1.0)
     inputs = noise(1200).reshape(-1, ROWS, COLUMNS) * scales
     inputs[:10] = first

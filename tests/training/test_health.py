@@ -66,6 +66,7 @@ def test_a_flat_loss_and_a_nan_are_reported() -> None:
 
 
 def evaluation_event(loss: float | None, accuracy: float) -> tuple[str, dict[str, Any]]:
+    """Return an event's name and fields. "looked_at" is the number of evaluated samples."""
     return "evaluated", {"held_out_loss": loss, "accuracy": accuracy, "looked_at": 1_000}
 
 
@@ -93,8 +94,8 @@ def test_non_iid_data_are_not_reported() -> None:
     assert finding_kinds(health) == []
 
 
-def test_overfitting_needs_a_falling_accuracy() -> None:
-    """A held-out loss that rises while the accuracy stays only shows an overconfident model."""
+def test_overfitting_is_reported_only_if_the_accuracy_falls() -> None:
+    """If the held-out loss rises while the accuracy is constant, the model is only becoming overconfident."""
     health = Health({}, CHANCE_LOSS, can_augment=True)
     for step in range(100):
         health.on_loss(step, 0.001)
@@ -115,7 +116,7 @@ def test_long_warm_up_is_not_reported() -> None:
         assert not any(watch.on_loss(step, rng.gauss(first, 0.2), step / 6e6) for step in range(5_000))
 
 
-def test_a_loss_that_never_rose_does_not_blame_a_high_rate() -> None:
+def test_high_rate_is_not_blamed_if_the_loss_never_rose() -> None:
     """A "loss stays high" finding would make the dashboard halve a rate that is already too low."""
     assert [kind for _, kind in loss_findings([2 * CHANCE_LOSS] * 1_500)] == ["no progress"]
 
@@ -124,6 +125,7 @@ def test_a_loss_that_never_rose_does_not_blame_a_high_rate() -> None:
     ("later", "expected"), [(CHANCE_LOSS, "no progress"), (4 * CHANCE_LOSS, "loss above its start")]
 )
 def test_faults_are_reported_during_a_long_warm_up(later: float, expected: str) -> None:
+    """`later` is the loss of every step after the first 100."""
     watch = LossWatch(CHANCE_LOSS)
     warm_up_steps = 200_000
     losses = [CHANCE_LOSS] * 100 + [later] * (warm_up_steps // 10)
@@ -137,7 +139,8 @@ def test_faults_are_reported_during_a_long_warm_up(later: float, expected: str) 
 def test_old_training_losses_are_not_compared_with_a_new_model(own_floor: float, expected: list[str]) -> None:
     """A slow node is evaluated every other step, so its average training loss still includes the untrained model.
 
-    That lag must not be reported. A training loss that stays high must be reported.
+    That lag must not be reported. A training loss that stays high must be reported. The node's training loss falls
+    towards `own_floor`.
     """
     health = Health({}, CHANCE_LOSS)
     health.on_labels(np.arange(100) % 10, np.arange(100) % 10)
@@ -231,7 +234,7 @@ def test_large_distance_from_peers_is_reported_once() -> None:
     assert health.findings.get_nowait().kind == "apart from the swarm" and health.findings.empty()
 
 
-def test_one_config_sets_the_checks_of_losses_layers_and_the_swarm() -> None:
+def test_config_sets_the_thresholds_of_loss_layer_and_swarm_checks() -> None:
     """The same loss, update and distance cause no finding by default, and three findings with strict thresholds."""
     strict = HealthConfig(no_progress_steps=50, update_ratio_max=0.001, relative_distance_max=0.1, confirmations=1)
     for config, expected in (

@@ -160,7 +160,7 @@ def test_dropped_download_keeps_the_moments(glyphs: Dataset) -> None:
 
 
 def test_adam_trainer_neither_sends_nor_mixes_momentum(glyphs: Dataset) -> None:
-    """This holds even if a peer sends momentum."""
+    """The Adam trainer ignores the momentum in an SGD peer's offer."""
     adam_trainer, sgd_trainer = make_trainer(glyphs, "adamw"), make_trainer(glyphs, "sgd", order_seed=2)
     sgd_trainer.step()
     adam_offer = adam_trainer.replica.offer(7, 1.0, with_moments=True, with_projections=False)

@@ -32,7 +32,7 @@ def make_curve(losses: list[float], diverged_at: float | None) -> Curve:
     return Curve(rates, np.array(losses), smooth(rates, losses), diverged_at)
 
 
-def test_the_suggested_rate_trains_and_ten_times_more_does_not_do_better(tmp_path: Path) -> None:
+def test_suggested_rate_beats_much_higher_and_much_lower_rates(tmp_path: Path) -> None:
     """This is an end-to-end check with a real MLP."""
     reported: list[int] = []
     curve = range_test(make_trainer(tmp_path, 0.1), RATES.tolist(), lambda done, loss: reported.append(done))
@@ -62,17 +62,20 @@ def test_range_test_bypasses_the_schedule(tmp_path: Path) -> None:
 
 def test_suggest_takes_larger_of_steepest_rate_and_tenth_of_diverging_rate() -> None:
     falling_losses = [2.3 - 2 / (1 + math.exp(-6 * (math.log10(rate) + 2))) for rate in RATES[:250]]  # steepest at 0.01
-    late = suggest(make_curve(falling_losses, 0.5))
-    assert late.rate == pytest.approx(0.05) and "a tenth of 0.5" in late.reason
-    early = suggest(make_curve(falling_losses, 0.05))
-    assert early.rate == early.steepest == pytest.approx(0.01, rel=0.2) and "falls fastest" in early.reason
-    never = suggest(make_curve(falling_losses, None))
-    assert never.rate == never.steepest and "higher maximum rate" in never.reason
+    late_divergence = suggest(make_curve(falling_losses, 0.5))
+    assert late_divergence.rate == pytest.approx(0.05) and "a tenth of 0.5" in late_divergence.reason
+    early_divergence = suggest(make_curve(falling_losses, 0.05))
+    assert (
+        early_divergence.rate == early_divergence.steepest == pytest.approx(0.01, rel=0.2)
+        and "falls fastest" in early_divergence.reason
+    )
+    no_divergence = suggest(make_curve(falling_losses, None))
+    assert no_divergence.rate == no_divergence.steepest and "higher maximum rate" in no_divergence.reason
 
 
 @pytest.mark.parametrize("losses", [[2.3] * 200, [2.3 + 0.01 * k for k in range(200)], [math.nan] * 3, [math.inf]])
-def test_a_loss_that_never_fell_suggests_nothing(losses: list[float]) -> None:
-    """No suggestion is better than an arbitrary one, which users would trust."""
+def test_no_rate_is_suggested_if_the_loss_never_fell(losses: list[float]) -> None:
+    """It is better to suggest nothing than an arbitrary rate, which users would trust."""
     suggestion = suggest(make_curve(losses, None))
     assert suggestion.rate is None and "never fell" in suggestion.reason
 

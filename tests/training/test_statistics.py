@@ -3,7 +3,7 @@
 In an *exchange*, two nodes average a part of their models. A *newcomer* is a node that downloads the current model
 before it trains, and a *donor* is a peer that serves the download.
 
-test_optimizer.py checks that optimizers do not train them.
+test_optimizer.py checks that optimizers do not train the running statistics.
 """
 
 from __future__ import annotations

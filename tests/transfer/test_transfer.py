@@ -2,8 +2,8 @@
 
 A *newcomer* is a node that downloads the current model before it trains, and a *donor* is a peer that serves the
 download. A *fragment* is the part of a model download that fits into one message. If a fragment is *audited*, the
-newcomer keeps every donor's copy. It compares the donors by a quadratic loss. A *streamed* model uses `DeviceStore`,
-the store for large models.
+newcomer keeps every donor's copy. It compares the donors by a quadratic loss. The two parameter stores are `ArrayStore`
+and, for large models, `DeviceStore`. A model in a `DeviceStore` is called *streamed*.
 """
 
 from __future__ import annotations
@@ -118,7 +118,7 @@ def test_accepted_download_has_each_donors_fragments(new_endpoint: NewEndpoint) 
     assert np.abs(newcomer.x - expected).max() < ERROR_MAX and np.array_equal(newcomer.x, compared)
 
 
-def test_loss_without_a_donor_has_untrained_values_in_its_fragments(new_endpoint: NewEndpoint) -> None:
+def test_loss_without_a_donor_uses_untrained_values_for_that_donors_fragments(new_endpoint: NewEndpoint) -> None:
     newcomer, donor = new_endpoint(0.0), new_endpoint(1.0)
     newcomer.fetch(donor, A, FIRST_HALF)
     newcomer.fetch(donor, B, SECOND_HALF)
@@ -206,7 +206,7 @@ def test_dropped_download_leaves_the_local_model_unchanged(new_endpoint: NewEndp
 
 
 @pytest.mark.parametrize("is_accepted", [True, False], ids=["accepted", "dropped"])
-def test_finished_download_frees_its_fragments_and_serves_newcomers_again(
+def test_member_frees_its_fragments_and_serves_newcomers_again_after_a_download(
     new_endpoint: NewEndpoint, is_accepted: bool
 ) -> None:
     newcomer = new_endpoint(0.0)
@@ -275,7 +275,7 @@ def test_final_model_is_rounded_more_coarsely_on_a_slow_link_if_members_are_far_
     state = endpoint.member.replica.policy.rule_state
     request = endpoint.transfer.requests(Purpose.FINAL)[0]
     state.distance = 0.3
-    for state.budget in (np.inf, 0.025):
+    for state.budget in (np.inf, 0.025):  # the bandwidth budgets of a fast link and of a slow link
         endpoint.transfer.on_final_model()
         bodies.append(endpoint.transfer.encode(request).body)
     fast, slow = bodies

@@ -22,6 +22,8 @@ from gossip.ui.status_table import headlines
 STATUS = {"t": 1.0, "node": "n", "event": "status", "phase": "training", "accuracy": 0.989, "accuracy_of": "own_copies"}
 STATUS |= {"progress": 0.5, "run_s": 5.0}
 # "looked_at" counts the evaluated samples. The node that held out the foxes has left, and no node held out any owls.
+# "right" counts correct predictions, and "last_right" is that count in the departed node's last report. "in_part" says
+# whether some of the class's samples were tested after all.
 RESULT = {
     "t": 2.0, "node": "n", "event": "finished", "outcome": "finished", "steps": 9, "accuracy": 1.0, "looked_at": 30,
     "accuracy_of": "common_model", "by_class": {"cat": {"right": 30, "samples": 30}},
@@ -73,6 +75,7 @@ def test_status_shows_the_accuracy_note() -> None:
 
 
 def test_every_view_says_that_a_node_was_cut_off(tmp_path: Path) -> None:
+    """The field "cut_off_from" holds the number of members that the node cannot reach."""
     status = {"t": 1.0, "node": "n", "event": "status", "phase": "training", "members": 1, "cut_off_from": 6}
     result = {"t": 2.0, "node": "n", "event": "finished", "outcome": "finished", "steps": 9, "accuracy": 0.29}
     result |= {"cut_off_from": 6}

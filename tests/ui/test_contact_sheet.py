@@ -37,7 +37,7 @@ def test_captions_fit_below_their_pictures() -> None:
 
 
 @pytest.mark.parametrize("names", ["éüñ", "яжю", "猫犬鳥", "किखग"])
-def test_non_ascii_class_names_are_drawn_differently(names: str) -> None:
+def test_each_non_ascii_class_name_gets_a_distinct_image(names: str) -> None:
     """Names are drawn with a matching font if this machine has one, and are numbered otherwise."""
     black = np.zeros((1, 8, 8, 1), np.uint8)
     labels, _ = drawable_class_names([*names])

@@ -11,13 +11,13 @@ from gossip.history import NodeHistory
 from gossip.util.old_names import MOVED
 
 CHECKOUT = Path(__file__).parents[2]
-RELEASED = Path(__file__).with_name("released_modules.txt").read_text(encoding="utf-8").splitlines()[1:]
+RELEASED_MODULES = Path(__file__).with_name("released_modules.txt").read_text(encoding="utf-8").splitlines()[1:]
 
 
 def test_every_module_of_a_released_version_can_be_imported() -> None:
     """Fails if a module was moved or deleted without an entry in MOVED, or if an entry in MOVED or RENAMED is stale."""
     failures = []
-    for name in RELEASED:
+    for name in RELEASED_MODULES:
         path = CHECKOUT / name.replace(".", "/")
         is_in_place = path.with_suffix(".py").is_file() or (path / "__init__.py").is_file()
         if is_in_place:

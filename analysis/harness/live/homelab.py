@@ -43,8 +43,9 @@ _LAN = "192.168.1"  # every home uses this private subnet
 # The first byte of a request in each protocol. miniupnpd can only enable NAT-PMP and PCP together, on one port. To
 # disable one of them, the firewall drops the requests that start with its byte.
 _VERSION_BYTES = {"nat-pmp": 0, "pcp": 2}
-_COUNT = itertools.count()
+_LAB_NUMBERS = itertools.count()
 
+# A router's nftables rules. miniupnpd fills the chains named "mapped*" with its port mappings.
 # The counter counts packets from the LAN to the router itself or to a multicast group, except neighbour discovery.
 _RULES = """
 table inet router {{
@@ -143,7 +144,7 @@ class Internet:
 
     def __init__(self, stack: contextlib.ExitStack, round_trip_s: float) -> None:
         self._stack = stack
-        self._tag = f"gh{os.getpid()}x{next(_COUNT)}"
+        self._tag = f"gh{os.getpid()}x{next(_LAB_NUMBERS)}"
         self._folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=self._tag)))
         self._daemons: list[subprocess.Popen[bytes]] = []
         stack.callback(self._wait_for_daemons)  # runs after the namespaces have been removed

@@ -61,8 +61,8 @@ class Lab(contextlib.ExitStack):
         super().__init__()
         self.folder = Path(folder or self.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
         self.push(_as_user_error)
-        for number in (signal.SIGINT, signal.SIGTERM):
-            signal.signal(number, _exit_once)
+        for signal_number in (signal.SIGINT, signal.SIGTERM):
+            signal.signal(signal_number, _exit_once)
 
     def start(
         self, name: str, *args: Any, host: AnyHost = LOCALHOST, via: Sequence[str] = (), **kwargs: Any
@@ -217,8 +217,8 @@ def _as_user_error(kind: object, error: BaseException | None, trace: object) -> 
         raise SystemExit(str(error))
 
 
-def _exit_once(number: int, frame: object) -> None:
+def _exit_once(signal_number: int, frame: object) -> None:
     """Exit on the first signal, and ignore further signals so that they cannot interrupt the clean-up."""
     for ignored_signal in (signal.SIGINT, signal.SIGTERM):
         signal.signal(ignored_signal, signal.SIG_IGN)
-    raise SystemExit(128 + number)
+    raise SystemExit(128 + signal_number)

@@ -18,7 +18,7 @@ from gossip.errors import GossipError
 # Ethernet 14, IPv4 20, TCP with timestamps 32. A pure ACK has no more than that.
 PACKET_HEADER_BYTES = 66
 DELAY_LINE = (sys.executable, str(Path(__file__).with_name("delay_line.py")))
-_COUNT = itertools.count()
+_COUNT = itertools.count()  # numbers this process's networks, so that their namespaces have unique names
 
 
 class NoMachinesError(GossipError):
@@ -52,7 +52,7 @@ class Machine:
 
     def slow_down(self, rate: str, burst: str = "5kb") -> None:
         """Limit the upload to `rate`, in tc's syntax, such as 1mbit. Packets queue for up to 3 s."""
-        _shape(self.name, self.name, rate, burst)
+        _limit_rate(self.name, self.name, rate, burst)
 
     def ip_bytes(self) -> int:
         """Return the bytes sent and received as a provider counts them: without each packet's 14 Ethernet bytes."""
@@ -78,7 +78,7 @@ class Machines(list[Machine]):
         """Limit every link to `rate` each way. `burst` must cover the bytes between two ticks of the kernel's timer."""
         for machine in self:
             machine.slow_down(rate, burst)
-            _shape(self._switch, _port(machine), rate, burst)
+            _limit_rate(self._switch, _port(machine), rate, burst)
 
     def bytes_sent(self) -> list[int]:
         """Return the bytes sent by each machine, with packet headers. Runs only one command, so it can be polled."""
@@ -117,7 +117,7 @@ def machines(count: int) -> Iterator[Machines]:
             ip("-n", switch, "link", "add", "bridge", "type", "bridge")
             ip("-n", switch, "link", "set", "bridge", "up")
             for machine in hosts:
-                _plug_in(machine, switch)
+                _connect_to_switch(machine, switch)
         except (OSError, subprocess.CalledProcessError) as error:
             reason = getattr(error, "stderr", error)
             raise NoMachinesError(f"needs network namespaces, veth and bridges: {reason}") from error
@@ -129,7 +129,10 @@ def machines(count: int) -> Iterator[Machines]:
 
 
 def delay(router: Machine, others: list[Machine], round_trip_s: float) -> None:
-    """Route all packets between `others` through `router`, which delays each by half of `round_trip_s`."""
+    """Route all packets between `others` through `router`, which delays each by half of `round_trip_s`.
+
+    The router passes them through a TUN device named "slow", which delay_line.py serves.
+    """
     router.run("ip", "tuntap", "add", "slow", "mode", "tun")
     router.run("ip", "link", "set", "slow", "txqueuelen", "10000", "up")
     router.run("sysctl", "-qw", "net.ipv4.ip_forward=1")
@@ -175,7 +178,7 @@ def signals_blocked() -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
 
 
-def _plug_in(machine: Machine, switch: str) -> None:
+def _connect_to_switch(machine: Machine, switch: str) -> None:
     name = machine.name
     port = _port(machine)
     create_namespace(machine)
@@ -192,6 +195,6 @@ def _port(machine: Machine) -> str:
     return f"p{machine.name}"
 
 
-def _shape(namespace: str, device: str, rate: str, burst: str) -> None:
+def _limit_rate(namespace: str, device: str, rate: str, burst: str) -> None:
     shape = ("tc", "qdisc", "replace", "dev", device, "root", "tbf", "rate", rate, "burst", burst, "latency", "3s")
     subprocess.run(["ip", "netns", "exec", namespace, *shape], check=True, capture_output=True)

@@ -97,8 +97,8 @@ def timed_run(workers: list[GossipProcess], sent: Curve, target: float, limit_s:
         limit_s: The time limit.
         kill_at_s: When to kill the last worker, or infinity for never.
     """
-    first_step = "resumed" if workers[0].all("paused") else "training"
-    started_at = min(event["t"] for worker in workers for event in _events(worker, first_step))
+    first_step_event = "resumed" if workers[0].all("paused") else "training"
+    started_at = min(event["t"] for worker in workers for event in _events(worker, first_step_event))
     ending = ""
     while not ending:
         time.sleep(READ_EVERY_S)

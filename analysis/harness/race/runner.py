@@ -33,7 +33,7 @@ from harness.race.scoring import TargetCheck, longest_stall_s, score_snapshots
 LAYERS = ["dense 256", "relu", "dense 128", "relu", "dense classes"]  # 235,146 parameters
 LIMIT_S = 60.0
 POLL_EVERY_S = 0.2
-LAST_HOST = HOSTS - 1  # this host is the slow one, or the one that is killed
+LAST_HOST = HOSTS - 1  # the host that a scenario slows down or kills
 HOST_MODULES = {
     "gossip": "gossip_host",
     "built-in": "built_in_host",
@@ -76,8 +76,8 @@ def write_experiment(lab: Lab, scenario: Scenario, seed: int, rate: float) -> go
 def start_hosts(lab: Lab, hosts: Machines, method: str, scenario: Scenario, seed: int, tuned: dict[str, float]) -> None:
     """Start each host's program, and wait until all hosts are ready for the race."""
     experiment = write_experiment(lab, scenario, seed, tuned["rate"])
-    trainers = [*range(HOSTS), NEWCOMER] if scenario.has_churn else [*range(HOSTS)]
-    numbers = [SERVER, *trainers] if method == "flower" else trainers
+    training_hosts = [*range(HOSTS), NEWCOMER] if scenario.has_churn else [*range(HOSTS)]
+    numbers = [SERVER, *training_hosts] if method == "flower" else training_hosts
     common = {"method": method, "first_ip": hosts[numbers[0]].ip, "seed": seed, **tuned}
     settings = {}
     for number in numbers:
@@ -105,7 +105,7 @@ def start_hosts(lab: Lab, hosts: Machines, method: str, scenario: Scenario, seed
     def are_ready() -> bool:
         if launcher.process.poll() is not None:
             raise GossipError(f"{method}: a host ended before the race started\n{launcher.diagnostics()}")
-        return all((lab.folder / f"{number}.ready").exists() for number in trainers)
+        return all((lab.folder / f"{number}.ready").exists() for number in training_hosts)
 
     wait_until(are_ready, START_TIMEOUT_S, f"the hosts of {method} are connected")
 
@@ -114,8 +114,8 @@ def watch_race(folder: Path, hosts: Machines, scenario: Scenario, target: float,
     """Start the race, carry out the scenario, and return the measurements once all hosts have reached the target."""
     model, data = load_shard(folder / "0.npz")
     reaches_target = TargetCheck(model, data["test_images"], data["test_labels"], target)
-    constant_hosts = set(range(LAST_HOST if scenario.has_churn else HOSTS))
-    finalists = constant_hosts | {NEWCOMER} if scenario.has_churn else constant_hosts
+    uninterrupted_hosts = set(range(LAST_HOST if scenario.has_churn else HOSTS))
+    required_hosts = uninterrupted_hosts | {NEWCOMER} if scenario.has_churn else uninterrupted_hosts
     pending_events = [
         (scenario.kill_at_s, lambda: kill_processes(hosts[LAST_HOST].name)),
         (scenario.join_at_s, (folder / "join").touch),
@@ -125,17 +125,17 @@ def watch_race(folder: Path, hosts: Machines, scenario: Scenario, target: float,
     started_at = time.time()
     (folder / "start").touch()
     psutil.cpu_percent()  # starts the measurement
-    while not finalists <= reached_at.keys() and time.time() < started_at + limit_s:
+    while not required_hosts <= reached_at.keys() and time.time() < started_at + limit_s:
         time.sleep(POLL_EVERY_S)
         if pending_events and time.time() >= started_at + pending_events[0][0]:
             _, carry_out = pending_events.pop(0)
             carry_out()
         score_snapshots(folder, reaches_target, reached_at)
         bytes_sent.append((time.time(), hosts.socket_bytes_sent()))
-    ended_at = max(reached_at.get(number, started_at + limit_s) for number in finalists)
-    step_times = [np.loadtxt(folder / f"{number}.steps", ndmin=1) for number in constant_hosts]
+    ended_at = max(reached_at.get(number, started_at + limit_s) for number in required_hosts)
+    step_times = [np.loadtxt(folder / f"{number}.steps", ndmin=1) for number in uninterrupted_hosts]
     return {
-        "reached": float(finalists <= reached_at.keys()),
+        "reached": float(required_hosts <= reached_at.keys()),
         "seconds": ended_at - started_at,
         "MB": bytes_between(bytes_sent, started_at, ended_at) / HOSTS / 1e6,
         "stall": max(longest_stall_s(times, started_at, ended_at) for times in step_times),
@@ -158,9 +158,9 @@ def figures(
         **tuned: The learning rate `rate`, and the method's `period` or `rank`; see `Settings`.
 
     Returns:
-        Whether the target was `reached`, and until then: the `seconds`, a quarter of the `MB` that all hosts sent, the
-        longest `stall` in seconds of a host that ran throughout, the `steps` of the fastest host, and the
-        machine's `cpu` load in percent.
+        Whether the target was `reached`, and these measurements up to that time: the `seconds`, the `MB` that all hosts
+        sent divided by HOSTS, the longest `stall` in seconds of a host that ran throughout, the `steps` of the fastest
+        host, and the machine's `cpu` load in percent.
 
     Raises:
         GossipError: If network namespaces cannot be created, or a tool cannot be installed or started.

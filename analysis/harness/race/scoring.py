@@ -9,14 +9,14 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-HARDEST_PER_ERROR = 4  # the size of the quick test, as a multiple of the number of errors that the target allows
+HARDEST_PER_ERROR = 4  # the number of hardest samples that are tried first, for each error that the target allows
 
 
 class TargetCheck:
     """Tests whether parameters reach an accuracy on all held-out samples, with little CPU time.
 
-    The test runs beside the hosts, so it first tries the samples that were hardest for an earlier model. If those alone
-    give too many errors, the other samples cannot change the result.
+    The test shares the CPU with the hosts, so it first tries the samples that were hardest for an earlier model. If
+    those alone give too many errors, the other samples cannot change the result.
     """
 
     def __init__(self, model: nn.Module, images: Tensor, labels: Tensor, target: float) -> None:

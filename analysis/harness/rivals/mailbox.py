@@ -45,7 +45,7 @@ class Mailbox:
         self.on_message: Callable[[], None] = lambda: None  # called after every message
         self._world = world
         self._transport = network.attach(node_key(number), _node_address(number), self.ledger, self._on_event)
-        self._linked: dict[int, None] = {}
+        self._linked_peers: dict[int, None] = {}
         self._unsent: defaultdict[int, deque[tuple[bytes, bytes]]] = defaultdict(deque)
         self._payloads: defaultdict[int, list[bytes]] = defaultdict(list)  # incomplete messages, by sender
 
@@ -76,7 +76,7 @@ class Mailbox:
         unsent = self._unsent[peer]
         while unsent and self._transport.send(node_key(peer), unsent[0], "exchange"):
             unsent.popleft()
-        if unsent and peer in self._linked:
+        if unsent and peer in self._linked_peers:
             self._world.after(RETRY_S, partial(self._send_queued, peer))
         elif unsent:
             self._transport.dial(node_key(peer), _node_address(peer))
@@ -85,7 +85,7 @@ class Mailbox:
         match event:
             case LinkUp(key):
                 peer = int.from_bytes(key, "big")
-                self._linked[peer] = None
+                self._linked_peers[peer] = None
                 self._send_queued(peer)
             case FramesReceived(key, (header, payload)):
                 kind, payloads_left = HEADER.unpack(header)

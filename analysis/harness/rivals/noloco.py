@@ -15,7 +15,8 @@ import numpy as np
 
 from harness.rivals.swarm import Node, NodeCoroutine
 
-# A momentum of 0.3 reached 92.0 instead of 93.0 % accuracy (mnist-mlp.toml, 8 nodes, 400 steps, H = 8).
+# These values reached 93.0 % accuracy, and a momentum of 0.3 reached 92.0 % (mnist-mlp.toml, 8 nodes, 400 steps, an
+# outer step every 8 steps).
 OUTER_RATE = 0.7
 OUTER_MOMENTUM = 0.5
 

@@ -3,7 +3,7 @@
 A member is one worker. After each round, the members average their updates, and an outer optimizer applies the mean to
 their common model.
 
-    local SGD (arXiv 1805.09767), or FedAvg (arXiv 1602.05629)   an outer rate of 1
+    local SGD (arXiv 1805.09767), or FedAvg (arXiv 1602.05629)   an outer learning rate of 1
     DiLoCo (arXiv 2311.08105)                                    Nesterov's momentum as the outer optimizer
     SCAFFOLD (arXiv 1910.06378, option II)                       FedAvg, with control variates in each step
     SparseLoCo (arXiv 2508.15706)                                the compression of sparse_loco.py, and error feedback

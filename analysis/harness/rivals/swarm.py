@@ -82,7 +82,7 @@ class BaselineSwarm:
             mailbox = Mailbox(self._world, self._network, number)
             self.nodes.append(Node(number, nodes, seed, learner, step_s, mailbox))
         self._coroutines: dict[Node, NodeCoroutine] = {}  # a node is removed when it finishes
-        self._waiting: dict[Node, None] = {}
+        self._nodes_awaiting_messages: dict[Node, None] = {}
 
     def run(self, method: Method) -> float:
         """Run `method` on all nodes, until they have finished and all messages have arrived.
@@ -106,8 +106,8 @@ class BaselineSwarm:
         return ended_at
 
     def _on_message(self, node: Node) -> None:
-        if node in self._waiting:
-            del self._waiting[node]
+        if node in self._nodes_awaiting_messages:
+            del self._nodes_awaiting_messages[node]
             self._resume(node)
 
     def _resume(self, node: Node) -> None:
@@ -118,7 +118,7 @@ class BaselineSwarm:
             del self._coroutines[node]
             return
         if busy_s is None:
-            self._waiting[node] = None
+            self._nodes_awaiting_messages[node] = None
             return
         steps = node.learner.steps
         if self._evaluate_every and steps and steps % self._evaluate_every == 0:

@@ -1,4 +1,7 @@
-"""Plots the measured cells of the `bandwidth` benchmark: model quality against the bits that were actually sent."""
+"""Plots the measured cells of the `bandwidth` benchmark: model quality against the bits that were actually sent.
+
+A cell of the benchmark's table holds one value per seed. `BANDWIDTH.lines` maps each table row's label to its settings.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Plots the learning curves that are stored with a benchmark's rows."""
+"""Plots the learning curves that are stored with a benchmark's results. A stored *row* is the result of one run."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 def figure(benchmark: Benchmark, title: str, xlabel: str, ylabel: str) -> Figure:
-    """Draw one curve for each measured line of the benchmark's table."""
+    """Draw the learning curve of each run that the benchmark's table reports, labelled by its line in that table."""
     fig, (panel,) = new_figure(width=7.2)
     stored_rows = rows.read(benchmark.name)
     for label, case in benchmark.lines.items():

@@ -1,4 +1,7 @@
-"""Generates the tables of RESULTS.md, the headline results of README.md and their plot from the stored rows."""
+"""Generates the tables of RESULTS.md, the headline results of README.md and their plot from the stored rows.
+
+A stored *row* is the result of one run, and its *figures* are its metrics. A *line* is a row of a Markdown table.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +21,7 @@ if TYPE_CHECKING:
 
 DOCUMENTS = (rows.CHECKOUT / "README.md", rows.CHECKOUT / "analysis" / "RESULTS.md")
 NOT_REACHED = "not reached"  # stands for the infinite cost of a run that missed its target
+# Matches a generated section of a document, and captures its opening marker, its name and its closing marker.
 BLOCK = re.compile(r"(<!-- generated: (\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 
@@ -47,6 +51,7 @@ def cell(benchmark: Benchmark, line: str, column: str) -> str:
 def table(benchmark: Benchmark) -> str:
     """Return the benchmark's Markdown table, followed by the command, seeds, commit and machine that produced it."""
     stored_rows = rows.read(benchmark.name)
+    # "kind" is live, simulated or computed. "confirmed" is a later commit that reproduced a row's metrics exactly.
     kinds, commits, confirmed, machines = (
         " and ".join(sorted({getattr(row, name) for row in stored_rows} - {""}))
         for name in ("kind", "commit", "confirmed", "machine")

@@ -29,7 +29,10 @@ PANELS_PER_ROW = 3
 
 
 def method_label(row: Row) -> str:
-    """Return the row's method, with its exchange settings if they were fixed, as in "gossip H32 f0.5"."""
+    """Return the row's method, with its exchange settings if they were fixed.
+
+    For example, "gossip H32 f0.5" exchanges half of the model every 32 steps.
+    """
     settings = f" H{row['every_steps']} f{row['blocks']}" if row.get("every_steps") not in (None, "auto") else ""
     return row["method"] + settings
 

@@ -27,12 +27,12 @@ class Row(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The result of one run, stored as one line of results/NAME.jsonl."""
 
     case: dict[str, Any]  # the arguments of the run
-    tuned: dict[str, float]  # the learning rate that replaces the case's, if it is tuned
+    tuned: dict[str, float]  # arguments that tuning has chosen, such as the learning rate; they override `case`
     seed: int
     figures: dict[str, float]  # the measured metrics
     kind: Kind
     commit: str
-    code: str  # the fingerprint of the measured code, or of the code that confirmed it
+    code: str  # the fingerprint of the measured code, or of the code at the commit `confirmed`
     machine: str
     confirmed: str = ""  # a later commit, at which one seed of this case gave exactly the same figures
     curve: list[tuple[float, float]] = []  # for plots: the quality of the model against seconds or steps

@@ -21,7 +21,7 @@ from harness.rivals.packing import INT4
 from harness.rivals.task import Vector
 
 TEXT_CHARS = 400_000  # each text is truncated to this length
-HELD_OUT = 16  # the number of evaluation sequences per text
+HELD_OUT_SEQUENCES = 16  # the number of evaluation sequences per text
 SEQUENCE_LENGTH = 32  # in tokens
 DEFAULT_MODEL = "distilbert/distilgpt2"
 
@@ -78,7 +78,7 @@ class Learner:
             for text in texts()[: task.members]
         ]
         tails = [text_sequences[len(text_sequences) * 9 // 10 :] for text_sequences in sequences]
-        self._held_out = torch.cat([tail[:: len(tail) // HELD_OUT][:HELD_OUT] for tail in tails])
+        self._held_out = torch.cat([tail[:: len(tail) // HELD_OUT_SEQUENCES][:HELD_OUT_SEQUENCES] for tail in tails])
         self._training_data = [
             (sequences[n][: -len(tails[n])], torch.Generator().manual_seed(10 * task.seed + n)) for n in text_indices
         ]

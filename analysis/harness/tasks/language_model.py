@@ -49,7 +49,7 @@ def train_in_swarm(task: Task) -> dict[str, Any]:
     """Return the worst member's final loss, the mean megabytes sent, and the first member's curve."""
     first = EvaluatedLearner(task, [0])
     others = [Learner(task, [number]) for number in range(1, MEMBERS)]
-    # The simulator's own evaluations are frequent, and would take longer than the training.
+    # Give the simulator a dummy evaluation function, because its frequent evaluations would take longer than training.
     members = [(learner.model, learner.optimizer, learner.step, lambda: 0.0) for learner in (first, *others)]
     with temporary_folder() as folder:
         options = {"members": MEMBERS, "steps": MEMBERS * task.steps, "step_s": STEP_S, "seed": task.seed}

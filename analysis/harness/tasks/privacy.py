@@ -178,7 +178,8 @@ def measure_table(name: str, budget: Budget, seed: int, steps: int, folder: Path
 def membership_inference(features: np.ndarray, labels: np.ndarray, budget: Budget, seed: int) -> Metrics:
     """Return the percentage of training photos that each attack identifies, at 1 % false positives.
 
-    Each shadow model and each target model trains on a random half of the photos.
+    Each shadow model and each target model trains on a random half of the photos. "plain model" is a head trained
+    without privacy, and "any attack, computed" is the theoretical upper bound for the privacy budget.
     """
     in_training = np.random.default_rng(seed).random((2 * SHADOW_MODELS, len(labels))) < 0.5
     targets = np.eye(CLASSES)[labels]

@@ -47,12 +47,12 @@ def figures(seed: int, nodes: int, split: str, samples: int) -> dict[str, Any]:
     experiment = gossip.experiment(EXPERIMENT, changes | {"node.upload": UPLOAD_CAP})
     code = code_fingerprint(["gossip/**/*.py", "analysis/harness/tasks/resnet.py"])
     saved_state = CHECKOUT / "build" / "resnet" / f"{experiment.hash.hex()[:12]}-{code}.pickle"
-    with open_simulation(experiment, nodes=nodes, seed=seed, conditions=LINKS) as unstarted:
+    with open_simulation(experiment, nodes=nodes, seed=seed, conditions=LINKS) as fresh_simulation:
         if saved_state.exists():
             log_progress(f"continuing from {saved_state}")
-            simulation = load_simulation(saved_state, unstarted)
+            simulation = load_simulation(saved_state, fresh_simulation)
         else:
-            simulation = unstarted
+            simulation = fresh_simulation
             every_s = samples / nodes / experiment.train.initial_batch * simulation.timing.step_s / SAVES
             simulation.swarm.world.after(every_s, save_and_report, simulation, saved_state, every_s)
         result = simulation.run()

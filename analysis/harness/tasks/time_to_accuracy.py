@@ -37,7 +37,7 @@ IDEAL_ALLREDUCE = "allreduce-free"  # all-reduce whose messages take no time, on
 LENGTH_STEP = 1.5  # ratio between the lengths of two consecutive runs of a search
 LENGTH_MIN = 1 / 16  # the shortest run, as a fraction of the single node's samples
 RATE_STEP = 2**0.5  # ratio between two learning rates that are tried
-RATE_STEPS_MAX = 12  # how many such steps tuning may move away from the experiment's rate
+RATE_STEPS_MAX = 12  # tuning multiplies or divides the experiment's rate by RATE_STEP at most this often
 
 
 class RunResult(NamedTuple):
@@ -110,7 +110,7 @@ class RunSearch:
         self._rates: dict[Swarm, float] = {}
 
     def single_node_result(self, data: float) -> RunResult:
-        """Return the result of one node at its best learning rate, with the fraction `data` of data and samples."""
+        """Return the result of one node at its best learning rate. `data` scales both data set and run length."""
         return self._mean_result(Swarm(GOSSIP, 1, data), data)
 
     def shortest_run(self, accuracy: float, swarm: Swarm) -> RunResult | None:
@@ -146,8 +146,8 @@ class RunSearch:
     def _best_rate(self, swarm: Swarm) -> float:
         """Find a learning rate that beats the next higher and the next lower one, by hill climbing from a guess."""
 
-        def accuracy(step: int) -> float:
-            rate = self._train.learning_rate * RATE_STEP**step
+        def accuracy(exponent: int) -> float:
+            rate = self._train.learning_rate * RATE_STEP**exponent
             return self.run_once(swarm, self._first_length(swarm), rate, self._seeds[0]).accuracy
 
         best = round(math.log(swarm.nodes, RATE_STEP) / 2)

@@ -95,6 +95,7 @@ def normalise_images(images: np.ndarray, mean: Sequence[float], std: Sequence[fl
 
 def _shortcut(layer: Layer, residual: torch.Tensor) -> torch.Tensor:
     """Fit a residual connection's input to the layer's output shape, by striding pixels and zero-padding channels."""
+    # `layer.other` is the shape of `residual`, and `layer.padding` the number of zero channels in front.
     trailing_channels = layer.output[2] - layer.other[2] - layer.padding
     return nn.functional.pad(
         residual[:, :, :: layer.stride, :: layer.stride], (0, 0, 0, 0, layer.padding, trailing_channels)

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from harness import CHECKOUT
 
 sys.path.append(str(CHECKOUT / "examples"))
-from text import LENGTH, LETTERS, CharTransformer
+from text import LENGTH, LETTERS, CharTransformer  # LENGTH is the sequence length, and LETTERS the vocabulary size
 
 Samples = tuple[Tensor, Tensor]  # inputs and labels
 

@@ -59,6 +59,8 @@ class WithoutBudget(Rule):
         return super().offer(state, drift)
 
 
+# For each feature, a rule that lacks it. "nothing" is the default rule, and "its-schedule" is the schedule of the outer
+# momentum.
 RULE_WITHOUT = {
     "nothing": Rule(),
     "budget": WithoutBudget(),

@@ -31,7 +31,7 @@ class RivalSettings:
 
     width: int = 2  # bits for each value of local SGD and DiLoCo
     period: float = 0.0  # SparseLoCo's steps in a round
-    feedback: float = 1.0  # the share of a rounding error that is sent later
+    feedback: float = 1.0  # error feedback: the fraction of the compression error that is added to the next update
     outer_rate: float = 1.0
     momentum: float = 0.0
 
@@ -44,7 +44,7 @@ def tuned_rival_settings(setting: Setting) -> RivalSettings:
     """Return the hyperparameters of the setting's rival method.
 
     They were chosen from single runs on seed 1 with non-IID data at 0.025 bits, and are extrapolated to other budgets.
-    These runs gave the following loss on text and accuracy of the convnet:
+    In these runs' results, a plain number is the loss on the text task, and a percentage is the convnet's accuracy:
 
     local SGD    2 bits: 2.177, 50.6 %.  Signs: 2.172, 49.7 %.
     DiLoCo       outer rate 1 and momentum 0.5: 2.113, 52.0 %.  Outer rate 0.7 and momentum 0.8: 46.8 %.
@@ -57,7 +57,7 @@ def tuned_rival_settings(setting: Setting) -> RivalSettings:
         return RivalSettings(
             period=SPARSE_PERIODS[setting.task] * math.sqrt(0.025 / bits), feedback=sparse_loco.FEEDBACK_DECAY
         )
-    # A total of 15 bits per parameter pays for five rounds. With fewer rounds, use less momentum, because there is no
+    # A total of 15 bits per parameter allows five rounds. With fewer rounds, use less momentum, because there is no
     # time to correct an overshoot.
     if setting.method == "diloco":
         return RivalSettings(momentum=0.5 if bits * setting.steps >= 15 else 0.25)

@@ -27,9 +27,12 @@ PARTITIONS = {"iid": "iid", "non-iid": "dirichlet(0.1)"}
 
 
 def _non_iid_setting(setting: Setting) -> NonIidSetting:
-    """Convert the setting for the non-IID benchmark, whose model and training code are reused here."""
-    factor = setting.rate / built_in.RATES["sgd"]
-    return NonIidSetting("built-in", DATA, "iid", "batch", setting.steps, setting.seed, factor)
+    """Convert the setting for the non-IID benchmark, whose model and training code are reused here.
+
+    "batch" selects batch normalisation. The split "iid" is a placeholder, which `_make_experiment` replaces.
+    """
+    rate_factor = setting.rate / built_in.RATES["sgd"]
+    return NonIidSetting("built-in", DATA, "iid", "batch", setting.steps, setting.seed, rate_factor)
 
 
 def _make_experiment(setting: Setting) -> Experiment:

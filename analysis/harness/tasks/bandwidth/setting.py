@@ -36,8 +36,8 @@ class Setting(NamedTuple):
     def costs(self, parameters: int, steps_made: float, bytes_sent: float, seconds: float) -> dict[str, float]:
         """Return a run's cost metrics, given one member's steps and bytes.
 
-        "bits" is relative to the planned steps. A member (one training node) that is notified late of the run's end
-        makes additional steps, but at a learning rate near 0.
+        "bits" is the bits sent per parameter and planned step. `steps_made` may exceed the planned steps if a member
+        learns late that the run has ended. Those extra steps have a learning rate near 0, so they are not counted.
         """
         bits = 8 * bytes_sent / parameters / self.steps
         return {"bits": bits, "MB": bytes_sent / 1e6, "seconds": seconds, "steps_made": steps_made}

@@ -48,7 +48,12 @@ def _start_node(lab: Lab, name: str, host: Machine, *args: str | Path) -> Gossip
 
 
 def measure_one_node(source: Path) -> Row:
-    """Compare a node that downloads its data over a slow link with a node that has the data on disk."""
+    """Compare a node that downloads its data over a slow link with a node that has the data on disk.
+
+    "training_s" and "accuracy_from_the_start" belong to the node with local data, and "arriving_s" and
+    "accuracy_arriving" to the downloading node. "first_step_share" is the fraction of the data that had arrived by its
+    first step. "total_ratio" is its time divided by the longer of "download_s" and "training_s".
+    """
 
     def run(name: str, recipe: str, *args: str) -> tuple[float, float, int]:
         """Return a node's accuracy, its seconds until training ended, and the bytes downloaded by its first step."""
@@ -76,6 +81,9 @@ def measure_swarm(source: Path) -> Row:
     """Measure how many copies of the data the web server sends to a swarm in which every node needs all of it.
 
     The server is stopped once every chunk has reached some node. The nodes must then get the rest from each other.
+
+    "origin_copies" is the number of copies that the server sent. "all_have_all" confirms that every node got every
+    chunk, and "without_origin_s" is how long that took after the server stopped.
     """
 
     def chunks_by_node() -> list[set[str]]:

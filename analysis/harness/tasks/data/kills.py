@@ -98,7 +98,10 @@ def download_all() -> None:
 
 
 def measure_download(source: Path, kills: int) -> Row:
-    """Kill a download repeatedly, and report how much was sent twice and whether all chunks arrived intact."""
+    """Kill a download repeatedly, and report how much was sent twice and whether all chunks arrived intact.
+
+    The result's keys for these are "chunks_again_per_kill" and "whole".
+    """
 
     def start(job: int) -> GossipProcess:
         child = lab.start("killed", program=function_command(download_all), GOSSIP_CACHE=str(lab.folder / str(job)))

@@ -85,7 +85,10 @@ def _run_with_memory_limit(command: tuple[str, ...], folder: Path) -> bytes:
 
 
 def measure() -> Row:
-    """Compare the training speed with and without the memory limit, and return the median of three such pairs."""
+    """Compare the training speed with and without the memory limit, and return the median of three such pairs.
+
+    The result "memory" is the speed with the limit divided by the speed without it.
+    """
     rows = []
     with temporary_folder() as folder:
         _write_noise_dataset(folder, 4 * LIMIT_BYTES)

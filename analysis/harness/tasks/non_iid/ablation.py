@@ -37,6 +37,7 @@ RULE_WITHOUT = {
 
 def figures(seed: int, off: str, optimizer: str, split: str, delay: float) -> dict[str, float]:
     """Measure one run without the feature named `off`. `delay` is the added one-way latency, in training steps."""
+    # The model uses batch normalisation, and each member makes 400 steps.
     accuracy, sent = train_swarm(
         Setting("built-in", "cifar10-jpg", split, "batch", 400, seed), RULE_WITHOUT[off], optimizer, delay
     )

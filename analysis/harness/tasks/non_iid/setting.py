@@ -19,11 +19,11 @@ Shard = NDArray[np.int64]
 # Each member's classes in the split "apart". It separates the similar classes of CIFAR-10: cat (3) and dog (5),
 # car (1) and truck (9), deer (4) and horse (7).
 APART_CLASSES = ((0, 1, 3, 4), (2, 5, 9), (6, 7, 8))
-UNUSUAL_CLASSES = (3, 9)  # classes that only one of five members has
+UNUSUAL_CLASSES = (3, 9)  # in the split "unusual", only one of five members has these classes
 # The number of members in each split.
 SPLITS = {"apart": 3, "unusual": 5, "dirichlet-8": 8, "dirichlet-16": 16, "iid": 3}
 NORMS = ("batch", "group", "none")
-FILTERS = (8, 16)
+FILTERS = (8, 16)  # the output channels of the two convolutions
 GROUPS = 4  # the number of groups in GroupNorm
 HIDDEN = 64  # the width of the dense layer
 BATCH = 64
