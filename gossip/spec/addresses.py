@@ -26,6 +26,7 @@ MEETING_POINTS_MAX = ADDRESSES_MAX - 1
 MEETING_PORT = 7701
 # Used in place of an address by a node that makes outgoing connections but accepts no incoming connections.
 NONE = "none"
+# Each *_EXPECTED text completes an error message after the word "expected".
 ADDRESS_EXPECTED = (
     f"HOST:PORT of at most {ADDRESS_CHARS_MAX} characters, like 192.0.2.7:7700 or [2001:db8::7]:7700, "
     "with a port from 1 to 65535"
@@ -100,10 +101,10 @@ def normalise_meeting_points(values: str | Iterable[str], option: str = "--meet"
     `option` is the option's name for error messages.
     """
     texts = list(values) if isinstance(values, Iterable) and not isinstance(values, str) else [values]
-    typed = [part.strip() for text in texts for part in str(text).split(",") if part.strip()]
-    if [text.lower() for text in typed] == [NONE]:
+    entries = [part.strip() for text in texts for part in str(text).split(",") if part.strip()]
+    if [text.lower() for text in entries] == [NONE]:
         return (NONE,)
-    points = tuple(dict.fromkeys(_normalise_meeting_point(text, option) for text in typed))
+    points = tuple(dict.fromkeys(_normalise_meeting_point(text, option) for text in entries))
     if len(points) > MEETING_POINTS_MAX:
         raise SpecError(f"{option}: {len(points)} meeting points; expected {MEETING_POINTS_MAX} at most")
     if len(",".join(map(meeting_point_address, points))) > ADDRESS_CHARS_MAX:

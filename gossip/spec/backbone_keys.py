@@ -37,9 +37,7 @@ def with_backbone_of(recipe: Recipe, model: ModelSpec, train: TrainSpec, base_di
         recipe: The description of the data set.
         model: The experiment's [model] section.
         train: The experiment's [train] section.
-        base_dir: The folder against which a relative path to weights is resolved.
-
-    None if a peer sent the experiment.
+        base_dir: The folder against which a relative path to weights is resolved. None if a peer sent the experiment.
 
     Raises:
         SpecError: If a setting is incompatible with the backbone. The message names the setting.

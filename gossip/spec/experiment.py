@@ -75,7 +75,7 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     seed: int
-    owner: str = ""  # Ed25519 public key, 64 hex digits: the swarm obeys its commands; "" until the swarm is founded
+    owner: str = ""  # the Ed25519 public key (64 hex digits) that verifies commands; "" until the swarm is founded
     data: DataSpec
     model: ModelSpec
     train: TrainSpec
@@ -231,7 +231,7 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
             key: old for section, key, old in ADDED_KEYS if section == "train" and key not in stored_train
         }
         if "class_weights" in defaults and (self.train.class_weights == "balanced" or self.recipe.is_own):
-            defaults["weight_decay"] = stored_train.get("weight_decay", 0.0)  # suggested together with the weights
+            defaults["weight_decay"] = stored_train.get("weight_decay", 0.0)  # added to suggestions with class_weights
         return msgspec.structs.replace(self, train=msgspec.structs.replace(self.train, **defaults))
 
     def on_this_machine(self, **options: str) -> Experiment:
@@ -288,7 +288,7 @@ TOP_LEVEL = {
 
 
 def recipe_to_toml(recipe: Recipe) -> str:
-    """Return the recipe as a file `read_recipe` reads."""
+    """Return the recipe as TOML text that `read_recipe` can read."""
     values = msgspec.to_builtins(recipe)
     files = values.pop("files")
     lines = _toml_lines(values)
@@ -385,11 +385,11 @@ def from_table(
     Raises:
         SpecError: If a setting is invalid.
     """
-    flat = dict(by_dotted_key(changes or {}))
-    head = with_suggested_head(table, flat, source, beside)
+    flat_changes = dict(by_dotted_key(changes or {}))
+    table_with_head = with_suggested_head(table, flat_changes, source, beside)
     with _error_prefix(f"{source}: "):
-        experiment = _experiment(_apply_changes(head or table, flat), beside)
-    if head is None:
+        experiment = _experiment(_apply_changes(table_with_head or table, flat_changes), beside)
+    if table_with_head is None:
         return experiment
     note = (
         f"{experiment.name}: its [model] and [train] are for pixels; after {experiment.model.backbone} it trains the "
@@ -414,7 +414,7 @@ def with_suggested_head(
     if str(changes.get("model.backbone") or NONE).lower() == NONE or {"model.layers", "model.preset"} & {*changes}:
         return None
     with _error_prefix(f"{source}: "):
-        model = _section(table, "model")
+        model = _parse_section(table, "model")
     if model.backbone.lower() not in ("", NONE) or model.init:
         return None
     if not (image_layer_of(model) or beside == experiment_folder()):
@@ -423,7 +423,7 @@ def with_suggested_head(
     data_changes = {key: value for key, value in changes.items() if key.startswith("data.") or key == "model.backbone"}
     with _error_prefix(f"{source}: "):
         base_experiment = _experiment(_apply_changes(base_table, data_changes), beside)
-        _section(table, "train")
+        _parse_section(table, "train")
     return with_head(dict(table), base_experiment.recipe_trained_on, base_experiment.data.shards)
 
 
@@ -472,15 +472,15 @@ def from_canonical(text: bytes) -> Experiment:
 
 
 def _experiment(table: dict[str, Any], base_dir: Path | None = None, recipe: Recipe | None = None) -> Experiment:
-    _refuse_unknown(table, (*TOP_LEVEL, *SECTIONS), "")
-    top = {key: _field(table[key], kind, key) for key, kind in TOP_LEVEL.items() if key in table}
+    _refuse_unknown_keys(table, (*TOP_LEVEL, *SECTIONS), "")
+    top = {key: _convert_value(table[key], kind, key) for key, kind in TOP_LEVEL.items() if key in table}
     top.setdefault("seed", 1)
-    sections = {name: _section(table, name) for name in SECTIONS}
+    sections = {name: _parse_section(table, name) for name in SECTIONS}
     model, data, node, train = sections["model"], sections["data"], sections["node"], sections["train"]
-    for section, key, read in QUANTITIES:
+    for section, key, parse_quantity in QUANTITIES:
         if value := getattr(sections[section], key):
             with _error_prefix(f"{section}.{key} = "):
-                read(value)
+                parse_quantity(value)
     if train.optimizer == "adamw" and "learning_rate" not in table.get("train", {}):
         raise SpecError('train.optimizer = "adamw": expected a learning_rate beside it, such as 0.001')
     if train.optimizer == "nesterov" and train.momentum == 0:
@@ -533,16 +533,16 @@ def _error_prefix(where: str) -> Iterator[None]:
         raise SpecError(f"{where}{error}") from error
 
 
-def _section(table: Mapping[str, Any], name: str) -> Any:
+def _parse_section(table: Mapping[str, Any], name: str) -> Any:
     values = table.get(name, {})
     hints = get_type_hints(SECTIONS[name], include_extras=True)
     if not isinstance(values, Mapping):
         raise SpecError(f"{name} = {values!r}: expected a table [{name}]")
-    _refuse_unknown(values, tuple(hints), f"{name}.")
-    return SECTIONS[name](**{key: _field(value, hints[key], f"{name}.{key}") for key, value in values.items()})
+    _refuse_unknown_keys(values, tuple(hints), f"{name}.")
+    return SECTIONS[name](**{key: _convert_value(value, hints[key], f"{name}.{key}") for key, value in values.items()})
 
 
-def _field(value: Any, kind: Any, key: str) -> Any:
+def _convert_value(value: Any, kind: Any, key: str) -> Any:
     try:
         return msgspec.convert(value, kind)
     except msgspec.ValidationError as error:
@@ -550,7 +550,7 @@ def _field(value: Any, kind: Any, key: str) -> Any:
         raise SpecError(f"{key} = {value!r}: expected {expected}") from error
 
 
-def _refuse_unknown(table: Mapping[str, Any], valid_keys: tuple[str, ...], prefix: str) -> None:
+def _refuse_unknown_keys(table: Mapping[str, Any], valid_keys: tuple[str, ...], prefix: str) -> None:
     for key, value in table.items():
         if key not in valid_keys:
             suggestions = [f"{name}.{key}" for name, kind in SECTIONS.items() if key in kind.__struct_fields__]

@@ -40,6 +40,7 @@ class Features:
         test = _stratified_indices(
             dataset.test_labels, experiment.recipe_trained_on.test_samples, len(classes), experiment.seed
         )
+        # An item's third field tells whether the image is held out.
         names = dataset.test_names or [f"held-out image {number}" for number in range(len(dataset.test_labels))]
         items = [Item(f"image {number}", classes[dataset.train_labels[number]], False) for number in train]
         items += [Item(names[number], classes[dataset.test_labels[number]], True) for number in test]

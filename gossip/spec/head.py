@@ -19,9 +19,8 @@ STEPS = 600  # each node takes at least this many steps
 EPOCHS = 20  # all nodes together make at least this many passes over the data
 BATCH = 64
 STEPS_PER_S = 50.0  # without a limit, a node would finish before it has connected to its peers
-# The bytes that a node may upload during STEPS steps, and the bytes per parameter of both messages of an exchange.
-BUDGET_BYTES = 2.6e6
-BYTES_PER_PARAMETER = 0.8
+BUDGET_BYTES = 2.6e6  # the bytes that a node may upload during STEPS steps
+BYTES_PER_PARAMETER = 0.8  # the cost of an exchange, with its two messages added together
 # Bounds on the number of steps between exchanges. The maximum applies even if it exceeds the upload budget: with an
 # exchange every 25 steps, ten nodes with MobileNetV3 and 102 classes lost 6 points of accuracy.
 EVERY_STEPS_MIN, EVERY_STEPS_MAX = 2, 8
@@ -44,7 +43,7 @@ def suggested_head(recipe: Recipe, nodes: int) -> dict[str, dict[str, Any]]:
     """Return the [model], [train] and [exchange] settings for the data set of features that `recipe` describes."""
     classes = len(recipe.classes)
     photos = recipe.train_samples
-    exchanges = BUDGET_BYTES / (BYTES_PER_PARAMETER * classes * (math.prod(recipe.shape) + 1))
+    affordable_exchanges = BUDGET_BYTES / (BYTES_PER_PARAMETER * classes * (math.prod(recipe.shape) + 1))
     train = {
         "samples": max(nodes * STEPS * BATCH, EPOCHS * photos),
         "batch": BATCH,
@@ -52,7 +51,7 @@ def suggested_head(recipe: Recipe, nodes: int) -> dict[str, dict[str, Any]]:
         "weight_decay": float(f"{min(DECAY_MAX, DECAY_TIMES_CLASSES / classes, DECAY_TIMES_PHOTOS / photos):.2g}"),
         "warmup": 0.1,
     }
-    every_steps = min(max(EVERY_STEPS_MIN, math.ceil(STEPS / exchanges)), EVERY_STEPS_MAX)
+    every_steps = min(max(EVERY_STEPS_MIN, math.ceil(STEPS / affordable_exchanges)), EVERY_STEPS_MAX)
     return {
         "model": {"backbone": recipe.backbone, "backbone_sha256": recipe.backbone_sha256, "layers": ["dense classes"]},
         "train": train | ({"steps_per_s": STEPS_PER_S} if nodes > 1 else {}),
@@ -61,5 +60,5 @@ def suggested_head(recipe: Recipe, nodes: int) -> dict[str, dict[str, Any]]:
 
 
 def timing_for_local_data(has_time: bool) -> dict[str, Any]:
-    """Return the [train] timing for members with their own photos. `has_time` means that the user set a duration."""
+    """Return the [train] timing for nodes with their own photos. `has_time` means that the user set a duration."""
     return {"steps_per_s": LOCAL_DATA_STEPS_PER_S} | ({} if has_time else LOCAL_DATA_TIMING)

@@ -95,8 +95,9 @@ def start_parameters(
 def started_from_fields(section: ModelSpec, recipe: Recipe, model: Model) -> dict[str, Any]:
     """Return the fields of the `started_from` event, which describes the initial model.
 
-    "frozen" counts the frozen parameters. "fresh" names the parameters that the file does not provide. "other" lists
-    which of "normalisation" and "classes" differ from the file's.
+    "frozen" counts the frozen parameters. "fresh" names the parameters that the model file does not provide. "other"
+    contains "normalisation" or "classes" if these differ between the data set and the model file. If this machine lacks
+    the file, "why" holds a message that says so.
     """
     frozen = model.dim - sum(int(row["end"] - row["start"]) for row in model.segments)
     fields: dict[str, Any] = {"file": section.init, "sha256": section.init_sha256, "frozen": frozen}

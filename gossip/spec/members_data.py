@@ -70,9 +70,9 @@ from gossip.spec.units import parse_duration
 
 FORM_FILE = "form.toml"  # the shared form, beside the first member's prepared data
 DEFAULT_TIME_LIMIT = "10 min"  # the longest that a run takes, unless the user sets a time
-JOIN_TIME = "2 min"  # no early stop before this, so that others can join; the learning rate has peaked by then
+JOIN_TIME = "2 min"  # no early stop before this, so that others can join; the warm-up has ended by then
 QUESTIONS_MAX = 5  # ask about at most this many unmatched labels; more suggest unrelated data
-UNLIMITED_SAMPLES = 10**12  # never reached: the time ends the run
+UNLIMITED_SAMPLES = 10**12  # never reached, because the time limit ends the run first
 # These two settings apply if the first member's table has a constant column, whose scale is therefore unknown.
 # Normalising by that table's standard deviation could make other members' features so large that the model never beats
 # random guessing, so 1.0 is used instead. The resulting smaller inputs need larger weights, so weight decay is reduced.
@@ -98,7 +98,7 @@ class Own:
     answers: Mapping[str, str] = field(default_factory=dict)
     # The same mapping, saved when the node last ran. It may contain labels that are no longer in the data.
     earlier_answers: Mapping[str, str] = field(default_factory=dict)
-    # For the first member after a restart: the command that begins a new swarm with these data.
+    # The command that begins a new swarm with these data. It is set only if the swarm's first member is restarted.
     new_run_command: str = ""
     ask: Ask | None = None  # None if the session is not interactive
     report: Report = _ignore
@@ -242,7 +242,7 @@ def begin_with(
         settings["train"] |= timing_for_local_data(has_time=bool(time))
     if has_unknown_scale(columns):
         settings["train"]["weight_decay"] /= UNKNOWN_SCALE_DECAY_DIVISOR
-    settings["train"].pop("class_weights", None)  # "auto": each member decides by its own data
+    settings["train"].pop("class_weights", None)  # with the default, "auto", each member decides from its own data
     settings["node"] = {"data_dir": str(prepared.folder)}
     return from_table(settings, changes, name)
 
@@ -337,7 +337,7 @@ def in_form(local_data: Own, recipe: Recipe) -> Prepared:
     class_by_label = _match_classes(
         replace(local_data, answers={**earlier_answers, **local_data.answers}), labels, recipe
     )
-    unsupported = [
+    unsupported = [  # the classes, columns and categories of these data that the swarm's model lacks
         f"class {label}"
         for label, name in class_by_label.items()
         if not name and not same_class(label, [*local_data.answers])

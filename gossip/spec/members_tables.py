@@ -2,8 +2,8 @@
 
 A swarm is the group of nodes, called members, that train one model together. Each member has its own table. The first
 member's table defines the columns and ranges that all members use. They are listed in the swarm's recipe (its data set
-description), together with the values of categorical columns, which are called words here. All members see the recipe,
-so this module also removes the words that could identify a row.
+description), together with the categories of categorical columns. User messages call a category a "word". All members
+see the recipe, so this module also removes the categories that could identify a row.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ from gossip.data.sources.units import conversion_factor
 from gossip.errors import DataError
 from gossip.util.column_format import ColumnFormat
 
-PUBLIC_NAME_ROWS_MIN = 5  # a word is shown to other members only if this many rows have it
-CATEGORY_COVERAGE_MIN = 0.8  # a column is kept only if such frequent words cover this share of its rows
+PUBLIC_NAME_ROWS_MIN = 5  # a category is shown to other members only if this many rows have it
+CATEGORY_COVERAGE_MIN = 0.8  # a column is kept only if such frequent categories cover this share of its rows
 # Values far outside the swarm's range are reported if they occur in at least this fraction and this number of rows.
 # Below these thresholds they are considered ordinary outliers, and are kept unchanged.
 OUTLIER_SHARE_MIN = 0.02
@@ -57,11 +57,11 @@ LEARNABLE_SPREAD_MIN = 0.1
 
 
 def without_rare_words(source: Source) -> Source:
-    """Return the table without the words and columns that could reveal single rows to other members.
+    """Return the table without the categories and columns that could reveal single rows to other members.
 
-    A word is kept only if several rows share it, and a column only if such words fill most of it. This drops free-text
-    comments and addresses. Constant columns get features for the values that other members may have. Ranges are
-    rounded.
+    A category is kept only if several rows share it, and a column only if such categories fill most of it. This drops
+    free-text comments and addresses. Constant columns get features for the values that other members may have. Ranges
+    are rounded.
 
     Raises:
         DataError: If no column is left.
@@ -73,16 +73,16 @@ def without_rare_words(source: Source) -> Source:
     names = [name for name, _, _ in candidates]
     table = compute_named_features(names, cells, "the table", source.fields, row_by_row=True)
     counts = dict(zip(names, np.count_nonzero(table == 1, axis=0).tolist(), strict=True))
-    words = [name for name in names if is_category_feature(name, names)]
-    rare_words = {name for name in words if counts[name] < PUBLIC_NAME_ROWS_MIN}
+    categories = [name for name in names if is_category_feature(name, names)]
+    rare_categories = {name for name in categories if counts[name] < PUBLIC_NAME_ROWS_MIN}
     coverage_by_title = defaultdict[str, float](float)
-    for name in words:
-        coverage_by_title[source_title(name, names)] += 0 if name in rare_words else counts[name] / len(table)
+    for name in categories:
+        coverage_by_title[source_title(name, names)] += 0 if name in rare_categories else counts[name] / len(table)
     identifying_titles = {title for title, share in coverage_by_title.items() if share < CATEGORY_COVERAGE_MIN}
     kept_indices = [
         index
         for index, name in enumerate(names)
-        if name not in rare_words and source_title(name, names) not in identifying_titles
+        if name not in rare_categories and source_title(name, names) not in identifying_titles
     ]
     if not kept_indices:
         raise DataError("no column to learn from: all could identify rows; expected numbers, or a few categories")
@@ -96,7 +96,7 @@ def without_rare_words(source: Source) -> Source:
 
 
 def report_rare_words(source: Source, columns: Sequence[Column]) -> None:
-    """Add a warning to the source about the words that `columns` do not encode."""
+    """Add a warning to the source about the categories that `columns` do not encode."""
     assert source.cells is not None
     names = [name for name, _, _ in columns]
     for title, texts in source.cells().items():
@@ -136,7 +136,7 @@ def has_unknown_scale(columns: Sequence[Column]) -> bool:
 
 
 def unsupported_by_swarm(source: Source, recipe: Recipe) -> list[str]:
-    """List the columns and words that the swarm lacks, but would use if it had been founded with this table."""
+    """List the columns and categories that the swarm lacks, but would use if it had been founded with this table."""
     try:
         local_features = [
             name for name, _, _ in without_rare_words(replace(source, diagnostics=DataDiagnostics())).columns
@@ -150,13 +150,13 @@ def unsupported_by_swarm(source: Source, recipe: Recipe) -> list[str]:
         for title in dict.fromkeys(source_title(name, local_features) for name in local_features)
         if not find_title(title, titles)
     ]
-    words = [
+    categories = [
         name
         for name in local_features
         if is_category_feature(name, local_features) and source_title(name, local_features) not in new_titles
     ]
     return [f"column {title}" for title in new_titles] + [
-        name for name in words if not find_title(name, swarm_features)
+        name for name in categories if not find_title(name, swarm_features)
     ]
 
 
@@ -287,7 +287,7 @@ def _report_difference(difference: Difference, row_count: int, warnings: DataDia
 
 
 def _report_constant(columns: Sequence[Column], table: NDArray[np.float64], warnings: DataDiagnostics) -> None:
-    """Warn of columns that were constant in the first table, and whose features barely vary in this table.
+    """Warn of columns that were constant in the first member's table, and whose features barely vary in this table.
 
     This happens if the values lie close together but far from that constant.
     """

@@ -47,7 +47,8 @@ SCHEMA = "schema.toml"
 ORIGIN = "origin.json"
 LABEL_PREFIX = "classes are the column "  # for a table, the first line of the warnings file begins with this
 SAMPLES_MIN, SAMPLES_MAX = 20_000, 2_000_000  # bounds on the samples that the whole swarm trains on
-# Tables are often small, so they get a higher minimum. It takes about a second to train (analysis/bench/tables.py).
+# Tables are often small, so they get a higher minimum. Training on this many rows takes about a second
+# (analysis/bench/tables.py).
 TABLE_SAMPLES_MIN = 100_000
 # A run on images trains on at least PICTURES_PER_NODE_MIN samples per node, but this minimum never exceeds
 # PICTURES_MIN_CAP in total. With half as many samples and larger batches, nodes with different classes lost 7 points of
@@ -67,14 +68,14 @@ STRONG_DECAY_CLASSES_MAX = 10
 # Without a majority class, class weights help only if the smallest class has this many samples. Otherwise they add
 # noise: the Glass data set loses several points of accuracy (analysis/bench/tables.py).
 NO_MAJORITY_CLASS_SIZE_MIN = 20
-# Extra layers halve an image until its shorter side has at most this many pixels.
+# Extra layers before the network's main part halve an image until its shorter side has at most this many pixels.
 TRUNK_INPUT_SIDE = 32
 CONV_SIDE_MIN = 9  # smaller images cannot be halved twice and then take a 3 by 3 convolution
 
 
 @dataclass(frozen=True, slots=True)
 class Prepared:
-    """A data set that is prepared for training, in `folder`. `is_cached` tells whether that is in gossip's cache."""
+    """A data set that is prepared for training, in `folder`. `is_cached` is true for a folder in gossip's cache."""
 
     recipe: Recipe
     folder: Path
@@ -141,7 +142,7 @@ def write_file(path: Path, content: bytes, *, durable: bool = False) -> None:
 
 
 class Preparation:
-    """A job that converts a user's data into a prepared data set. Inspect its plan in `planned`, then call `run`."""
+    """A job that converts a user's data into a prepared data set. Inspect `planned`, then call `run`."""
 
     def __init__(
         self,
@@ -186,7 +187,7 @@ class Preparation:
     def forecast(self) -> str:
         """Describe to the user what `run` will do and how long it will take. Raises GossipError."""
         planned = self.planned
-        if planned.source.photos:
+        if planned.source.photos:  # `photos` is set if a backbone computes the features
             return forecast_of_features(planned.source)
         seconds = max(1, round(planned.seconds()))
         action = f"writing {planned.bytes / 1e6:,.0f} MB to {self.folder}"
@@ -274,7 +275,8 @@ def experiment_for(
     backbone, changes = extract_backbone(changes, backbone)
     if isinstance(source, Path):
         name = name_of(source.expanduser().resolve())
-        # If the prepared data are features, they must come from the requested backbone. Images are passed through it.
+        # If the prepared data are features, they must come from the requested backbone. If they are images, the
+        # backbone is applied to them.
         if is_prepared(source):
             refuse_options_for_prepared(source, read_options)
             changes |= {"model.backbone": backbone} if backbone else {}

@@ -23,7 +23,7 @@ from gossip.errors import DataError, GossipError, SpecError
 from gossip.platforms.limits import available_cores
 
 PHOTO_SIDE_MIN = 64  # images whose median shorter side has fewer pixels get no backbone by default
-EXTRACTION_BUDGET_S = 600.0  # a backbone that needs longer for the photos is chosen only if none is faster
+EXTRACTION_BUDGET_S = 600.0  # the most accurate backbone within this time is chosen, or else the fastest
 # The number of photos that are sampled to estimate the image size and the cache hit rate.
 SAMPLE_SIZE = 50
 # To estimate the extraction time, at most this many photos are looked up in the cache.
@@ -127,7 +127,7 @@ def forecast_of_features(source: Source) -> str:
     timings = []
     for index in uncached[:: -(-len(uncached) // TIMED_PHOTOS)]:
         started_at = time.perf_counter()
-        with contextlib.suppress(DataError, OSError):  # reported when they are prepared
+        with contextlib.suppress(DataError, OSError):  # these errors are reported when the data set is prepared
             source.reader.pixels(index, source.reader.shape(index), "photo")
         timings.append(time.perf_counter() - started_at)
     uncached_count = round(len(uncached) / len(looked_up) * count)
@@ -161,7 +161,7 @@ def with_backbone(source: Source, backbone: Backbone) -> Source:
 
 
 class _Features:
-    """Reads the features of another reader's photos."""
+    """A `Reader` that wraps a reader of photos. Its `pixels` method returns backbone features instead of pixels."""
 
     def __init__(self, photos: Reader, backbone: Backbone) -> None:
         self._photos, self._backbone = photos, backbone

@@ -38,12 +38,12 @@ def clock_text(unix_s: float, now: float) -> str:
     return time.strftime("%H:%M:%S" if local[:3] == today[:3] else "%Y-%m-%d %H:%M:%S", local)
 
 
-def _parse_clock_time(day: str | None, minute: str, second: str | None, now: float) -> float:
+def _parse_clock_time(day: str | None, hours_minutes: str, seconds_suffix: str | None, now: float) -> float:
     date = day or time.strftime("%Y-%m-%d", time.localtime(now))
-    timestamp = time.mktime(time.strptime(f"{date} {minute}{second or ':00'}", "%Y-%m-%d %H:%M:%S"))
+    timestamp = time.mktime(time.strptime(f"{date} {hours_minutes}{seconds_suffix or ':00'}", "%Y-%m-%d %H:%M:%S"))
     if day is None and timestamp > now:  # use yesterday's date; subtracting 24 h is wrong across a DST change
         yesterday = datetime.date.fromisoformat(date) - datetime.timedelta(days=1)
-        return _parse_clock_time(str(yesterday), minute, second, now)
+        return _parse_clock_time(str(yesterday), hours_minutes, seconds_suffix, now)
     return timestamp
 
 

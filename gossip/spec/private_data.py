@@ -54,7 +54,7 @@ class Guarantee:
     # If set, all samples with the same value in this column, such as a patient ID, are protected together.
     group: str = ""
     has_schema: bool = False
-    allowed_epsilon: float | None = None  # --total-epsilon
+    allowed_epsilon: float | None = None  # the user's limit on the epsilon of all releases (--total-epsilon)
 
     @property
     def prepared(self) -> Prepared:
@@ -215,7 +215,7 @@ def prepare_synthetic_data(
 def _as_source(release: Release, real: Source, classes: Sequence[str]) -> Source:
     """Wrap a release as a source. Only the label column's name, number formats and backbone come from `real`."""
     features = np.frombuffer(release.features, "<f4").reshape(len(release.labels), -1).astype(np.float64)
-    # A reused release may contain classes of an earlier run that only noise has populated. Drop those samples.
+    # A reused release may contain samples of an earlier run's classes that were generated from noise alone. Drop them.
     indices = np.flatnonzero(np.isin(release.labels, classes))
     features = features[indices]
     photos = real.photos

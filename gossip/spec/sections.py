@@ -231,8 +231,8 @@ class ExchangeSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     def bits(self) -> int:
         """Bits sent per parameter.
 
-        "auto" is 4: at equal traffic, 3 bits lose 0.1 to 0.2 point of accuracy against 4, and 8 bits cost twice as
-        much.
+        "auto" means 4 bits. At equal traffic, 3 bits are 0.1 to 0.2 point less accurate than 4 bits, and 8 bits need
+        twice the bytes per parameter.
         """
         return 4 if self.method == "auto" else int(self.method[0])
 

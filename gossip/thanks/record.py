@@ -5,6 +5,7 @@ A swarm is the group of nodes (its members) that train one model together.
 Each member signs its report with an Ed25519 key derived from its node's key. A report arrives over an authenticated
 connection, so the receiving node knows which member the signing key belongs to. The signature covers the report, the
 run and the member. A report (`Thanks`) therefore cannot be changed later, or be reused for another run or member.
+The peers that a report credits are called its helpers. `node.vouching` collects the reports while a node runs.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     key: bytes  # the node's own public key
     spec_hash: bytes
     swarm_id: bytes
-    # (member's key, report) pairs, the node's own first; "words" is the field's name in the file
+    # The reports, as (author's key, report) pairs. The node's own report comes first. The file format fixes this name.
     words: tuple[tuple[bytes, Thanks], ...]
 
     def verified_reports(self) -> dict[bytes, Thanks]:

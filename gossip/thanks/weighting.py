@@ -38,7 +38,7 @@ class Contributor:
     key: bytes
     name: str  # the user's display name, or ""
     work: Work
-    is_own: bool  # one of the nodes whose folders were read
+    is_own: bool  # whether this is one of our nodes, whose run folders were read
 
 
 def rank_contributors(
@@ -121,6 +121,7 @@ def _latest_reports(records: list[Record], unsound: Collection[bytes]) -> dict[b
 
 
 def _total_exchanges(report: Thanks) -> int:
+    # `helpers` lists the author's peers, each as (key, name, exchanges, samples, seconds).
     return sum(exchanges for _, _, exchanges, *_ in report.helpers)
 
 

@@ -23,7 +23,7 @@ _keys_by_class: dict[type, MomentKeys | None] = {}
 class Moments(NamedTuple):
     """Adam's state for one parameter."""
 
-    group: dict[str, Any]
+    group: dict[str, Any]  # the parameter's entry in `param_groups`
     state: dict[str, Any]
     keys: MomentKeys
 
@@ -54,7 +54,7 @@ class Moments(NamedTuple):
         if stored.is_floating_point():
             stored.copy_(squares)
             return
-        levels = self.state["qmap2"]
+        levels = self.state["qmap2"]  # bitsandbytes's format: a table of levels, and one scale per block
         scales = self.state["absmax2"]
         blocks = _pad_to_rows(squares, len(scales))
         scales.copy_(blocks.amax(1))
@@ -62,14 +62,15 @@ class Moments(NamedTuple):
         codes = codes.maximum(blocks > 0)  # a second moment that is rounded to 0 would give a huge step
         stored.copy_(codes.view(-1)[: stored.numel()].view(stored.shape))
 
-    def _read(self, number: int) -> torch.Tensor:
-        stored = self.state[self.keys[number]]
+    def _read(self, moment_index: int) -> torch.Tensor:
+        """Return the first moments for index 0, or the second moments for index 1. Quantized moments are decoded."""
+        stored = self.state[self.keys[moment_index]]
         if not self.is_quantized:
             return stored
         if stored.is_floating_point():  # torchao stores quantized moments in a tensor subclass
             return stored.dequantize().float()
-        levels = self.state[f"qmap{number + 1}"]  # bitsandbytes's format
-        scales = self.state[f"absmax{number + 1}"]
+        levels = self.state[f"qmap{moment_index + 1}"]  # bitsandbytes's format
+        scales = self.state[f"absmax{moment_index + 1}"]
         blocks = _pad_to_rows(levels[stored.int()], len(scales)) * scales[:, None]
         return blocks.view(-1)[: stored.numel()].view(stored.shape)
 
@@ -88,7 +89,8 @@ def find_adam_optimizers(optimizers: Sequence[Optimizer]) -> Sequence[Optimizer]
 def adam_moments(adams: Sequence[Optimizer], with_quantized: bool) -> dict[torch.Tensor, Moments]:
     """Return the moments of each parameter that has had a gradient.
 
-    If any moments are in an unsupported format, the result is empty, because peers would otherwise get zeros.
+    If any moments are in an unsupported format, the result is empty, because peers would otherwise get zeros. Quantized
+    moments count as unsupported unless `with_quantized` is set.
     """
     moments = {}
     for adam in adams:

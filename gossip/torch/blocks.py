@@ -95,10 +95,11 @@ def locate_blocks(blocks: Blocks, starts: NDArray[np.int64], ends: NDArray[np.in
     offsets = blocks.astype(np.int64) * BLOCK
     for index in range(np.searchsorted(ends, offsets[0], "right"), np.searchsorted(starts, offsets[-1] + BLOCK)):
         start, end = int(starts[index]), int(ends[index])
+        # blocks[low:high] overlap this tensor, and blocks[full_start:full_end] lie fully inside it.
         low, full_start, full_end, high = np.searchsorted(
             offsets, [start - BLOCK + 1, start, end - BLOCK + 1, end]
         ).tolist()
-        # The first and the last block may lie only partly in this tensor. The blocks between them lie fully inside it.
+        # The first and the last block may lie only partly in this tensor, so such a block becomes a part of its own.
         edges = (
             sorted({low, *range(full_start, full_end, PART_BLOCKS_MAX), max(full_start, full_end), high})
             if start < end
@@ -125,7 +126,7 @@ def with_rows_on(device: torch.device, parts: Sequence[Part]) -> list[Part]:
 def covering_views(array: Any, first: int, end: int, offset: int = 0) -> Iterator[tuple[Any, slice]]:
     """Yield a few views that cover `array.flatten()[first:end]`, each with its span in that range plus `offset`.
 
-    array: a tensor or a NumPy array, with any strides and at least one axis.
+    `array` is a tensor or a NumPy array, with any strides and at least one axis.
     """
     row_size = math.prod(array.shape[1:])
     while first < end:
@@ -164,7 +165,7 @@ def upload(array: NDArray[Any], device: torch.device) -> torch.Tensor:
 
 def download(tensor: torch.Tensor, out: NDArray[Any]) -> None:
     """Copy a tensor to an array of its shape and type. That waits for all work that its device has queued."""
-    sources = _pending_uploads.pop(tensor.device, None)
+    sources = _pending_uploads.pop(tensor.device, None)  # these must stay alive until the device has finished
     torch.from_numpy(out).copy_(tensor)
     del sources
 

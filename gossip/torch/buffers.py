@@ -17,9 +17,9 @@ from gossip.torch.parameters import STATISTICS, sketch_sample
 
 # The size of the sketch of one group of buffers. Differing buffers go undetected in about 1 of 4,000 cases.
 GROUP_BYTES = 6
-LISTED_MAX = 6
+LISTED_NAMES_MAX = 6
 # Buffers that may differ: caches, and the vectors of spectral normalisation, which converge by themselves.
-HARMLESS = re.compile(r"cache|(^|\.)(weight)?_[uv]$")
+IGNORED_BUFFERS = re.compile(r"cache|(^|\.)(weight)?_[uv]$")
 
 
 class Buffers:
@@ -38,13 +38,13 @@ class Buffers:
             is_counter = buffer.numel() == 1 and not buffer.is_floating_point()
             owner = modules[name.rpartition(".")[0]]
             is_exchanged = name.endswith(STATISTICS) or name in shared
-            if not (is_exchanged or is_counter or HARMLESS.search(name) or _is_loss_or_metric(owner)):
+            if not (is_exchanged or is_counter or IGNORED_BUFFERS.search(name) or _is_loss_or_metric(owner)):
                 names_by_pattern.setdefault(re.sub(r"[0-9]+", "#", name), []).append(name)
         self._groups: list[list[str]] = [
             [] for _ in range(min(len(names_by_pattern), BUFFER_SKETCH_BYTES_MAX // GROUP_BYTES))
         ]
-        for number, names in enumerate(names_by_pattern.values()):
-            self._groups[number % len(self._groups)] += names
+        for index, names in enumerate(names_by_pattern.values()):
+            self._groups[index % len(self._groups)] += names
         self._reported_groups: set[int] = set()
 
     def sketch(self) -> bytes:
@@ -60,15 +60,15 @@ class Buffers:
         differing = {
             n for n, span in enumerate(spans) for peer in peer_sketches if not are_near(local_sketch[span], peer[span])
         }
-        names = [name for number in sorted(differing - self._reported_groups) for name in self._groups[number]]
+        names = [name for index in sorted(differing - self._reported_groups) for name in self._groups[index]]
         self._reported_groups |= differing
         if not names:
             return ""
-        more = f" and {len(names) - LISTED_MAX} more" if len(names) > LISTED_MAX else ""
+        more = f" and {len(names) - LISTED_NAMES_MAX} more" if len(names) > LISTED_NAMES_MAX else ""
         return (
-            f"another member has other values in the model's buffers: {', '.join(names[:LISTED_MAX])}{more}. gossip "
-            "does not exchange these, so the common parameters may not fit this model. Give all members the same "
-            "values, with one seed or one file, or let all of them join with shared_buffers=[...]"
+            f"another member has other values in the model's buffers: {', '.join(names[:LISTED_NAMES_MAX])}{more}. "
+            "gossip does not exchange these, so the common parameters may not fit this model. Give all members the "
+            "same values, with one seed or one file, or let all of them join with shared_buffers=[...]"
         )
 
 

@@ -29,7 +29,7 @@ from gossip.torch.ranks import Ranks
 from gossip.torch.swarm import Swarm
 from gossip.torch.trained_values import TrainedValues
 
-MEMBER_SUFFIX = ".member"  # added to the file's name
+MEMBER_SUFFIX = ".member"  # appended to a checkpoint's file name, to name the identity file
 EXTERNAL_KEY = "parameters_outside_the_model"
 
 
@@ -93,7 +93,7 @@ def load(path: str | Path, model: nn.Module, optimizer: Optimizers, **others: An
     # Lazy layers get their sizes from the file.
     is_lazy = any(map(nn.parameter.is_lazy, (*module.parameters(), *module.buffers())))
     values = None if is_lazy else TrainedValues(module, optimizer)
-    with _reading(file, parts) as states:
+    with _open_checkpoint(file, parts) as states:
         _load_state(parts.pop("model"), states["model"])
         if values is not None:
             values.load_state_dict(states.get(EXTERNAL_KEY, values.state_dict()))
@@ -113,7 +113,7 @@ def restore(path: str | Path, **parts: Any) -> None:
     Raises:
         SpecError: If the file cannot be read, or does not match these objects.
     """
-    with _reading(Path(path), parts) as states:
+    with _open_checkpoint(Path(path), parts) as states:
         for name, part in parts.items():
             _load_state(part, states[name])
 
@@ -134,7 +134,7 @@ def _load_state(part: Any, state: Any) -> None:
 
 
 @contextlib.contextmanager
-def _reading(file: Path, parts: dict[str, Any]) -> Iterator[dict[str, Any]]:
+def _open_checkpoint(file: Path, parts: dict[str, Any]) -> Iterator[dict[str, Any]]:
     """Yield the file's state_dicts by name. Errors in reading or loading them become SpecError."""
     try:
         with _allow_numpy_types():

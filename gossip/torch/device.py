@@ -88,15 +88,15 @@ class TorchModel:
         tensor_indices = np.flatnonzero((self._ends > first * BLOCK) & (self._starts < end * BLOCK)).tolist()
         for index, device in enumerate(dict.fromkeys(self._values(i).device for i in tensor_indices)):
             if index:  # sketches are linear, so the partial sketches from several devices can be summed
-                result += self._sketch_on(device, first, np.empty_like(result))
+                result += self._sketch_on_device(device, first, np.empty_like(result))
             else:
-                self._sketch_on(device, first, result)
+                self._sketch_on_device(device, first, result)
         return result
 
     def read(self, values: Sequence[Blocks], squares: Sequence[Blocks] = ()) -> list[Vector]:
         requests = [*((blocks, self._values) for blocks in values), *((blocks, self._squares) for blocks in squares)]
         edges = np.cumsum([0, *(blocks.size for blocks, _ in requests)]).tolist()
-        located = [
+        located_parts = [
             (
                 tensor,
                 part._replace(
@@ -109,7 +109,7 @@ class TorchModel:
             for tensor, part in self._locate(blocks, lookup)
         ]
         result = np.zeros(edges[-1] * BLOCK, np.float32)
-        for index, (device, parts) in enumerate(_by_device(located)):
+        for index, (device, parts) in enumerate(_group_by_device(located_parts)):
             is_cpu = device.type == "cpu"
             rows = torch.from_numpy(result) if is_cpu else torch.zeros(result.size, dtype=torch.float32, device=device)
             for tensor, part in parts:
@@ -124,9 +124,11 @@ class TorchModel:
         return [result[first * BLOCK : end * BLOCK].reshape(-1, BLOCK) for first, end in itertools.pairwise(edges)]
 
     def add(self, blocks: Blocks, change: Vector) -> None:
-        located = self._locate(blocks, self._values)
-        before = [(mean, variance, mean.clone(), variance / 2) for mean, variance in self._statistics(located)]
-        for tensor, part, part_values in _with_values(located, change):
+        located_parts = self._locate(blocks, self._values)
+        before = [
+            (mean, variance, mean.clone(), variance / 2) for mean, variance in self._running_statistics(located_parts)
+        ]
+        for tensor, part, part_values in _parts_with_values(located_parts, change):
             with self._updating_copies(part):
                 self._add(tensor, part, part_values)
         # Pooling data with different means increases their variance, so add the squared shift of the running mean.
@@ -136,7 +138,7 @@ class TorchModel:
 
     def add_to_squares(self, blocks: Blocks, change: Vector) -> None:
         factors: dict[int, Any] = {}
-        for tensor, part, part_values in _with_values(self._locate(blocks, self._squares), change):
+        for tensor, part, part_values in _parts_with_values(self._locate(blocks, self._squares), change):
             moments = self._moments[self._values(part.tensor)]
             if part.tensor not in factors:
                 factors[part.tensor] = moments.bound()
@@ -144,12 +146,12 @@ class TorchModel:
             self._add(tensor, part, part_values, lower_bound=means.square_().mul_(factors[part.tensor]))
 
     def write(self, blocks: Blocks, values: Vector) -> None:
-        located = self._locate(blocks, self._values)
-        for tensor, part, part_values in _with_values(located, values, is_reused=True):
+        located_parts = self._locate(blocks, self._values)
+        for tensor, part, part_values in _parts_with_values(located_parts, values, is_reused=True):
             exact = preserve_float64(part.read(tensor), part_values) if tensor.dtype == torch.float64 else part_values
             with self._updating_copies(part):
                 part.write(tensor, exact)
-        for _, variance in self._statistics(located):
+        for _, variance in self._running_statistics(located_parts):
             variance.clamp_(min=0)
 
     def _updating_copies(self, part: Part) -> AbstractContextManager[None]:
@@ -180,9 +182,9 @@ class TorchModel:
         parts = locate_blocks(blocks, self._starts, self._ends)
         return [(tensor.data, part) for part in parts if (tensor := lookup(part.tensor)) is not None]
 
-    def _statistics(self, located: Sequence[tuple[torch.Tensor, Part]]) -> list[list[torch.Tensor]]:
+    def _running_statistics(self, located_parts: Sequence[tuple[torch.Tensor, Part]]) -> list[list[torch.Tensor]]:
         """Return the mean and the variance of each batch normalisation that has values in these parts."""
-        indices = {part.tensor for _, part in located}
+        indices = {part.tensor for _, part in located_parts}
         return [[self._values(index).data for index in pair] for pair in self._norms if not indices.isdisjoint(pair)]
 
     def _add(
@@ -196,7 +198,7 @@ class TorchModel:
             self._rounding.round(sums, tensor.dtype)
         part.write(tensor, sums)
 
-    def _sketch_on(self, device: torch.device, first: int, out: Vector) -> Vector:
+    def _sketch_on_device(self, device: torch.device, first: int, out: Vector) -> Vector:
         """Write to `out` the sketches of blocks from `first` on, as if all values on other devices were 0."""
         scratch = torch.empty(
             min(len(out), PART_BLOCKS_MAX), SKETCH_SIZE, VALUES_PER_SKETCH_SUM, dtype=torch.float32, device=device
@@ -206,12 +208,12 @@ class TorchModel:
             sums = torch.empty(target.shape, dtype=torch.float32, device=device)
             for row in range(0, len(target), PART_BLOCKS_MAX):
                 rows = scratch[: len(target) - row]
-                self._read_on(device, first + begin + row, rows.view(-1), self._values)
+                self._read_on_device(device, first + begin + row, rows.view(-1), self._values)
                 # Avoid a matrix product: with TensorFloat-32, its rounding error would exceed the small parameter
                 # changes that the sketch has to measure.
                 torch.sum(rows.mul_(self._signs(device)), 2, out=sums[row : row + PART_BLOCKS_MAX, :SKETCH_SIZE])
                 if out.shape[1] > SKETCH_SIZE:
-                    self._read_on(device, first + begin + row, rows.view(-1), self._squares)
+                    self._read_on_device(device, first + begin + row, rows.view(-1), self._squares)
                     torch.sum(rows.view(-1, BLOCK), 1, out=sums[row : row + PART_BLOCKS_MAX, SKETCH_SIZE])
             if begin + SKETCHED_MAX < len(out):  # the last, blocking download also completes this copy
                 torch.from_numpy(target).copy_(sums, non_blocking=True)
@@ -219,13 +221,13 @@ class TorchModel:
                 download(sums, target)
         return out
 
-    def _read_on(self, device: torch.device, first: int, out: torch.Tensor, lookup: TensorLookup) -> None:
+    def _read_on_device(self, device: torch.device, first: int, out: torch.Tensor, lookup: TensorLookup) -> None:
         """Fill a vector with consecutive blocks; with 0 for values that are not on this device."""
-        located = self._locate(np.arange(first, first + len(out) // BLOCK, dtype=np.int32), lookup)
-        located = [(tensor, part) for tensor, part in located if tensor.device == device]
-        if sum(part.end - part.first for _, part in located) < len(out):
+        located_parts = self._locate(np.arange(first, first + len(out) // BLOCK, dtype=np.int32), lookup)
+        located_parts = [(tensor, part) for tensor, part in located_parts if tensor.device == device]
+        if sum(part.end - part.first for _, part in located_parts) < len(out):
             out.zero_()
-        for tensor, part in located:
+        for tensor, part in located_parts:
             part.read(tensor, out[part.span_in_blocks])
 
 
@@ -250,23 +252,23 @@ class _StochasticRounding:
         values.view(torch.int32).add_(self._noise[key][offset : offset + len(values)]).bitwise_and_(-unit)
 
 
-def _by_device(
-    located: Sequence[tuple[torch.Tensor, Part]],
+def _group_by_device(
+    located_parts: Sequence[tuple[torch.Tensor, Part]],
 ) -> Iterator[tuple[torch.device, list[tuple[torch.Tensor, Part]]]]:
     """Group the parts by device, and upload their row indices."""
-    for device in dict.fromkeys(tensor.device for tensor, _ in located):
-        tensors, parts = zip(*(pair for pair in located if pair[0].device == device), strict=True)
+    for device in dict.fromkeys(tensor.device for tensor, _ in located_parts):
+        tensors, parts = zip(*(pair for pair in located_parts if pair[0].device == device), strict=True)
         yield device, list(zip(tensors, with_rows_on(device, parts), strict=True))
 
 
-def _with_values(
-    located: Sequence[tuple[torch.Tensor, Part]], values: Vector, is_reused: bool = False
+def _parts_with_values(
+    located_parts: Sequence[tuple[torch.Tensor, Part]], values: Vector, is_reused: bool = False
 ) -> Iterator[tuple[torch.Tensor, Part, torch.Tensor]]:
     """Yield each tensor and part with its share of `values`, float32[n, BLOCK], uploaded to its device.
 
     `is_reused` says that the caller may change `values` later, so they are copied first.
     """
-    for device, parts in _by_device(located):
+    for device, parts in _group_by_device(located_parts):
         part_values = upload(values.copy() if is_reused and device.type != "cpu" else values, device).view(-1)
         for tensor, part in parts:
             yield tensor, part, part_values[part.span_in_blocks]

@@ -53,7 +53,7 @@ def frozen_tensors(model: torch.nn.Module) -> dict[str, FrozenTensor]:
 
 
 def frozen_tensor(tensor: torch.Tensor) -> FrozenTensor:
-    """Describe how a tensor is stored, and sketch its values. Takes one pass over them."""
+    """Describe how a tensor is stored, and sketch its values in a single pass."""
     storage = storage_name(tensor)
     device = tensor.device.type
     segments_max = SEGMENTS_MAX if storage == FLOATS else QUANTIZED_SEGMENTS

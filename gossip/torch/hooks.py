@@ -61,7 +61,7 @@ def trainer_callback(
         def __init__(self) -> None:
             self._membership = Membership()
             self._watch: LoopWatch | None = None
-            self._had_peers = self._skips_best = False
+            self._had_peers = self._skips_best_checkpoint = False
             self._planned_steps = 0  # the length of the trainer's schedule
 
         @property
@@ -76,6 +76,7 @@ def trainer_callback(
             model = kwargs["model"]  # not wrapped, even under DistributedDataParallel
             if distributed.is_available() and distributed.is_initialized() and distributed.get_world_size() > 1:
                 model = DistributedModel(model, distributed.group.WORLD)
+            # `same` holds the settings on which all members must agree. The tokenizer or processor is added to them.
             same = WithPreprocessor(wishes.get("same"), kwargs.get("processing_class") or kwargs.get("tokenizer"))
             options: dict[str, Any] = {**steps, **wishes, "same": same}
             swarm = join(model, kwargs["optimizer"], ticket, **options)
@@ -114,7 +115,7 @@ def trainer_callback(
                 # early model that has not yet learnt from the other members' data.
                 if args.load_best_model_at_end and has_own_data and self._had_peers and not evaluates_mean:
                     args.load_best_model_at_end = False
-                    self._skips_best = True
+                    self._skips_best_checkpoint = True
             self.on_epoch_end(args, state, control)
             return control
 
@@ -127,20 +128,22 @@ def trainer_callback(
                     wandb.log({**self._membership.metrics(), "train/global_step": state.global_step})
 
         def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-            holds_best = args.load_best_model_at_end and state.best_model_checkpoint is not None
-            is_final = self.swarm is None and str(state.best_model_checkpoint).endswith(f"-{state.global_step}")
-            if holds_best:
+            has_loaded_best = args.load_best_model_at_end and state.best_model_checkpoint is not None
+            best_is_final_model = self.swarm is None and str(state.best_model_checkpoint).endswith(
+                f"-{state.global_step}"
+            )
+            if has_loaded_best:
                 self._membership.discard_local_model()
-            self._leave(KeyboardInterrupt if holds_best else None)
-            if self._skips_best:
+            self._leave(KeyboardInterrupt if has_loaded_best else None)
+            if self._skips_best_checkpoint:
                 args.load_best_model_at_end = True
-                self._skips_best = False
+                self._skips_best_checkpoint = False
                 warnings.warn(
                     "load_best_model_at_end is skipped, because it judges by this member's own data: the model is the "
                     f"swarm's final one. This member's best checkpoint is {state.best_model_checkpoint}",
                     stacklevel=2,
                 )
-            elif holds_best and self._had_peers and not is_final:
+            elif has_loaded_best and self._had_peers and not best_is_final_model:
                 warnings.warn(
                     f"load_best_model_at_end has loaded {state.best_model_checkpoint}, so this member does not hold "
                     "the swarm's final model; turn it off to end with the same model as the others",

@@ -135,7 +135,7 @@ def join(
             group,
             module,
             unwrapped_optimizer,
-            lambda: create_swarm(True),
+            lambda: create_swarm(True),  # True is `is_rank`: `Ranks` installs the step hooks instead of the `Swarm`
             renormalise,
             counts_steps,
             shared_buffers,

@@ -36,7 +36,8 @@ class Epochs:
         self.is_by_steps = trainer.max_steps == self.steps != -1
         if not self.is_by_steps and self._max_epochs < trainer.max_epochs:
             self.steps = self.steps // trainer.max_epochs * self._max_epochs
-        self.stretch = 1.0  # ratio of the actual epochs to those that the schedules were made for
+        # The run's number of epochs, divided by the number that the learning rate schedules were made for.
+        self.stretch = 1.0
         self.steps_per_batch = 1.0  # above 1 with several optimizers
         # Closing these stacks restores the trainer's overridden settings.
         self.until_validation = ExitStack()
@@ -75,8 +76,12 @@ class Epochs:
         return 0 <= trainer.max_steps <= trainer.global_step or (is_last_epoch and trainer.is_last_batch)
 
     def schedule_epoch(self, progress: float) -> int:
-        """Return the epoch whose learning rate applies now. If epochs end early, the trainer's own count is right."""
-        return self._trainer.current_epoch if self._may_end_early else self._swarm_epoch(progress)
+        """Return the epoch whose learning rate applies now.
+
+        With shuffled data, `current_epoch` already tracks the swarm, so it is used. Otherwise the epoch is computed
+        from the swarm's progress.
+        """
+        return self._trainer.current_epoch if self._can_end_epochs_early else self._swarm_epoch(progress)
 
     def sync_with_swarm(self, progress: float, members: int, batches: int) -> None:
         """Skip or end epochs to keep up with the swarm, before a batch.
@@ -85,16 +90,16 @@ class Epochs:
         """
         trainer = self._trainer
         swarm_epoch = self._swarm_epoch(progress)
-        # Within an epoch, stop one short, because Lightning increments the counter when the epoch ends.
+        # In mid-epoch, skip only to the previous epoch, because Lightning increments the counter when the epoch ends.
         self._skip_to(swarm_epoch if batches == 1 else swarm_epoch - 1)
         # After the last batch, continue with the epoch whose start is nearest to the swarm's progress.
         if batches == trainer.num_training_batches:
             self._skip_to(min(round(progress * self.planned), self._swarm_epoch(1.0)) - 1)
         # Require about half of this member's share of the epoch. Otherwise a very large max_epochs would cause a
         # validation after each batch.
-        is_long_enough = batches * (2 * members - 1) >= trainer.num_training_batches
-        is_due = swarm_epoch > trainer.current_epoch and batches % trainer.accumulate_grad_batches == 0
-        if is_due and is_long_enough and self._may_end_early:
+        has_enough_batches = batches * (2 * members - 1) >= trainer.num_training_batches
+        is_epoch_end_due = swarm_epoch > trainer.current_epoch and batches % trainer.accumulate_grad_batches == 0
+        if is_epoch_end_due and has_enough_batches and self._can_end_epochs_early:
             self._end_epoch()
 
     def end_run(self, progress: float) -> None:
@@ -109,7 +114,7 @@ class Epochs:
             _override(self.until_end, trainer, "should_stop", True)
 
     @property
-    def _may_end_early(self) -> bool:
+    def _can_end_epochs_early(self) -> bool:
         loaders = find_loaders(self._trainer.train_dataloader)
         return bool(loaders) and all(map(is_shuffled, loaders))
 

@@ -84,9 +84,9 @@ class GossipCallback(Callback):
         trainer.fit_loop.max_epochs -= self._resumed_epochs
         self._resumed_epochs = 0
         self._epochs = Epochs(trainer)
-        planned = self._epochs.steps
-        steps: dict[str, Any] = {} if self._ticket or "steps" in self._join_options else {"steps": planned}
-        if steps and not 0 < planned < math.inf:
+        planned_steps = self._epochs.steps
+        steps: dict[str, Any] = {} if self._ticket or "steps" in self._join_options else {"steps": planned_steps}
+        if steps and not 0 < planned_steps < math.inf:
             raise SpecError(
                 "this trainer has no last step: give the callback the number of steps that all members make "
                 "together, such as lightning_callback(steps=100_000)"
@@ -96,7 +96,7 @@ class GossipCallback(Callback):
         swarm = join(trainer.strategy.model or module, optimizers, self._ticket, **steps, **self._join_options)
         self._membership.begin(swarm, [])
         if self._has_own_data:
-            self._membership.extend_to_run_length(planned, bool(self._ticket), self._epochs.extend)
+            self._membership.extend_to_run_length(planned_steps, bool(self._ticket), self._epochs.extend)
         self._shard(trainer)
         if any(loader.num_workers for loader in self._loaders):
             with preserve_random_state(module):
@@ -139,8 +139,8 @@ class GossipCallback(Callback):
             epochs.steps_per_batch = self._steps / (trainer.fit_loop.total_batch_idx + 1) or 1.0
             for _ in range(before, self._steps):
                 swarm.step()
-            for index, manual in self._manual_schedules.items():
-                manual.on_batch(schedule_position(trainer.lr_scheduler_configs[index].scheduler))
+            for index, manual_schedule in self._manual_schedules.items():
+                manual_schedule.on_batch(schedule_position(trainer.lr_scheduler_configs[index].scheduler))
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
         if isinstance(loss, Tensor):
             # Undo Lightning's division of the loss by the number of accumulated batches.
@@ -200,12 +200,12 @@ class GossipCallback(Callback):
         if batches:
             epochs.sync_with_swarm(progress, swarm.members, batches)
         before = [schedule_position(scheduler_config.scheduler) for scheduler_config in trainer.lr_scheduler_configs]
-        with self._membership.advancing_schedules(self._counted_schedules(trainer)):
+        with self._membership.advancing_schedules(self._schedules_with_known_interval(trainer)):
             self._advance_schedules(trainer, epochs, steps / epochs.stretch, progress)
-        for index, manual in self._manual_schedules.items():
-            manual.position += schedule_position(trainer.lr_scheduler_configs[index].scheduler) - before[index]
+        for index, manual_schedule in self._manual_schedules.items():
+            manual_schedule.position += schedule_position(trainer.lr_scheduler_configs[index].scheduler) - before[index]
 
-    def _counted_schedules(self, trainer: Any) -> list[Any]:
+    def _schedules_with_known_interval(self, trainer: Any) -> list[Any]:
         """Return the schedules that are known to count either steps or epochs."""
         configs = enumerate(trainer.lr_scheduler_configs)
         return [
@@ -216,9 +216,11 @@ class GossipCallback(Callback):
 
     def _advance_schedules(self, trainer: Any, epochs: Epochs, steps: float, progress: float) -> None:
         for index, scheduler_config in enumerate(trainer.lr_scheduler_configs):
-            manual = self._manual_schedules.get(index)
+            manual_schedule = self._manual_schedules.get(index)
             interval, frequency = (
-                (scheduler_config.interval, scheduler_config.frequency) if manual is None else (manual.interval, 1)
+                (scheduler_config.interval, scheduler_config.frequency)
+                if manual_schedule is None
+                else (manual_schedule.interval, 1)
             )
             if interval == "step":
                 advance_schedule(

@@ -66,7 +66,7 @@ class Membership:
     def __init__(self) -> None:
         self.swarm: Swarm | None = None
         self._is_behind = False
-        self._extended_from = math.inf  # the steps that the trainer had planned, if it was given more epochs
+        self._steps_before_extension = math.inf  # an extended trainer's original number of steps; otherwise inf
         # The schedules' counters after the last `advance_schedule`.
         self._saved_counters: list[tuple[Any, dict[str, int]]] = []
         self._saved_rates: list[tuple[dict[str, Any], Any]] = []  # each parameter group with its rate at that time
@@ -81,50 +81,50 @@ class Membership:
     def begin(self, swarm: Swarm, loaders: Iterable[Any]) -> None:
         self.swarm = swarm
         self._is_behind = False
-        self._extended_from = math.inf
+        self._steps_before_extension = math.inf
         self._saved_counters = []
         self._saved_rates = []
         self.shard(loaders)
 
     @property
     def is_extended(self) -> bool:
-        return self._extended_from < math.inf
+        return self._steps_before_extension < math.inf
 
-    def extend_to_run_length(self, planned: float, is_joiner: bool, extend: Callable[[int], bool]) -> None:
+    def extend_to_run_length(self, planned_steps: float, is_joiner: bool, extend: Callable[[int], bool]) -> None:
         """Add epochs to a trainer whose data no other member has, so that it trains until the run ends.
 
         If the trainer stopped early, the shared model would forget its data. Spreading the planned steps over the whole
         run does not help: when a member made only a tenth of the steps, the model did not learn its classes.
 
         Args:
-            planned: The number of steps that the trainer is configured to make.
+            planned_steps: The number of steps that the trainer is configured to make.
             is_joiner: Another member has set the run's length.
             extend: Adds epochs to cover a number of steps. Returns False if the trainer's length is fixed.
         """
         assert self.swarm is not None
         total = self.swarm.total_steps
-        if 0 < planned < total and not self.swarm.is_private and extend(total):
-            self._extended_from = planned
+        if 0 < planned_steps < total and not self.swarm.is_private and extend(total):
+            self._steps_before_extension = planned_steps
             self._is_behind = True
             print(
-                f"gossip: this trainer plans {planned:,} of the swarm's {total:,} steps, so it repeats its data until "
-                "the run is over; max_steps sets a limit",
+                f"gossip: this trainer plans {planned_steps:,} of the swarm's {total:,} steps, so it repeats its data "
+                "until the run is over; max_steps sets a limit",
                 file=sys.stderr,
             )
-        elif is_joiner and 2 * total < planned < math.inf:
+        elif is_joiner and 2 * total < planned_steps < math.inf:
             warnings.warn(
-                f"this trainer plans {planned:,} steps on its own data, but the swarm ends after {total:,} of all "
-                "members; give the first member's callback a larger steps=",
+                f"this trainer plans {planned_steps:,} steps on its own data, but the swarm ends after {total:,} of "
+                "all members; give the first member's callback a larger steps=",
                 stacklevel=2,
             )
 
-    def has_ended(self, steps_done: int, is_last: bool) -> bool:
+    def has_ended(self, steps_done: int, is_last_step: bool) -> bool:
         """Return whether training is over. After the trainer's last step, wait for the end of the run first."""
         assert self.swarm is not None
         # If Opacus was added after the trainer was extended, the privacy budget covers only the originally planned
         # steps.
-        is_budget_spent = steps_done >= self._extended_from and self.swarm.is_private
-        if (is_last or is_budget_spent) and not self.swarm.is_over:
+        is_budget_spent = steps_done >= self._steps_before_extension and self.swarm.is_private
+        if (is_last_step or is_budget_spent) and not self.swarm.is_over:
             self.swarm.wait_for_end()
         return is_budget_spent or self.swarm.is_over
 
@@ -153,9 +153,9 @@ class Membership:
             for scheduler in schedulers:  # trainers log `_last_lr`
                 scheduler._last_lr = [group["lr"] * 1 for group in scheduler.optimizer.param_groups]
 
-    def is_behind(self, steps_done: int, planned: int) -> bool:
+    def is_behind(self, steps_done: int, planned_steps: int) -> bool:
         """Return whether the swarm has ever been ahead of the trainer's steps. Until then, schedules are untouched."""
-        self._is_behind |= self.swarm is not None and self.swarm.progress * planned > steps_done + 0.5
+        self._is_behind |= self.swarm is not None and self.swarm.progress * planned_steps > steps_done + 0.5
         return self._is_behind
 
     def shard(self, loaders: Iterable[Any]) -> None:

@@ -17,16 +17,16 @@ from gossip.torch.blocks import strided_sample
 
 # The interval between checks, each of which waits for the GPU. Additional checks follow steps 1, 2, 4, 8 and so on.
 CHECK_EVERY_S = 5.0
-# A relative change counts if it exceeds both ROUNDINGS times the dtype's epsilon and CHANGE_MIN. Merging and unmerging
-# an adapter causes smaller rounding errors.
-ROUNDINGS = 4
+# A relative change counts if it exceeds both EPSILON_FACTOR times the dtype's epsilon and CHANGE_MIN. Merging and
+# unmerging an adapter causes smaller rounding errors.
+EPSILON_FACTOR = 4
 CHANGE_MIN = 1e-5
 # The number of steps that `DownloadGuard` checks. Lookahead writes its slow weights back after five or six steps.
 WATCHED_STEPS = 12
 # Models with fewer values are not checked, because an ordinary step could happen to move them back to their old
 # weights.
 VALUES_MIN = 64
-DOWNLOAD_MIN = 0.05  # a model is checked only if the download changed its weights by more than this fraction
+DOWNLOAD_CHANGE_MIN = 0.05  # a model is checked only if the download changed its weights by more than this share
 
 
 class FrozenChanges:
@@ -70,11 +70,14 @@ class FrozenChanges:
                 # Round the old values to the current dtype, so that a cast of the model does not count as a change.
                 difference = sample - old_sample.to(sample.device, tensor.dtype).float()
                 changes[tensor] = difference.norm() / sample.norm().clamp(min=1e-30)
-        sizes = dict(
+        relative_changes = dict(
             zip(changes, _concatenate_on_cpu([tensor.reshape(1) for tensor in changes.values()]).tolist(), strict=True)
         )
-        if any(size > max(CHANGE_MIN, ROUNDINGS * torch.finfo(tensor.dtype).eps) for tensor, size in sizes.items()):
-            self.changed.update(tensor for tensor, size in sizes.items() if size > 0)
+        if any(
+            size > max(CHANGE_MIN, EPSILON_FACTOR * torch.finfo(tensor.dtype).eps)
+            for tensor, size in relative_changes.items()
+        ):
+            self.changed.update(tensor for tensor, size in relative_changes.items() if size > 0)
             self.ignore(self.changed)
 
 
@@ -90,11 +93,11 @@ class DownloadGuard:
     def on_joined(self) -> None:
         """Record how far the download has moved the weights."""
         self._distance = float((self._read() - self._initial_sample).norm())
-        is_distinct = (
+        is_download_detectable = (
             len(self._initial_sample) >= VALUES_MIN
-            and self._distance > DOWNLOAD_MIN * float(self._initial_sample.norm()) > 0
+            and self._distance > DOWNLOAD_CHANGE_MIN * float(self._initial_sample.norm()) > 0
         )
-        self._steps_left = WATCHED_STEPS if is_distinct else 0
+        self._steps_left = WATCHED_STEPS if is_download_detectable else 0
 
     def on_step(self) -> None:
         """Raise SpecError if the last step has undone most of the download. Call this before the step is shared."""

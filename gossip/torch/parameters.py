@@ -101,7 +101,7 @@ class _ModelBuilder:
 
     Attributes:
         buffers: The names of the exchanged buffers.
-        trained: The names of the parameters that were trained when the swarm began.
+        trained: The names of the parameters that were trainable when the swarm began.
         names: The swarm's description of the model.
     """
 
@@ -173,11 +173,13 @@ class _ModelBuilder:
         positioned_tensors = zip(tensors.starts, tensors.all(), strict=True)
         adams = find_adam_optimizers(self.optimizers)
         norms = _running_variances(spans)
-        streams = is_streamed(tensors.size, self.rule)
+        uses_streaming = is_streamed(tensors.size, self.rule)
         used_frozen = [
             tensor for name, tensor in self.parameters.items() if tensor in still_frozen and not is_unused(name)
         ]
-        is_rounded = any(tensor.dtype == torch.float16 or storage_name(tensor) != FLOATS for tensor in still_frozen)
+        has_rounded_frozen_weights = any(
+            tensor.dtype == torch.float16 or storage_name(tensor) != FLOATS for tensor in still_frozen
+        )
         frozen_sketch = b""
         if still_frozen:
             frozen_sketch = sketch([sketch_sample(tensor) for tensor in used_frozen], FROZEN_SKETCH_BYTES_MAX - 1)
@@ -186,9 +188,11 @@ class _ModelBuilder:
             tensors=tensors,
             shapes=[Tensor.of(start, tensor.shape) for start, tensor in positioned_tensors if tensor.numel()],
             running_variances=norms,
-            momentum=Tensors(_momentum_lookup(self.optimizers, trained)) if coefficient and not streams else None,
+            momentum=Tensors(_momentum_lookup(self.optimizers, trained))
+            if coefficient and not uses_streaming
+            else None,
             momentum_coefficient=coefficient,
-            second_moments=_second_moments(adams, trained) if adams and not streams else None,
+            second_moments=_second_moments(adams, trained) if adams and not uses_streaming else None,
             loss=None if self.loss is None else functools.partial(evaluate, self.model, self.loss),
             shared_buffers=[span for name, span in spans.items() if not name.endswith(STATISTICS)],
             frozen=FrozenPart(
@@ -198,12 +202,12 @@ class _ModelBuilder:
                     {bit for tensor, bit in still_frozen.items() if tensor.requires_grad or tensor in changed}
                 ),
                 sketch=frozen_sketch,
-                has_unstable_digest=is_rounded or len(used_frozen) < len(still_frozen),
+                has_unstable_digest=has_rounded_frozen_weights or len(used_frozen) < len(still_frozen),
                 names=[name for name, tensor in self.parameters.items() if tensor in still_frozen],
             ),
             buffers_start=tensors.starts[len(trained)] if statistics else None,
             is_bfloat16=all(tensor.dtype == torch.bfloat16 for tensor in tensors.all()),
-            device=TorchModel(tensors, len(trained), adams, norms) if streams else None,
+            device=TorchModel(tensors, len(trained), adams, norms) if uses_streaming else None,
             with_layout=self.with_layout,
             first_invalid=lambda: self._first_invalid(tensors.all()),
         )

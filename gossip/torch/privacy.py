@@ -97,21 +97,21 @@ class Privacy:
         Raises:
             SpecError: If `planned` is invalid or is given without Opacus, or if buffers are shared with Opacus.
         """
-        self.planned = planned
+        self.planned = planned  # the step limit, which `join` calls `private_steps`
         self._shared_buffers = shared_buffers
-        self._spent = dict.fromkeys(map(stepping_optimizer, optimizers), 0)
+        self._spent_steps = dict.fromkeys(map(stepping_optimizer, optimizers), 0)
         self._probe_parameters: list[nn.Parameter] = []  # the first trained parameter of each optimizer
         for optimizer in optimizers:
             trained = [parameter for parameter in parameter_owners([optimizer]) if parameter.requires_grad]
             self._probe_parameters += trained[:1]
         self._summed_grads: list[object] = [False] * len(self._probe_parameters)
         names = [name.rpartition(".")[0] for name, _ in model.named_buffers() if name.endswith(STATISTICS)]
-        self._norms = {model.get_submodule(name): name for name in names}
+        self._norm_layer_names = {model.get_submodule(name): name for name in names}
         self._optimizers_by_wrapper: dict[Any, Optimizer] = {}  # the keys are DPOptimizers
-        self._noised: set[Optimizer] = set()  # optimizers whose current step has had noise added
-        self._warned: set[str] = set()
+        self._noised_optimizers: set[Optimizer] = set()  # optimizers whose current step has had noise added
+        self._issued_warnings: set[str] = set()
         self._hooks = ExitStack()
-        self.is_on = False
+        self.is_on = False  # whether Opacus has been detected
         self._initial_wrappers = self._new_wrappers() if self._summed_grads_changed() else {}
         if planned is not None and (type(planned) is not int or planned < 1):
             raise SpecError(f"private_steps={planned!r}: expected a whole number from 1, such as epochs * len(loader)")
@@ -120,7 +120,7 @@ class Privacy:
 
     @property
     def spent(self) -> int:
-        return max(self._spent.values())
+        return max(self._spent_steps.values())
 
     @property
     def is_spent(self) -> bool:
@@ -134,10 +134,10 @@ class Privacy:
         self._hooks.callback(self._file.close)
         self._notify = notify
         self._on_batch = on_batch
-        self._spent = dict.fromkeys(self._spent, self._file.read(default=steps))
-        for optimizer in self._spent:
+        self._spent_steps = dict.fromkeys(self._spent_steps, self._file.read(default=steps))
+        for optimizer in self._spent_steps:
             self._hooks.enter_context(optimizer.register_step_pre_hook(torch.compiler.disable(self._before_step)))
-            self._hooks.enter_context(after_steps(optimizer, partial(self._noised.discard, optimizer)))
+            self._hooks.enter_context(after_steps(optimizer, partial(self._noised_optimizers.discard, optimizer)))
         self._watch(self._initial_wrappers, "")
         return self._hooks
 
@@ -145,13 +145,13 @@ class Privacy:
         """Check again for Opacus, and return whether this member trains with it."""
         if not self.is_on and self._summed_grads_changed():
             self._watch(self._new_wrappers(), "from now on ")
-            for norm in self._norms:
+            for norm in self._norm_layer_names:
                 self._before_forward(norm)
         return self.is_on
 
     def warn(self, text: str) -> None:
-        if text not in self._warned:
-            self._warned.add(text)
+        if text not in self._issued_warnings:
+            self._issued_warnings.add(text)
             warnings.warn(text, stacklevel=3)
 
     def _summed_grads_changed(self) -> bool:
@@ -175,7 +175,7 @@ class Privacy:
         wrappers = {
             wrapper: optimizer
             for wrapper in instances
-            for optimizer in self._spent
+            for optimizer in self._spent_steps
             if wrapper.param_groups is optimizer.param_groups
         }
         self.is_on |= bool(wrappers)
@@ -186,13 +186,14 @@ class Privacy:
         }
 
     def _watch(self, wrappers: dict[Any, Optimizer], since: str) -> None:
+        """Intercept the steps of these DPOptimizers. `since` is a phrase for the notice, "from now on " or ""."""
         if wrappers and not self._optimizers_by_wrapper:
             remaining = f"{max(0, self.planned - self.spent):,} more steps" if self.planned else "the steps of its loop"
             self._notify(
                 f"with Opacus, this member {since}sends noised updates for {remaining}, and no losses or accuracies"
             )
             # Use a global hook, because a hook on a layer would be inherited by deep copies of the model.
-            if self._norms:
+            if self._norm_layer_names:
                 self._hooks.enter_context(register_module_forward_pre_hook(self._before_forward))
             if self.spent and not self.planned:
                 self.warn(f"this member has spent {self.spent:,} steps before; limit the total with private_steps=")
@@ -204,7 +205,7 @@ class Privacy:
     def _pre_step(self, wrapper: Any, pre_step: Callable[..., bool], *args: Any, **kwargs: Any) -> bool:
         """Wrap Opacus's `pre_step`, which clips, adds noise and updates the accountant. False skips the step."""
         self._on_batch()
-        if self.planned and self._spent[self._optimizers_by_wrapper[wrapper]] >= self.planned:
+        if self.planned and self._spent_steps[self._optimizers_by_wrapper[wrapper]] >= self.planned:
             wrapper._check_skip_next_step()  # BatchMemoryManager queues an entry for each batch
             return False
         if is_noised := pre_step(*args, **kwargs):
@@ -220,13 +221,13 @@ class Privacy:
                 "other members could work out the seed of Opacus's noise, and subtract the noise: call "
                 "gossip.torch.seed_secretly() after all other seeding and pass no noise_generator, or use secure_mode"
             )
-        self._spent[self._optimizers_by_wrapper[wrapper]] += 1
+        self._spent_steps[self._optimizers_by_wrapper[wrapper]] += 1
         self._file.record(self.spent)
-        self._noised.add(self._optimizers_by_wrapper[wrapper])
+        self._noised_optimizers.add(self._optimizers_by_wrapper[wrapper])
 
     def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
         known_wrappers = set(self._optimizers_by_wrapper)
-        if optimizer in self._noised or not self.check():
+        if optimizer in self._noised_optimizers or not self.check():
             return
         if optimizer not in self._optimizers_by_wrapper.values():
             self.warn(f"Opacus does not wrap this {type(optimizer).__name__}, so its steps must use no private data")
@@ -242,8 +243,8 @@ class Privacy:
         self._count_step(new_wrappers[0])
 
     def _before_forward(self, layer: nn.Module, *_: Any) -> None:
-        if self.is_on and layer.training and layer in self._norms:
+        if self.is_on and layer.training and layer in self._norm_layer_names:
             raise SpecError(
-                f"layer {self._norms[layer]} would send running statistics of private data without noise; keep it in "
-                "evaluation mode, or let all members replace it with GroupNorm"
+                f"layer {self._norm_layer_names[layer]} would send running statistics of private data without noise; "
+                "keep it in evaluation mode, or let all members replace it with GroupNorm"
             )

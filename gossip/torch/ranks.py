@@ -82,7 +82,7 @@ class Ranks:
         self._broadcast_at = time.perf_counter()
         self.is_first = self._rank == 0  # only this rank communicates with other members
         self._rendezvous = Rendezvous(group)
-        self._joint_mean_s = JOINT_MEAN_S
+        self._joint_mean_timeout_s = JOINT_MEAN_S
         self._rendezvous.expect_all("join")
         self._run_and_broadcast(lambda _: setattr(self, "_member", join()))
         on_step = self.step if counts_steps else None
@@ -94,7 +94,7 @@ class Ranks:
         self._rendezvous.on_step()
         if self._member is not None:
             self._member.count()
-        while (self._steps >= self._period or self.is_paused) and not self.is_over:
+        while (self._steps >= self._steps_per_broadcast or self.is_paused) and not self.is_over:
             self._run_and_broadcast(lambda member: member.catch_up(PAUSE_S))
 
     def wait_for_end(self) -> None:
@@ -122,8 +122,8 @@ class Ranks:
     @contextmanager
     def mean(self, within_s: float = MEAN_WITHIN_S) -> Iterator[int]:
         """Load the members' mean temporarily, like `Swarm.mean`. Either all ranks call this, or only the first."""
-        is_joint = self._rendezvous.is_joint("swarm.mean()", self._joint_mean_s)
-        self._joint_mean_s = JOINT_MEAN_S if is_joint else JOINT_MEAN_AGAIN_S
+        is_joint = self._rendezvous.is_joint("swarm.mean()", self._joint_mean_timeout_s)
+        self._joint_mean_timeout_s = JOINT_MEAN_S if is_joint else JOINT_MEAN_AGAIN_S
         if not is_joint:
             if not self.is_first:
                 warnings.warn(
@@ -131,13 +131,13 @@ class Ranks:
                     "own model; call torch.distributed.barrier() before it",
                     stacklevel=3,
                 )
-            with nullcontext(1) if self._member is None else self._member.mean(within_s) as models:
-                yield models
+            with nullcontext(1) if self._member is None else self._member.mean(within_s) as model_count:
+                yield model_count
             return
         with nullcontext(0) if self._member is None else self._member.mean(within_s) as local_count:
-            models, layout = self._broadcast_object((local_count, self._new_layout()))
+            model_count, layout = self._broadcast_object((local_count, self._new_layout()))
             self._broadcast_tensors(layout)
-            yield models
+            yield model_count
         self._broadcast_tensors()
 
     def saved(self) -> SavedMember | None:
@@ -181,7 +181,7 @@ class Ranks:
         state = self._broadcast_object(state)
         if isinstance(state, str):
             raise GossipError(state) from cause
-        attributes, self._controls, self._period, layout = state
+        attributes, self._controls, self._steps_per_broadcast, layout = state
         vars(self).update(attributes)
         self._broadcast_tensors(layout)
         self._steps = 0
@@ -227,5 +227,5 @@ class Ranks:
             with nullcontext() if self.is_first else self._values.copies.propagating_changes(tensor):
                 distributed.broadcast(tensor.data, source_rank, group=self._group)
         if isinstance(second_moments := model.second_moments, Tensors):
-            for number in range(len(second_moments.all())):
-                second_moments.on_change(number)
+            for index in range(len(second_moments.all())):
+                second_moments.on_change(index)

@@ -60,7 +60,7 @@ class Rendezvous:
         self._calls.clear()
 
     def expect_all(self, call: str) -> str:
-        """Wait for the other ranks, and warn if they do not come soon. Returns the call's key in the store."""
+        """Wait for the other ranks, and warn after WARN_AFTER_S. Returns the call's key in the store."""
         key = self._arrive(call)
         if not self._wait_for_all(key, WARN_AFTER_S):
             warnings.warn(

@@ -44,7 +44,7 @@ class Renormalisation:
 
         Args:
             strength: From 0 for plain BatchNorm to 1 for full renormalisation.
-            skipped: The weights of layers that must not change now.
+            skipped: Layers whose `weight` is in this container keep their current strength.
         """
         if strength and self._layers is None:
             self._layers = [module for module in self._model.modules() if _is_supported(module)]

@@ -55,7 +55,7 @@ class SwarmSampler(Sampler[int]):
         self._members = members
         self._rank = rank
         self._ranks = ranks
-        self._readers = Readers(min(PARTS, len(data)))
+        self._readers = Readers(min(PARTS, len(data)))  # assigns the parts to members
         self._parts: list[int] = []  # this member's parts in the current epoch
         self._shuffle_seed = ""
         self._position = 0  # indices yielded in the current epoch
@@ -84,6 +84,7 @@ class SwarmSampler(Sampler[int]):
         self._position = 0
 
     def state_dict(self) -> dict[str, Any]:
+        """Return the sampler's position. "order" is the shuffle seed, and "taken" counts the yielded indices."""
         return {"epoch": self.epoch, "parts": list(self._parts), "order": self._shuffle_seed, "taken": self._position}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:

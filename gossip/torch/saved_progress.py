@@ -35,14 +35,14 @@ def save_progress(optimizer: Optimizer, saved: Callable[[], SavedMember | None])
         A stack that removes the hook when it is closed.
     """
 
-    def add(_: Optimizer, state: dict[str, Any]) -> None:
+    def add_progress(_: Optimizer, state: dict[str, Any]) -> None:
         if (member := saved()) is not None:
             state["param_groups"][0][KEY] = SavedProgress.of(member).text()
 
     optimizer.param_groups[0].pop(KEY, None)
     hooks = ExitStack()
     if hasattr(optimizer, "_optimizer_state_dict_post_hooks"):  # a wrapper may have skipped `Optimizer.__init__`
-        hooks.enter_context(optimizer.register_state_dict_post_hook(add))
+        hooks.enter_context(optimizer.register_state_dict_post_hook(add_progress))
     return hooks
 
 

@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 from gossip.loop.scales import Scales
 
 # The callbacks are stored here and not in the hook, so that the model can still be copied and pickled.
-_watched: weakref.WeakKeyDictionary[nn.Module, Callable[[float], None]] = weakref.WeakKeyDictionary()
+_callbacks_by_module: weakref.WeakKeyDictionary[nn.Module, Callable[[float], None]] = weakref.WeakKeyDictionary()
 
 
 def optimizer_scales(optimizer: Optimizer, has_trained: bool) -> Scales:
@@ -51,18 +51,18 @@ def watch_inputs(model: nn.Module, on_size: Callable[[float], None]) -> Callable
     def remove() -> None:
         for module, handle in zip(modules, handles, strict=True):
             handle.remove()
-            _watched.pop(module, None)
+            _callbacks_by_module.pop(module, None)
 
     def report(size: float) -> None:
         remove()
         on_size(size)
 
-    _watched.update(dict.fromkeys(modules, report))
+    _callbacks_by_module.update(dict.fromkeys(modules, report))
     return remove
 
 
 def _measure(model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-    if torch.compiler.is_compiling() or (on_size := _watched.pop(model, None)) is None:
+    if torch.compiler.is_compiling() or (on_size := _callbacks_by_module.pop(model, None)) is None:
         return
     inputs = args[0] if args else kwargs.get("pixel_values")
     is_capturing = torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()

@@ -27,7 +27,7 @@ from gossip.loop.fingerprint import SAME_PREFIX
 Settings = Iterator[tuple[str, Any]]
 
 # Keys of a configuration that members may choose for themselves, as regular expressions.
-IRRELEVANT = re.compile(
+IGNORED_CONFIG_KEYS = re.compile(
     "|".join((
         # Where a model came from, and how it is loaded and run. Quantization is compared separately, on the frozen
         # tensors.
@@ -49,10 +49,10 @@ LAYER_ATTRIBUTES = (
     "stride", "padding", "padding_mode", "dilation", "kernel_size", "num_groups", "eps", "negative_slope", "norm_first",
     "num_heads", "n_heads", "n_head", "nhead", "heads", "scaling", "scale", "alpha", "lora_alpha",
 )  # fmt: skip
-# The class names of these layers are compared, because no tensor reveals them.
-TYPED_LAYERS = ("torch.nn.modules.activation", "torch.nn.modules.pooling")
+# Layers from these Python modules are compared by class name, because their tensors do not reveal their class.
+CLASS_COMPARED_MODULES = ("torch.nn.modules.activation", "torch.nn.modules.pooling")
 INPUT_ATTRIBUTES = ("do_rescale", "rescale_factor", "do_normalize", "image_mean", "image_std", "sampling_rate")
-PROBE = "The Café sells 12 teas."  # shows how a tokenizer treats case, accents and digits
+PROBE_TEXT = "The Café sells 12 teas."  # shows how a tokenizer treats case, accents and digits
 VALUE_CHARS_MAX = 100_000  # a setting whose JSON is longer is compared by its digest
 
 
@@ -60,7 +60,7 @@ VALUE_CHARS_MAX = 100_000  # a setting whose JSON is longer is compared by its d
 class WithPreprocessor:
     """The argument `same` of `join`, together with a trainer's tokenizer or processor."""
 
-    same: Any
+    same: Any  # the user's values that must be equal on all members
     preprocessor: Any
 
 
@@ -125,7 +125,7 @@ def _module_settings(prefix: str, module: nn.Module) -> Settings:
 
 
 def _layer_settings(prefix: str, layer: nn.Module) -> Settings:
-    if type(layer).__module__ in TYPED_LAYERS or type(layer) is nn.Identity:
+    if type(layer).__module__ in CLASS_COMPARED_MODULES or type(layer) is nn.Identity:
         yield f"the layer {prefix.removesuffix('.')}", type(layer).__name__
     # Skip the top-level module and modules without parameters. In these, an attribute such as `alpha` is more likely a
     # loss weight than a part of the architecture.
@@ -140,7 +140,7 @@ def _layer_settings(prefix: str, layer: nn.Module) -> Settings:
 
 def _config_settings(name: str, config: Mapping[str, Any]) -> Settings:
     for key, value in config.items():
-        if IRRELEVANT.fullmatch(str(key)) or _are_unnamed_labels(key, value):
+        if IGNORED_CONFIG_KEYS.fullmatch(str(key)) or _are_unnamed_labels(key, value):
             continue
         if isinstance(value, Mapping) and ("model_type" in value or str(key).endswith(("_config", "_parameters"))):
             yield from _config_settings(f"{name}.{key}", value)
@@ -162,7 +162,7 @@ def _preprocessor_settings(preprocessor: Any, name: str = "tokenizer") -> Settin
         vocabulary = tokenizer.get_vocab()
         yield f"the {name}'s vocabulary", f"{len(vocabulary):,} tokens with {_digest(vocabulary)}"
         with suppress(Exception):  # tokenizers raises a plain Exception for an unknown word
-            yield f'the {name}\'s tokens for "{PROBE}"', _to_json(tokenizer.tokenize(PROBE))
+            yield f'the {name}\'s tokens for "{PROBE_TEXT}"', _to_json(tokenizer.tokenize(PROBE_TEXT))
     for part in (
         preprocessor,
         *(getattr(preprocessor, attribute, None) for attribute in ("image_processor", "feature_extractor")),

@@ -85,8 +85,8 @@ class BatchShardedSampler(ShardedSampler):
             self._begin_pass()
             order = list(itertools.islice(self.base_sampler, length + 1))[:length]
             before = remaining
-            for number, group in enumerate(_batch_groups(order[:full_length], size)):
-                if remaining and self._shard.owns(number):
+            for group_index, group in enumerate(_batch_groups(order[:full_length], size)):
+                if remaining and self._shard.owns(group_index):
                     yield from group[:remaining]
                     remaining -= min(remaining, len(group))
             if remaining in (0, before):  # an incomplete batch goes last, so that the other batches stay aligned
@@ -98,13 +98,13 @@ def _batch_groups(order: Sequence[int], size: int) -> Iterator[Sequence[int]]:
     """Split indices at batch boundaries, keeping the repetitions of a batch or of an index in one group."""
     batches = [tuple(order[start : start + size]) for start in range(0, len(order), size)]
     first = last = 0
-    for number, batch in enumerate(batches):
-        upcoming = batches[number + 1 : number + 1 + REPEAT_WINDOW]
+    for batch_index, batch in enumerate(batches):
+        upcoming = batches[batch_index + 1 : batch_index + 1 + REPEAT_WINDOW]
         if batch in upcoming:
-            last = max(last, number + 1 + upcoming.index(batch))
-        if number >= last and not (upcoming and upcoming[0][0] == batch[-1]):
-            yield order[first * size : (number + 1) * size]
-            first = number + 1
+            last = max(last, batch_index + 1 + upcoming.index(batch))
+        if batch_index >= last and not (upcoming and upcoming[0][0] == batch[-1]):
+            yield order[first * size : (batch_index + 1) * size]
+            first = batch_index + 1
 
 
 def shard_loader(loader: Any, sampler: Callable[[Any], SwarmSampler]) -> Callable[[], None]:

@@ -19,14 +19,14 @@ Result = TypeVar("Result")
 @contextmanager
 def preserve_random_state(model: nn.Module) -> Iterator[None]:
     """Restore the global generators of Python, NumPy, PyTorch and the model's CUDA devices on exit."""
-    python = random.getstate()
-    numpy = np.random.get_state()
+    python_state = random.getstate()
+    numpy_state = np.random.get_state()
     try:
         with torch.random.fork_rng(list({parameter.device for parameter in model.parameters() if parameter.is_cuda})):
             yield
     finally:
-        random.setstate(python)
-        np.random.set_state(numpy)
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)
 
 
 def evaluate(model: nn.Module, loss: Callable[[], float]) -> float:

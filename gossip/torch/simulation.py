@@ -106,7 +106,7 @@ def simulate(
         speed = _bytes_per_s(link)
         figures = {"upload_bytes_per_s": speed, "download_bytes_per_s": speed} | figures
 
-    trained: dict[int, set[nn.Parameter]] = {}  # the trained parameters, by member number
+    parameters_by_member: dict[int, set[nn.Parameter]] = {}  # the trainable parameters, by member number
 
     def make_loop(policy: PolicyConfig, number: int) -> UserLoop:
         # Use one seed, so that all members start with the same weights. Fork the generator, so that restarting a member
@@ -118,15 +118,19 @@ def simulate(
         optimizers = unwrap_optimizers(optimizer)
         values = TrainedValues(module, optimizer)
         values.check_optimizer_trains_model()
-        trained[number] = {parameter for parameter in module.parameters() if parameter.requires_grad}
-        if overlapping := [other for other in trained if other != number and trained[other] & trained[number]]:
+        parameters_by_member[number] = {parameter for parameter in module.parameters() if parameter.requires_grad}
+        if overlapping := [
+            other
+            for other in parameters_by_member
+            if other != number and parameters_by_member[other] & parameters_by_member[number]
+        ]:
             raise SpecError(
                 f"make_member gave members {overlapping[0]} and {number} the same parameters; expected a new model and "
                 "optimizer from each call"
             )
         hook = partial(hook_steps, module, optimizers, renormalise=renormalise, announces=False)
-        exchanged = user_model(module, optimizers, None, shared_buffers, policy.rule, values)
-        return UserLoop(exchanged, hook, step, partial(_score, module, evaluate))
+        exchanged_model = user_model(module, optimizers, None, shared_buffers, policy.rule, values)
+        return UserLoop(exchanged_model, hook, step, partial(_score, module, evaluate))
 
     def workload(policy: PolicyConfig) -> tuple[Experiment, UserLoops]:
         loops = UserLoops(partial(make_loop, policy), policy, draws_curves=True)
@@ -147,11 +151,11 @@ def simulate(
             seed=seed,
             together=together,
         )
-    idle = members - sum(node["steps"] > 0 for node in run.nodes[:members])
-    if idle:
+    idle_count = members - sum(node["steps"] > 0 for node in run.nodes[:members])
+    if idle_count:
         warnings.warn(
-            f"{idle} of {members} members made no step: the run was over before they had joined. Check that delay_s is "
-            "in seconds, give the run more steps, or pass together=True",
+            f"{idle_count} of {members} members made no step: the run was over before they had joined. Check that "
+            "delay_s is in seconds, give the run more steps, or pass together=True",
             stacklevel=2,
         )
     return run

@@ -105,7 +105,7 @@ def hook_steps(
         return hooks.pop_all()
 
 
-def _warn_of_loading(model: nn.Module, incompatible_keys: Any) -> None:
+def _warn_on_load_state_dict(model: nn.Module, incompatible_keys: Any) -> None:
     swarm = _active_swarms[model]() if model in _active_swarms else None  # a copy of the model has this hook too
     if swarm is not None and len(swarm.keys) > 1:
         warnings.warn(
@@ -203,7 +203,7 @@ class Swarm(LoopMember):
             self._hooks.enter_context(save_progress(optimizers[0], self.saved))
             if not isinstance(model, jit.ScriptModule):  # TorchScript modules do not support hooks
                 self._hooks.callback(watch_inputs(model, self._on_inputs))
-                self._hooks.enter_context(model.register_load_state_dict_post_hook(_warn_of_loading))
+                self._hooks.enter_context(model.register_load_state_dict_post_hook(_warn_on_load_state_dict))
             on_failure.pop_all()
         _active_swarms[model] = weakref.ref(self)
 
@@ -233,7 +233,8 @@ class Swarm(LoopMember):
             self._compare_at = 0.0
 
     def _on_batch(self) -> None:
-        self._polls_since_step = 0  # a step of Opacus may take thousands of batches
+        # Reset the count that detects a loop that never steps, because one Opacus step may take thousands of batches.
+        self._polls_since_step = 0
 
     def step(self) -> None:
         """Count a step that gossip cannot see, such as the replay of a CUDA graph. Waits only while the run is paused.
@@ -274,7 +275,7 @@ class Swarm(LoopMember):
         if (now := time.perf_counter()) < self._compare_at:
             return
         self._compare_at = now + COMPARE_EVERY_S
-        self._check_what_is_exchanged()
+        self._warn_of_exchange_mismatches()
         self._node.set_status(scales=self._scales.encode(present_rate(self._optimizers[0])))
         for warning in self._scales.warnings(status.scales for status in self._node.others):
             self._node.notify(warning)
@@ -285,7 +286,7 @@ class Swarm(LoopMember):
             ):
                 warnings.warn(new_warning, stacklevel=5)
 
-    def _check_what_is_exchanged(self) -> None:
+    def _warn_of_exchange_mismatches(self) -> None:
         exchanged = set(cast(Tensors, self._model.tensors).all())
         unexchanged = sum(tensor not in exchanged for tensor in self._values.find_external_parameters())
         if unexchanged > self._unexchanged_count:

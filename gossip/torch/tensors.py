@@ -35,7 +35,8 @@ class Rows(NamedTuple):
     def of(self, tensor: torch.Tensor) -> torch.Tensor:
         """Return these rows of `tensor`.
 
-        Slicing is skipped if possible, as it costs as much as thousands of additions.
+        If the rows cover the whole tensor, it is returned as it is, because slicing costs as much as thousands of
+        additions.
         """
         return tensor if not tensor.dim() or self.end - self.first == tensor.shape[0] else tensor[self.first : self.end]
 

@@ -15,7 +15,7 @@ from typing import Any
 
 
 def extend_trainer(loop: FrameType, state: Any, steps: int) -> bool:
-    """Let the trainer make up to this many steps.
+    """Raise the trainer's step limit to `steps`, and add the epochs that these steps need.
 
     Args:
         loop: The frame that is calling `on_train_begin`.

@@ -57,11 +57,11 @@ class WeightCopies:
     def __init__(self, model: nn.Module, optimizer: Any) -> None:
         self._roots = list(optimizer) if isinstance(optimizer, Sequence) else [optimizer]
         self._parameters = dict.fromkeys(model.parameters())
-        # For each tensor at a path, the parameter that it copies, or None.
+        # For each tensor at a path, the parameter that it is a copy of, or None.
         self._owners: dict[KeyPath, Sequence[torch.Tensor | None]] = {}
         self._attempts: Counter[KeyPath] = Counter()
         self._copies: dict[torch.Tensor, list[_TensorRef]] = {}
-        self.were_updated = False
+        self.were_updated = False  # whether a peer's update has ever been applied to the copies
         self.refresh()
 
     def __bool__(self) -> bool:
@@ -83,7 +83,7 @@ class WeightCopies:
         for path, refs in refs_by_path.items():
             refs = [ref for ref in refs if ref.tensor not in assigned]
             if len(refs) != len(self._owners.get(path, ())):
-                self._owners[path] = self._identify(path, refs, optimized)
+                self._owners[path] = self._match_to_parameters(path, refs, optimized)
             for ref, owner in zip(refs, self._owners.get(path, ()), strict=False):
                 if owner is not None and ref.tensor not in assigned:
                     assigned.add(ref.tensor)
@@ -135,7 +135,7 @@ class WeightCopies:
             self.refresh()
             self.overwrite()
 
-    def _identify(
+    def _match_to_parameters(
         self, path: KeyPath, refs: Sequence[_TensorRef], optimized: set[torch.Tensor]
     ) -> Sequence[torch.Tensor | None]:
         """Return the parameter that each tensor copies, or None.

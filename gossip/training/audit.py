@@ -100,13 +100,14 @@ class Judge:
         Args:
             key: The member's key, which determines the order of its samples.
             work: The evidence that it has sent.
-            number: The audit's number, which selects the part of the gradient.
+            number: The audit's number, which selects the part of the gradient that is compared.
             claims: Its earlier reports to the swarm.
         """
+        # "steps_shown" is the number of steps whose losses the member has reported.
         measurements: dict[str, Any] = {"steps": work.steps, "samples": work.samples, "steps_shown": len(work.losses)}
         if reason := self._contradiction(work, claims):
             return Verdict("unsound", reason, measurements)
-        steps = _Steps(self._experiment, self._dataset, key, work)
+        steps = _StepBatches(self._experiment, self._dataset, key, work)
         cosine, norm_ratio, loss = self._compare_gradient(steps, work, number)
         measurements |= {
             "gradient_cosine": round(cosine, 5),
@@ -115,8 +116,8 @@ class Judge:
         }
         config = self._config
         ratio_max = self._config.gradient_norm_ratio_max
-        agrees = cosine >= config.gradient_cosine_min and 1 / ratio_max <= norm_ratio <= ratio_max
-        if loss > config.gradient_loss_min and not agrees:
+        gradients_agree = cosine >= config.gradient_cosine_min and 1 / ratio_max <= norm_ratio <= ratio_max
+        if loss > config.gradient_loss_min and not gradients_agree:
             reason = (
                 f"its gradient does not match its samples: cosine {cosine:.2f}, norm ratio {norm_ratio:.2f}, expected 1"
             )
@@ -130,19 +131,19 @@ class Judge:
         """Explain why the work contradicts the claims or the experiment; "" if it does not."""
         sizes = work.batches
         if work.samples < claims.samples:
-            return f"it claims {claims.samples:,} samples, but shows work on {work.samples:,}"
+            return f"it claims {claims.samples:,} samples, but its evidence covers only {work.samples:,}"
         if not len(sizes) or sizes.min() < 1 or sizes.max() > self._experiment.train.batch_max:
-            return "it shows batches of a size that this experiment does not have"
+            return "it reports batches of a size that this experiment does not have"
         if work.shard >= self._experiment.data.shards:
             return f"it claims to train on shard {work.shard}, which does not exist"
         if int(sizes.sum(dtype=np.int64)) > work.samples:
-            return "it shows more samples than it claims"
+            return "its reported batch sizes add up to more than its total number of samples"
         return ""
 
-    def _compare_gradient(self, steps: _Steps, work: Work, number: int) -> tuple[float, float, float]:
+    def _compare_gradient(self, steps: _StepBatches, work: Work, audit_number: int) -> tuple[float, float, float]:
         """Return the cosine and the norm ratio of the reported and recomputed gradients, and the batch's loss."""
         loss = self._model.loss_and_grad(work.x, *steps.batch(len(work.losses) - 1), self._gradient)
-        recomputed = self._gradient[audited_parameters(self._model.dim, number)].astype(np.float64)
+        recomputed = self._gradient[audited_parameters(self._model.dim, audit_number)].astype(np.float64)
         reported = work.gradient
         norms = float(np.linalg.norm(recomputed)), float(np.linalg.norm(reported.astype(np.float64)))
         if norms[0] <= self._config.gradient_shown_share_min * float(np.linalg.norm(self._gradient)):
@@ -153,7 +154,7 @@ class Judge:
         return float(recomputed @ reported) / math.prod(norms), norms[1] / norms[0], loss
 
     def _judge_losses(
-        self, steps: _Steps, work: Work, claims: Claims, measurements: dict[str, Any]
+        self, steps: _StepBatches, work: Work, claims: Claims, measurements: dict[str, Any]
     ) -> tuple[Outcome, str]:
         """Compare reported and recomputed losses. Return the outcome and its reason, and add to `measurements`."""
         config = self._config
@@ -166,7 +167,7 @@ class Judge:
         if comparable.sum() < recent.sum() / 2:
             return "unclear", "its loss has changed too much in its latest steps; try again later"
         comparison = self._compare(steps, work, comparable, config.sampled_steps, claims.progress)
-        if not comparison.is_genuine:
+        if not comparison.are_losses_genuine:
             comparison = self._compare(steps, work, comparable, config.sampled_steps_in_doubt, claims.progress)
         measurements |= {
             "steps_computed": len(comparison.step_indices),
@@ -174,16 +175,16 @@ class Judge:
             "loss_correlation_expected": round(comparison.expected, 3),
         }
         loss = min(float(comparison.recomputed.mean()), float(np.median(work.losses[recent])))
-        if loss > self._untrained_loss(claims.others_loss):
+        if loss > self._untrained_loss_limit(claims.others_loss):
             return "unsound", f"its model has learnt nothing: a loss of {loss:.2f}, others {claims.others_loss:.2f}"
-        if comparison.is_invented and all(
+        if comparison.are_losses_invented and all(
             comparison._replace(
                 expected=self._expected_correlation(steps, work, comparison, claims.progress)
-            ).is_invented
+            ).are_losses_invented
             for _ in range(config.recalibrations)
         ):
             return "unsound", "the losses that it reports are not those of its samples: it did not make its steps"
-        if not comparison.is_genuine:
+        if not comparison.are_losses_genuine:
             return "unclear", "its losses match its samples poorly, perhaps by chance; try again later"
         if idle := comparison.idle_period():
             since, until = (f"{work.steps - len(trend) + step:,}" for step in idle)
@@ -191,7 +192,7 @@ class Judge:
         return "sound", ""
 
     def _compare(
-        self, steps: _Steps, work: Work, eligible: NDArray[np.bool_], max_steps: int, progress: float
+        self, steps: _StepBatches, work: Work, eligible: NDArray[np.bool_], max_steps: int, progress: float
     ) -> _Comparison:
         """Recompute the losses of at most `max_steps` steps, drawn from those where `eligible` is true."""
         step_indices = np.sort(self._rng.permutation(np.flatnonzero(eligible))[:max_steps])
@@ -201,32 +202,35 @@ class Judge:
         comparison = _Comparison(step_indices, reported, self._losses(steps, step_indices, work.x), 0.0, self._config)
         return comparison._replace(expected=self._expected_correlation(steps, work, comparison, progress))
 
-    def _expected_correlation(self, steps: _Steps, work: Work, comparison: _Comparison, progress: float) -> float:
+    def _expected_correlation(self, steps: _StepBatches, work: Work, comparison: _Comparison, progress: float) -> float:
         """Return the correlation between the losses of two models that are a few steps apart."""
         return _rank_correlation(
-            comparison.recomputed, self._losses(steps, comparison.step_indices, self._trained_further(work, progress))
+            comparison.recomputed,
+            self._losses(steps, comparison.step_indices, self._parameters_after_more_steps(work, progress)),
         )
 
-    def _untrained_loss(self, others_loss: float) -> float:
+    def _untrained_loss_limit(self, others_loss: float) -> float:
         """Return the loss above which a model cannot have been trained, or inf if there is no such limit.
 
         With non-IID data, one member's samples may be harder than all others'.
         """
         chance_loss = math.log(len(self._experiment.recipe.classes))
         have_others_learned = others_loss < self._config.others_trained_loss_share * chance_loss
-        is_clear = self._experiment.partition.kind == "iid" and have_others_learned
-        return self._config.untrained_loss_share * chance_loss if is_clear else math.inf
+        limit_applies = self._experiment.partition.kind == "iid" and have_others_learned
+        return self._config.untrained_loss_share * chance_loss if limit_applies else math.inf
 
-    def _losses(self, steps: _Steps, step_indices: NDArray[np.int64], x: NDArray[np.float32]) -> NDArray[np.float64]:
+    def _losses(
+        self, steps: _StepBatches, step_indices: NDArray[np.int64], x: NDArray[np.float32]
+    ) -> NDArray[np.float64]:
         return np.array([self._model.evaluate(x, *steps.batch(index)).loss for index in step_indices.tolist()])
 
-    def _trained_further(self, work: Work, progress: float) -> NDArray[np.float32]:
+    def _parameters_after_more_steps(self, work: Work, progress: float) -> NDArray[np.float32]:
         """Return the member's parameters after some more steps, at the run's learning rate."""
         experiment = self._experiment
         dataset = self._dataset
         indices = experiment.indices_of(work.shard, dataset.train_labels)
-        order = int(self._rng.integers(2**32))
-        trainer = Trainer(experiment.train, experiment.seed, self._model, dataset, indices, order_seed=order)
+        order_seed = int(self._rng.integers(2**32))
+        trainer = Trainer(experiment.train, experiment.seed, self._model, dataset, indices, order_seed=order_seed)
         trainer.x[: work.x.size] = work.x
         trainer.learning_rate = max(trainer.learning_rate, self.learning_rate)
         trainer.set_progress(progress * (1 - self._config.recent_share / 2), 0.0)
@@ -256,12 +260,12 @@ class _Comparison(NamedTuple):
         return _rank_correlation(self.reported, self.recomputed)
 
     @property
-    def is_genuine(self) -> bool:
+    def are_losses_genuine(self) -> bool:
         chance = self.config.genuine_sigmas / math.sqrt(len(self.step_indices))
         return self.correlation >= max(self.config.genuine_correlation_share * self.expected, chance)
 
     @property
-    def is_invented(self) -> bool:
+    def are_losses_invented(self) -> bool:
         config = self.config
         upper_bound = self.correlation + config.invented_sigmas / math.sqrt(len(self.step_indices))
         is_informative = self.expected >= config.expected_correlation_min
@@ -282,7 +286,7 @@ class _Comparison(NamedTuple):
         return None
 
 
-class _Steps:
+class _StepBatches:
     """Reconstructs the batches of a member's latest steps."""
 
     def __init__(self, experiment: Experiment, dataset: Dataset, key: bytes, work: Work) -> None:
@@ -294,7 +298,7 @@ class _Steps:
         # The number of samples from the start of each step to the end of the last step.
         consumed = np.cumsum(work.batches[::-1], dtype=np.int64)[::-1]
         self._epochs, self._positions = (values.tolist() for values in np.divmod(work.samples - consumed, len(indices)))
-        self._first = work.steps - len(self._sizes)
+        self._first_step = work.steps - len(self._sizes)
 
     def batch(self, index: int) -> tuple[Inputs, NDArray[np.uint16]]:
         """Return (images, labels) for the step with this index in the work. They are valid until the next call."""
@@ -304,7 +308,7 @@ class _Steps:
             sampler.position = self._positions[index]
         else:
             sampler.restore({"epoch": self._epochs[index], "position": self._positions[index]})
-        return self._batches.next(self._sizes[index], self._first + index)
+        return self._batches.next(self._sizes[index], self._first_step + index)
 
 
 def _judged_steps(work: Work, config: AuditConfig) -> int:
@@ -316,7 +320,7 @@ def _reason_for_doubt(work: Work, claims: Claims, config: AuditConfig) -> str:
     """Return a reason to suspect that the member computed its evidence only when audited, or "" if there is none."""
     required_steps = min(STEPS_MAX, _judged_steps(work, config))
     if len(work.losses) < required_steps:
-        return f"it was restarted {len(work.losses):,} steps ago, and cannot show earlier ones; try again later"
+        return f"it was restarted {len(work.losses):,} steps ago, and cannot report earlier steps; try again later"
     if not claims.samples_per_s:
         return ""
     training_s = float(work.batches[-required_steps:].sum(dtype=np.int64)) / claims.samples_per_s
@@ -324,7 +328,7 @@ def _reason_for_doubt(work: Work, claims: Claims, config: AuditConfig) -> str:
         return f"it took {claims.answer_s:.1f} s to answer, for steps that took {training_s:.1f} s; try again later"
     ahead_max = config.ahead_s_max * claims.samples_per_s + config.ahead_steps_max * int(work.batches[-1])
     if work.samples > claims.samples + ahead_max:
-        return f"it shows work on {work.samples:,} samples, but has reported only {claims.samples:,} to the swarm"
+        return f"its evidence covers {work.samples:,} samples, but it has reported only {claims.samples:,} to the swarm"
     return ""
 
 

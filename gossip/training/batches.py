@@ -45,6 +45,7 @@ class Batches:
         self._dataset = dataset
         self.weights = weights_for(class_weights, dataset)  # float64[classes]; None if classes are not weighted
         # Only weights from this node's private data are later adjusted to the class counts of all nodes.
+        # `is_given` marks samples that are synthetic or were shared by peers.
         self._own_weights = self.weights if dataset.is_own and not dataset.is_given else None
         self._largest_class = int(np.bincount(dataset.train_labels).argmax()) if self._own_weights is not None else 0
         if isinstance(samples, ChunkSampler):
@@ -57,7 +58,7 @@ class Batches:
         channels = dataset.train_images.shape[-1]
         mean = np.array(dataset.mean or [0.0] * channels)
         dtype = dataset.train_images.dtype
-        self._border = (np.rint(255 * mean) if dtype == np.uint8 else mean).astype(dtype).view(np.uint8)
+        self._padding_pixel = (np.rint(255 * mean) if dtype == np.uint8 else mean).astype(dtype).view(np.uint8)
         self._images = np.empty((batch_max, *dataset.train_images.shape[1:]), dtype)
         self._labels = np.empty(batch_max, np.uint16)
 
@@ -110,7 +111,7 @@ class Batches:
                 indices,
                 augmentation.is_flipped,
                 augmentation.margin,
-                self._border,
+                self._padding_pixel,
                 self._seed,
                 np.uint64(step),
                 destination,

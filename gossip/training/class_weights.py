@@ -45,7 +45,8 @@ def limit_weights_by_swarm(
 ) -> NDArray[np.float64] | None:
     """Lower a member's weights for classes of which other members have more samples.
 
-    Repeating a few samples of a class that others have plenty of costs accuracy (analysis/bench/skewed.py).
+    Accuracy drops if a member oversamples its few samples of a class that is common on other members
+    (analysis/bench/skewed.py).
 
     Args:
         weights: The member's class weights.

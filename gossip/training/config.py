@@ -45,7 +45,7 @@ class HealthConfig:
     # anything is learned. A loss that has never been below chance must exceed this multiple of its lowest value. A
     # higher value misses mild divergence. A lower value reports the rise after an exchange with non-IID peers.
     above_chance_ratio: float = 1.25
-    # The loss is also too high once it has given back this fraction of its improvement from the start to its best
+    # The loss is also too high once it has lost this fraction of its improvement from the start to its best
     # value. With non-IID data, a high held-out loss is reported only if the training loss also exceeds this fraction of
     # the chance loss. A higher value misses a partial collapse. A lower value reports the fluctuation at a high but
     # workable learning rate.
@@ -77,7 +77,7 @@ class HealthConfig:
     # A run in which no member made this many steps was too short. A higher value reports easy tasks that were learned
     # as well as they can be. A lower value keeps quiet about half-trained models.
     enough_steps: int = 200
-    # A short run is not reported if its final accuracy is at least this. The trade-off is the same.
+    # A short run is not reported if its final accuracy is at least this. The trade-off is as for `enough_steps`.
     good_accuracy: float = 0.95
 
     # -- Layers ------------------------------------------------------------------------------------------
@@ -135,8 +135,8 @@ class HealthConfig:
 
     # -- The swarm ---------------------------------------------------------------------------------------
 
-    # Largest healthy distance from the peers' models, relative to the norm of ours. A higher value misses contradicting
-    # data. A lower value reports nodes with non-IID data or rare exchanges.
+    # Largest healthy distance from the peers' models, relative to the local model's norm. A higher value misses
+    # contradicting data. A lower value reports nodes with non-IID data or rare exchanges.
     relative_distance_max: float = 1.5
     # Largest healthy fraction of failed exchanges between two status reports. A higher value misses a saturated
     # connection. A lower value reports ordinary churn.
@@ -258,8 +258,9 @@ class RangeTestConfig:
     # The loss has diverged when that mean is this multiple of its best. A higher value overestimates the diverging
     # rate. A lower value stops at noise.
     diverged_loss_ratio: float = 4.0
-    # The loss has also diverged when it has given back this fraction of its improvement. Once a network's units have
-    # died, its loss stays at a level that may never reach `diverged_loss_ratio`. The trade-off is the same.
+    # The loss has also diverged when it has lost this fraction of its improvement. Once a network's units have
+    # died, its loss stays at a level that may never reach `diverged_loss_ratio`. The trade-off is the same as for
+    # that ratio.
     gain_lost_share_max: float = 0.75
     # Smallest decrease of the loss that counts as learning, as a fraction of the first loss. `gain_lost_share_max`
     # applies only after twice this decrease. A higher value gives no suggestion for models that learn slowly. A lower

@@ -40,11 +40,11 @@ BAND_PARAMETERS_MAX = 1 << 20
 
 
 class _Band(NamedTuple):
-    """Consecutive rows of one matrix. `shape`, int64[1, 4], is for the kernels, and `span` locates the matrix's Q."""
+    """Consecutive rows of one matrix."""
 
-    shape: NDArray[np.int64]
-    span: slice
-    projections: Vector
+    shape: NDArray[np.int64]  # int64[1, 4]: (start in the flat vector, rows, columns, rank), as the kernels expect it
+    span: slice  # the position of the matrix's Q in the state's vectors
+    projections: Vector  # a buffer for these rows of G Q^T
 
 
 class Deflation:
@@ -77,13 +77,15 @@ class Deflation:
         """
         directions = state["directions"]
         if step <= TRACK_FIRST_STEPS or step % TRACK_EVERY_STEPS == 0:
-            self._track(gradient, directions, state["direction_sums"], serve_exchanges)
+            self._update_directions(gradient, directions, state["direction_sums"], serve_exchanges)
         for shape, span, projections in self._iter_bands(serve_exchanges):
             kernels.project(shape, gradient, directions[span], projections)
             projections *= np.float32(-REMOVED_FRACTION)
             kernels.add_product(shape, gradient, directions[span], projections)
 
-    def _track(self, gradient: Vector, directions: Vector, sums: Vector, serve_exchanges: Callable[[], None]) -> None:
+    def _update_directions(
+        self, gradient: Vector, directions: Vector, sums: Vector, serve_exchanges: Callable[[], None]
+    ) -> None:
         # A gradient of low rank leaves some directions at 0, and no iteration would move them from there.
         probes = np.where(directions == 0, self._random_directions, directions)
         new_sums = np.float32(AVERAGE_DECAY) * sums

@@ -48,8 +48,8 @@ _RESULT_EVENTS = (
 
 
 class Stage(NamedTuple):
-    where: WorkerThread
-    work: Callable[[Any], Any]  # the previous stage's value -> the next stage's
+    where: WorkerThread  # the thread that runs this stage
+    work: Callable[[Any], Any]  # takes the previous stage's result, and returns the next stage's input
 
 
 OnPart = Callable[[str, int, int], None]  # gets each part of every encoded body: kind, size, and size on the wire
@@ -82,11 +82,11 @@ class EffectStages:
         self.fingerprint = b""  # the encoded fingerprint of a user's model
         # Allocated and written now, so that training does not wait for the memory at the first checkpoint.
         is_copied = save is not skip_save and trainer.state_in_place().nbytes <= COPIED_BYTES_MAX
-        self._copy = trainer.state() if is_copied else None
+        self._state_copy = trainer.state() if is_copied else None
         # Cleared while a checkpoint is being written without a copy. A download must not replace the model during that
         # time.
-        self._is_written = threading.Event()
-        self._is_written.set()
+        self._no_write_in_progress = threading.Event()
+        self._no_write_in_progress.set()
         self._chains: dict[type, Callable[[Any], list[Stage]]] = {
             ev.PickBlocks: self._pick_blocks,
             ev.Respond: self._respond,
@@ -142,7 +142,7 @@ class EffectStages:
             )
 
         def encode(offer: Outgoing[AnyOffer] | None) -> ev.OfferReady:
-            body = None if offer is None else self._body(self._replica.encode_offer(offer))
+            body = None if offer is None else self._report_parts_and_get_body(self._replica.encode_offer(offer))
             return ev.OfferReady(effect.exchange_id, body)
 
         return [Stage(self._trainer.store_thread, pick), Stage(WorkerThread.CODEC, encode)]
@@ -151,16 +151,16 @@ class EffectStages:
         replica = self._replica
 
         def mix(offer: Incoming[AnyOffer]) -> tuple[Outgoing[AnyAnswer], MixStatistics]:
-            self._count_steps_of_peer(effect)
+            self._record_peer_steps(effect)
             return replica.respond(offer, effect.peer, effect.crossing, effect.with_momentum)
 
         def encode(mixed: tuple[Outgoing[AnyAnswer], MixStatistics]) -> ev.AnswerReady:
             answer, stats = mixed
             mixed_blocks = stats.blocks - stats.failed if stats.is_fully_accepted else 0
-            measured = self._model_share(mixed_blocks), stats.relative_distance, self._model_share(stats.blocks)
-            body = self._body(replica.encode_answer(answer))
+            measurements = self._model_share(mixed_blocks), stats.relative_distance, self._model_share(stats.blocks)
+            body = self._report_parts_and_get_body(replica.encode_answer(answer))
             counts = (stats.blocks, stats.failed, stats.momentum_mixed)
-            return ev.AnswerReady(effect.peer, effect.header.number, body, *counts, *measured)
+            return ev.AnswerReady(effect.peer, effect.header.number, body, *counts, *measurements)
 
         return [
             _decoding_stage(effect, WorkerThread.CODEC, lambda _: replica.decode_offer(effect.body)),
@@ -180,7 +180,7 @@ class EffectStages:
                 self._replica.forget(exchange_id)
                 return ev.Mixed(exchange_id, answer.part.failed.size, answer.part.failed.size)
             has_started = True
-            self._count_steps_of_peer(effect)
+            self._record_peer_steps(effect)
             stats = self._replica.apply(exchange_id, answer, effect.peer)
             counts = stats.blocks, stats.failed, stats.momentum_mixed
             return ev.Mixed(exchange_id, *counts, stats.relative_distance, self._model_share(stats.blocks))
@@ -190,7 +190,7 @@ class EffectStages:
         )
         return [decode, Stage(self._trainer.store_thread, mix)]
 
-    def _count_steps_of_peer(self, effect: ev.Respond | ev.Apply) -> None:
+    def _record_peer_steps(self, effect: ev.Respond | ev.Apply) -> None:
         self._replica.policy.on_peer_steps(effect.peer, effect.header.step, self._trainer.steps)
 
     def _model_share(self, blocks: int) -> float:
@@ -204,7 +204,9 @@ class EffectStages:
             if effect.index == fingerprint_index(self._replica.fragments) or effect.purpose == Purpose.FROZEN:
                 return ev.FragmentReady(effect.peer, effect.index, self.fingerprint)
             encoded = self._trainer.transfer.encode(FragmentRequest(effect.index, effect.start, effect.purpose))
-            return ev.FragmentReady(effect.peer, effect.index, None if encoded is None else self._body(encoded))
+            return ev.FragmentReady(
+                effect.peer, effect.index, None if encoded is None else self._report_parts_and_get_body(encoded)
+            )
 
         # Use the codec's thread. On the trainer's thread, each fragment would have to wait for a training step to end.
         return [Stage(WorkerThread.CODEC, read)]
@@ -214,6 +216,7 @@ class EffectStages:
         index = effect.header.number
 
         def keep(_: object) -> ev.FragmentLoaded:
+            # With `effect.keep`, other donors' copies of this fragment are kept too, so that donors can be compared.
             transfer.keep(effect.peer, index, effect.body, effect.keep)
             return ev.FragmentLoaded(effect.peer, index)
 
@@ -224,7 +227,7 @@ class EffectStages:
 
     def _accept_fragments(self) -> None:
         """Load the download, after waiting for any checkpoint that is being written in place. Training waits too."""
-        self._is_written.wait(CHECKPOINT_WRITE_TIMEOUT_S)
+        self._no_write_in_progress.wait(CHECKPOINT_WRITE_TIMEOUT_S)
         self._trainer.accept_download()
 
     def _save_checkpoint(self, effect: ev.SaveCheckpoint) -> list[Stage]:
@@ -237,11 +240,11 @@ class EffectStages:
             started_at = time.perf_counter()
             if not self._replica.store.is_finite():
                 return ev.CheckpointFailed("NOT_FINITE", "the model holds a number that is not finite")
-            if self._copy is not None:
-                self._copy = self._trainer.state(self._copy)
+            if self._state_copy is not None:
+                self._state_copy = self._trainer.state(self._state_copy)
             else:
-                self._is_written.clear()
-            return self._copy or self._trainer.state_in_place(), time.perf_counter() - started_at
+                self._no_write_in_progress.clear()
+            return self._state_copy or self._trainer.state_in_place(), time.perf_counter() - started_at
 
         def write(copied: tuple[TrainerState, float]) -> ev.CheckpointSaved | ev.CheckpointFailed:
             state, copy_s = copied
@@ -251,7 +254,7 @@ class EffectStages:
             except OSError as error:
                 return ev.CheckpointFailed(errno.errorcode.get(error.errno or 0, "UNKNOWN"), str(error))
             finally:
-                self._is_written.set()
+                self._no_write_in_progress.set()
             return ev.CheckpointSaved(state.counters["steps"], size, copy_s, time.perf_counter() - started_at)
 
         return [Stage(WorkerThread.TRAINER, copy), Stage(WorkerThread.SAVER, write)]
@@ -286,7 +289,7 @@ class EffectStages:
             Stage(WorkerThread.CODEC, encode),
         ]
 
-    def _body(self, encoded: Encoded) -> bytes:
+    def _report_parts_and_get_body(self, encoded: Encoded) -> bytes:
         for part in encoded.parts:
             self._on_part(*part)
         return encoded.body
@@ -300,7 +303,7 @@ class EffectStages:
 
 
 def _decoding_stage(
-    effect: ev.Respond | ev.Apply | ev.LoadFragment, where: WorkerThread, read: Callable[[Any], Any]
+    effect: ev.Respond | ev.Apply | ev.LoadFragment, thread: WorkerThread, read: Callable[[Any], Any]
 ) -> Stage:
     """Return a stage that decodes a peer's message. If that fails, the chain ends with PayloadUnreadable."""
 
@@ -310,7 +313,7 @@ def _decoding_stage(
         except PeerError as error:
             return ev.PayloadUnreadable(effect.peer, effect.header, error.code, str(error))
 
-    return Stage(where, work)
+    return Stage(thread, work)
 
 
 def is_effect_result(value: Any) -> bool:

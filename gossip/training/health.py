@@ -2,6 +2,8 @@
 
 A check reads a sample of each layer's weights and gradient. Each detected problem is queued as a `Finding`. This module
 does no I/O: the node's main loop takes the findings and emits them as events. The thresholds are in `HealthConfig`.
+
+The four texts of a `Finding` are its kind, the observation, the likely cause and the suggested remedy.
 """
 
 from __future__ import annotations
@@ -67,16 +69,18 @@ class Health:
         self._chance_loss = chance_loss
         self._evaluate = evaluate
         self._can_augment = can_augment
-        self._learned_loss = config.near_chance_share * chance_loss  # below it the model has learned something
-        self._layers = [Layer(name, _sampled(part, config.sampled_weights)) for name, part in layers.items()]
-        self._suspected: dict[tuple[str, str], int] = {}  # by kind and layer: consecutive checks that found it
+        self._learned_loss_max = config.near_chance_share * chance_loss  # below it the model has learned something
+        self._layers = [Layer(name, _strided_slice(part, config.sampled_weights)) for name, part in layers.items()]
+        self._consecutive_detections: dict[
+            tuple[str, str], int
+        ] = {}  # by kind and layer: consecutive checks that found it
         self._reported: set[str] = set()  # kinds of findings, and names of harmful members
         self._held_out_covers_swarm = True
         self._chance_accuracy = 0.0  # the accuracy of always predicting the most frequent class
         self._label_entropy = math.inf  # the loss of a model that knows only this node's label frequencies
         self._step = 0
         self._has_high_loss = False
-        self._best_held_out = math.inf  # the lowest held-out loss
+        self._best_held_out_loss = math.inf  # the lowest held-out loss
         self._best_accuracy = 0.0
         self._interval: _Interval | None = None
         self._exchanges = (0, 0)  # numbers of completed and failed exchanges with peers, at the last status event
@@ -114,7 +118,9 @@ class Health:
             return
         evaluation = self._evaluate()
         if self._fits_only_held_out(self._losses.mean, evaluation.loss):
-            self._report_if_confirmed(True, "", _strange_data(finding.saw, evaluation.loss), is_certain=True)
+            self._report_if_confirmed(
+                True, "", _inconsistent_data_finding(finding.saw, evaluation.loss), is_certain=True
+            )
         elif finding.kind != "no progress" or self._is_at_chance(evaluation):
             self._has_high_loss = True
             self.findings.put(finding)
@@ -143,6 +149,7 @@ class Health:
         """Process one of this node's events. Only "evaluated" and "status" events are used."""
         if name == "evaluated":
             loss = fields["held_out_loss"]
+            # "looked_at" is the number of evaluated samples.
             self._on_evaluation(math.inf if loss is None else loss, fields["accuracy"], fields["looked_at"])
         elif name == "status":
             totals = fields["exchanges"], fields["exchanges_failed"]
@@ -163,10 +170,12 @@ class Health:
         """Check an evaluation on `samples` held-out samples for overfitting, collapse and inconsistent data."""
         config = self._config
         noise = self._accuracy_margin(accuracy, samples)
-        self._best_held_out = min(self._best_held_out, loss)
+        self._best_held_out_loss = min(self._best_held_out_loss, loss)
         self._best_accuracy = max(self._best_accuracy, accuracy - noise)
         train_loss = self._losses.mean
-        is_worse = loss > config.overfit_loss_ratio * self._best_held_out and accuracy + noise < self._best_accuracy
+        is_worse = (
+            loss > config.overfit_loss_ratio * self._best_held_out_loss and accuracy + noise < self._best_accuracy
+        )
         fits_training_data = train_loss < loss / config.overfit_gap_ratio and not self._losses.is_near_chance
         self._report_if_confirmed(is_worse and fits_training_data and not self._losses.is_non_iid, "", Finding(
             "overfitting",
@@ -176,13 +185,13 @@ class Health:
         ))  # fmt: skip
         if (losses := self._end_interval(loss)) is None:
             return
-        train_loss, highest = losses
-        has_forgotten = self._best_held_out < self._learned_loss < self._chance_loss < loss
+        train_loss, highest_held_out_loss = losses
+        has_forgotten = self._best_held_out_loss < self._learned_loss_max < self._chance_loss < loss
         has_collapsed = (
             has_forgotten and train_loss > config.relapse_share * self._chance_loss and self._losses.is_non_iid
         )
-        self._report_if_confirmed(has_collapsed, "", far_above_best(self._step, loss, self._best_held_out))
-        self._compare_data(train_loss, highest)
+        self._report_if_confirmed(has_collapsed, "", far_above_best(self._step, loss, self._best_held_out_loss))
+        self._compare_data(train_loss, highest_held_out_loss)
 
     def _end_interval(self, held_out: float) -> tuple[float, float] | None:
         """Return (training loss, highest held-out loss) of the current interval, or None if it is still too short.
@@ -206,11 +215,13 @@ class Health:
 
     def _compare_data(self, train_loss: float, held_out: float, is_certain: bool = False) -> None:
         """Report this node's data if the training loss is high while the held-out loss is low."""
-        reference_loss = max(self._label_entropy, self._learned_loss)
+        reference_loss = max(self._label_entropy, self._learned_loss_max)
         fails_on_own_data = train_loss > self._config.strange_data_entropy_share * reference_loss
-        is_strange = self._fits_only_held_out(train_loss, held_out) and (fails_on_own_data or is_certain)
+        are_data_inconsistent = self._fits_only_held_out(train_loss, held_out) and (fails_on_own_data or is_certain)
         observation = f"the loss is {train_loss:.3g} at step {self._step:,}"
-        self._report_if_confirmed(is_strange, "", _strange_data(observation, held_out), is_certain)
+        self._report_if_confirmed(
+            are_data_inconsistent, "", _inconsistent_data_finding(observation, held_out), is_certain
+        )
 
     def on_end(self, steps: int, accuracy: float, samples: int, target_accuracy: float = 0.0) -> None:
         """Check whether a finished run was too short.
@@ -237,7 +248,7 @@ class Health:
 
     def _fits_only_held_out(self, train_loss: float, held_out: float) -> bool:
         """Whether the model fits held-out samples far better than this node's own."""
-        limit = min(self._learned_loss, train_loss / self._config.strange_data_loss_ratio)
+        limit = min(self._learned_loss_max, train_loss / self._config.strange_data_loss_ratio)
         return self._held_out_covers_swarm and held_out < limit
 
     def _on_exchanges(self, completed: int, failed: int, distance: float) -> None:
@@ -310,19 +321,23 @@ class Health:
         for name in sorted(member.hex()[:8] for member in members):
             if name not in self._reported:
                 self._reported.add(name)
-                self.findings.put(_harmful_member(name))
+                self.findings.put(_harmful_member_finding(name))
 
     def _report_if_confirmed(self, is_present: bool, name: str, finding: Finding, is_certain: bool = False) -> None:
+        """Queue the finding once enough consecutive checks have detected it, or at once if it `is_certain`.
+
+        `is_present` is the result of this check. `name` is the layer's name, or "" if the finding concerns no layer.
+        """
         key = finding.kind, name
-        self._suspected[key] = self._suspected.get(key, 0) + 1 if is_present else 0
+        self._consecutive_detections[key] = self._consecutive_detections.get(key, 0) + 1 if is_present else 0
         needed = 1 if is_certain else self._config.confirmations
         # Report each kind of finding only for the first layer that has it.
-        if self._suspected[key] >= needed and finding.kind not in self._reported:
+        if self._consecutive_detections[key] >= needed and finding.kind not in self._reported:
             self._reported.add(finding.kind)
             self.findings.put(finding)
 
 
-def _strange_data(observation: str, held_out: float) -> Finding:
+def _inconsistent_data_finding(observation: str, held_out: float) -> Finding:
     return Finding(
         "strange data",
         f"{observation}; on held-out samples it is {held_out:.3g}",
@@ -331,7 +346,7 @@ def _strange_data(observation: str, held_out: float) -> Finding:
     )
 
 
-def _harmful_member(name: str) -> Finding:
+def _harmful_member_finding(name: str) -> Finding:
     return Finding(
         "harmful member",
         f"exchanges with member {name} make this model worse, so its updates are now mostly ignored",
@@ -340,7 +355,7 @@ def _harmful_member(name: str) -> Finding:
     )
 
 
-def _sampled(part: slice, count: int) -> slice:
+def _strided_slice(part: slice, count: int) -> slice:
     return slice(part.start, part.stop, max(1, (part.stop - part.start) // count))
 
 

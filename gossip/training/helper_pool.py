@@ -46,10 +46,10 @@ class Helpers:
         self, count: int, steps: Sequence[str], start: Callable[[], subprocess.Popen[bytes]] | None = None
     ) -> None:
         """Launch up to `count` helpers with `start`, for the named warm-up `steps` in order of priority."""
-        self._waiting = list(steps)
+        self._waiting_steps = list(steps)
         self.total = len(steps)
-        self._busy: list[str] = []
-        self._changed = threading.Condition()
+        self._running_steps: list[str] = []
+        self._state_changed = threading.Condition()
         count = min(count, self.total)
         self._processes = [(start or start_helper)() for _ in range(count)]
         self._active_feeders = count  # threads that still give a helper work
@@ -61,9 +61,9 @@ class Helpers:
         return self
 
     def __exit__(self, *_: object) -> None:
-        with self._changed:
-            self._waiting.clear()
-            self._changed.notify_all()
+        with self._state_changed:
+            self._waiting_steps.clear()
+            self._state_changed.notify_all()
         for process, thread in zip(self._processes, self._threads, strict=True):
             process.kill()
             thread.join()
@@ -73,13 +73,13 @@ class Helpers:
     def wait(self, on_step: OnStep) -> None:
         """Block until everything is compiled or no helper is left, reporting progress to `on_step` (see `warm_up`)."""
         for done in range(self.total):
-            with self._changed:
-                unfinished = [*self._busy, *self._waiting]
+            with self._state_changed:
+                unfinished = [*self._running_steps, *self._waiting_steps]
                 on_step(done, self.total, unfinished[0] if unfinished else "")
-                while self.total - len(self._busy) - len(self._waiting) <= done:
+                while self.total - len(self._running_steps) - len(self._waiting_steps) <= done:
                     if not self._active_feeders:
                         return
-                    self._changed.wait()
+                    self._state_changed.wait()
 
     def _feed(self, process: subprocess.Popen[bytes]) -> None:
         """Send steps to one helper until none is left or it dies. A failed step is left to `warm_up`."""
@@ -88,28 +88,29 @@ class Helpers:
             with suppress(OSError):  # the helper has exited, which the read below detects
                 cast(IO[bytes], process.stdin).write(f"{name}\n".encode())
             is_alive = bool(cast(IO[bytes], process.stdout).readline())
-            with self._changed:
-                self._busy.remove(name)
-                self._changed.notify_all()
-        with self._changed:
+            with self._state_changed:
+                self._running_steps.remove(name)
+                self._state_changed.notify_all()
+        with self._state_changed:
             self._active_feeders -= 1
-            self._changed.notify_all()
+            self._state_changed.notify_all()
 
     def _next_step(self) -> str:
         """Wait until a step may start, and return its name. Return "" if none is left."""
-        with self._changed:
-            while self._waiting:
-                if name := next(filter(self._may_start, self._waiting), ""):
-                    self._waiting.remove(name)
-                    self._busy.append(name)
+        with self._state_changed:
+            while self._waiting_steps:
+                if name := next(filter(self._may_start, self._waiting_steps), ""):
+                    self._waiting_steps.remove(name)
+                    self._running_steps.append(name)
                     return name
-                self._changed.wait()
+                self._state_changed.wait()
         return ""
 
     def _may_start(self, name: str) -> bool:
-        unfinished = {*self._waiting, *self._busy}
+        unfinished = {*self._waiting_steps, *self._running_steps}
         if name in AFTER_TRAINING_STEP:
             return "a step" not in unfinished
+        # "a step" waits for the common kernels, which are the steps that LAST_KERNEL_BY_STEP does not list.
         return name != "a step" or unfinished <= LAST_KERNEL_BY_STEP.keys()
 
 

@@ -40,7 +40,7 @@ class DownloadWorkers(IdleWorkers):
 
     def _answer_to(self, effect: ev.Effect) -> ev.Input | None:
         match effect:
-            case ev.LoadFragment(peer, header, body, keep):
+            case ev.LoadFragment(peer, header, body, keep):  # `keep`: also keep earlier copies of this fragment
                 before = self._is_corrupt.get(header.number, {}) if keep else {}
                 self._is_corrupt[header.number] = {**before, peer: body.startswith(CORRUPT_BYTE)}
             case ev.CompareDonors(donors):  # like the real trainer, drop the fragments of rejected donors
@@ -66,7 +66,10 @@ class DownloadWorkers(IdleWorkers):
 
 
 class JoinStorm:
-    """Four training members, and `count` newcomers that all join through the first member within a second."""
+    """Four training members, and `count` newcomers that all join through the first member within a second.
+
+    `liar` names a member that serves corrupt fragments.
+    """
 
     def __init__(self, seed: int, count: int, liar: str = "") -> None:
         self.count = count
@@ -94,6 +97,7 @@ class JoinStorm:
         return [self.swarm.nodes[f"j{number}"] for number in range(self.count)]
 
     def events(self, name: str) -> int:
+        """Count the events called `name` that any node has emitted since the storm began."""
         return sum(
             len([at for at, event_name, _ in node.events if event_name == name and at >= self.started_at])
             for node in self.swarm.nodes.values()
@@ -137,7 +141,7 @@ def print_summary(title: str, storm: JoinStorm, waits: list[float]) -> None:
 def test_hundred_newcomers_join_quickly_without_false_deaths() -> None:
     """A single donor would need 107 s to send all 134 MB.
 
-    Finished newcomers become donors, which makes it ten times faster.
+    Finished newcomers become donors, which makes the downloads ten times faster.
     """
     storm = JoinStorm(seed=1, count=100)
     before = [node.node.lifecycle.last_report.steps for node in storm.members]

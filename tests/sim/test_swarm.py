@@ -68,14 +68,14 @@ def test_bytes_by_peer_add_up_to_total_bytes() -> None:
     """The engine counts bytes by peer and the transport counts them by kind. Neither may miss a message."""
     swarm = start_swarm(4)
     swarm.run(10)
-    links = {"handshake", "heartbeat"}
+    transport_only_kinds = {"handshake", "heartbeat"}
     for node in swarm.alive():
         sent = node.ledger.totals()["sent"]
         sent_by_peer = node.ledger.sent_to()
         assert sent_by_peer.keys() <= {other.key for other in swarm.alive()} - {node.key}
         assert all(kinds["offer"] > kinds["membership"] > 0 for kinds in sent_by_peer.values())
         total = sum(sum(kinds.values()) for kinds in sent_by_peer.values())
-        assert total == sum(traffic.bytes for kind, traffic in sent.items() if kind not in links)
+        assert total == sum(traffic.bytes for kind, traffic in sent.items() if kind not in transport_only_kinds)
 
 
 # -- Failure detection -----------------------------------------------------------------------------
@@ -203,7 +203,7 @@ def test_crashed_node_is_redialed_with_backoff() -> None:
         assert len(node.events_named("link_refused")) == 1
 
 
-def test_first_contact_that_starts_late_is_dialed_again() -> None:
+def test_seed_node_that_starts_late_is_dialed_again() -> None:
     """The nodes of a job start in any order, so a refused first dial must be retried."""
     swarm = SimSwarm(SEED)
     late = swarm.add("late")
@@ -291,7 +291,7 @@ def test_newcomer_survives_crash_of_a_donor() -> None:
     victim = next(iter(newcomer.node.joiner.donors))
     swarm.kill(next(node.name for node in swarm.alive() if node.key == victim))
     assert swarm.run(8, lambda: newcomer.node.phase == Phase.TRAINING), describe_swarm(swarm)
-    assert sum(newcomer.node.joiner.donors.values()) == 300 + AUDITED
+    assert sum(newcomer.node.joiner.donors.values()) == 300 + AUDITED  # AUDITED fragments are fetched twice
     assert newcomer.events_named("fragment_lost") and len(newcomer.events_named("state_received")[0]["donors"]) >= 2
 
 
@@ -388,8 +388,8 @@ def test_progress_estimates_agree_across_nodes() -> None:
     counts = [node.node.progress.samples for node in swarm.alive()]
     assert len(counts) == 5
     assert max(counts) - min(counts) < 0.05 * max(counts)
-    # 32 samples per step and 100 steps per second. Four nodes train for 30 s, n4 for about 14 s, and the newcomer for 9
-    # s.
+    # 32 samples per step and 100 steps per second.
+    # Four nodes train for 30 s, n4 for about 14 s, and the newcomer for 9 s.
     expected_samples = 32 * 100 * (4 * 30 + 14 + 9)
     assert 0.9 * expected_samples < min(counts) < 1.1 * expected_samples
 

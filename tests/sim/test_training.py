@@ -181,7 +181,7 @@ def test_late_newcomer_matches_accuracy_with_adamw() -> None:
 
 @pytest.mark.slow
 def test_momentum_is_averaged_during_training_only() -> None:
-    """With average_momentum="on", timely exchanges average momentum, but the final averaging does not."""
+    """With average_momentum="on", exchanges average momentum, except if they are late or in the final averaging."""
     network = NetworkModel(delay_s=0.005, jitter_s=0.003)
     run = TrainingSwarm(3, "classes(3)", network, samples=30_000, every_steps=4, average_momentum="on")
     for shard, name in enumerate("abcd"):
@@ -193,13 +193,15 @@ def test_momentum_is_averaged_during_training_only() -> None:
     assert run.swarm.run(600, lambda: not run.swarm.alive())
     final_exchanges: list[dict[str, Any]] = []
     for node in run.swarm.nodes.values():
-        settled_at = next(at for at, name, _ in node.events if name == "settling")
-        exchanges = [(at - f["seconds"] < settled_at, f) for at, name, f in node.events if name == "exchange_mixed"]
+        final_averaging_start = next(at for at, name, _ in node.events if name == "settling")
+        exchanges = [
+            (at - f["seconds"] < final_averaging_start, f) for at, name, f in node.events if name == "exchange_mixed"
+        ]
         training_exchanges = [fields for is_training, fields in exchanges if is_training]
         timely_exchanges = [fields for fields in training_exchanges if not fields["late"]]
-        readable = sum(fields["blocks"] - fields["blocks_failed"] for fields in timely_exchanges)
+        decoded_blocks = sum(fields["blocks"] - fields["blocks_failed"] for fields in timely_exchanges)
         # Momentum is not averaged in a block if one node's momentum is many times larger than the other node's.
-        assert sum(fields["momentum_mixed"] for fields in timely_exchanges) > 0.8 * readable > 0
+        assert sum(fields["momentum_mixed"] for fields in timely_exchanges) > 0.8 * decoded_blocks > 0
         assert not any(fields["momentum_mixed"] for fields in training_exchanges if fields["late"])
         final_exchanges += [fields for is_training, fields in exchanges if not is_training]
     assert final_exchanges and not any(fields["momentum_mixed"] for fields in final_exchanges)

@@ -168,12 +168,12 @@ def test_trials_catch_injected_bug(
     raise AssertionError(f"{TRIALS_PER_BUG_MAX} trials did not detect the injected bug")
 
 
-def device_adds_twice(patch: pytest.MonkeyPatch) -> None:
+def apply_model_update_twice(patch: pytest.MonkeyPatch) -> None:
     original = ArrayModel.add
     patch.setattr(ArrayModel, "add", lambda self, blocks, change: original(self, blocks, 2 * change))
 
 
-def mean_with_own_values(patch: pytest.MonkeyPatch) -> None:
+def use_unrounded_model_in_final_mean(patch: pytest.MonkeyPatch) -> None:
     """Each member adds its own unrounded model to the final mean."""
     original = ModelTransfer.mean_fragments
     patch.setattr(
@@ -183,7 +183,8 @@ def mean_with_own_values(patch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("inject_bug", "rule"), [(device_adds_twice, "the sum|moves towards"), (mean_with_own_values, "the same model")]
+    ("inject_bug", "rule"),
+    [(apply_model_update_twice, "the sum|moves towards"), (use_unrounded_model_in_final_mean, "the same model")],
 )
 def test_fault_in_the_streamed_path_is_caught(
     inject_bug: Callable[[pytest.MonkeyPatch], None], rule: str, monkeypatch: pytest.MonkeyPatch

@@ -65,6 +65,6 @@ def test_settings_incompatible_with_features_are_rejected(
 
 def test_an_experiment_without_a_backbone_does_not_mention_one() -> None:
     """Older versions reject unknown keys in both the saved TOML and the JSON that is sent to peers."""
-    plain, none = spec.load("mnist-mlp"), spec.load("mnist-mlp", {"model.backbone": "none"})
-    assert plain == none
-    assert "backbone" not in none.to_toml() + none.canonical().decode()
+    default, without_backbone = spec.load("mnist-mlp"), spec.load("mnist-mlp", {"model.backbone": "none"})
+    assert default == without_backbone
+    assert "backbone" not in without_backbone.to_toml() + without_backbone.canonical().decode()

@@ -214,7 +214,7 @@ def test_momentum_averaging_changes_the_hash(tmp_path: Path) -> None:
     assert load(write_spec(tmp_path, text.format("on"))).hash != load(write_spec(tmp_path, text.format("off"))).hash
 
 
-# -- Subsampling and overrides ---------------- ----------------------------------------------------------
+# -- Subsampling and overrides ----------------------------------------------------------
 
 
 def test_subsample_is_sharded_and_changes_the_hash(tmp_path: Path) -> None:
@@ -232,16 +232,16 @@ def test_subsample_is_sharded_and_changes_the_hash(tmp_path: Path) -> None:
 def test_shared_subset_is_added_to_every_shard(tmp_path: Path) -> None:
     """Without data.share the key is omitted, so swarms of older versions can still be joined."""
     text = '[data]\npartition = "classes(2)"\nshards = 5\n{}[model]\npreset = "mlp"\n'
-    plain, common = (load(write_spec(tmp_path, text.format(line))) for line in ("", 'share = "5%"\n'))
+    plain, with_shared_subset = (load(write_spec(tmp_path, text.format(line))) for line in ("", 'share = "5%"\n'))
     labels = np.arange(12_000) % 10
-    shards = [set(common.indices_of(shard, labels).tolist()) for shard in range(5)]
+    shards = [set(with_shared_subset.indices_of(shard, labels).tolist()) for shard in range(5)]
     shared = set.intersection(*shards)
     assert len(shared) == 600 and np.bincount(labels[list(shared)]).tolist() == [60] * 10
     assert [indices - shared for indices in shards] == [
         {*plain.indices_of(n, labels).tolist()} - shared for n in range(5)
     ]
     assert b'"share"' not in plain.canonical()
-    assert from_canonical(common.canonical()).data.share == "5%"
+    assert from_canonical(with_shared_subset.canonical()).data.share == "5%"
     with pytest.raises(SpecError, match=r"data\.share = '0%': expected a share above 0 %"):
         load(write_spec(tmp_path, text.format('share = "0%"\n')))
 

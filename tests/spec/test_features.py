@@ -62,16 +62,21 @@ def run(*args: str) -> Any:
 
 
 def test_features_keep_the_split_and_are_computed_once() -> None:
-    on_pixels = spec.load(FILE)
+    image_experiment = spec.load(FILE)
     messages = []
-    assert on_pixels.lacks_features and Network.calls == 0
-    ready = with_features(on_pixels, messages.append)
+    assert image_experiment.lacks_features and Network.calls == 0
+    feature_experiment = with_features(image_experiment, messages.append)
     assert "30 photos" in messages[0] and Network.calls == 30
-    assert with_features(spec.load(FILE)) == ready and Network.calls == 30
-    assert spec.from_canonical(ready.canonical()).hash == ready.hash
+    assert with_features(spec.load(FILE)) == feature_experiment and Network.calls == 30
+    assert spec.from_canonical(feature_experiment.canonical()).hash == feature_experiment.hash
 
-    images, features = load_dataset(on_pixels.recipe, "pixels"), load_dataset(ready.recipe, ready.node.data_dir)
-    assert ready.recipe.classes == on_pixels.recipe.classes and sorted(features.test_names) == sorted(images.test_names)
+    images, features = (
+        load_dataset(image_experiment.recipe, "pixels"),
+        load_dataset(feature_experiment.recipe, feature_experiment.node.data_dir),
+    )
+    assert feature_experiment.recipe.classes == image_experiment.recipe.classes and sorted(
+        features.test_names
+    ) == sorted(images.test_names)
     for name, row, label in zip(features.test_names, features.test_images, features.test_labels, strict=True):
         number = images.test_names.index(name)
         assert label == images.test_labels[number]
@@ -79,13 +84,13 @@ def test_features_keep_the_split_and_are_computed_once() -> None:
 
 
 def test_features_are_computed_only_for_the_subsample() -> None:
-    ready = with_features(spec.load(FILE, {"data.sample": 3}))
+    feature_experiment = with_features(spec.load(FILE, {"data.sample": 3}))
     # Three training images and three held-out images are processed.
-    assert Network.calls == 3 + 3 and ready.sample.is_all
-    assert Counter(load_dataset(ready.recipe).train_labels.tolist()) == {0: 1, 1: 1, 2: 1}
+    assert Network.calls == 3 + 3 and feature_experiment.sample.is_all
+    assert Counter(load_dataset(feature_experiment.recipe).train_labels.tolist()) == {0: 1, 1: 1, 2: 1}
 
 
-def test_a_folder_of_weights_is_relative_to_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_weights_folder_is_relative_to_the_experiment_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     by_name = spec.load(FILE)
     shutil.move("tiny", "weights")
     FILE.write_text(SPEC.replace('"tiny"', '"weights"'))

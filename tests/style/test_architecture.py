@@ -84,7 +84,7 @@ MAY_DEPEND_ON = {
 TERMINAL_PACKAGES = {"click", "rich"}
 # `data` is included because it shows a progress bar for downloads.
 MAY_USE_THE_TERMINAL = {"cli", "__main__", "commands", "ui", "deploy", "data"}
-IMPURE = {"time", "threading", "socket", "os", "logging", "numpy", "asyncio", "datetime", "secrets", "uuid"}
+IMPURE_MODULES = {"time", "threading", "socket", "os", "logging", "numpy", "asyncio", "datetime", "secrets", "uuid"}
 
 
 def component_name(path: Path) -> str:
@@ -179,7 +179,7 @@ def test_only_the_user_interface_uses_the_terminal() -> None:
 def test_the_core_is_pure() -> None:
     """The core must use no clock, global random state or I/O, so that the simulator can run it unchanged."""
     for path in PROTOCOL:
-        assert not IMPURE & imported_packages(path), path
+        assert not IMPURE_MODULES & imported_packages(path), path
         for node in ast_nodes(path):
             if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id == "random":
                 assert node.attr == "Random", f"{path}:{node.lineno}: random.{node.attr} has a hidden seed"
@@ -250,7 +250,7 @@ def test_importing_the_core_loads_no_heavy_packages() -> None:
 
 
 # Code for Linux hosts and clusters. The commands that use it are disabled on Windows.
-FOR_LINUX_HOSTS = (
+LINUX_ONLY_PATHS = (
     "deploy/ssh/", "deploy/rented/", "deploy/queued_node.py", "deploy/systemd.py", "process/batch_systems.py",
     "process/remote_process.py", "apps/queue/supervisor.py",
 )  # fmt: skip
@@ -288,15 +288,15 @@ def non_portable_names(nodes: list[ast.AST]) -> list[str]:
 def test_only_the_platform_layer_depends_on_the_system() -> None:
     example = ast.parse("from os import getuid; Popen(a, pass_fds=b).terminate(); signal.SIGHUP, signal.SIGINT")
     assert len(non_portable_names(list(ast.walk(example)))) == 4
-    outside = [path for path in FILES if component_name(path) != "platforms"]
+    portable_files = [path for path in FILES if component_name(path) != "platforms"]
     assert not [
         f"{relative_path(path)} imports {name}"
-        for path in outside
+        for path in portable_files
         for name in imported_packages(path) & PLATFORM_SPECIFIC_MODULES
     ]
     assert not [
         f"{relative_path(path)} uses {name}"
-        for path in outside
-        if not path.relative_to(PACKAGE).as_posix().startswith(FOR_LINUX_HOSTS)
+        for path in portable_files
+        if not path.relative_to(PACKAGE).as_posix().startswith(LINUX_ONLY_PATHS)
         for name in non_portable_names(ast_nodes(path))
     ]

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import IO, Any
 
 REQUEST_BYTES_MAX = 1 << 20
-IN_NAMESPACE = ["ip", "netns", "exec"]
+NETNS_EXEC_PREFIX = ["ip", "netns", "exec"]
 
 
 class Fork:
@@ -34,7 +34,7 @@ class Fork:
     def __init__(self, stdin: IO[bytes], report: IO[bytes]) -> None:
         """Wrap a fork.
 
-        The unbuffered stream `report` gives a line with its process id, then one with its exit status.
+        The unbuffered stream `report` gives two lines: first the fork's process id, and later its exit status.
         """
         self.stdin = stdin
         self._report = report
@@ -77,7 +77,7 @@ class ForkServer:
 
     def can_start(self, command: list[str], env: Mapping[str, str]) -> bool:
         """Return whether a fork can run the command: it must use our Python, with no PYTHON* variable in `env`."""
-        program = command[4] if command[:3] == IN_NAMESPACE else command[0]
+        program = command[4] if command[:3] == NETNS_EXEC_PREFIX else command[0]
         return program == sys.executable and not any(name.startswith("PYTHON") for name in env)
 
     def start(self, command: list[str], cwd: Path, out: IO[bytes], err: IO[bytes], env: Mapping[str, str]) -> Fork:
@@ -137,15 +137,15 @@ def _fork_and_report(stdin: int, out: int, err: int, report: int) -> None:
         os.close(descriptor)
 
 
-def _enter(namespace: str) -> None:
+def _enter_network_namespace(namespace: str) -> None:
     with Path("/run/netns", namespace).open() as file:
         if ctypes.CDLL(None, use_errno=True).setns(file.fileno(), 0):
             raise OSError(ctypes.get_errno(), f"cannot enter the network namespace {namespace}")
 
 
 def _run(command: list[str], cwd: str, env: dict[str, str]) -> None:
-    if command[:3] == IN_NAMESPACE:
-        _enter(command[3])
+    if command[:3] == NETNS_EXEC_PREFIX:
+        _enter_network_namespace(command[3])
         command = command[4:]
     args = command[1:]
     os.chdir(cwd)

@@ -158,12 +158,16 @@ def kill_and_restart_victim(swarm: Swarm, rng: random.Random, kills: int) -> dic
         "longest_to_view_s": round(rejoin_times.longest_to_view_s, 2),
         "deaths_of_victim": sum(death == key for bystander in bystanders for death in bystander.deaths),
         "deaths_of_calm_nodes": sum(death != key for bystander in bystanders for death in bystander.deaths),
+        # The incarnation number of the victim's last process.
         "incarnation": [event["incarnation"] for event in tail.events if event["event"] == "started"][-1],
     }
 
 
 class RejoinTimes:
-    """The longest times from resuming training until the victim averaged with a peer, and until it was seen alive."""
+    """The longest times that the victim needed to rejoin, measured from the moment when it resumed training.
+
+    `longest_to_exchange_s` ends at its first exchange. `longest_to_view_s` ends when all other nodes list it as alive.
+    """
 
     def __init__(self) -> None:
         self.longest_to_exchange_s = self.longest_to_view_s = 0.0

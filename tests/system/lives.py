@@ -52,11 +52,11 @@ class Incarnation:
         unseen = self._tail.events[self._first_event :]
 
         def poll() -> Event | bool:
-            is_over = self.process.process.poll() is not None
+            has_finished = self.process.process.poll() is not None
             unseen.extend(self._tail.read())
             match = next((event for event in unseen if event["event"] in names), None)
             unseen.clear()
-            return match or is_over
+            return match or has_finished
 
         match = wait_until(poll, within_s, f"{names} of {self.process.run}")
         return match if isinstance(match, dict) else None
@@ -73,10 +73,10 @@ class Incarnation:
         """Kill the process, and return the work that was lost, or None if the run had already finished."""
         self.process.process.kill()
         killed_at = time.time()
-        is_over = self.process.process.wait() == 0
+        has_finished = self.process.process.wait() == 0
         self.process.close()
-        assert is_over or self.process.process.returncode == -9, self.process.diagnostics()
-        return None if is_over else LostWork.from_events(self.events, killed_at)
+        assert has_finished or self.process.process.returncode == -9, self.process.diagnostics()
+        return None if has_finished else LostWork.from_events(self.events, killed_at)
 
 
 class LostWork:
@@ -120,7 +120,10 @@ class LostWorkLog:
     def report(self) -> dict[str, Any]:
         """Summarize the lost time, and possible causes of the worst case: slow saves, late saves, or a stall.
 
-        These causes may not explain all of the lost time. No event records the time that a checkpoint waits for the
+        The "worst_" keys describe the kill that lost the most time. The "longest_" keys are maxima over all kills.
+        "beyond_interval" counts the kills that lost more than one checkpoint interval.
+
+        The causes may not explain all of the lost time. No event records the time that a checkpoint waits for the
         current step or for the writer thread, or the duration of a save that the kill interrupted.
         """
         worst = max(self._losses, key=lambda loss: loss.lost_s)
@@ -162,10 +165,12 @@ def check_restarts(events: list[Event]) -> None:
     assert incarnations == sorted(set(incarnations)), incarnations
     bad = [event for event in events if event["event"] in ("checkpoint_refused", "checkpoint_failed")]
     assert not bad, json.dumps(bad[:3])
-    saved = 0
+    saved_step = 0
     for incarnation in histories:
-        restored = next((event["step"] for event in incarnation if event["event"] == "restored"), None)
-        assert restored is None or restored >= saved, f"restored {restored}, saved {saved}"
+        restored_step = next((event["step"] for event in incarnation if event["event"] == "restored"), None)
+        assert restored_step is None or restored_step >= saved_step, f"restored {restored_step}, saved {saved_step}"
         has_trained = any(event["event"] == "training" for event in incarnation)
-        assert restored is not None or not saved or not has_trained, f"nothing restored, saved {saved}"
-        saved = max([saved, *(event["step"] for event in incarnation if event["event"] == "checkpoint_saved")])
+        assert restored_step is not None or not saved_step or not has_trained, f"nothing restored, saved {saved_step}"
+        saved_step = max(
+            [saved_step, *(event["step"] for event in incarnation if event["event"] == "checkpoint_saved")]
+        )

@@ -86,10 +86,10 @@ def test_newcomer_downloads_its_data_from_a_member(
     joiner.wait_for("chunks_dealt", 40.0)
     train_chunk_count = (data_dir / "manifest.json").read_text().count('"part": "train"')
 
-    def assigned() -> int:
+    def assigned_chunk_count() -> int:
         return sum(node.all("chunks_dealt")[-1]["chunks"] for node in (first, joiner))
 
-    wait_until(lambda: assigned() == train_chunk_count, 40.0, "each chunk has one reader")
+    wait_until(lambda: assigned_chunk_count() == train_chunk_count, 40.0, "each chunk has one reader")
     wait_until_accurate(first, joiner)
     total_chunk_count = len(list((data_dir / "chunks").iterdir()))
     expected_chunks = joiner.all("chunks_dealt")[-1]["chunks"] + total_chunk_count - train_chunk_count

@@ -37,7 +37,7 @@ def test_audit_flags_a_member_that_does_not_train(start: Start, start_node: Star
     assert reports["first"]["gradient_cosine"] > 0.999
     # An audit downloads one float32 model, and at most 400 kB of other data.
     assert all(report["bytes"] < 4 * PARAMETERS + 400_000 for report in reports.values())
-    (work_event,) = first.all("work_shown")
+    (work_event,) = first.all("work_shown")  # logged when a member sends its work to an auditor
     first.wait_for(
         "status", when=lambda event: event["t"] > work_event["t"] and event["step"] > reports["first"]["steps"]
     )

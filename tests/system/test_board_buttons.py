@@ -26,6 +26,7 @@ def test_board_buttons_control_a_running_swarm(start_node: Start, write_spec: Wr
     node.ticket()
     wait_until(lambda: swarm_of_run(RunFolder(run)).endpoints, 60.0, "the run folder has the node's address")
     assert has_owner_key(run)
+    # The result counts the members, and those of them that did not confirm the command ("missing").
     assert send_command(run, "pause") == {"members": 1, "missing": 0}
     assert send_command(run, "resume") == {"members": 1, "missing": 0}
     assert send_command(run, "set lr", "0.01") == {"members": 1, "missing": 0}
@@ -34,8 +35,19 @@ def test_board_buttons_control_a_running_swarm(start_node: Start, write_spec: Wr
     mark(run, if_sick="halve")  # tell the dashboard to halve the learning rate if a health check finds a problem
     messages: list[str] = []
     watch = Watch(tmp_path / "runs", lambda title, text: messages.append(text))
-    uncertain = {"event": "finding", "node": "node", "saw": "a high loss", "means": "a high rate", "try": "less"}
-    for finding in (uncertain, uncertain | {"is_certain": True}, uncertain | {"is_certain": True}):
+    # A "finding" is a health check's report: the symptom ("saw"), its likely cause ("means") and a remedy ("try").
+    uncertain_finding = {
+        "event": "finding",
+        "node": "node",
+        "saw": "a high loss",
+        "means": "a high rate",
+        "try": "less",
+    }
+    for finding in (
+        uncertain_finding,
+        uncertain_finding | {"is_certain": True},
+        uncertain_finding | {"is_certain": True},
+    ):
         watch._on_event("a", finding)
     rates = [text.partition("learning rate is ")[2] for text in messages]
     assert rates == ["", "0.005 now.", "0.0025 now."], "only certain findings halve the current rate"

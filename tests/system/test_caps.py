@@ -29,12 +29,12 @@ def test_upload_cap_holds_at_the_interface(start_node: Start, write_spec: WriteS
         time.sleep(10)
         after = [machine.tcp_bytes()["sent"] for machine in hosts]
         seconds = time.perf_counter() - started_at
-    shares = [(last - first) / seconds / RATE for first, last in zip(before, after, strict=True)]
-    print(f"{shares} of the cap")
-    assert max(shares) <= 1.05
+    fractions_of_cap = [(last - first) / seconds / RATE for first, last in zip(before, after, strict=True)]
+    print(f"{fractions_of_cap} of the cap")
+    assert max(fractions_of_cap) <= 1.05
     # Only the busier node must use half of the cap. If it starts most exchanges, its peer sends mostly the smaller
     # answers.
-    assert max(shares) >= 0.5, "the nodes hardly exchanged, so the cap was not put to the test"
+    assert max(fractions_of_cap) >= 0.5, "the nodes hardly exchanged, so the cap was not put to the test"
 
 
 def test_slow_links_cause_no_false_failure_detection(start_node: Start, write_spec: WriteSpec) -> None:

@@ -31,7 +31,7 @@ def test_detached_node_trains_stops_and_resumes(start: Start, write_spec: WriteS
     founder = start("node", write_spec(), "--detach", *LOOPBACK, "--json", "--name", "a").result(60)
     run = tmp_path / founder["run"]
     pid = founder["pid"]
-    assert founder["began"] == "training"
+    assert founder["began"] == "training"  # "began" is the event that ended the command's wait for the node
     assert running_pid(run) == pid != os.getpid()
     assert os.getsid(pid) == pid
     assert is_private(run / "node.log"), "the log contains the secret join ticket"

@@ -25,6 +25,7 @@ FLOOD_S = 300.0  # longer than a test waits; analysis/bench/flood.py measures ho
 
 @contextmanager
 def flood(node: GossipProcess, kind: str, source: str) -> Iterator[None]:
+    """Flood the node from the IP address `source` while the block runs."""
     command = [sys.executable, flooding_member.__file__, node.ticket(), kind, str(FLOOD_S), source]
     environment = os.environ | {"PYTHONPATH": str(HERE.parents[1])}
     with subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL) as process:

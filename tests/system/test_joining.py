@@ -16,7 +16,7 @@ LIAR = (sys.executable, str(Path(__file__).with_name("lying_node.py")))
 
 @pytest.mark.slow
 def test_download_completes_when_a_donor_is_killed(start_node: Start, write_spec: WriteSpec) -> None:
-    """SIGKILL between two fragments: the rest comes from the other donor, and nothing is fetched twice."""
+    """A donor is killed between two fragments. The other donor sends only the fragments that are still missing."""
     # A model of 3.3 million parameters is sent as 64 fragments, 6.6 MB in total. The download takes a few tenths of a
     # second, which leaves time to kill a donor in the middle of it.
     spec = write_spec(model_preset="", model_layers=["dense 4096", "relu", "dense 10"], data_shards=3, train_batch=64)

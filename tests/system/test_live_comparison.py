@@ -19,13 +19,13 @@ EVALUATIONS = ([(1.0, 0.5), (2.0, 0.9), (4.0, 0.8)], [(1.5, 0.7), (3.0, 0.95)])
 
 
 def created_namespaces(pid: int) -> list[str]:
-    """Return the network namespaces that this process has created."""
+    """Return the network namespaces that the process `pid` has created."""
     output = subprocess.run(["ip", "netns", "list"], check=True, capture_output=True, text=True).stdout
     return [line.split()[0] for line in output.splitlines() if line.startswith(f"gm{pid % 100_000}x")]
 
 
 def namespace_pids(pid: int) -> list[int]:
-    """Return the ids of the processes in the namespaces that this process has created."""
+    """Return the ids of the processes in the namespaces that the process `pid` has created."""
     results = [
         subprocess.run(["ip", "netns", "pids", name], capture_output=True, text=True)
         for name in created_namespaces(pid)

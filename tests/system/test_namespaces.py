@@ -40,14 +40,15 @@ def test_node_byte_counts_match_the_interface_counters(start_node: Start, write_
         first.interrupt()
         results = {first_machine: first.result(), second_machine: second_result}
         for machine, result in results.items():
-            kernel = machine.tcp_bytes()
+            kernel_bytes = machine.tcp_bytes()
             for direction, reported in (("sent", result["bytes_sent"]), ("received", result["bytes_received"])):
                 print(
                     machine.ip,
                     direction,
-                    f"node {reported:,}, kernel {kernel[direction]:,}: {reported / kernel[direction] - 1:+.3%}",
+                    f"node {reported:,}, kernel {kernel_bytes[direction]:,}: "
+                    f"{reported / kernel_bytes[direction] - 1:+.3%}",
                 )
-                assert reported == pytest.approx(kernel[direction], rel=0.02)
+                assert reported == pytest.approx(kernel_bytes[direction], rel=0.02)
 
 
 def test_two_machine_tutorial_runs_as_written(start: Start, tmp_path: Path) -> None:
@@ -68,7 +69,7 @@ def test_two_machine_tutorial_runs_as_written(start: Start, tmp_path: Path) -> N
                 ticket = nodes["first"].ticket() if "TICKET" in line else ""
                 gossip, *args = shlex.split(line[2:].replace("TICKET", ticket))
                 assert gossip == "gossip"
-                run_line(start, machines[machine_name], folders[machine_name], machine_name, args, nodes)
+                run_tutorial_command(start, machines[machine_name], folders[machine_name], machine_name, args, nodes)
         assert set(nodes) == {"first", "second"}
         for machine_name, node in nodes.items():
             assert node.wait(180) == 0, node.diagnostics()
@@ -76,7 +77,7 @@ def test_two_machine_tutorial_runs_as_written(start: Start, tmp_path: Path) -> N
             assert model.stat().st_size > 0
 
 
-def run_line(
+def run_tutorial_command(
     start: Start, machine: Machine, folder: Path, machine_name: str, args: list[str], nodes: dict[str, GossipProcess]
 ) -> None:
     """Run one tutorial command. A node is left running; any other command first waits for that node to finish."""

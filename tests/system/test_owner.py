@@ -1,7 +1,8 @@
 """Tests the owner's commands on real nodes: pause, resume, set, stop, ban, rollback and status.
 
 The owner is whoever holds the key that signs these commands. By default, the first node creates that key. A ticket is
-the secret text with which a node joins a run.
+the secret text with which a node joins a run. In a status report, "when" is "now" if a member answered, and "past" if
+the report comes from the run folder. In a command's reply, "missing" lists the members that did not confirm it.
 """
 
 from __future__ import annotations
@@ -44,8 +45,8 @@ def test_owner_pauses_resumes_slows_and_stops_a_swarm(start: Start, start_node: 
     """Each command is confirmed by every node; only the first node's run folder holds the key."""
     nodes = start_swarm(start_node, write_spec())
     first = nodes[0]
-    keys = [node for node in nodes if (node.run / "owner.key").exists()]
-    assert keys == [first] and is_private(first.run / "owner.key")
+    key_holders = [node for node in nodes if (node.run / "owner.key").exists()]
+    assert key_holders == [first] and is_private(first.run / "owner.key")
 
     def send_command(*args: str) -> dict[str, Any]:
         result = start(*args, "--run", first.run, "--json").result()
@@ -128,7 +129,7 @@ def test_ban_removes_a_member_permanently(start: Start, start_node: Start, write
 
 
 @pytest.mark.slow
-def test_after_a_ban_only_members_and_new_tickets_get_in(
+def test_ban_revokes_old_tickets_but_admits_members_and_new_tickets(
     start: Start, start_node: Start, write_spec: WriteSpec, tmp_path: Path
 ) -> None:
     """A ban changes the swarm's key, which revokes old tickets and tickets made from the banned node's folder.
@@ -143,11 +144,12 @@ def test_after_a_ban_only_members_and_new_tickets_get_in(
     left_at = second.all("finished")[-1]["t"]
     reply = start("ban", first.run, key, "--json").result()
     assert third.wait() == 0, third.diagnostics()
+    # `history.began` is the sequence number of the command that introduced the current key.
     wait_until(lambda: read_swarm_file(first.run).history.began == reply["sequence"], 10.0, "the new key is saved")
 
-    by_ticket = start_node("--join", old_ticket, name="back")
-    by_folder = start("ticket", third.run, "--json").result()["ticket"]
-    for refused in (by_ticket, start_node("--join", by_folder, name="again")):
+    old_ticket_joiner = start_node("--join", old_ticket, name="back")
+    banned_nodes_ticket = start("ticket", third.run, "--json").result()["ticket"]
+    for refused in (old_ticket_joiner, start_node("--join", banned_nodes_ticket, name="again")):
         assert refused.wait(20.0) == 1, refused.diagnostics()
         assert "TICKET_REVOKED, the swarm's owner has banned a member since" in refused.err.read_text()
 

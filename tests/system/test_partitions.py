@@ -109,7 +109,7 @@ def test_briefly_suspended_node_is_not_declared_dead(start_node: Start, write_sp
     first.interrupt(signal.SIGSTOP)
     time.sleep(1.5)
     first.interrupt(signal.SIGCONT)
-    decided_at = time.time() + SUSPICION_S
+    suspicion_deadline = time.time() + SUSPICION_S  # a node that is still suspected then is declared dead
     for node in nodes:
-        assert node.wait_for("status", when=lambda event: event["t"] > decided_at)["members"] == 3
+        assert node.wait_for("status", when=lambda event: event["t"] > suspicion_deadline)["members"] == 3
         assert not node.all("member_dead")

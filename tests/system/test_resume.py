@@ -187,8 +187,8 @@ def test_corrupt_checkpoint_falls_back_to_the_older_one(start: Start, start_node
 @pytest.mark.slow
 def test_full_disk_is_reported_once_and_training_continues(start_node: Start, write_spec: WriteSpec) -> None:
     """A 600 kB file size limit imitates a full disk. Checkpoints need twice that, but the final model still fits."""
-    limited: dict[str, Any] = {"prefix": ("bash", "-c", 'ulimit -f 600; exec "$@"', "bash", *PACED)}
-    node = start_node(write_spec(**SETTINGS), name="node", **limited)
+    file_size_limit: dict[str, Any] = {"prefix": ("bash", "-c", 'ulimit -f 600; exec "$@"', "bash", *PACED)}
+    node = start_node(write_spec(**SETTINGS), name="node", **file_size_limit)
     failed = node.wait_for("checkpoint_failed")
     assert failed["kind"] == "EFBIG"
     step = node.wait_for("status", when=lambda e: e["t"] > failed["t"])["step"]
@@ -208,6 +208,7 @@ def test_member_that_is_killed_at_random_moments_comes_back_each_time(tmp_path: 
     with contextlib.closing(Swarm(tmp_path / "swarm", ["victim", "calm0", "calm1"], ENDLESS, forks)) as swarm:
         report = kill_and_restart_victim(swarm, random.Random(11), kills=3)
     print(report)
+    # "calm" nodes are never killed, so none of them may be declared dead.
     assert report["incarnation"] >= 2 and report["deaths_of_calm_nodes"] == 0
 
 

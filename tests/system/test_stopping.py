@@ -36,9 +36,9 @@ def check_saved(run: Path) -> None:
     assert json.loads((run / "run.json").read_text())["result"]["steps"] > 0
 
 
-def signal_and_wait(process: GossipProcess, number: int) -> int:
+def signal_and_wait(process: GossipProcess, signal_number: int) -> int:
     """Send a signal, and return the exit status. The process must exit within `EXIT_TIMEOUT_S`."""
-    process.interrupt(number)
+    process.interrupt(signal_number)
     return process.wait(EXIT_TIMEOUT_S)
 
 
@@ -48,14 +48,14 @@ def wait_for_node_pids(launcher: GossipProcess, count: int) -> list[int]:
     The `training` event is not enough: a node that is stopped before its first step has nothing to save.
     """
 
-    def training() -> list[int] | None:
+    def pids_if_all_exchanged() -> list[int] | None:
         logs = sorted((launcher.cwd / "runs").glob("*/nodes/*/events.jsonl"))
         events_by_node = [{event["event"]: event for event in read_events(log)} for log in logs]
         pids = [events["started"]["pid"] for events in events_by_node if "exchange_mixed" in events]
         assert launcher.process.poll() is None, launcher.diagnostics()
         return pids if len(pids) == count else None
 
-    return wait_until(training, 30.0, f"{count} nodes train\n{launcher.diagnostics()}")
+    return wait_until(pids_if_all_exchanged, 30.0, f"{count} nodes train\n{launcher.diagnostics()}")
 
 
 def uncompiled_copy(folder: Path) -> str:

@@ -124,9 +124,7 @@ def test_stopped_node_restores_the_cursor(write_spec: WriteSpec, tmp_path: Path)
 
 @pytest.mark.slow
 def test_node_saves_its_model_after_stdout_closes(write_spec: WriteSpec, tmp_path: Path) -> None:
-    """In `gossip node ...
-
-    tee log`, Ctrl-C ends tee immediately, while the node still prints during shutdown.
+    """In `gossip node ... | tee log`, Ctrl-C ends tee immediately, while the node still prints during shutdown.
 
     The test also uses a run folder whose name cannot be encoded in the node's ASCII output.
     """

@@ -41,6 +41,7 @@ def test_members_with_different_classes_learn_one_model(start_node: Start, start
     assert start("stop", "--run", founder.run, "--json").result()["missing"] == []
     results = [node.result(60.0) for node in (founder, *joiners, helper)]
     assert "left out, since the swarm does not have their class: 5 (brown)" in joiners[0].out.read_text()
+    # "untested" holds the classes for which no held-out samples were evaluated.
     for result in results:
         assert result["outcome"] == "finished"
         assert {*result["by_class"]} == {"red", "green", "blue", "grey"}
@@ -86,6 +87,7 @@ def test_private_member_trains_with_another(start_node: Start, start: Start, tmp
     founder_result, private_result = (node.result(60.0) for node in (founder, member))
     assert (private_result["epsilon"], private_result["delta"], "epsilon" in founder_result) == (8, 1e-6, False)
     assert "with epsilon 8 and delta 1e-06" in " ".join(member.out.read_text().split())
+    # "looked_at" is the number of evaluated samples.
     assert founder_result["looked_at"] < 160, "the evaluation must use only the held-out fifth of the first node's rows"
     evaluation = start("eval", member.run, "--json", **env).result(60.0)
     assert evaluation["accuracy"] == pytest.approx(private_result["own_accuracy"])

@@ -88,12 +88,12 @@ def _serve(requests: socket.socket) -> str:
         request, pipes, _, _ = socket.recv_fds(requests, 1 << 16, 2)
         if not request:
             break
-        is_fork = os.fork() == 0
-        for number, pipe in enumerate(pipes):
-            if is_fork:
-                os.dup2(pipe, number)
+        is_child = os.fork() == 0
+        for descriptor, pipe in enumerate(pipes):  # standard input and output
+            if is_child:
+                os.dup2(pipe, descriptor)
             os.close(pipe)
-        if is_fork:
+        if is_child:
             requests.close()
             script, folder, arguments, environment = json.loads(request)
             sys.stdin, sys.stdout = (os.fdopen(n, mode, buffering=1, closefd=False) for n, mode in enumerate("rw"))

@@ -112,7 +112,7 @@ class Gpu(TorchDispatchMode):
         self.counts = Counter[str]()
         self.operations: set[Any] = set()
         self.largest_bytes = 0  # size of the largest tensor allocated
-        self.freed_too_early = 0
+        self.freed_too_early = 0  # tensors freed after use on another stream, without `record_stream`
         # (stream, operation number, function that completes the copy).
         self._pending_copies: list[tuple[Stream, int, Any]] = []
 
@@ -129,11 +129,11 @@ class Gpu(TorchDispatchMode):
     def complete(self, clock: Counter[Stream]) -> None:
         copies = self._pending_copies
         self._pending_copies = []
-        for stream, number, finish_copy in copies:
-            if number <= clock[stream]:
+        for stream, operation_number, finish_copy in copies:
+            if operation_number <= clock[stream]:
                 finish_copy()
             else:
-                self._pending_copies.append((stream, number, finish_copy))
+                self._pending_copies.append((stream, operation_number, finish_copy))
 
     @contextlib.contextmanager
     def using(self, stream: Stream) -> Iterator[None]:
@@ -157,7 +157,7 @@ class Gpu(TorchDispatchMode):
         if operation is aten._to_copy.default and target is not None and (target.type == "cpu" or not gpu_tensors):
             copy = torch.empty_like(_on_cpu(args[0]), dtype=kwargs.get("dtype"), device="cpu")
             return self._transfer(
-                copy if gpu_tensors else self._new(copy, device), args[0], kwargs.get("non_blocking", False)
+                copy if gpu_tensors else self._new_tensor(copy, device), args[0], kwargs.get("non_blocking", False)
             )
         if operation is aten.copy_.default and len(gpu_tensors) == 1:
             return self._transfer(*args)
@@ -168,16 +168,16 @@ class Gpu(TorchDispatchMode):
             self.synchronize()
         if not operation.is_view:
             for operand in gpu_tensors:
-                self._use(operand)
+                self._check_read(operand)
         result = operation(*tree_map(_on_cpu, args), **tree_map(_on_cpu, kwargs))
         if operation._schema.is_mutable:
             changed = kwargs.get("out", args[0])
             self._on_written(changed)
             return changed
-        wrap = OnGpu if operation.is_view else self._new
+        wrap = OnGpu if operation.is_view else self._new_tensor
         return tree_map(lambda operand: wrap(operand, device) if isinstance(operand, torch.Tensor) else operand, result)
 
-    def _new(self, values: torch.Tensor, device: torch.device) -> OnGpu:
+    def _new_tensor(self, values: torch.Tensor, device: torch.device) -> OnGpu:
         assert self.kind != "mps" or values.dtype != torch.float64, "MPS has no float64"
         self.largest_bytes = max(self.largest_bytes, values.nbytes)
         values.untyped_storage().streams = {self.stream}
@@ -188,10 +188,12 @@ class Gpu(TorchDispatchMode):
     def _on_written(self, tensor: OnGpu) -> None:
         tensor.on_cpu.untyped_storage().written = self.stream, self.stream.clock[self.stream]
 
-    def _use(self, tensor: OnGpu) -> None:
+    def _check_read(self, tensor: OnGpu) -> None:
         memory = tensor.on_cpu.untyped_storage()
-        writer, number = memory.written
-        assert self.stream.clock[writer] >= number, "this stream has not waited for the one that wrote the tensor"
+        writer, operation_number = memory.written
+        assert self.stream.clock[writer] >= operation_number, (
+            "this stream has not waited for the one that wrote the tensor"
+        )
         if self.stream not in memory.streams:
             weakref.finalize(memory, self._on_freed, memory.streams, self.stream)
 
@@ -202,7 +204,7 @@ class Gpu(TorchDispatchMode):
     def _transfer(self, target: Any, source: Any, non_blocking: bool = False) -> Any:
         is_upload = isinstance(target, OnGpu)
         self.counts["uploads" if is_upload else "downloads"] += 1
-        self._use(target if is_upload else source)
+        self._check_read(target if is_upload else source)
         values = _on_cpu(source).clone()
         if is_upload:
             target.on_cpu.copy_(values)

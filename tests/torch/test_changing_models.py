@@ -110,8 +110,8 @@ def test_newcomers_and_resumed_members_get_unfrozen_layer(tmp_path: Path) -> Non
         for name, model in ("b", pretrained()), ("c", unfrozen), ("d", restored):
             with join(model, tmp_path / name, first.ticket) as newcomer:
                 assert distance(model[2], first.model[2]) < 0.05
-                with newcomer.mean() as models:
-                    assert models == 2
+                with newcomer.mean() as model_count:
+                    assert model_count == 2
         with pytest.raises(GossipError, match="not the swarm's: the local model has frozen parameters"):
             join(pretrained(seed=2), tmp_path / "e", first.ticket)
         gossip_torch.save(tmp_path / "run.pt", first)
@@ -232,7 +232,7 @@ def test_differing_buffers_cause_warning_unless_shared(tmp_path: Path) -> None:
         join(model_with_buffers(1), tmp_path / "f", shared_buffers=["count"])
 
 
-def test_buffers_and_frozen_parameters_of_any_kind_can_join(tmp_path: Path) -> None:
+def test_join_accepts_buffers_and_frozen_parameters_of_any_kind(tmp_path: Path) -> None:
     model = pretrained()
     with torch.inference_mode():
         model[0] = nn.Linear(8, 32).requires_grad_(False)

@@ -42,7 +42,7 @@ from tests.torch.stand_in_gpu import Gpu, exists_on_mps, stand_in  # noqa: E402
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch")]
 nn = torch.nn
 STAND_INS = ["stand-in cuda", "stand-in mps"]
-REAL = [kind for kind in ("cuda", "mps") if getattr(torch, kind).is_available()]
+REAL_DEVICES = [kind for kind in ("cuda", "mps") if getattr(torch, kind).is_available()]
 CPU = torch.device("cpu")
 
 
@@ -59,7 +59,7 @@ def checked_fake_gpu(kind: str) -> Iterator[Gpu]:
     assert not [operation for operation in gpu.operations if not exists_on_mps(operation)]
 
 
-@pytest.fixture(params=["cpu", *STAND_INS, *REAL])
+@pytest.fixture(params=["cpu", *STAND_INS, *REAL_DEVICES])
 def device(request: Any) -> Iterator[Any]:
     kind = request.param.removeprefix("stand-in ")
     with checked_fake_gpu(kind) if request.param in STAND_INS else contextlib.nullcontext():
@@ -389,7 +389,7 @@ def test_the_users_defaults_and_autocast_change_nothing(device: Any) -> None:
     def unusual_defaults() -> Iterator[None]:
         torch.set_default_dtype(torch.float64)
         try:
-            with torch.device("meta"), torch.autocast(device.type if device.type in REAL else "cpu"):
+            with torch.device("meta"), torch.autocast(device.type if device.type in REAL_DEVICES else "cpu"):
                 yield
         finally:
             torch.set_default_dtype(torch.float32)
@@ -427,7 +427,7 @@ def test_hooks_do_nothing_while_a_graph_is_captured(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.usefixtures("long_loop_timeouts")
-@pytest.mark.parametrize("kind", ["cpu", *{"cuda"}.intersection(REAL)])  # on MPS, only one thread may train
+@pytest.mark.parametrize("kind", ["cpu", *{"cuda"}.intersection(REAL_DEVICES)])  # on MPS, only one thread may train
 @pytest.mark.parametrize("size", ["small", "copied", "streamed"])
 def test_only_the_users_threads_touch_the_model(size: str, kind: str, tmp_path: Path, monkeypatch: Any) -> None:
     """On MPS a second thread can abort the process, and autocast and the current device belong to one thread."""
@@ -436,7 +436,7 @@ def test_only_the_users_threads_touch_the_model(size: str, kind: str, tmp_path: 
     has_joined = threading.Event()
     start = threading.Thread.start
     calls: dict[threading.Thread, CallRecorder] = {}
-    evaluators = set()
+    evaluating_threads = set()
 
     def start_watched(thread: Any) -> None:
         def watched() -> None:
@@ -448,7 +448,7 @@ def test_only_the_users_threads_touch_the_model(size: str, kind: str, tmp_path: 
         start(thread)
 
     def loss() -> float:
-        evaluators.add(threading.current_thread())
+        evaluating_threads.add(threading.current_thread())
         return 1.0
 
     def member(name: str, model: Any) -> threading.Thread:
@@ -478,4 +478,4 @@ def test_only_the_users_threads_touch_the_model(size: str, kind: str, tmp_path: 
         user_threads = set(pool.map(member, "ab", models))
     background_calls = [recorder.functions for thread, recorder in calls.items() if thread not in user_threads]
     assert background_calls and not any(background_calls)
-    assert evaluators and evaluators <= user_threads
+    assert evaluating_threads and evaluating_threads <= user_threads

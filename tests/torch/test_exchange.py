@@ -97,6 +97,7 @@ def test_bfloat16_members_exchange_with_few_failures(rate: float) -> None:
             1.0,
             with_square_means=True,
         ).offerer
+        # With Adam, `momentum_mixed` counts the blocks whose second moments were averaged.
         assert result.momentum_mixed == result.blocks - result.failed
         failed_blocks += result.failed
     difference = (first.weight - second.weight).detach().float().std()

@@ -110,6 +110,7 @@ def test_lightning_stops_and_decays_rate_with_swarm(tmp_path: Path) -> None:
 
 # A script that trains with Trainer. After its first step, it prints the ticket and waits for a line of input. At the
 # end it prints [sample indices, learning rates, final weights, best checkpoint's weights, step count].
+# Its arguments are the member's name, a ticket ("" starts a swarm), and "best" to load the best checkpoint at the end.
 TRAINER = """
 import json, os, sys, time, torch, transformers
 from gossip.torch.hooks import trainer_callback
@@ -369,6 +370,7 @@ def test_lightning_validates_and_logs_the_swarms_model(tmp_path: Path) -> None:
 
 
 # Like TRAINER, but with Lightning. It ends by printing [sample indices, weights, step count, last learning rate].
+# Its third argument is the number of devices.
 LIGHTNING = """
 import json, sys, time, torch, lightning
 from gossip.torch.hooks import lightning_callback
@@ -462,12 +464,12 @@ def test_only_adapters_are_exchanged(tmp_path: Path) -> None:
                 optimizer.zero_grad()
 
     thread = threading.Thread(target=train)
-    exchanged: list[int] = []
+    exchanged_sizes: list[int] = []
 
     class Watch(transformers.TrainerCallback):  # type: ignore[misc]
         def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-            if callback.swarm is not None and not exchanged:
-                exchanged.append(callback.swarm._model.tensors.size)
+            if callback.swarm is not None and not exchanged_sizes:
+                exchanged_sizes.append(callback.swarm._model.tensors.size)
                 thread.start()
 
     callback = hooks.trainer_callback(
@@ -481,7 +483,7 @@ def test_only_adapters_are_exchanged(tmp_path: Path) -> None:
     transformers.Trainer(model, arguments, train_dataset=data, callbacks=[callback, Watch()]).train()
     thread.join(60)
     adapter, peer_adapter = select_tensors(model, True), select_tensors(other, True)
-    assert exchanged == [sum(tensor.numel() for tensor in adapter.values())], "the base model is not exchanged"
+    assert exchanged_sizes == [sum(tensor.numel() for tensor in adapter.values())], "the base model is not exchanged"
     for name, tensor in adapter.items():
         assert not torch.equal(tensor, untrained[name])
         assert torch.allclose(tensor, peer_adapter[name], atol=0.01), name

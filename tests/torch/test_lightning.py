@@ -37,7 +37,7 @@ class Module(lightning.LightningModule):  # type: ignore[name-defined, misc]
         torch.manual_seed(1)
         self.backbone = torch.nn.Linear(4, 8)
         self.head = torch.nn.Linear(8, 1)
-        self.seen: dict[int, set[int]] = {}
+        self.seen: dict[int, set[int]] = {}  # the indices of the samples trained on, by epoch
 
     def loss(self, x: Any) -> Any:
         return (self.head(self.backbone(x)).squeeze(1) - x.sum(1)).square().mean()
@@ -133,8 +133,10 @@ def test_manually_stepped_schedules_follow_swarm(tmp_path: Path) -> None:
     module = ManualOptimization()
     module.on_train_batch_start = lambda *_: time.sleep(0.03)
     trainer = fit(module, lightning_callback(listen=LISTEN, folder=tmp_path / "run", steps=32), max_epochs=4)
-    by_steps, by_epochs = (scheduler_config.scheduler.last_epoch for scheduler_config in trainer.lr_scheduler_configs)
-    assert trainer.global_step < 110 and by_steps >= 62 and by_epochs >= 3
+    step_schedule_position, epoch_schedule_position = (
+        scheduler_config.scheduler.last_epoch for scheduler_config in trainer.lr_scheduler_configs
+    )
+    assert trainer.global_step < 110 and step_schedule_position >= 62 and epoch_schedule_position >= 3
 
 
 def test_reloaded_loaders_are_sharded(tmp_path: Path) -> None:
@@ -187,7 +189,7 @@ class FakeSwarm:
     """
 
     members = 4
-    steps_before = 0
+    steps_before = 0  # the steps that the swarm has made before this member joins
 
     def __init__(self, model: Any, optimizers: Any, ticket: str, steps: int) -> None:
         self.model = model
@@ -205,14 +207,14 @@ class FakeSwarm:
         self.model.head.bias.data.fill_(7.0)
 
 
-class Scheduled(Module):
+class ScheduledModule(Module):
     """Has a cosine schedule of 8 epochs, and records its rates and validations."""
 
     def __init__(self, shuffles: bool = True) -> None:
         super().__init__()
         self.shuffles = shuffles
         self.rates = []
-        self.validated = []
+        self.validated = []  # the epoch of each validation
 
     def training_step(self, batch: Any, number: int) -> Any:
         self.rates.append(self.optimizers().param_groups[0]["lr"])
@@ -251,7 +253,7 @@ LIMITS = [
 @pytest.mark.parametrize("shuffles", [True, False])
 @pytest.mark.parametrize("limits", LIMITS)
 def test_epochs_follow_swarm_progress(fit_in_fake_swarm: Any, limits: Any, shuffles: bool) -> None:
-    module = Scheduled(shuffles)
+    module = ScheduledModule(shuffles)
     trainer = fit_in_fake_swarm(module, check_val_every_n_epoch=4, **limits)
     assert list(dict.fromkeys(module.rates)) == pytest.approx(COSINE)
     assert module.validated == [3, 7]
@@ -263,14 +265,14 @@ def test_epochs_follow_swarm_progress(fit_in_fake_swarm: Any, limits: Any, shuff
 
 def test_late_joiner_skips_completed_epochs(fit_in_fake_swarm: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(FakeSwarm, "steps_before", 84)  # 5.25 epochs of 16 steps
-    module = Scheduled()
+    module = ScheduledModule()
     fit_in_fake_swarm(module, max_epochs=8)
     assert module.validated == [5, 6, 7] and list(dict.fromkeys(module.rates)) == pytest.approx(COSINE[5:])
 
 
 @pytest.mark.parametrize(("shuffles", "has_norm"), [(True, False), (True, True), (False, True)])
 def test_weights_are_averaged_over_the_swarms_epochs(fit_in_fake_swarm: Any, shuffles: bool, has_norm: bool) -> None:
-    module = Scheduled(shuffles)
+    module = ScheduledModule(shuffles)
     averaging = lightning.pytorch.callbacks.StochasticWeightAveraging(0.01, 5)
     norm = torch.nn.BatchNorm1d(8)
     layers = [module.backbone, norm] if has_norm else [module.backbone]
@@ -281,11 +283,12 @@ def test_weights_are_averaged_over_the_swarms_epochs(fit_in_fake_swarm: Any, shu
 
 
 def test_accumulation_does_not_divide_the_reported_loss(fit_in_fake_swarm: Any) -> None:
-    module = Scheduled()
+    module = ScheduledModule()
     fit_in_fake_swarm(module, max_epochs=2, accumulate_grad_batches=4)
     assert module.reported == pytest.approx(module.last_loss)
 
 
+# A script that trains two ranks with the strategy named in its argument, and prints whether the backbone has changed.
 STRATEGY = """
 import json, sys, time, torch, lightning
 from gossip.torch.hooks import lightning_callback

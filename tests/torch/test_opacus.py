@@ -53,6 +53,7 @@ class Loop:
         self.criterion = nn.CrossEntropyLoss()
 
     def private(self, **options: Any) -> Loop:
+        """Wrap the model, optimizer and loader with Opacus, and return self."""
         arguments = {
             "module": self.model,
             "optimizer": self.optimizer,
@@ -230,9 +231,11 @@ def test_restart_keeps_spent_step_count(tmp_path: Path, capsys: Any) -> None:
         gossip.save(file, swarm, accountant=loop.engine.accountant)
         loop.epoch()
 
-    def steps_after_restart(loads: bool) -> int:
+    def steps_after_restart(loads_checkpoint: bool) -> int:
         loop = Loop(folder).private()
-        with loop.join(gossip.load(file, loop.model, loop.optimizer) if loads else "", private_steps=planned):
+        with loop.join(
+            gossip.load(file, loop.model, loop.optimizer) if loads_checkpoint else "", private_steps=planned
+        ):
             loop.epoch()
             loop.epoch()
         assert capsys.readouterr().err.count(f"noised updates for {loop.accounted_steps()} more steps") == 1

@@ -25,6 +25,7 @@ def test_loader_workers_keep_neither_lock_nor_port(tmp_path: Path) -> None:
         assert len(list(loader)) == 2
 
 
+# The script of one rank. It prints [member key, weights, the warning that rank 0 has issued].
 RANK = """
 import datetime, json, sys, torch, warnings, gossip.torch as gossip
 from gossip.torch import ranks, rendezvous

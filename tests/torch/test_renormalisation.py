@@ -49,13 +49,13 @@ def test_changing_strength_does_not_recompile() -> None:
     layer = nn.BatchNorm1d(3, momentum=0.0)
     inputs = 1.5 * torch.randn(32, 3) + 2
     graphs = []
-    full = layer.eval()(inputs)
+    fully_renormalised = layer.eval()(inputs)
     plain = layer.train()(inputs)
     run_forward = torch.compile(layer, backend=lambda graph, _: graphs.append(graph) or graph)
     renormalisation = Renormalisation(layer)
     for strength in (0.1, 0.35, 0.8, 1.0):
         renormalisation.set_strength(strength)
-        assert torch.allclose(run_forward(inputs), plain.lerp(full, strength), atol=1e-4)
+        assert torch.allclose(run_forward(inputs), plain.lerp(fully_renormalised, strength), atol=1e-4)
     assert len(graphs) == 1
 
 
@@ -197,6 +197,7 @@ def test_non_iid_data_enable_renormalisation_until_exit(tmp_path: Path) -> None:
     assert type(models[0][1]) is nn.BatchNorm1d
 
 
+# The script of one rank. Its arguments are the ticket, the run folder and the rank.
 RANK = """
 import sys, time, torch, gossip.torch as gossip
 from torch import distributed, nn

@@ -168,6 +168,7 @@ def test_members_need_a_rule_of_the_same_name(tmp_path: Path) -> None:
             assert second.members == 2
 
 
+# The script of one rank, whose update rule divides by zero. It prints the error that this rank gets.
 RANK = """
 import json, sys, torch, gossip.torch as gossip
 from gossip.errors import GossipError

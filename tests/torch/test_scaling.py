@@ -44,10 +44,10 @@ def test_rate_scale_grows_with_second_member_and_follows_founder_setting(tmp_pat
     ):
         rates = record_rates(second.optimizer)
         deadline = time.perf_counter() + 60.0
-        is_high = False
-        while not is_high:
+        has_scale_grown = False
+        while not has_scale_grown:
             assert time.perf_counter() < deadline, second.rate_scale
-            is_high = second.rate_scale > 1.5
+            has_scale_grown = second.rate_scale > 1.5
             for swarm in (first, second):
                 swarm.model(torch.rand(2, 4)).sum().backward()
                 swarm.optimizer.step()

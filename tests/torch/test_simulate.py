@@ -104,14 +104,14 @@ def test_output_shows_the_loss_and_counts_steps(has_accuracy: bool, tmp_path: Pa
     worst = max(point["loss"] for point in run.curves()[-3:])
     assert last.loss == pytest.approx(worst) and f"worst loss {worst:.4g}" in str(last)
     assert ("accuracy 50.0%" in str(last)) == ("accuracy" in str(last)) == has_accuracy
-    picture = Path(run.result["picture"]).read_text(encoding="utf-8")
+    picture = Path(run.result["picture"]).read_text(encoding="utf-8")  # the learning curve, as SVG
     assert "steps/s" in str(last) and "steps made by the whole swarm" in picture
     assert "samples" not in "".join([*map(str, reports), picture]) and run.result["samples"] >= 60
     assert "all 60 steps have been made" in (run.folder / "events.jsonl").read_text(encoding="utf-8")
 
 
-def test_deviations_count_steps(tmp_path: Path) -> None:
-    """A result's "deviations" say how the run differed from its plan. They must speak of steps, not samples."""
+def test_deviation_messages_mention_steps_instead_of_samples(tmp_path: Path) -> None:
+    """A result's "deviations" are messages that say how the run differed from its plan."""
     deviations = run_simulation(MemberFactory(), tmp_path / "run", steps=6, step_s=0.001, together=True).result[
         "deviations"
     ]

@@ -123,6 +123,7 @@ def finish(*members: Member) -> None:
 def test_newcomer_download_is_accurate_and_small_with_same_initial_weights(
     make_member: MakeMember, seed: int, share_max: float
 ) -> None:
+    """With seed 0, the newcomer has the donor's initial weights. `share_max` bounds `received_fraction`."""
     donor = make_member("a").join(steps=10**6).step(8)
     # Wait until all steps are reported, so that they start no averaging after the newcomer has joined.
     donor.swarm._node.wait_until_counted(30.0)
@@ -202,8 +203,8 @@ def test_mean_is_loaded_and_then_restored(make_member: MakeMember) -> None:
     other = make_member("b").join(first.swarm.ticket)
     wait_until(lambda: other.swarm.members == 2)
     first.model.weight.data += 1e-3
-    with other.swarm.mean() as models:
-        assert models == 2 and torch.allclose(other.weights, other.initial_weights + 5e-4, atol=2e-5)
+    with other.swarm.mean() as model_count:
+        assert model_count == 2 and torch.allclose(other.weights, other.initial_weights + 5e-4, atol=2e-5)
     assert other.weights.equal(other.initial_weights)
 
 
@@ -226,7 +227,10 @@ def test_rejoining_member_downloads_difference_from_initial_weights(make_member:
 def test_download_works_with_peer_without_difference_encoding(
     make_member: MakeMember, copies_first: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Members of version 0.4.0 cannot encode a model as a difference from the starting weights."""
+    """Members of version 0.4.0 cannot encode a model as a difference from the starting weights.
+
+    A member with a custom rule imitates such a peer. With `copies_first`, that member is the donor.
+    """
     monkeypatch.setattr("gossip.loop.limits.SMALL_MAX", 2**24)
     custom_rule = type("Own", (Rule,), {})()
     first = make_member("a").join(steps=10**6, rule=custom_rule if copies_first else None)
@@ -381,8 +385,8 @@ def test_members_on_gpus_get_the_mean_and_end_with_the_same_model(make_member: M
     first.step(1).swarm.catch_up(0.0)
 
     def mean_and_local_weights() -> tuple[Any, Any]:
-        with other.swarm.mean() as models:
-            assert models == 2
+        with other.swarm.mean() as model_count:
+            assert model_count == 2
             mean = other.weights
         return mean, other.weights
 

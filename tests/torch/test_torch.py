@@ -124,7 +124,7 @@ class Sam(torch.optim.Optimizer):
         self.base_optimizer.step()
 
 
-def test_steps_of_a_base_optimizer_count(tmp_path: Path) -> None:
+def test_steps_of_a_base_optimizer_are_counted(tmp_path: Path) -> None:
     """If these steps were not counted, the run would never end."""
     network = torch.nn.Linear(2, 1)
     optimizer = Sam(network.parameters())
@@ -195,14 +195,14 @@ def test_the_sampler_assigns_every_sample_once() -> None:
 def test_sampler_resumes_within_epoch() -> None:
     """A restored sampler first finishes its interrupted epoch, even if another member has joined meanwhile."""
     members = [bytes(32)]
-    before = gossip_torch.sampler.SwarmSampler(range(1_000), lambda: bytes(32), lambda: members)
-    seen = list(itertools.islice(before, 300))
-    state = before.state_dict()
-    after = gossip_torch.sampler.SwarmSampler(range(1_000), lambda: bytes(32), lambda: [bytes(32), b"1" * 32])
-    after.load_state_dict(state)
-    rest = list(after)
+    original = gossip_torch.sampler.SwarmSampler(range(1_000), lambda: bytes(32), lambda: members)
+    seen = list(itertools.islice(original, 300))
+    state = original.state_dict()
+    restored = gossip_torch.sampler.SwarmSampler(range(1_000), lambda: bytes(32), lambda: [bytes(32), b"1" * 32])
+    restored.load_state_dict(state)
+    rest = list(restored)
     assert state["taken"] == 300 and sorted([*seen, *rest]) == list(range(1_000))
-    assert len(list(after)) < 1_000, "the next epoch is shared with the newcomer"
+    assert len(list(restored)) < 1_000, "the next epoch is shared with the newcomer"
 
 
 def test_data_without_a_length_cannot_be_sharded() -> None:
@@ -358,6 +358,7 @@ def test_ctrl_c_leaves_the_model_usable(tmp_path: Path) -> None:
         assert rejoined.members == 1
 
 
+# The script of one rank. Its arguments are the ticket and the run folder. It prints its rank and its final weights.
 RANK = """
 import os, sys, torch, gossip.torch as gossip
 from torch import distributed
@@ -473,7 +474,7 @@ def test_compiled_step_is_counted_without_warnings(tmp_path: Path) -> None:
     model = make_model(1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     step = torch.compile(lambda: optimizer.step(), backend="eager")
-    with warnings.catch_warnings(), join_with(model, optimizer, tmp_path / "a") as swarm:
+    with warnings.catch_warnings(), join_with_optimizer(model, optimizer, tmp_path / "a") as swarm:
         warnings.simplefilter("error")
         # PyTorch emits this during its first compilation.
         warnings.filterwarnings("ignore", "`torch.jit", DeprecationWarning)
@@ -483,7 +484,7 @@ def test_compiled_step_is_counted_without_warnings(tmp_path: Path) -> None:
         assert swarm._trainer.steps == 4
 
 
-def join_with(model: Any, optimizer: Any, folder: Path, ticket: Any = "", **options: Any) -> Any:
+def join_with_optimizer(model: Any, optimizer: Any, folder: Path, ticket: Any = "", **options: Any) -> Any:
     steps = {} if ticket else {"steps": 100_000}
     return gossip_torch.join(model, optimizer, ticket, listen="tcp://127.0.0.1:0", folder=folder, **steps, **options)
 
@@ -499,7 +500,7 @@ def test_restore_resumes_sampler_and_scheduler(tmp_path: Path) -> None:
         return model, optimizer, torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
 
     model, optimizer, scheduler = components(1)
-    with join_with(model, optimizer, tmp_path / "a") as swarm:
+    with join_with_optimizer(model, optimizer, tmp_path / "a") as swarm:
         sampler = swarm.sampler(data)
         seen = list(itertools.islice(sampler, 24))
         optimizer.step()
@@ -507,7 +508,7 @@ def test_restore_resumes_sampler_and_scheduler(tmp_path: Path) -> None:
         gossip_torch.save(file, swarm, scheduler=scheduler, sampler=sampler)
     model, optimizer, scheduler = components(2)
     member = gossip_torch.load(file, model, optimizer)
-    with join_with(model, optimizer, tmp_path / "a", member) as swarm:
+    with join_with_optimizer(model, optimizer, tmp_path / "a", member) as swarm:
         sampler = swarm.sampler(data)
         gossip_torch.restore(file, scheduler=scheduler, sampler=sampler)
         assert sorted([*seen, *sampler]) == list(range(64)) and scheduler.last_epoch == 1
@@ -517,18 +518,18 @@ def test_rerun_notebook_cell_rejoins_same_swarm(tmp_path: Path) -> None:
     """If the founder started a second swarm, the tickets that it has handed out would stop working."""
     model = make_model(1)
     optimizer = torch.optim.AdamW(model.parameters())
-    with join_with(model, optimizer, tmp_path / "a") as swarm:
+    with join_with_optimizer(model, optimizer, tmp_path / "a") as swarm:
         ticket = swarm.ticket
         key = swarm.key
         for _ in range(30):
             optimizer.step()
     for restored_model in model, make_model(2):  # rerun only the loop, and then also the model's creation
         optimizer = torch.optim.AdamW(restored_model.parameters())
-        with join_with(restored_model, optimizer, tmp_path / "a") as swarm:
+        with join_with_optimizer(restored_model, optimizer, tmp_path / "a") as swarm:
             assert swarm.key == key and swarm._trainer.steps == 30, "the same member"
             assert (swarm.progress > 0) == (restored_model is model), "a new model without peers restarts at 0"
             other = make_model(3)
-            with join_with(other, torch.optim.AdamW(other.parameters()), tmp_path / "b", ticket) as newcomer:
+            with join_with_optimizer(other, torch.optim.AdamW(other.parameters()), tmp_path / "b", ticket) as newcomer:
                 assert newcomer.members == 2, "the ticket is still good"
                 assert torch.allclose(other[0].weight, restored_model[0].weight, atol=0.05)
     with pytest.raises(GossipError, match="a: holds a run that is over, or of another model or swarm"):
@@ -551,10 +552,10 @@ def test_ticket_stays_valid_after_founder_leaves(tmp_path: Path) -> None:
     """A ticket lasts for a year, and is updated with the addresses of the current members."""
     models = [make_model(seed) for seed in range(3)]
     optimizers = [torch.optim.AdamW(model.parameters()) for model in models]
-    first = join_with(models[0], optimizers[0], tmp_path / "a")
+    first = join_with_optimizer(models[0], optimizers[0], tmp_path / "a")
     early_ticket = first.ticket
     assert parse_ticket(early_ticket).expiry > time.time() + 300 * 24 * 3600
-    second = join_with(models[1], optimizers[1], tmp_path / "b", early_ticket)
+    second = join_with_optimizer(models[1], optimizers[1], tmp_path / "b", early_ticket)
     deadline = time.perf_counter() + 20
     while len(parse_ticket(first.ticket).seeds) < 2 or second.members < 2:
         assert time.perf_counter() < deadline
@@ -564,9 +565,9 @@ def test_ticket_stays_valid_after_founder_leaves(tmp_path: Path) -> None:
     first.__exit__(None, None, None)
     (tmp_path / "elsewhere").mkdir()
     with pytest.raises(GossipError, match="ask one that trains now for a new ticket"):
-        join_with(models[2], optimizers[2], tmp_path / "elsewhere" / "c", early_ticket)
+        join_with_optimizer(models[2], optimizers[2], tmp_path / "elsewhere" / "c", early_ticket)
     # The early ticket names only the founder. It still works if a sibling run folder lists another member's address.
     for ticket, folder in (late_ticket, tmp_path / "elsewhere" / "d"), (early_ticket, tmp_path / "e"):
-        with join_with(models[2], optimizers[2], folder, ticket) as third:
+        with join_with_optimizer(models[2], optimizers[2], folder, ticket) as third:
             assert third.members == 2
     second.__exit__(None, None, None)

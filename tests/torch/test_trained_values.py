@@ -32,7 +32,7 @@ nn = torch.nn
 optim = torch.optim
 
 
-class Interpolating(optim.Optimizer):
+class InterpolatingOptimizer(optim.Optimizer):
     """Like a schedule-free optimizer, updates a lazily created second iterate, and moves the weights towards it."""
 
     def __init__(self, parameters: Any) -> None:
@@ -45,7 +45,7 @@ class Interpolating(optim.Optimizer):
             parameter.data.lerp_(state["iterate"], 0.5)
 
 
-class Offloading(optim.Optimizer):
+class OffloadingOptimizer(optim.Optimizer):
     """Has one optimizer for each master weight, no hooks, and no weights in its state_dict."""
 
     def __init__(self, parameters: Any) -> None:
@@ -67,7 +67,7 @@ class Offloading(optim.Optimizer):
         pass
 
 
-class Anchoring:
+class AnchoringOptimizer:
     """Wraps an optimizer, and pulls the weights towards a saved copy of their initial values, similar to Lookahead."""
 
     def __init__(self, parameters: Any) -> None:
@@ -81,7 +81,7 @@ class Anchoring:
 
 
 @pytest.mark.parametrize("is_streamed", [False, True])
-@pytest.mark.parametrize("optimizer_class", [Interpolating, Offloading, Anchoring])
+@pytest.mark.parametrize("optimizer_class", [InterpolatingOptimizer, OffloadingOptimizer, AnchoringOptimizer])
 def test_peer_update_is_not_undone_by_optimizer_weight_copy(
     monkeypatch: pytest.MonkeyPatch, optimizer_class: Any, is_streamed: bool
 ) -> None:
@@ -112,25 +112,25 @@ def test_ordinary_optimizer_state_is_not_mistaken_for_weight_copy(base: str, ste
 
 def test_master_weights_are_updated_on_join_and_on_checkpoint_load(tmp_path: Path) -> None:
     model = network(2)
-    optimizer = Offloading(model.parameters())
+    optimizer = OffloadingOptimizer(model.parameters())
     with join(network(), tmp_path / "a") as first, join(model, tmp_path / "b", first.ticket, optimizer) as newcomer:
         step(model, optimizer, 3)
         assert distance(model, network()) < 0.1 and newcomer.saved().steps == 3
         gossip_torch.save(tmp_path / "run.pt", newcomer)
     model = network(3)
-    optimizer = Offloading(model.parameters())
+    optimizer = OffloadingOptimizer(model.parameters())
     gossip_torch.load(tmp_path / "run.pt", model, optimizer)
     step(model, optimizer)
     assert distance(model, network()) < 0.1
 
 
-def test_copies_end_equal_to_the_final_model(tmp_path: Path) -> None:
+def test_optimizer_weight_copies_equal_the_final_model(tmp_path: Path) -> None:
     def finish(swarm: Any) -> None:
         with swarm:
             step_until(lambda: swarm.is_over, swarm)
 
     model = network()
-    optimizer = Interpolating(model.parameters())
+    optimizer = InterpolatingOptimizer(model.parameters())
     first = join(model, tmp_path / "a", optimizer=optimizer, steps=100)
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(finish, [first, join(network(), tmp_path / "b", first.ticket)]))

@@ -57,15 +57,18 @@ def test_swarm_adopts_newer_checkpoint_even_if_its_member_rejoins_last(tmp_path:
         for _ in range(12_000):
             first.step()
         new = network(5).state_dict(), checkpoint(first)[1]
-    with resume(old, tmp_path / "b", first.ticket) as behind:
+    with resume(old, tmp_path / "b", first.ticket) as older_member:
         for _ in range(2_000):
-            behind.step()
-        behind._flush_step_count()
-        with resume(new, tmp_path / "a", steps=20_000) as ahead:
-            behind.optimizer.param_groups[0]["lr"] = 0.0
-            step_until(lambda: behind.progress > 0.55 and distance(behind.model, ahead.model) < 0.2, behind)
-            ahead.catch_up(1.0)
-            assert distance(ahead.model, network(5)) < 0.2
+            older_member.step()
+        older_member._flush_step_count()
+        with resume(new, tmp_path / "a", steps=20_000) as newer_member:
+            older_member.optimizer.param_groups[0]["lr"] = 0.0
+            step_until(
+                lambda: older_member.progress > 0.55 and distance(older_member.model, newer_member.model) < 0.2,
+                older_member,
+            )
+            newer_member.catch_up(1.0)
+            assert distance(newer_member.model, network(5)) < 0.2
 
 
 class Regression(nn.Module):
@@ -177,9 +180,9 @@ def test_trainer_waits_for_the_final_model_after_max_steps(tmp_path: Path, train
 
 
 def test_best_checkpoint_on_own_data_does_not_replace_the_final_model(tmp_path: Path) -> None:
-    best = {"eval_strategy": "epoch", "load_best_model_at_end": True, "greater_is_better": True}
+    best_model_options = {"eval_strategy": "epoch", "load_best_model_at_end": True, "greater_is_better": True}
     with pytest.warns(match="load_best_model_at_end is skipped"):
-        assert train_with_plain_peer(tmp_path, train_hugging_face, max_steps=8, **best) < 0.02
+        assert train_with_plain_peer(tmp_path, train_hugging_face, max_steps=8, **best_model_options) < 0.02
 
 
 def test_leaving_early_prints_notice(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
