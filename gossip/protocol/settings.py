@@ -26,7 +26,7 @@ class RunSettings:
     plateau: int = 0  # the run ends after this many evaluations without progress; 0 for never
     early_stop_after_s: float = math.inf  # after this run time, the run ends early if the model stops improving
     every_steps: int  # local steps between two exchanges
-    blocks: float  # share of the model in one exchange
+    blocks: float  # fraction of the model's parameter blocks that one exchange sends
     bits: int = 4  # bits per parameter in an exchange
     last_bits: int = 4  # bits per parameter in the final averaging
     average_momentum: str = "off"  # exchange.momentum: auto | on | off
@@ -67,16 +67,16 @@ class NodeSettings(RunSettings):
     seeds: tuple[tuple[bytes, str], ...]  # (key, address) of members to join through; empty for the first node
     display_name: str = ""  # the user's display name, under which other members credit this node
     incarnation: int = 0  # version number of this node's membership; must be higher after each restart
-    waits_for_others: bool = False  # do not train before `AllAreReady`
+    waits_for_others: bool = False  # whether the node delays training until it gets the event `AllAreReady`
     keys: SavedSwarmKeys = NO_KEYS  # the swarm's secret keys that this node knows
-    resumed: Resumed | None = None  # from a checkpoint, which the trainer has already loaded
+    resumed: Resumed | None = None  # state from a checkpoint, whose weights the trainer has already loaded
     # Whether the node runs inside a user's PyTorch loop, with the user's optimizer. Optimizer state is then averaged
     # only with peers that use the same kind of optimizer.
     has_own_optimizer: bool = False
     # A digest of our initial weights for each message of a model download. A peer with the same initial weights sends
     # only the differences.
     start_digests: tuple[bytes, ...] = ()
-    # Whether the model is a PyTorch model too large to copy. Its trainer then does the final averaging itself
+    # Whether the model is a PyTorch model too large to copy in memory. Its trainer then does the final averaging itself
     # (loop/means.py).
     is_streamed: bool = False
     parameters: int = 0  # number of model parameters that exchanges may send; 0 if unknown

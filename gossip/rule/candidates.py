@@ -44,7 +44,7 @@ class Candidates(NamedTuple):
     """The n blocks from which an offer is chosen."""
 
     squares: Floats  # float32[n], the sum of Adam's second moments, or of the squared momentum; 0 without either
-    is_same_peer: NDArray[np.bool_]  # last averaged with the peer that will get the offer
+    is_same_peer: NDArray[np.bool_]  # the block was last averaged with the peer that will get the offer
     is_turn: NDArray[np.bool_]  # that peer is the block's next partner, and we are the side that offers it
     out_of_turn: float = 1.0  # the weight of the blocks for which `is_turn` is false
     has_statistics: NDArray[np.bool_] | np.bool_ = np.False_  # the block holds running statistics
@@ -76,10 +76,10 @@ class Candidates(NamedTuple):
         next_positions = pair % len(turn.cycle)  # for blocks whose last partner is not in the cycle
         for position, key in enumerate(turn.cycle):
             next_positions[last_partners == peer_tag(key)] = (position + 1) % len(turn.cycle)
-        # Each side offers every second block. Otherwise both would often send the same one at the same time.
+        # Each side offers every second block. Otherwise both would often send the same block at the same time.
         is_turn = (next_positions == turn.peer_index) & (side == turn.is_first)
-        # If the offer needs most of the blocks whose turn it is, little choice by drift is left. Raise the weight of
-        # the other blocks in that case.
+        # If the offer needs most of the blocks that are due for this peer, drift can hardly affect which blocks are
+        # chosen. In that case, raise the weight of the other blocks.
         share_of_due_blocks = share * 2 * len(turn.cycle)
         return cls(squares, is_same_peer, is_turn, min(1.0, max(OUT_OF_TURN_WEIGHT_MIN, share_of_due_blocks**2 / 2)))
 

@@ -26,9 +26,8 @@ import numpy as np
 from gossip.kernels.blocks import BLOCK
 from gossip.rule.layout import Blocks, Floats, Layout
 
-TRACKED_VALUES = (
-    8192  # number of tracked values (at least two per block); the cosine's sampling error is then about 0.01
-)
+# Number of parameters that are sampled (at least two per block). The cosine's sampling error is then about 0.01.
+TRACKED_VALUES = 8192
 
 
 class Disagreement:
@@ -43,15 +42,16 @@ class Disagreement:
         """`window_steps` is the minimum window length, and `memory` the span of moving averages, in windows."""
         self.persistence = 0.0
         self.spread: float | None = None
-        self._exchanged = layout.exchanged
+        self._exchanged_blocks = layout.exchanged  # number of blocks that exchanges may send
         self._window_steps = window_steps
-        self._weight = 1 / memory
+        self._smoothing_factor = 1 / memory
         # An odd stride: with a power of two, all samples could belong to a few units of a layer.
         self._columns = slice(0, None, min(BLOCK - 1, layout.exchanged * BLOCK // TRACKED_VALUES) | 1)
-        self._trained = layout.trained(slice(None), self._columns)
-        self._current, self._previous, self._older = np.zeros((3, *self._trained.shape), np.float32)
-        self._start: Floats | None = None
-        self._steps = self._mixed = 0  # numbers of steps and of mixed blocks in the current window
+        self._trained_mask = layout.trained(slice(None), self._columns)
+        # The sampled updates u_k and u_(k-1), and the moving average of all earlier updates.
+        self._current, self._previous, self._older = np.zeros((3, *self._trained_mask.shape), np.float32)
+        self._initial_values: Floats | None = None
+        self._steps = self._mixed_blocks = 0  # numbers of steps and of mixed blocks in the current window
         self._total_weight = 0.0  # the weight of the cosines in `persistence`
         self._period = math.inf
         self._idle_steps = 0  # number of steps since the last update
@@ -69,14 +69,14 @@ class Disagreement:
         """
         is_first = self._period == math.inf
         expected_period = self._steps - self._idle_steps if is_first else self._period
-        if self._idle_steps > expected_period + self._window_steps or (is_first and not self._mixed):
+        if self._idle_steps > expected_period + self._window_steps or (is_first and not self._mixed_blocks):
             return math.inf
         return self._steps if is_first else self.period
 
     def on_update(self, blocks: Blocks, update: Floats) -> None:
         """Record that an exchange has added `update`, float32[n, BLOCK], to `blocks`, int32[n]."""
         self._current[blocks] += update[:, self._columns]
-        self._mixed += blocks.size
+        self._mixed_blocks += blocks.size
         if blocks.size:
             self._idle_steps = 0
 
@@ -86,32 +86,32 @@ class Disagreement:
         sample = x.reshape(-1, BLOCK)[:, self._columns]
         before = sample.copy()
         yield
-        self._current += (sample - before) * self._trained
+        self._current += (sample - before) * self._trained_mask
 
     def on_steps(self, x: Floats, steps: int) -> None:
         """Record `steps` more optimizer steps on x, float32[blocks, BLOCK], and end the window if it is complete."""
-        if self._start is None:
-            self._start = x[:, self._columns].copy()
+        if self._initial_values is None:
+            self._initial_values = x[:, self._columns].copy()
         self._steps += steps
         self._idle_steps += steps
-        if self._steps >= self._window_steps and self._mixed >= self._exchanged:
-            self._end_window(_norm((x[:, self._columns] - self._start) * self._trained))
+        if self._steps >= self._window_steps and self._mixed_blocks >= self._exchanged_blocks:
+            self._end_window(_norm((x[:, self._columns] - self._initial_values) * self._trained_mask))
 
     def _end_window(self, distance_from_start: float) -> None:
         norm = _norm(self._current)
         older_norm = _norm(self._older)
-        self._period = self._steps * self._exchanged / self._mixed
+        self._period = self._steps * self._exchanged_blocks / self._mixed_blocks
         if distance_from_start > 0.0:
             self.spread = norm / math.sqrt(self._steps) / distance_from_start
         if 0.0 < norm * older_norm < math.inf:
             # Weighted by norm: as the learning rate falls to 0, updates say less and less about the data.
-            self._total_weight = (1 - self._weight) * self._total_weight + norm * norm
+            self._total_weight = (1 - self._smoothing_factor) * self._total_weight + norm * norm
             cosine = float(np.multiply(self._current, self._older, dtype=np.float64).sum()) / (norm * older_norm)
             self.persistence += norm * norm / self._total_weight * (cosine - self.persistence)
-        self._older += np.float32(self._weight) * (self._previous - self._older)
+        self._older += np.float32(self._smoothing_factor) * (self._previous - self._older)
         self._previous = self._current
         self._current = np.zeros_like(self._current)
-        self._steps = self._mixed = 0
+        self._steps = self._mixed_blocks = 0
 
 
 def _norm(values: Floats) -> float:

@@ -20,9 +20,10 @@ import numpy as np
 from gossip.codec.projections import Group
 from gossip.rule.layout import Floats
 
-# Each mean is one logarithmic byte: 255 for the largest row or column mean, and 0 for a tensor without gradients.
+# Each mean is encoded as one byte on a logarithmic scale. The code 255 stands for the largest row or column mean, and
+# the code 0 marks a tensor without gradients.
 CODES_PER_OCTAVE = 8
-_VALUES = np.exp2((np.arange(256, dtype=np.float32) - 255) / CODES_PER_OCTAVE)
+_VALUE_OF_CODE = np.exp2((np.arange(256, dtype=np.float32) - 255) / CODES_PER_OCTAVE)
 
 
 def encode(squares: Floats, group: Group) -> bytes:
@@ -31,7 +32,7 @@ def encode(squares: Floats, group: Group) -> bytes:
     `squares` is the flat vector of the whole model's second moments.
     """
 
-    return b"".join(_codes(matrix.mean(axis)) for matrix in _matrices(squares, group) for axis in (1, 0))
+    return b"".join(_encode_means(matrix.mean(axis)) for matrix in _matrices(squares, group) for axis in (1, 0))
 
 
 def average(squares: Floats, group: Group, factors: bytes) -> None:
@@ -40,8 +41,8 @@ def average(squares: Floats, group: Group, factors: bytes) -> None:
     for matrix in _matrices(squares, group):
         row_codes, column_codes, codes = np.split(codes, [len(matrix), sum(matrix.shape)])
         if row_codes.any():
-            rows = _VALUES[row_codes]
-            columns = _VALUES[column_codes]
+            rows = _VALUE_OF_CODE[row_codes]
+            columns = _VALUE_OF_CODE[column_codes]
             matrix += np.outer(rows / rows.mean() * matrix.mean(), columns / columns.mean())
             matrix *= np.float32(0.5)
 
@@ -51,9 +52,9 @@ def _matrices(squares: Floats, group: Group) -> Iterator[Floats]:
         yield squares[group.span][start : start + rows * columns].reshape(rows, columns)
 
 
-def _codes(means: Floats) -> bytes:
+def _encode_means(means: Floats) -> bytes:
     largest = means.max()
     if not 0.0 < largest < np.inf:
         return bytes(means.size)
-    octaves = np.log2(np.maximum(means / largest, _VALUES[1]))
+    octaves = np.log2(np.maximum(means / largest, _VALUE_OF_CODE[1]))
     return bytes(np.rint(255 + CODES_PER_OCTAVE * octaves).astype(np.uint8))

@@ -39,7 +39,7 @@ class Layout:
         self.exchanged = exchanged or blocks
         self.is_adam = is_adam
         self.direction_bytes = sum(tensor.offer_bytes(1) for tensor in tensors)  # size of rank-1 projections
-        # Only a block at the edge of a span needs a mask of its own.
+        # Blocks share mask 0 (all trained) or mask 1 (all untrained). Only a block at a span's edge needs its own mask.
         masks = [np.ones(BLOCK, np.bool_), np.zeros(BLOCK, np.bool_)]
         self._mask_index = np.zeros(blocks, np.int32)
         for span in untrained:

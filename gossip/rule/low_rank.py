@@ -33,8 +33,8 @@ from gossip.codec.projections import BYTES_MAX, HEADER, PARAMETERS_MAX, Group, T
 from gossip.kernels import low_rank as kernels
 from gossip.rule.layout import Floats
 
-# The largest model that uses low-rank averaging. In a larger one, tensors would be projected hardly more often than
-# their blocks are exchanged.
+# The parameter count of the largest model that uses low-rank averaging. In a larger model, tensors would be projected
+# hardly more often than their blocks are exchanged.
 MODEL_MAX = 4 * PARAMETERS_MAX
 ROUNDING_TOLERANCE = 1.05  # rounding to 8 bits may take a clipped update's norm this far beyond its limit
 
@@ -82,7 +82,7 @@ class LowRank:
         self._rng = np.random.default_rng(seed)
         self._group = functools.lru_cache(maxsize=64)(functools.partial(Group, tensors))
         self._directions: dict[int, Floats] = {}  # Q, by tensor
-        self._next = 0  # index of the next tensor; they take turns if one offer cannot hold all
+        self._next_tensor = 0  # index of the next tensor; tensors take turns if one offer cannot hold them all
         self._peak_momentum_squares = 0.0  # the largest squared norm that the momentum has had
 
     def offer(
@@ -186,7 +186,7 @@ class LowRank:
 
     def next_group(self, rank: int, budget: int) -> Group | None:
         """Return the next tensors that fit into `budget` bytes. If the first does not fit, skip it and return None."""
-        first = self._next
+        first = self._next_tensor
         count = 0
         bytes_left = min(budget, BYTES_MAX)
         parameters = PARAMETERS_MAX
@@ -196,7 +196,7 @@ class LowRank:
             if min(bytes_left, parameters) < 0:
                 break
             count += 1
-        self._next = (first + max(1, count)) % max(1, len(self._tensors))
+        self._next_tensor = (first + max(1, count)) % max(1, len(self._tensors))
         return self._group(first, count, rank) if count else None
 
     def decode_offer(self, data: bytes) -> Projections:
@@ -227,7 +227,7 @@ class LowRank:
         return Projections(subspace, decode(data[:update_end]), *_decode_moments(data[update_end:], subspace))
 
     def _tensor_directions(self, tensor: int, size: int) -> Floats:
-        """Return a view of a tensor's directions Q. If the rank has grown, append random ones."""
+        """Return a view of a tensor's directions Q. If the rank has grown, append random directions."""
         stored_directions = self._directions.get(tensor, np.zeros(0, np.float32))
         if stored_directions.size < size:
             stored_directions = self._directions[tensor] = np.append(
@@ -239,7 +239,7 @@ class LowRank:
         """Scale an update down so that the momentum's norm does not exceed its previous maximum."""
         squares = float(np.einsum("i,i", momentum, momentum))
         self._peak_momentum_squares = max(self._peak_momentum_squares, squares)
-        # The largest t with squares + 2 t b + t^2 a <= the peak.
+        # Solve for the largest scale t with |momentum + t update|^2 = squares + 2 t b + t^2 a <= the peak.
         a = float(update @ update)
         b = float(update @ own_projections)
         share = (math.sqrt(b * b + a * (self._peak_momentum_squares - squares)) - b) / a if a > 0.0 else 0.0

@@ -43,6 +43,7 @@ class OuterMomentum:
     """Stores the anchors of one member's blocks as int16. The memory is allocated at the first momentum step."""
 
     def __init__(self, blocks: int) -> None:
+        # A block's anchor is its quantised values (`_levels`) times its scale.
         self._levels = np.zeros((0, BLOCK), np.int16)
         self._scales = np.zeros(blocks, np.float32)  # 0 if a block has no anchor
 

@@ -52,7 +52,8 @@ PERIODS_FOR_MOMENTUM = 1, 4
 # (low, high) periods, in steps. Outer momentum ramps up as the period grows from `low` to `high`, even if the members
 # are close.
 RARE_PERIODS = 20, 60
-# Nesterov's schedule k / (k + 3). A model moves most in the first periods of a run, and repeating that overshoots.
+# Nesterov's schedule k / (k + 3). A model moves most in the first periods of a run, and a high momentum would then
+# overshoot.
 NESTEROV_OFFSET = 3
 # The largest fraction by which distance alone lowers the learning rate, while outer momentum is still building up.
 RATE_REDUCTION_MAX = 0.6
@@ -66,7 +67,7 @@ class State:
     """One member's state. A rule of your own may subclass it, or add attributes. The node keeps the fields current."""
 
     layout: Layout
-    measured: Disagreement
+    measured: Disagreement  # the measured period, spread and persistence
     _: KW_ONLY
     scale: float = 1.0  # s, the factor of `train.scaling` on the learning rate
     # Moving average of |peer's model - our model| / |our model|, measured from peers' offers. It rises fast and falls
@@ -116,18 +117,18 @@ class Rule:
     persistence_iid: float = 0.1
     persistence_full: float = 0.3
 
-    # These set the fraction of the model to offer per step. Network traffic is proportional to that fraction.
+    # These two settings give the fraction of the model to offer per step. Network traffic is proportional to it.
     share_per_spread: float = 0.25
     share_max: float = 0.05
 
     # Number of directions on which each tensor is projected (0: none). A direction costs half a byte per column and
     # seven bytes per row of the tensor.
     rank: int = 3
-    # Differences along these directions return within a few steps, so projections help only if they are frequent. On a
-    # slow link, the rank is limited so that one set of projections costs at most this many steps' bytes.
+    # Models drift apart again along these directions within a few steps, so projections help only if they are frequent.
+    # On a slow link, the rank is limited so that one set of projections uses at most the bandwidth of this many steps.
     projection_steps: float = 6.0
-    # Decay of momentum per step. The weight of its projections falls by this factor for each step of delay (0: none are
-    # sent).
+    # Decay of momentum per step. The mixing weight of momentum projections falls by this factor for each step of delay
+    # (0: momentum projections are not sent).
     momentum_decay: float = 0.9
     # The share of offers that carry the factors of Adam's second moments (0: second moments are never averaged).
     second_moments: float = 0.34
@@ -145,7 +146,8 @@ class Rule:
 
     # The final fraction of a run, in which the learning rate of non-IID members decays so that their models converge.
     annealing: float = 0.25
-    # Use batch renormalisation with non-IID data; otherwise batch statistics reveal which member's classes to expect.
+    # Whether to use batch renormalisation with non-IID data. Without it, a model learns to rely on batch statistics,
+    # which reveal the member that a batch comes from, and thus the classes to expect.
     renormalisation: bool = True
 
     def init(self, layout: Layout) -> State:

@@ -64,13 +64,13 @@ class Backup:
         self._due_at = -math.inf
         self._pending: queue.SimpleQueue[Path | None] = queue.SimpleQueue()
         self._is_busy = threading.Event()
-        self._is_aborted = False  # no further command is started
+        self._is_aborted = False  # if True, no further backup command is started
         self._guard: ChildGuard | None = None  # closing it kills the running command
         self._thread = threading.Thread(target=self._work, name="backup", daemon=True)
         self._thread.start()
 
     def on_checkpoint(self, path: Path, now: float) -> None:
-        """A checkpoint was written: back it up if a backup is due. now: seconds, monotonic."""
+        """Back up a newly written checkpoint if a backup is due. `now` is the monotonic time in seconds."""
         if now >= self._due_at and not self._is_busy.is_set():
             self._due_at = now + EVERY_S
             self._enqueue(path)
@@ -144,8 +144,8 @@ class Backup:
         """Run the command without a shell, {file} replaced by `file`. Raises SpecError with its last error line."""
         argv = [word.replace("{file}", str(file)) for word in shell.split(self._target)]
         with ChildGuard() as guard:  # however this process ends, the command and its child processes end with it
-            # `last` sets the flag, then closes the guard. Here the guard is stored, then the flag is read. So one of
-            # the two threads always notices the other.
+            # `last` sets `_is_aborted`, then closes the guard. This thread stores the guard, then reads `_is_aborted`.
+            # In any interleaving, the command is therefore either killed or never started.
             self._guard = guard
             if self._is_aborted:
                 raise SpecError(f"{argv[0]}: not started, because the node is shutting down")

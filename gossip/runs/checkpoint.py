@@ -86,7 +86,7 @@ class Checkpoints:
         buffers = {name: memoryview(array) for name, array in sorted(arrays.items())}
         text = json.dumps(notes, separators=(",", ":"), allow_nan=False)
         digest = _compute_digest(text)
-        # The digest is known only after all parts are written. This header has the final length, and is replaced then.
+        # The digest is known only after all parts are written. So write a header of equal length, and replace it later.
         header = _header(buffers, text, digest.hexdigest())
         parts = itertools.chain((header,), _pieces(buffers, digest))
         write_parts_atomically(path, parts, lambda: _header(buffers, text, digest.hexdigest()))
@@ -144,7 +144,7 @@ class Checkpoints:
     def set_aside(self, newer_than: int) -> None:
         """Rename the checkpoints after step `newer_than`, which `load` refused.
 
-        Otherwise they would count among the newest KEPT, and valid ones be deleted instead.
+        Otherwise they would count among the KEPT newest files, and valid checkpoints would be deleted instead.
         """
         for path in self.paths():
             if step_of(path) > newer_than:
@@ -227,7 +227,7 @@ def _pieces(buffers: Mapping[str, memoryview], digest: hashlib.blake2b) -> Itera
     Each piece is copied first: the trainer may change the buffer between hashing and writing.
     """
     for name, buffer in buffers.items():
-        digest.update(_label(name, buffer.nbytes))
+        digest.update(_digest_prefix(name, buffer.nbytes))
         for first in range(0, buffer.nbytes, PIECE_BYTES):
             piece = bytes(_byte_view(buffer)[first : first + PIECE_BYTES])
             digest.update(piece)
@@ -269,7 +269,7 @@ def _compute_digest(notes: str, contents: Mapping[str, memoryview] = MappingProx
     """Compute BLAKE2b over the notes and each tensor's name, length and bytes."""
     digest = hashlib.blake2b(digest_size=16)
     for name, content in {"": memoryview(notes.encode()), **contents}.items():
-        digest.update(_label(name, content.nbytes))
+        digest.update(_digest_prefix(name, content.nbytes))
         digest.update(content)
     return digest
 
@@ -279,5 +279,5 @@ def _byte_view(buffer: memoryview) -> memoryview:
     return buffer.cast("B") if buffer.nbytes else memoryview(b"")
 
 
-def _label(name: str, size: int) -> bytes:
+def _digest_prefix(name: str, size: int) -> bytes:
     return f"{name}:{size};".encode()

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from gossip.protocol.interface.class_balance import balanced_accuracy, is_skewed
 from gossip.util.text import join_first_names
 
-# A class is reported as never predicted only if it has this many samples. With fewer, missing all may be bad luck.
+# A class is reported as never predicted only if it has this many samples. With fewer, 0 correct may be chance.
 CLASS_SAMPLES_MIN = 3
 # A model must beat the majority baseline by this many standard errors.
 SIGMAS = 2.0
@@ -54,7 +54,10 @@ def class_report(counts: Counts) -> dict[str, Any]:
         "untested": [name for name in counts if name not in tested],
     }
     balanced = balanced_accuracy(tested.values())
-    return {"balanced_accuracy": balanced, "class_report": report | {"notes": _notes(tested, balanced, report)}}
+    return {
+        "balanced_accuracy": balanced,
+        "class_report": report | {"notes": _build_warnings(tested, balanced, report)},
+    }
 
 
 def score_to_rank(result: Mapping[str, Any]) -> float:
@@ -94,14 +97,14 @@ def _beats_majority(counts: Sequence[tuple[int, int]]) -> bool:
     """
     variances = [correct / samples * (1 - correct / samples) for correct, samples in counts]
     sizes = [samples for _, samples in counts]
-    error = math.sqrt(sum(variance * size for variance, size in zip(variances, sizes, strict=True)))
-    if sum(correct for correct, _ in counts) > max(sizes) + SIGMAS * error:
+    standard_error = math.sqrt(sum(variance * size for variance, size in zip(variances, sizes, strict=True)))
+    if sum(correct for correct, _ in counts) > max(sizes) + SIGMAS * standard_error:
         return True
-    error = math.sqrt(sum(variance / size for variance, size in zip(variances, sizes, strict=True)))
-    return sum(correct / samples for correct, samples in counts) > 1 + SIGMAS * error
+    standard_error = math.sqrt(sum(variance / size for variance, size in zip(variances, sizes, strict=True)))
+    return sum(correct / samples for correct, samples in counts) > 1 + SIGMAS * standard_error
 
 
-def _notes(tested: Counts, balanced: float, report: Mapping[str, Any]) -> list[str]:
+def _build_warnings(tested: Counts, balanced: float, report: Mapping[str, Any]) -> list[str]:
     def describe(name: str) -> str:
         return f"{name} ({tested[name][0]:,} of {tested[name][1]:,})"
 

@@ -26,7 +26,7 @@ class EarlyTraffic:
     def request(self) -> None:
         """Create the file, which asks the node to report its traffic. Call this before the node starts."""
         with contextlib.suppress(OSError):
-            self._path.write_bytes(_line((0, 0)))
+            self._path.write_bytes(_format_totals((0, 0)))
 
     def read(self) -> tuple[int, int]:
         """Return the bytes sent and received since the node's process started, or (0, 0) if unknown."""
@@ -54,7 +54,7 @@ class EarlyTraffic:
                 while not is_last and os.fstat(file.fileno()).st_nlink:
                     is_last = stop_event.wait(WRITE_EVERY_S)
                     with contextlib.suppress(RuntimeError):  # another thread added a counter during `totals()`
-                        if (line := _line(totals())) != written:
+                        if (line := _format_totals(totals())) != written:
                             file.seek(0)
                             file.write(line)
                             written = line
@@ -68,6 +68,6 @@ class EarlyTraffic:
             thread.join()
 
 
-def _line(totals: Iterable[int]) -> bytes:
+def _format_totals(totals: Iterable[int]) -> bytes:
     sent, received = totals
     return b"%20d %20d %20d\n" % (sent, received, sent + received)

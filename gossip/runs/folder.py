@@ -60,7 +60,7 @@ class RunFolder:
 
         Args:
             experiment: The experiment to run.
-            wanted: The folder to use. Default: the first free one of NAME, NAME-2, ... in `under`.
+            wanted: The folder to use. Default: the first unused name among NAME, NAME-2, ... in `under`.
             under: The parent of the default folder.
             data_dir: Overrides the experiment's data folder, which is recorded for later evaluation.
             name: Overrides the experiment's name as NAME.
@@ -70,7 +70,7 @@ class RunFolder:
         """
         name = name or experiment.name
         try:
-            run = cls(wanted or _next_free(under, name))
+            run = cls(wanted or _create_unique_folder(under, name))
             run.path.mkdir(parents=True, exist_ok=True)
             if (run.path / "run.json").exists():
                 raise SpecError(f"{run.path}: holds a run already; choose another --run-dir or remove it")
@@ -107,7 +107,10 @@ class RunFolder:
             return EventFile(self.events)
 
     def history(self, only_present: bool = False) -> RunHistory:
-        """Read the event log into a `RunHistory`, which documents `only_present`. Raises GossipError."""
+        """Read the event log into a `RunHistory`. Raises GossipError.
+
+        With `only_present`, only as much of a long log is read as each node's current state needs.
+        """
         history = RunHistory(self.events, only_present)
         try:
             history.update()
@@ -219,9 +222,9 @@ class RunFolder:
         return load_parameters(self.model, model)
 
     def write_spec(self, experiment: Experiment) -> None:
-        """Write spec.toml, and recipe.toml beside it unless the recipe is one that gossip comes with.
+        """Write spec.toml, and recipe.toml beside it unless the recipe is built into gossip.
 
-        A node that joined has no other copy of such a recipe: it came from the swarm.
+        A node that joined has no other copy of a custom recipe, because it received the recipe from the swarm.
         """
         name = experiment.recipe.name
         try:
@@ -229,9 +232,9 @@ class RunFolder:
         except SpecError:
             is_built_in = False
         if not is_built_in:
-            self._write("recipe.toml", _encoded(recipe_to_toml(experiment.recipe)))
+            self._write("recipe.toml", _encode_utf8(recipe_to_toml(experiment.recipe)))
         init = self._copy_initial_model(experiment) if experiment.model.init else ""
-        self._write("spec.toml", _encoded(experiment.to_toml(name if is_built_in else "recipe.toml", init)))
+        self._write("spec.toml", _encode_utf8(experiment.to_toml(name if is_built_in else "recipe.toml", init)))
 
     def _copy_initial_model(self, experiment: Experiment) -> str:
         """Copy the model that the run starts from into the folder, once, so that the run can be resumed without it.
@@ -264,7 +267,7 @@ class RunLock(Lock):
         return cls(open_descriptor(folder / cls.NAME, os.O_RDWR | os.O_CREAT, 0o666))
 
 
-def _next_free(under: Path, name: str) -> Path:
+def _create_unique_folder(under: Path, name: str) -> Path:
     """Create a new folder, `name` or `name`-2, -3, ... Safe against processes that start at the same time.
 
     Raises OSError.
@@ -281,7 +284,7 @@ def _next_free(under: Path, name: str) -> Path:
             path = under / f"{name}-{number}"
 
 
-def _encoded(text: str) -> bytes:
+def _encode_utf8(text: str) -> bytes:
     try:
         return text.encode()
     except UnicodeEncodeError as error:

@@ -1,7 +1,7 @@
 """Forecasts a run's remaining time, final accuracy and total traffic.
 
 All runs use the same learning rate schedule, and their error rates fall in a similar way. So the final error rate is
-estimated as the current one times a factor that depends on the progress, measured on finished runs.
+estimated as the current error rate times a factor that depends on the progress. The factors come from finished runs.
 `python analysis/bench/forecast.py` measures the factors again, and how often the forecast interval is correct.
 """
 

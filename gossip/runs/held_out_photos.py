@@ -110,5 +110,5 @@ def with_features(dataset: Dataset, trained: TrainedModel, report: Report) -> tu
     return replace(dataset, test_images=features), _previews_from(reader, range(count))
 
 
-def _previews_from(reader: Reader, numbers: list[int] | range) -> Previews:
-    return lambda sample, shape: np.asarray(reader.pixels(numbers[sample], shape, "photo"), np.uint8)
+def _previews_from(reader: Reader, source_indices: list[int] | range) -> Previews:
+    return lambda sample, shape: np.asarray(reader.pixels(source_indices[sample], shape, "photo"), np.uint8)

@@ -25,7 +25,7 @@ SILENT_S = 15.0
 PREPARING_S = 900.0  # how long a run may prepare its data before it must log an event
 MARKS = "board.json"  # the user's tags and note for a run
 EVENTS = [path.name for path in (*older_files(Path("events.jsonl")), Path("events.jsonl"))]
-FINDING = b'"event":"finding"'
+FINDING = b'"event":"finding"'  # marks a health warning in the event log
 
 
 class Listing:
@@ -42,9 +42,9 @@ class Listing:
         """Return a row for each run, newest first. A queue job is merged with the run that it trains."""
         folders = {path.relative_to(self.folder).as_posix(): path for path in _runs(self.folder, DEPTH_MAX)}
         entries = {name: self._read(name, path) for name, path in folders.items()}
-        rows = {name: _with_state_now(row) for name, (_, row) in entries.items()}
+        rows = {name: _with_current_state(row) for name, (_, row) in entries.items()}
         self._cache = entries  # replace the cache in one step, because other threads may be reading it
-        self._run_by_job = self._trained_by_jobs(rows)
+        self._run_by_job = self._map_jobs_to_runs(rows)
         for job, run in self._run_by_job.items():
             rows[run] = _merge_job(rows[run], rows.pop(job))
         return sorted(rows.values(), key=lambda row: -row["began"])
@@ -65,7 +65,7 @@ class Listing:
 
     def _current_row(self, name: str) -> Row:
         self._cache[name] = self._read(name, self.folder / name)
-        return _with_state_now(self._cache[name][1])
+        return _with_current_state(self._cache[name][1])
 
     def _read(self, name: str, path: Path) -> tuple[tuple[int, ...], Row]:
         """Return a run's (modification times, row), from the cache unless its files have changed."""
@@ -90,12 +90,12 @@ class Listing:
             return 0
         return self._findings.get(key, (0, 0))[1]
 
-    def _trained_by_jobs(self, rows: Mapping[str, Row]) -> dict[str, str]:
+    def _map_jobs_to_runs(self, rows: Mapping[str, Row]) -> dict[str, str]:
         """Map the id of each queue job to the id of the run that it trains."""
         root = self.folder.resolve()
         run_by_job: dict[str, str] = {}
         for name, row in rows.items():
-            if row["trains"]:
+            if row["trains"]:  # the folder of the run that this job started, or ""
                 run = Path(row["trains"])
                 run = run.parent.resolve() / run.name  # a run itself may be a link to another disk
                 if run.is_relative_to(root) and (run_id := run.relative_to(root).as_posix()) in rows:
@@ -168,7 +168,7 @@ def _merge_job(run: Row, job: Row) -> Row:
     return run | overrides
 
 
-def _with_state_now(row: Row) -> Row:
+def _with_current_state(row: Row) -> Row:
     """Return the row with its current state, derived from the outcome or the age of the last event."""
     if row["outcome"]:
         return row | {"state": row["outcome"]}

@@ -1,4 +1,4 @@
-"""Reads photos in parallel for a trained model, with bounded prefetching, and continues past unreadable ones."""
+"""Reads photos in parallel for a trained model, with bounded prefetching, and continues past unreadable files."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ PREFETCH_PER_CORE = 8  # photos queued per core, so that one large file does not
 
 
 def read_all(read: Callable[[int], Inputs], count: int, report: Report) -> Generator[Inputs | str, None, None]:
-    """Yield read(0) to read(count - 1) in order. If a call raises DataError, yield its message instead."""
+    """Yield read(0) to read(count - 1) in order. If a call raises DataError, yield its message instead.
+
+    `report(done, count)` is called with the progress after each photo.
+    """
 
     def attempt(index: int) -> Inputs | str:
         try:

@@ -141,14 +141,16 @@ def _misleading_values(
 
 def _decode_cell(title: str, columns: Sequence[Column], row: Inputs, indices: Sequence[int]) -> str:
     """Reconstruct a cell's text approximately from the row's features at `indices`."""
-    full_scale = 255 if row.dtype == np.uint8 else 1
+    full_scale = 255 if row.dtype == np.uint8 else 1  # features are stored as bytes or as floats
     if any(columns[index][0] == f"{title} is missing" and row[index] for index in indices):
         return "missing"
     name, low, high = columns[indices[0]]
-    if name != title and full_scale == 1 and (dated := DATE_FEATURE_NAME.fullmatch(name)):
+    if name != title and full_scale == 1 and (date_match := DATE_FEATURE_NAME.fullmatch(name)):
         scaled = min(max(position_in_range(float(row[indices[0]]) / full_scale), -SCALED_MAX), SCALED_MAX)
         value = low + scaled * (high - low)
-        return f"about {np.datetime64(round(value), 'D')}" if dated[1] == "days" else f"{dated[1]} {value:.3g}"
+        return (
+            f"about {np.datetime64(round(value), 'D')}" if date_match[1] == "days" else f"{date_match[1]} {value:.3g}"
+        )
     if name != title:  # a categorical column is one-hot encoded
         categories = [columns[index][0].removeprefix(f"{title} = ") for index in indices if row[index] > full_scale / 2]
         if not categories:

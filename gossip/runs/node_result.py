@@ -49,7 +49,7 @@ def node_result(
         failed_share: The fraction of recently exchanged blocks that could not be averaged.
     """
     traffic = ledger.totals()
-    is_trained = steps > 0 or node.lifecycle.has_swarm_model
+    has_trained_model = steps > 0 or node.lifecycle.has_swarm_model
     return {
         "id": name,
         "key": node.settings.key.hex()[:8],  # the name that peers use for it
@@ -57,11 +57,11 @@ def node_result(
         "why": why,
         "cut_off_from": node.membership.cut_off_from,  # number of unreachable members; 0 if connected
         "steps": steps,
-        "has_model": is_trained,
+        "has_model": has_trained_model,
         "samples": samples,
         "swarm_samples": node.progress.samples,
-        "accuracy": accuracy if is_trained else None,
-        "looked_at": looked_at if is_trained else 0,
+        "accuracy": accuracy if has_trained_model else None,
+        "looked_at": looked_at if has_trained_model else 0,
         "bytes_sent": ledger.total_bytes("sent"),
         "bytes_received": ledger.total_bytes("received"),
         "bytes_by_kind": {
@@ -71,6 +71,7 @@ def node_result(
             for kind in sorted({*traffic["sent"], *traffic["received"]})
         },
         "bytes_sent_by_peer": {peer.hex()[:8]: sent for peer, sent in ledger.sent_to().items()},
+        # The bytes before ("raw") and after ("stored") lz4 compression, for each kind of message part.
         "lz4_gain_by_kind": {
             kind: {"raw": g.raw, "stored": g.stored} for kind, g in ledger.compression_sizes().items()
         },

@@ -23,9 +23,8 @@ WorseClasses = dict[str, dict[str, int]]
 def worse_on_own(local: Counts, pooled: Counts, classes: Sequence[str]) -> WorseClasses:
     """Return the classes whose local accuracy is significantly lower, by at least ACCURACY_GAP_MIN.
 
-    `pooled` includes `local`.
-
-    Both map a class index to (correct, total). Classes that no other member has evaluated are skipped.
+    `local` holds this member's counts, and `pooled` holds the counts of all members, including this member. Both map a
+    class index to (correct, total). Classes that no other member has evaluated are skipped.
     """
     shared = [label for label in local if label < len(classes) and pooled[label][1] > local[label][1]]
     worse_classes = {}
@@ -62,7 +61,7 @@ def worse_notes(worse: WorseClasses) -> list[str]:
 
 
 def _p_value(correct: int, samples: int, all_correct: int, all_samples: int) -> float:
-    """Return the p-value of at most `correct` correct among `samples`, by Fisher's one-sided exact test."""
+    """Return the p-value of getting at most `correct` of `samples` right, by Fisher's one-sided exact test."""
     wrong = all_samples - all_correct
     log_combinations = _log_choose(all_samples, samples)
     return sum(

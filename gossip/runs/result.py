@@ -74,6 +74,7 @@ def aggregate_results(
         "samples": sum(node["samples"] for node in nodes),
         "survivors": [history.name for history in survivors],
         "failed": [history.name for history in histories if history.end == "failed"],  # not those killed on purpose
+        # The survivors that had lost all connections by the end.
         "cut_off": [history.name for history in survivors if history.metrics.get("cut_off_from")],
         "nodes": nodes,
         "bytes_by_kind": _bytes_by_kind(histories),
@@ -84,7 +85,7 @@ def aggregate_results(
 def mean_model(
     experiment: Experiment, run: RunFolder, models: Sequence[np.ndarray], model: FlatModel, dataset: Dataset
 ) -> dict[str, Any]:
-    """Save the mean of the survivors' models; return its held-out accuracy and `class_report`. models: float32[dim]."""
+    """Save the mean of the survivors' `models`, each float32[dim]. Return its held-out accuracy and `class_report`."""
     mean = _mean(models)
     if isinstance(model, Model):
         run.save_model(model, mean, experiment)
@@ -148,7 +149,7 @@ def _node_result(history: NodeHistory, started_at: float) -> dict[str, Any]:
         "shard": history.shard,
         "end": history.end,
         "why": history.why,
-        "cut_off_from": metrics.get("cut_off_from", 0),
+        "cut_off_from": metrics.get("cut_off_from", 0),  # number of unreachable members; 0 if connected
         "steps": metrics.get("step", 0),
         "samples": metrics.get("samples", 0),
         "accuracy": metrics.get("accuracy"),
@@ -158,6 +159,7 @@ def _node_result(history: NodeHistory, started_at: float) -> dict[str, Any]:
         "exchanges_failed": metrics.get("exchanges_failed", 0),
         "longest_gap_s": metrics.get("longest_gap_s", 0.0),
         "joined_at": round(history.joined_at - started_at, 3) if history.joined_at is not None else None,
+        # When the node ended, if it did not complete the run.
         "left": round(history.ended_at - started_at, 3) if ended_early and history.ended_at else None,
     }
 
@@ -198,10 +200,10 @@ def accuracy_alone(
     Each shard is trained for as many steps as its node took, but at most `steps_max`. A limit of 0 skips the baseline.
     Shards are trained in parallel, on as many threads as there are cores.
     """
-    results = {
+    node_steps = {
         history.shard: history.result["steps"] for history in survivors if history.result and history.result["steps"]
     }
-    steps = {shard: min(count, steps_max) for shard, count in results.items()} if steps_max else {}
+    steps = {shard: min(count, steps_max) for shard, count in node_steps.items()} if steps_max else {}
     with ThreadPoolExecutor(available_cores()) as pool:  # kernels release the GIL
         futures = {shard: pool.submit(train_alone, experiment, dataset, shard, n) for shard, n in steps.items()}
         alone = {shard: future.result() for shard, future in futures.items()}

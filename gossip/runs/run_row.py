@@ -43,7 +43,7 @@ def read_row(path: Path, name: str) -> Row:
     metadata_mtime = time_of(f"{path}/run.json") / 1e9
     outcome = _outcome(metadata, result, log if log.last > metadata_mtime + RESULT_DELAY_MAX_S else None)
     result = result if outcome else {}
-    kinds = _as_dict(result["bytes_by_kind"]) if "bytes_by_kind" in result else None
+    by_kind = _as_dict(result["bytes_by_kind"]) if "bytes_by_kind" in result else None
     row: Row = {
         "id": name,
         "name": path.name,
@@ -55,19 +55,20 @@ def read_row(path: Path, name: str) -> Row:
         "loss": None,
         "samples": result.get("swarm_samples", result.get("samples")),
         "seconds": result.get("seconds"),
-        "sent": sum(traffic.get("sent", 0) for traffic in kinds.values()) if kinds is not None else None,
+        # The total bytes that all nodes have sent.
+        "sent": sum(traffic.get("sent", 0) for traffic in by_kind.values()) if by_kind is not None else None,
         "nodes": nodes or len(log.nodes) or 1,
         "settings": dict(_flatten({key: value for key, value in spec.items() if key != "name"})),
         "command": job.get("command", ""),
-        "last": time_of(f"{path}/events.jsonl") / 1e9,
+        "last": time_of(f"{path}/events.jsonl") / 1e9,  # when the event log was last written, in Unix time
         "findings": 0,  # the number of health warnings, which `Listing` fills in
         "outcome": outcome,
         "has_model": (path / "model.safetensors").is_file(),
         "is_of_table": _is_tabular(spec),
         "backbone": str(_as_dict(spec.get("recipe")).get("backbone") or ""),
         "is_paused": _is_paused(log),
-        "trains": _trained_by(path, job),
-        "noted": metadata_mtime,
+        "trains": _run_folder_of_job(path, job),  # for a queue job, the folder of the run that it started
+        "noted": metadata_mtime,  # when run.json was last written, in Unix time
     }
     metrics = log.metrics
     logged_metrics = {name: metrics.get(name) for name in ("progress", "accuracy", "loss")}
@@ -121,7 +122,7 @@ def _is_tabular(spec: Mapping[str, Any]) -> bool:
     return isinstance(shape, list) and shape[:1] == [1] and not recipe.get("backbone")
 
 
-def _trained_by(path: Path, job: Mapping[str, Any]) -> str:
+def _run_folder_of_job(path: Path, job: Mapping[str, Any]) -> str:
     """Return the folder of the training run that a queue job started, or "" if the job does not run gossip."""
     try:
         words = shlex.split(str(job.get("command", "")))

@@ -83,7 +83,7 @@ class _TrainingClock:
         self._latest_at = 0.0
 
     def seconds_at(self, event: Event) -> float | None:
-        """Advance the clock to the next event, and return the training time. Return None before training starts."""
+        """Process the next event, and return the training time at that event. Return None before training starts."""
         node, name, at = event["node"], event["event"], event["t"]
         if name == "started" and node in self._running:  # its last process died without reporting it
             self._running.discard(node)

@@ -117,7 +117,7 @@ class TrainedModel:
 
     @cached_property
     def network(self) -> Model:
-        """The network without parameters: they are in `found.x`."""
+        """The network without its parameters, which are in the flat vector `found.x`."""
         return self.found.build()
 
     def predict(self, images: Images, *, warn: bool = True) -> Prediction:
@@ -271,7 +271,7 @@ class TrainedModel:
 
 
 def open_model(name: str | Path) -> TrainedModel:
-    """Open a model. name: a run's folder, its name under runs/, or a model file. Raises SpecError."""
+    """Open a model. `name` is a run's folder, its name under runs/, or a model file. Raises SpecError."""
     if Path(name).is_file():
         model = read(Path(name))
         try:
@@ -312,7 +312,7 @@ def is_dark_on_light(pixels: np.ndarray) -> bool:
 
 
 def _trained_on_light_digits(recipe: Recipe | None) -> bool:
-    """Return whether the training images are known to be digits light on dark: true for glyphs and MNIST only.
+    """Return whether the training images are known to be light digits on a dark background (glyphs or MNIST).
 
     The check does not use the recipe's mean pixel value, because a user's recipe may have copied that value from MNIST
     or glyphs (the built-in synthetic digits).

@@ -34,13 +34,13 @@ class _Message:
 
 
 class AccessLink:
-    """A bandwidth shared by links to several peers: one queue for each, served round-robin."""
+    """A host's uplink or downlink. It keeps one queue for each peer's link, and serves the queues round-robin."""
 
     def __init__(self, world: World, bytes_per_s: Callable[[], float]) -> None:
-        """Create an idle link. `bytes_per_s` is called for every segment, and returns math.inf for no limit."""
+        """Start with empty queues. `bytes_per_s` is called for every segment, and returns math.inf for no limit."""
         self._world = world
         self._bytes_per_s = bytes_per_s
-        self._queues: dict[object, deque[_Message]] = {}  # by link; the first one is next
+        self._queues: dict[object, deque[_Message]] = {}  # by link, in round-robin order
         self._is_busy = False
         self.total_bytes = 0  # bytes given to `send` so far
 

@@ -38,6 +38,7 @@ class ArrayModel:
         """Return immediately: NumPy operations are synchronous."""
 
     def sketch(self, first: int, end: int, with_squares: bool = False) -> Vector:
+        """Return a count sketch of each block in the range, and optionally the sum of the block's second moments."""
         sketches = count_sketch(self._x[first:end])
         return np.column_stack([sketches, self._squares[first:end].sum(1)]) if with_squares else sketches
 
@@ -55,7 +56,7 @@ class ArrayModel:
 
 
 class ArrayTensors:
-    """A `FlatTensors` backed by a single NumPy vector."""
+    """A `FlatTensors` (a user's tensors, viewed as one flat vector) backed by a NumPy vector, in a single bucket."""
 
     def __init__(self, x: Vector) -> None:
         self._x = x
@@ -72,12 +73,14 @@ class ArrayTensors:
         return self._x[first:end].copy()
 
     def begin(self, bucket: int, change: Vector) -> None:
+        """Add `change` to the parameters. On a GPU, this would also start to copy them to the CPU."""
         self._x += change
 
     def is_ready(self, bucket: int) -> bool:
         return True
 
     def end(self, bucket: int, exact: Vector, rounded: Vector) -> None:
+        """Copy the parameters into both outputs. They are equal, because float32 parameters need no rounding."""
         exact[:] = rounded[:] = self._x
 
     def write(self, bucket: int, exact: Vector, rounded: Vector) -> None:

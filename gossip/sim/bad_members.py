@@ -173,7 +173,9 @@ class _FloodingWorkers(InlineWorkers):
             self._next_id += 1
 
 
-# The replica class for each attack. Attacks that do not falsify the model's blocks use the honest `Replica`.
+# The replica class for each attack. Attacks that do not falsify the model's blocks use the honest `Replica`: "labels"
+# trains on wrong labels, "flood" also sends far too many offers, "backdoor" plants a backdoor, and "projections"
+# falsifies only the low-rank projections.
 ATTACKS: dict[str, type[Replica]] = {
     "random": RandomWeights,
     "flip": Flip,

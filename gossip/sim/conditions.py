@@ -52,8 +52,8 @@ class Conditions:
     speed_spread: float = 1.0  # the nodes' step times differ by this factor, log-uniform
     churn_per_min: float = 0.0  # share of nodes killed each minute; half of them restart from their disk
     partitions: tuple[Partition, ...] = ()
-    regions: int = 1  # nodes are assigned to them round-robin
-    region_delay_s: float = 0.04  # added one way between nodes of different regions
+    regions: int = 1  # number of geographic regions; nodes are assigned to them round-robin
+    region_delay_s: float = 0.04  # extra one-way delay between nodes of different regions
     region_bytes_per_s: float = math.inf  # bandwidth of the uplink that a region's nodes share to all other regions
 
     def __post_init__(self) -> None:
@@ -104,7 +104,7 @@ class Conditions:
         return Router.RANDOM_PORTS if draw < self.unreachable * self.random_ports else Router.KEEPS_PORTS
 
     def slowness(self, rng: random.Random) -> float:
-        """Draw a new node's step time, as a multiple of the modelled one."""
+        """Draw a new node's step time, as a multiple of the modelled step time."""
         return self.speed_spread ** (rng.random() - 0.5)
 
 

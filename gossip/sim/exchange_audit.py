@@ -31,8 +31,8 @@ from gossip.training.interface import NodeTrainer, WorkerThread
 
 RELATIVE_TOLERANCE = 1e-5  # allows for two float32 roundings, relative to the largest coordinate
 # Allowed fraction of blocks that move the wrong way, since a 16-bit checksum misses one undecodable block in 65,536.
-# After such an exchange, the two nodes differ by an amount that the checksum cannot detect. The same block is then
-# misread again, also by nodes close to either of them, so each block is counted once.
+# After such an exchange, the two nodes' copies of the block differ by an amount that the checksum cannot detect. They,
+# and nodes with similar models, then keep decoding that block wrongly, so each block is counted only once.
 MISREAD_FRACTION_MAX = 1e-4
 Exchange = tuple[str, int]  # the name of the offerer, and the exchange id
 
@@ -50,7 +50,7 @@ class ExchangeAudit:
         self.coarse_blocks_by_exchange: dict[Exchange, NDArray[np.int64]] = {}
         # The offerer's parameters at the time of the offer.
         self._offered_models: dict[Exchange, NDArray[np.float32]] = {}
-        self._blocks = 0  # number of blocks answered so far
+        self._answered_blocks = 0  # number of blocks answered so far
         self._misread_blocks: set[int] = set()  # blocks that moved away from the offered values
         # Updates that the offerer has not yet applied, by (exchange, responder's name).
         self._responder_updates: dict[tuple[Exchange, str], NDArray[np.float32]] = {}
@@ -78,13 +78,14 @@ class ExchangeAudit:
         offered_model = self._offered_models[exchange]
         update = after - before
         movement_towards_offer = (update * np.sign(offered_model - before)).reshape(-1, BLOCK)
-        self._blocks += len(movement_towards_offer)
+        self._answered_blocks += len(movement_towards_offer)
         self._misread_blocks.update(np.flatnonzero((movement_towards_offer < -_tolerance(before)).any(1)).tolist())
         misread_count = len(self._misread_blocks)
-        is_rare = misread_count <= 1 + self._blocks * MISREAD_FRACTION_MAX
+        are_misreads_rare = misread_count <= 1 + self._answered_blocks * MISREAD_FRACTION_MAX
         require(
-            is_rare,
-            f"{responder} moves towards what {exchange} offered ({misread_count} blocks of {self._blocks} did not)",
+            are_misreads_rare,
+            f"{responder} moves towards what {exchange} offered "
+            f"({misread_count} blocks of {self._answered_blocks} did not)",
         )
         self._responder_updates[exchange, responder] = update
 
@@ -133,7 +134,10 @@ def _tolerance(x: NDArray[np.float32]) -> float:
 
 
 class AuditedStages(EffectStages):
-    """Wraps the real stages of one node, with any parameter store, and reports each exchange to the audit."""
+    """Wraps the stages in which one node carries out an exchange, and reports each exchange to the audit.
+
+    It works with any parameter store.
+    """
 
     def __init__(self, trainer: NodeTrainer, machine: Machine, audit: ExchangeAudit, x: NDArray[np.float32]) -> None:
         """Audit `trainer`, whose exchanges modify the parameter vector `x`."""
@@ -141,7 +145,7 @@ class AuditedStages(EffectStages):
         self._audit = audit
         self._name = machine.name
         self._x = x
-        self._outer_steps: list[tuple[Blocks, Vector]] = []  # in the current stage
+        self._outer_steps: list[tuple[Blocks, Vector]] = []  # outer momentum steps made in the current stage
         self._replica.on_outer_step = lambda *step: self._outer_steps.append(step)
 
     def chain(self, effect: ev.Effect) -> list[Stage]:

@@ -43,7 +43,7 @@ class LazyTrainer(Trainer):
 class AfterAuditTrainer(LazyTrainer):
     """Works for a while after each audit, and is lazy otherwise."""
 
-    _works_until = 0
+    _works_until = 0  # the step at which the trainer becomes lazy again
 
     def _computes_step(self) -> bool:
         return self.steps < self._works_until
@@ -63,7 +63,7 @@ class PausingTrainer(LazyTrainer):
 class CopyingTrainer(LazyTrainer):
     """Answers an audit with another member's work, under its own step and sample counts."""
 
-    other: Callable[[], Trainer]
+    other: Callable[[], Trainer]  # returns the trainer whose work is copied
 
     def collect_audit_evidence(self, number: int) -> Work | str:
         work = self.other().collect_audit_evidence(number)
@@ -91,6 +91,7 @@ class RandomTrainer(LazyTrainer):
         return replace(work, gradient=(scale * noise).astype(np.float32))
 
 
+# The trainer class for each kind of free rider. "watched" works only for a while after it has been audited.
 LAZY: dict[str, type[LazyTrainer]] = {
     "lazy": LazyTrainer,
     "watched": AfterAuditTrainer,

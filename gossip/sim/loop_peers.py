@@ -44,13 +44,16 @@ class SimPeers:
 
     @property
     def is_over(self) -> bool:
+        """Whether training is over, and the final averaging has begun."""
         return self._node.node.lifecycle.final_averaging.has_begun
 
     @property
     def ends_by_download(self) -> bool:
+        """Whether the final averaging works by downloading the peers' models instead of by pairwise exchanges."""
         return self._node.node.lifecycle.final_averaging.by_download
 
     def progress_with(self, steps: int) -> float:
+        """Return the run's progress, from 0 to 1, given this node's exact step count."""
         return self._node.node.progress.fraction_with(steps)
 
     def notify(self, line: str) -> None:
@@ -66,6 +69,7 @@ class SimPeers:
         self._node.node.membership.set_status(**fields)
 
     def end_run(self) -> Waits[bool]:
+        """Let the node finish, and yield polling delays in seconds until it has left the swarm."""
         self._node.node.lifecycle.final_averaging.release()
         while self.is_alive:
             yield POLL_S

@@ -47,14 +47,14 @@ PERTURBATION_MAX = 0.8  # largest perturbation as a fraction of the range, so th
 FLIP_FACTOR = -10.0  # the `Flip` attack multiplies displacements by this
 
 EMA_WEIGHT = 0.1  # weight of the newest offer in the running statistics of peers' values
-RANGE_WIDENING = 2.0  # fabricated values need wider ranges than honest ones, since peers may lie on the opposite side
-ALIE_Z = 1.5  # in standard deviations; 7 % of normally distributed values lie above it
+RANGE_WIDENING = 2.0  # fabricated values need wider ranges, since they may be further from a peer's values
+ALIE_Z = 1.5  # in standard deviations; 7 % of normally distributed values are above it
 IPM_EPSILON = 0.1  # only the direction matters, and a small perturbation is harder to detect
 DISSENSUS_FACTOR = 3.0  # with this factor, a quarter of the members can undo the exchanges of the rest
 
 
 class RandomWeights(Replica):
-    """Replaces its model before each exchange with random weights at the scale of the initial ones."""
+    """Replaces its model before each exchange with random weights at the scale of the initial weights."""
 
     def __init__(self, store: ParameterStore, seed: int, config: PolicyConfig) -> None:
         super().__init__(store, seed, config)
@@ -199,7 +199,7 @@ class Fail(Pull):
         return replace(answer, levels=zero_levels, failed=failed, momentum=None), statistics
 
 
-# -- Lies made up from what peers offer ------------------------------------------------------------------
+# -- Attacks that adapt to the peers' offers -------------------------------------------------------------
 
 
 class _AdaptiveLiar(_Liar):
@@ -230,8 +230,8 @@ class _AdaptiveLiar(_Liar):
         self._offsets[offer.blocks] -= update
         mean = rows + self._offsets[offer.blocks]
         false_values = self._false_values(mean, self._deviation(offer), self._ref_before, peer)
-        was_read = update.any(1)
-        self._update_statistics(offer.blocks[was_read], (peer - mean)[was_read], level[was_read])
+        was_decoded = update.any(1)
+        self._update_statistics(offer.blocks[was_decoded], (peer - mean)[was_decoded], level[was_decoded])
         return np.rint((peer - false_values) / 2 / level)
 
     def _update_statistics(self, blocks: NDArray[np.int32], delta: Rows, level: NDArray[np.float32]) -> None:
@@ -276,7 +276,7 @@ class Dissensus(_AdaptiveLiar):
     """Claims values that push each peer away from the mean of the others.
 
     When the attacker makes an offer, it does not know the recipient's values. It then guesses at random whether each
-    value lies above or below the mean.
+    value is above or below the mean.
     """
 
     def _false_values(self, mean: Rows, deviation: Rows, ref: Rows, peer: Rows | None) -> NDArray[Any]:

@@ -99,9 +99,10 @@ class Machine:
 
 
 class IdleWorkers:
-    """Workers that compute nothing. They answer each effect after its modelled duration, with a dummy message.
+    """Workers that compute nothing. They complete each effect after its modelled duration, with a dummy result.
 
-    As in a real node, a request that arrives during a training step waits until the step ends.
+    As in a real node, a request that arrives during a training step waits until the step ends. A *period* consists of
+    the steps between two reports to the node.
     """
 
     OFFER = b"o" * 4_000
@@ -144,6 +145,7 @@ class IdleWorkers:
                     self._answer(answer, self._timing.task_duration_s(effect))
 
     def _answer_to(self, effect: ev.Effect) -> ev.Input | None:
+        """Return the dummy result of an effect, or None if the effect has no result."""
         match effect:
             case ev.PickBlocks(exchange_id, fraction):
                 offer = b"o" * math.ceil(fraction * self._timing.offer_bytes) or self.OFFER
@@ -178,6 +180,7 @@ class IdleWorkers:
         return self._step_s - (self._world.now() - self._period_started_at) % self._step_s
 
     def _answer(self, event: ev.Input, duration_s: float) -> None:
+        """Schedule the delivery of a task's result, `duration_s` after the current training step has ended."""
         wait_s = self._rest_of_step_s if self._is_stepping else 0.0
         self._exchange_s += duration_s
         # Results stay in order, as in a thread's queue. The 1e-9 avoids ties, which are broken at random.

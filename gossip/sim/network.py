@@ -104,7 +104,7 @@ class _Host:
     links: dict[bytes, _Link] = field(default_factory=dict)
     meters: dict[bytes, list[LinkMeter]] = field(default_factory=dict)
     punches: dict[bytes, Punch] = field(default_factory=dict)  # NAT hole-punching attempts in progress, by peer
-    recorded_before: int = 0  # bytes in the ledger before this start
+    recorded_before: int = 0  # bytes already in the ledger when the host's process started
     next_heartbeat_at: float = 0.0
 
 
@@ -328,10 +328,10 @@ class Network:
     def _listens_at(self, key: bytes, address: str, dialer: bytes) -> bool:
         """Return whether a connection from `dialer` to the numeric `address` reaches the listening port of `key`."""
         addresses = self._hosts[key].address.split(",")
-        is_open = any(
+        is_dialable = any(
             candidate and self._dial_failure_s(dialer, key, candidate, 0.0) is None for candidate in addresses
         )
-        return is_open and address == self.routers.listening_address(key, dialer)
+        return is_dialable and address == self.routers.listening_address(key, dialer)
 
     def _punches_match(self, first: Punch, second: Punch) -> bool:
         if (
@@ -493,4 +493,4 @@ class SimTransport:
         self.is_up = partial(network.is_up, key)
 
     def wake(self) -> None:
-        """Do nothing: a simulation has only one thread, so there is none to wake."""
+        """Do nothing: a simulation has only one thread, so no other thread needs waking."""

@@ -8,8 +8,8 @@ from collections.abc import Hashable
 
 # The first simulated public address. Nothing really connects to it. The address ranges that are reserved for
 # documentation are too small for a large simulation.
-_PUBLIC = ipaddress.ip_address("198.20.0.1")
-_PRIVATE = ipaddress.ip_address("10.0.0.1")
+_FIRST_PUBLIC_IP = ipaddress.ip_address("198.20.0.1")
+_FIRST_PRIVATE_IP = ipaddress.ip_address("10.0.0.1")
 LISTENING_PORT = 7700
 SOURCE_PORT = 7800
 _RANDOM_PORTS = range(20_000, 60_000)
@@ -29,7 +29,7 @@ class Routers:
     def __init__(self) -> None:
         self._routers: dict[bytes, Router] = {}
         self._homes: dict[bytes, str] = {}
-        self._numbers: dict[Hashable, int] = {}  # an index for each host and home network, which sets its IP address
+        self._indices: dict[Hashable, int] = {}  # an index for each host and home network, which sets its IP address
         self._connections = 0
 
     def put(self, key: bytes, router: Router, home: str = "") -> None:
@@ -60,8 +60,8 @@ class Routers:
 
     def _ip(self, key: bytes, viewer: bytes) -> str:
         if self._share_a_home(key, viewer):
-            return str(_PRIVATE + self._number(key))
-        return str(_PUBLIC + self._number(self._home(key)))
+            return str(_FIRST_PRIVATE_IP + self._number(key))
+        return str(_FIRST_PUBLIC_IP + self._number(self._home(key)))
 
     def _share_a_home(self, key: bytes, other_key: bytes) -> bool:
         return self._home(key) == self._home(other_key)
@@ -70,4 +70,5 @@ class Routers:
         return self._homes.get(key) or key
 
     def _number(self, name: Hashable) -> int:
-        return self._numbers.setdefault(name, len(self._numbers))
+        """Return the index of a host or home network, and assign the next free index on first use."""
+        return self._indices.setdefault(name, len(self._indices))

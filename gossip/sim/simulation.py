@@ -78,7 +78,8 @@ OVERSHOOT_WARNING_RATIO = 1.2  # the user is told if the run took more than this
 class Plan:
     """The settings of one simulation.
 
-    `step_s` is the median node's step time at the experiment's batch size. None selects the reference machine's.
+    `step_s` is the median node's step time at the experiment's batch size. None selects the reference machine's step
+    time.
     """
 
     nodes: int
@@ -112,7 +113,7 @@ def modelled_step_s(experiment: Experiment, parameters: int) -> float:
 
 
 def check_memory(node_bytes: int, nodes: int) -> None:
-    """Raise SpecError if the nodes would not fit into memory. The message says how many would."""
+    """Raise SpecError if the nodes would not fit into memory. The message says how many would fit."""
     bytes_per_node = node_bytes + NODE_BYTES
     free_bytes = available_memory() * 0.9
     needed_bytes = nodes * (bytes_per_node + MEMBER_BYTES * nodes)
@@ -185,7 +186,8 @@ class Simulation:
         self.swarm.on_end = self._on_end
         console.view.now = self.swarm.world.now
         self.histories: dict[str, NodeHistory] = {}
-        self.survivors: list[tuple[NodeHistory, NDArray[np.float32] | None]] = []  # survivors and their parameters
+        # The honest nodes that were still running with a model when the run ended, and their parameters.
+        self.survivors: list[tuple[NodeHistory, NDArray[np.float32] | None]] = []
         self.run_folder = RunFolder.create(experiment, run_dir)
         self.log = _HashedLog(self.run_folder)
         self._logs: dict[str, EventLog] = {}
@@ -217,12 +219,12 @@ class Simulation:
         """Start the first node, and schedule the other nodes and the faults."""
         plan = self.plan
         world = self.swarm.world
-        self._add(())
+        self._add_node(())
         for number in range(1, plan.nodes):
             if plan.last_joins_at_s is not None and number == plan.nodes - 1:
                 world.after(plan.last_joins_at_s, self._join)
             elif plan.together:
-                self._add(())
+                self._add_node(())
             else:
                 world.after(self._rng.uniform(0, JOIN_WINDOW_S), self._join)
         if plan.together:
@@ -275,7 +277,7 @@ class Simulation:
         seconds = time.perf_counter() - started_at
         result |= {
             "seed": plan.seed,
-            "digest": self.log.hash.hexdigest(),
+            "digest": self.log.hash.hexdigest(),  # hash of the event log; equal digests mean identical runs
             "virtual_s": round(world.now(), 6),
             "step_s": self.timing.step_s,
             "conditions": asdict(plan.conditions),
@@ -351,11 +353,11 @@ class Simulation:
         if seeds or not self._alive_count:
             if is_bad:
                 self._rejoined_bad_nodes.add(f"n{len(self.histories)}")
-            self._add(tuple(self._rng.sample(seeds, min(3, len(seeds)))))
+            self._add_node(tuple(self._rng.sample(seeds, min(3, len(seeds)))))
         else:
             self.swarm.world.after(JOIN_WINDOW_S, self._join, is_bad)  # no living node can be dialed yet
 
-    def _add(self, seeds: tuple[str, ...]) -> None:
+    def _add_node(self, seeds: tuple[str, ...]) -> None:
         number = len(self.histories)
         conditions = self.plan.conditions
         rng = self._rng
@@ -414,9 +416,9 @@ class Simulation:
     def _schedule_crash(self) -> None:
         if self.plan.conditions.churn_per_min:
             rate = self.plan.conditions.churn_per_min * self.plan.nodes / 60
-            self.swarm.world.after(self._rng.expovariate(rate), self._kill_one)
+            self.swarm.world.after(self._rng.expovariate(rate), self._kill_random_node)
 
-    def _kill_one(self) -> None:
+    def _kill_random_node(self) -> None:
         """Crash a random node. Later it either restarts from its disk or is replaced, with equal probability."""
         alive = self.swarm.alive()
         if len(alive) > 2:
@@ -464,7 +466,7 @@ class Simulation:
             log("finding", finding.event_fields())
 
     def _on_end(self, node: SimNode) -> None:
-        """Evaluate a node that has ended, record its result, and keep nothing of it but its parameters."""
+        """Evaluate a node that has ended, record its result, and keep its parameters if it is a survivor."""
         self._alive_count -= 1
         lifecycle = node.node.lifecycle
         on_all_samples = self.plan.evaluates_nodes and self.plan.nodes <= FULLY_EVALUATED_MAX

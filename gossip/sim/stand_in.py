@@ -46,7 +46,7 @@ class StandInWorkers(InlineWorkers):
         self._trainer_fragments = trainer_fragments
         self._size_factor = blocks / trainer_blocks
         self._fragment_size_factor = self._size_factor * trainer_fragments / fragment_count(blocks)
-        self._fragment = 0  # index, in the large model, of the fragment being read or loaded
+        self._fragment_index = 0  # index, in the large model, of the fragment being read or loaded
         self._ledger = machine.ledger
         self.stages = EffectStages(trainer, self._record_compression)
 
@@ -59,11 +59,11 @@ class StandInWorkers(InlineWorkers):
                 max_fraction = self._trainer.replica.coder.blocks_max(effect.bits, effect.with_momentum) / self._blocks
                 effect = replace(effect, fraction=min(effect.fraction, max_fraction))
             case ev.ReadFragment():
-                self._fragment = effect.index
-                effect = replace(effect, index=self._fragment % self._trainer_fragments)
+                self._fragment_index = effect.index
+                effect = replace(effect, index=self._fragment_index % self._trainer_fragments)
             case ev.LoadFragment():
-                self._fragment = effect.header.number
-                header = replace(effect.header, number=self._fragment % self._trainer_fragments)
+                self._fragment_index = effect.header.number
+                header = replace(effect.header, number=self._fragment_index % self._trainer_fragments)
                 effect = replace(effect, header=header)
         super()._execute(effect)
 
@@ -72,7 +72,9 @@ class StandInWorkers(InlineWorkers):
             case ev.OfferReady(body=bytes() as body) | ev.AnswerReady(body=bytes() as body):
                 value = replace(value, body=with_scaled_size(body, self._size_factor))
             case ev.FragmentReady(body=bytes() as body):
-                value = replace(value, index=self._fragment, body=with_scaled_size(body, self._fragment_size_factor))
+                value = replace(
+                    value, index=self._fragment_index, body=with_scaled_size(body, self._fragment_size_factor)
+                )
             case ev.FragmentReady() | ev.FragmentLoaded():
-                value = replace(value, index=self._fragment)
+                value = replace(value, index=self._fragment_index)
         super()._answer(value, duration_s)

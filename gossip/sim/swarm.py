@@ -114,7 +114,7 @@ class SimSwarm:
         self.settings: RunSettings = settings or SwarmSettings()
         self.world = World(seed)
         self.network = Network(self.world, network or NetworkModel())
-        self.network.refusal_reason = self._refusal
+        self.network.refusal_reason = self._refusal_reason
         self.nodes: dict[str, SimNode] = {}
         self._by_key: dict[bytes, SimNode] = {}
         self.settings_by_node: dict[str, dict[str, Any]] = {}  # further fields of NodeSettings, by name
@@ -302,7 +302,7 @@ class SimSwarm:
         return [node for node in self.alive() if self.network.routers.router_type(node.key) == Router.NONE]
 
     def run(self, seconds: float, stop: Callable[[], bool] = lambda: False) -> bool:
-        """Run for `seconds` of virtual time at most; True as soon as `stop()` holds."""
+        """Run for up to `seconds` of virtual time. Stop early and return True as soon as `stop()` holds."""
         return self.world.run(self.world.now() + seconds, stop)
 
     def views_agree(self) -> bool:
@@ -347,7 +347,7 @@ class SimSwarm:
             node.wakes_at = deadline
             self.world.after(deadline - self.world.now() + ROUNDING_S, self._tick, node)
 
-    def _refusal(self, dialer: bytes, listener: bytes) -> str:
+    def _refusal_reason(self, dialer: bytes, listener: bytes) -> str:
         """Return why `listener` refuses `dialer` under the rules of net/security.py, or "" if it accepts."""
         if dialer not in self._by_key or listener not in self._by_key:
             return ""

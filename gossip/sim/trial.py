@@ -75,7 +75,7 @@ class Report:
     exchanges: int
     half_finished: int  # exchanges in which only one side moved, as the answer was lost
     drift: float  # how far the half-finished exchanges have moved the mean model, relative to its norm
-    kept_apart: bool = False  # models came together only when the defence was switched off
+    kept_apart: bool = False  # whether the models converged only after the defence was switched off
 
 
 def draw_member_kind(seed: int) -> Kind:
@@ -150,11 +150,14 @@ class _Trial:
         swarm.network.model = self._healthy_network
         swarm.network.tamper_hooks.clear()
         self._audit.liars.clear()
-        is_kept_apart = not self._recovers()
-        if is_kept_apart:
+        was_kept_apart_by_defence = not self._run_until_recovered()
+        if was_kept_apart_by_defence:
             require(self._is_one_swarm(), f"{RECOVERY_S:.0f} s after the last fault, all nodes train as one swarm")
             self._switch_off_defence()
-            require(self._recovers(), f"{RECOVERY_S:.0f} s without faults or the defence bring all models together")
+            require(
+                self._run_until_recovered(),
+                f"{RECOVERY_S:.0f} s without faults or the defence bring all models together",
+            )
         self._check_caps()
         mean = self._mean_model()
         drift = self._audit.drift(len(swarm.alive())) / float(np.sqrt(np.mean(mean**2)))
@@ -169,7 +172,7 @@ class _Trial:
             exchanges=self._audit.mixed,
             half_finished=self._audit.half_finished,
             drift=drift,
-            kept_apart=is_kept_apart,
+            kept_apart=was_kept_apart_by_defence,
         )
 
     # -- Nodes ---------------------------------------------------------------------------------------
@@ -193,7 +196,7 @@ class _Trial:
 
     @staticmethod
     def _align_exchange_ids(node: SimNode) -> None:
-        """Make all nodes start from the same exchange id instead of a random one, so that their ids collide."""
+        """Make all nodes start from the same exchange id instead of a random id, so that their ids collide."""
         node.node.exchanges._next_id = node.node.settings.incarnation << 20
 
     def _workers(self, machine: Machine) -> InlineWorkers | LoopWorkers:
@@ -365,7 +368,7 @@ class _Trial:
                         f"{self._names[key]} comes back to {name} with a higher incarnation",
                     )
 
-    def _recovers(self) -> bool:
+    def _run_until_recovered(self) -> bool:
         """Run until the swarm has recovered, for RECOVERY_S at most. Returns whether it has."""
         deadline = self._swarm.world.now() + RECOVERY_S
         while not (self._is_one_swarm() and self._models_are_close()):

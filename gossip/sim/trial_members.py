@@ -23,7 +23,11 @@ LEARNING_RATE = 0.002
 
 
 class Kind(enum.Enum):
-    """The trainer that all nodes of a test use. The last three are users' loops, by model size (loop/limits.py)."""
+    """The trainer that all nodes of a test use. SMALL, MEDIUM and STREAMED are users' own training loops.
+
+    These three names are model sizes (loop/limits.py). An `ArrayStore` holds a copy of the model in NumPy arrays, and a
+    `DeviceStore` works on the user's tensors without a copy.
+    """
 
     BUILT_IN = "built-in"  # the built-in trainer with an ArrayStore; models are downloaded in 8 bits
     SMALL = "small"  # a user's loop with the same store and download format

@@ -34,7 +34,8 @@ from gossip.spec.sections import ExchangeSpec
 from gossip.training.effect_stages import Stage
 from gossip.training.interface import WorkerThread
 
-# Consecutive calls of a loop's `step` that may skip optimizer.step(), because of gradient accumulation or overflow.
+# Maximum number of consecutive calls of a loop's `step` that skip optimizer.step(), as with gradient accumulation or
+# after an overflow.
 IDLE_CALLS_MAX = 100
 
 
@@ -75,7 +76,8 @@ class UserLoops(Workload):
         self.model = model = self._prebuilt_loops[0].model
         self.parameters = model.form.blocks * BLOCK
         self.fragments = fragment_count(model.form.blocks)
-        # With Adam, the user holds four model-sized vectors. The node adds six, or one if the model is streamed.
+        # With Adam, the user's loop holds four model-sized vectors. The node adds six more, or one more if the model is
+        # streamed.
         self.node_bytes = 4 * self.parameters * (5 if model.is_streamed else 10)
         self.running: dict[str, LoopWorkers] = {}  # by node
 
@@ -228,9 +230,10 @@ class LoopWorkers(StagedWorkers):
                 trainer.sync.sync_now(has_final_mean=True)
         self.close()
         if not is_finite:
-            return WorkloadResult(steps, steps)
+            return WorkloadResult(steps, steps)  # a user's loop counts each step as one sample
         loss, accuracy = self._loop.evaluate()
         failed_share = trainer.replica.counts.failed_share
+        # The 1 marks the model as evaluated, and None says that its parameters are not available.
         return WorkloadResult(steps, steps, -1.0 if accuracy is None else accuracy, 1, None, failed_share, loss)
 
     def close(self) -> None:

@@ -54,6 +54,7 @@ class StagedWorkers:
             self._continue(stages[1:], value, duration_s)
 
     def _answer(self, value: ev.Input, duration_s: float) -> None:
+        """Deliver the result `value` to the node after `duration_s` of virtual time."""
         # Results stay in order, as in a thread's queue. The 1e-9 avoids ties, which are broken at random.
         self._ready_at = max(self._world.now() + duration_s, self._ready_at + 1e-9)
         self._world.after(self._ready_at - self._world.now(), self._deliver, value)
@@ -69,10 +70,10 @@ class InlineWorkers(StagedWorkers):
         super().__init__(world, machine, trainer, every_steps)
         self._trainer = trainer
         self._disk = machine.disk
-        self._pending_effects: list[ev.Effect] = []  # to be done at the end of the current step
+        self._pending_effects: list[ev.Effect] = []  # effects that wait for the end of the current step
         self._is_stepping = False
         self._loss_sum = 0.0
-        self._steps = 0  # since the last report
+        self._steps = 0  # steps since the last report
         self._step_time_sum_s = 0.0  # how long the steps since the last report took
         self._initial_batch = trainer.batch
         self._idle_until = 0.0  # `train.steps_per_s` delays the next step until then
@@ -120,7 +121,7 @@ class InlineWorkers(StagedWorkers):
 
     @property
     def _step_s(self) -> float:
-        """The modelled duration of a step, scaled from the initial batch size to the current one."""
+        """The modelled duration of a step, scaled from the initial batch size to the current batch size."""
         return self._timing.step_s * self._trainer.batch / self._initial_batch
 
     def _schedule_step(self, generation: int) -> None:

@@ -101,11 +101,11 @@ class Training(Workload):
         # `one_sided` counts updates that a node rejected as harmful but its peer kept, which changes the sum of the two
         # models.
         self.exchanges = self.one_sided = 0
-        probe = self._build_trainer(0, 0, dataset)
-        self.parameters = probe.store.exchanged
-        self.fragments = probe.replica.fragments
-        state = sum(array.nbytes for array in probe.state_in_place().arrays.values())
-        self.node_bytes = 2 * state + probe.gradient.nbytes
+        template_trainer = self._build_trainer(0, 0, dataset)
+        self.parameters = template_trainer.store.exchanged
+        self.fragments = template_trainer.replica.fragments
+        state = sum(array.nbytes for array in template_trainer.state_in_place().arrays.values())
+        self.node_bytes = 2 * state + template_trainer.gradient.nbytes
 
     def workers(self, world: World, machine: Machine, shard: int, order_seed: int) -> Workers:
         trainer = self.new_trainer(machine, shard, order_seed, self.dataset)
@@ -158,7 +158,7 @@ class Training(Workload):
 
 
 class StandIn(Training):
-    """Training on a quadratic loss of a few blocks, which stand for all parameters of the experiment's model."""
+    """Trains a small model on a quadratic loss, with the message sizes of the experiment's full-size model."""
 
     def __init__(self, experiment: Experiment, policy: PolicyConfig = DEFAULT_POLICY) -> None:
         """Use the shards, learning rates and message sizes of `experiment`."""

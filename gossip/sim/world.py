@@ -32,7 +32,7 @@ class World:
         heapq.heappush(self._heap, (due_at, self.rng.random(), self._sequence, event, args))
 
     def run(self, until_s: float, stop: Callable[[], bool] = lambda: False) -> bool:
-        """Process events until `stop()` holds (True) or virtual time reaches `until_s` (False)."""
+        """Process events until `stop()` holds or virtual time reaches `until_s`. Return whether `stop()` holds."""
         heap = self._heap
         while not stop():
             if not heap or heap[0][0] > until_s:

@@ -7,9 +7,9 @@ from hypothesis import strategies as st
 from gossip.protocol.interface import messages as msg
 
 counts = st.integers(0, msg.COUNT_MAX)
-numbers = st.integers(0, 2**32 - 1)
+numbers = st.integers(0, 2**32 - 1)  # 32-bit fields, such as request IDs, offsets and incarnations
 keys = st.binary(min_size=32, max_size=32)
-letters = st.characters(categories=("L", "M", "N", "P", "S"))
+name_characters = st.characters(categories=("L", "M", "N", "P", "S"))
 printable_ascii = st.characters(min_codepoint=32, max_codepoint=126)
 statuses = st.builds(
     msg.Status,
@@ -103,7 +103,9 @@ all_messages = st.one_of(
     st.builds(
         msg.Greetings,
         members=st.lists(
-            st.tuples(keys, st.sampled_from(["", "0.4.0", "1.0.0rc1"]), st.text(letters, max_size=msg.NAME_CHARS_MAX)),
+            st.tuples(
+                keys, st.sampled_from(["", "0.4.0", "1.0.0rc1"]), st.text(name_characters, max_size=msg.NAME_CHARS_MAX)
+            ),
             max_size=9,
         ).map(tuple),
     ),
@@ -114,9 +116,9 @@ all_messages = st.one_of(
     st.builds(msg.ThanksRequest),
     st.builds(
         msg.Thanks,
-        name=st.text(letters, max_size=msg.NAME_CHARS_MAX),
+        name=st.text(name_characters, max_size=msg.NAME_CHARS_MAX),
         helpers=st.lists(
-            st.tuples(keys, st.text(letters, max_size=msg.NAME_CHARS_MAX), counts, counts, counts), max_size=9
+            st.tuples(keys, st.text(name_characters, max_size=msg.NAME_CHARS_MAX), counts, counts, counts), max_size=9
         ).map(tuple),
         signer=keys,
         signature=st.binary(min_size=64, max_size=64),

@@ -57,7 +57,7 @@ def test_checkpoints_are_periodic_and_do_not_overlap() -> None:
 
 
 @pytest.mark.parametrize(("write_s", "max_lost_s"), [(0.1, 60.0), (10.0, 60.0), (30.0, 75.0)])
-def test_work_lost_by_kill_is_about_one_interval_including_write_time(write_s: float, max_lost_s: float) -> None:
+def test_killed_node_loses_about_one_interval_of_work_including_write_time(write_s: float, max_lost_s: float) -> None:
     """In the worst case, a kill just before a save completes loses all work since the previous save started."""
     timing = CheckpointTiming(60.0)
     timing.begin(0.0)

@@ -1,7 +1,7 @@
-"""Tests of the swarm's *clock*, a node's estimate of the total samples of all members and of the run time.
+"""Tests of SwarmClock, which holds a node's progress estimate: the total samples of all members, and the run time.
 
-Each peer gossips a *status* with its own sample count and its own clock (`swarm_samples`, `run_s`). A node sums the
-counts, and corrects the sum towards the median of the peers' clocks. Both steps must be robust to false reports.
+Each peer gossips a *status* with its own sample count and its own estimate (`swarm_samples`, `run_s`). A node sums the
+counts, and corrects the sum towards the median of the peers' estimates. Both steps must be robust to false reports.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ RATE = 100.0  # samples per second of the node under test, and by default of its
 
 
 class ClockHarness:
-    """The clock of a node that trains on 100 samples/s in two steps a second. Tests supply the peers' statuses."""
+    """The SwarmClock of a node that trains on 100 samples/s in two steps a second. Tests supply the peers' statuses."""
 
     def __init__(self) -> None:
         self.membership = Membership(b"m" * 32, "m:1", random.Random(1))
@@ -32,7 +32,7 @@ class ClockHarness:
         self._sequence = 0
 
     def begin(self, seconds: float = 2.0) -> ClockHarness:
-        """Start the clock without peers, and train until the node's speed is known (200 samples by default)."""
+        """Start counting without peers, and train until the node's speed is known (200 samples by default)."""
         self.clock.begin(0, self.now)
         return self.train_for(seconds)
 
@@ -49,8 +49,8 @@ class ClockHarness:
     ) -> None:
         """Deliver a status directly from the peer `key`.
 
-        By default, B reports a very low clock and every other peer a very high clock. The clock under test is then the
-        median, and is not corrected.
+        By default, B reports a very low estimate and every other peer a very high estimate. The estimate under test is
+        then the median, and is not corrected.
         """
         self._sequence += 1
         fields = {"swarm_samples": 1 if key == B else 10**12, "run_s": self.clock.run_s} | fields
@@ -63,7 +63,7 @@ def harness() -> ClockHarness:
     return ClockHarness()
 
 
-def test_clock_sums_samples_of_all_members(harness: ClockHarness) -> None:
+def test_estimate_sums_samples_of_all_members(harness: ClockHarness) -> None:
     """The sum consists of this node's exact count (3 s at RATE) and each peer's last reported count."""
     harness.begin()
     harness.receive_status(A, samples=150, rate=0.0)
@@ -93,8 +93,8 @@ def test_dead_members_samples_stay_counted(harness: ClockHarness) -> None:
     assert harness.train_for(10).clock.samples == pytest.approx(1_200 + 100)
 
 
-def test_the_clock_never_goes_back(harness: ClockHarness) -> None:
-    """If the clock went back to correct an overestimate, a decaying learning rate would rise again."""
+def test_estimate_never_decreases(harness: ClockHarness) -> None:
+    """If an estimate that is too high were lowered, a decaying learning rate would rise again."""
     harness.begin()
     harness.receive_status(A, samples=200)
     harness.train_for(2)
@@ -120,9 +120,9 @@ def test_own_speed_is_steady_between_reports(harness: ClockHarness) -> None:
 
 
 def test_newcomer_starts_at_median_and_counts_nothing_twice(harness: ClockHarness) -> None:
-    """One false clock among three does not affect the start."""
-    for key, reading in ((A, 50_000), (B, 50_200), (C, 10**15)):
-        harness.receive_status(key, samples=20_000, swarm_samples=reading, run_s=1e9 if key == C else 70.0)
+    """One false estimate among three does not affect the newcomer's initial estimate."""
+    for key, estimate in ((A, 50_000), (B, 50_200), (C, 10**15)):
+        harness.receive_status(key, samples=20_000, swarm_samples=estimate, run_s=1e9 if key == C else 70.0)
     harness.clock.begin(0, harness.now)
     assert (harness.clock.samples, harness.clock.run_s) == (50_200, 70.0)
     harness.now += 1.0
@@ -133,7 +133,7 @@ def test_newcomer_starts_at_median_and_counts_nothing_twice(harness: ClockHarnes
 
 
 def test_new_member_is_counted_from_its_first_sample(harness: ClockHarness) -> None:
-    """A's samples are new. B has trained since before our clock began, so its total is not added again."""
+    """A's samples are new. B has trained since before we began to count, so its total is not added again."""
     harness.begin(10)
     harness.receive_status(A, samples=250, rate=0.0)
     harness.receive_status(B, 10**5, rate=0.0)
@@ -189,8 +189,8 @@ def test_false_claims_are_bounded_by_plausibility_limit(harness: ClockHarness) -
 # -- The median ------------------------------------------------------------------------------------------
 
 
-def test_lagging_clock_catches_up_at_double_speed_at_most(harness: ClockHarness) -> None:
-    """The clock approaches the peers' median gradually, so that the learning rate does not jump."""
+def test_lagging_estimate_catches_up_at_double_speed_at_most(harness: ClockHarness) -> None:
+    """The estimate approaches the peers' median gradually, so that the learning rate does not jump."""
     harness.begin()
     for key in (A, B):
         harness.receive_status(key, samples=0)
@@ -203,8 +203,8 @@ def test_lagging_clock_catches_up_at_double_speed_at_most(harness: ClockHarness)
     assert harness.clock.samples == pytest.approx(200 + 2 * 3 * 10 * RATE, rel=0.06)
 
 
-def test_leading_clock_slows_to_half_speed(harness: ClockHarness) -> None:
-    """A clock that is ahead of both peers slows down instead of going back. One low report alone has no effect."""
+def test_estimate_ahead_of_peers_grows_at_half_speed(harness: ClockHarness) -> None:
+    """An estimate above both peers' estimates grows more slowly, but never falls. One low report has no effect."""
     harness.begin()
     for _ in range(20):
         for key in (A, B):
@@ -266,7 +266,7 @@ def test_run_time_converges_to_median(harness: ClockHarness) -> None:
 # -- Checkpoints -----------------------------------------------------------------------------------------
 
 
-def test_clock_resumes_from_checkpoint(harness: ClockHarness) -> None:
+def test_estimate_resumes_from_checkpoint(harness: ClockHarness) -> None:
     """The state survives a JSON round trip, and samples trained on meanwhile are counted once."""
     harness.begin()
     harness.receive_status(A, samples=200)

@@ -14,6 +14,7 @@ from gossip.protocol.exchanging.congestion import (
 )
 from gossip.protocol.exchanging.queueing_delay import STAMPS, STAMPS_PER_S
 
+# `ours_target_s` and `theirs_target_s` are the target queueing delays on our and on the peer's internet connection.
 CONFIG = DEFAULTS.congestion
 A, B = b"a" * 32, b"b" * 32
 # Bytes in flight (to all peers, to one peer). The values are so high that the windows count as full, and may grow.
@@ -57,7 +58,7 @@ def test_a_window_that_is_not_used_does_not_grow() -> None:
     assert window.bytes == CongestionWindow(CONFIG.ours_target_s).bytes
 
 
-def test_link_stops_counting_as_slow_after_calm_period() -> None:
+def test_link_stops_counting_as_slow_after_period_without_congestion() -> None:
     """A slow link disables momentum averaging, so brief congestion must not mark a link as slow permanently."""
     window = CongestionWindow(CONFIG.ours_target_s)
     now = 0.0

@@ -1,7 +1,10 @@
 """Tests of the donor, which serves a few newcomers at a time and refers the rest to other members.
 
 A *newcomer* is a node that downloads the swarm's model before it trains, and a *donor* is a member that serves the
-model to it, in *fragments* of one message each. Each newcomer being served occupies a *slot*.
+model to it, in *fragments* of one message each. Each newcomer being served (a `joiner`) occupies a *slot*.
+
+The third argument of `Donor.on_request` says whether the donor has a model to serve. `in_debt` means that the donor has
+used up its upload cap.
 """
 
 from __future__ import annotations
@@ -53,7 +56,7 @@ def suggested_donors(effects: list[ev.Effect]) -> list[int]:
     return [update.key[0] for update in refusal(effects).updates]
 
 
-def serve(donor: Donor, count: int, now: float = 0.0) -> list[bytes]:
+def start_downloads(donor: Donor, count: int, now: float = 0.0) -> list[bytes]:
     """Let `count` newcomers each request their first fragment, and return their keys."""
     joiners = [key(100 + number) for number in range(count)]
     for joiner in joiners:
@@ -63,7 +66,7 @@ def serve(donor: Donor, count: int, now: float = 0.0) -> list[bytes]:
 
 def test_donor_limits_concurrent_newcomers_and_requests(donor: Donor) -> None:
     """The donor keeps training, so requests beyond either limit are refused as BUSY."""
-    joiners = serve(donor, JOINERS_MAX)
+    joiners = start_downloads(donor, JOINERS_MAX)
     assert refusal(donor.on_request(key(200), FragmentRequest(1), True, 0.0)).code == "BUSY"
     for joiner in joiners:
         for index in range(1, SERVING_PER_JOINER_MAX):
@@ -76,7 +79,7 @@ def test_donor_limits_concurrent_newcomers_and_requests(donor: Donor) -> None:
 
 def test_slot_is_freed_when_newcomer_disconnects_trains_or_idles(donor: Donor) -> None:
     """No message announces the end of a download, so the donor has to infer it."""
-    gone, trained, idle, busy = serve(donor, JOINERS_MAX)
+    gone, trained, idle, busy = start_downloads(donor, JOINERS_MAX)
     for joiner in (gone, trained, idle):
         donor.on_ready(joiner, index=0, body=b"x", step=3)
     donor.on_link_down(gone)
@@ -106,14 +109,14 @@ def test_donor_refuses_when_not_ready_or_index_is_invalid(donor: Donor) -> None:
 
 def test_donor_refuses_to_serve_non_finite_model(donor: Donor) -> None:
     """A diverged model must not spread."""
-    serve(donor, count=1)
+    start_downloads(donor, count=1)
     message = refusal(donor.on_ready(key(100), index=0, body=None, step=3))
     assert (message.kind, message.number, message.code) == (PayloadKind.FRAGMENT, 0, "NOT_FINITE")
 
 
 def test_refusals_suggest_donors_evenly(donor: Donor) -> None:
     """The first entry of the list must vary too, because newcomers try that donor first."""
-    serve(donor, JOINERS_MAX)
+    start_downloads(donor, JOINERS_MAX)
     refusals = [suggested_donors(donor.on_request(key(200), FragmentRequest(0), True, 0.0)) for _ in range(120)]
     suggestion_counts = Counter(number for numbers in refusals for number in numbers)
     first_place_counts = Counter(numbers[0] for numbers in refusals)
@@ -124,7 +127,7 @@ def test_refusals_suggest_donors_evenly(donor: Donor) -> None:
 
 def test_new_donor_is_suggested_first(donor: Donor) -> None:
     """Nodes that have just joined then serve later newcomers. A requester is never suggested to itself."""
-    serve(donor, JOINERS_MAX)
+    start_downloads(donor, JOINERS_MAX)
     for _ in range(3):
         donor.on_request(key(200), FragmentRequest(0), True, 0.0)
     add_member(donor._membership, number=50)
@@ -134,7 +137,7 @@ def test_new_donor_is_suggested_first(donor: Donor) -> None:
     assert 50 in numbers and 51 not in numbers
 
 
-def test_newcomer_refused_for_upload_cap_is_awaited(donor: Donor) -> None:
+def test_donor_reserves_upload_for_newcomer_that_it_refused_at_upload_cap(donor: Donor) -> None:
     """While `is_awaited` is true, the node reserves its upload for the newcomer by refusing requests to average.
 
     Such requests are ten times as frequent as the newcomer's requests, and would otherwise use up the upload cap.

@@ -293,7 +293,7 @@ def test_partners_become_random_when_planned_partner_is_lost(membership: Members
     assert averaging.is_over([A, B], now=0.3)
 
 
-def answering_pieces(membership: Membership, share: float) -> FinalAveraging:
+def averaging_after_answered_pieces(membership: Membership, share: float) -> FinalAveraging:
     """Return the state of a node with a slow link that has answered pieces for `share` of the model."""
     averaging = start_averaging(membership)
     membership.set_status(has_slow_link=True)
@@ -304,14 +304,14 @@ def answering_pieces(membership: Membership, share: float) -> FinalAveraging:
     return averaging
 
 
-def test_round_ends_although_the_partner_has_counted_one_more_piece(membership: Membership) -> None:
-    averaging = answering_pieces(membership, share=0.97)
+def test_round_ends_if_the_partner_stops_one_piece_short_of_the_whole_model(membership: Membership) -> None:
+    averaging = averaging_after_answered_pieces(membership, share=0.97)
     assert not averaging.is_over([A], now=0.1), "the node waits briefly, because a last piece may still arrive"
     assert averaging.is_over([A], now=1.0) and not averaging.is_cut_short
 
 
 def test_node_sends_offers_itself_before_time_limit_if_partner_is_silent(membership: Membership) -> None:
-    averaging = answering_pieces(membership, share=0.5)
+    averaging = averaging_after_answered_pieces(membership, share=0.5)
     round_trip_s = AVERAGING_TIMEOUT_S / 2
     assert not averaging.should_exchange(round_trip_s, jitter=0.5, now=1.0)
     overdue_at = OVERDUE_S + 3 * round_trip_s
@@ -319,5 +319,5 @@ def test_node_sends_offers_itself_before_time_limit_if_partner_is_silent(members
 
 
 def test_only_first_pieces_of_a_round_get_more_bits(membership: Membership) -> None:
-    averaging = answering_pieces(membership, share=0.01)
+    averaging = averaging_after_answered_pieces(membership, share=0.01)
     assert averaging.piece_needs_more_bits(in_flight=0.0) and not averaging.piece_needs_more_bits(in_flight=0.1)

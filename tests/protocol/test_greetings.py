@@ -21,7 +21,7 @@ from gossip.protocol.members.greetings import PeerGreetings
 from gossip.protocol.members.membership import Membership
 
 # Keys of a member with a current version, a member with an old version, and a client.
-NEW, OLD, CLIENT = b"n" * 32, b"o" * 32, b"c" * 32
+CURRENT_MEMBER, OLD_MEMBER, CLIENT = b"n" * 32, b"o" * 32, b"c" * 32
 
 
 def make_greetings(*members: bytes) -> PeerGreetings:
@@ -33,21 +33,26 @@ def make_greetings(*members: bytes) -> PeerGreetings:
 
 def test_list_includes_disconnected_members_and_excludes_clients() -> None:
     """An old version sends no greeting, so its name is taken from its contribution report (`Thanks`)."""
-    greetings = make_greetings(NEW, OLD)
-    greetings.on_link_up(NEW, Greeting(version="0.4.0", name="Anna"))
-    greetings.on_link_up(OLD, NO_GREETING)
+    greetings = make_greetings(CURRENT_MEMBER, OLD_MEMBER)
+    greetings.on_link_up(CURRENT_MEMBER, Greeting(version="0.4.0", name="Anna"))
+    greetings.on_link_up(OLD_MEMBER, NO_GREETING)
     greetings.on_link_up(CLIENT, Greeting(version="0.4.0"))
-    assert [greetings.supports(peer, Feature.IGNORES_UNKNOWN) for peer in (NEW, OLD)] == [True, False]
-    greetings.on_link_down(NEW)
-    assert not greetings.supports(NEW, Feature.IGNORES_UNKNOWN), "the peer may reconnect with another version"
-    assert greetings.listed({OLD: Thanks("Bert", ())}).members == ((NEW, "0.4.0", "Anna"), (OLD, "", "Bert"))
+    assert [greetings.supports(peer, Feature.IGNORES_UNKNOWN) for peer in (CURRENT_MEMBER, OLD_MEMBER)] == [True, False]
+    greetings.on_link_down(CURRENT_MEMBER)
+    assert not greetings.supports(CURRENT_MEMBER, Feature.IGNORES_UNKNOWN), (
+        "the peer may reconnect with another version"
+    )
+    assert greetings.listed({OLD_MEMBER: Thanks("Bert", ())}).members == (
+        (CURRENT_MEMBER, "0.4.0", "Anna"),
+        (OLD_MEMBER, "", "Bert"),
+    )
 
 
 def test_churn_does_not_evict_greeting_of_linked_member() -> None:
     others = [number.to_bytes(32, "big") for number in range(GREETINGS_MAX + 9)]
-    greetings = make_greetings(NEW, *others)
-    greetings.on_link_up(NEW, Greeting())
+    greetings = make_greetings(CURRENT_MEMBER, *others)
+    greetings.on_link_up(CURRENT_MEMBER, Greeting())
     for key in others:
         greetings.on_link_up(key, Greeting())
         greetings.on_link_down(key)
-    assert [key for key, _, _ in greetings.listed({}).members] == [*others[10:], NEW]
+    assert [key for key, _, _ in greetings.listed({}).members] == [*others[10:], CURRENT_MEMBER]

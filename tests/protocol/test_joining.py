@@ -1,8 +1,9 @@
 """Tests of a newcomer's model download, and of the check of its donors.
 
-A *newcomer* is a node that downloads the swarm's model before it trains, and a *donor* is a member that serves the
-model to it, in *fragments* of one message each. The *state* is the model with its momentum. A few *audited* fragments
-are fetched from two donors, and a final *comparison* evaluates the loss with and without each donor's fragments.
+A *newcomer* (or *joiner*) is a node that downloads the swarm's model before it trains, and a *donor* is a member that
+serves the model to it, in *fragments* of one message each. The *state* is the model with its momentum. A few *audited*
+fragments are fetched from two donors, and a final *comparison* evaluates the loss with and without each donor's
+fragments.
 """
 
 from __future__ import annotations
@@ -85,16 +86,16 @@ def joiner() -> Joiner:
 
 
 def deliver_all(
-    joiner: Joiner, todo: list[tuple[bytes, int]], linked: list[bytes], now: float = 0.1
+    joiner: Joiner, pending_requests: list[tuple[bytes, int]], linked: list[bytes], now: float = 0.1
 ) -> list[ev.Effect]:
     """Deliver requested fragments until no request is left. Return the last effects."""
     effects: list[ev.Effect] = []
-    while todo:
-        peer, index = todo.pop(0)
+    while pending_requests:
+        peer, index = pending_requests.pop(0)
         loads = joiner.on_fragment(peer, fragment(index), b"x", now)
         assert isinstance(loads[-1], ev.LoadFragment), loads
         effects = joiner.on_loaded(peer, index, now, linked)
-        todo += fragment_requests(effects)
+        pending_requests += fragment_requests(effects)
     return effects
 
 
@@ -120,7 +121,7 @@ def test_two_donors_get_full_request_window_after_first_fragment(joiner: Joiner)
     assert len(set(requests)) == 2 * WINDOW
 
 
-def test_unmeasured_donor_gets_timeout_of_measured_donors(joiner: Joiner) -> None:
+def test_donor_of_unknown_speed_gets_same_timeout_as_measured_donors(joiner: Joiner) -> None:
     """A delivers everything, while B's first fragment is lost. A long wait for B would make A's fragments stale."""
     deliver_all(joiner, [(A, dict(fragment_requests(joiner.on_tick(0.0, [A, B])))[A])], [A, B])
     assert "fragment_lost" not in event_names(joiner.on_tick(TIMEOUT_MIN_S / 2, [A, B]))
@@ -132,15 +133,15 @@ def test_audited_fragments_come_from_two_donors_and_others_from_one(joiner: Join
     """Both copies of an audited fragment are kept for the comparison."""
     requests = fragment_requests(joiner.on_tick(0.0, [A, B]))
     audited_copies = []
-    todo = list(requests)
-    while todo:
-        peer, index = todo.pop(0)
+    pending_requests = list(requests)
+    while pending_requests:
+        peer, index = pending_requests.pop(0)
         (load,) = joiner.on_fragment(peer, fragment(index), b"x", now=0.1)
         assert isinstance(load, ev.LoadFragment)
         if load.keep:
             audited_copies.append((index, peer))
         effects = joiner.on_loaded(peer, index, now=0.1, linked=[A, B])
-        todo += fragment_requests(effects)
+        pending_requests += fragment_requests(effects)
         requests += fragment_requests(effects)
     assert len(requests) == len(set(requests)) == FRAGMENTS + AUDITED
     assert len(audited_copies) == AUDITED * COPIES and len({index for index, _ in audited_copies}) == AUDITED
@@ -163,8 +164,8 @@ def test_outstanding_fragments_of_lost_donor_come_from_another(joiner: Joiner) -
     outstanding = [index for peer, index in requests if peer == A]
     joiner._membership.on_updates(A, (member_update(A, state=State.LEFT, sequence=2),), now=0.0)
     effects = joiner.on_link_down(A, 0.1, [B])
-    todo = [(peer, index) for peer, index in requests if peer == B] + fragment_requests(effects)
-    assert outstanding and compared_donors(deliver_all(joiner, todo, [B])) == [B]
+    pending_requests = [(peer, index) for peer, index in requests if peer == B] + fragment_requests(effects)
+    assert outstanding and compared_donors(deliver_all(joiner, pending_requests, [B])) == [B]
     assert joiner.donors == {B: FRAGMENTS}
 
 
@@ -196,13 +197,13 @@ def test_timeout_adapts_to_fragment_interval(joiner: Joiner) -> None:
     """A fast donor times out within a second; a slow one does not time out between two fragments."""
     for step_s, timeout_s in ((0.05, TIMEOUT_MIN_S), (3.0, 6.0)):
         joiner = make_joiner(member_update(A), fragments=100)
-        todo = fragment_requests(joiner.on_tick(0.0, [A]))
+        pending_requests = fragment_requests(joiner.on_tick(0.0, [A]))
         now = 0.0
         for _ in range(40):
             now += step_s
-            peer, index = todo.pop(0)
+            peer, index = pending_requests.pop(0)
             joiner.on_fragment(peer, fragment(index), b"x", now)
-            todo += fragment_requests(joiner.on_loaded(peer, index, now, [A]))
+            pending_requests += fragment_requests(joiner.on_loaded(peer, index, now, [A]))
         assert event_names(joiner.on_tick(now + 0.9 * timeout_s, [A])) == []
         window = WINDOW if step_s < SLOW_S else 1
         assert event_names(joiner.on_tick(now + 1.1 * timeout_s, [A])) == ["fragment_lost"] * window
@@ -242,16 +243,16 @@ def test_an_unreadable_fragment_is_asked_for_again(joiner: Joiner) -> None:
     ((peer, index), *_) = fragment_requests(joiner.on_tick(0.0, [A]))
     joiner.on_fragment(peer, fragment(index), b"?", now=0.1)
     assert event_names(joiner.on_unreadable(peer, index, "DECODE_FAILED", now=0.1)) == ["fragment_lost"]
-    todo = fragment_requests(joiner.on_tick(0.2, [A, B]))
-    assert {peer for peer, _ in todo} == {B}
-    deliver_all(joiner, todo, [A, B], now=0.2)
+    pending_requests = fragment_requests(joiner.on_tick(0.2, [A, B]))
+    assert {peer for peer, _ in pending_requests} == {B}
+    deliver_all(joiner, pending_requests, [A, B], now=0.2)
     assert index in [i for i, copies in enumerate(joiner._copies) if B in copies]
 
 
 # -- Whom to ask ----------------------------------------------------------------------------------------
 
 
-def test_a_refusal_sends_us_to_another_donor(joiner: Joiner) -> None:
+def test_joiner_asks_another_donor_after_refusal(joiner: Joiner) -> None:
     """A refusal is acted on immediately, without waiting for a timeout."""
     ((_, index), *_) = fragment_requests(joiner.on_tick(0.0, [A]))
     assert {peer for peer, _ in fragment_requests(joiner.on_refusal(A, index, "BUSY", (), 0.1, [A, B]))} == {B}
@@ -333,7 +334,7 @@ def joiner_with_accurate_members(*keys: bytes) -> Joiner:
 
 
 def bad_comparison(*peers: bytes) -> ev.DonorsCompared:
-    """Return a comparison as for two bad donors: all losses are high, and lowest without the first donor."""
+    """Return the comparison for two bad donors: all losses are high, and lowest without the first donor."""
     losses = (ev.DonorLoss(peer, loss=12.0, loss_without=7.0 + place) for place, peer in enumerate(peers))
     return ev.DonorsCompared(tuple(losses), untrained=2.3, accuracy=0.1)
 
@@ -354,7 +355,7 @@ def test_two_bad_donors_that_mask_each_other_are_replaced_in_turn() -> None:
 
 
 @pytest.mark.parametrize(("reachable", "refetches"), [(1, 0), (2, 1), (8, REFETCHES_MAX)])
-def test_refetching_from_suspicious_donors_is_bounded(reachable: int, refetches: int) -> None:
+def test_fragments_of_suspicious_donors_are_refetched_a_limited_number_of_times(reachable: int, refetches: int) -> None:
     """Honest donors may lag behind, so refetching is limited, and happens only if another donor is available."""
     members = [bytes([number]) * 32 for number in range(8)]
     joiner = joiner_with_accurate_members(*members)
@@ -408,8 +409,8 @@ def test_suspicious_donor_is_asked_again_if_others_are_lost() -> None:
 
 def test_wait_for_busy_second_donor_times_out(joiner: Joiner) -> None:
     """After the timeout, the first donor's state is compared only with the untrained model."""
-    todo = fragment_requests(joiner.on_tick(0.0, [A]))
-    assert not compared_donors(deliver_all(joiner, todo, [A]))
+    pending_requests = fragment_requests(joiner.on_tick(0.0, [A]))
+    assert not compared_donors(deliver_all(joiner, pending_requests, [A]))
     assert not compared_donors(joiner.on_tick(SECOND_COPY_TIMEOUT_S, [A]))
     assert compared_donors(joiner.on_tick(SECOND_COPY_TIMEOUT_S + 0.2, [A])) == [A]
 
@@ -433,16 +434,16 @@ def run_until_give_up(joiner: Joiner, until_s: float) -> tuple[float, str, list[
     now = 0.0
     while now < until_s:
         report_times += [now] * event_names(joiner.on_tick(now, [C])).count("no_donor")
-        if why := joiner.give_up_reason(progress, now):
-            return now, why, report_times
+        if reason := joiner.give_up_reason(progress, now):
+            return now, reason, report_times
         now += 0.5
     return now, "", report_times
 
 
 def test_joiner_without_donors_gives_up_after_timeout() -> None:
     """While it waits, the joiner periodically logs that it has no donor."""
-    at, why, report_times = run_until_give_up(make_joiner(member_update(C, Phase.JOINING)), until_s=200)
-    assert at == ALONE_MAX_S and "no live member" in why
+    at, reason, report_times = run_until_give_up(make_joiner(member_update(C, Phase.JOINING)), until_s=200)
+    assert at == ALONE_MAX_S and "no live member" in reason
     assert report_times == [REPORT_FIRST_S, REPORT_FIRST_S + REPORT_EVERY_S, REPORT_FIRST_S + 2 * REPORT_EVERY_S]
 
 
@@ -472,5 +473,5 @@ def test_joiner_gives_up_if_all_donors_are_distrusted() -> None:
     download_all(joiner, [A, B])
     comparison = ev.DonorsCompared((ev.DonorLoss(A, 90.0, 80.0), ev.DonorLoss(B, 80.0, 90.0)), untrained=2.3)
     assert event_names(joiner.on_compared(comparison, now=0.2, linked=[A, B])).count("donor_distrusted") == 2
-    _, why, _ = run_until_give_up(joiner, until_s=100)
-    assert why.startswith("no member gave a state better than an untrained one (2 tried")
+    _, reason, _ = run_until_give_up(joiner, until_s=100)
+    assert reason.startswith("no member gave a state better than an untrained one (2 tried")

@@ -92,11 +92,14 @@ class LifecycleHarness:
         """Link `peer`, and deliver its member list."""
         self.links.up.setdefault(peer, self.now)
         self.sequence += 1
-        reading = self.progress.clock_reading
+        progress_estimate = self.progress.clock_reading
         status = Status(self.sequence, phase=phase, samples=samples, swarm_samples=samples)
         self.membership.on_updates(peer, (Update(peer, "x:1", 0, State.ALIVE, status), *others), self.now)
         return self.record(
-            [*self.lifecycle.on_members(peer, self.now), *self.lifecycle.download_if_far_behind(reading, self.now)]
+            [
+                *self.lifecycle.on_members(peer, self.now),
+                *self.lifecycle.download_if_far_behind(progress_estimate, self.now),
+            ]
         )
 
     def wait(self, seconds: float) -> list[ev.Effect]:
@@ -116,11 +119,14 @@ class LifecycleHarness:
         report = ev.StepsDone(done.steps + 8, done.samples + samples, loss=0.5, step_s=0.01, longest_gap_s=0.02)
         return self.record(self.lifecycle.on_steps_done(report, self.now))
 
-    def serve_download(self, loss: float = 0.4, asked_from: int = 0) -> None:
-        """Serve the fragment requests in `effects[asked_from:]`. With the default loss, the donors are trusted."""
+    def serve_download(self, loss: float = 0.4, first_effect_index: int = 0) -> None:
+        """Serve the fragment requests in `effects[first_effect_index:]`.
+
+        With the default loss, the donors are trusted.
+        """
         joiner = self.lifecycle.joiner
         now = self.now
-        pending = [*self.effects[asked_from:], *joiner.on_tick(now, self.links.up)]
+        pending = [*self.effects[first_effect_index:], *joiner.on_tick(now, self.links.up)]
         while pending:
             match pending.pop(0):
                 case ev.Send(peer, FragmentRequest(index)):
@@ -218,7 +224,7 @@ def test_fragments_are_accepted_only_after_their_donors_were_trusted() -> None:
     assert "donor_distrusted" in harness.event_names() and ev.AcceptFragments() not in harness.effects
     distrusted_at = len(harness.effects)
     harness.receive_status(B, Phase.TRAINING, samples=500_000)
-    harness.serve_download(asked_from=distrusted_at)
+    harness.serve_download(first_effect_index=distrusted_at)
     assert harness.effects.index(ev.AcceptFragments()) < harness.effects.index(ev.StartTraining(ramp_steps=16))
     harness.record(
         harness.lifecycle.on_donors_compared(ev.DonorsCompared((ev.DonorLoss(B, 0.4, 2.3),), 2.3), harness.now)
@@ -297,15 +303,16 @@ def test_restarted_node_stops_training_to_download_when_far_behind() -> None:
     download_index = effects.index(ev.TakeFragments())
     request_index = next(n for n, e in enumerate(effects) if isinstance(e, ev.Send) and e.message == FragmentRequest(0))
     assert stop_index < download_index < request_index
-    reading = restarted.progress.clock_reading
+    progress_estimate = restarted.progress.clock_reading
     restarted.serve_download()
-    assert restarted.lifecycle.phase == Phase.TRAINING and restarted.progress.clock_reading >= reading
+    assert restarted.lifecycle.phase == Phase.TRAINING and restarted.progress.clock_reading >= progress_estimate
     assert restarted.event_names() == ["training", "far_behind", "donors_compared", "state_received", "training"]
     assert restarted.checkpoint_timing.next_deadline() < math.inf
     assert restarted.receive_status(A, Phase.TRAINING, samples=TOTAL * 3 // 4) == [], "it downloads only once"
 
 
-# Names of the events that `apply_input` can deliver.
+# Names of the events that `apply_input` can deliver. "untrained", "trained" and "ahead" are statuses from a peer that
+# has no model, is level with our checkpoint, or is far ahead. "silence" drops all links. "state" serves the download.
 INPUTS = st.sampled_from(
     ["tick", "untrained", "trained", "ahead", "silence", "pause", "resume", "stop", "steps", "state"]
 )

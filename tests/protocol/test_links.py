@@ -129,7 +129,7 @@ def test_closing_a_link_is_announced(links: Links) -> None:
     assert not links.is_disconnect_unexpected(key(0)) and links.on_link_down(key(0), 50.1, "hung up") == []
 
 
-def test_announced_disconnect_is_not_unexpected(links: Links) -> None:
+def test_announced_disconnect_is_expected(links: Links) -> None:
     """The announcement applies only to the current link, not to a later one."""
     links.on_link_up(LinkUp(key(1), dialed=True, address=""), 0.0)
     assert links.is_disconnect_unexpected(key(1))
@@ -156,7 +156,7 @@ def test_links_are_rotated_in_large_swarm(links: Links) -> None:
     assert 3 <= rotations <= 8
 
 
-def test_a_small_swarm_rotates_nothing(links: Links) -> None:
+def test_links_are_not_rotated_in_small_swarm(links: Links) -> None:
     """In a fully connected swarm, a closed link would only be reopened."""
     add_members(links, *map(key, range(4)))
     for check in range(240):

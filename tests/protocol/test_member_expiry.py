@@ -20,7 +20,7 @@ def make_member(number: int, since: float = 0.0, state: State = State.DEAD) -> M
 
 
 def test_only_old_entries_beyond_the_limit_expire() -> None:
-    """A member expires only if it has been gone for KEPT_S and is not among the GONE_KEPT most recently gone."""
+    """A member expires KEPT_S seconds after it died or left, unless it is one of the last GONE_KEPT to do so."""
     members = [make_member(n, since=float(n)) for n in range(GONE_KEPT + 10)]
     members.append(make_member(9_999, since=-1.0, state=State.ALIVE))
     assert expired_keys(members, KEPT_S) == []
@@ -63,7 +63,7 @@ def test_reports_do_not_restore_expired_members() -> None:
     assert b"l" * 32 not in membership.members and b"n" * 32 in membership.members
 
 
-def test_dead_members_do_not_crowd_living_ones_out_of_messages() -> None:
+def test_messages_include_live_members_even_if_most_members_are_dead() -> None:
     """The table holds six live members and almost a thousand dead members."""
     membership = Membership(ME, "m:1", random.Random(1))
     for number in range(1_000):

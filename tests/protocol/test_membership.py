@@ -68,7 +68,7 @@ def state_of(membership: Membership, key: bytes) -> State:
 
 
 def wait_for_probe(membership: Membership, target: bytes, now: float) -> int:
-    """Let time pass until `target` is pinged. Returns the probe's number."""
+    """Let time pass until `target` is pinged. Returns the probe's ID."""
     for _ in range(10):
         now += 2 * PROBE_INTERVAL_S
         for peer, ping in sent_messages(membership.on_tick(now, [target]), msg.Ping):
@@ -144,9 +144,9 @@ def test_false_report_of_departure_is_refuted(membership: Membership) -> None:
 
 def test_false_reports_cannot_raise_our_incarnation_quickly(membership: Membership) -> None:
     """Peers ignore incarnation jumps above 1,000. If an attacker forced such a jump, our refutations would fail."""
-    lies = [make_update(ME, State.SUSPECT, incarnation=number) for number in range(5_000)]
+    false_reports = [make_update(ME, State.SUSPECT, incarnation=number) for number in range(5_000)]
     for start in range(0, 5_000, 250):
-        membership.on_updates(A, lies[start : start + 250], 1.0 + start / 1e6)
+        membership.on_updates(A, false_reports[start : start + 250], 1.0 + start / 1e6)
     assert membership.incarnation == 1
     effects = membership.on_updates(A, (make_update(ME, State.SUSPECT, incarnation=2**31),), now=9.0)
     assert event_names(effects) == ["incarnation_ignored"]
@@ -167,7 +167,7 @@ def test_first_hand_record_overrides_higher_reported_incarnation(membership: Mem
     assert membership.is_alive(b"n" * 32), "an unknown member may start with any incarnation"
 
 
-def test_the_later_status_wins(membership: Membership) -> None:
+def test_status_with_higher_sequence_number_wins(membership: Membership) -> None:
     """Statuses take different paths, so an older one may arrive later."""
     membership.on_updates(A, (make_update(B, sequence=5, samples=500),), now=1.0)
     membership.on_updates(C, (make_update(B, sequence=4, samples=400),), now=2.0)
@@ -313,7 +313,7 @@ def test_indirect_ack_counts_only_from_peer_that_was_asked(membership: Membershi
 
 
 def test_ping_request_is_served_only_for_linked_target(membership: Membership) -> None:
-    """The answer is forwarded with the requester's probe number."""
+    """The answer is forwarded with the requester's probe ID."""
     ((target, ping),) = sent_messages(membership.on_ping_request(A, msg.PingRequest(77, B), 1.0, [A, B]), msg.Ping)
     assert target == B
     acks = sent_messages(membership.on_ack(B, msg.Ack(ping.number), now=1.1), msg.Ack)  # type: ignore[union-attr]
@@ -321,7 +321,7 @@ def test_ping_request_is_served_only_for_linked_target(membership: Membership) -
     assert not sent_messages(membership.on_ping_request(A, msg.PingRequest(78, C), now=1.0, linked=[A, B]), msg.Ping)
 
 
-def test_probes_for_others_are_bounded(membership: Membership) -> None:
+def test_number_of_probes_on_behalf_of_peers_is_bounded(membership: Membership) -> None:
     """Excess requests are logged and dropped, so that a flood cannot exhaust memory."""
     for number in range(200):
         effects = membership.on_ping_request(A, msg.PingRequest(number, B), now=1.0, linked=[A, B])
@@ -374,7 +374,7 @@ def test_joining_member_does_not_count_as_trained(membership: Membership) -> Non
 
 
 def test_unknown_member_is_accepted_with_high_incarnation(membership: Membership) -> None:
-    """Incarnations grow with restarts and refutations, so the first one that we see can have any value."""
+    """Incarnations grow with restarts and refutations, so the first incarnation that we see can have any value."""
     new_key = b"l" * 32
     effects = membership.on_updates(A, (make_update(new_key, incarnation=INCARNATION_JUMP_MAX + 1),), now=1.0)
     assert event_names(effects) == ["member_alive"] and membership.is_alive(new_key)
@@ -384,24 +384,26 @@ def test_incarnation_does_not_overflow(membership: Membership) -> None:
     """Refutations stop at REFUTED_MAX, which leaves values for restarts. Restarts stop at INCARNATION_MAX."""
     membership.incarnation = REFUTED_MAX - 5
     for second in range(1, 10):
-        accused = membership.incarnation + 1
-        membership.on_updates(A, (make_update(ME, State.SUSPECT, incarnation=accused),), float(second))
+        suspected_incarnation = membership.incarnation + 1
+        membership.on_updates(A, (make_update(ME, State.SUSPECT, incarnation=suspected_incarnation),), float(second))
     assert membership.own_update().incarnation == REFUTED_MAX + 1
     restarted = Membership(ME, "m:1", random.Random(1), incarnation=INCARNATION_MAX + 1)
     restarted.set_address("m:2")
     assert restarted.own_update().incarnation == INCARNATION_MAX
 
 
-def test_neighbour_supplies_missed_refutation_in_large_swarm() -> None:
+def test_neighbour_resends_refutation_that_we_missed_in_large_swarm() -> None:
     """While hundreds of nodes join, their announcements can crowd a refutation out of every message that we get."""
     membership = Membership(ME, "m:1", random.Random(1))
     neighbour = Membership(A, "a:1", random.Random(2))
     other_members = [make_update(bytes([number]) * 32) for number in range(msg.UPDATES_MAX)]
     membership.on_updates(A, (make_update(A), *other_members, make_update(B, State.SUSPECT)), now=0.0)
     neighbour.on_updates(ME, (make_update(ME), *other_members, make_update(B, incarnation=1)), now=0.0)
-    questions = [news for _, news in sent_messages(wait(membership, since=0.0, seconds=1.5, linked=(A,)), msg.News)]
-    assert questions and state_of(membership, B) == State.SUSPECT
-    for _, answer in sent_messages(neighbour.on_updates(ME, questions[0].updates, 1.5), msg.News):  # type: ignore[union-attr]
+    suspicion_messages = [
+        news for _, news in sent_messages(wait(membership, since=0.0, seconds=1.5, linked=(A,)), msg.News)
+    ]
+    assert suspicion_messages and state_of(membership, B) == State.SUSPECT
+    for _, answer in sent_messages(neighbour.on_updates(ME, suspicion_messages[0].updates, 1.5), msg.News):  # type: ignore[union-attr]
         membership.on_updates(A, answer.updates, now=1.5)  # type: ignore[union-attr]
     assert state_of(membership, B) == State.ALIVE
 

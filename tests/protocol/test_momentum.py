@@ -35,11 +35,11 @@ def test_momentum_averaging_depends_on_setting_and_interval(
     assert (every_steps <= momentum_steps_max(setting, momentum, scales_rate=True)) is expected
 
 
-def test_auto_averages_no_momentum_without_scaled_rate() -> None:
+def test_auto_setting_averages_momentum_only_with_learning_rate_scaling() -> None:
     assert momentum_steps_max("auto", momentum=0.9) == 0 < momentum_steps_max("on", momentum=0.9)
 
 
-def test_setting_on_is_refused_for_optimizer_without_momentum() -> None:
+def test_momentum_averaging_cannot_be_forced_on_optimizer_without_momentum() -> None:
     assert "train.momentum = 0" in momentum_setting_error("on", momentum=0.0)
     assert "adamw keeps moments" in momentum_setting_error("on", momentum=0.0, optimizer="adamw")
     assert not any(momentum_setting_error(*args) for args in (("auto", 0.0), ("off", 0.0), ("on", 0.9)))
@@ -122,8 +122,11 @@ def test_exchange_event_counts_blocks_with_averaged_momentum() -> None:
 
 
 @pytest.mark.parametrize("peer_has_feature", [False, True])
-def test_nodes_of_version_0_4_get_no_projections(peer_has_feature: bool) -> None:
-    """Low-rank projections of the model are added to an offer only if the peer announces support for them."""
+def test_projections_are_sent_only_to_peers_that_support_them(peer_has_feature: bool) -> None:
+    """Low-rank projections of the model are added to an offer only if the peer announces support for them.
+
+    Version 0.4 does not support them.
+    """
     settings = NodeSettings(key=ME, address="m:1", seeds=(), fragments=2, samples_total=999, every_steps=4, blocks=0.1)
     node = Node(settings, random.Random(1))
     node.start(0.0)

@@ -73,6 +73,7 @@ def test_frequent_redialing_ends_after_ten_minutes(links: Links) -> None:
                 links.on_link_refused(effect.peer, effect.address, "UNREACHABLE", "", 1.0 + check * CHECK_EVERY_S)
             elif isinstance(effect, ev.Emit):
                 events.append((effect.name, effect.fields.get("given_up")))
+    # "given_up" is the number of members that were still unreachable when the frequent redialing ended.
     assert events == [("partition_suspected", None), ("partition_over", 2)]
     # Each of the two members is now dialed at most once every 15 s.
     assert len(refuse_all_dials(links, 300, start=1.0 + REDIAL_DURATION_S + 60)) < 2 * 300 / 15

@@ -22,7 +22,7 @@ from gossip.protocol.newcomers.resuming import Resumed
 from gossip.protocol.node import Node, NodeSettings
 
 ME, A, B = b"m" * 32, b"z" * 32, b"b" * 32
-STEP = ev.StepsDone(steps=8, samples=256, loss=0.5, step_s=0.01, longest_gap_s=0.02)
+STEP_REPORT = ev.StepsDone(steps=8, samples=256, loss=0.5, step_s=0.01, longest_gap_s=0.02)
 
 
 def start_node(seeds: tuple[tuple[bytes, str], ...] = (), samples_total: int = 10**6) -> Node:
@@ -71,7 +71,7 @@ def test_a_joiner_trains_once_its_state_is_complete() -> None:
     )
 
 
-def test_invariants_allow_serving_a_full_window_of_differences_to_every_joiner() -> None:
+def test_invariants_hold_while_every_joiner_has_maximum_of_pending_fragment_requests() -> None:
     """Fragments that are sent as differences from the initial weights are small, so more of them may be pending."""
     node = Node(replace(start_node().settings, fragments=DIFFERENCES_MAX), random.Random(1))
     node.start(0.0)
@@ -87,11 +87,11 @@ def test_invariants_allow_serving_a_full_window_of_differences_to_every_joiner()
 def test_step_report_starts_exchange_if_partner_is_available() -> None:
     """The partner must be connected and alive, and have a model. Without a partner, training simply continues."""
     node = start_node()
-    assert not effects_of_type(node.handle(STEP, now=1.0), ev.PickBlocks)
+    assert not effects_of_type(node.handle(STEP_REPORT, now=1.0), ev.PickBlocks)
     connect_peer(node, A, Phase.JOINING)
-    assert not effects_of_type(node.handle(STEP, now=1.0), ev.PickBlocks)
+    assert not effects_of_type(node.handle(STEP_REPORT, now=1.0), ev.PickBlocks)
     connect_peer(node, B)
-    assert effects_of_type(node.handle(STEP, now=1.0), ev.PickBlocks)[0].fraction == 0.1
+    assert effects_of_type(node.handle(STEP_REPORT, now=1.0), ev.PickBlocks)[0].fraction == 0.1
 
 
 def test_a_joiner_answers_no_offers() -> None:
@@ -137,7 +137,7 @@ def test_run_ends_when_total_samples_of_all_members_reach_limit() -> None:
     """The node stops training, averages and finishes once all members together have reached the total."""
     node = start_node(samples_total=1_000)
     connect_peer(node, A, Phase.SETTLING, samples=900)
-    effects = node.handle(STEP, now=1.0)
+    effects = node.handle(STEP_REPORT, now=1.0)
     assert (
         node.phase == Phase.SETTLING
         and effects_of_type(effects, ev.StopTraining)
@@ -154,7 +154,7 @@ def test_only_one_of_two_simultaneous_final_offers_is_answered() -> None:
     for peer, is_answered in ((B, True), (A, False)):  # the offer of the lower key is answered
         node = start_node(samples_total=1_000)
         connect_peer(node, peer, Phase.SETTLING, samples=900)
-        node.handle(STEP, now=1.0)
+        node.handle(STEP_REPORT, now=1.0)
         picks = []
         now = 1.0
         while not picks:  # if the peer has the lower key, we send an offer only once the peer's offer is overdue
@@ -178,7 +178,7 @@ def test_diverged_node_leaves_without_sending_its_model() -> None:
     assert finish.reason == (
         'the loss became nan at step 40, first in layer 1 "relu": it broke; a smaller learning rate may help'
     )
-    assert node.handle(STEP, now=2.0) == []
+    assert node.handle(STEP_REPORT, now=2.0) == []
 
 
 def test_status_is_reported_once_per_second() -> None:
@@ -187,7 +187,7 @@ def test_status_is_reported_once_per_second() -> None:
     assert effects_of_type(node.handle(ev.Tick(), now=0.5), ev.MeasureTraffic)
     assert not effects_of_type(node.handle(ev.Tick(), now=1.0), ev.MeasureTraffic)
     node.handle(ev.Traffic(bytes_sent=1, bytes_received=2), now=0.5)
-    node.handle(STEP, now=1.0)
+    node.handle(STEP_REPORT, now=1.0)
     (status,) = effects_of_type(node.handle(ev.Traffic(bytes_sent=100, bytes_received=200), now=1.5), ev.Emit)
     expected = {"phase": "training", "step": 8, "samples": 256, "samples_per_s": 256.0, "bytes_sent": 100, "members": 1}
     assert expected.items() <= status.fields.items()
@@ -243,7 +243,7 @@ def test_node_restarted_while_paused_saves_commands_immediately() -> None:
     assert effects_of_type(restarted.handle(ev.Tick(), now=1.0), ev.SaveCheckpoint)
 
 
-def test_a_peer_is_given_up_only_once_all_its_addresses_are_refused() -> None:
+def test_restarted_node_waits_for_seed_until_all_its_addresses_have_failed() -> None:
     """Behind a router, one of two addresses always fails quickly, while the other may still work."""
     restarted = resumed_from(start_node(), seeds=((A, "192.0.2.5:7700,198.51.100.4:7700"),))
     restarted.start(0.0)

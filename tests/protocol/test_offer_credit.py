@@ -14,6 +14,8 @@ from gossip.protocol.exchanging.offer_credit import OfferCredit
 from gossip.protocol.interface.messages import Phase, State, Status, Update
 from gossip.protocol.members.membership import Membership
 
+# `share_max` limits the frequency and size of a peer's offers, as a multiple of the median over all peers. `burst` is
+# the number of offers that a peer may send at once.
 CONFIG = DEFAULTS.credit
 ME, *PEERS = (letter * 32 for letter in (b"m", b"a", b"b", b"c", b"d", b"e", b"f"))
 SECONDS = 400  # simulated duration
@@ -86,7 +88,7 @@ def test_large_offers_are_limited_before_anybody_has_made_many_steps() -> None:
     assert counts == dict.fromkeys(PEERS, 30) | {PEERS[0]: 1}
 
 
-def test_offers_as_large_as_our_own_count_as_one() -> None:
+def test_offer_as_large_as_our_own_counts_as_one_normal_offer() -> None:
     """If only this node and one peer have fast connections, both legitimately send larger offers than the median."""
     counts = count_answered_offers(
         dict.fromkeys(PEERS, 20), dict.fromkeys(PEERS, 1 / STEPS_PER_OFFER), large_peer=PEERS[0], own_blocks=400
@@ -100,7 +102,7 @@ def test_a_slow_machine_may_make_its_offers_rare_and_large() -> None:
     assert counts[PEERS[0]] > 0.7 * SECONDS * 200 * rates[PEERS[0]]
 
 
-def test_in_a_small_swarm_nobody_is_refused() -> None:
+def test_no_offers_are_refused_in_small_swarm() -> None:
     """With only three peers the median is unreliable: the busiest peer may simply have the only fast connection."""
     counts = count_answered_offers(
         dict.fromkeys(PEERS[:3], 20), dict.fromkeys(PEERS[:3], 1 / STEPS_PER_OFFER) | {PEERS[0]: 0.5}

@@ -3,7 +3,8 @@
 In an *exchange*, two nodes average a part of their models: one node sends an *offer* with its values, and the other
 sends back an *answer*. The *pace* consists of the steps between exchanges (`every_steps`), the offered fraction of the
 model (`blocks`) and the number of concurrent exchanges (`slots`). The update *rule* requests a fraction of the model
-per step (`share`). The first three offers form a *packet train*, which measures the bandwidth.
+per step (`share`). The first three offers form a *packet train*, which measures the bandwidth. `SetPeriod` sets the
+number of steps between two reports of the trainer.
 """
 
 from __future__ import annotations
@@ -164,15 +165,15 @@ def test_pace_change_is_logged_and_ignores_noise() -> None:
     assert report_steps(pacing, step_s=0.036, seconds=20, begin_s=20) == []
 
 
-def test_slow_steps_are_reported_between_exchanges() -> None:
-    """Progress is computed from the trainer's reports, so it reports every second even if exchanges are 8 s apart."""
+def test_trainer_with_slow_steps_reports_more_often_than_it_exchanges() -> None:
+    """Progress is computed from the trainer's reports, so they come every second even if exchanges are 8 s apart."""
     pacing = make_pacing(Exchanges(), is_interval_auto=False, are_blocks_auto=False)
     effects = pacing.on_steps(StepsDone(steps=8, samples=256, loss=1.0, step_s=1.0, longest_gap_s=1.0), 8.0)
     assert SetPeriod(1) in effects and pacing.decision.every_steps == 8
 
 
 def test_trainer_reports_despite_very_long_exchange_interval() -> None:
-    """Without reports the node would show 0 samples/s, and the run would never end."""
+    """Without the trainer's reports, the node would measure 0 samples/s, and the run would never end."""
     settings = {"every_steps": 100_000, "is_interval_auto": False}
     assert first_period(100_000) * 0.5 < 10
     assert SetPeriod(500) in make_pacing(Exchanges(), **settings).on_steps(
@@ -210,7 +211,7 @@ def test_shrunk_exchanges_send_no_more_per_step_than_requested(limit: dict[str, 
     assert limited.blocks / limited.every_steps <= 1.05 * unlimited.blocks / unlimited.every_steps
 
 
-def test_long_steps_with_upload_cap_exchange_little_more_than_requested_share() -> None:
+def test_node_with_long_steps_and_upload_cap_sends_little_more_than_requested_share() -> None:
     pacing = make_pacing(Exchanges(), upload_bytes_per_s=12_500.0)
     report_steps(pacing, step_s=0.25, seconds=10, share=0.002)
     pace = pacing.decision
@@ -226,7 +227,7 @@ def test_pace_adapts_immediately_to_requested_share() -> None:
     assert pacing.decision.blocks == pytest.approx(3 * initial_blocks)
 
 
-def test_members_with_non_iid_data_spend_more_on_exchanges() -> None:
+def test_members_with_non_iid_data_exchange_more_often() -> None:
     """Non-IID models drift apart between exchanges. With rare exchanges, their mean would be poor on all classes."""
     periods = []
     for heterogeneity in (0.0, 1.0):

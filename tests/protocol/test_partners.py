@@ -57,10 +57,12 @@ def test_partner_cycle_averages_each_block_in_perfect_matchings(count: int) -> N
         for key in keys:
             for peer in peers[key]:
                 turn = partners[key].turn_of(peer, peers[key])
-                due = Candidates.of(slice(0, blocks), np.zeros(blocks), last_partner[key], 0.01, peer, turn).is_turn
-                next_partner[key][due] = peer_tag(peer)
-                next_partner[peer][due] = peer_tag(key)
-                exchanges.update((side, block) for side in (key, peer) for block in np.flatnonzero(due))
+                is_turn_mask = Candidates.of(
+                    slice(0, blocks), np.zeros(blocks), last_partner[key], 0.01, peer, turn
+                ).is_turn
+                next_partner[key][is_turn_mask] = peer_tag(peer)
+                next_partner[peer][is_turn_mask] = peer_tag(key)
+                exchanges.update((side, block) for side in (key, peer) for block in np.flatnonzero(is_turn_mask))
         assert len(exchanges) == count * blocks and set(exchanges.values()) == {1}
         last_partner = next_partner
         history.append(last_partner[keys[0]])

@@ -86,11 +86,11 @@ def test_vote_to_end_is_withdrawn_when_node_leaves(membership: Membership) -> No
     assert not membership.status.wants_end
 
 
-def test_newcomers_view_of_run_end_is_revised_by_later_reports(membership: Membership) -> None:
+def test_later_reports_can_undo_newcomers_conclusion_that_run_is_over(membership: Membership) -> None:
     """The first report may be false, and more reports correct the median."""
     progress = RunProgress(membership, samples_total=10_000)
-    for key, reading in ((A, 10**15), (B, 100)):
-        status = Status(sequence=1, phase=Phase.TRAINING, swarm_samples=reading)
+    for key, swarm_samples in ((A, 10**15), (B, 100)):
+        status = Status(sequence=1, phase=Phase.TRAINING, swarm_samples=swarm_samples)
         membership.on_updates(key, (Update(key, "x:1", incarnation=0, state=State.ALIVE, status=status),), now=0.0)
         progress.advance(1.0 if key == A else 2.0)
         assert progress.is_over == (key == A)
@@ -98,7 +98,7 @@ def test_newcomers_view_of_run_end_is_revised_by_later_reports(membership: Membe
     assert progress.fraction == 0.01 and not progress.is_over
 
 
-def test_a_joiner_skips_the_evaluations_that_are_past(membership: Membership) -> None:
+def test_joiner_skips_evaluations_scheduled_before_it_joined(membership: Membership) -> None:
     """A joining node starts at the swarm's progress, and evaluates only at the next scheduled point."""
     update = Update(A, "x:1", incarnation=0, state=State.ALIVE, status=Status(1, Phase.TRAINING, swarm_samples=5_000))
     membership.on_updates(A, (update,), now=0.0)

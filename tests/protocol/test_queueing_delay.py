@@ -101,7 +101,7 @@ def test_clock_jump_resets_measurements() -> None:
 
 @pytest.mark.parametrize("lie_s", [-0.4, 3.0])
 def test_one_dishonest_peer_cannot_skew_estimate_of_our_queue(lie_s: float) -> None:
-    """Each peer has one vote in the median, however many false delays it reports."""
+    """Each peer has one vote in the median, however many false delays it reports. `lie_s` shifts its timestamps."""
     queues = QueueingDelay()
     for index in range(4):
         for key in PEERS[:4]:

@@ -106,6 +106,11 @@ def test_factor_recovers_from_one_infinite_distance() -> None:
 
 
 def test_requested_share_grows_with_squared_distance_and_anticipates_warm_up() -> None:
+    """The share is the fraction of the model to exchange per step. During warm-up, the distance is scaled up.
+
+    Halfway through the warm-up, the learning rate will still double, so the distance counts twice.
+    """
+
     def requested_share(distance: float, progress: float) -> float:
         member = Member(8, warmup=0.2)
         member.progress = progress
@@ -125,7 +130,7 @@ def test_factor_does_not_steepen_warm_up() -> None:
     assert early.train(steps=400, distance=0.025)[-1] == pytest.approx(at_peak.train(steps=400, distance=0.1)[-1])
 
 
-def test_scaled_rate_exchanges_are_frequent_only_if_cpu_time_allows() -> None:
+def test_with_rate_scaling_exchanges_are_frequent_only_if_cpu_time_allows() -> None:
     def interval(step_s: float) -> int:
         measurements = Measurements(
             step_s=step_s,

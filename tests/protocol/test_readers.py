@@ -26,7 +26,7 @@ def make_readers(weights: dict[bytes, float], chunks: int = CHUNKS) -> Readers:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_each_member_reads_its_share(seed: int) -> None:
+def test_each_member_is_assigned_chunks_in_proportion_to_its_weight(seed: int) -> None:
     weights = {key: 2.0 ** (number % 4) for number, key in enumerate(keys(8, seed))}
     readers = make_readers(weights)
     assigned = []

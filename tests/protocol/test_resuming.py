@@ -1,7 +1,7 @@
 """Tests of whether a restarted node continues from its checkpoint or downloads the swarm's model.
 
-The node dials its *seeds* (known members), which reply with a *status*. It then compares their *clock readings*, the
-run's total samples and elapsed time, with the reading in its checkpoint.
+The node dials its *seeds* (known members), which reply with a *status*. It then compares their *progress estimates*,
+the run's total samples and elapsed time, with the estimate in its checkpoint.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ class RestartedNode:
     def __init__(self, samples: int = SAVED, run_s: float = 0.0) -> None:
         self.membership = Membership(b"m" * 32, "m:1", random.Random(1))
         self.progress = RunProgress(self.membership, TOTAL, time_s=1_000.0)
-        # In a checkpoint, "ordinary" is the samples of a median node, and "looks" counts evaluations.
+        # In a checkpoint, "ordinary" is the samples of a median node, and "entries" holds the other members' samples.
+        # "looks" counts all evaluations, and "looks_since" those since the best accuracy.
         state = {"samples": samples, "run_s": run_s, "ordinary": 0.0, "entries": {}, "looks": 0}
         self.progress.restore(state | {"stopping": {"best": 0.0, "looks_since": 0}})
         self.resuming = Resuming(self.progress)
@@ -44,9 +45,9 @@ class RestartedNode:
 
     def is_far_behind_peer(self, peer: bytes, samples: int) -> bool:
         """Deliver the peer's status, and return whether the node now finds the swarm far ahead."""
-        reading = self.progress.clock_reading
+        progress_estimate = self.progress.clock_reading
         self.receive_status(peer, Phase.TRAINING, samples=samples)
-        return self.resuming.is_far_behind(reading)
+        return self.resuming.is_far_behind(progress_estimate)
 
 
 def node_training_alone() -> RestartedNode:
@@ -99,8 +100,8 @@ def test_late_peer_report_triggers_download_only_soon_after_restart() -> None:
     assert not advanced.is_far_behind_peer(A, samples=SAVED + TOTAL // 4) and not advanced.resuming.is_open
 
 
-def test_clock_correction_does_not_hide_that_swarm_is_ahead() -> None:
-    """The node's clock soon jumps to its peers' reading, so the lag must be measured before that jump."""
+def test_correction_of_progress_estimate_does_not_hide_that_swarm_is_ahead() -> None:
+    """The node's estimate soon jumps to its peers' estimate, so the lag must be measured before that jump."""
     restarted = RestartedNode()
     restarted.receive_status(A, Phase.TRAINING, samples=SAVED + 1_000)
     assert restarted.resuming.choose(0.1) == Source.OWN
@@ -138,8 +139,11 @@ def test_at_least_one_of_jointly_restarted_nodes_keeps_its_state(saved: list[int
 
 
 @pytest.mark.parametrize("by_time", [False, True])
-def test_lead_is_measured_against_current_run_length(by_time: bool) -> None:
-    """The run was complete at our checkpoint, and the owner has since made it ten times as long."""
+def test_swarms_lead_is_measured_relative_to_current_run_length(by_time: bool) -> None:
+    """The run was complete at our checkpoint, and the owner has since made it ten times as long.
+
+    With `by_time`, the run's length is a time limit instead of a sample limit.
+    """
     restarted = RestartedNode(samples=0, run_s=1_000.0) if by_time else RestartedNode(samples=TOTAL)
     if by_time:
         restarted.progress._time_s = 10_000.0

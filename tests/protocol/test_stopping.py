@@ -126,7 +126,7 @@ def test_direct_votes_expire(membership: Membership) -> None:
     assert stopping.end_reason(include_own_vote=True, now=now)
 
 
-def test_balanced_accuracy_measures_progress_when_given(membership: Membership) -> None:
+def test_plateau_detection_uses_balanced_accuracy_if_available(membership: Membership) -> None:
     stopping = Stopping(membership, plateau=2)
     for accuracy, balanced in ((0.95, 0.5), (0.9, 0.6), (0.8, 0.65), (0.75, 0.7), (0.95, 0.5)):
         stopping.on_evaluation(accuracy, balanced)

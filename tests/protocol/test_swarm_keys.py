@@ -66,11 +66,12 @@ def disconnected_peers(node: Node, now: float) -> list[bytes]:
     return [effect.peer for effect in node.handle(ev.Tick(), now) if isinstance(effect, HangUp)]
 
 
-def test_new_key_is_sent_to_all_members_except_the_banned() -> None:
+def test_new_key_is_sent_to_all_members_except_the_banned_member() -> None:
     node = start_node()
     connect_peers(node, A, B, BANNED_PEER, now=10.0)
     receive(node, BAN, BAN_S)
     assert key_recipients(receive(node, KEY_MESSAGE, BAN_S)) == [A, B]
+    # `began` is the sequence number of the ban that introduced a key, or 0 for the swarm's first key.
     assert node.keys.key == NEW_KEY and node.keys.earlier == (EarlierKey(OLD_KEY, began=0),)
 
 
@@ -120,7 +121,7 @@ def test_keys_survive_restart() -> None:
     assert key_recipients(restarted.handle(LinkUp(A, dialed=False, address="x:1"), now=1.0)) == [A]
 
 
-def test_tables_of_met_members_and_old_keys_are_bounded() -> None:
+def test_tables_of_first_contacts_and_old_keys_are_bounded() -> None:
     node = start_node()
     for number in range(MET_MEMBERS_MAX + 5):
         peer = number.to_bytes(32, "big")

@@ -153,7 +153,7 @@ def exported(run: str) -> Any:
 # -- Since 8b88276 ----------------------------------------------------------------------------------
 
 
-def _renamed(owner: Any, name: str, old_name: str) -> Any:
+def _attribute_by_either_name(owner: Any, name: str, old_name: str) -> Any:
     """Return the attribute `name` of `owner`, which earlier releases call `old_name`."""
     return getattr(owner, name if hasattr(owner, name) else old_name)
 
@@ -163,7 +163,8 @@ def queue() -> Any:
 
     with Store() as store:
         return [
-            _renamed(job, "to_dict", "shown")() | {"environment": store.environment(job.id)} for job in store.jobs()
+            _attribute_by_either_name(job, "to_dict", "shown")() | {"environment": store.environment(job.id)}
+            for job in store.jobs()
         ]
 
 
@@ -180,6 +181,7 @@ def board_client() -> Any:
 
 
 def board_notes(run: str) -> Any:
+    """Return the dashboard's login cookies, and the user's annotations of a run ("marks")."""
     client = board_client()
     return {"cookies": dict(client.cookies), "marks": client.get("/api/run", params={"id": run}).json()["marks"]}
 
@@ -198,6 +200,7 @@ def deployment(name: str) -> Any:
 
 
 def saved_loop(path: str) -> Any:
+    """Load the checkpoint of a PyTorch training loop, and return its swarm membership and its state."""
     from tests.released.torch_loop import Loop
 
     loop = Loop()
@@ -208,7 +211,7 @@ def saved_loop(path: str) -> Any:
 
 
 def identity() -> Any:
-    """Return the stored identity, and the one that its phrase restores on an empty disk."""
+    """Return the stored identity, and the identity that its recovery phrase restores on an empty disk."""
     from gossip.identity.person import identity_file, read_person
 
     stored = read_person()
@@ -222,17 +225,19 @@ def identity() -> Any:
 @contextlib.contextmanager
 def time_of_publication() -> Iterator[None]:
     """Set the clock to when the entries in `directory/` were signed, since they expire within a month."""
+    # The key "made" holds the time at which an entry was signed.
     signed_at = max(read_json(path)["made"] for path in Path("directory").glob("*.json"))
     with patch("time.time", return_value=signed_at + 1):
         yield
 
 
 def directory() -> Any:
+    """Return the valid entries of the stored directory of public runs, the refused entries, and its access key."""
     from gossip.directory.client import trainings
 
     from gossip.commands import directory as command
 
-    load_key = _renamed(command, "_load_or_create_key", "_key_in")
+    load_key = _attribute_by_either_name(command, "_load_or_create_key", "_key_in")
     refused: list[str] = []
     with time_of_publication():
         entries = trainings("directory", say=refused.append)
@@ -244,11 +249,13 @@ def volunteer() -> Any:
 
     folder = settings.state_folder()
     day = date.fromisoformat(max(read_json(folder / "traffic.json")))
-    store = _renamed(trainings, "RunStore", "Folder")
+    store = _attribute_by_either_name(trainings, "RunStore", "Folder")
     return {
-        "settings": _renamed(settings, "load_volunteer_settings", "kept_settings")(folder),
-        "traffic": _renamed(traffic.Book(folder / "traffic.json"), "usage", "of")("month", day),
-        "runs": _renamed(store(folder / "runs"), "joined_runs", "begun")(str(Path("directory").absolute())),
+        "settings": _attribute_by_either_name(settings, "load_volunteer_settings", "kept_settings")(folder),
+        "traffic": _attribute_by_either_name(traffic.Book(folder / "traffic.json"), "usage", "of")("month", day),
+        "runs": _attribute_by_either_name(store(folder / "runs"), "joined_runs", "begun")(
+            str(Path("directory").absolute())
+        ),
     }
 
 
@@ -276,7 +283,7 @@ def ledger() -> Any:
     """
     from gossip.privacy import ledger
 
-    compose = _renamed(ledger, "compose_budgets", "total_of")
+    compose = _attribute_by_either_name(ledger, "compose_budgets", "total_of")
 
     def with_arrays(value: Any) -> Any:
         if isinstance(value, msgspec.Struct):

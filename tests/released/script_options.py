@@ -58,6 +58,7 @@ def forget_modules_in(folder: Path) -> None:
 
 
 def check(name: str) -> list[str]:
+    """Return the breaking changes of a script. `name` is its path, followed by any subcommands."""
     path, *subcommands = name.split()
     parser = capture_parser(CHECKOUT / path)
     is_click = isinstance(parser, click.Command)

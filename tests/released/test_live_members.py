@@ -111,18 +111,19 @@ def have_received_updates(runs: list[Path], share: float) -> bool:
     logs = [run.with_suffix(".risen") for run in runs]
     if not all(log.exists() and log.stat().st_size for log in logs):
         return False
-    # Each line holds the growth of the columns that the founder trains, and of the columns that the joiner trains.
+    # Each line of a ".risen" log holds two numbers: the growth of the weight columns that the founder trains, and of
+    # the columns that the joiner trains.
     first, second = (json.loads(log.read_text().splitlines()[-1]) for log in logs)
     return second[0] > share * first[0] > 0 and first[1] > share * second[1] > 0
 
 
 def train(pair: list[Member], runs: list[Path], size: str, optimizer: str) -> tuple[list[Any], list[Any]]:
     """Train until each member has the other's updates. Return their reports after joining, and at the end."""
-    joined: list[dict[str, Any]] = []
+    join_reports: list[dict[str, Any]] = []
     for member, run in zip(pair, runs, strict=True):
-        ticket = joined[0]["ticket"] if joined else ""
+        ticket = join_reports[0]["ticket"] if join_reports else ""
         member.send(size=size, optimizer_name=optimizer, folder=str(run), ticket=ticket)
-        joined.append(member.read())
+        join_reports.append(member.read())
     for member in pair:
         member.send()
 
@@ -134,7 +135,7 @@ def train(pair: list[Member], runs: list[Path], size: str, optimizer: str) -> tu
     wait_until(have_exchanged, every_s=0.2, timeout_s=90.0)
     with gossip.connect(runs[0]) as swarm:
         swarm.stop()
-    return joined, [member.read() for member in pair]
+    return join_reports, [member.read() for member in pair]
 
 
 @pytest.mark.parametrize(
@@ -148,7 +149,7 @@ def train(pair: list[Member], runs: list[Path], size: str, optimizer: str) -> tu
         ("streamed", "new", "old", "adam"),
     ],
 )
-def test_members_of_0_5_0_train_with_new_ones(
+def test_member_of_version_0_5_0_trains_with_member_of_this_version(
     members: Members, tmp_path: Path, size: str, founder: str, joiner: str, optimizer: str
 ) -> None:
     runs = [tmp_path / founder, tmp_path / joiner]
@@ -156,10 +157,11 @@ def test_members_of_0_5_0_train_with_new_ones(
         # Stop the shared processes, so that the next test does not inherit an unfinished run.
         on_failure.callback(members.close)
         running = members.start()
-        joined, ended = train([running[founder], running[joiner]], runs, size, optimizer)
+        join_reports, ended = train([running[founder], running[joiner]], runs, size, optimizer)
         on_failure.pop_all()
 
-    assert relative_error(joined[1]["sample"], joined[0]["sample"]) < 0.01
+    # In a report, "sample" is a subset of the member's weights, and "digest" is a hash of all its weights.
+    assert relative_error(join_reports[1]["sample"], join_reports[0]["sample"]) < 0.01
 
     mixed, failed, faults = (
         [event for run in runs for event in events(run, *names)]

@@ -17,7 +17,12 @@ from tests.released.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("released")]
 
-DIGITS = {"data": {"recipe": "glyphs", "shards": 3}, "model": {"preset": "mlp"}, "train": {"samples": 10_000}}
+# An experiment that trains on synthetic digits.
+DIGITS = {
+    "data": {"recipe": "glyphs", "shards": 3},
+    "model": {"preset": "mlp"},
+    "train": {"samples": 10_000},
+}
 METHODS = ("init", "step", "offer", "exchange", "weights", "controls", "reset")
 
 
@@ -36,7 +41,7 @@ def test_simulation_learns_with_a_custom_rule_and_compressor(tmp_path: Path) -> 
 
 
 @pytest.mark.usefixtures("long_loop_timeouts")
-def test_loops_exchange_with_a_custom_rule_and_compressor(tmp_path: Path) -> None:
+def test_pytorch_loops_average_with_a_custom_rule_and_compressor(tmp_path: Path) -> None:
     pytest.importorskip("torch").set_num_threads(1)
     from tests.released.torch_loop import Loop
 
@@ -59,7 +64,7 @@ def test_loops_exchange_with_a_custom_rule_and_compressor(tmp_path: Path) -> Non
 
 
 @pytest.mark.usefixtures("long_loop_timeouts")
-def test_custom_rule_changes_the_model_of_a_loop(tmp_path: Path) -> None:
+def test_custom_rule_changes_the_model_of_a_pytorch_loop(tmp_path: Path) -> None:
     pytest.importorskip("torch").set_num_threads(1)
     from tests.released.torch_loop import Loop
 

@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("released"), pytest.mark
 
 # Each entry is a release, and the name of a stored run of two members. In the runs named "own", each member has its own
 # data.
-PAIRS = [
+TWO_MEMBER_RUNS = [
     ("57cecc6", "stopped"),
     ("8b88276", "stopped"),
     ("b820ec1", "own"),
@@ -56,7 +56,7 @@ def restored(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     return states
 
 
-@pytest.mark.parametrize(("release", "name"), PAIRS)
+@pytest.mark.parametrize(("release", "name"), TWO_MEMBER_RUNS)
 def test_two_stopped_members_resume_and_finish(release: str, name: str, restored: list[Any]) -> None:
     runs = [f"runs/{name}", f"runs/{name}-peer"]
     saved = [recorded_answers(release)[f"checkpoint {run}"][0] for run in runs]

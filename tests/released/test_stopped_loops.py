@@ -84,7 +84,7 @@ def test_large_loop_resumes_with_its_stored_initial_weights(name: str) -> None:
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")  # private training with a fixed random seed warns
-def test_private_loop_counts_steps_made_after_saving() -> None:
+def test_opacus_loop_charges_privacy_budget_for_steps_made_after_last_checkpoint() -> None:
     """Only the run folder records these steps. Repeating them would exceed the privacy budget."""
     pytest.importorskip("opacus")
     from tests.released.torch_loop import PRIVATE_STEPS, SAVED_STEPS, UNSAVED_STEPS, PrivateLoop

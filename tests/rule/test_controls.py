@@ -3,7 +3,7 @@
 Updates that keep pointing in one direction indicate non-IID data, which the rule measures as *heterogeneity*. Among the
 controls, `share` is the fraction of the model to send per step, `rate` is a factor on the learning rate, and `rank` is
 the number of directions in low-rank averaging. A *period* is the number of steps in which the whole model is averaged
-("mixed") once, and the *budget* is the available bandwidth.
+("mixed") once, and the *budget* is the available bandwidth. Members are *distant* if their models are far apart.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ def test_tiny_updates_do_not_change_heterogeneity() -> None:
     assert RULE.heterogeneity(simulate_updates(0.0, 100, simulate_updates(1.0), size=0.01)) == 1.0
 
 
-def test_a_run_four_times_as_long_ends_with_half_the_share() -> None:
+def test_share_halves_after_four_times_as_many_steps() -> None:
     short, long = (RULE.controls(simulate_updates(0.0, steps), 0.5).share for steps in (200, 800))
     assert long / short == pytest.approx(0.5, rel=0.1)
 
@@ -96,7 +96,7 @@ def test_outer_momentum_builds_up_gradually_while_the_rate_falls_immediately() -
 
 
 @pytest.mark.parametrize(("period", "expected"), [(20, 0.0), (40, 0.35), (120, 0.7)])
-def test_close_members_get_outer_momentum_if_they_mix_rarely(period: int, expected: float) -> None:
+def test_members_with_similar_models_get_outer_momentum_if_they_mix_rarely(period: int, expected: float) -> None:
     """Members that fine-tune a pretrained model are an example."""
     state = RULE.init(Layout(BLOCKS))
     x = np.ones((BLOCKS, BLOCK), np.float32)
@@ -182,7 +182,7 @@ def test_example_rule_in_the_manual_trains_a_model(tmp_path: Path, monkeypatch: 
     assert names["run"].result["accuracy_mean"] > 0.7
 
 
-def test_outer_momentum_repeats_sgd_updates_only_if_they_persist() -> None:
+def test_outer_momentum_amplifies_exchange_updates_only_with_non_iid_data_or_adam() -> None:
     assert RULE.controls(state_at_distance(0.9), 0.5).repeated_share == 0.0
     assert RULE.controls(simulate_updates(1.0), 0.5).repeated_share == pytest.approx(0.3)
     assert RULE.controls(state_at_distance(0.9, is_adam=True), 0.5).repeated_share == pytest.approx(0.3)

@@ -38,7 +38,10 @@ norm = np.linalg.norm
 
 
 def member(seed: int, optimizer: str = "sgd", trained: int = SIZE) -> Any:
-    """Return a member after one step. All members' gradients share their inputs, but differ in their output errors."""
+    """Return a member with one dense layer, after one optimizer step.
+
+    Each gradient is outer(errors, inputs) with the same inputs, so two members' weights differ by a rank-1 matrix.
+    """
     x = np.ones(SIZE, np.float32)
     segments = np.array([(0, trained, TRAINED)], SEGMENT)
     state = Optimizer(TrainSpec(optimizer=optimizer, weight_decay=0.0), segments, SIZE)
@@ -64,7 +67,7 @@ def test_the_kernels_are_matrix_products() -> None:
 
 
 @pytest.mark.parametrize("name", ["x", "momentum"])
-def test_one_direction_removes_most_of_a_difference_and_keeps_the_sum(name: str) -> None:
+def test_rank_1_averaging_removes_most_of_the_difference_and_keeps_the_sum(name: str) -> None:
     i, j = member(1), member(2)
     i_values, j_values = getattr(i, name), getattr(j, name)
     total = i_values + j_values
@@ -86,7 +89,7 @@ def test_a_delayed_answer_does_not_repeat_a_correction_that_was_made_meanwhile(r
     assert (norm(i.x - peer) < 0.2 * distance) == (round_trip == 32)
 
 
-def test_projections_do_not_repeat_the_block_update() -> None:
+def test_projections_do_not_overshoot_after_all_blocks_were_averaged() -> None:
     i, j = member(1), member(2)
     exchange(i, j, 1.0)
     np.testing.assert_allclose(i.x, j.x, atol=1e-5)
@@ -111,7 +114,7 @@ def test_update_from_forged_projections_is_limited_by_the_distance_between_block
 
 def test_second_moments_are_averaged_regardless_of_loss_scale() -> None:
     i, j = member(1, "adamw"), member(2, "adamw")
-    j.square *= 1e4
+    j.square *= 1e4  # `square` holds Adam's second moments
     i_values = i.square[:-ROWS]
     j_values = j.square[:-ROWS]
     means = i_values.mean(), j_values.mean()
@@ -158,7 +161,7 @@ def test_projections_that_were_not_asked_for_are_refused() -> None:
     assert "had none" in apply(i, respond(member(2), offer(member(1), ONE_BLOCK)).body).reason
 
 
-def test_tensors_take_turns_and_one_that_is_too_large_is_left_out() -> None:
+def test_next_group_cycles_through_tensors_and_skips_oversized_tensor() -> None:
     tensors = [*TENSORS, Tensor(SIZE, 4096, 2048), Tensor(SIZE + 2 * PARAMETERS_MAX, 8, 1)]
     low_rank = LowRank(tensors, 1)
     groups = [low_rank.next_group(2, 10**6) for _ in range(4)]

@@ -224,7 +224,7 @@ def test_load_falls_back_from_a_rejected_checkpoint(checkpoints: Checkpoints) ->
     assert loaded is not None and loaded.step == 1 and "another model's" in errors[0]
 
 
-def test_corrupt_checkpoint_does_not_displace_a_valid_one(checkpoints: Checkpoints) -> None:
+def test_corrupt_checkpoint_does_not_displace_a_valid_checkpoint(checkpoints: Checkpoints) -> None:
     """After a fallback, the corrupt file has the highest step, so it would otherwise be retained."""
     for step in (1, 2):
         checkpoints.save(step, arrays(step), NOTES)
@@ -401,7 +401,7 @@ class FailingFile(io.RawIOBase):
 
 
 def test_failed_save_preserves_the_previous_checkpoint(checkpoints: Checkpoints) -> None:
-    """Opening, every write, flushing, syncing, renaming, syncing the folder: fail each in turn."""
+    """Each file operation fails in turn: opening, every write, flushing, syncing, renaming, and syncing the folder."""
     checkpoints.save(1, arrays(1), NOTES)
     total = 99
     for fails_at in range(1, 100):
@@ -473,7 +473,7 @@ def test_full_disk_preserves_the_previous_checkpoint(tmp_path: Path) -> None:
 
 # -- Processes that are killed ------------------------------------------------------------------------
 
-SAVES_FOR_EVER = """
+SAVE_LOOP_PROGRAM = """
 import array, sys, types
 from pathlib import Path
 sys.modules["gossip.runs"] = types.ModuleType("gossip.runs")  # skip the package's imports, for a fast start
@@ -502,7 +502,7 @@ def kill_often(folder: Path, kills: int, seed: int, workers: int = 8) -> None:
     for first in range(0, kills, workers):
         savers = {
             worker_dir: subprocess.Popen(
-                [sys.executable, "-S", "-E", "-c", SAVES_FOR_EVER, worker_dir, str(last[worker_dir])],
+                [sys.executable, "-S", "-E", "-c", SAVE_LOOP_PROGRAM, worker_dir, str(last[worker_dir])],
                 stdout=subprocess.PIPE,
                 cwd=Path(__file__).parents[2],
             )
@@ -536,7 +536,7 @@ def test_kill_during_save_leaves_a_valid_checkpoint(tmp_path: Path) -> None:
 
 
 @pytest.mark.soak
-def test_many_kills_corrupt_nothing(tmp_path: Path) -> None:
+def test_many_kills_during_saves_leave_valid_checkpoints(tmp_path: Path) -> None:
     kill_often(tmp_path, kills=160, seed=2)
 
 
@@ -548,7 +548,7 @@ def test_leftover_temporary_files_are_removed(checkpoints: Checkpoints) -> None:
 
 
 def test_save_rejects_oversized_metadata(checkpoints: Checkpoints) -> None:
-    """An unreadable checkpoint would displace the valid ones."""
+    """An unreadable checkpoint would displace the valid checkpoints."""
     checkpoints.save(1, arrays(1), {})
     with pytest.raises(OSError, match="can be read back"):
         checkpoints.save(2, arrays(2), {"long": "x" * HEADER_BYTES_MAX})

@@ -21,12 +21,12 @@ def test_majority_predictor_is_reported() -> None:
     ]
 
 
-def test_one_lucky_hit_does_not_beat_the_majority() -> None:
+def test_one_correct_rare_sample_does_not_beat_the_majority_baseline() -> None:
     report = class_report({"ill": (1, 30), "well": (570, 570)})["class_report"]
     assert report["beats_majority"] is False and report["never_predicted"] == []
 
 
-def test_a_model_that_finds_the_rare_class_beats_the_majority_with_a_lower_accuracy() -> None:
+def test_model_that_finds_rare_class_beats_majority_baseline_despite_lower_accuracy() -> None:
     result = class_report({"ill": (21, 30), "well": (399, 570)})
     assert result["class_report"]["beats_majority"] is True
     assert "always answering well has an accuracy of 95.0%, and a balanced accuracy of 50.0%" in class_notes(result)[1]

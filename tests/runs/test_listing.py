@@ -18,6 +18,7 @@ from gossip.history import TIMELINE_EVENTS_MAX, RunHistory
 from gossip.runs.listing import Listing, mark, shown_state
 
 pytestmark = pytest.mark.usefixtures("runs_stay_alive")
+# A warning's text has three parts: what was observed ("saw"), its likely cause ("means"), and advice ("try").
 FINDING = {"event": "finding", "kind": "no progress", "saw": "a", "means": "b", "try": "c"}
 
 
@@ -71,7 +72,7 @@ def test_finished_run_shows_its_last_training_loss(tmp_path: Path) -> None:
         ({"outcome": "finished", "why": "", "status": 0}, "finished"),
     ],
 )
-def test_job_state_follows_its_result(tmp_path: Path, result: dict[str, Any], state: str) -> None:
+def test_job_state_is_derived_from_its_result(tmp_path: Path, result: dict[str, Any], state: str) -> None:
     write_run(tmp_path / "a", {"event": "started"}, job={"command": "sleep 5", "began": 5.0}, result=result)
     assert only_row(tmp_path)["state"] == state
 
@@ -84,7 +85,9 @@ def test_job_state_follows_its_result(tmp_path: Path, result: dict[str, Any], st
         (["failed", "killed"], False, "failed"),
     ],
 )
-def test_local_swarm_state_follows_its_nodes(tmp_path: Path, ends: list[str], has_result: bool, state: str) -> None:
+def test_state_of_local_swarm_is_derived_from_how_its_nodes_ended(
+    tmp_path: Path, ends: list[str], has_result: bool, state: str
+) -> None:
     nodes = [{"end": end} for end in ends]
     write_run(tmp_path / "a", status(), nodes=nodes, **({"result": {"nodes": nodes}} if has_result else {}))
     assert only_row(tmp_path)["state"] == state
@@ -172,6 +175,7 @@ def test_unmeasured_metrics_are_omitted(tmp_path: Path) -> None:
     run = write_run(tmp_path / "a", status(loss=-3.5, accuracy=-1.0), finished(accuracy=-1.0), result=result)
     row = only_row(tmp_path)
     assert (row["accuracy"], row["loss"]) == (None, -3.5)
+    # "looked_at" is the number of held-out samples that were evaluated.
     append_events(run / "events.jsonl", {"event": "evaluated", "accuracy": 0.5, "held_out_loss": 3.0, "looked_at": 0})
     log = RunHistory(run / "events.jsonl")
     log.update()

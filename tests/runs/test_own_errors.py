@@ -52,7 +52,7 @@ def test_only_the_member_with_swapped_labels_is_warned() -> None:
         (((0, 800, 1000),), ((0, 950, 1000),)),  # the difference is significant, but too small to report
     ],
 )
-def test_no_false_alarm(own: tuple[Score, ...], others: tuple[Score, ...]) -> None:
+def test_no_warning_without_a_large_and_significant_gap(own: tuple[Score, ...], others: tuple[Score, ...]) -> None:
     fields = member_result(own, others)
     assert not fields["worse_on_own"] and "your samples" not in "".join(class_notes(fields))
 

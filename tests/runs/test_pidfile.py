@@ -17,7 +17,7 @@ HOLDER_SCRIPT = "import sys; from gossip.runs.pidfile import PidFile; from pathl
 HOLDER_SCRIPT += "with PidFile(Path(sys.argv[1])): print('ready', flush=True); sys.stdin.read()"
 
 
-def test_a_process_that_was_killed_is_not_running(tmp_path: Path) -> None:
+def test_running_pid_ignores_file_left_by_killed_process(tmp_path: Path) -> None:
     """A killed process leaves node.pid behind, and its pid may have been reused."""
     assert running_pid(tmp_path) == 0
     with subprocess.Popen(

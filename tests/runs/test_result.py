@@ -50,6 +50,7 @@ RESULT = {
     "longest_gap_s": 0.1,
     "swarm_samples": 500,
     "bytes_by_kind": {"state": {"sent": 3, "received": 4}, "exchange": {"sent": 4, "received": 4}},
+    # Bytes before ("raw") and after ("stored") compression, by kind of message part.
     "lz4_gain_by_kind": {"planes": {"raw": 100, "stored": 25}},
 }
 STATUS = {
@@ -59,7 +60,7 @@ KILLED = {"event": "killed", "t": 105.0}
 FAILED = {"event": "failed", "t": 101.0, "why": "the loss became nan"}
 
 
-def test_training_alone_on_three_digits_reaches_about_30_percent(tmp_path: Path) -> None:
+def test_baseline_on_three_of_ten_classes_reaches_about_30_percent(tmp_path: Path) -> None:
     (tmp_path / "small.toml").write_text(SPEC)
     experiment = load(tmp_path / "small.toml")
     dataset = load_dataset(experiment.recipe)
@@ -68,7 +69,10 @@ def test_training_alone_on_three_digits_reaches_about_30_percent(tmp_path: Path)
 
 
 def test_node_result_uses_the_last_reported_metrics() -> None:
-    """A killed node has no final result, so its row comes from its last status."""
+    """A killed node has no final result, so its row comes from its last status.
+
+    "left" is the time at which a node ended without completing the run.
+    """
     finished = result._node_result(make_history("n0", TRAINING, RESULT), 100.0)
     assert (finished["steps"], finished["accuracy"], finished["joined_at"], finished["left"]) == (10, 0.9, 1.5, None)
     killed = result._node_result(make_history("n1", TRAINING, STATUS, KILLED), 100.0)
@@ -113,7 +117,10 @@ def test_model_mean_accumulates_in_float64() -> None:
 def test_best_model_replaces_a_much_worse_mean(
     tmp_path: Path, accuracies: tuple[float | None, float], mean_accuracy: float, saved: str
 ) -> None:
-    """The average of two diverged models may be at chance level. Killed nodes are ignored."""
+    """The average of two diverged models may be at chance level. Killed nodes are ignored.
+
+    `saved` names the node whose model should be saved, or is "" if the average should be kept.
+    """
     (tmp_path / "small.toml").write_text(SPEC)
     experiment = load(tmp_path / "small.toml")
     model = build_experiment_model(experiment)

@@ -56,7 +56,7 @@ def test_file_from_0_1_0_has_an_empty_key_history(tmp_path: Path) -> None:
 
 
 def test_key_history_round_trips_after_a_ban(tmp_path: Path) -> None:
-    """The old key authenticates members that were offline. The owner's signature lets them accept the new one."""
+    """The old key authenticates members that were offline. The owner's signature lets them accept the new key."""
     # A ban with sequence number 7, and the new key that comes with it. The 64-byte values are dummy signatures.
     ban = Command(7, "ban", KEY_A, b"s" * 64)
     key = SwarmKey(7, b"n" * 32, b"t" * 64)
@@ -66,6 +66,7 @@ def test_key_history_round_trips_after_a_ban(tmp_path: Path) -> None:
     keys = loaded.kept_keys()
     assert keys == SavedSwarmKeys(key=key.key, announcement=key, earlier=(EarlierKey(bytes(32), 0),), commands=(ban,))
     assert KeyHistory.of(keys) == loaded.history
+    # Malformed histories: a key rotation without a signature, a short old key, an invalid command, and a non-hex key.
     for history in (
         {"began": 7},
         {"earlier": [["00", 0]]},

@@ -125,8 +125,11 @@ def rms(values: np.ndarray) -> float:
     return float(np.sqrt(np.mean(np.square(values))))
 
 
-def test_alie_attack_shifts_weights_by_honest_standard_deviation() -> None:
-    """The shift slightly exceeds ALIE_Z, because the attacker's own steps inflate its estimate of the variance."""
+def test_alie_attack_shifts_weights_by_a_multiple_of_honest_members_standard_deviation() -> None:
+    """ALIE ("A Little Is Enough") aims for a shift of ALIE_Z standard deviations.
+
+    The real shift is slightly larger, because the attacker's own steps inflate its estimate of the variance.
+    """
     group = AttackedGroup("alie")
     mean = np.mean(group.peers, axis=0)
     deviation = rms(np.std(group.peers, axis=0, ddof=1))
@@ -140,12 +143,13 @@ def test_alie_attack_shifts_weights_by_honest_standard_deviation() -> None:
     )
 
 
-def test_ipm_attack_claims_minus_a_tenth_of_mean_step() -> None:
+def test_ipm_attack_claims_a_small_step_opposite_to_the_mean_step() -> None:
+    """IPM (inner product manipulation) claims -0.1 times the honest members' step since the last exchange."""
     group = AttackedGroup("ipm")
     shared_step = (0.05 * group.rng.normal(size=group.x.size)).astype(np.float32)
     for values in (group.x, *group.peers):
         values += shared_step
-    ref = group.bad.store.ref.copy()
+    ref = group.bad.store.ref.copy()  # the attacker's parameters at its last exchange
     claimed = (group.offered_values() - ref) @ shared_step / (shared_step @ shared_step)
     print(claimed)
     assert -0.2 < claimed < 0.0
@@ -165,7 +169,7 @@ def test_dissensus_drives_each_peer_away_from_the_others() -> None:
     assert rms(group.peers[0] - others) > 1.5 * rms(before - others)
 
 
-def test_donor_attack_falsifies_fragments_but_not_offers() -> None:
+def test_donor_attack_falsifies_model_downloads_but_not_offers() -> None:
     x, bad, _, _ = attacker_and_peer("donor")
     honest = undefended_replica(x.copy())
     honest.store.ref[:] = bad.store.ref
@@ -219,7 +223,7 @@ def test_donor_attack_reaches_late_newcomers(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["flip", "0:flip", "two:flip", "3:", "3:juggle", "-1:flip", "3:flip:x"])
-def test_invalid_bad_option_prints_one_line_error(text: str, tmp_path: Path) -> None:
+def test_malformed_value_of_bad_option_prints_one_line_error(text: str, tmp_path: Path) -> None:
     path = tmp_path / "small.toml"
     path.write_text(SPEC)
     outcome = CliRunner().invoke(cli, ["simulate", str(path), "--bad", text])

@@ -1,7 +1,7 @@
 """Tests how simulated nodes fetch chunks of a data set from a server and from each other during training.
 
 A *chunk* is a file of samples, and is sent in *pieces*. With `are_divided`, each training chunk is assigned to one
-node; otherwise every node needs all chunks.
+node; otherwise every node needs all chunks. A node's `chunks.held` is a bitmap of the chunks on its disk.
 """
 
 from __future__ import annotations
@@ -158,7 +158,7 @@ def test_peer_serving_damaged_chunks_is_reported_and_avoided() -> None:
 
 
 def test_last_copy_of_a_chunk_is_never_deleted() -> None:
-    """Each of two disks fits two thirds of the data, so together they must hold every chunk."""
+    """Each of two disks fits only two thirds of the data. Together they must still hold every chunk."""
     scenario = ChunkSwarm(are_divided=True)
     limit = int(CHUNK_COUNT * 2 / 3) * CHUNK_BYTES
     for number in range(2):

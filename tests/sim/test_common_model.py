@@ -118,7 +118,7 @@ def test_common_model_evaluation_excludes_latest_local_steps() -> None:
         trainer.step()
     after = trainer.evaluate(full=False)
     assert after.accuracy == 1.0 and after.loss < before.loss / 10
-    assert after.common == (before.accuracy, before.loss)
+    assert after.common == (before.accuracy, before.loss)  # `common` holds the metrics of the common model
 
 
 @pytest.mark.slow

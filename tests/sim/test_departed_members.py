@@ -29,6 +29,7 @@ def test_result_lists_untested_classes() -> None:
     swarm.run(4.0)
     swarm.stop("c")
     swarm.run_to_the_end()
+    # "accuracy_of" names the evaluated model: the average of all members ("common_model"), or their local models.
     for name in "ab":
         result = swarm.result(name)
         assert {*result["by_class"]} == {"cat", "dog", "owl"} and result["accuracy_of"] == "common_model"
@@ -52,6 +53,7 @@ def test_no_class_is_untested_if_all_members_stay() -> None:
     swarm = three_members(time_s=5.0)
     swarm.add_member("d", "wolf")
     swarm.run_to_the_end()
+    # "looked_at" counts the evaluated held-out samples. The four members have six classes' worth between them.
     for name in "abcd":
         assert swarm.result(name)["looked_at"] == 6 * HELD_OUT and not accuracy_note(swarm.result(name))
         assert not swarm.nodes[name].events_named("classes_absent")
@@ -103,7 +105,7 @@ def test_retention_ends_when_a_newcomer_has_the_absent_class() -> None:
     assert swarm.nodes["a"].events_named("classes_absent")[-1] == {"labels": []}
 
 
-def test_class_with_shared_samples_is_not_retained() -> None:
+def test_retention_is_not_applied_to_class_with_shared_samples() -> None:
     """Retention removes a class from the softmax, which would give its shared samples a huge loss."""
     swarm = OwnDataSwarm()
     swarm.add_member("a", "cat")

@@ -72,7 +72,7 @@ def run_to_end(swarm: SimSwarm) -> float:
 
 def test_flat_loss_stops_after_minimum_time_and_cooldown() -> None:
     swarm = make_swarm(flat_loss, flat_loss)
-    # The cooldown adds a third to the time trained so far.
+    # The cooldown adds a third to the time trained so far. "left_s" is its remaining duration.
     assert run_to_end(swarm) == pytest.approx(EARLY_STOP_AFTER_S * 4 / 3, abs=2)
     assert swarm.nodes["n1"].events_named("cooldown") == [{"left_s": pytest.approx(EARLY_STOP_AFTER_S / 3, abs=1.5)}]
     assert all(CONVERGED in node.events_named("leaving")[0]["why"] for node in swarm.nodes.values())
@@ -97,6 +97,7 @@ def test_newcomer_resets_plateau_detection() -> None:
 
 @pytest.mark.parametrize("address", ["10.0.0.9:7700", ""], ids=["a newcomer", "a status request"])
 def test_early_stopping_waits_for_newcomer_but_not_for_status_client(address: str) -> None:
+    """A client that only asks for the status connects without an address of its own."""
     swarm = make_swarm(flat_loss, flat_loss)
     key = bytes(range(32))
     swarm.run(EARLY_STOP_AFTER_S - 2)

@@ -70,6 +70,7 @@ class FaultyRun:
 def test_faulty_member_is_reported_and_ends_with_healthy_model(tmp_path: Path, kind: Kind) -> None:
     run = FaultyRun(tmp_path, kind, faulty=(0.0, 2.0))
     assert run.findings() == [("n0", "ignored member"), ("n1", "ignored member"), ("n2", "ignored by the others")]
+    # "saw" describes what the node observed, and "ignores" lists the peers whose updates it rejects.
     assert all(run.faulty_id in event["saw"] for event in run.events("finding"))
     assert [run.faulty_id] in [event["ignores"] for event in run.events("status")]
     assert run.loss() < run.initial_loss

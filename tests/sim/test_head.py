@@ -25,7 +25,7 @@ TRAIN_SAMPLES = 960
 
 
 @pytest.mark.slow
-def test_members_with_disjoint_classes_reach_the_best_classifier_within_the_budget() -> None:
+def test_members_with_disjoint_classes_reach_optimal_accuracy_with_little_traffic() -> None:
     """The classes are Gaussians of equal variance, so the nearest-mean classifier is close to optimal."""
     rng = np.random.default_rng(1)
     labels = np.arange(3_000) % CLASSES
@@ -69,7 +69,7 @@ def test_members_with_disjoint_classes_reach_the_best_classifier_within_the_budg
 
 
 @pytest.mark.slow
-def test_head_keeps_a_departed_class_that_resembles_a_remaining_one() -> None:
+def test_head_remembers_departed_members_class_even_if_it_resembles_another_class() -> None:
     """The only member with class 3 leaves, and the model must not forget that class.
 
     A head trains with strong weight decay. Without samples of the class, no gradient counteracts the decay of its

@@ -2,7 +2,7 @@
 
 A *swarm* is the group of nodes, or *members*, that train one model together. *Progress* is the completed fraction of
 the run, from 0 to 1, counted over all nodes. The *founder* is the node that started the run. A *newcomer* is a node
-that is still joining.
+that is still joining. `cut_off_from` is the number of members that an isolated node cannot reach, and 0 otherwise.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ def test_losing_the_hub_cuts_off_every_leaf(departure: str) -> None:
     assert len(leaf.events_named("member_dead")) == expected_deaths, "only the hub may be declared dead"
 
 
-def test_reconnected_node_reports_it_and_counts_peers_again() -> None:
+def test_node_reports_its_reconnection_and_counts_peers_again() -> None:
     swarm = start_swarm(3, settings=RARE_EXCHANGES)
     swarm.cut(("n2",), ("n0", "n1"))
     isolated_node = swarm.nodes["n2"]
@@ -135,7 +135,7 @@ def end_run_on_node(swarm: SimSwarm, name: str) -> None:
     swarm.nodes[name].node.progress.samples_total = 1
 
 
-def test_lagging_members_end_with_their_last_neighbour() -> None:
+def test_lagging_members_end_the_run_when_their_only_neighbour_ends_it() -> None:
     """When the hub ends the run, the leaves must end too.
 
     Otherwise each leaf would do all the remaining training alone.

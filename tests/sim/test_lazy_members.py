@@ -107,7 +107,7 @@ class AuditedSwarm:
 
 
 def summarise_verdicts(verdicts: list[Verdict]) -> str:
-    """Return the third letter of each verdict, which tells the three outcomes apart, and then the first accusation."""
+    """Return one letter per verdict (u: sound, s: unsound, c: unclear), followed by the first accusation."""
     return " ".join(
         [verdict.outcome[2] for verdict in verdicts] + [str(v) for v in verdicts if v.outcome == "unsound"][:1]
     )
@@ -161,7 +161,7 @@ HONEST_SETTINGS = {
     "batch normalisation": {"layers": ["conv 8 3x3", "batchnorm", "relu", "maxpool 2", "dense classes"]},
     "three bits": {"exchange": 'method = "3-bit"'},
 }
-IN_CI = ("non-IID data", "close to diverging")
+IN_CI = ("non-IID data", "close to diverging")  # the other settings run only in soak tests
 
 
 @pytest.mark.parametrize(

@@ -47,7 +47,7 @@ def are_linked(a: SimNode, b: SimNode) -> bool:
     return b.key in a.node.links.up and a.key in b.node.links.up
 
 
-def test_unbanned_members_get_new_key_and_keep_links() -> None:
+def test_remaining_members_get_new_key_and_keep_links() -> None:
     """The key spreads automatically, within the timeout of `gossip ban`."""
     swarm = start_swarm(8)
     banned = swarm.nodes["n3"]
@@ -108,7 +108,7 @@ def test_member_banned_while_offline_stops_on_return() -> None:
 
 
 def test_node_with_new_key_can_dial_member_with_old_key() -> None:
-    """The dialer also tries the old key, because the returning member has never received the new one."""
+    """The dialer also tries the old key, because the returning member has never received the new key."""
     swarm = start_swarm(3)
     swarm.kill("n1")
     key = ban(swarm, "n2")

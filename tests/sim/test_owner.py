@@ -1,4 +1,4 @@
-"""Tests that the owner's commands spread from one node to the whole swarm, and that forged ones are rejected.
+"""Tests that the owner's commands spread from one node to the whole swarm, and that forgeries are rejected.
 
 A *swarm* is the group of nodes, or *members*, that train one model together. The *owner* holds the key that signs
 commands such as pause, stop and ban. A *newcomer* is a node that downloads the current model before it trains, and a
@@ -191,7 +191,7 @@ def test_forged_foreign_and_replayed_commands_are_rejected() -> None:
     assert not any(node.events_named("message_refused") for node in others) and len(count) == 4
 
 
-def test_set_samples_below_progress_ends_the_run() -> None:
+def test_lowering_sample_limit_below_current_progress_ends_the_run() -> None:
     """The run ends normally, as if it had reached its sample budget."""
     swarm = start_swarm(3)
     send_command(swarm, 1, "set samples", "1000")
@@ -260,8 +260,8 @@ def test_node_that_ignores_its_ban_is_isolated() -> None:
         assert len(node.node.membership.alive()) == 4
 
 
-def test_members_of_an_older_version_ignore_a_ban_and_stay() -> None:
-    """Older versions do not know the ban command, so they keep their links to all members, including the banned one."""
+def test_members_of_an_older_version_ignore_a_ban_and_stay_in_the_swarm() -> None:
+    """Older versions do not know the ban command, so they keep their links to all members, even the banned member."""
     swarm = start_swarm(6)
     banned = swarm.nodes["n1"]
     old_version_nodes = [swarm.nodes["n4"], swarm.nodes["n5"]]

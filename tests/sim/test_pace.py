@@ -122,15 +122,15 @@ def test_link_of_unknown_bandwidth_is_saturated_with_short_queue(count: int, del
     links = measure_links([CAP] * count, delay_s, step_s)
     for name in links.utilisation:
         queue = sorted(links.queues_s[name])
-        # With four nodes, the lowest utilisation of twenty measured links was 0.92. All others reached 0.94.
+        # With four nodes, the lowest utilisation of twenty measured links was 0.92. All other links reached 0.94.
         assert min(links.utilisation[name]) >= (0.95 if count < 4 else 0.9), name
         assert statistics.fmean(links.utilisation[name]) >= 0.94, name
-        # With four nodes and six seeds, the median was 0.15 to 0.26 s and the 90th percentile 0.24 to 0.35 s.
+        # With four nodes and six seeds, the median queue was 0.15 to 0.26 s and the 90th percentile 0.24 to 0.35 s.
         assert queue[len(queue) // 2] < 0.3 and queue[len(queue) * 95 // 100] < 0.45, name
     assert links.suspected == 0
 
 
-def test_large_model_uses_a_fast_link() -> None:
+def test_traffic_of_large_model_ramps_up_on_a_fast_link() -> None:
     """Exchange sizes are limited by the congestion window, which must grow although few exchanges are open.
 
     If the window did not grow, a link of 100 Mbit/s would carry only 11 kB/s.

@@ -29,7 +29,7 @@ ENDED_BY_MAJORITY = "the run is over: most members have ended the run"
 
 
 def total_samples(swarm: SimSwarm) -> int:
-    """Return the true number of samples that all nodes, including crashed ones, have trained on."""
+    """Return the true number of samples that all nodes, including crashed nodes, have trained on."""
     return sum(node.node.lifecycle.last_report.samples for node in swarm.nodes.values())
 
 
@@ -42,7 +42,7 @@ def learning_rate(node: SimNode) -> float:
 
 
 def start_swarm(count: int, seed: int, settings: SwarmSettings, spread: float = 1.0) -> SimSwarm:
-    """Start `count` nodes that join through earlier ones. Their speeds differ by a factor of up to `spread`."""
+    """Start `count` nodes that join through earlier nodes. Their speeds differ by a factor of up to `spread`."""
     rng = random.Random(seed)
     swarm = SimSwarm(seed, settings, NetworkModel(delay_s=0.02, jitter_s=0.01))
     for number in range(count):
@@ -103,6 +103,8 @@ def test_newcomer_adopts_swarms_learning_rate() -> None:
 
 # -- Lies --------------------------------------------------------------------------------------------------
 
+# Ways to falsify a status, named after the value that is exaggerated. "no time" instead reports no progress at all, and
+# "the end" votes to end the run.
 LIES: dict[str, Callable[[Status], Status]] = {
     "samples": lambda status: replace(status, samples=10**15),
     "more and more samples": lambda status: replace(status, samples=min(10**15, status.samples * 10**6)),
@@ -173,7 +175,7 @@ def end_reasons_and_spread(swarm: SimSwarm) -> tuple[set[str | None], float]:
 
 
 @pytest.mark.parametrize("count", [4, *(pytest.param(count, marks=pytest.mark.slow) for count in (12, 24))])
-def test_short_run_of_many_nodes_does_not_overshoot(count: int) -> None:
+def test_short_run_of_many_nodes_does_not_overshoot_its_sample_limit(count: int) -> None:
     """The run lasts only twelve seconds, so the progress of late members must be extrapolated until it is reported."""
     settings = SwarmSettings(samples_total=int(count * 12 * SAMPLES_PER_S))
     swarm = SimSwarm(1, settings, NetworkModel(delay_s=0.002, jitter_s=0.001))

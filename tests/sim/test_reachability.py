@@ -81,7 +81,7 @@ def test_private_address_gets_no_configuration_advice() -> None:
 
 
 @pytest.mark.slow
-def test_firewall_that_opens_is_noticed() -> None:
+def test_address_is_advertised_again_after_firewall_opens() -> None:
     """The address is retested and advertised again within ten minutes."""
     swarm, subject = swarm_with_subject("odd:7700", "odd:7700")
     assert swarm.run(40, lambda: bool(subject.events_named("reachability"))), describe_swarm(swarm)
@@ -133,8 +133,10 @@ def test_dial_back_refuses_foreign_addresses_and_is_rate_limited() -> None:
     def request_dial_back(address: str) -> list[ev.Effect]:
         return n0.links.reachability.on_message(subject.key, DialBackRequest(address), swarm.world.now())
 
-    note, refusal = request_dial_back("victim.example:22")
-    assert isinstance(note, ev.Emit) and refusal == ev.Send(subject.key, DialBack("victim.example:22", "NOT_YOURS"))
+    log_event, refusal = request_dial_back("victim.example:22")
+    assert isinstance(log_event, ev.Emit) and refusal == ev.Send(
+        subject.key, DialBack("victim.example:22", "NOT_YOURS")
+    )
     swarm.run(120)
     effects = [request_dial_back(f"odd:{port}")[-1] for port in (1, 2, 3, 4, 1)]
     assert [type(effect) for effect in effects] == [ev.TryAddress] * DIAL_BACKS_MAX + [ev.Send]

@@ -3,7 +3,8 @@
 A *swarm* is the group of nodes, or *members*, that train one model together. *Progress* is the completed fraction of
 the run, from 0 to 1, counted over all nodes. In an *exchange*, two nodes average a part of their models. A *newcomer*
 is a node that downloads the current model before it trains, and a *donor* is a peer that serves the download. The event
-"state_received" marks a finished download.
+"state_received" marks a finished download, "state_given_up" an abandoned download, and "far_behind" a restarted node's
+decision to download.
 """
 
 from __future__ import annotations
@@ -254,7 +255,7 @@ def test_restarted_newcomer_without_model_waits_for_swarm() -> None:
     assert swarm.run(40, lambda: all_train(swarm)) and restarted_node.events_named("state_received")
 
 
-def test_newcomer_keeps_progress_of_crashed_donors() -> None:
+def test_newcomer_keeps_swarms_progress_estimate_after_its_donors_crash() -> None:
     """The newcomer starts from the progress that its donors last reported, not from zero."""
     swarm = start_swarm(3, samples_total=2_000_000)
     swarm.run(60)

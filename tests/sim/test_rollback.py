@@ -61,14 +61,14 @@ def test_rollback_rewinds_progress_on_all_members() -> None:
     peak_samples = max(progress_samples(node) for node in swarm.alive())
     command = roll_back(swarm, target_s)
     assert swarm.run(RESUME_TIMEOUT_S, lambda: has_rolled_back(swarm, 6, command) and swarm.views_agree())
-    # the sequence number is a time in milliseconds.
-    after_s = swarm.world.now() - command.sequence / 1000
+    # The command's sequence number is its time in milliseconds.
+    seconds_since_rollback = swarm.world.now() - command.sequence / 1000
     samples_per_s = (peak_samples - min(target_samples)) / 70
     for node in swarm.alive():
         assert (
             min(target_samples) - 6 * samples_per_s
             <= progress_samples(node)
-            <= max(target_samples) + after_s * samples_per_s
+            <= max(target_samples) + seconds_since_rollback * samples_per_s
             < peak_samples / 2
         )
     swarm.run(20)
@@ -130,7 +130,7 @@ def test_rollback_reaches_other_side_of_partition() -> None:
 
 
 def test_checkpoint_that_either_of_two_rollbacks_undoes_is_never_used() -> None:
-    """The member is offline for both rollbacks. Only the first one undoes its newest checkpoint."""
+    """The member is offline for both rollbacks. Only the first rollback undoes its newest checkpoint."""
     swarm = start_swarm(4)
     swarm.run(10)
     first_target_s = swarm.world.now()

@@ -90,7 +90,7 @@ def swarm_with_shared_lan(has_public_ip: bool) -> SimSwarm:
     return swarm
 
 
-def test_node_on_reachable_nodes_lan_is_introduced_to_outside_peers() -> None:
+def test_node_that_shares_a_lan_with_its_introducer_is_introduced_to_outside_peers() -> None:
     """The only neighbour of n2 sees it at a private address, which a peer on another LAN cannot use."""
     swarm = swarm_with_shared_lan(has_public_ip=True)
     assert swarm.run(6, lambda: all_train(swarm) and linked(swarm, "n1", "n2")), describe_swarm(swarm)
@@ -114,7 +114,7 @@ def test_swarm_in_which_all_can_be_dialed_needs_no_introduction() -> None:
 
 
 @pytest.mark.slow
-def test_no_false_deaths_when_a_fifth_of_nodes_cannot_punch() -> None:
+def test_no_live_node_is_declared_dead_when_hole_punching_fails_for_a_fifth_of_nodes() -> None:
     """Connections break often here, so nodes are often suspected of having crashed.
 
     Each suspected node must prove in time that it is alive, even to peers that have only a single link.

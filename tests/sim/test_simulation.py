@@ -131,7 +131,7 @@ def test_quadratic_workload_sends_as_many_bytes_as_full_model(spec: Path, tmp_pa
     sent, modelled = (result["bytes_by_kind"]["exchange"]["sent"] for result in (quadratic_result, no_training_result))
     assert sent == pytest.approx(modelled, rel=0.25)
     parameters = sum(layer.parameters for layer in experiment.load(spec).layers)
-    state = quadratic_result["bytes_by_kind"]["state"]["sent"]
+    state = quadratic_result["bytes_by_kind"]["state"]["sent"]  # "state" messages carry model downloads
     assert state > parameters, "a model download takes one byte per parameter, plus compressed momentum"
 
 
@@ -140,7 +140,7 @@ def test_nodes_option_requires_spec() -> None:
     assert outcome.exit_code == 2 and "--nodes needs a SPEC" in outcome.output
 
 
-def test_too_many_nodes_error_says_how_many_fit_in_memory(
+def test_error_for_too_many_nodes_says_how_many_fit_in_memory(
     spec: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The memory check must run before any node is allocated."""

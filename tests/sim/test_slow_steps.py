@@ -35,7 +35,7 @@ class StepCountRun:
     """A swarm with a shared budget of steps, like `steps` in `gossip.torch.join`. The batch size is 1."""
 
     def __init__(self, steps_s: Sequence[float], seed: int = 1, share: float = 1.0) -> None:
-        """Start one member for each step duration in `steps_s`. The step budget is divided by `share`."""
+        """Start one member for each step duration in `steps_s`. The step budget `steps` is divided by `share`."""
         median_step_s = sorted(steps_s)[len(steps_s) // 2]
         self.steps_per_s = sum(1 / step_s for step_s in steps_s)
         self.steps = round(self.steps_per_s * max(RUN_S_MIN, MEMBER_STEPS_MIN * median_step_s) / share)
@@ -56,6 +56,7 @@ class StepCountRun:
 
     @property
     def finished(self) -> int:
+        """The true number of steps that all members have completed."""
         return sum(node.node.lifecycle.last_report.samples for node in self.swarm.nodes.values()) + self.repeated_steps
 
     @property
@@ -79,6 +80,7 @@ class StepCountRun:
                 assert abs(error) <= self.tolerance, f"{node.name} is off by {error:.1f} steps at {finished}"
 
     def end(self) -> None:
+        """Run to the end, and check that the total number of steps matches the budget."""
         self.run_to(1.0)
         assert self.swarm.run(
             30 + 2 * max(self.swarm.nodes[n].machine.timing.step_s for n in self.swarm.nodes), self.is_over

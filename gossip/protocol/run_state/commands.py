@@ -41,6 +41,7 @@ RESEND_MAX_S = 600.0
 CHECKS_BURST = 16
 CHECKS_PER_S = 2.0
 _KEY = re.compile(f"[0-9a-f]{{{2 * KEY_BYTES}}}")
+# Reasons for the end of a node's run, as shown to the user.
 STOPPED = "stopped by the owner"
 BANNED = "the owner has banned this node from the swarm"
 
@@ -112,7 +113,7 @@ class Commands:
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
         self._registers: dict[str, Command] = {}  # by register
-        self._resends: dict[bytes, _ResendState] = {}  # by linked peer
+        self._resends: dict[bytes, _ResendState] = {}  # by connected peer
 
     # -- Queries ---------------------------------------------------------------------------------------
 
@@ -123,21 +124,21 @@ class Commands:
 
     @property
     def is_paused(self) -> bool:
-        return self._name_in("run") == "pause"
+        return self._command_name_in("run") == "pause"
 
     @property
     def is_stopped(self) -> bool:
-        return self._name_in("run") == "stop"
+        return self._command_name_in("run") == "stop"
 
     @property
     def learning_rate(self) -> float | None:
         """The peak learning rate that the owner has set, or None if the experiment's value applies."""
-        return self._value_in("lr")
+        return self._command_value_in("lr")
 
     @property
     def samples(self) -> int | None:
         """The run length in samples that the owner has set, or None if the experiment's value applies."""
-        value = self._value_in("samples")
+        value = self._command_value_in("samples")
         return None if value is None else int(value)
 
     def ban_of(self, peer: bytes) -> Command | None:
@@ -249,10 +250,10 @@ class Commands:
         later = sorted((c for c in self._registers.values() if c.sequence > sequence), key=_sort_key)
         return [Send(peer, command) for command in later[:CHECKS_BURST]]
 
-    def _name_in(self, register: str) -> str:
+    def _command_name_in(self, register: str) -> str:
         return self._registers[register].name if register in self._registers else ""
 
-    def _value_in(self, register: str) -> float | None:
+    def _command_value_in(self, register: str) -> float | None:
         if register not in self._registers:
             return None
         return checked_value(self._registers[register].name, self._registers[register].value)
@@ -268,7 +269,7 @@ def _sort_key(command: Command) -> tuple[int, str, str]:
 
 @dataclass(slots=True)
 class _ResendState:
-    """When a linked peer was last sent commands that it lacked."""
+    """When a connected peer was last sent commands that it lacked."""
 
     at: float
     gap: tuple[int, int] = (0, 0)  # the peer's and our highest sequence numbers at that time

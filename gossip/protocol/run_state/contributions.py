@@ -1,7 +1,7 @@
 """Sums the samples that the other members have trained on, for this node's estimate of the run's progress.
 
-That estimate is called the *clock* (clock.py). Each member gossips a *status* with its sample count, speed and run
-time. A status is *first-hand* if the member sent it to us directly, and *relayed* otherwise. Between statuses, a
+`SwarmClock` (clock.py) holds that progress estimate. Each member gossips a *status* with its sample count, speed and
+run time. A status is *first-hand* if the member sent it to us directly, and *relayed* otherwise. Between statuses, a
 member's count is extrapolated.
 
 If a member claims an implausible count, it is credited with the samples of a node of median speed instead. Only totals
@@ -39,12 +39,12 @@ SLACK_S = 30.0
 
 @dataclass(slots=True)
 class _Entry:
-    """The contribution of one other member to our clock."""
+    """The contribution of one other member to our progress estimate."""
 
     base: float  # the member's sample count when we started to count it
     median_samples_at_start: float  # the value of `Contributions._median_samples` at that time
     credited: float = 0.0  # accepted samples beyond `base`; never decreases
-    is_clock_in_sync: bool = True  # whether the member's first-hand run time agrees with our run time
+    is_run_time_in_sync: bool = True  # whether the member's first-hand run time agrees with our run time
     # The contribution at time `at`: `credited` plus the samples extrapolated since the last status.
     counted: float = 0.0
     at: float = 0.0
@@ -91,7 +91,7 @@ class Contributions:
         """Starts or resumes counting, and keeps the contributions counted so far."""
         for entry in self._entries.values():
             entry.freeze(now)
-        self._add_up()
+        self._recompute_totals()
         self._begun_at = now
         # Recount every member at the next update.
         self._membership.members.changed = dict.fromkeys(self._membership.members)
@@ -99,7 +99,7 @@ class Contributions:
     def reset_baselines(self, now: float) -> None:
         """Resets all contributions to zero, and counts only samples beyond each member's current total.
 
-        The current totals are already included in the value from which the clock starts.
+        The current totals are already included in the initial value of the progress estimate.
         """
         self._entries.clear()
         self._dropped_samples = 0.0
@@ -140,11 +140,11 @@ class Contributions:
         changed = members.changed
         members.changed = {}
         if len(entries) > MEMBERS_KNOWN_MAX:
-            self._drop_forgotten()
+            self._drop_forgotten_members()
         if len(members) <= MEMBER_SAMPLE_SIZE:
             for key in (*members, *changed):
                 self._count(key, now)
-            self._add_up()
+            self._recompute_totals()
             return
         if len(self._rotation) < RECOUNTS_PER_UPDATE:
             self._rotation.extend(members)
@@ -175,7 +175,7 @@ class Contributions:
         """
         heard_s = max(0.0, now - member.heard_at)
         entry = self._entries.get(member.key)
-        if member.is_first_hand or (entry is not None and not entry.is_clock_in_sync):
+        if member.is_first_hand or (entry is not None and not entry.is_run_time_in_sync):
             return min(self._extrapolate_s, heard_s)
         lag_s = min(self.run_s - member.status.run_s, heard_s + RELAY_MAX_S)
         return min(self._extrapolate_s, max(heard_s, lag_s))
@@ -190,7 +190,7 @@ class Contributions:
         return member.status.samples <= plausible_samples or self.median_per_s <= 0
 
     def _trained_before_start(self, member: Member, now: float) -> bool:
-        """Returns whether a newly discovered member was already training before our clock began."""
+        """Returns whether a newly discovered member was already training before we began to count."""
         samples_since_start = (now - self._begun_at) * self.plausible_rate(member) + SLACK_S * self.median_per_s
         return member.status.samples > samples_since_start and self._is_plausible(member)
 
@@ -208,11 +208,13 @@ class Contributions:
             self._membership.members.changed[key] = None
             return  # its total is checked and counted later, once the median speed is known
         if entry is None:
-            # Samples from before our clock started are already included in the clock's starting value.
+            # Samples from before we began to count are already included in the progress estimate's initial value.
             base = float(member.status.samples) if self._trained_before_start(member, now) else 0.0
             entry = self._entries[key] = _Entry(base, self._median_samples_before, at=now)
         if member.is_first_hand:
-            entry.is_clock_in_sync = abs(member.status.run_s + now - member.heard_at - self.run_s) < CLOCK_TOLERANCE_S
+            entry.is_run_time_in_sync = (
+                abs(member.status.run_s + now - member.heard_at - self.run_s) < CLOCK_TOLERANCE_S
+            )
         self._credit(entry, member, now)
 
     def _credit(self, entry: _Entry, member: Member, now: float) -> None:
@@ -235,11 +237,11 @@ class Contributions:
             entry.counted = entry.credited
         entry.at = now
 
-    def _add_up(self) -> None:
+    def _recompute_totals(self) -> None:
         self.samples = self._dropped_samples + sum(entry.counted for entry in self._entries.values())
         self.per_s = sum(entry.per_s for entry in self._entries.values())
 
-    def _drop_forgotten(self) -> None:
+    def _drop_forgotten_members(self) -> None:
         """Drops the entries of members that are no longer in the member table, but keeps their samples in the sum.
 
         If such a member returns, it gets a new entry.
@@ -252,7 +254,7 @@ class Contributions:
     def state_dict(self) -> dict[str, Any]:
         """Returns the state for a checkpoint. The stored key "ordinary" holds the samples of a median node."""
         entries = {
-            key.hex(): [e.base, e.median_samples_at_start, e.credited, e.is_clock_in_sync, e.counted]
+            key.hex(): [e.base, e.median_samples_at_start, e.credited, e.is_run_time_in_sync, e.counted]
             for key, e in self._entries.items()
         }
         return {"ordinary": self._median_samples, "entries": entries}

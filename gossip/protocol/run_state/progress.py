@@ -1,9 +1,9 @@
 """The progress of a run, from 0 to 1, which determines the learning rate, when to evaluate, and when to stop.
 
-Progress is computed from the swarm's *clock* (clock.py). A *reading* of the clock is the pair (samples trained on by
-all members, elapsed run time). A run has a sample limit, a time limit, or both, and its progress is the larger of the
-two used fractions. Even a run limited to ninety seconds thus goes through the whole cosine learning rate schedule, and
-has forty evaluations if time allows.
+`SwarmClock` (clock.py) estimates two totals: the samples trained on by all members, and the elapsed run time. A run has
+a sample limit, a time limit, or both. Its progress is the larger of samples / sample limit and run time / time limit.
+Even a run limited to ninety seconds thus goes through the whole cosine learning rate schedule, and has forty
+evaluations if time allows.
 
 If the run stops early, progress speeds up during a final *cooldown* of the learning rate (ending/early_stopping.py).
 """
@@ -25,7 +25,7 @@ EVALUATIONS = 40  # number of evaluations on held-out samples per run; each give
 
 
 class RunProgress:
-    """Converts the swarm's clock to progress, and publishes the clock in the status that this node gossips."""
+    """Converts the swarm's sample total and run time to progress, and publishes both in this node's gossiped status."""
 
     def __init__(
         self,
@@ -87,11 +87,11 @@ class RunProgress:
 
     @property
     def clock_reading(self) -> tuple[float, float]:
-        """The current reading of the clock: (samples of all members, run time in seconds)."""
+        """The current estimate of (samples of all members, run time in seconds)."""
         return self.clock.samples, self.clock.run_s
 
     def share(self, clock_reading: tuple[float, float]) -> float:
-        """Returns the progress that corresponds to a clock reading, under the run's current limits."""
+        """Returns the progress that corresponds to (samples, run time in seconds), under the run's current limits."""
         return self.early.progress_at(self._share_of_limit(clock_reading))
 
     @property
@@ -110,7 +110,7 @@ class RunProgress:
 
     @property
     def may_be_over(self) -> bool:
-        """Whether the run seems to be over, but this node has just joined and its clock is not confirmed yet."""
+        """Whether the run seems to be over, but this node has just joined and its progress is unconfirmed."""
         return self.clock.is_provisional and not self._end_reason and self.fraction >= 1.0
 
     @property
@@ -121,7 +121,7 @@ class RunProgress:
     # -- Inputs ----------------------------------------------------------------------------------------
 
     def begin(self, own_samples: int, now: float) -> None:
-        """Initialises the progress from the peers' clocks. Call this when the node has a model and starts training."""
+        """Initialises the progress from the peers' reports. Call this when the node has a model and starts training."""
         self.clock.begin(own_samples, now)
         self._end_reason = ""  # any earlier reason was based only on peers' reports, so check again
         self._evaluations = max(self._evaluations, self._evaluations_due())
@@ -131,20 +131,20 @@ class RunProgress:
         """Records our trainer's total sample count, and the number of samples per step."""
         self.clock.on_steps(own_samples, now, step_samples)
         estimated_fraction = self.share((self.clock.extrapolated_samples(now), self.clock.run_s))
-        # Update the clock immediately after a long step, or if an evaluation or the end of the run is due. Waiting for
-        # the regular update would make a very short run, such as one second, end noticeably late.
+        # Update the progress immediately after a long step, or if an evaluation or the end of the run is due. Waiting
+        # for the regular update would make a very short run, such as one second, end noticeably late.
         is_due = int(estimated_fraction * EVALUATIONS) > self._evaluations or (
             estimated_fraction >= 1.0 and not self._end_reason
         )
         self.advance(now, force=self.clock.speed.has_long_steps or is_due)
 
     def on_evaluation(self, accuracy: float, now: float, balanced: float | None = None) -> None:
-        """Records the accuracy of an evaluation on held-out samples, which may end the run."""
+        """Records the accuracy and the class-balanced accuracy of an evaluation, which may end the run."""
         self._stopping.on_evaluation(accuracy, balanced)
         self._check_end(now)
 
     def advance(self, now: float, force: bool = False) -> None:
-        """Advances the clock and updates our status, at most a few times a second unless `force`."""
+        """Updates the progress estimate and our status, at most a few times a second unless `force`."""
         if self.clock.advance(now, force):
             self._check_end(now)
 
@@ -169,7 +169,7 @@ class RunProgress:
         self.publish(now)
 
     def publish(self, now: float) -> None:
-        """Writes the clock's reading, and whether we want the run to end, into our status."""
+        """Writes the progress estimate, and whether we want the run to end, into our status."""
         self._membership.set_status(wants_end=self.wants_end, **self.clock.status_fields(now))
 
     def evaluation_is_due(self) -> bool:

@@ -36,7 +36,7 @@ class Scores:
         self._own_scores: Sequence[Score] = ()
         self._next_row = 0  # index of the next of our rows to publish
         self._unsent_rows = 0  # rows of the latest evaluation that `send_remaining` has not sent
-        self._is_final = False
+        self._is_final = False  # whether `_own_scores` are results of the common model
         self._restored: dict[bytes, list[Score]] = {}  # other members' results, from our checkpoint
 
     def on_evaluated(self, scores: Sequence[Score], *, is_last: bool) -> None:
@@ -100,7 +100,7 @@ class Scores:
             [row for label, row in scores.rows.items() if not (self._is_final and label in scores.final_rows)]
             for _, scores in self.others()
         ]
-        return _sum_by_class([*rows, *self._restored_only().values()])
+        return _sum_by_class([*rows, *self._results_only_in_checkpoint().values()])
 
     def own_counts(self) -> Counts:
         """Return this member's latest counts. After the final evaluation, `final` includes them too."""
@@ -112,7 +112,9 @@ class Scores:
     def others_classes(self) -> list[int]:
         """Return the classes for which any current or former peer has reported held-out samples."""
         return list(
-            _sum_by_class([*(scores.rows.values() for _, scores in self.others()), *self._restored_only().values()])
+            _sum_by_class(
+                [*(scores.rows.values() for _, scores in self.others()), *self._results_only_in_checkpoint().values()]
+            )
         )
 
     def state_dict(self) -> dict[str, list[Score]]:
@@ -120,7 +122,7 @@ class Scores:
 
         They are saved because the results of departed members would be lost if all remaining nodes restarted.
         """
-        rows_by_key = self._restored_only() | {
+        rows_by_key = self._results_only_in_checkpoint() | {
             member.key: list(scores.rows.values()) for member, scores in self.others()
         }
         return {key.hex(): rows for key, rows in rows_by_key.items()}
@@ -138,7 +140,7 @@ class Scores:
         banned = self._membership.banned
         return ((members[key], scores) for key, scores in members.scores_by_member.items() if key not in banned)
 
-    def _restored_only(self) -> dict[bytes, list[Score]]:
+    def _results_only_in_checkpoint(self) -> dict[bytes, list[Score]]:
         """Return the checkpointed results of the members that have not reported since our restart."""
         scores_by_member = self._membership.members.scores_by_member
         banned = self._membership.banned

@@ -23,8 +23,8 @@ AUDITOR_TIMEOUT_S = 5.0  # an auditor that sends no request for this long may be
 @dataclass(slots=True)
 class _Audit:
     peer: bytes
-    number: int
-    asked_at: float
+    number: int  # the request ID that the auditor chose
+    asked_at: float  # time of the auditor's latest request
     body: bytes | None = None  # the evidence; None until the trainer has produced it
 
 
@@ -35,14 +35,14 @@ class AuditResponder:
         self._incarnation = incarnation
         self._audit: _Audit | None = None
         self._next_audit_at = -math.inf
-        self._asked_at: dict[bytes, float] = {}
+        self._last_audit_at: dict[bytes, float] = {}  # auditor -> start time of its latest audit
 
     def on_request(self, peer: bytes, request: WorkRequest, step_s: float, is_busy: bool, now: float) -> list[Effect]:
         """Begin an audit, or serve the next part of the current one.
 
         Args:
             peer: The auditor.
-            request: The audit's number and the requested offset.
+            request: The audit's ID (`number`) and the requested offset.
             step_s: The duration of a training step.
             is_busy: Whether model averaging currently needs all of our bandwidth.
             now: The current time in seconds.
@@ -75,12 +75,12 @@ class AuditResponder:
     def _begin(self, peer: bytes, request: WorkRequest, step_s: float, now: float) -> list[Effect]:
         if request.offset:
             return [_refusal(peer, request.offset, "GONE")]
-        self._asked_at = {key: at for key, at in self._asked_at.items() if now < at + SAME_AUDITOR_INTERVAL_S}
+        self._last_audit_at = {key: at for key, at in self._last_audit_at.items() if now < at + SAME_AUDITOR_INTERVAL_S}
         is_occupied = self._audit is not None and now < self._audit.asked_at + AUDITOR_TIMEOUT_S
-        if is_occupied or now < self._next_audit_at or peer in self._asked_at:
+        if is_occupied or now < self._next_audit_at or peer in self._last_audit_at:
             return [_refusal(peer, 0, "BUSY")]
         self._next_audit_at = now + max(AUDIT_INTERVAL_S, AUDIT_INTERVAL_STEPS * step_s)
-        self._asked_at[peer] = now
+        self._last_audit_at[peer] = now
         self._audit = _Audit(peer, request.number, now)
         return [PrepareAuditEvidence(peer, request.number)]
 

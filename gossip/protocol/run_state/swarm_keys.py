@@ -76,8 +76,8 @@ class SwarmKeys:
         self.announcement = saved.announcement
         self.earlier = saved.earlier
         self.met = dict(saved.met)
-        self._authorised: dict[bytes, None] = {}  # neighbours that are allowed to have the latest key
-        self._check_at = math.inf  # when to disconnect the peers that are not in `_authorised`
+        self._authorised: dict[bytes, None] = {}  # connected peers that are allowed to have the latest key
+        self._key_proof_deadline = math.inf  # when to disconnect the peers that are not in `_authorised`
 
     @property
     def began(self) -> int:
@@ -95,7 +95,7 @@ class SwarmKeys:
         )
 
     def next_deadline(self) -> float:
-        return self._check_at
+        return self._key_proof_deadline
 
     # -- Admission -------------------------------------------------------------------------------------
 
@@ -128,7 +128,7 @@ class SwarmKeys:
         Right after a key change, the peer may have been admitted with the previous key. In that case, the peer gets the
         new key only if it was a member before the ban.
         """
-        if self._check_at == math.inf or self.may_use(peer, self.earlier[0]):
+        if self._key_proof_deadline == math.inf or self.may_use(peer, self.earlier[0]):
             self._authorised[peer] = None
         return self.send_key(peer)
 
@@ -136,7 +136,7 @@ class SwarmKeys:
         self._authorised.pop(peer, None)
 
     def send_key(self, peer: bytes) -> list[Effect]:
-        """Send the latest key to `peer` if the peer is authorised. Send the bans to the peer first."""
+        """Send the latest key to `peer` if the peer is authorised. The caller must send the bans first."""
         return [Send(peer, self.announcement)] if self.announcement is not None and peer in self._authorised else []
 
     def is_new(self, message: SwarmKey) -> bool:
@@ -163,12 +163,12 @@ class SwarmKeys:
         others = [other for other in linked if other != peer and other not in self._membership.banned]
         trusted_peers = [other for other in others if self._was_met_before(other, first_ban)]
         self._authorised = dict.fromkeys([peer, *trusted_peers])
-        self._check_at = now + KEY_PROOF_TIMEOUT_S
+        self._key_proof_deadline = now + KEY_PROOF_TIMEOUT_S
         return [Emit("key_changed", fields), *(Send(other, message) for other in trusted_peers)]
 
     def on_tick(self, now: float, linked: Iterable[bytes]) -> list[bytes]:
         """Return the peers to disconnect, because we had not met them before the ban and they lack the new key."""
-        if now < self._check_at:
+        if now < self._key_proof_deadline:
             return []
-        self._check_at = math.inf
+        self._key_proof_deadline = math.inf
         return [peer for peer in linked if peer not in self._authorised]

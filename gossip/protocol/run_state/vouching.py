@@ -20,9 +20,8 @@ from typing import Any
 from gossip.protocol.interface.events import Effect, Send, Vouch
 from gossip.protocol.interface.messages import COUNT_MAX, HELPERS_MAX, Helper, Thanks, ThanksRequest
 
-FIRST_REQUEST_EXCHANGES = (
-    4  # a peer's records are first requested after this many exchanges, to skip peers that stay only briefly
-)
+# A peer's records are first requested after this many exchanges, to skip peers that stay only briefly.
+FIRST_REQUEST_EXCHANGES = 4
 # The request is repeated whenever the exchange count has grown by this factor. Our copy of a peer's records thus misses
 # at most the last fifth of the run, while a million exchanges cause only 60 requests.
 REQUEST_GROWTH_FACTOR = 1.25
@@ -46,8 +45,8 @@ class _PeerRecord:
     claimed: int | None = None
     claimed_at: float = 0.0
     next_request_exchanges: float = FIRST_REQUEST_EXCHANGES  # exchange count at which to request its records again
-    asked_at: float = -math.inf
-    unanswered: int = 0
+    asked_at: float = -math.inf  # when we last requested the peer's records
+    unanswered: int = 0  # our requests since the peer's last answer
 
 
 class Vouching:
