@@ -63,7 +63,10 @@ def main() -> None:
 
 
 class QueuedNode:
-    """The node that this job runs: creates or joins the swarm, trains, and requeues the job if necessary."""
+    """The node that this job runs: creates or joins the swarm, trains, and requeues the job if necessary.
+
+    `number` is the node's index in the swarm. `detour` is a route through the login node's proxy, or None.
+    """
 
     def __init__(self, swarm: QueuedSwarm, number: int) -> None:
         self.swarm = swarm
@@ -131,7 +134,7 @@ class QueuedNode:
 
     def _run_with_ticket(self, experiment: Experiment, ticket: str) -> str:
         """Run the node to its end, and return its outcome. Raises GossipError."""
-        console = DetachedConsole(-1)
+        console = DetachedConsole(-1)  # -1: there is no pipe to a parent process
         options = NodeOptions(
             listen=f"tcp://0.0.0.0:{self._free_port()}",
             advertise=self.planned_node.advertise,
@@ -216,8 +219,8 @@ class QueuedNode:
         # The node replaces this handler as soon as it has state to save.
         signal.signal(signal.SIGTERM, _exit_on_signal)
         signal.signal(signal.SIGURG, self._on_leave)
-        for number in (signal.SIGUSR1, signal.SIGALRM):
-            signal.signal(number, self._on_time_limit)
+        for signal_number in (signal.SIGUSR1, signal.SIGALRM):
+            signal.signal(signal_number, self._on_time_limit)
         if self.swarm.queue.system != "slurm":
             job = self._jobs().get(self.number)
             limit_s = 3600 * self.swarm.queue.hours or (job.limit_s if job else 0.0)
@@ -228,11 +231,11 @@ class QueuedNode:
         finally:
             signal.setitimer(signal.ITIMER_REAL, 0)
 
-    def _on_time_limit(self, number: int, frame: FrameType | None) -> None:
+    def _on_time_limit(self, signal_number: int, frame: FrameType | None) -> None:
         self._is_out_of_time = True
-        self._on_leave(number, frame)
+        self._on_leave(signal_number, frame)
 
-    def _on_leave(self, number: int, frame: FrameType | None) -> None:
+    def _on_leave(self, signal_number: int, frame: FrameType | None) -> None:
         """Raise SIGTERM on the first call only, because a second one would end the node without saving."""
         if not self._is_leaving:
             self._is_leaving = True
@@ -262,8 +265,8 @@ def _slurm_job_id() -> str:
     return f"{array}_{os.environ['SLURM_ARRAY_TASK_ID']}" if array else os.environ["SLURM_JOB_ID"]
 
 
-def _exit_on_signal(number: int, frame: FrameType | None) -> None:
-    sys.exit(128 + number)
+def _exit_on_signal(signal_number: int, frame: FrameType | None) -> None:
+    sys.exit(128 + signal_number)
 
 
 if __name__ == "__main__":

@@ -41,7 +41,7 @@ class JobPlace(msgspec.Struct, frozen=True, kw_only=True):
 
     port: int
     shard: int
-    advertise: str = ""
+    advertise: str = ""  # the address that the node gives to its peers
 
 
 class QueuedSwarm(msgspec.Struct, frozen=True, kw_only=True):

@@ -29,7 +29,7 @@ from gossip.runs.swarmfile import read_swarm_file
 from gossip.spec import load
 from gossip.util.web import proxy_for
 
-HEADROOM_BYTES = 512e6  # extra memory to allow a node; the one-time kernel compilation needs about 300 MB
+HEADROOM_BYTES = 512e6  # extra memory to allow a node; compiling the numba kernels once needs about 300 MB
 # Environment variables that are copied into the unit. All but HUB_SETTINGS are paths. HF_TOKEN is left out: it is
 # secret.
 HUB_SETTINGS = (
@@ -44,7 +44,7 @@ INHERITED_VARIABLES = (
     *("SSL_CERT_FILE", "SSL_CERT_DIR", "HF_HOME", *CACHES, *HUB_SETTINGS),
 )
 SYSCTLS = Path("/proc/sys")
-# Kernel settings that forbid user namespaces. With any of them, a user's systemd cannot apply PrivateUsers or the
+# Linux settings that forbid user namespaces. With any of them, a user's systemd cannot apply PrivateUsers or the
 # sandbox options that depend on it. The first setting is the default on Ubuntu 24.04.
 NO_USER_NAMESPACES = {
     "kernel.apparmor_restrict_unprivileged_userns": "1",
@@ -52,7 +52,7 @@ NO_USER_NAMESPACES = {
     "user.max_user_namespaces": "0",
 }
 
-# Left out on purpose: MemoryDenyWriteExecute, because kernels are compiled into memory and run there; and everything
+# Left out on purpose: MemoryDenyWriteExecute, because numba compiles code into memory and runs it there; and everything
 # that drops capabilities (CapabilityBoundingSet, PrivateDevices, ProtectClock, ProtectKernelModules,
 # ProtectKernelLogs). A user has no capabilities to drop, and some versions of systemd refuse to start a user's unit
 # that tries (status=218/CAPABILITIES).
@@ -132,12 +132,12 @@ def unit_text(run: RunFolder) -> str:
     if re.search(r"[\x00-\x1f]", str(folder)):
         raise SpecError(f"{folder}: a unit cannot name this folder, because its name has control characters; rename it")
     variables = inherited_variables(INHERITED_VARIABLES)
-    kernels = find_folder()
-    # A temporary kernel cache may be deleted while the unit still exists. Any user could then recreate the folder and
+    kernel_cache = find_folder()
+    # A temporary numba cache may be deleted while the unit still exists. Any user could then recreate the folder and
     # put code in it.
     if is_temporary():
         variables["NUMBA_CACHE_DIR"] = str(folder / "kernels")
-    writable = [folder, cache_folder(), variables.get("NUMBA_CACHE_DIR") or kernels, *_backup_folder(folder)]
+    writable = [folder, cache_folder(), variables.get("NUMBA_CACHE_DIR") or kernel_cache, *_backup_folder(folder)]
     return TEMPLATE.format(
         name=unit_name(run),
         description=_escaped(run.experiment().name),
@@ -317,7 +317,7 @@ def install(name: str, text: str) -> Path:
 
 def enable(unit: Path) -> None:
     """Have the user's systemd start an installed unit at each login, as `systemctl enable` does. Raises SpecError."""
-    link = _link(unit)
+    link = _enable_symlink_path(unit)
     try:
         link.parent.mkdir(exist_ok=True)
         link.unlink(missing_ok=True)
@@ -332,7 +332,7 @@ def uninstall(name: str) -> bool:
     if not path.exists():
         return False
     try:
-        _link(path).unlink(missing_ok=True)
+        _enable_symlink_path(path).unlink(missing_ok=True)
         path.unlink()
     except OSError as error:
         raise SpecError(f"{path}: cannot be removed ({error.strerror})") from error
@@ -343,7 +343,7 @@ def _unit_folder() -> Path:
     return Path(os.environ.get("XDG_CONFIG_HOME") or "~/.config").expanduser() / "systemd" / "user"
 
 
-def _link(unit: Path) -> Path:
+def _enable_symlink_path(unit: Path) -> Path:
     return unit.parent / "default.target.wants" / unit.name
 
 

@@ -61,7 +61,7 @@ class OwnerKey:
             raise NetworkError(f"{path}: exists already; choose another name, a key is never overwritten") from error
 
     def command(self, swarm: SwarmName, sequence: int, name: str, value: str = "") -> Command:
-        """Return a signed command for `swarm`."""
+        """Return a signed command for `swarm`. `sequence` is the command's sequence number."""
         return Command(sequence, name, value, self._key.sign(signed_bytes(swarm, sequence, name, value)))
 
     def swarm_key(self, swarm: SwarmName, sequence: int, key: bytes) -> SwarmKey:

@@ -114,7 +114,7 @@ def chosen_name(node_name: str = "") -> str:
 
 
 class NodeNumber:
-    """Reserves the number from which one node's key is derived.
+    """Reserves the number from which one node's key is derived. `secret` is that node's secret key.
 
     The reservation lasts while the node runs, or while its run folder exists.
     """

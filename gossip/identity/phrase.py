@@ -25,9 +25,9 @@ _INDEX_BY_WORD = {word: number for number, word in enumerate(WORDS)} | {
 
 def encode_phrase(secret: bytes) -> str:
     """Return the recovery phrase for a secret of SECRET_BYTES bytes."""
-    number = int.from_bytes(secret, "big") << _CHECKSUM_BITS | _checksum(secret)
+    phrase_bits = int.from_bytes(secret, "big") << _CHECKSUM_BITS | _checksum(secret)
     shifts = range(_WORD_BITS * (WORD_COUNT - 1), -1, -_WORD_BITS)
-    return " ".join(WORDS[number >> shift & (1 << _WORD_BITS) - 1] for shift in shifts)
+    return " ".join(WORDS[phrase_bits >> shift & (1 << _WORD_BITS) - 1] for shift in shifts)
 
 
 def read_phrase(text: str) -> bytes:
@@ -37,16 +37,16 @@ def read_phrase(text: str) -> bytes:
         SpecError: If a word is unknown, or the number of words or the checksum is wrong.
     """
     words = re.findall(r"[^\W\d_]+", text.lower())
-    number = 0
+    phrase_bits = 0
     for position, word in enumerate(words, 1):
         if word not in _INDEX_BY_WORD:
             (nearest,) = difflib.get_close_matches(word[:64], WORDS, 1, cutoff=0.0)
             raise SpecError(f"word {position}, {word[:64]!r}, is not in the word list; is it {nearest!r}?")
-        number = number << _WORD_BITS | _INDEX_BY_WORD[word]
+        phrase_bits = phrase_bits << _WORD_BITS | _INDEX_BY_WORD[word]
     if len(words) != WORD_COUNT:
         raise SpecError(f"a phrase of {len(words)} words: expected {WORD_COUNT}, in the order in which they were shown")
-    secret = (number >> _CHECKSUM_BITS).to_bytes(SECRET_BYTES, "big")
-    if number & (1 << _CHECKSUM_BITS) - 1 != _checksum(secret):
+    secret = (phrase_bits >> _CHECKSUM_BITS).to_bytes(SECRET_BYTES, "big")
+    if phrase_bits & (1 << _CHECKSUM_BITS) - 1 != _checksum(secret):
         raise SpecError("all words are valid, but the checksum does not match: is one wrong, or out of order?")
     return secret
 

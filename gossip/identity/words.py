@@ -1,4 +1,4 @@
-"""The word list for recovery phrases: 2,048 common words of 4 to 8 letters, which differ in their first four."""
+"""The word list for recovery phrases: 2,048 common words of 4 to 8 letters. No two share their first four letters."""
 
 from __future__ import annotations
 

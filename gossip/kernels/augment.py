@@ -33,10 +33,10 @@ def augment(images, indices, random_flip, max_shift, border, key, step, out):
     pixels, out_pixels = images.reshape(-1), out.reshape(-1)
     shift_count = np.uint64(2 * max_shift + 1)
     for i in range(indices.size):
-        draw = sample_random_bits(key, step, i)
-        shift_y = np.int64((draw >> np.uint64(32)) % shift_count) - max_shift
-        shift_x = np.int64((draw & np.uint64(0xFFFFFFFF)) % shift_count) - max_shift
-        is_mirrored = random_flip and (draw >> np.uint64(63)) == np.uint64(1)
+        random_bits = sample_random_bits(key, step, i)
+        shift_y = np.int64((random_bits >> np.uint64(32)) % shift_count) - max_shift
+        shift_x = np.int64((random_bits & np.uint64(0xFFFFFFFF)) % shift_count) - max_shift
+        is_mirrored = random_flip and (random_bits >> np.uint64(63)) == np.uint64(1)
         first, end = max(0, -shift_x), min(width, width - shift_x)  # columns of `out` that have a source
         for y in range(height):
             row = (i * height + y) * width
@@ -53,6 +53,7 @@ def augment(images, indices, random_flip, max_shift, border, key, step, out):
 
 @kernel
 def copy(source, first, out, start, count):
+    """Copy `count` bytes from source[first:] to out[start:]."""
     for i in range(count):
         out[start + i] = source[first + i]
 

@@ -87,8 +87,8 @@ def _parse_number(text, pos, end, decimal_mark):
                 exponent -= 1
             pos += 1
         if decimal_mark == _COMMA:
-            is_unclear = pos - first == 3 and 0 < digits < 4 and text[begin] != _ZERO
-            flags |= HAS_UNCLEAR_COMMA if is_unclear else HAS_COMMA
+            is_comma_ambiguous = pos - first == 3 and 0 < digits < 4 and text[begin] != _ZERO
+            flags |= HAS_UNCLEAR_COMMA if is_comma_ambiguous else HAS_COMMA
         digits += pos - first
     if digits and pos < end and text[pos] | _CASE_BIT == _E:
         pos += 1
@@ -152,7 +152,7 @@ def read_numbers(text, separator, decimal_mark, missing_codes, numbers, columns)
                     return -1
                 pos = end + 1
                 break
-            begin, last = _trim(text, pos, end)
+            begin, last = _trim(text, pos, end)  # the cell's content is text[begin:last]
             value = np.nan
             flags = 0
             if begin < last:

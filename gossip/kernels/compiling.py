@@ -64,14 +64,14 @@ def shared(*arguments):
         compiled.enable_caching()
         _install_cache_file(compiled)
         name = f"gossip_{function.__name__}_{KERNEL_SOURCES_HASH[:16]}"
-        _declared[name] = compiled
+        _shared_functions[name] = compiled
         return types.ExternalFunction(name, types.void(*arguments))
 
     return declare
 
 
-_declared: dict[str, Any] = {}  # symbol -> CFunc; holding the reference keeps the machine code loaded
-_linked: set[str] = set()
+_shared_functions: dict[str, Any] = {}  # symbol -> CFunc; holding the reference keeps the machine code loaded
+_linked_symbols: set[str] = set()
 
 
 def link() -> None:
@@ -84,8 +84,8 @@ def steps_to_link() -> dict[str, Callable[[], None]]:
     """Return the remaining work of `link`: one callable for each unlinked function, by name and in order."""
     return {
         compiled._pyfunc.__name__: partial(_link, symbol, compiled)
-        for symbol, compiled in _declared.items()
-        if symbol not in _linked
+        for symbol, compiled in _shared_functions.items()
+        if symbol not in _linked_symbols
     }
 
 
@@ -96,7 +96,7 @@ def is_fully_cached() -> bool:
 
 def uncached_functions() -> list[str]:
     """Return the names of the `shared` functions that the disk cache lacks for this processor."""
-    return [compiled._pyfunc.__name__ for compiled in _declared.values() if not _is_cached(compiled)]
+    return [compiled._pyfunc.__name__ for compiled in _shared_functions.values() if not _is_cached(compiled)]
 
 
 def has_machine_code(compiled) -> bool:
@@ -117,7 +117,7 @@ def _is_cached(compiled) -> bool:
 def _link(symbol, compiled) -> None:
     compiled.compile()
     llvm.add_symbol(symbol, compiled.address)
-    _linked.add(symbol)
+    _linked_symbols.add(symbol)
 
 
 class CacheFile(IndexDataCacheFile):

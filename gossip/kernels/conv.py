@@ -6,8 +6,9 @@ under it. The micro-kernel (tile.py) therefore covers kernel columns and channel
 its outer loop. At the image's border only the part of the kernel inside the image is computed, so no padded copy is
 made.
 
-`layer` is a record with the layer's sizes (table.py), and `row` or `layer_row` points to that record. Names that end in
-`grads` hold gradients of the loss with respect to activations. A tap is one position in the convolution kernel.
+`layer` is a record with the layer's sizes (table.py), and `layer_row` points to that record. `layer.biases_at` is
+negative if the layer has no biases. Names that end in `grads` hold gradients of the loss with respect to activations. A
+tap is one position in the convolution kernel.
 
 Samples are processed in groups of 16, with one sample in each lane of a SIMD vector. `start` selects what a result is
 added to: ZEROS, BIASES, or the existing contents of the output (ADD). `finish` selects how the result is stored:
@@ -31,12 +32,12 @@ def clip_to_image(start, count, size):
 
 
 @shared(LAYER, POINTER, POINTER)
-def flip_weights(row, weights, flipped):
+def flip_weights(layer_row, weights, flipped):
     """Flip and transpose the weights: flipped[c, row, column, o] = weights[o, -1 - row, -1 - column, c].
 
     With stride 1, the backward pass is a convolution of the output gradients with the flipped weights.
     """
-    layer = fields(row)
+    layer = fields(layer_row)
     taps = layer.kernel * layer.kernel
     for o in range(layer.out_channels):
         for tap in range(taps):
@@ -80,9 +81,9 @@ def convolve(
 
 
 @shared(LAYER, *(SIZE,) * 3, *(POINTER,) * 4)
-def conv_forward(row, finish, groups, group_stride, weights, biases, inputs, outputs):
+def conv_forward(layer_row, finish, groups, group_stride, weights, biases, inputs, outputs):
     """Compute the forward pass of a convolution. `finish` is PLAIN or RELU."""
-    layer = fields(row)
+    layer = fields(layer_row)
     convolve(
         layer.height, layer.width, layer.channels, layer.kernel, layer.stride, layer.padding,
         layer.out_height, layer.out_width, layer.out_channels,
@@ -139,9 +140,9 @@ def _strided_backward(layer, start, finish, groups, group_stride, flipped, outpu
 
 
 @shared(LAYER, *(SIZE,) * 4, *(POINTER,) * 4)
-def conv_backward(row, start, finish, groups, group_stride, flipped, output_grads, inputs, input_grads):
+def conv_backward(layer_row, start, finish, groups, group_stride, flipped, output_grads, inputs, input_grads):
     """Compute the input gradients, with weights from `flip_weights`. `finish` is PLAIN, or MASKED by the inputs."""
-    layer = fields(row)
+    layer = fields(layer_row)
     if layer.stride == 1:
         convolve(
             layer.out_height, layer.out_width, layer.out_channels, layer.kernel, 1, layer.kernel - 1 - layer.padding,

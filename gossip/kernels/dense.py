@@ -105,8 +105,10 @@ def dense_backward(row, start, finish, groups, group_stride, weights, output_gra
 
 
 @shared(LAYER, *(SIZE,) * 3, *(POINTER,) * 5)
-def dense_gradient(row, is_first, groups, group_stride, inputs, output_grads, weight_gradient, bias_gradient, scratch):
-    """Compute the gradients of a dense layer's weights and biases. Overwrite them if `is_first`, else add to them.
+def dense_gradient(
+    row, is_first_micro_batch, groups, group_stride, inputs, output_grads, weight_gradient, bias_gradient, scratch
+):
+    """Compute the gradients of a dense layer's weights and biases. Overwrite them in the first micro-batch, else add.
 
     weight_gradient[o, k] is the sum over samples of output_grads[o] * inputs[k], so the inputs are first transposed to
     scratch[sample][k]. models/execution_plan.py computes the size of `scratch`.
@@ -118,7 +120,7 @@ def dense_gradient(row, is_first, groups, group_stride, inputs, output_grads, we
             source = ptr_add(inputs, group * group_stride + first * LANES)
             transpose(source, LANES, ptr_add(scratch, group * LANES * width + first), width)
     edge_buffer = ptr_add(scratch, groups * LANES * width)
-    start = ZEROS if is_first else ADD
+    start = ZEROS if is_first_micro_batch else ADD
     height = balanced_tile_rows(layer.out_channels)
     for first in range(0, layer.out_channels, height):
         rows = min(height, layer.out_channels - first)
@@ -135,6 +137,6 @@ def dense_gradient(row, is_first, groups, group_stride, inputs, output_grads, we
         total = zeros()
         for group in range(groups):
             total = add(total, load(ptr_add(output_grads, group * group_stride), o))
-        if is_first:
+        if is_first_micro_batch:
             bias_gradient[o] = 0
         bias_gradient[o] += sum_lanes(total)

@@ -44,7 +44,7 @@ from gossip.kernels.ranges import (
 )
 
 
-def _check_weights() -> np.ndarray:
+def _checksum_weights() -> np.ndarray:
     """Return the checksum's weights, int64[BLOCK]: murmur3's finaliser of 512..767, made odd.
 
     A plain sum would miss many decoding errors, because one wrap too many and one too few cancel. These weights detect
@@ -62,7 +62,7 @@ def _check_weights() -> np.ndarray:
     return np.array(weights, dtype=np.int64)
 
 
-CHECK_WEIGHTS = _check_weights()
+CHECK_WEIGHTS = _checksum_weights()
 _CHECK_WEIGHTS_32 = CHECK_WEIGHTS.astype(np.uint32).view(np.int32)  # only sums modulo 2^32 matter
 
 # Adding this to an integer-valued float64 within 2^51 puts the integer's low 32 bits into the low mantissa bits.
@@ -273,8 +273,8 @@ def answer(
         local_range = range_in_use(ranges[block], floor)
         ceiling = range_ceiling(median, block_squares)
         # The first comparison below is enough for most blocks, and saves them a logarithm.
-        widest = max(local_range, median, ACCEPTED_RMS_FRACTION * math.sqrt(block_squares / BLOCK))
-        refused = offer_range > 4.0 * widest and codes[n] > range_code(widest) + REFUSE_CODES
+        reference_range = max(local_range, median, ACCEPTED_RMS_FRACTION * math.sqrt(block_squares / BLOCK))
+        refused = offer_range > 4.0 * reference_range and codes[n] > range_code(reference_range) + REFUSE_CODES
         if is_valid and not refused:
             decode_block(y, row, symbols, n, 1.0 / step, modulus, wraps, gaps)
         failed[n] = not is_valid or refused or codes[n] == 0 or checksum(wraps) != checks[n]
@@ -316,8 +316,9 @@ def move(x, ref, row, levels, n, scale):
 def apply(x, ref, rows, ranges, median, bits, blocks, codes, levels, answer_codes, failed):
     """Apply an answer: x -= levels * s / 2 in the blocks that the peer decoded. The peer added the same values.
 
-    A failed block was refused if our range is more than 8 times the peer's, which means that we have moved much further
-    since the last mix than the peers differ among themselves. Our range then becomes the widest that the peer accepts.
+    A failed block was refused if our range is more than 8 times the peer's. That happens if the block has moved here,
+    since it was last mixed, by much more than the usual distance between two nodes' values. Our range then becomes the
+    widest that the peer accepts.
     `ref` is reset to `x`, because the floor would otherwise raise the range again. Without this, two of 300 simulated
     swarms had a node that no peer would mix with.
 

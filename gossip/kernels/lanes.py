@@ -6,8 +6,8 @@ normalisation too, with any number of channels. No layer needs padding, im2col, 
 keeps such a vector in one register of AVX-512, two of AVX or four of NEON.
 
 This has two costs. The values of a layer for 16 samples seldom fit into a core's second-level cache, while those of one
-sample would; and a batch whose size is not a multiple of 16 leaves lanes idle. The gain outweighs both:
-analysis/bench/trainer.py compares a step with PyTorch's.
+sample would; and a batch whose size is not a multiple of 16 leaves lanes idle. The gain in speed outweighs both costs:
+analysis/bench/trainer.py compares the time of a step with PyTorch's.
 
 Kernels address memory by pointers: at(array, number) is the address of array[number], and a `feature` argument is an
 offset from a pointer, in 16-float vectors. There are no bounds checks. There is no fast-math: a NaN or an infinity is
@@ -98,11 +98,11 @@ def prefetch(typing_context, pointer, feature):
         int32 = ir.IntType(32)
         function_type = ir.FunctionType(ir.VoidType(), [byte_pointer, int32, int32, int32])
         function = cgutils.get_or_insert_function(builder.module, function_type, "llvm.prefetch.p0")
-        to_read = int32(0)
-        second_level = int32(2)
-        data = int32(1)
+        read_access = int32(0)
+        l2_locality = int32(2)
+        data_cache = int32(1)
         address = builder.bitcast(_vector_at(builder, *args), byte_pointer)
-        builder.call(function, [address, to_read, second_level, data])
+        builder.call(function, [address, read_access, l2_locality, data_cache])
         return context.get_dummy_value()
 
     return types.void(POINTER, types.intp), emit

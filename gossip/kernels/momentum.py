@@ -71,7 +71,7 @@ def quantise(momentum, blocks, key, codes, signs, outer):
         inverse_step = 1.5 / RANGES[codes[n]]
         draw_block(key, block, words)
         for c in range(BLOCK):
-            position = momentum[block, c] * inverse_step + dither(draws[c])  # k is its floor
+            position = momentum[block, c] * inverse_step + dither(draws[c])  # k = floor(position)
             flags[c] = _POSITIVE * (position >= 0.0) + _OUTER * ((position < -1.0) | (position >= 1.0))
         for byte in range(BLOCK_BYTES):
             signs[planes_at + byte] = to_plane(flag_words[byte], 0)

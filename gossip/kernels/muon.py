@@ -66,13 +66,14 @@ def orthogonalise(values, rows, columns):
     norm = l2_norm(values)
     if not 1e-30 < norm < math.inf:
         return
-    short = min(rows, columns)
-    long = max(rows, columns)
+    short_side = min(rows, columns)
+    long_side = max(rows, columns)
     short_stride, long_stride = (columns, 1) if rows <= columns else (1, columns)
-    wide, tall = np.empty((short, long), np.float32), np.empty((long, short), np.float32)
+    # `wide` is X, the normalised matrix oriented so that it has no more rows than columns. `tall` is its transpose X'.
+    wide, tall = np.empty((short_side, long_side), np.float32), np.empty((long_side, short_side), np.float32)
     scale = np.float32(1 / norm)
-    for i in range(short):
-        for j in range(long):
+    for i in range(short_side):
+        for j in range(long_side):
             wide[i, j] = tall[j, i] = values[i * short_stride + j * long_stride] * scale
     gram = product(wide, wide)
     total_factor = polynomial(gram)

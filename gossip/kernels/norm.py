@@ -104,7 +104,7 @@ def batchnorm_begin(row, samples, sums, statistics, statistics_gradient, cache):
             inverse_std = 1 / math.sqrt(max(np.float32(0), statistics[channels + c]) + EPSILON)
             r = min(max(math.sqrt(variance + EPSILON) * inverse_std, 1 / R_MAX), R_MAX)
             d = min(max((mean - statistics[c]) * inverse_std, -D_MAX), D_MAX)
-            strength = layer.renormalises / 100
+            strength = layer.renormalises / 100  # `renormalises` is a percentage
             r, d = 1 + strength * (r - 1), strength * d
         cache[R * channels + c], cache[D * channels + c] = r, d
 
@@ -127,7 +127,7 @@ def batchnorm_use_running(row, statistics, cache):
 def batchnorm_forward(row, finish, groups, group_stride, scales, biases, cache, inputs, shortcut, outputs):
     """Compute the forward pass of a batch normalisation. `finish` is PLAIN or RELU.
 
-    outputs = scales * (r * normalised inputs + d) + biases, plus `shortcut` if layer.adds.
+    outputs = scales * (r * normalised inputs + d) + biases. If `layer.adds` is set, the residual `shortcut` is added.
     """
     layer = fields(row)
     channels = layer.channels
@@ -250,7 +250,17 @@ def groupnorm_forward(row, finish, scales, biases, cache, inputs, shortcut, outp
 
 @shared(LAYER, *(SIZE,) * 3, *(POINTER,) * 7)
 def groupnorm_backward(
-    row, start, finish, needs_grads, scales, cache, inputs, output_grads, input_grads, scale_gradient, bias_gradient
+    row,
+    start,
+    finish,
+    needs_input_grads,
+    scales,
+    cache,
+    inputs,
+    output_grads,
+    input_grads,
+    scale_gradient,
+    bias_gradient,
 ):
     """Compute the input gradients for 16 samples, and add to the gradients of the scales and biases."""
     layer = fields(row)
@@ -273,7 +283,7 @@ def groupnorm_backward(
             bias_gradient[c] += sum_lanes(total)
             grads = add_product(grads, total, splat(scales[c]))
             products = add_product(products, weighted_total, splat(scales[c]))
-        if not needs_grads:
+        if not needs_input_grads:
             continue
         constant, normalised_factor = multiply(grads, mean_factor), multiply(products, mean_factor)
         for pixel in range(pixels):

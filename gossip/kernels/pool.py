@@ -57,15 +57,15 @@ def maxpool_backward(layer_row, start, finish, inputs, outputs, output_grads, in
                 corner = (y * layer.kernel * layer.width + x * layer.kernel) * layer.channels + c
                 o = (y * layer.out_width + x) * layer.channels + c
                 largest = load(outputs, o)
-                remaining = load(output_grads, o)
+                unassigned_grad = load(output_grads, o)
                 if finish == MASKED:
-                    remaining = where_positive(largest, remaining)
+                    unassigned_grad = where_positive(largest, unassigned_grad)
                 for row in range(layer.kernel):
                     for column in range(layer.kernel):
                         i = corner + (row * layer.width + column) * layer.channels
                         value = load(inputs, i)
-                        grad = where_equal(value, largest, remaining, zeros())
-                        remaining = where_equal(value, largest, zeros(), remaining)
+                        grad = where_equal(value, largest, unassigned_grad, zeros())
+                        unassigned_grad = where_equal(value, largest, zeros(), unassigned_grad)
                         if start == ADD:
                             grad = add(grad, load(input_grads, i))
                         store(input_grads, i, grad)

@@ -73,7 +73,8 @@ def next_range(local_range, peer_range, large_share, floor, ceiling):
        At the target, one coordinate of a block differs by more than half the range in every fourth exchange. The
        differences are heavy-tailed, so a range based on their standard deviation would become too narrow. With a larger
        tau, more blocks fail on non-IID data, which costs accuracy (analysis/exchange_convergence.py). Ranges must not
-       shrink faster: if they halved with each exchange, they would be close to 0 before a slow node's last exchanges.
+       shrink faster: if they halved with each exchange, they would be close to 0 before a slow node's last exchanges,
+       which would then fail to decode.
     3. Limit growth to 1.1 times our range, *after* steps 1 and 2. Otherwise two nodes that adopt each other's
        maximum in turn would diverge, and a single peer could inflate our range without bound.
     4. Stop growth at the ceiling. A range above it may only shrink.

@@ -9,6 +9,10 @@ its input gradients. Nothing is allocated.
 to activations. Table fields that end in `_at` are offsets, and `at(array, offset)` returns a pointer. A team is the set
 of threads that share a batch. Each sample of a group occupies one SIMD lane. The last group may have lanes without a
 sample: they hold zeros, and their gradients are 0.
+
+table.py describes the fields of `layer`. In their names, `other` is the shortcut tensor of a residual connection.
+`layer.adds` says whether that tensor is added to the output. `layer.winograd` is the side m of Winograd's output tile,
+or 0 for a direct convolution.
 """
 
 from __future__ import annotations
@@ -283,7 +287,7 @@ def forward_group(row, x, group_offset, values):
 
 
 @kernel
-def backward(table, x, gradient, is_first, count, batch, workspace):
+def backward(table, x, gradient, is_first_micro_batch, count, batch, workspace):
     """Backpropagate from the gradients of the logits, and add this micro-batch's contribution to `gradient`."""
     for index in range(table.size - 1, -1, -1):
         row = row_address(table, index)
@@ -291,7 +295,7 @@ def backward(table, x, gradient, is_first, count, batch, workspace):
         if layer.kind == BATCHNORM:
             backward_batchnorm(row, x, gradient, count, batch, workspace)
         elif layer.kind == DENSE:
-            backward_dense(row, x, gradient, is_first, -(-count // LANES), workspace)
+            backward_dense(row, x, gradient, is_first_micro_batch, -(-count // LANES), workspace)
         elif layer.kind == CONV:
             backward_conv(row, gradient, -(-count // LANES), workspace)
         for group in range(-(-count // LANES)):
@@ -307,7 +311,7 @@ def backward(table, x, gradient, is_first, count, batch, workspace):
 
 
 @kernel
-def backward_dense(row, x, gradient, is_first, groups, workspace):
+def backward_dense(row, x, gradient, is_first_micro_batch, groups, workspace):
     """Backpropagate through a dense layer, computing only the gradients that trainable layers need."""
     layer = fields(row)
     values = workspace.values
@@ -318,7 +322,7 @@ def backward_dense(row, x, gradient, is_first, groups, workspace):
         weight_gradient, bias_gradient = at(gradient, layer.weights_at), at(gradient, layer.biases_at)
         dense.dense_gradient(
             row,
-            is_first,
+            is_first_micro_batch,
             groups,
             group_stride,
             inputs,

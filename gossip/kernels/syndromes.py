@@ -27,7 +27,7 @@ SYNDROME_MASK = 2**SYNDROME_BITS - 1
 # The number of values that may be corrected. It exceeds 32 because some parity-check columns are linearly dependent.
 SUSPECTS = 36
 # A margin is a value's distance from the decoding limit. Margins are sorted into this many buckets, a power of two.
-MARGINS = 64
+MARGIN_BUCKETS = 64
 
 
 @kernel
@@ -74,7 +74,9 @@ def restore(y, rows, bits, codes, syndromes, checks, symbols):
         for c in range(BLOCK):
             position = (in_steps(y[rows[n], c], inverse_step) - symbols[n, c]) * inverse_modulus
             wrap = np.floor(position + 0.5)
-            margins[c] = low_bits(np.floor((0.5 - abs(position - wrap)) * 2 * (MARGINS - 1))) & (MARGINS - 1)
+            margins[c] = low_bits(np.floor((0.5 - abs(position - wrap)) * 2 * (MARGIN_BUCKETS - 1))) & (
+                MARGIN_BUCKETS - 1
+            )
             bit = low_bits(wrap) & 1
             symbols[n, c] += bit * top_bit
             mismatch ^= COLUMNS[c] & -bit
@@ -91,10 +93,10 @@ def restore(y, rows, bits, codes, syndromes, checks, symbols):
 @kernel
 def argsort_margins(margins, order):
     """Write the indices that sort `margins`, uint8[BLOCK], to `order`, int64[BLOCK], by counting sort."""
-    starts = np.zeros(MARGINS + 1, np.int64)
+    starts = np.zeros(MARGIN_BUCKETS + 1, np.int64)
     for c in range(BLOCK):
         starts[margins[c] + 1] += 1
-    for margin in range(MARGINS):
+    for margin in range(MARGIN_BUCKETS):
         starts[margin + 1] += starts[margin]
     for c in range(BLOCK):
         order[starts[margins[c]]] = c

@@ -19,7 +19,9 @@ from gossip.kernels.compiling import kernel
 from gossip.kernels.lanes import LANES, address
 from gossip.platforms.limits import YIELD_FUNCTION
 
-ARRIVED, GENERATION, STARTED, PARKED = (8 * index for index in range(4))  # indices into `flags`, a cache line apart
+# Indices into `flags`, a cache line apart. They locate the number of threads that have arrived at the barrier, the
+# number of completed barriers, the number of started steps, and the flags that mark sleeping threads.
+ARRIVED, GENERATION, STARTED, PARKED = (8 * index for index in range(4))
 TEAM_MAX = 64  # maximum number of threads; each has a flag at PARKED + its rank
 SPINS_BEFORE_SLEEP = 20_000  # spins (about 100 us) in waiting for the next step before a thread sleeps
 SPINS_BEFORE_YIELD = 500  # spins at a barrier before a thread yields its core

@@ -84,7 +84,10 @@ def _multiply(
 
 
 class _Tile:
-    """Emits the LLVM code for tiles of one size."""
+    """Emits the LLVM code for tiles of one size.
+
+    `self.cells` lists the tile's (row, vector) positions. A local `cells` holds the LLVM value of each position's sum.
+    """
 
     def __init__(self, builder, arguments, rows, vectors) -> None:
         self.builder = builder
@@ -114,7 +117,10 @@ class _Tile:
         return result
 
     def _loop(self, count, pointers, stride, cells, body):
-        """Emit a loop that repeats cells = body(pointers, cells), and advances each pointer by its stride."""
+        """Emit a loop that repeats cells = body(pointers, cells), and advances each pointer by its stride.
+
+        `count` names the argument with the number of iterations. `stride` is the suffix of the stride arguments' names.
+        """
         builder = self.builder
         names = ("left", "right")
         first = [self.arguments[pointer] if isinstance(pointer, str) else pointer for pointer in pointers]

@@ -26,6 +26,8 @@ m = 4 loses precision, because its matrices hold numbers up to 8. Relative to di
 models/winograd_accuracy.py measures this error before any m is used. tests/kernels/test_winograd.py has the command
 that prints the table.
 
+In the functions that call `fields(row)`, `row` points to a record with the layer's sizes (table.py).
+
 Samples are processed in groups of 16, with one sample in each lane of a SIMD vector. `start` selects what a result is
 added to: ZEROS, BIASES, or the existing contents of the output (ADD). `finish` selects how the result is stored:
 unchanged (PLAIN), after a ReLU (RELU), or zeroed where the forward activation is not positive (MASKED, the backward
@@ -64,7 +66,11 @@ TILES = 2
 def transform_patches(
     patch_side, channels, source, row, column, row_first, row_end, column_first, column_end, target, step, stride
 ):
-    """Write B^T patch B to `target` for every channel. Channels are `step` floats apart, and elements `stride`."""
+    """Write B^T patch B to `target` for every channel.
+
+    `row` and `column` are the strides of `source`. The ranges from `*_first` to `*_end` are the part of the patch that
+    lies inside the image. In `target`, channels are `step` floats apart, and a patch's elements are `stride` apart.
+    """
     if patch_side == 6:
         for c in range(channels):
             winograd_transforms.patch4(
@@ -136,8 +142,8 @@ def prefetch_pixel(element, m, width, channels, corner):
 def scratch_size(m: int, channels: int, filters: int, taps: int = 3) -> int:
     """Return the floats of scratch memory that `winograd` and `winograd_gradient` need, for Python to allocate."""
     patches_and_pixels = LANES * max(VECTORS, TILES) * (channels + filters) + 2 * LANES
-    sums_and_a_tile = channels * filters + LANES * LANES
-    return (m + taps - 1) ** 2 * (patches_and_pixels + sums_and_a_tile) + 16 * LANES * VECTORS
+    gradient_sums_and_staging = channels * filters + LANES * LANES
+    return (m + taps - 1) ** 2 * (patches_and_pixels + gradient_sums_and_staging) + 16 * LANES * VECTORS
 
 
 @kernel

@@ -81,16 +81,16 @@ def _make_transform(matrix):
 
             rows = [within(index, row_first, row_end) for index in range(count)]
             columns = [within(index, column_first, column_end) for index in range(count)]
-            by_column = []
+            transformed_columns = []
             for j in range(count):
                 vectors = []
                 for i in range(count):
                     is_inside = builder.and_(rows[i], columns[j])
                     pointer = builder.select(is_inside, address(source, i, j, row, column), zero_vector)
                     vectors.append(builder.load(pointer, align=4))
-                by_column.append(_apply(builder, matrix, vectors))
+                transformed_columns.append(_apply(builder, matrix, vectors))
             for i in range(len(matrix)):
-                result = _apply(builder, matrix, [vectors[i] for vectors in by_column])
+                result = _apply(builder, matrix, [vectors[i] for vectors in transformed_columns])
                 for j, vector in enumerate(result):
                     builder.store(vector, address(target, i, j, target_row, target_column), align=4)
             return context.get_dummy_value()
@@ -118,10 +118,10 @@ def _apply(builder, matrix, vectors):
             result[index] = _sum(builder, row, vectors)
             continue
         pairs = list(zip(row, matrix[paired_row], strict=True))
-        same = _sum(builder, [a if a == b else 0 for a, b in pairs], vectors)
-        different = _sum(builder, [a if a != b else 0 for a, b in pairs], vectors)
-        result[index] = builder.fadd(same, different)
-        result[paired_row] = builder.fsub(same, different)
+        same_sign_sum = _sum(builder, [a if a == b else 0 for a, b in pairs], vectors)
+        opposite_sign_sum = _sum(builder, [a if a != b else 0 for a, b in pairs], vectors)
+        result[index] = builder.fadd(same_sign_sum, opposite_sign_sum)
+        result[paired_row] = builder.fsub(same_sign_sum, opposite_sign_sum)
     return [result[index] for index in range(len(matrix))]
 
 

@@ -46,6 +46,7 @@ SLOWEST_BYTES_PER_S = 20_000  # a slower download times out
 RETRY_S = 0.5  # delay before a refused request is repeated
 LENGTH_BYTES = 4  # size of the prefix of each part, which holds the total length
 
+# The explanation for each code with which a member may refuse an audit. "It" is that member.
 REASONS = {
     "OWN_DATA": "it trains on data of its own, which nobody else has",
     "OWN_LOOP": "it runs its own training loop, whose steps an auditor cannot reproduce",
@@ -102,8 +103,8 @@ class Auditor(SwarmClient):
         response = self._fetch_work_once(member, dim)
         # Retry once if an old link was lost: links are not polled while the caller computes, and a member closes a link
         # whose queue stays full.
-        is_lost = was_linked and member.update.key not in self._linked
-        return self._fetch_work_once(member, dim) if response.work is None and is_lost else response
+        was_link_lost = was_linked and member.update.key not in self._linked
+        return self._fetch_work_once(member, dim) if response.work is None and was_link_lost else response
 
     def _fetch_work_once(self, member: MemberRecord, dim: int) -> AuditResponse:
         challenge = secrets.randbits(32)

@@ -26,7 +26,11 @@ class BehindRouter:
     """Manages one node's meeting point registrations and port mapping, from `open` to `close`."""
 
     def __init__(self, transport: ZmqTransport, options: NodeOptions, machine: NodeSpec) -> None:
-        """Store the node's settings. `transport` must already be listening, unless the node only dials out."""
+        """Store the node's settings. `transport` must already be listening, unless the node only dials out.
+
+        `machine` is the experiment's [node] section. Its `announced` is the address to advertise: "" for the listening
+        address, or NONE if peers cannot connect to this node.
+        """
         self._transport = transport
         self._options = options
         self._machine = machine
@@ -63,7 +67,7 @@ class BehindRouter:
         if points:
             transport.register_at(points)
         if options.open_port:
-            self._open_port(notify, is_needed=begins and not points)
+            self._open_port(notify, is_failure_fatal=begins and not points)
             transport.register_at(points)  # adds the mapped address to the advertised address at once
         if begins and self._configured_points and (problem := transport.wait_for_registration(REGISTER_TIMEOUT_S)):
             raise NetworkError(
@@ -77,7 +81,7 @@ class BehindRouter:
         if mapping is not None:
             mapping.close()
 
-    def _open_port(self, notify: Callable[[str], object], *, is_needed: bool) -> None:
+    def _open_port(self, notify: Callable[[str], object], *, is_failure_fatal: bool) -> None:
         transport = self._transport
         listen_address = transport.endpoint.removeprefix("tcp://")
 
@@ -97,7 +101,7 @@ class BehindRouter:
             self._mapping = PortMapping(port, on_change, secret=transport.derived_secret(b"port mapping"))
             address = self._mapping.open()
         except NetworkError as error:
-            if is_needed:
+            if is_failure_fatal:
                 self.close()
                 raise
             retry_note = ", and keeps trying" if self._mapping else ""

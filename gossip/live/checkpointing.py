@@ -1,6 +1,6 @@
 """Checkpoints and backups of a live node: writes them, and restores the newest good checkpoint after a restart.
 
-`save` runs on the saver's thread while training goes on, everything else on the node's main thread.
+`save` runs on a background thread while training goes on. Everything else runs on the node's main thread.
 """
 
 from __future__ import annotations
@@ -39,9 +39,10 @@ class Checkpointing:
         self._shard = shard
         self._checkpoints = Checkpoints(run.checkpoints.folder, older_max=OLDER_MAX)
         self._checkpoints.remove_temporary_files()
-        run.sweep()
+        run.sweep()  # removes the run folder's temporary files
         self._spec_hash = experiment.hash.hex()
-        self._outcomes: queue.SimpleQueue[str] = queue.SimpleQueue()  # one per backup: "", or why it failed
+        # One entry for each finished backup: its error message, or "" if it succeeded.
+        self._outcomes: queue.SimpleQueue[str] = queue.SimpleQueue()
         self._has_reported_failure = False
         self._backup: Backup | None = None
         if target := experiment.node.backup:
@@ -77,7 +78,7 @@ class Checkpointing:
         except SpecError as error:
             if not rolled_back_paths:
                 raise
-            self._checkpoints.set_aside(newer_than=-1)
+            self._checkpoints.set_aside(newer_than=-1)  # -1 selects all checkpoints
             self._observe("checkpoint_refused", {"why": str(error)})
             return Resumed(has_state=False)
         for reason in load_errors:

@@ -1,7 +1,8 @@
 """Reads, writes and downloads data set chunks for the engine: one thread for disk access, and one per download.
 
 A chunk is one file of samples, and a piece is the part of a chunk that fits into one message. The engine drives the
-node's protocol. It requests each operation with an `Effect` object, and receives the result as an event.
+node's protocol. It requests each operation with an `Effect` object, and receives the result as an event. A
+`ChunkChecked` event reports that a chunk has arrived or, if it carries an error message, that the chunk is unavailable.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ class ChunkWorkers:
         self._sampler = sampler
         self._deliver = deliver
         self._jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
-        sampler.on_planned = lambda: self._jobs.put(self._load)
+        sampler.on_planned = lambda: self._jobs.put(self._load)  # the sampler has chosen the chunks to load next
         self._jobs.put(self._load)
         threading.Thread(target=self._run, name="data", daemon=True).start()  # safe to abandon at exit
 

@@ -24,10 +24,10 @@ DIAL_EVERY_S = 2.0  # interval between dials to the seeds (bootstrap peers) whil
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """A member's reply to the request with this number: the body of a payload, or the code of a refusal."""
+    """A member's reply to one request: the body of a payload, or the code of a refusal."""
 
     peer: bytes
-    number: int
+    number: int  # identifies the request that this reply answers: its request id, offset or fragment index
     body: bytes = b""
     refusal: str | None = None
 
@@ -39,7 +39,7 @@ class Timeouts:
     window_s: float  # timeout for the replies to one batch of up to WINDOW requests
     retry_s: float  # delay before a refused or unanswered request is repeated
     stalled_s: float = math.inf  # the download is abandoned after this long without progress
-    total_s: float = math.inf
+    total_s: float = math.inf  # time limit of the whole download
 
 
 class Fetcher:
@@ -106,7 +106,7 @@ class Fetcher:
             self.poll(deadline - now)
 
     def ask(self, peer: bytes, requests: Mapping[int, Message], timeout_s: float) -> list[Reply | None]:
-        """Send requests, keyed by the number that the reply will carry. Returns the replies in the same order.
+        """Send requests, keyed by the request id that each reply will carry. Return the replies in the same order.
 
         None stands for a reply that has not come in time, or before the link was lost.
         """
@@ -117,7 +117,7 @@ class Fetcher:
         while len(replies) < len(requests) and self._transport.is_up(peer) and (now := time.perf_counter()) < deadline:
             new_replies = self.poll(deadline - now)
             replies |= {reply.number: reply for reply in new_replies if reply.peer == peer and reply.number in requests}
-        return [replies.get(number) for number in requests]
+        return [replies.get(request_id) for request_id in requests]
 
     def download(
         self,
@@ -134,7 +134,7 @@ class Fetcher:
         Args:
             peer: The peer's public key.
             size: The total number of bytes.
-            request_at: Maps an offset to (the number that the reply will carry, the request for that offset).
+            request_at: Maps an offset to (the request id that the reply will carry, the request for that offset).
             timeouts: When to retry and when to give up.
             beginning: The leading bytes that the caller already has.
             prefix_bytes: The length of a prefix to strip from each payload.
@@ -175,7 +175,7 @@ def reply_from_event(spec_hash: bytes, kind: PayloadKind, event: WireEvent) -> R
 
 
 def message_from_event(event: WireEvent) -> Message | None:
-    """Return the control message that this event carries; None for any other event, and for one that we cannot read."""
+    """Return the control message that this event carries; None for other events and undecodable messages."""
     if not isinstance(event, FramesReceived) or len(event.frames) != 1:
         return None
     try:

@@ -107,7 +107,7 @@ def mint_run_ticket(run: RunFolder, endpoints: Sequence[tuple[str, bytes]], vali
 
 def latest_swarm_file(files: Iterable[SwarmFile]) -> SwarmFile:
     """Return the file with the newest swarm key. A node that stopped before a ban has only an earlier key."""
-    return max(files, key=lambda file: file.history.began)
+    return max(files, key=lambda file: file.history.began)  # the sequence number of the ban that introduced the key
 
 
 def with_known_members(ticket: Ticket, *roots: Path) -> Ticket:
@@ -130,12 +130,12 @@ def with_known_members(ticket: Ticket, *roots: Path) -> Ticket:
 
 def newest_run() -> RunFolder:
     """Return the most recently started run under runs/. Raises SpecError if there is none."""
-    for folder in _newest_first():
+    for folder in _run_folders_newest_first():
         return RunFolder(folder)
     raise SpecError(f"no run under {RUNS}/; expected a run's folder, HOST:PORT of a member, or a ticket")
 
 
-def _newest_first() -> list[Path]:
+def _run_folders_newest_first() -> list[Path]:
     return sorted((path.parent for path in RUNS.glob("*/run.json")), key=_start_time, reverse=True)
 
 
@@ -153,12 +153,12 @@ def swarm_files(run: RunFolder) -> list[SwarmFile]:
 
 
 def _find_by_address(address: str) -> FoundSwarm:
-    """Return the swarm of the member at `address`, whose key one of this machine's runs must know.
+    """Return the swarm of the member at `address`. A run folder on this machine must list that member's public key.
 
     Raises GossipError.
     """
     host, _, port = address.rpartition(":")
-    for folder in _newest_first():
+    for folder in _run_folders_newest_first():
         try:
             swarm = swarm_of_run(RunFolder(folder))
             local_addresses = [file.address for file in swarm_files(RunFolder(folder))] if host in _LOCAL_HOSTS else []

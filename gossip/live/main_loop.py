@@ -80,7 +80,7 @@ class MainLoop:
         if is_user_loop:  # the experiment does not know its members' optimizers
             settings = replace(settings, has_second_moments=replica.store.has_second_moments)
         person = read_person()
-        node = settings.for_node(
+        settings_for_node = settings.for_node(
             key=transport.key,
             display_name=person.name if person else "",
             address=transport.address,
@@ -95,7 +95,7 @@ class MainLoop:
         self._chunk_workers = data(self._post)
         signer = Signer(transport.derived_secret(PURPOSE), transport.key, entry.swarm)
         self.engine = Engine(
-            Node(node, random.Random(secrets.randbits(64))),
+            Node(settings_for_node, random.Random(secrets.randbits(64))),
             experiment.hash,
             clock=_MonotonicClock(),
             transport=transport,
@@ -144,11 +144,15 @@ class MainLoop:
     def _check_rule(self, refusal: LinkRefused) -> None:
         """Raise NetworkError if this node has restarted with a different update rule, since it would train alone."""
         node = self.engine.node
+        # The refusal is fatal only if this node is not training with the swarm's model, and has no other link.
         if refusal.code == "BAD_RULE" and refusal.dialed and not (node.lifecycle.is_trained or node.links.up):
             raise NetworkError(f"could not join: {refusal.code}, {refusal.reason}")
 
     def result(self, name: str, outcome: str, accuracy: float, looked_at: int) -> dict[str, Any]:
-        """Return the summary of this node's run. See `node_result` for the arguments."""
+        """Return the summary of this node's run.
+
+        `looked_at` is the number of samples on which `accuracy` was measured. See `node_result` for the other fields.
+        """
         return node_result(
             name,
             self.engine.node,

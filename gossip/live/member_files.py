@@ -38,8 +38,8 @@ class MemberFiles:
         # For each linked member, a bit mask of the chunks that it claims to have.
         self._chunks_by_peer: dict[bytes, int] = {}
         self._deferred_events: list[WireEvent] = []
-        self._distrusted: set[bytes] = set()  # members that have sent a file with a wrong checksum
-        self._request_numbers = itertools.count(1)
+        self._distrusted_peers: set[bytes] = set()  # members that have sent a file with a wrong checksum
+        self._request_ids = itertools.count(1)
 
     def __enter__(self) -> MemberFiles:
         return self
@@ -56,7 +56,7 @@ class MemberFiles:
         return self._download_first(lambda available_mask: (MANIFEST, file))[1]
 
     def download_any_chunk(self, chunks: Mapping[int, RecipeFile]) -> tuple[int, bytes]:
-        """Download any one of these chunks, and return (number, content). Raises NetworkError on a timeout."""
+        """Download any one of these chunks, and return (chunk index, content). Raises NetworkError on a timeout."""
         wanted_mask = to_bitset(chunks)
 
         def choose(available_mask: int) -> tuple[int, RecipeFile] | None:
@@ -68,31 +68,31 @@ class MemberFiles:
         return self._download_first(choose)
 
     def _download_first(self, choose: Callable[[int], tuple[int, RecipeFile] | None]) -> tuple[int, bytes]:
-        """Ask members in turn, and return (number, content) of the first file with a correct checksum.
+        """Ask members in turn, and return (chunk index, content) of the first file with a correct checksum.
 
         `choose` maps a member's bit mask of chunks to the file to request from it, or to None.
         """
         deadline = time.perf_counter() + FILE_TIMEOUT_S
         while time.perf_counter() < deadline:
             for peer, available_mask in list(self._chunks_by_peer.items()):
-                choice = choose(available_mask) if peer not in self._distrusted else None
+                choice = choose(available_mask) if peer not in self._distrusted_peers else None
                 if choice is None:
                     continue
-                number, file = choice
-                content = self._fetcher.download(peer, file.bytes, partial(self._request, number), TIMEOUTS)
+                chunk, file = choice
+                content = self._fetcher.download(peer, file.bytes, partial(self._request, chunk), TIMEOUTS)
                 if len(content) < file.bytes:  # the member has left, or sent nothing for too long
                     continue
                 if hashlib.sha256(content).hexdigest() == file.sha256:
-                    return number, content
-                self._distrusted.add(peer)
+                    return chunk, content
+                self._distrusted_peers.add(peer)
             self._fetcher.poll(TIMEOUTS.retry_s)
         raise NetworkError(
             "no member could send this node the data set's first files; is a member that has the data running?"
         )
 
     def _request(self, chunk: int, offset: int) -> tuple[int, PieceRequest]:
-        number = next(self._request_numbers)
-        return number, PieceRequest(number, chunk, offset)
+        request_id = next(self._request_ids)
+        return request_id, PieceRequest(request_id, chunk, offset)
 
     def _on_other(self, event: WireEvent) -> None:
         self._deferred_events.append(event)

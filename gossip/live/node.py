@@ -106,6 +106,7 @@ def run_node(experiment: Experiment | None, options: NodeOptions, console: Conso
 
 def _run_once(experiment: Experiment | None, options: NodeOptions, console: Console) -> dict[str, Any] | Path:
     """Run the node and return its result, or its run folder if it must restart after a rollback."""
+    # `begins` says whether this node may found a swarm.
     secret, ticket = read_secret_and_ticket(options, begins=experiment is not None or options.own is not None)
     with contextlib.ExitStack() as stack:
         stop = stack.enter_context(StopButton())
@@ -138,7 +139,7 @@ def _run_once(experiment: Experiment | None, options: NodeOptions, console: Cons
         live_node = stack.enter_context(LiveNode(keys, options, machine, previous_run))
         if previous_run is not None:
             check_port(machine.endpoint, live_node.transport.endpoint, previous_run, options, notify)
-        if options.follow:
+        if options.follow:  # the node is a launcher's child process, and stops when its standard input closes
             live_node.transport.watch(standard_input().fileno(), lambda: on_standard_input(stop))
             if options.run_dir is not None:
                 stack.enter_context(
@@ -211,7 +212,8 @@ def _notify(options: NodeOptions, console: Console, line: str) -> None:
 def _traffic_bytes(ledger: Ledger) -> dict[str, int]:
     """Return this process's network traffic in bytes, including HTTP downloads.
 
-    The core's counters are not used, because they include the traffic from before a restart.
+    In the keys, "line" means the machine's network connection. The core's counters are not used, because they include
+    the traffic from before a restart.
     """
     received = ledger.metered_bytes("received") + DOWNLOADED.total()
     return {"line_sent": ledger.metered_bytes("sent"), "line_received": received}
@@ -291,6 +293,7 @@ class _TrainingNode:
         self.live.observe(
             "prepared",
             {"parameters": model.dim, "train_samples": len(samples)}
+            # "are_divided" means that the members divide the data set's chunks among themselves.
             | ({"are_divided": True} if self.data.chunks.sizes and self.data.chunks.are_divided else {}),
         )
         return model, trainer
@@ -353,7 +356,7 @@ class _TrainingNode:
         if isinstance(self.data, PrivateData):
             result |= self.data.guarantee.as_json()
         if has_usable_model and evaluation and (computed_head is not None or isinstance(self.data, PrivateData)):
-            result |= self._evaluate_on_real_samples(parameters, is_trained=computed_head is None)
+            result |= self._evaluate_on_real_samples(parameters, is_from_training=computed_head is None)
         result = self._save_result(result, parameters if has_usable_model else None)
         if result["outcome"] in COMPLETED:
             if has_trained_model and "epsilon" not in result and computed_head is None:
@@ -384,10 +387,10 @@ class _TrainingNode:
             )
         return parameters
 
-    def _evaluate_on_real_samples(self, parameters: NDArray[np.float32], *, is_trained: bool) -> dict[str, Any]:
+    def _evaluate_on_real_samples(self, parameters: NDArray[np.float32], *, is_from_training: bool) -> dict[str, Any]:
         """Evaluate the final parameters on real held-out samples, after all links are closed.
 
-        `is_trained` is True if `parameters` come from training and not from class sums. The peers' evaluations then
+        `is_from_training` is False if `parameters` were computed from class sums. Otherwise the peers' evaluations
         apply to these parameters too.
         """
         dataset = self.data.guarantee.held_out() if isinstance(self.data, PrivateData) else self.data.dataset
@@ -397,7 +400,7 @@ class _TrainingNode:
         counts = {label: counts_by_name[name] for label, name in enumerate(classes) if counts_by_name[name][1]}
         local_metrics = pooled_accuracy_fields(counts, classes, evaluation.accuracy)
         swarm_metrics = member_data_metrics(self.loop.engine.node.scores, classes, evaluation.accuracy, counts, counts)
-        if is_trained:
+        if is_from_training:
             return local_metrics | swarm_metrics
         return swarm_metrics | local_metrics | {"from_class_sums": True}
 
@@ -441,8 +444,8 @@ class _TrainingNode:
         if self.loop.workers.has_diverged:
             return "failed"
         engine = self.loop.engine
-        is_over = engine.node.lifecycle.final_averaging.has_begun and engine.finished != self.stop.reason
-        return "finished" if is_over else "left"
+        has_run_ended = engine.node.lifecycle.final_averaging.has_begun and engine.finished != self.stop.reason
+        return "finished" if has_run_ended else "left"
 
 
 def _last_evaluation(trainer: Trainer, stop: StopButton) -> Evaluation | None:

@@ -1,7 +1,8 @@
 """Opens the data set of a live node, which is either loaded before training or arrives in chunks during it.
 
 A recipe describes a data set's source, shape and classes. A large data set consists of chunks (files of samples) and a
-manifest that lists them. If `recipe.is_own` is set, each member trains on its own local data instead.
+manifest that lists them. If `recipe.is_own` is set, each member trains on its own local data instead. `Own` describes
+such data, and `in_form` converts them to the swarm's recipe.
 """
 
 from __future__ import annotations
@@ -268,7 +269,7 @@ def _warn_of_unused_pictures(recipe: Recipe, data_dir: str) -> None:
     folder = Path(data_dir).expanduser()
     if not data_dir or not folder.is_dir():
         return
-    if recipe.files and all(_is_in(folder, recipe, file) for file in recipe.files):
+    if recipe.files and all(_folder_contains_file(folder, recipe, file) for file in recipe.files):
         return
     entries = (name for _, _, files in os.walk(folder) for name in files)
     if any(map(is_picture, islice(entries, FILES_CHECKED_MAX))):
@@ -280,7 +281,7 @@ def _warn_of_unused_pictures(recipe: Recipe, data_dir: str) -> None:
         )
 
 
-def _is_in(folder: Path, recipe: Recipe, file: RecipeFile) -> bool:
+def _folder_contains_file(folder: Path, recipe: Recipe, file: RecipeFile) -> bool:
     location = find_local_file(recipe, file, str(folder))
     return location is not None and location[1].is_relative_to(folder)
 

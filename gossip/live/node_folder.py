@@ -244,6 +244,7 @@ def _explain_skipped_run(
     if swarm is None:
         return ""
     has_same_name = experiment is not None and run.experiment().name == experiment.name
+    # "brought" is the path of the member's own data.
     has_same_name &= run.notes().get("node", {}).get("brought", "") == data_path
     is_related = ticket.swarm_id.hex() == swarm.swarm_id if ticket else has_same_name
     if not is_related:
@@ -298,6 +299,7 @@ class SwarmFileWriter:
         """
         self._folder = run.path
         self._content = content
+        # When the next update is due. The second time applies if the member list has grown.
         self._update_at = self._update_at_if_grown = 0.0
         self._member_count = 0  # at the last update
         with writing_to(run.path, "make room or choose another folder"):

@@ -124,10 +124,10 @@ class LiveNode:
     that the caller can check its model or its data in between: a node that cannot train leaves no folder behind.
     """
 
-    entry: Entry  # after `enter`
-    folder: RunFolder  # after `open_folder`
-    addresses: SwarmFileWriter  # after `open_folder`
-    observe: EventLog  # after `open_log`
+    entry: Entry  # set by `enter`
+    folder: RunFolder  # set by `open_folder`
+    addresses: SwarmFileWriter  # saves the members' addresses in swarm.json; set by `open_folder`
+    observe: EventLog  # logs an event when it is called; set by `open_log`
 
     def __init__(
         self,
@@ -412,9 +412,10 @@ def shard_for(experiment: Experiment, options: NodeOptions, key: bytes) -> int:
 
 def options_to_save(options: NodeOptions, machine: NodeSpec, endpoint: str) -> dict[str, Any]:
     """Return the options to save in run.json for a restart, with the listening `endpoint` that the peers know."""
-    is_from_file = not options.listen and not machine.endpoint.endswith(":0")
-    listen = "" if is_from_file else endpoint.replace("[::]", "*") or NONE  # "*" also works without IPv6
+    is_endpoint_from_spec = not options.listen and not machine.endpoint.endswith(":0")
+    listen = "" if is_endpoint_from_spec else endpoint.replace("[::]", "*") or NONE  # "*" also works without IPv6
     router = {"meet": list(options.meet), "open_port": options.open_port}
+    # "listen_asked" is the configured endpoint, whose port may differ from the port that the node got.
     placement = {"listen": listen, "listen_asked": machine.endpoint, "shard": options.shard}
     budget = {"budget": [options.budget.epsilon, options.budget.delta]} if options.budget else {}
     return {key: getattr(options, key) for key in SAVED_OPTIONS} | router | placement | budget

@@ -1,4 +1,7 @@
-"""Starts a real Slurm cluster in network namespaces: a login node with the controller, and compute nodes."""
+"""Starts a real Slurm cluster in network namespaces: a login node with the controller, and compute nodes.
+
+In this file, a node is one of the cluster's machines, as in Slurm.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +57,7 @@ class Cluster:
         self.login = login
         self.folder = folder
         self.configuration = folder / "slurm.conf"
-        self.nodes: list[subprocess.Popen[bytes]] = []
+        self.nodes: list[subprocess.Popen[bytes]] = []  # the slurmd process of each compute node
         self._private = private
 
     def ask(self, *argv: str, stdin_text: str = "", folder: Path | None = None) -> str:
@@ -90,7 +93,7 @@ def slurm(
         login: The machine that runs the controller.
         nodes: The compute nodes, named c1, c2 and so on.
         limits: More settings of the partition `cpu`, such as MaxTime=60.
-        private: A folder that is separate on each compute node. They share all other files.
+        private: A folder that is separate on each compute node. The nodes share all other files.
     """
     for name in DAEMONS:
         if shutil.which(name, path=SBIN) is None:

@@ -42,26 +42,30 @@ class Datacentre:
         self._lab = lab
         self._folder = folder
         self.machines: dict[str, LabMachine] = {}
-        self._free = list(lab.spare)
-        self._is_over = threading.Event()
+        self._free_machines = list(lab.spare)
+        self._stop_watching = threading.Event()
 
     def watch(self) -> None:
         """Poll the files in which aws_server.py records launches and terminations, and apply each change.
 
         An instance never boots if no spare machine is left.
         """
-        while not self._is_over.wait(0.05):
+        while not self._stop_watching.wait(0.05):
             for spool_file in sorted(self._folder.glob("spool/i-*")):
                 name = spool_file.name.removesuffix(".ended")
                 if spool_file.suffix == ".ended":
                     if name in self.machines:
                         self._terminate(name)
-                elif self._free and name not in self.machines and not spool_file.with_name(f"{name}.ended").exists():
+                elif (
+                    self._free_machines
+                    and name not in self.machines
+                    and not spool_file.with_name(f"{name}.ended").exists()
+                ):
                     with contextlib.suppress(ValueError):  # the file is still being written; retry on the next poll
                         self._boot(name, json.loads(spool_file.read_text()))
 
     def _boot(self, name: str, launch: dict[str, str]) -> None:
-        machine = self._free.pop(0)
+        machine = self._free_machines.pop(0)
         home = self._folder / name / "home"
         home.mkdir(parents=True)
         ip("-n", machine.name, "addr", "add", f"{launch['address']}/32", "dev", machine.name)
@@ -90,7 +94,7 @@ class Datacentre:
         return subprocess.run(command, check=True, capture_output=True, text=True, env=environment).stdout
 
     def close(self) -> None:
-        self._is_over.set()
+        self._stop_watching.set()
 
 
 def kill_all(machine: Machine) -> None:

@@ -21,7 +21,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-# In requests and responses, every field ends with a zero byte. The last field of a request is END.
+# The script of a fake program. In its request and in the server's response, every field ends with a zero byte. The last
+# field of a request is END.
 PROGRAM = r"""#!/bin/bash
 exec 3<>/dev/tcp/127.0.0.1/{port} || exit
 printf '%s\0' $PPID "$CLOUDSDK_COMPUTE_ALLOW_PARTIAL_ERROR" {name} "$@" END >&3
@@ -238,7 +239,15 @@ def kill(caller: int, kill_shell: bool) -> None:
 
 
 def call(state: dict[str, Any], caller: int, name: str, args: list[str], allows_partial: bool) -> tuple[str, str, int]:
-    """Run one command with the injected faults, and return (output, errors, exit status)."""
+    """Run one command with the injected faults, and return (output, errors, exit status).
+
+    Args:
+        state: The clouds' state, with the keys of INITIAL_STATE.
+        caller: The id of the process that ran the fake program.
+        name: The program: gcloud, aws or az.
+        args: The program's arguments.
+        allows_partial: Whether gcloud may exit successfully with an incomplete listing.
+    """
     line = " ".join([name, *args])
     state["commands"].append([name, *args])
     kill_at = state["kill_at"]

@@ -73,6 +73,7 @@ def qsub(options: list[tuple[str, str]]) -> None:
 
 
 def job_file(number: int | str, kind: str) -> Path:
+    """Return a job's file: "job" is its record, "SC" its script, "session" its session id, and "deleted" marks qdel."""
     return FOLDER / f"{number}.{kind}"
 
 
@@ -98,10 +99,10 @@ def session_pids(session: int) -> list[int]:
     pids = []
     for path in Path("/proc").glob("[0-9]*/stat"):
         try:
-            state, _, _, number = path.read_text().rpartition(")")[2].split()[:4]
+            state, _, _, process_session = path.read_text().rpartition(")")[2].split()[:4]
         except OSError:
             continue
-        if int(number) == session and state != "Z":
+        if int(process_session) == session and state != "Z":
             pids.append(int(path.parent.name))
     return pids
 

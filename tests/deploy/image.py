@@ -23,7 +23,8 @@ TOOLS = {"buildah": "buildah", "mmdebstrap": "mmdebstrap", "ip": "iproute2"}  # 
 BASE_PACKAGES = (
     "python3,python3-venv,libstdc++6,dash,coreutils,findutils,libc-bin"  # packages that the base image needs
 )
-# Arguments: the root folder, the volume, the user, and the command that becomes process 1 of the new namespaces.
+# Sets up the container's mounts, and runs a command inside it. Its arguments are the root folder, the volume, the user,
+# and the command, which becomes process 1 of the new namespaces.
 ENTER_SCRIPT = """
 mount --bind "$1" "$1"
 mount --bind /dev "$1/dev"
@@ -110,8 +111,8 @@ class Image:
         variables = ["env", "--ignore-environment", f"--chdir={self.config['WorkingDir']}", *self.config["Env"]]
         program = [*self.config["Entrypoint"], *(args or self.config["Cmd"])]
         namespaces = [f"--{kind}" for kind in ("mount", "pid", "net", "ipc", "uts")]
-        enter = ["sh", "-ec", ENTER_SCRIPT, "enter", self.root, volume, self.config["User"]]
-        command = ["unshare", *namespaces, "--fork", "--kill-child", *enter, *variables, *program]
+        enter_command = ["sh", "-ec", ENTER_SCRIPT, "enter", self.root, volume, self.config["User"]]
+        command = ["unshare", *namespaces, "--fork", "--kill-child", *enter_command, *variables, *program]
         container = Container(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
         self.containers.append(container)
         return container
@@ -122,7 +123,7 @@ class Container:
     process: subprocess.Popen[str]  # unshare: its only child is the container's process 1
 
     def stop(self, number: int = signal.SIGTERM) -> None:
-        """Signal process 1, as `podman stop` does. The kernel drops the signal if it has no handler."""
+        """Send the signal `number` to process 1, as `podman stop` does. The kernel drops it if there is no handler."""
         pid = self.process.pid
         (child,) = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
         os.kill(int(child), number)

@@ -47,7 +47,7 @@ def write_spec(folder: Path, shards: int) -> Path:
 
 
 @functools.cache
-def _stamp() -> str:
+def _installed_json() -> str:
     """Return the contents of installed.json after `up` with OFFLINE has installed this checkout on a host."""
     with tempfile.TemporaryDirectory() as folder:
         wheel = fingerprint(make_wheel(Path(folder)))
@@ -60,7 +60,7 @@ def preinstall(home: Path, label: str, name: str = NAME) -> None:
     deployment.python.parent.mkdir(parents=True)
     deployment.python.write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} "$@"\n')
     deployment.python.chmod(0o755)
-    deployment.stamp.write_text(_stamp())
+    deployment.stamp.write_text(_installed_json())
 
 
 class LabMachine:
@@ -150,9 +150,9 @@ def wait_for_members(**hosts_by_node: LabMachine) -> None:
     poll(is_one_swarm, f"{', '.join(hosts_by_node)} are one swarm")
 
 
-def poll(is_true: Callable[[], Any], description: str) -> Any:
+def poll(condition: Callable[[], Any], description: str) -> Any:
     """Wait for a condition that is expensive to check, because it reads whole logs or starts a process."""
-    return wait_until(lambda: is_true() or time.sleep(0.2), 90.0, description)
+    return wait_until(lambda: condition() or time.sleep(0.2), 90.0, description)
 
 
 class Laboratory:
@@ -162,11 +162,11 @@ class Laboratory:
         self.user = user
         self.hosts = hosts
         self.folder = folder
-        self.spare: list[Machine] = []
+        self.spare: list[Machine] = []  # extra machines, on which nothing runs
         # All machines share compiled kernels and prepared data.
         self.variables = f"NUMBA_CACHE_DIR={folder}/kernels GOSSIP_CACHE={folder}/cache PYTHONPATH={SITE}"
         self.environment: dict[str, str] = {}  # extra variables for the user's commands
-        self._ssh = [
+        self._ssh_options = [
             f"IdentityFile={key}",
             "IdentitiesOnly=yes",
             f"UserKnownHostsFile={folder}/known_hosts",
@@ -182,11 +182,11 @@ class Laboratory:
 
     def jump_host_option(self, jump: LabMachine, host: LabMachine) -> str:
         """Return an ssh option that connects every host name to `host`, through the jump host."""
-        inner = shlex.join(["ssh", *(word for option in self._ssh for word in ("-o", option))])
+        inner = shlex.join(["ssh", *(word for option in self._ssh_options for word in ("-o", option))])
         return f"ProxyCommand={inner} -o StrictHostKeyChecking=accept-new -W {host.ip}:22 {jump.ip}"
 
     def up_args(self, spec: Path, hostfile: Path, *more_options: str) -> list[str]:
-        options = [word for option in (*self._ssh, *more_options) for word in ("--ssh-option", option)]
+        options = [word for option in (*self._ssh_options, *more_options) for word in ("--ssh-option", option)]
         return ["up", str(spec), "--hosts", str(hostfile), *OFFLINE, *options]
 
     def start(self, *args: str) -> subprocess.Popen[str]:

@@ -22,8 +22,15 @@ MACHINE = "/subscriptions/0/resourceGroups/g/providers/Microsoft.Compute/virtual
 
 def distinct_commands(cloud: Cloud) -> list[str]:
     """Return the cloud's command templates, omitting templates that differ from another only in option values."""
-    limits = [cloud.schedule_shutdown, cloud.delete_by_name] if cloud.schedule_shutdown else []
-    commands = (*cloud.setup, f"{cloud.create} {cloud.spot}", *limits, cloud.list, cloud.delete, *cloud.teardown)
+    shutdown_commands = [cloud.schedule_shutdown, cloud.delete_by_name] if cloud.schedule_shutdown else []
+    commands = (
+        *cloud.setup,
+        f"{cloud.create} {cloud.spot}",
+        *shutdown_commands,
+        cloud.list,
+        cloud.delete,
+        *cloud.teardown,
+    )
     return list({(*command.split()[:3], *re.findall(r"--[a-z-]+", command)): command for command in commands}.values())
 
 

@@ -95,8 +95,8 @@ def node_options_from_script(script: str, folder: Path, shell: str, **variables:
     return parse_node_options(result.stdout.splitlines())
 
 
-def assert_first_starts_and_other_joins(first: dict[str, Any], other: dict[str, Any]) -> None:
-    """Assert that the options `first` start a run of a bundled experiment, and that the options `other` join it.
+def assert_first_node_starts_and_other_node_joins(first: dict[str, Any], other: dict[str, Any]) -> None:
+    """Assert that the node with the options `first` starts a bundled experiment, and the node with `other` joins it.
 
     The "ticket" option is the value of --join, which here is the first node's address. Both nodes use the same secret.
     """
@@ -105,21 +105,21 @@ def assert_first_starts_and_other_joins(first: dict[str, Any], other: dict[str, 
     assert first["secret_file"] == other["secret_file"] is not None
 
 
-def test_compose_nodes_join_at_the_first_service() -> None:
+def test_compose_nodes_join_through_the_service_named_first() -> None:
     services = COMPOSE["services"]
     first, other = (parse_node_options(services[name]["command"].split()) for name in ("first", "node"))
-    assert_first_starts_and_other_joins(first, other)
+    assert_first_node_starts_and_other_node_joins(first, other)
     assert other["ticket"] == first["advertise"] == "first:7700"
     assert load(first["spec"]).node.listen.endswith(":7700")
     assert services["first"]["volumes"] == services["node"]["volumes"], "the secret is in the volume"
 
 
-def test_pods_join_at_the_first_pods_name(tmp_path: Path) -> None:
+def test_pods_join_through_the_dns_name_of_the_first_pod(tmp_path: Path) -> None:
     """A pod's address changes, but its name under a headless service, POD.SERVICE, does not."""
     first, other = (
         node_options_from_script(POD["args"][0], tmp_path, "sh", POD=f"gossip-{number}") for number in (0, 11)
     )
-    assert_first_starts_and_other_joins(first, other)
+    assert_first_node_starts_and_other_node_joins(first, other)
     service = SERVICE["metadata"]["name"]
     assert STATEFUL_SET["spec"]["serviceName"] == service and SERVICE["spec"]["clusterIP"] == "None"
     assert other["ticket"] == first["advertise"] == f"{STATEFUL_SET['metadata']['name']}-0.{service}:7700"
@@ -133,7 +133,7 @@ def test_skypilot_nodes_join_the_first_machine(tmp_path: Path) -> None:
         node_options_from_script(SKYPILOT["run"], tmp_path, "bash", SKYPILOT_NODE_RANK=rank, **variables)
         for rank in "02"
     )
-    assert_first_starts_and_other_joins(first, other)
+    assert_first_node_starts_and_other_node_joins(first, other)
     assert other["ticket"] == "192.0.2.1:7700" and load(first["spec"]).node.listen.endswith(":7700")
     assert first["secret_file"].read_text() == variables["GOSSIP_SECRET"]
     assert is_private(first["secret_file"])

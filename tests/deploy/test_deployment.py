@@ -84,7 +84,7 @@ def test_commands_explain_an_unknown_deployment(tmp_path: Path, monkeypatch: pyt
 
 @pytest.mark.parametrize(("page", "block"), [("deploy", 1), ("clusters", 1), ("clusters", 2)])
 def test_hostfiles_in_the_manual_are_valid(page: str, block: int, tmp_path: Path) -> None:
-    """Users copy these examples verbatim."""
+    """Users copy these examples verbatim. `block` selects one of the page's text code blocks, counting from 1."""
     text = (DOCS / f"{page}.md").read_text(encoding="utf-8").split("```text\n")[block].partition("```")[0]
     state = StateFolder(tmp_path, "lab")
     hosts = parse_hostfile(text, page)
@@ -134,7 +134,7 @@ def test_restart_after_saving_the_model_is_detected(tmp_path: Path) -> None:
         assert has_restarted(tmp_path) is expected
 
 
-def test_is_going_down_detects_each_down(tmp_path: Path) -> None:
+def test_is_going_down_is_true_during_every_down_command(tmp_path: Path) -> None:
     """Checking for a running `gossip deploy down` must not keep its lock, or a later `down` could not take it."""
     up = StateFolder(tmp_path, "lab")
     down = StateFolder(tmp_path, "lab")

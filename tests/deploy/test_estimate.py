@@ -21,7 +21,7 @@ def test_printed_formulas_match_the_estimate() -> None:
     timing = result["time"]
     bytes_per_s = traffic["exchange_bytes"] * traffic["exchanges_per_s"] + traffic["membership"] + traffic["heartbeat"]
     assert traffic["up_per_hour"] == pytest.approx(3600 * bytes_per_s)
-    # Training and checkpointing together keep 7 float32 vectors, or 28 bytes per parameter.
+    # The training state ("working") and its checkpoint copy hold 7 float32 vectors, or 28 bytes per parameter.
     assert memory["working"] + memory["checkpoint"] == pytest.approx(28 * result["parameters"], rel=0.02)
     assert timing["seconds"] == pytest.approx(timing["samples"] / (2 * timing["samples_per_s"]))
     text = lines(result)

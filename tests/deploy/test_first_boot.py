@@ -97,9 +97,9 @@ def test_metadata_request_bypasses_the_proxy(metadata: str, monkeypatch: pytest.
     """A proxy cannot reach this machine's metadata, so the watchdog would silently miss a preemption."""
     Metadata.announced = b"TRUE"
     monkeypatch.setattr("urllib.request._opener", None)  # urlopen reads the environment only once
-    with socket.socket() as closed:
-        closed.bind(("127.0.0.1", 0))
-        monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{closed.getsockname()[1]}")
+    with socket.socket() as dead_proxy:
+        dead_proxy.bind(("127.0.0.1", 0))  # bound but not listening, so connections are refused
+        monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{dead_proxy.getsockname()[1]}")
         monkeypatch.setenv("no_proxy", "")
         assert watchdog.is_preempted(asdict(Notice(metadata, "TRUE")))
 
@@ -161,6 +161,7 @@ def test_boot_script_units_pass_systemd_verify(tmp_path: Path) -> None:
     assert (result.returncode, result.stderr) == (0, "")
 
 
+# A fake apt-get. Its first two updates fail because the package lists are locked.
 APT = """#!/bin/sh
 echo "$*" >> calls
 case "$*" in
@@ -178,9 +179,9 @@ def test_boot_script_retries_while_apt_lists_are_locked(tmp_path: Path) -> None:
         (tmp_path / name).write_text(text)
         (tmp_path / name).chmod(0o755)
     script = boot_script(CLOUDS["gcp"], 1.9e9, "", "")
-    (part,) = re.findall(r"^if ! python3 -c .*?^fi$", script, re.DOTALL | re.MULTILINE)
+    (venv_install_code,) = re.findall(r"^if ! python3 -c .*?^fi$", script, re.DOTALL | re.MULTILINE)
     environment = {"PATH": f"{tmp_path}{os.pathsep}{os.environ['PATH']}"}
-    subprocess.run(["sh", "-c", part], cwd=tmp_path, env=environment, check=True, capture_output=True)
+    subprocess.run(["sh", "-c", venv_install_code], cwd=tmp_path, env=environment, check=True, capture_output=True)
     calls = (tmp_path / "calls").read_text().splitlines()
     assert [next(word for word in ("update", "install") if word in call) for call in calls] == [
         *("update", "update", "update", "install"),

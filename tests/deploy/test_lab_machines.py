@@ -118,7 +118,7 @@ def test_up_reports_each_failing_host_and_starts_the_others(tmp_path: Path) -> N
         assert not (healthy.home / ".gossip").exists()
 
 
-def test_many_hosts_behind_one_jump_host(tmp_path: Path) -> None:
+def test_up_reaches_twenty_hosts_through_one_jump_host(tmp_path: Path) -> None:
     """By default sshd refuses some logins when more than ten arrive at once. Every host must still be reached."""
     with laboratory(tmp_path, 2) as lab:
         names = [f"lab{number}" for number in range(1, 21)]
@@ -150,10 +150,10 @@ def test_each_host_trains_on_its_own_data_folder(tmp_path: Path) -> None:
         assert result["accuracy"] > 0.9
 
 
-def test_hosts_get_features_and_need_no_weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hosts_get_features_and_need_no_backbone_weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The hosts train on uploaded features, without the photos or the backbone that computed the features."""
     (tmp_path / "user").mkdir()
-    install(monkeypatch, tmp_path / "user")  # a cache that hosts do not share
+    install(monkeypatch, tmp_path / "user")  # installs the tiny backbone in a cache that the hosts do not share
     photos = experiment_for(write_photos(tmp_path / "photos"), None, 2, {"train.samples": 20_000}, "tiny")
     (tmp_path / "photos.toml").write_text(photos.to_toml())
     with laboratory(tmp_path, 1) as lab:

@@ -34,7 +34,7 @@ def open_ports(host: LabMachine) -> set[int]:
 
 
 def test_measure_detects_a_slow_link_and_a_closed_port(tmp_path: Path) -> None:
-    """One host uploads at most 10 mbit/s, and the other blocks incoming connections. Both are training.
+    """One host uploads at most 10 mbit/s, and the other blocks incoming connections. Both hosts are training.
 
     analysis/bench/link_probe.py measures how accurate the rate is.
     """
@@ -60,6 +60,7 @@ def test_measure_detects_a_slow_link_and_a_closed_port(tmp_path: Path) -> None:
         assert 0 < 8e-6 * links[slow.ip, firewalled.ip]["bytes_per_s"] < 30
         assert all(host["steps_per_s"] > 10 and len(host["training"]) == 1 for host in report["hosts"])
         first = report["hosts"][0]
+        # "steps_per_money" is the number of steps that one unit of currency buys, here at 0.5 per hour.
         assert first["steps_per_money"] == pytest.approx(3600 * first["steps_per_s"] / 0.5)
         wait_until(lambda: open_ports(slow) == {22, 7700}, 10.0, "the measurement port is closed")
 

@@ -29,6 +29,7 @@ from gossip.ui.console import SwarmConsole
 EXPERIMENT = load(Path(__file__).parents[2] / "deploy" / "experiments" / "two-machines.toml")
 TICKET_EVENT = {"t": 1.0, "node": "", "event": "ticket", "ticket": "TICKET"}
 TRAINING = {"t": 2.0, "node": "n0", "event": "training", "progress": 0.0}
+# In a "finished" or "failed" event, "why" holds the node's error message, if any.
 FINISHED = {"t": 3.0, "node": "n0", "event": "finished", "outcome": "finished", "why": "", "steps": 5, "accuracy": 0.5}
 
 
@@ -52,10 +53,10 @@ def make_launcher(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[M
     launchers: list[Launcher] = []
 
     def make(*scripts: str) -> Launcher:
-        stand_ins = iter(scripts)
+        remaining_scripts = iter(scripts)
 
         def popen(command: list[str], isolation: Any, **options: Any) -> subprocess.Popen[bytes]:
-            return spawn([sys.executable, "-c", next(stand_ins)], isolation, **options)
+            return spawn([sys.executable, "-c", next(remaining_scripts)], isolation, **options)
 
         monkeypatch.setattr("gossip.process.attached.spawn", popen)
         console = SwarmConsole("test", Console(file=io.StringIO()))
@@ -68,6 +69,7 @@ def make_launcher(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[M
 
 
 def run_to_end(launcher: Launcher) -> dict[str, str]:
+    """Run the launcher until its nodes have exited, and return each node's outcome by name."""
     launcher.start()
     launcher.watch()
     return {name: child.end for name, child in launcher.children.items()}
@@ -93,16 +95,16 @@ def test_large_swarm_starts_a_few_nodes_at_a_time(make_launcher: MakeLauncher, m
     launcher = make_launcher(
         script(TICKET_EVENT, waits=True), *[script(waits=True)] * 3, script(status=1), script(waits=True)
     )
-    starting: list[int] = []
+    starting_counts: list[int] = []
     add_node = launcher.add_node
 
     def counting_add_node() -> str:
-        starting.append(sum(not child.is_ready and not child.end for child in launcher.children.values()))
+        starting_counts.append(sum(not child.is_ready and not child.end for child in launcher.children.values()))
         return add_node()
 
     monkeypatch.setattr(launcher, "add_node", counting_add_node)
     launcher.start()
-    assert len(starting) == 6 and max(starting) < 2
+    assert len(starting_counts) == 6 and max(starting_counts) < 2
     assert [child.is_ready for child in launcher.children.values()] == [True] * 4 + [False, True]
 
 
@@ -112,13 +114,17 @@ def test_launcher_notifies_nodes_once_all_are_ready(make_launcher: MakeLauncher)
     The second node reads two lines, because it gets its ticket first.
     """
 
-    def ready(*events: dict[str, Any], lines: int) -> str:
+    def script_expecting_notice(*events: dict[str, Any], lines: int) -> str:
         check_input = f"assert [input() for _ in range({lines})][-1] == 'all are ready';"
         return script(*events, {"t": 1.5, "node": "", "event": "ready"}).replace(
             "sys.exit(0)", check_input + script(FINISHED)
         )
 
-    launcher = make_launcher(ready(TICKET_EVENT, lines=1), ready(lines=2), script(status=1, stderr="gossip: no luck\n"))
+    launcher = make_launcher(
+        script_expecting_notice(TICKET_EVENT, lines=1),
+        script_expecting_notice(lines=2),
+        script(status=1, stderr="gossip: no luck\n"),
+    )
     assert run_to_end(launcher) == {"n0": "finished", "n1": "finished", "n2": "failed"}
 
 
@@ -165,8 +171,8 @@ def test_end_all_stops_every_node(make_launcher: MakeLauncher) -> None:
 
 def test_scheduled_action_runs_once_when_its_condition_holds(make_launcher: MakeLauncher) -> None:
     actions: list[str] = []
-    half = {"t": 2.5, "node": "n0", "event": "training", "progress": 0.5}
-    launcher = make_launcher(script(TICKET_EVENT, half, FINISHED))
+    halfway_event = {"t": 2.5, "node": "n0", "event": "training", "progress": 0.5}
+    launcher = make_launcher(script(TICKET_EVENT, halfway_event, FINISHED))
     launcher.schedule = [
         (lambda: launcher.progress >= 0.3, lambda: actions.append("early")),
         (lambda: launcher.progress >= 0.9, lambda: actions.append("late")),
@@ -183,7 +189,11 @@ def test_nan_is_logged_as_json_null(make_launcher: MakeLauncher) -> None:
 
 @pytest.mark.parametrize(("progress", "end"), [(0.0, "finished"), (2.0, "left")])
 def test_latecomer_trains_only_if_it_is_admitted(make_launcher: MakeLauncher, progress: float, end: str) -> None:
-    """A late node that is never admitted neither blocks the launcher nor counts as failed."""
+    """A latecomer is a node that waits for its ticket until `Launcher.admit` is called.
+
+    The run never reaches a progress of 2.0, so in that case the node is not admitted. It must neither block the
+    launcher nor count as failed.
+    """
     first = script(TICKET_EVENT, {"t": 1.5, "node": "", "event": "ready"}).replace("sys.exit(0)", "input();") + script(
         FINISHED
     )

@@ -19,7 +19,7 @@ from gossip.process import logout
 from gossip.process.errors import MachineError
 from harness.live.processes import wait_until
 
-LOGIN = "9:name=systemd:/\n0::/user.slice/user-1000.slice/session-3.scope\n"
+LOGIN_SESSION_CGROUPS = "9:name=systemd:/\n0::/user.slice/user-1000.slice/session-3.scope\n"
 # The default settings of systemd 252, as loginctl prints them.
 KILLING_SETTINGS = "KillOnlyUsers=\nKillExcludeUsers=\nKillUserProcesses=yes\n"
 
@@ -27,7 +27,7 @@ KILLING_SETTINGS = "KillOnlyUsers=\nKillExcludeUsers=\nKillUserProcesses=yes\n"
 @pytest.mark.parametrize(
     ("groups", "expected"),
     [
-        (LOGIN, True),
+        (LOGIN_SESSION_CGROUPS, True),
         ("1:name=systemd:/user.slice/user-1000.slice/session-c1.scope\n0::/\n", True),
         ("0::/user.slice/user-1000.slice/user@1000.service/app.slice/run-r098e.scope\n", False),
         ("0::/system.slice/cron.service\n", False),
@@ -122,6 +122,7 @@ ip link set lo up
 export container=lxc
 exec chroot . /lib/systemd/systemd
 """
+# A fake node: it reads its input, prints the line that tells that it is ready, and keeps running.
 NODE = '#!/bin/sh\ncat > /dev/null\necho "gossip node --join TICKET"\nexec sleep 600\n'
 
 
@@ -138,6 +139,7 @@ class SystemdContainer:
         self._ssh.chmod(0o755)
 
     def systemd(self) -> int:
+        """Return the process id of the container's systemd, as seen from outside the container."""
         children = Path(f"/proc/{self._boot.pid}/task/{self._boot.pid}/children")
         wait_until(lambda: children.read_text().split() != [], 10.0, "its first process is there")
         return int(children.read_text().split()[0])
@@ -194,6 +196,7 @@ def container(tmp_path: Path) -> Iterator[SystemdContainer]:
 
 
 def is_unified(path: Path) -> bool:
+    """Return whether `path` is the root of a cgroup v2 ("unified") hierarchy."""
     return (path / "cgroup.procs").exists() and (path / "cgroup.subtree_control").exists()
 
 
@@ -223,7 +226,10 @@ def prepare(root: Path, key: str) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(1_800)  # installing Debian takes most of this time
 def test_node_survives_logout(container: SystemdContainer) -> None:
-    """If the user may not enable lingering, the error names the command for an administrator."""
+    """Starting a node enables lingering, with which systemd keeps a user's processes after logout.
+
+    If the user may not enable lingering, the error names the command for an administrator.
+    """
     nodes = {"n0": {"port": 7700, "shard": 0, "advertise": ""}}
     start = {"nodes": nodes, "ticket": "T", "ready_within_s": 30.0, "files": {}, "data_dir": ""}
     (node,) = container.call("start", **start)["nodes"]

@@ -20,6 +20,7 @@ from gossip.deploy.ssh.hostfile import parse_hostfile
 from gossip.spec import load
 
 EXPERIMENT = load(Path(__file__).parents[2] / "deploy" / "experiments" / "two-machines.toml")
+# A fake ssh that runs the command locally. The host named "off" is unreachable.
 SSH = """#!/bin/sh
 while [ "$1" != "--" ]; do shift; done
 if [ "$2" = off ]; then echo 'ssh: connect to host off port 22: No route to host' >&2; exit 255; fi

@@ -169,27 +169,27 @@ def test_table_summarizes_the_links_of_many_hosts() -> None:
 
 
 def test_forecast_adds_up_the_rates_of_unequal_hosts(tmp_path: Path) -> None:
-    """Three nodes run on two hosts, one of which is twice as fast as the other."""
+    """The host "fast" runs one node at 2,000 steps/s. The host "two" runs two nodes at 500 steps/s each."""
     file = tmp_path / "measured.json"
     file.write_bytes(msgspec.json.encode(make_swarm(FakeHost("fast", steps_per_s=2_000.0), FakeHost("two", slots=2))))
-    local = plan(EXPERIMENT, nodes=3, seconds=0.2)
-    swarm = msgspec.structs.replace(read_measured(file), parameters=local["parameters"])
-    forecast = on_machines(local, EXPERIMENT, swarm, file)
+    local_estimate = plan(EXPERIMENT, nodes=3, seconds=0.2)
+    swarm = msgspec.structs.replace(read_measured(file), parameters=local_estimate["parameters"])
+    forecast = on_machines(local_estimate, EXPERIMENT, swarm, file)
     fast, two_slots = forecast["machines"]
     # With batches of 32, 500 and 2,000 steps/s per node give at most 16,000 and 64,000 samples/s. The actual rates are
     # lower, because model averaging and evaluation also take time.
     assert two_slots["samples_per_s"] < 16_000 < fast["samples_per_s"] < 64_000
     rate = fast["samples_per_s"] + 2 * two_slots["samples_per_s"]
     assert forecast["time"]["seconds"] == pytest.approx(EXPERIMENT.train.samples / rate)
-    assert forecast["memory"] == local["memory"]
+    assert forecast["memory"] == local_estimate["memory"]
     text = lines_with_machines(forecast)
     assert max(map(len, text)) <= 80 and any("two   2 x " in line for line in text)
 
 
 def test_forecast_rejects_measurements_of_another_model(tmp_path: Path) -> None:
-    local = {"parameters": 1_000_000, "time": {"batch": 32}}
+    local_estimate = {"parameters": 1_000_000, "time": {"batch": 32}}
     with pytest.raises(SpecError, match=r"measured with 44,426 parameters .* and measure again"):
-        on_machines(local, EXPERIMENT, make_swarm(FakeHost("lab1")), tmp_path / "measured.json")
+        on_machines(local_estimate, EXPERIMENT, make_swarm(FakeHost("lab1")), tmp_path / "measured.json")
 
 
 @pytest.mark.parametrize(
@@ -210,7 +210,7 @@ def test_read_measured_rejects_an_invalid_file(tmp_path: Path, text: str, expect
         read_measured(file)
 
 
-def test_plan_accepts_measured_but_not_together_with_nodes(tmp_path: Path) -> None:
+def test_plan_accepts_the_measured_option_only_without_the_nodes_option(tmp_path: Path) -> None:
     """The file already fixes the number of nodes and their round trips."""
     file = tmp_path / "measured.json"
     spec = str(EXPERIMENTS / "two-machines.toml")

@@ -31,11 +31,11 @@ def listening(size: int = SIZE) -> Iterator[str]:
 def delayed_relay(address: str, delay_s: float) -> Iterator[str]:
     """Yield the address of a relay to `address` that delays data by `delay_s` in each direction."""
     host, _, port = address.rpartition(":")
-    is_over = threading.Event()
+    stop_relaying = threading.Event()
 
     def forward(source: socket.socket, destination: socket.socket) -> None:
         with contextlib.suppress(OSError):
-            while (data := source.recv(1 << 16)) and not is_over.wait(delay_s):
+            while (data := source.recv(1 << 16)) and not stop_relaying.wait(delay_s):
                 destination.sendall(data)
             destination.shutdown(socket.SHUT_WR)
 
@@ -48,10 +48,11 @@ def delayed_relay(address: str, delay_s: float) -> Iterator[str]:
     with socket.create_server(("127.0.0.1", 0)) as relay:
         threading.Thread(target=accept, daemon=True).start()
         yield f"127.0.0.1:{relay.getsockname()[1]}"
-        is_over.set()
+        stop_relaying.set()
 
 
 def dial(*addresses: str, token: str = TOKEN, node: tuple[str, ...] = ()) -> dict:
+    """Measure the round trip to a listener at one of `addresses`. `node` holds fallback addresses of a running node."""
     return probe.round_trip_to({"addresses": list(addresses), "node_addresses": list(node)}, token.encode())
 
 
@@ -102,7 +103,7 @@ def test_listener_sends_at_most_the_configured_bytes() -> None:
     assert received == 300_000
 
 
-def test_listener_uses_another_port_if_nodes_occupy_all() -> None:
+def test_listener_uses_another_port_if_nodes_occupy_the_planned_ports() -> None:
     """If a firewall blocks that port, the round trip is measured at a node's port instead."""
     with socket.create_server(("127.0.0.1", 0)) as node, socket.socket() as closed_socket:
         closed_socket.bind(("127.0.0.1", 0))  # bound but not listening, so connections are refused

@@ -19,9 +19,9 @@ pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 def test_swarm_spans_an_ssh_host_a_cluster_and_a_cloud(tmp_path: Path) -> None:
     """Three nodes train together: on an ssh host, in a Slurm job, and on a rented machine.
 
-    A firewall lets the compute node reach only its login node, so the job must use the proxy there. The rented machine
-    is preempted and replaced. Then `down` deletes the rented machine, and `up` resumes all nodes. In the end, all nodes
-    have nearly the same accuracy, and no cloud resource remains.
+    A firewall lets the cluster's compute machine reach only its login machine, so the job must use the proxy there. The
+    rented machine is preempted and replaced. Then `down` deletes the rented machine, and `up` resumes all nodes. In the
+    end, all nodes have nearly the same accuracy, and no cloud resource remains.
     """
     with laboratory(tmp_path, 2, spare=4) as lab:
         lab_machine, login = lab.hosts
@@ -68,7 +68,7 @@ def test_swarm_spans_an_ssh_host_a_cluster_and_a_cloud(tmp_path: Path) -> None:
             assert rented.events("n2", "restored")
             lab.swarm("stop")
 
-            def results() -> list[float] | None:
+            def final_accuracies() -> list[float] | None:
                 hosts_by_node = {"n0": lab_machine, "n1": login, "n2": rented}
                 finish_events = [host.events(node, "finished")[-1] for node, host in hosts_by_node.items()]
                 return (
@@ -77,7 +77,7 @@ def test_swarm_spans_an_ssh_host_a_cluster_and_a_cloud(tmp_path: Path) -> None:
                     else None
                 )
 
-            accuracies = poll(results, "the run is over")
+            accuracies = poll(final_accuracies, "the run is over")
             assert min(accuracies) > 0.9 and max(accuracies) - min(accuracies) < 0.01, accuracies
             lab.swarm("down", "--purge")
             assert cloud.instance_count() == 0

@@ -42,6 +42,9 @@ def test_without_proc_a_process_is_found_again_in_another_time_zone(
     [("http://user:hunter2@proxy.invalid:3128/", "the proxy proxy.invalid:3128"), ("user:hunter2", "a proxy")],
 )
 def test_failed_installation_names_the_proxy(proxy: str, named: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With a broken proxy, pip's last error line says only that no version was found, which hides the cause."""
+    """With a broken proxy, pip's last error line says only that no version was found, which hides the cause.
+
+    `named` is how the hint must refer to the proxy, without its password.
+    """
     monkeypatch.setenv("PIP_PROXY", proxy)
     assert proxy_note() == f"; PIP_PROXY there names {named}: check it"

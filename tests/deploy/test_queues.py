@@ -105,6 +105,7 @@ def test_job_script_does_not_execute_its_payload(line: str, tmp_path: Path) -> N
     assert shellcheck.returncode == 0, shellcheck.stdout
 
 
+# TORQUE and PROFESSIONAL are the output of `qstat -f` from Torque and from PBS Professional.
 TORQUE = """\
 Job Id: 548.moab
     Job_Name = gossip-1a2b3c4d
@@ -185,7 +186,7 @@ def test_batch_error_gives_one_line_of_advice(system: str, text: str, code: str,
 
 
 def test_missing_batch_command_is_explained() -> None:
-    """This happens if the host after "slurm:" is not a login node."""
+    """This happens if the host after "slurm:" is not a cluster's login machine."""
     with pytest.raises(
         batch_systems.MachineError, match=r"^no sbatch-x there; name the login node of a cluster with Slurm"
     ):
@@ -214,8 +215,9 @@ def test_two_clusters_need_an_ordinary_host(tmp_path: Path) -> None:
 def jobs_started_at(*start_times: str) -> dict[int, BatchJob]:
     """Return one job for each start time, by node number. An empty start time gives a pending job."""
     return {
-        number: BatchJob(f"1_{number}", number, not text, "", text, f"c{number}")
-        for number, text in enumerate(start_times)
+        # The fields are id, number, is_waiting, reason, began and host.
+        number: BatchJob(f"1_{number}", number, not start_time, "", start_time, f"c{number}")
+        for number, start_time in enumerate(start_times)
     }
 
 
@@ -273,7 +275,7 @@ def test_remote_program_parts_define_distinct_names() -> None:
 
 
 def test_job_config_round_trips_through_json(tmp_path: Path) -> None:
-    """The login node writes it as JSON, and the job reads it back."""
+    """The cluster's login machine writes the configuration as JSON, and the job reads it back."""
     swarm = make_swarm(tmp_path)
     assert msgspec.json.decode(json.dumps(swarm.to_job_config()), type=QueuedSwarm) == swarm
     assert isinstance(swarm.queue, Queue)

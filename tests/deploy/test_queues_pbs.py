@@ -46,7 +46,7 @@ while True:
 
 @pytest.fixture
 def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> QueueHome:
-    """A deployment's folder on a login node, with a fake gossip installed."""
+    """A deployment's folder on a cluster's login machine, with a fake gossip installed."""
     fake_pbs.install(tmp_path / "bin")
     monkeypatch.setenv("PATH", f"{tmp_path / 'bin'}:{os.environ['PATH']}")
     queue = {"system": "pbs", "cpus": 2, "hours": 1.0, "options": {"queue": "flux"}}
@@ -80,6 +80,7 @@ def test_pbs_jobs_are_submitted_once_and_all_stopped(home: QueueHome) -> None:
     assert states(answer) == {"n0": "starting", "n1": "starting", "n2": "queued"}
     assert answer["nodes"][2]["why"] == "Not Running: No available resources on nodes"
     assert len(calls(home, "qsub")) == 3
+    # "goodbye_s" is the time that the nodes get to save and exit before they are killed.
     assert stop_jobs(home, {"goodbye_s": 20.0, "purge": False}) == {"stopped": ["n0", "n1"], "killed": []}
     assert sorted(path.name for path in home.path.glob("*.saved")) == ["0.saved", "1.saved"]
     assert stop_jobs(home, {"goodbye_s": 20.0, "purge": True}) == {"stopped": [], "killed": []}
@@ -145,7 +146,7 @@ def test_pbs_job_stops_before_its_limit_and_resubmits_itself(
     with pytest.raises(SystemExit), job._time_limit():
         time.sleep(20.0)
     monkeypatch.chdir(home.path)
-    (home.path.parent / "bin" / "full").touch()
+    (home.path.parent / "bin" / "full").touch()  # the fake PBS leaves the resubmitted job pending
     job._requeue()
     assert job._is_out_of_time and len(calls(home, "qsub")) == 3
     resubmitted = json.loads((home.path.parent / "bin" / "3.job").read_text())

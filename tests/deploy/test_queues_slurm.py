@@ -50,7 +50,7 @@ def run_lifecycle(lab: Laboratory, login: LabMachine, cluster: Cluster, spec: Pa
     lab.swarm(*up("hours=1"))
     nodes = {"n0": login, "n1": login}
     wait_for_members(**nodes)
-    jobs = cluster.jobs("%i")
+    jobs = cluster.jobs("%i")  # in squeue's format, %i is a job's id and %N is its machine
     lab.swarm(*up("hours=1"))
     assert cluster.jobs("%i") == jobs and len(jobs) == 2
 
@@ -95,7 +95,7 @@ def run_lifecycle(lab: Laboratory, login: LabMachine, cluster: Cluster, spec: Pa
 
 
 def test_manually_submitted_jobs_form_a_swarm_without_a_shared_folder(tmp_path: Path) -> None:
-    """Each compute node has its own disk, so the jobs find each other through the queue.
+    """Each compute machine has its own disk, so the jobs find each other through the queue.
 
     The jobs read precomputed features from the user's cache folder, although GOSSIP_CACHE points elsewhere in the jobs.
     """
@@ -113,7 +113,10 @@ def test_manually_submitted_jobs_form_a_swarm_without_a_shared_folder(tmp_path: 
     ]
     user_env = os.environ | {"GOSSIP_CACHE": str(tmp_path / "user" / "cache")}
     script = subprocess.run(command, env=user_env, capture_output=True, text=True, check=True).stdout
-    with machines(3) as (login, *nodes), slurm(tmp_path / "slurm", login, nodes, private=private) as cluster:
+    with (
+        machines(3) as (login, *compute_machines),
+        slurm(tmp_path / "slurm", login, compute_machines, private=private) as cluster,
+    ):
         cluster.ask(
             "env", f"PYTHONPATH={SITE}", f"GOSSIP_CACHE={private}/cache", "sbatch", stdin_text=script, folder=private
         )

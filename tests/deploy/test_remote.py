@@ -196,14 +196,14 @@ def test_old_python_is_reported(connect: Connect, monkeypatch: pytest.MonkeyPatc
 def test_missing_venv_module_is_reported(connect: Connect, tmp_path: Path) -> None:
     """Debian ships venv as a separate package."""
     python = tmp_path / "python"
-    hide = "import sys; sys.modules['ensurepip'] = None; exec(sys.argv[1])"
-    python.write_text(f'#!/bin/sh\nexec {sys.executable} -c "{hide}" "$2"\n')
+    code_hiding_ensurepip = "import sys; sys.modules['ensurepip'] = None; exec(sys.argv[1])"
+    python.write_text(f'#!/bin/sh\nexec {sys.executable} -c "{code_hiding_ensurepip}" "$2"\n')
     python.chmod(0o700)
     with pytest.raises(HostError, match=r"has no module ensurepip; .* sudo apt-get install python3\.[0-9]+-venv"):
         call(connect(), "probe", python=str(python))
 
 
-def test_command_with_spaces_and_quotes_stays_one_word(connect: Connect, tmp_path: Path) -> None:
+def test_python_path_with_spaces_and_quotes_stays_one_argument(connect: Connect, tmp_path: Path) -> None:
     """Everything that the remote shell sees is quoted."""
     python = tmp_path / "my 'own' $(touch harm) python"
     python.symlink_to(sys.executable)
@@ -233,13 +233,17 @@ def event_line(event: str, t: float, **fields: Any) -> bytes:
 
 
 def write_process_record(run: Path, **fields: Any) -> None:
-    """Record the test's own process as the node's, so that the node appears to be running."""
+    """Record the test's own process as the node's, so that the node appears to be running.
+
+    "born" is the start time that the operating system reports, which reveals a reused pid. "began" is the Unix time at
+    which the node was started, and "log_bytes" is the size that its log had then.
+    """
     record = {"pid": os.getpid(), "born": process_start_time(os.getpid()), "began": 0.0, "log_bytes": 0, **fields}
     (run.parent / "process.json").write_text(json.dumps(record))
 
 
 @pytest.mark.slow
-def test_collecting_again_fetches_what_is_new(connect: Connect, tmp_path: Path) -> None:
+def test_repeated_collect_fetches_only_new_bytes(connect: Connect, tmp_path: Path) -> None:
     """Only appended events are sent, an interrupted copy resumes, and keys and logs stay on the host."""
     ssh = connect()
     folder = tmp_path / "collected"

@@ -143,10 +143,10 @@ def test_invalid_cloud_line_is_explained(line: str, expected: str) -> None:
 
 @pytest.mark.parametrize("name", CLOUDS)
 def test_cloud_commands_use_only_documented_placeholders(name: str) -> None:
-    """A value also stays one argument, whatever it contains."""
+    """In addition, each placeholder's value stays one argument, even if it contains spaces or options."""
     cloud = CLOUDS[name]
     values = {key: f"{key} --evil" for key in placeholder_names()}
-    orders = (
+    templates = (
         *cloud.setup,
         f"{cloud.create} {cloud.spot}",
         cloud.schedule_shutdown,
@@ -155,7 +155,7 @@ def test_cloud_commands_use_only_documented_placeholders(name: str) -> None:
         cloud.delete,
         *cloud.teardown,
     )
-    for command in orders:
+    for command in templates:
         line = build_command(cloud, command, values, ["one", "two"])
         assert "--evil" not in line and "{" not in "".join(line).replace("[{", "").replace(",{", "")
 
@@ -232,6 +232,7 @@ def test_dry_run_explains_why_nothing_is_rented(user: User) -> None:
 
 
 def test_closed_host_does_not_close_the_ports_of_its_zone(user: User) -> None:
+    """A host with the `closed` flag needs no open firewall ports, but the other hosts in its zone still do."""
     line = HOSTS.splitlines()[0]
     user.hosts.write_text(f"{line}\n{line} closed")
     user.invoke(*user.up)
@@ -333,6 +334,7 @@ def test_no_machine_is_rented_for_a_run_that_is_over(user: User, tmp_path: Path)
     """After `down` the models are stored locally, and a new machine would only cost money."""
     user.invoke(*user.up)
     user.invoke("down")
+    # "kept" holds the local backups of the rented machines' run folders.
     run = tmp_path / "state" / "mnist-mlp" / "kept" / "gcp-europe-west4-a-0" / "nodes" / "n0" / "run"
     run.mkdir(parents=True)
     (run / "run.json").write_text('{"result": {"outcome": "finished"}}')
@@ -391,7 +393,10 @@ def test_missing_cloud_program_is_reported(user: User) -> None:
     "why", ["Required 'compute.instances.list' permission for 'projects/p'", "zone is unreachable"]
 )
 def test_partial_listing_is_not_taken_as_deletion(user: User, why: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """gcloud succeeds with an incomplete listing. Running machines would count as gone, and be rented again."""
+    """gcloud succeeds with an incomplete listing. Running machines would count as gone, and be rented again.
+
+    `why` is the reason that gcloud gives for the incomplete listing.
+    """
     monkeypatch.setattr(fleet, "DELETE_TIMEOUT_S", 0.0)
     user.hosts.write_text(HOSTS.splitlines()[0])
     user.invoke(*user.up)
@@ -467,6 +472,7 @@ def test_shutdown_is_scheduled_even_if_up_is_killed(user: User) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("following", ["up", "status"])
 def test_next_command_schedules_the_shutdown_after_a_power_cut(user: User, following: str) -> None:
+    """`up` and its shell are both killed, as if the user's machine lost power. `following` is the next command."""
     user.hosts.write_text(HOSTS.splitlines()[2])
     user.invoke_and_kill(*user.up, at=BEFORE_SHUTDOWN_IS_SET)
     assert [machine["has_shutdown"] for machine in user.state()["machines"].values()] == [False]

@@ -1,4 +1,7 @@
-"""Tests the speed-up that `gossip plan` predicts from given costs."""
+"""Tests the speed-up that `gossip plan` predicts from given costs.
+
+In a result, `times` is the speed-up over a single node. `cap` is each node's upload limit in bytes per second.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +42,7 @@ def test_speedup_and_samples_grow_with_diminishing_returns() -> None:
     assert any(f"samples = {result['samples']:_}" in line for line in speedup_lines(result, "1 MB"))
 
 
-def test_slow_connection_or_no_scaling_gains_less() -> None:
+def test_speedup_is_lower_on_a_slow_connection_or_without_rate_scaling() -> None:
     fast = estimate_speedup(EXPERIMENT, LENET_COSTS, nodes=8, round_trip_s=0.001, cap=math.inf)
     slow = estimate_speedup(EXPERIMENT, LENET_COSTS, nodes=8, round_trip_s=0.001, cap=20_000)
     unscaled = estimate_speedup(
@@ -50,7 +53,7 @@ def test_slow_connection_or_no_scaling_gains_less() -> None:
     assert slow.bytes_sent / slow.seconds == pytest.approx(20_000, rel=0.15)
 
 
-def test_no_speedup_without_exchanges_or_for_a_short_run() -> None:
+def test_swarm_is_no_faster_with_almost_no_bandwidth_or_in_a_short_run() -> None:
     short = load("mnist-lenet", {"train.samples": 1_000})
     for result in (
         speedups(EXPERIMENT, LENET_COSTS, nodes=8, round_trip_s=0.001, cap=125),
@@ -85,7 +88,7 @@ def test_plan_prints_the_speedup_from_its_measurements() -> None:
     assert set(speedup_lines(result["speedup"], size(result["speedup"]["bytes_sent"]))) < set(text)
 
 
-def test_no_speedup_is_promised_with_a_backbone() -> None:
+def test_no_speedup_estimate_with_a_frozen_backbone() -> None:
     """With a frozen backbone, a swarm throttles its steps so that averaging keeps up. One node is then faster."""
     assert (
         speedups(

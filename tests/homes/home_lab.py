@@ -25,7 +25,7 @@ MEETING_PORT = 7701
 # Time allowed from a joining node's start to its first exchange. It can be short, because test processes are forked
 # from a server that has already compiled the kernels.
 FIRST_EXCHANGE_S = 10.0
-EXCHANGES = ("exchange_mixed", "exchange_answered")
+EXCHANGES = ("exchange_mixed", "exchange_answered")  # the events that the two sides of a completed exchange log
 
 
 @contextlib.contextmanager

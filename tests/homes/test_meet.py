@@ -23,6 +23,7 @@ pytestmark = [pytest.mark.root, pytest.mark.xdist_group("homes")]
 def test_two_homes_link_directly_and_outlive_the_meeting_point(
     net: Internet, gossip: Commands, kind: str, ip: int
 ) -> None:
+    """`ip` is the IP version of all three networks."""
     founder_home = net.home(kind, ip=[ip])
     joiner_home = net.home(kind, ip=[ip])
     point, address = gossip.meet(net.public_host([ip]))
@@ -47,7 +48,7 @@ def test_two_homes_with_random_ports_are_relayed(net: Internet, gossip: Commands
     assert "relayed" in output_text(status)
 
 
-def test_three_homes_outlive_the_meeting_point_and_the_first_node(net: Internet, gossip: Commands) -> None:
+def test_two_homes_keep_exchanging_without_the_meeting_point_and_the_founder(net: Internet, gossip: Commands) -> None:
     """The third node joins with a ticket from the second, which was started without --meet."""
     point, address = gossip.meet(net.public_host())
     first = gossip.start_founder(net.home("masquerade").machines[0], "--meet", address)
@@ -67,6 +68,7 @@ def test_status_and_stop_work_from_another_home(net: Internet, gossip: Commands)
     assert_trains_soon(joiner, first)
     (owner_machine,) = net.home("masquerade").machines
     report = gossip.start(owner_machine, "status", first.ticket(), "--json").result(40.0)
+    # "when" is "now" if the report comes from running nodes.
     assert report["when"] == "now" and {node["key"][:8] for node in report["nodes"]} == {first.key(), joiner.key()}
     result = gossip.start(owner_machine, "stop", "--run", first.run, "--yes", "--json").result(40.0)
     assert (result["members"], result["missing"]) == (2, [])

@@ -2,6 +2,10 @@
 
 `--open-port` asks the home router to forward a port. A ticket is the secret text with which a node joins a run; it
 lists the addresses of the node that printed it.
+
+The router kinds are "masquerade" (ordinary NAT), "upnp" (NAT with port mapping) and "double-upnp" (such a router behind
+a second NAT). `home.requests()` counts the port-mapping requests that a router has received. A "dialed" route is an
+ordinary direct connection, and a "punched" route is made by NAT hole punching.
 """
 
 from __future__ import annotations

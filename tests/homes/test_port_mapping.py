@@ -1,4 +1,8 @@
-"""Tests that a real miniupnpd maps, renews and removes a port with each protocol."""
+"""Tests that a real miniupnpd maps, renews and removes a port with each protocol.
+
+The router kinds are "masquerade" (ordinary NAT), "upnp" (NAT with port mapping) and "double-upnp" (such a router behind
+a second NAT). `home.outside` is a home's public IP address, and `home.requests()` counts its port-mapping requests.
+"""
 
 from __future__ import annotations
 

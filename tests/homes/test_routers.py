@@ -2,7 +2,7 @@
 
 The router kinds are "masquerade" (ordinary NAT), "rst" (NAT that rejects unsolicited packets instead of dropping them),
 "double" (two layers of NAT), "random" (NAT with random outside ports) and "upnp" (NAT with port mapping).
-`home.requests()` counts the port-mapping requests that a router has received.
+`home.requests()` counts the port-mapping requests that a router has received. `home.outside` is the home's public IP.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ except OSError as error:
     print(type(error).__name__)
 """
 # A NAT-PMP request (RFC 6886, section 3.3) for TCP port 7000, for a minute.
-MAP = """
+MAP_PORT_SCRIPT = """
 import socket, struct
 client = socket.socket(type=socket.SOCK_DGRAM)
 client.settimeout(30)
@@ -85,12 +85,13 @@ def test_router_allows_outgoing_and_blocks_incoming_connections(net: Internet, s
 def test_mapped_port_is_open_and_the_request_is_counted(net: Internet, server: Host) -> None:
     home = net.home("upnp", protocols=["nat-pmp"])
     assert (home.mapped_ports(), home.requests()) == ([], 0)
-    start_server(home.machines[0]).run(sys.executable, "-c", MAP)
+    start_server(home.machines[0]).run(sys.executable, "-c", MAP_PORT_SCRIPT)
     assert (home.mapped_ports(), home.requests()) == ([7000], 1)
     assert call(server, home.outside).startswith(f"{server.ip} ")
 
 
-def test_packet_to_a_multicast_group_is_counted(net: Internet) -> None:
+def test_upnp_discovery_packet_counts_as_a_port_mapping_request(net: Internet) -> None:
+    """The packet goes to the multicast address of SSDP, with which UPnP clients find a router."""
     home = net.home("masquerade")
     send = "import socket; socket.socket(type=socket.SOCK_DGRAM).sendto(b'', ('239.255.255.250', 1900))"
     home.machines[0].run(sys.executable, "-c", send)

@@ -4,6 +4,8 @@ With `meet`, it starts a run, using the rendezvous server at HOST:PORT. With `jo
 (secret invitation) that the first process printed, and prints how many models `swarm.mean()` averages.
 
 Usage: python tests/homes/torch_member.py ... (meet HOST:PORT | join TICKET)
+
+Only the last two arguments are read.
 """
 
 from __future__ import annotations

@@ -144,9 +144,9 @@ def test_stop_run_skips_prompt_with_yes_or_without_terminal(stop_args: list[str]
 def test_connecting_to_finished_run_reports_it_is_over(tmp_path: Path) -> None:
     """The error must not suggest a port or firewall problem when the nodes have simply finished."""
     run = RunFolder.create(load("mnist-mlp"), tmp_path / "run")
-    with socket.socket() as closed:  # nobody listens there afterwards
-        closed.bind(("127.0.0.1", 0))
-        endpoint = f"127.0.0.1:{closed.getsockname()[1]}", bytes(32)
+    with socket.socket() as placeholder:  # finds a port at which nothing listens afterwards
+        placeholder.bind(("127.0.0.1", 0))
+        endpoint = f"127.0.0.1:{placeholder.getsockname()[1]}", bytes(32)
     swarm = FoundSwarm(mint_permit(bytes(32), valid_for_s=60.0, now=time.time()), (endpoint,), run)
     run.note(result={"outcome": "left"})
     with pytest.raises(NetworkError, match="is that node running"):

@@ -53,8 +53,8 @@ def test_two_nodes_in_one_swarm_get_different_keys(home: Path) -> None:
     run.mkdir()
     (run / "node.key").touch()
     first.keep_for(run)
-    for number in (first, second):
-        number.release()
+    for reservation in (first, second):
+        reservation.release()
     third = NodeNumber(person, SWARM_A)
     assert third.secret == second.secret, "the first node's key stays reserved while its run folder exists"
     shutil.rmtree(run)

@@ -73,6 +73,7 @@ def train(seed: int, at_end: bool) -> None:
         losses = []
         for _ in range(2):
             losses.append(variant.loss_and_grad(x, *data, gradient))
+            # Learning rate 0.01, momentum 0.9, no weight decay, without Nesterov momentum.
             optimizer.sgd(variant.segments, x, gradient, momentum, 0.01, 0.9, 0.0, False)
         results.append((losses, variant.evaluate(x, *data).loss, x.tobytes(), gradient.tobytes()))
     assert results[0] == results[1], "the result depends on uninitialised or out-of-bounds memory"

@@ -36,9 +36,9 @@ def cross_entropy(logits: np.ndarray, labels: np.ndarray, smoothing: float = 0.0
     """Return the mean loss and its gradient with respect to the logits."""
     count, classes = logits.shape
     shifted = logits - logits.max(axis=1, keepdims=True)
-    logs = shifted - np.log(np.exp(shifted).sum(axis=1, keepdims=True))
+    log_probabilities = shifted - np.log(np.exp(shifted).sum(axis=1, keepdims=True))
     targets = smoothing / classes + (1 - smoothing) * np.eye(classes)[labels]
-    return float(-(targets * logs).sum() / count), (np.exp(logs) - targets) / count
+    return float(-(targets * log_probabilities).sum() / count), (np.exp(log_probabilities) - targets) / count
 
 
 def forward(layers: Sequence[Layer], x: np.ndarray, images: np.ndarray, is_training: bool = True) -> list[np.ndarray]:
@@ -156,9 +156,9 @@ def windows(inputs: np.ndarray, kernel: int) -> np.ndarray:
 def unpool(inputs: np.ndarray, grads: np.ndarray, kernel: int) -> np.ndarray:
     """Route each gradient to the first maximum of its pooling window."""
     tiles = windows(inputs, kernel)
-    hits = np.arange(kernel * kernel) == tiles.argmax(axis=-1)[..., None]
+    is_first_maximum = np.arange(kernel * kernel) == tiles.argmax(axis=-1)[..., None]
     count, height, width, channels = grads.shape
-    spread = (hits * grads[..., None]).reshape(count, height, width, channels, kernel, kernel)
+    spread = (is_first_maximum * grads[..., None]).reshape(count, height, width, channels, kernel, kernel)
     return spread.transpose(0, 1, 4, 2, 5, 3).reshape(inputs.shape)
 
 
@@ -231,4 +231,5 @@ def subsample(stride: int, image: np.ndarray) -> np.ndarray:
 
 
 def channels_added(layer: Layer) -> slice:
+    """Return the output channels to which an "add" layer adds its shortcut. `layer.other` is the shortcut's shape."""
     return slice(layer.padding, layer.padding + layer.other[2])

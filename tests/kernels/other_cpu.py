@@ -19,6 +19,7 @@ from test_step import (
 
 from gossip.kernels import optimizer, target, tile
 
+# Keys of ARCHITECTURES in test_step.py. "same" is a model whose convolutions use "same" padding.
 ARCHITECTURE_NAMES = ("lenet", "same", "strides", "winograd", "batchnorm", "groupnorm", "shortcuts")
 
 

@@ -18,6 +18,7 @@ def momentum_after(momentum: float) -> float:
     x = np.ones(32, np.float32)
     gradient = np.zeros(32, np.float32)
     vector = np.full(32, momentum, np.float32)
+    # Learning rate 0.1, momentum coefficient 0.9, no weight decay, without Nesterov momentum.
     optimizer.sgd(SEGMENTS, x, gradient, vector, 0.1, 0.9, 0.0, False)
     return float(vector[0])
 

@@ -112,6 +112,7 @@ def test_answer_skips_a_block_with_range_code_zero() -> None:
 
 
 def test_answer_decodes_pinned_block_without_moving_it() -> None:
+    """A pinned block is a block whose values the responder must not change."""
     x = np.full(4 * BLOCK, 0.3, np.float32)
     y = np.zeros(4 * BLOCK, np.float32)
     block_ranges = np.ones(4, np.float32)
@@ -138,9 +139,9 @@ def test_answer_moves_the_responder_by_exactly_its_levels(seed: int, bits: int) 
 
     k, expected = reference_decode(before, codes, symbols, bits)
     sent, _ = reference_encode(x, codes, bits)
-    was_misread = (k != sent).any(1)
+    was_misdecoded = (k != sent).any(1)
     too_wide = codes > [ranges.range_code(max(size, median)) + ranges.REFUSE_CODES for size in old_ranges]
-    assert np.array_equal(failed, was_misread | too_wide), "only misdecoded or refused blocks must fail"
+    assert np.array_equal(failed, was_misdecoded | too_wide), "only misdecoded or refused blocks must fail"
     expected[failed] = 0
     assert np.array_equal(levels.reshape(-1, BLOCK), expected)
     assert np.array_equal(y.reshape(-1, BLOCK), before.reshape(-1, BLOCK) + levels_to_updates(levels, codes, bits))
@@ -325,7 +326,7 @@ def test_refused_range_moves_nothing_and_shrinks_to_the_widest_accepted() -> Non
     assert not answer(y, y.copy(), responder_ranges, 1.0, block, codes, checks, symbols)[2][0]
 
 
-def test_misread_block_widens_both_ranges_by_half() -> None:
+def test_decoding_failure_sets_both_ranges_to_one_and_a_half_times_the_offered_range() -> None:
     y = np.zeros(BLOCK, np.float32)
     x = np.full(BLOCK, 30, np.float32)
     block = np.zeros(1, np.int32)

@@ -20,7 +20,8 @@ from gossip.kernels import optimizer, step
 from gossip.models.layers import Layer, Shape, preset_layers, resolve_layers
 from gossip.models.model import Model, build_model
 
-# The test models by name, as (layers, input shape, number of classes).
+# The test models by name, as (layers, input shape, number of classes). "same" refers to convolutions with padding that
+# preserves the image size.
 ARCHITECTURES: dict[str, tuple[tuple[str, ...], Shape, int]] = {
     "mlp": (preset_layers("mlp"), (28, 28, 1), 10),
     "lenet": (preset_layers("lenet"), (28, 28, 1), 10),
@@ -181,7 +182,7 @@ NON_SMOOTH_LAYERS = {
 def test_single_layer_matches_reference_to_five_digits(name: str, winograd: int) -> None:
     """This is the strictest check, because a deep network would hide a small error in one layer.
 
-    The layer sits between two linear ones. The 37 samples are chosen so that rounding cannot flip a ReLU or a maximum.
+    The layer sits between two linear layers. The samples are chosen so that rounding cannot flip a ReLU or a maximum.
     """
     texts = {**SMOOTH_LAYERS, **NON_SMOOTH_LAYERS}[name]
     shape = (10, 10, 3)
@@ -220,7 +221,7 @@ def test_resnet20_without_relus_matches_reference(winograd: int) -> None:
     assert_matches_reference(model, images, labels, (images / 255 - 0.5) / 0.3, "resnet20")
 
 
-# -- Random architectures --- ------------------------------------------------------------------------------
+# -- Random architectures ----------------------------------------------------------------------------------
 
 
 def random_architecture(rng: np.random.Generator) -> tuple[tuple[Layer, ...], Shape, int]:
@@ -279,7 +280,7 @@ def sgd_step(
     model: Model, x: np.ndarray, gradient: np.ndarray, momentum: np.ndarray, images: np.ndarray, labels: np.ndarray,
     indices: np.ndarray, *settings: float,
 ) -> float:  # fmt: skip
-    """Make one SGD step on the samples at `indices`. `settings` are the rate, momentum and weight decay."""
+    """Make one heavy-ball SGD step on the samples at `indices`. `settings` are the rate, momentum and weight decay."""
     loss = model.loss_and_grad(x, images[indices], labels[indices], gradient)
     optimizer.sgd(model.segments, x, gradient, momentum, *settings, False)
     return loss

@@ -45,9 +45,9 @@ def target_machine(triple: str, cpu: str) -> llvm.TargetMachine:
 def tile_ir(rows: int, vectors: int) -> str:
     """Return the LLVM IR of a function that computes one tile."""
     module = ir.Module()
-    number = ir.IntType(64)
+    int64_type = ir.IntType(64)
     pointer = ir.FloatType().as_pointer()
-    argument_types = [number if kind == tile.SIZE else pointer for kind in tile._TYPES]
+    argument_types = [int64_type if kind == tile.SIZE else pointer for kind in tile._TYPES]
     function = ir.Function(module, ir.FunctionType(ir.VoidType(), argument_types), "tile")
     builder = ir.IRBuilder(function.append_basic_block())
     tile._Tile(builder, dict(zip(tile._PARAMETERS, function.args, strict=True)), rows, vectors).emit()

@@ -47,10 +47,10 @@ TRANSFORMS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", TRANSFORMS)
-def test_transform_computes_m_x_m_transposed(name: str) -> None:
-    """Elements outside the given rows and columns must count as 0.
+def test_transform_multiplies_by_its_matrix_on_both_sides(name: str) -> None:
+    """A transform computes M X M^T. Elements of X outside the given rows and columns must count as 0.
 
-    They hold NaN, so reading them would make the result NaN.
+    Those elements hold NaN, so reading them would make the result NaN.
     """
     transform = getattr(winograd_transforms, name)
     matrix = np.array(TRANSFORMS[name])

@@ -27,7 +27,7 @@ def data_to_measure_on(experiment: Experiment) -> tuple[Experiment, Dataset, dic
 
     Returns:
         The experiment as it will train, its data set, and a description of the features that must be computed first ({}
-        if there are none).
+        if there are none). Its "photos" is the number of images, and its "seconds" is the estimated computing time.
 
     Raises:
         GossipError: If the data cannot be loaded.

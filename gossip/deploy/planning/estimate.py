@@ -86,9 +86,9 @@ def plan(
     data_bytes = dataset.nbytes
     traffic = predict_traffic(costs, pace, nodes, upload_cap, round_trip_s)
     memory = {
-        "bare": baseline_bytes + int(NODE_BYTES),
+        "bare": baseline_bytes + int(NODE_BYTES),  # Python and the kernels, without data or model
         "data": data_bytes,
-        "working": training_state_bytes,
+        "working": training_state_bytes,  # the trainer's arrays, including the gradient
         "checkpoint": state_bytes,
         "exchanges": int(OPEN_MAX * 2 * (costs.offer_bytes + costs.answer_bytes)),
     }
@@ -101,7 +101,7 @@ def plan(
         "events_max": (OLDER_KEPT + 1) * FILE_BYTES_MAX,
     }
     disk["data"] = disk["data"] or data_bytes  # chunks take as much space on disk as in memory
-    # Nodes exchange less on IID data, once loss and learning rate fall: rule/rule.py.
+    # On IID data, nodes exchange less often once the loss and the learning rate fall (see rule/rule.py).
     slows_down = experiment.exchange.every_steps == "auto" and experiment.partition.kind == "iid"
     disk["total"] = disk["data"] + disk["checkpoints"] + disk["model"] + disk["events_max"]
     return {
@@ -259,7 +259,7 @@ def estimate_duration(experiment: Experiment, rate: float, nodes: int) -> dict[s
 
 
 def lines(estimate: dict[str, Any]) -> list[str]:
-    """Return the estimate with its formulas, as lines of at most 80 columns."""
+    """Format the result of `plan`, with its formulas, as lines of at most 80 columns."""
     traffic, timing, measured = (estimate[n] for n in ("traffic", "time", "measured"))
     pace = estimate["pace"]
     nodes = estimate["nodes"]

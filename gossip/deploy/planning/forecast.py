@@ -50,11 +50,11 @@ def on_machines(estimate: dict[str, Any], experiment: Experiment, swarm: Measure
             f"{experiment.name} has {expected_sizes[0]:,} and {expected_sizes[1]}; deploy {experiment.name}, and "
             "measure again"
         )
-    cap = experiment.node.upload_bytes_per_s
+    upload_cap = experiment.node.upload_bytes_per_s
     machines = []
     traffics = []
     for host in swarm.timed_hosts:
-        traffic, machine = _estimate_host(host, experiment, swarm, cap)
+        traffic, machine = _estimate_host(host, experiment, swarm, upload_cap)
         machines.append(machine)
         traffics += [traffic] * host.slots
     rate = statistics.mean(samples_per_s(experiment, traffic) for traffic in traffics)
@@ -68,15 +68,17 @@ def on_machines(estimate: dict[str, Any], experiment: Experiment, swarm: Measure
 
 
 def _estimate_host(
-    host: HostFigures, experiment: Experiment, swarm: MeasuredSwarm, cap: float
+    host: HostFigures, experiment: Experiment, swarm: MeasuredSwarm, upload_cap: float
 ) -> tuple[dict[str, float], dict[str, Any]]:
     """Return the traffic of one node on this host, and the host's entry in the estimate."""
     assert host.costs is not None, "expected a host whose steps were timed"
     costs = msgspec.structs.replace(host.costs, step_s=host.slots / host.steps_per_s)
     round_trip_s = statistics.median(swarm.round_trips_s(host.host) or [ROUND_TRIP_S])
-    cap = min([cap, *(rates[host.host] / host.slots for rates in swarm.bandwidths() if host.host in rates)])
-    pace = predict_pace(experiment, costs, round_trip_s, cap)
-    traffic = predict_traffic(costs, pace, swarm.nodes, cap, round_trip_s)
+    upload_cap = min(
+        [upload_cap, *(rates[host.host] / host.slots for rates in swarm.bandwidths() if host.host in rates)]
+    )
+    pace = predict_pace(experiment, costs, round_trip_s, upload_cap)
+    traffic = predict_traffic(costs, pace, swarm.nodes, upload_cap, round_trip_s)
     return traffic, {
         "host": host.host,
         "slots": host.slots,

@@ -67,7 +67,7 @@ class MeasuredSwarm(msgspec.Struct, frozen=True, kw_only=True):
     name: str  # name of the deployment
     measured_at: float  # unix seconds
     parameters: int  # parameter count of the measured model
-    batch: int
+    batch: int  # batch size of the measured steps
     hosts: list[HostFigures]
     links: list[LinkFigures]
     verdict: list[str] = []  # sentences that summarize the measurements

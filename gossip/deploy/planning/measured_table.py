@@ -46,19 +46,20 @@ def _notes(swarm: MeasuredSwarm) -> Iterator[str]:
 
 
 def _row(host: HostFigures, up: float | None, down: float | None) -> dict[str, str]:
+    """Return a host's cells by column title. "steps for 1.00" is the number of steps that one unit of currency buys."""
     return {
         "host": host.host,
         "nodes": str(host.slots),
         "threads\neach": str(host.threads or "-"),
         "steps\n/s": f"{host.steps_per_s:,.0f}" if host.costs else "-",
         "price\n/h": f"{host.price_per_hour:g}" if host.price_per_hour else "-",
-        "steps\nfor 1.00": _rounded(host.steps_per_money) if host.steps_per_money else "-",
+        "steps\nfor 1.00": _format_with_si_prefix(host.steps_per_money) if host.steps_per_money else "-",
         "mbit/s\nup": "-" if up is None else mbits(up),
         "mbit/s\ndown": "-" if down is None else mbits(down),
     }
 
 
-def _rounded(count: float) -> str:
+def _format_with_si_prefix(count: float) -> str:
     """Format a large number with three significant digits, such as "12.3 M"."""
     for size, unit in ((1e9, "G"), (1e6, "M"), (1e3, "k")):
         if count >= size:

@@ -26,7 +26,9 @@ EVALUATION_SHARE = 0.02  # share of a node's time that goes into evaluation on h
 
 
 def share_wanted(costs: Measured, rate: float) -> float:
-    """Return the fraction of the model to offer per step to keep models close, as `RateScale` computes it.
+    """Return the fraction of the model that a node must offer per step to keep the nodes' models close together.
+
+    Live nodes compute the same fraction in `RateScale`.
 
     Args:
         costs: The measured costs and model distance.

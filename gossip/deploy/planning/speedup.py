@@ -66,10 +66,10 @@ def estimate_speedup(experiment: Experiment, costs: Measured, nodes: int, round_
     `cap` is each node's upload limit in bytes per second.
     """
     train = experiment.train
-    alone_steps = train.samples / train.initial_batch
-    alone_s = alone_steps * costs.step_s / (1 - EVALUATION_SHARE)
+    single_node_steps = train.samples / train.initial_batch
+    single_node_s = single_node_steps * costs.step_s / (1 - EVALUATION_SHARE)
     if nodes == 1:
-        return Speedup(1, 1.0, alone_s, train.samples, 0, 1.0)
+        return Speedup(1, 1.0, single_node_s, train.samples, 0, 1.0)
     rates = [learning_rate_at((point + 0.5) / SCHEDULE_POINTS, 1.0, train.warmup) for point in range(SCHEDULE_POINTS)]
     # During warm-up, nodes exchange as often as the peak learning rate requires.
     pacing_rate = [1.0 if point + 0.5 < train.warmup * SCHEDULE_POINTS else rate for point, rate in enumerate(rates)]
@@ -82,11 +82,11 @@ def estimate_speedup(experiment: Experiment, costs: Measured, nodes: int, round_
     effective_scale = 1 + (scale - 1) / (1 + (round_trip_s / costs.step_s / STALE_STEPS) ** 2)
     gain = min(EFFICIENCY_MAX * nodes, GAIN_UNSCALED * effective_scale**GAIN_POWER)
     # How many times the whole model is averaged during the run. The gain vanishes as this number approaches 0.
-    full_averagings = alone_steps * statistics.fmean(averaged_fractions)
-    steps = alone_steps / (1 + (gain - 1) * full_averagings / (full_averagings + math.log2(nodes)))
+    full_averagings = single_node_steps * statistics.fmean(averaged_fractions)
+    steps = single_node_steps / (1 + (gain - 1) * full_averagings / (full_averagings + math.log2(nodes)))
     seconds = steps * statistics.fmean(steps_s) / (1 - EVALUATION_SHARE) + FINAL_AVERAGING_S
     samples = int(float(f"{steps * nodes * train.initial_batch:.2g}"))
-    return Speedup(nodes, alone_s / seconds, seconds, samples, round(steps * statistics.fmean(step_bytes)), scale)
+    return Speedup(nodes, single_node_s / seconds, seconds, samples, round(steps * statistics.fmean(step_bytes)), scale)
 
 
 def _at_schedule_point(
@@ -105,19 +105,19 @@ def _at_schedule_point(
     """
     pace = predict_pace(experiment, costs, round_trip_s, cap, share_wanted(costs, pacing_rate * ceiling(nodes)))
     traffic = predict_traffic(costs, pace, nodes, cap, round_trip_s)
-    # A parameter can be in only one unanswered exchange at a time, so a node offers at most one whole model per
-    # latency.
+    # A parameter can be in only one unanswered exchange at a time. A node therefore offers at most one whole model in
+    # the time between an offer and its answer.
     exchanges_per_s = min(traffic["exchanges_per_s"], 1 / traffic["latency_s"] / pace.blocks)
     exchanges = exchanges_per_s * traffic["step_s"]  # exchanges that a node starts per step; it answers as many
     unscaled_distance = rate * costs.distance / math.sqrt(2 * exchanges * pace.blocks) if exchanges else math.inf
     config = DEFAULTS.scaling.for_model(experiment.has_batch_norm)
-    scale = _scale(unscaled_distance, nodes, config) if experiment.train.scaling == "members" else 1.0
+    scale = _solve_rate_scale(unscaled_distance, nodes, config) if experiment.train.scaling == "members" else 1.0
     step_s = costs.step_s + exchanges * (costs.exchange_s + EXCHANGE_OVERHEAD_S)
     sent = exchanges * traffic["exchange_bytes"] + (traffic["membership"] + traffic["heartbeat"]) * step_s
     return scale, step_s, sent, 2 * exchanges * pace.blocks
 
 
-def _scale(distance: float, nodes: int, config: ScalingConfig) -> float:
+def _solve_rate_scale(distance: float, nodes: int, config: ScalingConfig) -> float:
     """Find by bisection the learning-rate factor that is consistent with the model distance it causes.
 
     `distance` is the distance at a factor of 1.
@@ -137,8 +137,9 @@ def speedups(
 
     Returns:
         JSON data, in which "nodes_that_pay" is the size beyond which another node adds less than `MARGINAL_GAIN_MIN`.
-        None for non-IID shards, because a single node cannot reach the swarm's accuracy on them. Also None with a
-        frozen backbone: a single node fits the head sooner than a swarm, which slows its steps down for the exchanges.
+        None means that no estimate is made, which happens in two cases. With non-IID shards, a single node cannot reach
+        the swarm's accuracy. With a frozen backbone, a single node trains the classifier head sooner than a swarm does,
+        because a swarm slows its steps down to leave time for exchanges.
     """
     if experiment.partition.kind != "iid" or experiment.model.backbone:
         return None

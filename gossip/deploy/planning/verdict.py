@@ -123,10 +123,14 @@ def _connectivity_verdict(swarm: MeasuredSwarm) -> str:
 
     Such hosts can communicate only if a third node introduces them to each other for NAT hole punching.
     """
-    is_open = {(link.sender, link.receiver): link.round_trip_s is not None for link in swarm.links}
-    closed = [path for path in is_open if path[0] < path[1] and not (is_open[path] or is_open.get(path[::-1], False))]
-    if not closed:
+    can_connect = {(link.sender, link.receiver): link.round_trip_s is not None for link in swarm.links}
+    unconnected_pairs = [
+        path
+        for path in can_connect
+        if path[0] < path[1] and not (can_connect[path] or can_connect.get(path[::-1], False))
+    ]
+    if not unconnected_pairs:
         return ""
-    names = ", ".join(" and ".join(path) for path in closed[:SHOWN_MAX])
-    more = f" and {len(closed) - SHOWN_MAX} more pairs" if len(closed) > SHOWN_MAX else ""
+    names = ", ".join(" and ".join(path) for path in unconnected_pairs[:SHOWN_MAX])
+    more = f" and {len(unconnected_pairs) - SHOWN_MAX} more pairs" if len(unconnected_pairs) > SHOWN_MAX else ""
     return f"These hosts cannot connect to each other without NAT hole punching: {names}{more}."

@@ -15,7 +15,7 @@ from pathlib import Path
 from gossip.deploy.clouds import Cloud
 
 USER = "gossip"
-IDLE_S = 3600.0  # a machine powers off after this long without a node, which leaves time to download the models
+IDLE_S = 3600.0  # a machine powers off once no node has run for this long; the delay leaves time to download the models
 WATCHDOG = Path(__file__).with_name("watchdog.py")
 
 SCRIPT = """\

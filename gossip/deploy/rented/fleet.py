@@ -51,7 +51,7 @@ class Fleet:
         self.host_key = state.path / "host_key"
         self.accounts = Accounts(state.path)
         self.shutdown_timers = ShutdownTimers(state.path)
-        self._without_shutdown: set[str] = set()  # machines whose shutdown could not be scheduled
+        self._failed_shutdown_names: set[str] = set()  # machines whose shutdown could not be scheduled
         self._stopped_machines: list[RentedMachine] = []
 
     def hosts(self) -> list[Host]:
@@ -62,6 +62,7 @@ class Fleet:
         return f"{self.swarm}-{self.deployment.nodes_on(host)[0].name}"
 
     def template_values(self, place: str) -> dict[str, str]:
+        """Return the placeholder values that all cloud commands need. `place` is a zone or region."""
         return {"swarm": self.swarm, "place": place}
 
     # -- Listing machines ----------------------------------------------------------------------------
@@ -78,7 +79,7 @@ class Fleet:
         machines, listing_errors = self._list_machines(self.deployment.rented_at)
         if sets_shutdown:
             self._schedule_shutdowns(machines)
-        # If two machines share a name, the running one wins.
+        # If two machines share a name, the running machine is used.
         by_name = {machine.name: machine for machine in sorted(machines, key=lambda machine: machine.is_running)}
         self._stopped_machines = [machine for machine in machines if not machine.is_running]
         absent: dict[str, HostError] = {}
@@ -112,7 +113,7 @@ class Fleet:
             try:
                 self.shutdown_timers.schedule(clouds[machine.place], values)
             except HostError as error:
-                self._without_shutdown.add(machine.name)
+                self._failed_shutdown_names.add(machine.name)
                 problem = f"{machine.name} has no shutdown time, and none can be set: {error}"
                 print(f"gossip: {problem}; it is billed until you run `down`", file=sys.stderr)
 
@@ -120,7 +121,11 @@ class Fleet:
             machine for machine in machines if machine.place in clouds and not self.shutdown_timers.has(machine.name)
         ]
         with ThreadPoolExecutor(PARALLEL_COMMANDS_MAX) as pool:
-            list(pool.map(schedule, [machine for machine in unscheduled if machine.name not in self._without_shutdown]))
+            list(
+                pool.map(
+                    schedule, [machine for machine in unscheduled if machine.name not in self._failed_shutdown_names]
+                )
+            )
 
     def switched_off(self, host: Host) -> list[str]:
         """Return the ids of stopped machines that must be deleted before this host can be rented again."""
@@ -168,6 +173,7 @@ class Fleet:
             "StrictHostKeyChecking=yes",
             "HostKeyAlgorithms=ssh-ed25519",
         )
+        # `closed` means that the nodes' ports are not opened in the firewall, so peers could not use the address.
         public_address = "" if host_rental(host).closed else machine.address
         return msgspec.structs.replace(host, ssh_options=options, advertise=public_address)
 

@@ -83,7 +83,7 @@ def machines_at(cloud: Cloud, values: Mapping[str, str]) -> list[RentedMachine]:
 
 
 def _run_to_completion(cloud: Cloud, argv: Sequence[str]) -> subprocess.CompletedProcess[str]:
-    try:  # use files: a pipe would break if this process died, and would kill the command
+    try:  # capture the output in files: if this process died, a broken pipe would kill the command
         with TemporaryFile("w+", errors="replace") as output, TemporaryFile("w+", errors="replace") as errors:
             result = subprocess.run(
                 argv,
@@ -143,7 +143,7 @@ class Accounts:
         return json.loads(self._file.read_text(encoding="utf-8")) if self._file.exists() else {}
 
     def remember(self, name: str, place: str) -> None:
-        """Record the current account of the cloud `name` before its first order. Raises HostError if that fails."""
+        """Record the current account of the cloud `name`, before the first machine is rented. Raises HostError."""
         with self._lock:
             accounts = self._load()
             if name not in accounts:

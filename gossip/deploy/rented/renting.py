@@ -42,7 +42,7 @@ class Order:
         now = time.time()
         self.cloud = cloud = CLOUDS[rental.cloud]
         self.ends_at = now + rental.hours * 3600
-        self.switched_off = fleet.switched_off(host)
+        self.switched_off = fleet.switched_off(host)  # ids of stopped machines with this name; they are deleted first
         # These commands run before the first machine of a zone or region is created. With `rental.closed`, nodes make
         # only outgoing connections, so their ports are not opened.
         self.firewall_commands = [command for command in cloud.setup if not (rental.closed and "{ports}" in command)]
@@ -57,7 +57,7 @@ class Order:
             "image_project": image.rpartition("/")[0],
             "image_name": image.rpartition("/")[2],
             "seconds": str(int(rental.hours * 3600)),
-            "end": time_of_day(self.ends_at, now),
+            "end": time_of_day(self.ends_at, now),  # the shutdown time, as HHMM in UTC
             "boot": str((fleet.state.path / f"first-boot-{name}.sh").absolute()),
         }
 
@@ -110,12 +110,12 @@ class Order:
             )
         except HostError as error:
             if cloud.delete_by_name:
-                raise HostError(error.code, f"{error}; {self._undo()}") from error
+                raise HostError(error.code, f"{error}; {self._delete_after_failed_order()}") from error
             raise
         finally:
             boot.unlink(missing_ok=True)
 
-    def _undo(self) -> str:
+    def _delete_after_failed_order(self) -> str:
         """Delete the machine that a failed order may have left without a shutdown time. Return a status message."""
         try:
             run(self.cloud, self.cloud.delete_by_name, self.values, ignored_error=self.cloud.not_found_error)

@@ -34,6 +34,7 @@ class Outcome:
     failures: dict[str, HostError] = field(default_factory=dict)
 
     def nodes(self) -> list[Event]:
+        """Return the node status records of all hosts that answered."""
         return [node for answer in self.answers.values() for node in answer["nodes"]]
 
     def add(self, other: Outcome) -> None:

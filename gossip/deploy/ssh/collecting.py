@@ -29,10 +29,10 @@ class Collection:
     folder: Path
     nodes: list[str]
     on_progress: ProgressCallback
-    checkpoints: bool = False
+    checkpoints: bool = False  # also fetch each node's newest checkpoint
     keys: bool = False  # also fetch the nodes' keys, and write to `folder`/NODE/run/, so that the nodes can resume
-    bytes: int = 0  # received so far
-    files: int = 0
+    bytes: int = 0  # number of bytes received so far
+    files: int = 0  # number of files received completely
 
     def local_files(self) -> dict[str, tuple[int, str]]:
         """Return {path: (size, SHA-256)} for the files already downloaded, including partial ones."""
@@ -103,7 +103,7 @@ def fetch(calls: Calls, host: Host, folder: Path, checkpoints: bool, keys: bool 
 
 
 def has_restarted(run: Path) -> bool:
-    """Return whether a fetched run's node started again after it had written its model."""
+    """Return whether the node of this downloaded run folder started again after it had written its model."""
     with contextlib.suppress(GossipError):
         lifecycle_events = [
             event["event"] for event in read_events(run / "events.jsonl") if event["event"] in ("started", "finished")

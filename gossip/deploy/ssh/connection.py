@@ -73,7 +73,8 @@ DEFAULTS = (
     "LogLevel=ERROR",
 )
 
-# For a connection that is kept open, ssh hides the errors of its jump host, such as a changed key or a refused login.
+# Options for a connection that is not kept open. Only with them does ssh print the errors of a jump host, such as a
+# changed key or a refused login.
 NO_CONNECTION_REUSE = ("ControlMaster=no", "ControlPersist=no")
 
 
@@ -94,6 +95,7 @@ class Upload:
             raise SpecError(f"{path}: cannot be read ({error.strerror})") from error
 
     def header(self) -> list[Any]:
+        """Return [name, size in bytes, SHA-256], which announces the file in the request."""
         return [self.name, self.path.stat().st_size, self.sha256]
 
 
@@ -162,9 +164,9 @@ class Ssh:
         if is_local:
             return attempt([sys.executable, "-c", BOOTSTRAP])
         remote = f"{shell_word(python)} -c {shlex.quote(BOOTSTRAP)}"
-        for number, delay_s in enumerate(RETRY_DELAYS_S):
+        for attempt_index, delay_s in enumerate(RETRY_DELAYS_S):
             with contextlib.suppress(ClosedBeforeLoginError):
-                return attempt([*self.command_args(host, keep_open=number % 2 == 0), remote])
+                return attempt([*self.command_args(host, keep_open=attempt_index % 2 == 0), remote])
             on_progress("an sshd refused the connection: retrying")
             # Random jitter keeps the refused connections from all retrying at the same time.
             self._is_closed.wait(delay_s * random.uniform(0.5, 1.5))

@@ -72,7 +72,7 @@ class Deployment(msgspec.Struct, kw_only=True):
 
     @property
     def tickets_valid(self) -> str:
-        """How long new tickets are valid. A batch job may wait in its queue for weeks."""
+        """How long new tickets are valid. Batch jobs get longer, because a job may wait in its queue for weeks."""
         return "30 days" if any(host.queue for host in self.hosts) else "1 day"
 
     @property
@@ -185,6 +185,7 @@ class StateFolder:
 
         If the experiment names no owner, use the key in this folder, creating it if necessary. Raises GossipError.
         """
+        # If an older version of gossip started this deployment, reset the [train] keys that it did not have.
         experiment = experiment.as_begun(self.spec)
         if experiment.owner:
             return experiment

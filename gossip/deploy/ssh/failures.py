@@ -13,7 +13,8 @@ from gossip.errors import GossipError
 SHELL_STATUS = 86  # exit status if a shell, instead of Python, read the program that connection.py sent
 
 # (pattern of ssh's error, code, explanation), tried in this order. The output may contain a jump host's greeting, so
-# the patterns are whole phrases of ssh, not single words.
+# the patterns are whole phrases of ssh, not single words. {detail} is the line that matched, and `_advice` fills in the
+# other placeholders: {it} and {its} name the machine that failed, and the rest are commands to suggest.
 _FAILURES: tuple[tuple[str, str, str], ...] = (
     (r"HOST IDENTIFICATION HAS CHANGED", "host key",
      "{its} host key differs from the one in known_hosts; if you expected that: {forget_key}"),
@@ -42,7 +43,7 @@ _FAILURES: tuple[tuple[str, str, str], ...] = (
 )  # fmt: skip
 # Matches ssh's messages that the connection was closed before the login. If ssh reports nothing else, an sshd had too
 # many pending connections. With a jump host, ssh adds such a message to every failure, so other messages take priority.
-_CLOSED = re.compile(
+_CLOSED_BEFORE_LOGIN = re.compile(
     r"(ssh|kex)_exchange_identification: .*(closed|reset|Broken pipe)|Connection (closed|reset) by .* port |"
     r"banner exchange: Connection to .*(closed|reset|Broken pipe)"
 )
@@ -102,7 +103,7 @@ def explain_ssh_failure(host: Host, python: str, status: int, text: str, options
 
 def _connection_failure(host: Host, lines: list[str], options: Sequence[str]) -> HostError:
     """Explain a failure of ssh itself (exit status 255) from the lines of its error output."""
-    relevant_lines = [line for line in lines if not _CLOSED.match(line)]
+    relevant_lines = [line for line in lines if not _CLOSED_BEFORE_LOGIN.match(line)]
     for pattern, code, explanation in _FAILURES:
         if error_line := next((line for line in reversed(relevant_lines) if re.search(pattern, line)), None):
             is_jump_host = any(map(_BEHIND_A_JUMP_HOST.match, lines))  # the failure is the jump host's

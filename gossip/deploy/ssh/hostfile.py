@@ -5,7 +5,7 @@
     lab3:2222 advertise=203.0.113.5:7700    # another ssh port, and a public address for its nodes
     clinic data=~/scans                     # trains on a folder of its own
     aws:eu-central-1 count=4 type=c7a.xlarge spot hours=6    # machines to rent: each becomes a host
-    slurm:login.uni.edu count=16 partition=cpu hours=4       # a cluster's queue: one host, each of its nodes a job
+    slurm:login.uni.edu count=16 partition=cpu hours=4       # a cluster's login machine: submits 16 jobs of one node
 
 It also accepts what people paste: ssh://ada@lab2:2222, commas between words, spaces around "=", options in any case.
 This module handles text only; it does not resolve host names.
@@ -41,6 +41,7 @@ from gossip.util.text import TEXT_BYTES_MAX, decode
 SLOTS_MAX = 64
 HOSTS_MAX = 256
 LISTEN_PORT = 7700
+# PLACES and EXPECTED describe the syntax in error messages. PLACES lists how a cloud or cluster line may begin.
 PLACES = " ".join(
     [*(f"{name}:{cloud.place_term.upper()}" for name, cloud in CLOUDS.items()), *(f"{name}:HOST" for name in QUEUES)]
 )
@@ -60,7 +61,7 @@ _PYTHON = re.compile(r"(?:\$HOME/|\$\{HOME\}/)?[A-Za-z0-9._~/@+=,-]+", re.ASCII)
 _PATH = re.compile(r"[\w.~/@+=,:()-]+")
 _KEYS = ("slots", "port", "listen", "advertise", "data", "python", "price")
 # Matches a cloud or queue line, such as gcp:europe-west4-a. It does not match gcp:22, which is port 22 of a host "gcp".
-_RENTED = re.compile(rf"({'|'.join([*CLOUDS, *QUEUES])}):(?![0-9]+$)(.+)", re.IGNORECASE)
+_CLOUD_OR_QUEUE_TARGET = re.compile(rf"({'|'.join([*CLOUDS, *QUEUES])}):(?![0-9]+$)(.+)", re.IGNORECASE)
 # Typographic hyphens and quotation marks, which word processors and web pages use instead of the plain ones.
 _TO_ASCII = str.maketrans(dict.fromkeys("\u2010\u2011\u2012\u2013\u2212", "-") | dict.fromkeys("“”„‘’", '"'))
 # A comma or semicolon separates words only before a space, the line's end or an option. Otherwise it may be in a path.
@@ -79,7 +80,7 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
     python: str = ""  # "" uses --python
     price: float = 0.0  # hourly price in any currency; 0 if not given
     rental: Rental | None = None  # a machine to rent
-    queue: Queue | None = None  # if set, the host is a login node, and its nodes run as jobs in this queue
+    queue: Queue | None = None  # if set, the host is a cluster's login machine, and each node runs as a batch job
     ssh_options: tuple[str, ...] = ()  # `ssh -o` options for a rented machine; () while it does not exist
 
     @property
@@ -167,7 +168,7 @@ def parse_line(words: list[str], location: str, known_hosts: Sequence[Host] = ()
         SpecError: If the line is invalid.
     """
     first, *others = split_host_line(" ".join(words)) or [""]
-    match = _RENTED.fullmatch(first)
+    match = _CLOUD_OR_QUEUE_TARGET.fullmatch(first)
     if match is None:
         return [parse_host(words, location)]
     kind = match[1].lower()
@@ -205,8 +206,8 @@ def parse_host(words: list[str], location: str) -> Host:
         raise SpecError(
             f"{location}: {host.slots} nodes from port {host.listen} on end above 65535; choose a lower listen="
         )
-    last = host.advertised_address(host.slots - 1)
-    if last and not is_address(last):
+    last_address = host.advertised_address(host.slots - 1)
+    if last_address and not is_address(last_address):
         raise SpecError(f"{location}: advertise={host.advertise}: expected HOST or HOST:PORT")
     return host
 

@@ -93,14 +93,17 @@ class Measuring:
         if not hosts:
             raise GossipError("nothing to measure: all nodes are jobs, on machines that a queue chooses")
         request: dict[str, Any] = {"token": secrets.token_hex(16), "bytes": flow_bytes, "seconds": BANDWIDTH_TEST_S}
-        with self._calls.show_progress(self.deployment.hosts) as table, self._listening(hosts, request) as listeners:
-            listening = [host for host in hosts if host.label in listeners.answers]
-            self._measure_round_trips(listening, listeners, request["token"])
-            timings = self._calls.on_hosts(listening, self._time_steps)
-            schedule = rounds(len(listening)) if flow_bytes else []
-            for number, pairs in enumerate(schedule, 1):
-                labels = [(listening[first].label, listening[second].label) for first, second in pairs]
-                self._measure_bandwidth(labels, request, f"measuring bandwidth, {number} of {len(schedule)}")
+        with (
+            self._calls.show_progress(self.deployment.hosts) as table,
+            self._run_listeners(hosts, request) as listeners,
+        ):
+            listening_hosts = [host for host in hosts if host.label in listeners.answers]
+            self._measure_round_trips(listening_hosts, listeners, request["token"])
+            timings = self._calls.on_hosts(listening_hosts, self._time_steps)
+            schedule = rounds(len(listening_hosts)) if flow_bytes else []
+            for round_number, pairs in enumerate(schedule, 1):
+                labels = [(listening_hosts[first].label, listening_hosts[second].label) for first, second in pairs]
+                self._measure_bandwidth(labels, request, f"measuring bandwidth, {round_number} of {len(schedule)}")
             failures = listeners.failures | timings.failures
             measurements = [
                 _host_measurements(host, timings.answers.get(host.label), failures.get(host.label)) for host in hosts
@@ -123,16 +126,16 @@ class Measuring:
     # -- The listeners -------------------------------------------------------------------------------
 
     @contextmanager
-    def _listening(self, hosts: Sequence[Host], request: dict[str, Any]) -> Iterator[Outcome]:
+    def _run_listeners(self, hosts: Sequence[Host], request: dict[str, Any]) -> Iterator[Outcome]:
         """Run a listener (a server for network tests) on every host. Yield each host's address or error."""
         endpoints = {host.label: Future[dict[str, Any]]() for host in hosts}
-        is_over = threading.Event()
+        stop_listening = threading.Event()
 
         def listen(host: Host) -> None:
             endpoint = endpoints[host.label]
 
             def on_data(message: dict[str, Any], read: object) -> None:
-                if is_over.is_set():
+                if stop_listening.is_set():
                     raise _StopListeningError
                 if not endpoint.done():
                     endpoint.set_result(message)
@@ -150,7 +153,7 @@ class Measuring:
             try:
                 yield self._calls.on_hosts(hosts, lambda host: endpoints[host.label].result())
             finally:
-                is_over.set()
+                stop_listening.set()
 
     def _addresses(self, host: Host, endpoint: dict[str, Any]) -> dict[str, Any]:
         """Return the addresses at which other hosts should try to reach this host.
@@ -236,7 +239,10 @@ def host_display_name(host: Host) -> str:
 
 
 def _host_measurements(host: Host, answer: dict[str, Any] | None, error: HostError | None) -> HostFigures:
-    """Combine the `gossip plan` results of a host's timing processes into its measurements."""
+    """Combine the `gossip plan` results of a host's timing processes into its measurements.
+
+    In `answer`, "plans" holds those results, and "training" names the nodes that were training on the host meanwhile.
+    """
     price = host.price or None
     if answer is None:
         return HostFigures(

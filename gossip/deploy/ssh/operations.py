@@ -60,7 +60,7 @@ class Operations(Calls):
             host_status.failures |= self.absent
             self.deployment.mark_reached(host_status.answers)
             self.state.save(self.deployment)
-            wheel = self._choose_wheel(new_wheel, is_alive=any(node["pid"] for node in host_status.nodes()))
+            wheel = self._choose_wheel(new_wheel, has_running_nodes=any(node["pid"] for node in host_status.nodes()))
             wheels = [Upload.of(path, path.parent) for path in (wheel, *dependencies)]
             selected_hosts = [
                 host
@@ -96,7 +96,7 @@ class Operations(Calls):
             size = sum(upload.path.stat().st_size for upload in features)
             self.table.set_progress(host.label, f"sending {size / 1e6:,.1f} MB of features")
             self.send(host, "store", features)
-        stamp = {
+        stamp = {  # identifies an installation; the host stores the stamp after installing
             "wheel": fingerprint(wheels[0].path),
             "wheelhouse": sorted(upload.sha256 for upload in wheels[1:]),
             "system_site_packages": options.system_site_packages,
@@ -113,10 +113,10 @@ class Operations(Calls):
         """Return the wheel that was deployed to the hosts, or None if nothing has been deployed yet."""
         return next(iter(sorted(self.state.wheels.glob("*.whl"))), None)
 
-    def _choose_wheel(self, new_wheel: Path, is_alive: bool) -> Path:
+    def _choose_wheel(self, new_wheel: Path, has_running_nodes: bool) -> Path:
         """Return the wheel to install: the new one, or the deployed one while nodes are still running."""
         deployed_wheel = self._deployed_wheel()
-        if deployed_wheel is None or (not is_alive and deployed_wheel != new_wheel):
+        if deployed_wheel is None or (not has_running_nodes and deployed_wheel != new_wheel):
             if deployed_wheel is not None:
                 deployed_wheel.unlink()
             self.state.wheels.mkdir(exist_ok=True)
@@ -236,7 +236,7 @@ class Operations(Calls):
         answer = self.call(
             host, "start", request, on_progress=lambda text: self.table.set_progress(host.label, f"{names}: {text}")
         )
-        faults = [
+        faults = [  # "why" is a failed node's error message
             f"{node['node']}: {node['why'] or ('is not ready yet' if node['pid'] else 'ended without a message')}"
             for node in answer["nodes"]
             if not (node["ticket"] or (host.queue and (node["pid"] or node["state"] == "queued")))
@@ -256,9 +256,11 @@ class Operations(Calls):
 
     def _fresh_ticket(self, host_status: Outcome) -> str:
         """Return a new ticket from a running node, or "" if none runs. Tickets printed at start last only a day."""
-        alive = [label for label, answer in host_status.answers.items() if any(node["pid"] for node in answer["nodes"])]
+        running_labels = [
+            label for label, answer in host_status.answers.items() if any(node["pid"] for node in answer["nodes"])
+        ]
         tickets = self.ask(
-            [self.deployment.host(label) for label in alive], "ticket", valid=self.deployment.tickets_valid
+            [self.deployment.host(label) for label in running_labels], "ticket", valid=self.deployment.tickets_valid
         )
         return _best_ticket(list(tickets.answers.values()))
 

@@ -18,7 +18,7 @@ QUEUES = {
 }
 CLOUD_OPTIONS = ("type", "hours", "image")
 PROVIDER_OPTIONS = {"count", *CLOUD_OPTIONS}.union(*QUEUES.values())  # options only for clouds and queues
-FLAGS = ("spot", "closed")
+FLAGS = ("spot", "closed")  # cloud options without a value; see `Rental`
 # The general host options that cloud and queue lines also accept.
 CLOUD_HOST_OPTIONS = ("slots", "python", "price")
 QUEUE_HOST_OPTIONS = ("port", "listen", "advertise", "python", "price")
@@ -39,7 +39,10 @@ class Rental(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Queue(msgspec.Struct, frozen=True, kw_only=True):
-    """A cluster's batch system. Each node of such a host is a job; the host is the login node."""
+    """The settings for a cluster's batch system.
+
+    The host is the cluster's login machine. It submits one batch job for each training process.
+    """
 
     system: str  # a key of QUEUES
     cpus: int = 1  # CPUs per job
@@ -98,11 +101,11 @@ def read_rental(cloud: str, place: str, provider_options: Mapping[str, str], loc
     return Rental(
         cloud=cloud,
         place=place.lower(),
-        type=_word("type", provider_options["type"], location),
-        hours=_hours(provider_options["hours"], CLOUDS[cloud].hours_max, location),
+        type=_parse_word("type", provider_options["type"], location),
+        hours=_parse_hours(provider_options["hours"], CLOUDS[cloud].hours_max, location),
         spot="spot" in provider_options,
         closed="closed" in provider_options,
-        image=_word("image", provider_options["image"], location) if provider_options.get("image") else "",
+        image=_parse_word("image", provider_options["image"], location) if provider_options.get("image") else "",
     )
 
 
@@ -111,22 +114,22 @@ def read_queue(system: str, provider_options: Mapping[str, str], location: str) 
     if "cpus" in provider_options and "ppn" in provider_options:
         raise SpecError(f"{location}: cpus= and ppn= are synonyms; keep one")
     options = {
-        name: _word(name, value, location)
+        name: _parse_word(name, value, location)
         for name, value in provider_options.items()
         if name not in ("hours", "cpus", "ppn")
     }
     cpus = provider_options.get("cpus") or provider_options.get("ppn") or "1"
-    hours = _hours(provider_options["hours"], HOURS_MAX, location) if "hours" in provider_options else 0.0
+    hours = _parse_hours(provider_options["hours"], HOURS_MAX, location) if "hours" in provider_options else 0.0
     return Queue(system=system, cpus=parse_positive_int("cpus", cpus, 1_024, location), hours=hours, options=options)
 
 
-def _word(name: str, value: str, location: str) -> str:
+def _parse_word(name: str, value: str, location: str) -> str:
     if not _WORD.fullmatch(value):
         raise SpecError(f"{location}: {name}={value}: expected one word of letters, digits and . _ : / -")
     return value
 
 
-def _hours(text: str, maximum: float, location: str) -> float:
+def _parse_hours(text: str, maximum: float, location: str) -> float:
     if not re.fullmatch(r"[0-9]{1,6}([.][0-9]{1,6})?", text) or not 0 < float(text) <= maximum:
         raise SpecError(f"{location}: hours={text}: expected a number above 0, at most {maximum:g}")
     return float(text)

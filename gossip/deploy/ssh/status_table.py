@@ -34,7 +34,7 @@ def status_table(operations: Operations, outcome: Outcome, console: Console) -> 
                     "-" if accuracy is None else f"{accuracy:.1%}",
                     str(node.get("members") or "-"),
                     format_rate(node.get("samples_per_s") or 0.0),
-                    "-" if seen_s_ago is None else _ago(seen_s_ago),
+                    "-" if seen_s_ago is None else _format_age(seen_s_ago),
                 ]
             )
     nodes = outcome.nodes()
@@ -43,6 +43,7 @@ def status_table(operations: Operations, outcome: Outcome, console: Console) -> 
     line = (
         f"{running} of {format_count(len(operations.deployment.nodes), 'node')} running, {progress:.0%} of the samples"
     )
+    # A node's "why" is the reason why it ended, or why its job is still queued.
     failures = [
         f"{node['node']} {node['state']}: {node['why'] or NO_ERROR_MESSAGE}"
         for node in nodes
@@ -50,9 +51,9 @@ def status_table(operations: Operations, outcome: Outcome, console: Console) -> 
     ]
     waiting = [f"{node['node']} waits: {node['why']}" for node in nodes if node["state"] == "queued"]
     table = table_that_fits(operations.deployment.name, COLUMNS, rows, OPTIONAL_COLUMNS, console, console.width)
-    remarks = dict.fromkeys(f"accuracy: {node['accuracy_note']}" for node in nodes if node.get("accuracy_note"))
+    accuracy_notes = dict.fromkeys(f"accuracy: {node['accuracy_note']}" for node in nodes if node.get("accuracy_note"))
     notes = [
-        *(Text(f"  {printable(text)}") for text in (*remarks, *waiting)),
+        *(Text(f"  {printable(text)}") for text in (*accuracy_notes, *waiting)),
         *(Text(f"  {printable(text)}", "red") for text in failures),
     ]
     return Group(table, Text(line), *notes)
@@ -78,14 +79,14 @@ def _node_states(operations: Operations, outcome: Outcome, host: Host) -> list[E
     """
     error = outcome.failures.get(host.label)
     reports = {node["node"]: node for node in outcome.answers.get(host.label, {"nodes": []})["nodes"]}
-    unknown = {"state": error.code if error else "not started"}
+    default_report = {"state": error.code if error else "not started"}
     return [
-        {"node": node.name, "shard": node.shard} | reports.get(node.name, unknown)
+        {"node": node.name, "shard": node.shard} | reports.get(node.name, default_report)
         for node in operations.deployment.nodes_on(host)
     ]
 
 
-def _ago(seconds: float) -> str:
+def _format_age(seconds: float) -> str:
     """Format seconds in one unit: "3 s", "12 min", "5 h"."""
     for size, unit in ((86_400, "d"), (3_600, "h"), (60, "min")):
         if seconds >= 2 * size:

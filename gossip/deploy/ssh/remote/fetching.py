@@ -71,9 +71,9 @@ def collect(home: Home, request: dict) -> dict:
         names = [*RESULT_FILES, *([newest_checkpoint(node.run)] if request["checkpoints"] else [])]
         names += RESUME_FILES if request.get("keys") else ()
         for name in names:
-            relative = f"{node.name}/{name}"
+            relative_path = f"{node.name}/{name}"
             with contextlib.suppress(FileNotFoundError), (node.run / name).open("rb") as file:
-                _send_file(file, relative, request["have"].get(relative, [0, ""]))
+                _send_file(file, relative_path, request["have"].get(relative_path, [0, ""]))
     return {}
 
 
@@ -83,13 +83,13 @@ def newest_checkpoint(run: Path) -> str:
     return f"checkpoints/checkpoint-{max(steps, default=0)}.safetensors"
 
 
-def _send_file(file: IO[bytes], relative: str, client_copy: list) -> None:
+def _send_file(file: IO[bytes], relative_path: str, client_copy: list) -> None:
     size = os.fstat(file.fileno()).st_size  # it may grow while we read
     client_bytes, client_sha256 = client_copy
     offset = client_bytes if 0 < client_bytes <= size and prefix_hash(file, client_bytes) == client_sha256 else 0
     if offset == size and size:
         return
-    send_reply(file=relative, offset=offset, bytes=size - offset, sha256=prefix_hash(file, size))
+    send_reply(file=relative_path, offset=offset, bytes=size - offset, sha256=prefix_hash(file, size))
     file.seek(offset)
     sys.stdout.buffer.writelines(read_buffers(file.read, size - offset))
     sys.stdout.buffer.flush()

@@ -36,7 +36,7 @@ class Home:
         self.nodes = self.path / "nodes"
         self.python = self.env / "bin" / "python"
         self.features = self.path / "features"
-        self.stamp = self.path / "installed.json"
+        self.stamp = self.path / "installed.json"  # describes the installation; written once it is complete
 
     def node(self, name: str) -> NodeFolder:
         return NodeFolder(self.nodes / name)
@@ -138,6 +138,7 @@ class NodeFolder:
         return {
             "node": self.name,
             "state": self._state(pid, status, result),
+            # The reason why the node ended; "" while it runs.
             "why": "" if pid else self.error_line() or result.get("why", ""),
             "pid": pid,
             "step": node.metrics.get("step", 0),
@@ -151,11 +152,12 @@ class NodeFolder:
             "ticket": self.ticket() if pid else "",
         }
 
-    def _state(self, pid: int, status: dict, finished: dict) -> str:
+    def _state(self, pid: int, status: dict, result_event: dict) -> str:
+        """Return a running node's phase, an ended node's outcome, "died" or "not started"."""
         if pid:
             return status.get("phase", "starting")
         result = read_json(self.run / "run.json").get("result") or {}
         # Trust run.json only if it says that training is over. Any other outcome in it was left by an earlier process.
-        if finished or result.get("outcome") in ("finished", "cut off"):
-            return (finished or result).get("outcome", "finished")
+        if result_event or result.get("outcome") in ("finished", "cut off"):
+            return (result_event or result).get("outcome", "finished")
         return "died" if self._process_record() else "not started"

@@ -1,7 +1,8 @@
-"""A small SOCKS5 proxy (RFC 1928) that lets a cluster's jobs reach outside peers through the login node.
+"""The forwarder: a small SOCKS5 proxy (RFC 1928) through which a cluster's jobs reach peers outside the cluster.
 
-The proxy runs on the login node from `gossip deploy up` to `down`, with the deployment's Python, and uses the standard
-library only. Clients need a password that only the jobs have (RFC 1929). The traffic is encrypted between the nodes.
+The proxy runs on the cluster's login machine from `gossip deploy up` to `down`, with the deployment's Python, and uses
+the standard library only. Clients need a password that only the jobs have (RFC 1929). The traffic is encrypted end to
+end between the gossip nodes.
 
 In a job, `ProxyClient` opens a loopback port for each outside peer, and forwards its connections through the proxy.
 libzmq has a SOCKS client of its own, but 4.3.5 aborts the process if a proxy refuses or is gone.
@@ -29,8 +30,8 @@ from gossip.process.processes import end_processes, pid_from_record, process_rec
 FORWARDER_FILE = "forwarder.json"  # holds the proxy's address and process record
 FORWARDER_CODE = "from gossip.deploy.ssh.remote import forwarder; forwarder.run_forwarder()"
 HANDSHAKE_TIMEOUT_S = 10.0
-# How often the proxy checks that FORWARDER_FILE still exists. `gossip deploy down` may run on another login node, from
-# which it cannot signal the proxy, so removing the file also stops the proxy.
+# How often the proxy checks that FORWARDER_FILE still exists. `gossip deploy down` may run on another login machine,
+# from which it cannot signal the proxy, so removing the file also stops the proxy.
 CHECK_FILE_EVERY_S = 10.0
 CONNECTIONS_MAX = 1_024
 PROXY_START_TIMEOUT_S = 10.0
@@ -63,7 +64,7 @@ def start_forwarder(folder: Path, python: Path, secret: str) -> None:
     (folder / FORWARDER_FILE).unlink(missing_ok=True)
     try:
         prefix = survive_logout_prefix()
-    except MachineError:  # not fatal: compute nodes may reach the other members without the proxy
+    except MachineError:  # not fatal: the jobs may reach the other members without the proxy
         prefix = []
     argv = [*prefix, str(python), "-P", "-c", FORWARDER_CODE, str(folder)]
     process = start_in_background(argv, stdin_data=proxy_password(secret).encode())
@@ -77,7 +78,7 @@ def stop_forwarder(folder: Path) -> None:
 
 
 def _forwarder_pid(folder: Path) -> int:
-    """Return the proxy's process id, or 0 if it has ended or runs on another login node."""
+    """Return the proxy's process id, or 0 if it has ended or runs on another login machine."""
     record = read_json(folder / FORWARDER_FILE)
     return pid_from_record(record) if record.get("host") == socket.gethostname() else 0
 
@@ -87,7 +88,7 @@ class Forwarder:
 
     def __init__(self, password: str) -> None:
         self._password = password.encode()
-        self._open = 0
+        self._open = 0  # number of open client connections
 
     async def serve(self, folder: Path) -> None:
         """Listen on a free port, record it in FORWARDER_FILE, and serve until that file is removed or replaced."""
@@ -197,6 +198,7 @@ class ProxyClient:
         return asyncio.run_coroutine_threadsafe(self._open(address), self._loop).result(PORT_OPEN_TIMEOUT_S)
 
     async def _open(self, address: str) -> str:
+        """Return the loopback IP:PORT that is forwarded to `address`, and open that port on first use."""
         if address not in self._ports:
             if len(self._ports) >= PORTS_MAX:
                 self._ports.pop(next(iter(self._ports))).close()
@@ -210,8 +212,8 @@ class ProxyClient:
             async with asyncio.timeout(PROXY_CONNECT_TIMEOUT_S):
                 upstream_reader, upstream = await asyncio.open_connection(*self._proxy)
                 streams.callback(upstream.close)
-                is_open = await _socks_connect(upstream_reader, upstream, self._password, address)
-            if is_open:
+                is_connected = await _socks_connect(upstream_reader, upstream, self._password, address)
+            if is_connected:
                 await asyncio.gather(
                     copy_stream(reader, upstream), copy_stream(upstream_reader, writer), return_exceptions=True
                 )

@@ -35,7 +35,7 @@ def probe(home: Home, request: dict) -> dict:
                 f"sudo apt-get install python{version}-venv; or name another Python with --python",
             )
     return {
-        "stamp": read_json(home.stamp),
+        "stamp": read_json(home.stamp),  # describes the last complete installation; {} if there is none
         "wheels": {path.name: file_hash(path) for path in sorted(home.wheels.glob("*.whl"))},
         "features": [file_hash(path) for path in home.features.glob("manifest.json")],
         "nodes": [node.status() for node in home.all_nodes()],

@@ -65,7 +65,7 @@ def _submission(is_slurm: bool, numbers: Sequence[int]) -> tuple[str, str]:
     """Return a shell variable that is set only in a correctly submitted job, and the command that submits one."""
     if is_slurm:
         return "${SLURM_JOB_ID:-}", "sbatch FILE"
-    if len(numbers) == 1:  # needs no array
+    if len(numbers) == 1:  # a single job needs no job array
         return "${PBS_JOBID:-}", "qsub FILE"
     tasks = _ranges(numbers)
     submit_command = f"qsub -J {tasks} FILE (PBS Professional), or qsub -t {tasks} FILE (Torque)"
@@ -109,10 +109,13 @@ def _pbs_options(swarm: dict[str, Any]) -> list[str]:
     return lines + [f"{flag} {options[name]}" for name, flag in (("queue", "-q"), ("account", "-A")) if name in options]
 
 
-def _memory(text: str, form: str) -> str:
-    """Convert 8G, 8gb or 8000 (megabytes) to the batch system's format. Other text is returned unchanged."""
+def _memory(text: str, template: str) -> str:
+    """Convert 8G, 8gb or 8000 (megabytes) to the batch system's format. Other text is returned unchanged.
+
+    `template` is a format string that receives the number and the unit's letter.
+    """
     match = re.fullmatch(r"(\d+)([KMGT]?)B?", text, re.IGNORECASE)
-    return form.format(match[1], match[2].upper() or "M") if match else text
+    return template.format(match[1], match[2].upper() or "M") if match else text
 
 
 def _ranges(numbers: Sequence[int]) -> str:

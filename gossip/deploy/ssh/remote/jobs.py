@@ -1,6 +1,6 @@
 """Runs a deployment's nodes (training processes) as Slurm or PBS jobs.
 
-This code runs on the cluster's login node, which shares its home folder with the compute nodes.
+This code runs on the cluster's login machine, which shares its home folder with the machines that run the jobs.
 
 jobs.json in the deployment's folder (mode 0600) holds the jobs' configuration, including the swarm's secret. The list
 of jobs always comes from the queue, so no job is forgotten after an interrupted command.
@@ -39,7 +39,7 @@ CANCEL_TIMEOUT_S = 60.0  # timeout for cancelled jobs to disappear; a job on a l
 
 
 class JobFolder(NodeFolder):
-    """The folder of a node that is a job."""
+    """The folder of a node that runs as a batch job."""
 
     def __init__(self, path: Path, job: BatchJob | None) -> None:
         super().__init__(path)
@@ -64,7 +64,7 @@ class JobFolder(NodeFolder):
 
 
 class QueueHome(Home):
-    """The folder of a deployment whose nodes are jobs."""
+    """The folder of a deployment whose nodes run as batch jobs."""
 
     def __init__(self, root: str, queue: dict) -> None:
         super().__init__(root)
@@ -89,7 +89,7 @@ def node_number(node: str) -> int:
 
 
 def probe_queue(home: QueueHome, request: dict) -> dict:
-    """Check that this host can submit jobs, then run `probe`. Raises MachineError if it is not a login node."""
+    """Check that this host can submit jobs, then run `probe`. Raises MachineError if it cannot."""
     resolve_batch_command(home.system, SYSTEMS[home.system].submit[0])
     return probe(home, request)
 
@@ -101,8 +101,8 @@ def start_jobs(home: QueueHome, request: dict) -> dict:
         for number in node_configs:
             (home.nodes / f"n{number}").mkdir(parents=True, exist_ok=True)
         swarm = _write_swarm(home, request, node_configs)
-        # A join ticket means that training started outside the cluster. Compute nodes may have no route to those peers,
-        # so run a proxy on the login node.
+        # A join ticket means that training started outside the cluster. The jobs may have no route to those peers,
+        # so run a proxy on the login machine.
         if swarm["ticket"]:
             start_forwarder(home.path, home.python, swarm["secret"])
         existing_jobs = home.jobs()
@@ -141,8 +141,8 @@ def _submit(home: QueueHome, swarm: dict, numbers: list) -> None:
 def stop_jobs(home: QueueHome, request: dict) -> dict:
     """Cancel pending jobs, and ask running jobs to save and exit.
 
-    Cancel them too after `request["goodbye_s"]` seconds. This repeats until the queue lists no job, because a job may
-    start or requeue itself in the meantime.
+    Jobs that still run after the grace period, `request["goodbye_s"]`, are cancelled too. This repeats until the queue
+    lists no job, because a job may start or requeue itself in the meantime.
     """
     with home.exclusive_lock():  # an interrupted `up` may still be submitting
         system = SYSTEMS[home.system]

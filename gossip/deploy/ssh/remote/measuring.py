@@ -34,7 +34,7 @@ EXTRA_PORTS = 8  # extra ports to try if running nodes occupy all the planned on
 LISTEN_MAX_S = 3600.0  # a listener exits after this long, even if the caller stays connected
 CLIENTS_MAX = 64  # connections that a listener serves at the same time
 CONNECT_TIMEOUT_S = 4.0  # timeout for connecting, and for each reply of a listener
-SILENCE_S = 6.0  # a measurement is abandoned after this long without data
+DATA_TIMEOUT_S = 6.0  # a measurement is abandoned after this long without data
 PARALLEL_CONNECTS_MAX = 16
 PINGS = 7
 CHALLENGE_BYTES = 16
@@ -56,8 +56,8 @@ def measure_steps(home: Home, request: dict) -> dict:
     If nodes are training on the host, only one process is used, to disturb them less.
     """
     _require_gossip(home)
-    training = [node.name for node in home.all_nodes() if node.pid() and node.status()["state"] != "paused"]
-    count = 1 if training else request["slots"]
+    training_nodes = [node.name for node in home.all_nodes() if node.pid() and node.status()["state"] != "paused"]
+    count = 1 if training_nodes else request["slots"]
     with tempfile.TemporaryDirectory(dir=home.path, prefix="measure-") as folder, ThreadPoolExecutor(count) as pool:
         for name, text in request["files"].items():
             write(Path(folder, name), text.encode())
@@ -76,7 +76,7 @@ def measure_steps(home: Home, request: dict) -> dict:
                     "old gossip", "its gossip is too old to time steps; to upgrade it, run down, then up"
                 ) from None
             raise
-    return {"training": training, "plans": plans}
+    return {"training": training_nodes, "plans": plans}
 
 
 def _last_json_object(output: str) -> dict:
@@ -177,8 +177,8 @@ def measure_round_trips(home: Home, request: dict) -> dict:
 def round_trip_to(peer: dict, token: bytes) -> dict:
     """Measure the round-trip time to a host's listener, at the first of its addresses that answers.
 
-    If no address answers, time a TCP connect to a node running on that host. A node would not answer pings from a
-    client without a key.
+    If no address answers, time a TCP connect to a node running on that host. Only the connect can be timed, because a
+    node does not answer a client that lacks the swarm's key.
     """
     reason = "it has no address"
     for address in peer["addresses"]:
@@ -261,7 +261,7 @@ def send_test_bytes(connection: socket.socket, size: int, seconds: float) -> byt
     connection.setblocking(False)
     payload = os.urandom(SEND_BUFFER_BYTES)
     remaining = size
-    deadline = time.perf_counter() + seconds + 2 * SILENCE_S
+    deadline = time.perf_counter() + seconds + 2 * DATA_TIMEOUT_S
     while (left_s := deadline - time.perf_counter()) > 0:
         readable, writable, _ = select.select([connection], [connection] if remaining else [], [], left_s)
         if readable:
@@ -276,7 +276,7 @@ def measure_receive_rate(connection: socket.socket, size: int, seconds: float) -
 
     Only the second half of the time is measured, because of TCP slow start and links that allow an initial burst.
     """
-    connection.settimeout(SILENCE_S)
+    connection.settimeout(DATA_TIMEOUT_S)
     buffer = bytearray(4 * SEND_BUFFER_BYTES)
     remaining = size
     started_at = time.perf_counter()

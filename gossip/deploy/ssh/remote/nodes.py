@@ -35,10 +35,12 @@ def start(home: Home, request: dict) -> dict:
             write(home.path / name, text.encode())
         for name, config in request["nodes"].items():
             _start_node(home, home.node(name), config, resolve_in_home(request["data_dir"]), request["ticket"])
-    waiting = [home.node(name) for name in request["nodes"]]
-    send_reply(news="compiling" if len(waiting) == 1 else f"compiling, {len(waiting)} nodes")
-    wait_until(lambda: all(node.ticket() or not node.pid() for node in waiting), request["ready_within_s"], Heartbeat())
-    return {"nodes": [node.status() for node in waiting]}
+    requested_nodes = [home.node(name) for name in request["nodes"]]
+    send_reply(news="compiling" if len(requested_nodes) == 1 else f"compiling, {len(requested_nodes)} nodes")
+    wait_until(
+        lambda: all(node.ticket() or not node.pid() for node in requested_nodes), request["ready_within_s"], Heartbeat()
+    )
+    return {"nodes": [node.status() for node in requested_nodes]}
 
 
 def _start_node(home: Home, node: NodeFolder, config: dict, data_dir: str, ticket: str) -> None:
@@ -55,7 +57,7 @@ def _start_node(home: Home, node: NodeFolder, config: dict, data_dir: str, ticke
     argv = ["spec.toml", "--listen", f"tcp://0.0.0.0:{config['port']}", "--shard", str(config["shard"])]
     argv += ["--advertise", config["advertise"]] if config["advertise"] else []
     argv += ["--data-dir", data_dir] if data_dir else []
-    argv += ["--run-dir", str(node.run), "--name", node.name, "--detached", "-1"]
+    argv += ["--run-dir", str(node.run), "--name", node.name, "--detached", "-1"]  # -1: no pipe to a parent
     argv += ["--join", "-"] if ticket else []
     with node.start_log.open("w+b") as log:
         process = start_in_background(
@@ -91,7 +93,10 @@ def status(home: Home, request: dict) -> dict:
 
 
 def ticket(home: Home, request: dict) -> dict:
-    """Return a new ticket, made from the run folder of a running node, or "" if that is not possible."""
+    """Return a new ticket, made from the run folder of a running node, or "" if that is not possible.
+
+    `request["valid"]` is the ticket's lifetime, such as "1 day".
+    """
     for node in home.all_nodes():
         if node.pid():
             argv = [str(home.python), "-P", "-m", "gossip", "ticket", str(node.run), "--valid", request["valid"]]
