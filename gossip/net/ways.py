@@ -1,6 +1,6 @@
 """Describes how a ZeroMQ socket connects: directly, by hole punching (TCP simultaneous open), or through a relay.
 
-libzmq makes the connection in each case, and then owns it, so no byte of a link is copied in Python.
+libzmq makes the connection in each case, and then owns it, so Python never copies the connection's traffic.
 """
 
 from __future__ import annotations

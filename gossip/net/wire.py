@@ -85,7 +85,7 @@ _REQUIRED_FIELD_COUNTS = {
 } | {messages.Status: 15, Greeting: 3}
 _DEFAULTS = {kind: tuple(defaults.values()) for kind, defaults in _FIELDS.items()}
 _PAYLOAD_KINDS = frozenset(PayloadKind) - {PayloadKind.UNKNOWN}
-_UNKNOWN_HEADER = Header(PayloadKind.UNKNOWN, 0, 2**32 - 1, 0)  # its number matches no request
+_UNKNOWN_HEADER = Header(PayloadKind.UNKNOWN, 0, 2**32 - 1, 0)  # 2**32 - 1 is a number that no request has
 _DECODE_ERRORS = (ValueError, TypeError, LookupError, RecursionError, msgspec.ValidationError, msgpack.UnpackException)
 _PACKER = msgpack.Packer()
 _HEADER = struct.Struct("<BB8sIIQII")
@@ -194,7 +194,7 @@ def kind_of_payload(kind: int) -> str:
 def _pack_update(update: messages.Update) -> bytes:
     """Encode a member update as msgpack, and cache the bytes in it, since most updates are sent many times."""
     status = _values(update.status)
-    if len(status) == 17:  # version 0.3.0 sends `scores` and `has_last_scores` together
+    if len(status) == 17:  # version 0.3.0 never sends `scores` (17th) without `has_last_scores` (18th)
         status.append(False)
     data: bytes = msgpack.packb([status if value is update.status else value for value in _values(update)])
     object.__setattr__(update, "packed", data)  # the dataclass is frozen; its value does not change

@@ -1,6 +1,6 @@
 """Keeps the machine from sleeping during training, since operating systems do not count CPU load as activity.
 
-The screen still turns off and locks. The system drops each kind of request when our process ends, even by a crash.
+The screen still turns off and locks. Every system drops our request to stay awake when our process ends or crashes.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class WakeLock:
 
 @contextlib.contextmanager
 def inhibit_macos_sleep() -> Iterator[None]:
-    """Run caffeinate, in its own session because a user's loop may continue after Ctrl-C."""
+    """Run caffeinate, in its own session because a user's training loop may continue after Ctrl-C."""
     command = [CAFFEINATE, "-i", "-w", str(os.getpid())]  # prevents idle sleep until this process ends
     null = subprocess.DEVNULL
     with subprocess.Popen(command, stdin=null, stdout=null, stderr=null, start_new_session=True) as process:

@@ -31,7 +31,7 @@ class ChildGuard:
     """Starts commands that are killed when this object is closed, or when this process ends."""
 
     def __init__(self) -> None:
-        reader, writer = os.pipe()  # child processes inherit neither end; the guard is given the reading one
+        reader, writer = os.pipe()  # child processes inherit neither end; the guard is given the reading end
         self._reader: BinaryIO = os.fdopen(reader, "rb")
         self._writer: BinaryIO = os.fdopen(writer, "wb")
 
@@ -64,7 +64,7 @@ class ChildGuard:
 
     @staticmethod
     def ask_to_end(process: subprocess.Popen[bytes]) -> None:
-        """Send SIGTERM to a command started with `keeps_output`, and to its children, so that they can save."""
+        """Send SIGTERM to a command started with `keeps_output`, and to its children, to let them exit cleanly."""
         from gossip.platforms.processes import ask_to_stop
 
         with contextlib.suppress(OSError):

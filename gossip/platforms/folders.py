@@ -52,7 +52,7 @@ def user_runtime() -> Path:
 def user_temporary(name: str) -> Path:
     """Return a path in the temporary folder that differs between users.
 
-    Raises FileNotFoundError without such a folder.
+    Raises FileNotFoundError if the system has no usable temporary folder.
     """
     return Path(tempfile.gettempdir(), f"{name}-{_user_id()}")
 

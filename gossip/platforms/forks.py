@@ -14,7 +14,7 @@ from typing import Protocol
 
 
 class Owner(Protocol):
-    """An object with a descriptor."""
+    """An object that owns a file descriptor."""
 
     def descriptor(self) -> int:
         """Return the open file descriptor, or -1 if it is closed."""

@@ -1,7 +1,7 @@
 """Cores and memory that this process may use: those of the machine, within the limits of its container or service.
 
 Linux limits a process by its control group and by every group above it (man cgroups; the kernel's cgroup-v2.rst, and
-sched-bwc.rst and memory.rst for version 1). A container often sees its own group only, as if it were the topmost one.
+sched-bwc.rst and memory.rst for version 1). A container often sees only its own group, which appears as the root.
 """
 
 from __future__ import annotations
@@ -197,7 +197,7 @@ def _count_other_node_processes() -> int:
     count = 0
     for process in psutil.process_iter(["cmdline"]):
         argv = [PurePosixPath(word).name for word in process.info["cmdline"] or ()]
-        is_python = bool(argv) and argv[0].lower().startswith("python")  # not a shell or `time` around it
+        is_python = bool(argv) and argv[0].lower().startswith("python")  # excludes wrappers like sh or `time`
         if is_python and ("gossip", "node") in itertools.pairwise(argv) and process.pid != os.getpid():
             count += 1
     return count

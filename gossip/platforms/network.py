@@ -48,7 +48,7 @@ def share_port(sock: socket.socket) -> None:
     """Let a socket bind a port that this process's other sockets also use."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     if sys.platform != "win32":
-        with contextlib.suppress(OSError):  # BSD and macOS need it
+        with contextlib.suppress(OSError):  # BSD and macOS also need SO_REUSEPORT
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
 
 

@@ -23,7 +23,7 @@ if sys.platform == "win32":
 
     class PipeReader:
         def __init__(self, fd: int) -> None:
-            self._socket, _ = _start_copy_thread(_into_socket, fd)
+            self._socket, _ = _start_copy_thread(_copy_pipe_to_socket, fd)
 
         def fileno(self) -> int:
             return self._socket.fileno()
@@ -36,7 +36,7 @@ if sys.platform == "win32":
 
     class PipeWriter:
         def __init__(self, fd: int) -> None:
-            self._socket, self._thread = _start_copy_thread(_into_pipe, fd)
+            self._socket, self._thread = _start_copy_thread(_copy_socket_to_pipe, fd)
             self._socket.setblocking(False)
 
         def write(self, data: bytes | bytearray) -> int:
@@ -63,11 +63,11 @@ if sys.platform == "win32":
         thread.start()
         return caller_end, thread
 
-    def _into_socket(pipe: int, end: socket.socket) -> None:
+    def _copy_pipe_to_socket(pipe: int, end: socket.socket) -> None:
         while data := os.read(pipe, READ_BYTES):
             end.sendall(data)
 
-    def _into_pipe(pipe: int, end: socket.socket) -> None:
+    def _copy_socket_to_pipe(pipe: int, end: socket.socket) -> None:
         while data := end.recv(READ_BYTES):
             os.write(pipe, data)
 

@@ -84,7 +84,7 @@ class CpuThrottle:
         return max(POLL_INTERVAL_MIN_S, (1.0 if self._is_suspended else self._duty_cycle) - phase_s)
 
     def end(self) -> None:
-        """Stop throttling, so that the process can save and leave."""
+        """Stop throttling, so that the process can save a checkpoint and exit."""
         self._duty_cycle = 1.0
         self._set_suspended(False)
 

@@ -10,6 +10,7 @@ from pathlib import Path, PurePath
 
 from gossip.platforms import IS_WINDOWS
 
+# The command that synchronises the system clock with a time server.
 SET_CLOCK = "as administrator: w32tm /resync" if IS_WINDOWS else "sudo timedatectl set-ntp true"
 
 

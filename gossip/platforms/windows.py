@@ -27,7 +27,7 @@ for _name in ("CreateFileW", "CreateEventW", "OpenEventW", "CreateJobObjectW", "
     getattr(_kernel, _name).restype = HANDLE
 
 
-def _checked(result: Any, path: Path | None = None) -> Any:
+def _check_result(result: Any, path: Path | None = None) -> Any:
     if not result or result == HANDLE(-1).value:  # INVALID_HANDLE_VALUE
         code = ctypes.get_last_error()
         raise OSError(None, ctypes.FormatError(code).rstrip(". \r\n"), path and str(path), code)
@@ -64,11 +64,11 @@ def open_file(path: Path, flags: int, *, is_private: bool) -> int:
         creation = OPEN_ALWAYS
     else:
         creation = OPEN_EXISTING
-    attributes = _SecurityAttributes(sizeof(_SecurityAttributes), _owner_only() if is_private else None)
+    attributes = _SecurityAttributes(sizeof(_SecurityAttributes), _owner_only_descriptor() if is_private else None)
     handle = _kernel.CreateFileW(
         str(path), DWORD(access | FILE_READ_ATTRIBUTES), SHARE_ALL, byref(attributes), creation, 0, None
     )
-    return msvcrt.open_osfhandle(_checked(handle, path), flags & os.O_APPEND | os.O_NOINHERIT)
+    return msvcrt.open_osfhandle(_check_result(handle, path), flags & os.O_APPEND | os.O_NOINHERIT)
 
 
 def lock(fd: int, *, is_shared: bool, wait: bool) -> None:
@@ -80,41 +80,41 @@ def lock(fd: int, *, is_shared: bool, wait: bool) -> None:
     is_locked = _kernel.LockFileEx(HANDLE(msvcrt.get_osfhandle(fd)), flags, 0, 1, 0, byref(_Overlapped(offset=2**62)))
     if not is_locked and ctypes.get_last_error() == ERROR_LOCK_VIOLATION:
         raise BlockingIOError(errno.EAGAIN, "another process holds the lock")
-    _checked(is_locked)
+    _check_result(is_locked)
 
 
 def restrict_to_owner(path: Path) -> None:
-    _checked(_security.SetFileSecurityW(str(path), DACL_SECURITY_INFORMATION, _owner_only()), path)
+    _check_result(_security.SetFileSecurityW(str(path), DACL_SECURITY_INFORMATION, _owner_only_descriptor()), path)
 
 
 def is_owner_only(path: Path) -> bool:
     """Return whether the access list admits only this user, the system and administrators. FAT has no access lists."""
     descriptor = ctypes.create_string_buffer(2**17)  # an access list has at most 64 kB
     arguments = (DACL_SECURITY_INFORMATION, descriptor, sizeof(descriptor), byref(DWORD()))
-    _checked(_security.GetFileSecurityW(str(path), *arguments), path)
+    _check_result(_security.GetFileSecurityW(str(path), *arguments), path)
     accounts = _allowed_accounts(descriptor)
-    return bool(accounts) and accounts <= {*_allowed_accounts(_owner_only()), "SY", "BA", "OW"}
+    return bool(accounts) and accounts <= {*_allowed_accounts(_owner_only_descriptor()), "SY", "BA", "OW"}
 
 
 def _allowed_accounts(descriptor: Any) -> set[str]:
     """Return the accounts in a security descriptor's "allow" entries, as SDDL writes them."""
     convert = _security.ConvertSecurityDescriptorToStringSecurityDescriptorW
     with _system_string() as text:
-        _checked(convert(descriptor, SDDL_REVISION, DACL_SECURITY_INFORMATION, byref(text), None))
+        _check_result(convert(descriptor, SDDL_REVISION, DACL_SECURITY_INFORMATION, byref(text), None))
         return set(re.findall(r"\(A;[^)]*;([^;)]+)\)", text.value or ""))
 
 
 @functools.cache
-def _owner_only() -> LPVOID:
+def _owner_only_descriptor() -> LPVOID:
     """Return a security descriptor that gives this user full access, and inherits nothing."""
     token, user, descriptor = HANDLE(), (LPVOID * 32)(), LPVOID()  # TOKEN_USER begins with a pointer to the SID
-    _checked(_security.OpenProcessToken(HANDLE(_kernel.GetCurrentProcess()), TOKEN_QUERY, byref(token)))
-    _checked(_security.GetTokenInformation(token, TOKEN_USER, user, sizeof(user), byref(DWORD())))
+    _check_result(_security.OpenProcessToken(HANDLE(_kernel.GetCurrentProcess()), TOKEN_QUERY, byref(token)))
+    _check_result(_security.GetTokenInformation(token, TOKEN_USER, user, sizeof(user), byref(DWORD())))
     _kernel.CloseHandle(token)
     convert = _security.ConvertStringSecurityDescriptorToSecurityDescriptorW
     with _system_string() as sid:
-        _checked(_security.ConvertSidToStringSidW(LPVOID(user[0]), byref(sid)))
-        _checked(convert(f"D:P(A;;FA;;;{sid.value})", SDDL_REVISION, byref(descriptor), None))
+        _check_result(_security.ConvertSidToStringSidW(LPVOID(user[0]), byref(sid)))
+        _check_result(convert(f"D:P(A;;FA;;;{sid.value})", SDDL_REVISION, byref(descriptor), None))
     return descriptor
 
 
@@ -148,7 +148,7 @@ def create_event(name: str) -> int | None:
 
 def has_event(name: str) -> bool:
     try:
-        close(_checked(_kernel.OpenEventW(EVENT_MODIFY_STATE, False, name)))
+        close(_check_result(_kernel.OpenEventW(EVENT_MODIFY_STATE, False, name)))
     except OSError as error:
         return isinstance(error, PermissionError)  # the event exists, but belongs to another user
     return True
@@ -157,7 +157,7 @@ def has_event(name: str) -> bool:
 def set_event(name: str) -> bool:
     """Signal a named event, and return whether it exists. Raises PermissionError if another user owns it."""
     try:
-        handle = _checked(_kernel.OpenEventW(EVENT_MODIFY_STATE, False, name))
+        handle = _check_result(_kernel.OpenEventW(EVENT_MODIFY_STATE, False, name))
     except FileNotFoundError:
         return False
     _kernel.SetEvent(HANDLE(handle))
@@ -177,11 +177,11 @@ def on_console_events(handler: Callable[[int], bool]) -> None:
 
 def kill_descendants_on_exit() -> None:
     """Join a job object, so that all descendants started from now on are killed when this process exits."""
-    job = HANDLE(_checked(_kernel.CreateJobObjectW(None, None)))
+    job = HANDLE(_check_result(_kernel.CreateJobObjectW(None, None)))
     limits = (DWORD * 36)()  # JOBOBJECT_EXTENDED_LIMIT_INFORMATION of 64-bit Windows
     limits[4] = JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE  # LimitFlags
-    _checked(_kernel.SetInformationJobObject(job, JOB_OBJECT_EXTENDED_LIMIT_INFORMATION, limits, sizeof(limits)))
-    _checked(_kernel.AssignProcessToJobObject(job, HANDLE(_kernel.GetCurrentProcess())))
+    _check_result(_kernel.SetInformationJobObject(job, JOB_OBJECT_EXTENDED_LIMIT_INFORMATION, limits, sizeof(limits)))
+    _check_result(_kernel.AssignProcessToJobObject(job, HANDLE(_kernel.GetCurrentProcess())))
 
 
 # -- The machine -----------------------------------------------------------------------------------------
@@ -216,7 +216,7 @@ ES_CONTINUOUS, ES_SYSTEM_REQUIRED = 0x80000000, 1
 @contextlib.contextmanager
 def inhibit_sleep() -> Iterator[None]:
     """Prevent idle sleep. The request belongs to the calling thread, which must also leave the context."""
-    _checked(_kernel.SetThreadExecutionState(DWORD(ES_CONTINUOUS | ES_SYSTEM_REQUIRED)))
+    _check_result(_kernel.SetThreadExecutionState(DWORD(ES_CONTINUOUS | ES_SYSTEM_REQUIRED)))
     try:
         yield
     finally:

@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 from gossip.privacy.gaussian import Floats, Mechanism, class_counts, clip_rows, sum_rows_by_group
 
 COUNTS_SHARE = 0.2  # share of the budget spent on class counts
-# A class with more photos gets more pairs of synthetic samples, and so more weight in training.
+# Synthetic samples come in pairs. A class with more photos gets more pairs, and so more weight in training.
 PHOTOS_PER_PAIR = 3
 PAIRS_MAX = 8
 NORM_MAX = 3.0  # noised means are clipped to this norm; real features have norm 1, so any excess is noise

@@ -68,7 +68,10 @@ def private_columns(source: Source, mechanism: Mechanism, delta: float) -> tuple
 
 
 def _categorical_features(title: str, cells: Sequence[str], mechanism: Mechanism, delta: float) -> list[Column]:
-    """Return one-hot features for the frequent categories. Names are lower case, as a spelling could identify a row."""
+    """Return one-hot features for the frequent categories.
+
+    Their names are in lower case, because an unusual spelling could identify a row.
+    """
     counts = mechanism.frequent_counts(Counter(normalise_category(cell) or "nothing" for cell in cells), delta)
     categories = sorted(sorted(counts, key=lambda category: (-counts[category], category))[:CATEGORIES_MAX])
     return [] if categories == ["nothing"] else [(f"{title} = {category}", 0.0, 1.0) for category in categories]
@@ -92,7 +95,7 @@ def _numeric_features(title: str, values: Floats, mechanism: Mechanism) -> list[
     is_filled[[zero_bin, -1]] = False  # the last bin counts the missing values
     filled_bins = _find_filled_bins(counts[:-1], is_filled[:-1], deviation, row_count)
     if not len(filled_bins):
-        if has_missing and not has_zeros:  # nearly empty
+        if has_missing and not has_zeros:  # the column is nearly empty
             return []
         return [(title, *UNKNOWN_RANGE), *missing_indicator]
     low, high = float(EDGES[filled_bins[0]]), float(EDGES[filled_bins[-1] + 1])

@@ -54,14 +54,15 @@ class Fingerprint(msgspec.Struct, frozen=True):
     """Hashes by which data are recognised under other names, in another order, or in part."""
 
     whole: bytes  # hash of all labelled samples, their split, and the column names or the backbone
-    marks: frozenset[bytes]  # hashes of the path and of entire columns; a single match means the same individuals
+    # Hashes of the path and of entire columns. Two data sets that share any of them describe the same individuals.
+    marks: frozenset[bytes]
     samples: frozenset[bytes]  # a hash of each sample
     by_chance: int  # how many samples an unrelated data set may have in common by coincidence
     keys: list[frozenset[bytes]]  # the hashed values of each pair of columns that identifies rows
-    # Absent from the records of version 0.5.0:
+    # The following fields are absent from the records of version 0.5.0.
     rows: dict[bytes, int] = {}  # how often each row occurs, hashed with its column names
     titles: frozenset[bytes] = frozenset()  # hashes of the column names
-    groups: frozenset[bytes] = frozenset()  # the identifiers of patients or objects
+    groups: frozenset[bytes] = frozenset()  # hashes of the identifiers of patients or objects
 
     def equal_samples(self, other: Fingerprint) -> int:
         """Count the samples that both data sets have, with repeats."""
@@ -102,7 +103,7 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
     has_own_columns: bool  # whether `columns` were estimated from these data, and not taken from the swarm
     features: bytes
     labels: list[str]  # empty if the release failed after it had drawn noise
-    # Absent from the records of version 0.5.0:
+    # The following fields are absent from the records of version 0.5.0.
     origin: bytes = b""  # hash of the data with all their classes, and of how they were read
     same_as: dict[str, str] = {}  # maps each label in the data to the swarm's class
     group: str = ""  # if set, the guarantee covers all rows that share a value in this column, such as a patient ID

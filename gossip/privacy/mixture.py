@@ -23,7 +23,8 @@ MEAN_SHARES = (0.04, 0.08)
 CLUSTER_SHARES = (0.08, 0.08, 0.24)
 RADIUS_SHARE = 0.1  # share of a round's budget spent on the clipping radius
 COUNTS_SHARE = 0.1  # share of a round's budget spent on the cluster sizes
-# Limits the number of clusters: a cluster's row count should be this many times the norm of the noise in its sum.
+# This ratio limits the number of clusters: a cluster's row count should be this many times the norm of the noise in
+# the sum of its rows.
 ROWS_PER_NOISE = 15
 CLUSTERS_MAX = 12  # per class
 CLIP_QUANTILE = 0.75  # the clipping radius is this quantile of the rows' distances from their centres

@@ -82,7 +82,10 @@ class Request:
 
 
 class TotalGuarantee(NamedTuple):
-    """The combined guarantee of all releases of a data set: per value of the column `group`, or per sample if ""."""
+    """The combined guarantee of all releases of a data set.
+
+    It holds for each value of the column that `group` names, or for each sample if `group` is "".
+    """
 
     epsilon: float
     delta: float
@@ -149,8 +152,10 @@ def make_or_reuse_release(request: Request, notify: Callable[[str], object]) -> 
 def _is_reusable(release: Release, request: Request, fingerprint: ledger.Fingerprint) -> bool:
     """Return whether a recorded release has the data, budget, columns and classes that the request needs."""
     source = request.source
-    has_columns = release.has_own_columns if request.is_founder and source.cells else release.columns == source.columns
-    if not has_columns or release.budget != replace(request.budget, total=None):
+    has_matching_columns = (
+        release.has_own_columns if request.is_founder and source.cells else release.columns == source.columns
+    )
+    if not has_matching_columns or release.budget != replace(request.budget, total=None):
         return False
     if set(release.labels).isdisjoint(request.classes):
         return False

@@ -61,6 +61,7 @@ def synthetic_rows(real: Samples, classes: int, mechanism: Mechanism, random: np
         (rows, labels), counts, ROWS, mechanism.split_off(share), random
     )
     order = random.permutation(len(mixture_rows))
+    # Scaled features lie at most REACH outside the range 0 to 1, so clip the synthetic rows to the same bounds.
     mixture_rows = np.clip(mixture_rows[order], -REACH, 1 + REACH)
     mixture_labels = mixture_labels[order]
     if len(present_classes) > 1:
@@ -92,7 +93,8 @@ class Network:
         self._hidden_weights = self._parameters[: len(hidden_weights)].reshape(-1, HIDDEN_UNITS)
         self._output_weights = self._parameters[len(hidden_weights) :].reshape(HIDDEN_UNITS + 1, -1)
         is_skewed = needs_weights(counts.astype(int).tolist())
-        # Weights are at most 1, to bound the sensitivity. Full balancing would leave too little signal for the noise.
+        # Class weights are at most 1, to bound the sensitivity. The square root balances the classes only partly,
+        # because full balancing would make the gradient too small compared with the noise.
         self._class_weights = np.minimum(1.0, median_low(counts) / counts) ** 0.5 if is_skewed else np.ones(len(counts))
         self._weighted_row_count = float(self._class_weights @ counts)
 
@@ -104,14 +106,14 @@ class Network:
     def pretrain(self, synthetic: Samples) -> None:
         """Train on synthetic rows, without noise."""
         rate = PRETRAINING_RATE / self._class_weights[synthetic[1]].sum()
-        self._descend(lambda: self._gradient(synthetic, 10.0), rate, PRETRAINING_STEPS)
+        self._run_gradient_descent(lambda: self._gradient(synthetic, 10.0), rate, PRETRAINING_STEPS)
 
     def train(self, real: Samples, mechanism: Mechanism) -> None:
         """Train on the real rows with clipped, noised gradients. Spends the mechanism's whole budget."""
         rate = min(RATE_MAX / self._weighted_row_count, NOISE_PER_STEP / mechanism.deviation(1.0, 1 / STEPS))
-        self._descend(lambda: mechanism.noised(self._gradient(real, 1.0), 1.0, 1 / STEPS), rate, STEPS)
+        self._run_gradient_descent(lambda: mechanism.noised(self._gradient(real, 1.0), 1.0, 1 / STEPS), rate, STEPS)
 
-    def _descend(self, gradient: Callable[[], Floats], rate: float, steps: int) -> None:
+    def _run_gradient_descent(self, gradient: Callable[[], Floats], rate: float, steps: int) -> None:
         """Run gradient descent with momentum, and keep the moving average of the parameters."""
         velocity = np.zeros_like(self._parameters)
         average = self._parameters.copy()

@@ -1,8 +1,8 @@
 """Submits, lists, signals and cancels jobs in a cluster's batch system, Slurm or PBS.
 
 This module runs on the login node and inside the jobs. SYSTEMS holds the differences between Slurm and PBS. All jobs of
-one training run share a job name, by which they are found again. Each job runs one training process, called a node (not
-to be confused with a compute node), and carries that node's number.
+one training run share a job name, by which they are found again. Each job runs one gossip node (a training process),
+and carries that node's number. A machine of the cluster is always called a "login node" or a "compute node" here.
 
 `gossip queue` also uses this module, with one job for each command (apps/queue/backends.py).
 """
@@ -31,11 +31,11 @@ class BatchJob(NamedTuple):
     """A pending or running job."""
 
     id: str  # the job id, in the form that the batch system's commands accept
-    number: int  # the number of the job's node: 3 for n3
+    number: int  # the number of the gossip node that the job runs: 3 for the node named n3
     is_waiting: bool
-    reason: str = ""  # why it waits
+    reason: str = ""  # why the job is pending
     began: str = ""  # start time in ISO format, which sorts chronologically
-    host: str = ""  # where it runs
+    host: str = ""  # the compute node on which the job runs
     limit_s: float = 0.0  # time limit; 0 if the job listing does not show it
 
 
@@ -45,12 +45,12 @@ class System(NamedTuple):
     title: str
     submit: tuple[str, ...]  # reads a script from standard input, and prints the job's id
     leave: tuple[str, ...]  # signals the node to save and exit, with no SIGKILL afterwards
-    is_leave_repeated: bool  # resend `leave`: a node that is still starting misses it, and repeats are harmless
+    is_leave_repeated: bool  # whether to resend `leave`, which a starting node misses; repeats are harmless
     cancel: tuple[str, ...]  # ends the job, with SIGKILL after a short delay
     requeue: tuple[str, ...]  # puts a running job back into the queue; () if only administrators may do that
     takes_arrays: bool  # whether to submit many nodes as one job array
     jobs: Callable[[str], list[BatchJob]]  # lists the jobs with a given name
-    errors: tuple[tuple[str, str, str], ...]  # (pattern of its error, code, what to do)
+    errors: tuple[tuple[str, str, str], ...]  # (pattern in the error output, MachineError code, advice)
     run: tuple[str, ...]  # runs a job in the foreground, which ends with this command; () if unsupported
     # How a process finds out which job it runs in:
     job_id_variable: str  # name of the environment variable that holds the job's id
@@ -60,7 +60,7 @@ class System(NamedTuple):
 
 
 def list_batch_jobs(system: str, name: str) -> dict[int, BatchJob]:
-    """Return the jobs with this name, by node number. If two share a number, the running one is returned."""
+    """Return the jobs with this name, by node number. If two jobs share a number, the running job is returned."""
     jobs = sorted(SYSTEMS[system].jobs(name), key=lambda job: not job.is_waiting)
     return {job.number: job for job in jobs}
 
@@ -187,6 +187,7 @@ def _is_enclosing_job(name: str, job: str) -> bool:
 
 
 # Explanations of why a job is pending. Most other reasons are self-explanatory; squeue(1) lists them all.
+# "run down, then up" means `gossip deploy down`, then `gossip deploy up`. Words like hours= are hostfile options.
 SLURM_REASONS = {
     "Resources": "no machine is free",
     "Priority": "other jobs are ahead of it",
@@ -213,6 +214,7 @@ def _slurm_jobs(name: str) -> list[BatchJob]:
     return jobs
 
 
+# In the advice, "there" means on the cluster's login node.
 SLURM_ERRORS = (
     (r"[Ii]nvalid partition", "no partition", "`sinfo -s` there lists them: say which with partition="),
     (r"account or account/partition", "no account",

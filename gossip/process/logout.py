@@ -51,7 +51,7 @@ def survive_logout_prefix() -> list:
     Raises:
         MachineError: If this host does not let the user's processes survive.
     """
-    cgroups, user = _groups_and_user()
+    cgroups, user = _cgroups_and_user()
     property_args = [word for name in SETTINGS for word in ("--property", name)]
     if not is_in_login_session(cgroups) or not logout_kills_processes(
         output_or_empty("loginctl", "show-session", *property_args), user
@@ -78,7 +78,7 @@ def survive_logout_prefix_or_warn(description: str) -> list:
     Args:
         description: Names the process in the warning, such as "this node".
     """
-    cgroups, user = _groups_and_user()
+    cgroups, user = _cgroups_and_user()
     if unit := user_unit(cgroups):
         return _desktop_prefix(description, unit, user)
     try:
@@ -110,7 +110,7 @@ def _warn(description: str, reason: str) -> None:
     print(f"gossip: {description} will not keep running when you log out of this machine: {reason}", file=sys.stderr)
 
 
-def _groups_and_user() -> tuple:
+def _cgroups_and_user() -> tuple:
     """Return this process's cgroups and user name. Both are "" outside Linux, or if the user has no name."""
     try:
         return CGROUP_FILE.read_text(), current_account().pw_name

@@ -5,8 +5,8 @@ shell on the remote machine runs the command in its own process group. When aske
 the whole group, waits, and sends SIGKILL. It also kills whatever a finished command has left running.
 
 The remote side notices neither that ssh was killed nor that the connection is dead. So this file wraps ssh: `python
-remote_process.py ARG ...`. The wrapper sends a heartbeat every few seconds, and `end` when it gets SIGTERM. After
-`end`, or when heartbeats stop, the shell stops the command, and then ssh returns.
+remote_process.py ARG ...`. The wrapper sends a heartbeat line every few seconds, and the line "end" when it gets
+SIGTERM. After that line, or when heartbeats stop, the shell stops the command, and then ssh returns.
 """
 
 from __future__ import annotations

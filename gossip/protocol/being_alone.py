@@ -21,7 +21,8 @@ from gossip.protocol.members.membership import Membership
 from gossip.protocol.settings import NodeSettings
 
 ALONE_S = 600.0  # how long a member without peers waits for a peer to return
-ENDED_WITHIN_S = 60.0  # members that ended their run more than this long before our last exchange are disregarded
+# A member that has ended its run is disregarded if we last heard from it more than this long before our last exchange.
+ENDED_WITHIN_S = 60.0
 # If a member leaves and its last exchange is older than this, it reverts its latest steps, because it may have lost its
 # peers without noticing.
 CUT_OFF_S = 1.0
@@ -33,8 +34,8 @@ class SoloTrainingGuard:
     def __init__(self, settings: NodeSettings, membership: Membership) -> None:
         self._membership = membership
         self._members = membership.members
-        self._has_own_data = settings.has_local_holdout
-        self._owns_model = not settings.has_own_optimizer
+        self._has_own_data = settings.has_local_holdout  # only a member with a private data set has a local holdout
+        self._can_revert_model = not settings.has_own_optimizer  # false in a user's own PyTorch loop
         self._is_non_iid = False
         # Track whether our model includes other members' training. A node with a shard may be meant to train alone, so
         # for such a node the flag is set only by its first exchange.
@@ -46,7 +47,7 @@ class SoloTrainingGuard:
     @property
     def guards_model(self) -> bool:
         """Whether this node holds a common model that training alone would degrade."""
-        return self._has_common_model and self._owns_model and (self._has_own_data or self._is_non_iid)
+        return self._has_common_model and self._can_revert_model and (self._has_own_data or self._is_non_iid)
 
     @property
     def must_wait(self) -> bool:
@@ -64,8 +65,8 @@ class SoloTrainingGuard:
     @property
     def have_others_ended(self) -> bool:
         """Whether all possible partners have ended the run. If so, we stop too, even if our progress is below 1."""
-        ended = filter(has_ended, (self._members[key] for key in self._members.ending_members))
-        return any(member.heard_at > self.averaged_at - ENDED_WITHIN_S for member in ended) and self._is_alone
+        ended_members = filter(has_ended, (self._members[key] for key in self._members.ending_members))
+        return any(member.heard_at > self.averaged_at - ENDED_WITHIN_S for member in ended_members) and self._is_alone
 
     def on_steps(self, report: ev.StepsDone) -> None:
         if not self._is_alone:  # the trainer needs exchanges to detect non-IID data

@@ -21,10 +21,11 @@ def check(node: Node) -> None:
     own_key = node.settings.key
     counts = node.exchanges.counts()
     commands = node.commands.all
-    max_registers = (
+    # A node stores one owner command for each setting (REGISTER_OF), each ban and each rollback.
+    max_stored_commands = (
         len(REGISTER_OF) + len(node.membership.banned) + sum(command.name == ROLLBACK for command in commands)
     )
-    rules = {
+    invariants = {
         "a node is not in its own member table": own_key not in node.membership.members,
         "a node has no link to itself": own_key not in node.links.up,
         "the member table is bounded": len(node.membership.members) <= MEMBERS_KNOWN_MAX,
@@ -34,11 +35,11 @@ def check(node: Node) -> None:
         "late exchanges are bounded": counts.late <= LATE_MAX + OPEN_MAX,
         "offers being answered are bounded": counts.answering <= ANSWERING_MAX,
         "fragments being served are bounded": len(node.donor.serving) <= SERVING_DIFFERENCES_MAX,
-        "stored owner commands are bounded": len(commands) <= max_registers,
+        "stored owner commands are bounded": len(commands) <= max_stored_commands,
         "joiners served at once are bounded": len(node.donor.joiners) <= JOINERS_MAX,
         "progress is between 0 and 1": 0.0 <= node.progress.fraction <= 1.0,
         "the incarnation never falls below its initial value": node.membership.incarnation >= node.settings.incarnation,
     }
-    if not all(rules.values()):
-        broken = next(rule for rule, holds in rules.items() if not holds)
+    if not all(invariants.values()):
+        broken = next(description for description, holds in invariants.items() if not holds)
         raise InvariantError(f"broken: {broken} (node {own_key.hex()[:8]}, {counts})")

@@ -30,7 +30,10 @@ END_WITH_PEERS_AFTER_S = 5.0
 
 
 class Isolation:
-    """Maintains `Membership.cut_off_from`, and logs when this node is cut off and when it reconnects."""
+    """Logs when this node is cut off and when it reconnects, and maintains `Membership.cut_off_from`.
+
+    That field holds the number of members that this node has lost contact with, and is 0 unless the node is cut off.
+    """
 
     def __init__(self, membership: Membership, state: Mapping[str, Any], is_founder: bool) -> None:
         """Restore from `state`, the checkpointed protocol state, which is empty on a first start."""

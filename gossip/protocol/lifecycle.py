@@ -74,11 +74,12 @@ class Lifecycle:
         self.alone = SoloTrainingGuard(settings, membership)
         saved_state = settings.resumed.protocol_state if settings.resumed else None
         self.isolation = Isolation(membership, saved_state or {}, is_founder=not settings.seeds)
-        self._waits_alone_since: float | None = None  # when we paused because our last peer had gone
+        self._waiting_for_peers_since: float | None = None  # when we paused because our last peer had gone
         self.evaluation_budget = EvaluationBudget()
         self._has_reported_cooldown = False
         self._has_trained = False
-        self._waits_for_others = settings.waits_for_others
+        # Whether we wait until all nodes that were launched together with this node have a state.
+        self._waits_for_launched_nodes = settings.waits_for_others
         self._is_out_of_steps = False
         self._ramp_steps = 0
         self._has_old_ticket = False  # a member has refused our ticket as revoked
@@ -136,9 +137,9 @@ class Lifecycle:
         return self.joiner.on_members(now, self.links.up) + self._choose_source(now)
 
     def download_if_far_behind(self, clock_reading: tuple[float, float], now: float) -> list[ev.Effect]:
-        """Download the swarm's state if the last message shows that the swarm is far ahead of this node.
+        """Download the swarm's state if the last message reports that the swarm is far ahead of this node.
 
-        `clock_reading` is our estimate of (total samples, run time) from before that message.
+        `clock_reading` is our progress estimate from before that message: (samples of all members, run time).
         """
         trains_own_state = self.source == Source.OWN and self.phase in (Phase.TRAINING, Phase.PAUSED)
         return self._download_state(now) if trains_own_state and self.resuming.is_far_behind(clock_reading) else []
@@ -163,9 +164,9 @@ class Lifecycle:
         """Download the swarm's state, as a joining node does. The local state is kept until the download completes."""
         self.source = Source.SWARM
         self.joiner = self._new_joiner()
-        clock_reading = self.progress.clock.median_peer_reading() or self.progress.clock_reading
+        progress_estimate = self.progress.clock.median_peer_reading() or self.progress.clock_reading
         log_event = ev.Emit(
-            event, {"step": self.last_report.steps, "progress": round(self.progress.share(clock_reading), 4)}
+            event, {"step": self.last_report.steps, "progress": round(self.progress.share(progress_estimate), 4)}
         )
         return [log_event, *self._leave_training(now), ev.TakeFragments(), *self.joiner.on_tick(now, self.links.up)]
 
@@ -176,7 +177,7 @@ class Lifecycle:
         self._has_trained = False
         self.checkpoint_timing.suspend()
         self.progress.pause(now)
-        self._enter(Phase.JOINING)
+        self._set_phase(Phase.JOINING)
         return [ev.StopTraining(), *self.membership.broadcast_updates(self.links.up)]
 
     def _keep_own_state(self, now: float) -> list[ev.Effect]:
@@ -216,20 +217,20 @@ class Lifecycle:
 
     def check_links(self, now: float) -> list[ev.Effect]:
         """Update whether this node has lost its connections to all other members."""
-        takes_part = self.phase in (Phase.TRAINING, Phase.PAUSED) and not self._waits_for_others
+        takes_part = self.phase in (Phase.TRAINING, Phase.PAUSED) and not self._waits_for_launched_nodes
         return self.isolation.check(self.links.up, takes_part, now)
 
     def on_all_ready(self, now: float) -> list[ev.Effect]:
         """Start training, now that all nodes that were launched together with this one have a state."""
-        self._waits_for_others = False
+        self._waits_for_launched_nodes = False
         return self.apply_commands(now)
 
     def on_steps_done(self, event: ev.StepsDone, now: float) -> list[ev.Effect]:
-        before = self.last_report
+        previous_report = self.last_report
         self.last_report = event
         self.alone.on_steps(event)
-        steps = max(1, event.steps - before.steps)
-        self.progress.on_steps(event.samples, now, (event.samples - before.samples) / steps)
+        steps = max(1, event.steps - previous_report.steps)
+        self.progress.on_steps(event.samples, now, (event.samples - previous_report.samples) / steps)
         if self.phase != Phase.TRAINING:
             return []
         effects: list[ev.Effect] = [
@@ -238,11 +239,11 @@ class Lifecycle:
         effects += self.ignored.on_steps(event, self.links.up)
         if not self.progress.is_over and self.ignored.try_start_download(self.progress.fraction, is_run_over=False):
             return effects + self._download_state(now, "replacing_model")
-        is_due = self.progress.evaluation_is_due()
-        if self.evaluation_budget.try_start_evaluation(is_due, now):
+        is_evaluation_due = self.progress.evaluation_is_due()
+        if self.evaluation_budget.try_start_evaluation(is_evaluation_due, now):
             effects.append(ev.Evaluate(full=False))
         # Broadcast our sample count now. In a short run, regular gossip would deliver it only after the run has ended.
-        if is_due:
+        if is_evaluation_due:
             effects += self.membership.broadcast_status(self.links.up)
         return effects + (self._begin_final_averaging(now) if self.progress.is_over else self._train_or_pause(now))
 
@@ -252,11 +253,11 @@ class Lifecycle:
         self.checkpoint_timing.begin(now)
         self.progress.begin(self.last_report.samples, now)
         self.progress.pause(now)
-        self._enter(Phase.PAUSED)
+        self._set_phase(Phase.PAUSED)
         effects = self.apply_commands(now)
         if self.phase != Phase.PAUSED:
             return effects
-        if self._waits_for_others:
+        if self._waits_for_launched_nodes:
             return [*effects, ev.Emit("ready", {}), *self.membership.broadcast_updates(self.links.up)]
         return effects + self._report_pause()
 
@@ -273,7 +274,7 @@ class Lifecycle:
             return self._begin_final_averaging(now)
         if self.alone.must_wait:
             return self._wait_alone(now) if self.phase == Phase.TRAINING else []
-        has_to_wait = self.commands.is_paused or self._waits_for_others or self._is_out_of_steps
+        has_to_wait = self.commands.is_paused or self._waits_for_launched_nodes or self._is_out_of_steps
         if has_to_wait or (self.settings.has_own_optimizer and self.progress.may_be_over):
             return self._pause(now) if self.phase == Phase.TRAINING else []
         return self._train(now) if self.phase == Phase.PAUSED else []
@@ -285,21 +286,21 @@ class Lifecycle:
 
     def _are_all_out_of_steps(self) -> bool:
         """Return whether there are other members and no member has steps left, so that the run cannot finish."""
-        if not self._is_out_of_steps or self.membership.cut_off_from:
+        if not self._is_out_of_steps or self.membership.cut_off_from:  # `cut_off_from` counts unreachable members
             return False
         is_finished = [member.status.is_spent or has_ended(member) for member in self.membership.alive()]
         return bool(is_finished) and all(is_finished)
 
     def _wait_alone(self, now: float) -> list[ev.Effect]:
-        self._waits_alone_since = now
+        self._waiting_for_peers_since = now
         return self._pause(now) + self.alone.keep_common_model()
 
     def _train(self, now: float) -> list[ev.Effect]:
-        if self._waits_alone_since is not None:
-            self.progress.clock.on_missed(now - self._waits_alone_since)
-            self._waits_alone_since = None
+        if self._waiting_for_peers_since is not None:
+            self.progress.clock.on_missed(now - self._waiting_for_peers_since)
+            self._waiting_for_peers_since = None
         self.progress.resume(now)
-        self._enter(Phase.TRAINING)
+        self._set_phase(Phase.TRAINING)
         progress = self.progress.fraction
         log_event = ev.Emit("resumed" if self._has_trained else "training", {"progress": round(progress, 4)})
         self._has_trained = True
@@ -313,7 +314,7 @@ class Lifecycle:
 
     def _pause(self, now: float) -> list[ev.Effect]:
         self.progress.pause(now)
-        self._enter(Phase.PAUSED)
+        self._set_phase(Phase.PAUSED)
         return [ev.StopTraining(), *self._report_pause()]
 
     def _report_pause(self) -> list[ev.Effect]:
@@ -352,8 +353,8 @@ class Lifecycle:
     def on_settled(self, now: float) -> list[ev.Effect]:
         """Finish after the final averaging. A node with its own held-out samples evaluates the result first."""
         if self.alone.guards_model and self.alone.averaged_at < self.final_averaging.began_at:
-            why = f"{self._end_reason()}; {OTHERS_LEFT} before the final averaging, so {LAST_COMMON_MODEL_NOTE}"
-            return self.alone.keep_common_model() + self.finish(why, now)
+            reason = f"{self._end_reason()}; {OTHERS_LEFT} before the final averaging, so {LAST_COMMON_MODEL_NOTE}"
+            return self.alone.keep_common_model() + self.finish(reason, now)
         if self.settings.has_local_holdout and not self.final_evaluation.has_begun:
             self.final_evaluation.begin(now)
             return [ev.Evaluate(full=False)]
@@ -367,7 +368,7 @@ class Lifecycle:
         """Leave the swarm, in whatever phase."""
         effects = [ev.StopTraining(), *self.alone.on_leaving(now)] if self.phase == Phase.TRAINING else []
         self.progress.stop(now)
-        self._enter(Phase.DONE)
+        self._set_phase(Phase.DONE)
         effects += self.membership.leave(self.links.up)
         return [*effects, ev.Emit("leaving", {"why": reason, "step": self.last_report.steps}), ev.Finish(reason)]
 
@@ -396,7 +397,7 @@ class Lifecycle:
         if needs_swarm_model and self.ignored.try_start_download(progress=1.0, is_run_over=True):
             return self._download_state(now, "replacing_model")
         self.progress.stop(now)
-        self._enter(Phase.SETTLING)
+        self._set_phase(Phase.SETTLING)
         self.final_averaging.begin(now, self.last_report.step_s)
         log_event = ev.Emit(
             "settling", {"step": self.last_report.steps, "samples": self.last_report.samples, "why": self._end_reason()}
@@ -406,7 +407,7 @@ class Lifecycle:
     def _end_reason(self) -> str:
         return STOPPED if self.commands.is_stopped else f"{THE_RUN_IS_OVER}: {self.progress.end}"
 
-    def _enter(self, phase: Phase) -> None:
+    def _set_phase(self, phase: Phase) -> None:
         """Change the phase, and publish it with our exact step count, which peers need to compute the progress."""
         self.phase = phase
         self.membership.set_status(phase=phase, step=self.last_report.steps)

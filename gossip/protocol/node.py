@@ -6,8 +6,8 @@ components (membership, links, exchanges, lifecycle and so on), each of which ca
 A *link* is a connection to a peer. In an *exchange*, two nodes average a part of their models: one node sends an
 *offer* with its values, and the other sends back an *answer*. The *final averaging* follows the last training step, and
 gives all members the same model. Its phase is called SETTLING. A *newcomer* is a node that downloads the swarm's model
-before it trains, and a *donor* is a member that serves the model to it, in *fragments* of one message each. The swarm's
-*clock* estimates the total samples and the elapsed time of the run.
+before it trains, and a *donor* is a member that serves the model to it, in *fragments* of one message each. The
+*progress estimate* (`progress.clock`) is this node's estimate of the run's total samples and elapsed time.
 """
 
 from __future__ import annotations
@@ -110,8 +110,8 @@ class Node:
         self.absent = AbsentClasses(self.membership, self.scores)
         # Cleared when our first evaluation is requested. Its per-class results tell the peers which classes we have.
         self._must_announce_classes = settings.has_local_holdout
-        self.work = AuditResponder(settings.incarnation)
-        self.vouching = Vouching(settings.display_name)
+        self.work = AuditResponder(settings.incarnation)  # answers requests for evidence that this node really trains
+        self.vouching = Vouching(settings.display_name)  # records and signs how much work each partner has done
         self.reports = Reports(
             self.membership,
             self.links,
@@ -224,7 +224,7 @@ class Node:
 
     def state_dict(self, now: float) -> dict[str, Any]:
         """Returns what this node needs after a restart, as plain JSON for its checkpoints."""
-        # Update the clock first, so that the checkpoint includes the latest samples.
+        # Update the progress estimate first, so that the checkpoint includes the latest samples.
         self.progress.advance(now, force=True)
         return self._resume_state.state_dict() | self.lifecycle.isolation.state_dict()
 
@@ -273,13 +273,13 @@ class Node:
     def _on_message_received(self, event: ev.MessageReceived, now: float) -> list[ev.Effect]:
         if event.peer in self.membership.banned:
             return []
-        self.progress.advance(now)  # our replies contain the swarm's clock
+        self.progress.advance(now)  # our replies contain the progress estimate
         old_incarnation = self.membership.incarnation
-        clock_reading = self.progress.clock_reading
+        previous_estimate = self.progress.clock_reading
         effects = self.membership.on_heard(event.peer, now)
         effects += self._on_message(event.peer, event.message, now)
         self.keys.on_heard(event.peer, now)
-        effects += self.lifecycle.download_if_far_behind(clock_reading, now)
+        effects += self.lifecycle.download_if_far_behind(previous_estimate, now)
         # We have refuted a report that we crashed, so broadcast the refutation immediately.
         if self.membership.incarnation != old_incarnation:
             effects += self.membership.broadcast_updates(self.links.up)
@@ -425,9 +425,13 @@ class Node:
         """Tell peers if our connection is too slow for whole-model offers. Warn the user if it is too slow overall."""
         self.progress.clock.queued_s = self.exchanges.longest_wait_s(now)
         speed = self.pacing.link_bytes_per_s if self.links.up else math.inf
-        self.membership.set_status(has_slow_link=is_link_slow(speed, self.settings.parameters, self._last_bits))
-        per_s = self.progress.fraction_for_seconds(1.0, now) if speed < math.inf else 0.0
-        return self.slow_link.check(speed, 1 / per_s if per_s else math.inf, self.progress.fraction, now)
+        self.membership.set_status(
+            has_slow_link=is_link_slow(speed, self.settings.parameters, self._final_averaging_bits)
+        )
+        progress_per_s = self.progress.fraction_for_seconds(1.0, now) if speed < math.inf else 0.0
+        return self.slow_link.check(
+            speed, 1 / progress_per_s if progress_per_s else math.inf, self.progress.fraction, now
+        )
 
     def _exchange_if_due(self, now: float) -> list[ev.Effect]:
         if self.phase != Phase.TRAINING or not self.pacing.is_due(now):
@@ -469,21 +473,25 @@ class Node:
         )
 
     def _offer_for_final_mean(self, now: float) -> list[ev.Effect]:
-        settling = self.lifecycle.final_averaging
+        averaging = self.lifecycle.final_averaging
         exchanges = self.exchanges
-        peer = self._choose_partner(now, only=settling.partner)
+        peer = self._choose_partner(now, only=averaging.partner)
         if peer is None:
             return []
-        if not settling.is_in_pieces:
-            return exchanges.begin(peer, 1.0, 0.0, now, slots=min(OPEN_MAX, settling.exchanges), bits=self._last_bits)
+        if not averaging.is_in_pieces:
+            return exchanges.begin(
+                peer, 1.0, 0.0, now, slots=min(OPEN_MAX, averaging.exchanges), bits=self._final_averaging_bits
+            )
         bits = (
-            self.settings.last_bits if settling.piece_needs_more_bits(exchanges.share_in_flight) else self.settings.bits
+            self.settings.last_bits
+            if averaging.piece_needs_more_bits(exchanges.share_in_flight)
+            else self.settings.bits
         )
         slots = self.pacing.decision.slots
         default_share = self.pacing.share_with(peer) * self.settings.bits / bits
         if len(exchanges.open_partners()) >= slots:
             return []
-        share = settling.piece(default_share, exchanges.share_in_flight)
+        share = averaging.piece(default_share, exchanges.share_in_flight)
         if not share:
             return []
         # The compact encoding saves one bit per parameter. Use that bit for extra precision, since no later exchange
@@ -497,15 +505,15 @@ class Node:
         return self.greetings.supports(peer, msg.Feature.COMPACT_OFFERS)
 
     @property
-    def _last_bits(self) -> int:
+    def _final_averaging_bits(self) -> int:
         """Bits per parameter for whole-model offers in the final averaging.
 
         A small model gets more bits if the members' models may still be far apart, which makes the quantisation coarse.
         That is the case with non-IID data, and in a user's PyTorch loop, whose learning rate need not decay.
         """
         is_small = exchanges_for(self.settings.parameters, FINE_BITS) == 1
-        has_wide_ranges = self.lifecycle.last_report.is_non_iid or self.settings.has_own_optimizer
-        return FINE_BITS if has_wide_ranges and is_small else self.settings.last_bits
+        may_models_differ_widely = self.lifecycle.last_report.is_non_iid or self.settings.has_own_optimizer
+        return FINE_BITS if may_models_differ_widely and is_small else self.settings.last_bits
 
     def _has_same_optimizer(self, peer: bytes) -> bool:
         """Returns whether `peer` averages the same optimizer state as we do: momentum, or Adam's second moments."""
@@ -547,8 +555,8 @@ class Node:
         if member is None:
             return []
         is_last = self.phase == Phase.SETTLING
-        per_s = self.progress.clock.max_plausible_per_s
-        return self.vouching.on_exchanged(member.key, member.status.samples, per_s, now, is_last)
+        max_samples_per_s = self.progress.clock.max_plausible_per_s
+        return self.vouching.on_exchanged(member.key, member.status.samples, max_samples_per_s, now, is_last)
 
     def _on_evaluated(self, event: ev.Evaluated, now: float) -> list[ev.Effect]:
         self.lifecycle.evaluation_budget.on_evaluated(event.seconds)

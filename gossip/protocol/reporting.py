@@ -33,16 +33,16 @@ class Reports:
         # With private held-out data, the accuracy refers to each member's local model, not to the averaged model. This
         # label makes `history.accuracy_note` say so.
         self._accuracy_label = {"accuracy_of": "own_copies"} if self.has_local_holdout else {}
-        self._next_at = 0.0
+        self._next_report_at = 0.0
         self._evaluation: Evaluated | None = None  # an evaluation that is logged once the traffic count arrives
 
     def next_deadline(self) -> float:
-        return self._next_at
+        return self._next_report_at
 
     def on_tick(self, now: float) -> list[Effect]:
-        if now < self._next_at:
+        if now < self._next_report_at:
             return []
-        self._next_at = now + REPORT_EVERY_S
+        self._next_report_at = now + REPORT_EVERY_S
         return [MeasureTraffic()]
 
     def on_evaluated(self, event: Evaluated) -> list[Effect]:
@@ -78,8 +78,8 @@ class Reports:
             "run_s": round(self.progress.run_s, 2),
             "wants_end": status.wants_end,
             **peers,
-            "cut_off_from": self.membership.cut_off_from,
-            "ignores": status.ignored_names,
+            "cut_off_from": self.membership.cut_off_from,  # number of unreachable members, if we have no link left
+            "ignores": status.ignored_names,  # the members that we ignore because their models are outliers
             "is_ignored": status.is_ignored,
             "exchanges": self.exchanges.completed,
             "exchanges_failed": self.exchanges.failed,
@@ -112,7 +112,7 @@ class Reports:
             "swarm_samples": self.progress.samples,
             "bytes_sent": traffic.bytes_sent,
         }
-        # In this case, "accuracy" pools the results of each member's local model on that member's samples.
+        # With private held-out data, "accuracy" pools the results of each member's local model on its own samples.
         if evaluation.scores:
             fields["own_accuracy"] = evaluation.accuracy
             fields["by_class"] = [[label, *counts] for label, counts in self.scores.by_class().items()]

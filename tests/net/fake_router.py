@@ -23,7 +23,7 @@ DESCRIPTION = "<root><device><friendlyName>A & B</friendlyName><serviceList>{}</
 class FakeRouter:
     """Answers port mapping requests on a background thread. Tests set its attributes to inject faults.
 
-    `table` maps each outside port to (inside host, inside port, description, lifetime in seconds).
+    `table` maps each external port to (internal host, internal port, description, lifetime in seconds).
     """
 
     def __init__(self, *protocols: str) -> None:
@@ -31,12 +31,12 @@ class FakeRouter:
         self.outside = "11.0.0.2"  # the router's external IP address
         self.table: dict[int, tuple[str, int, str, int]] = {}
         self.grants = 0  # how often a mapping was created or renewed
-        self.refuses = False
+        self.refuses = False  # if True, mapping requests fail with "not authorized"
         self.timed_lease_error = 0  # if not 0, the UPnP error code for any lease that is not permanent
         # If set, the router lists an unused UPnP service first, which gives this response to every action.
         self.idle_answer: dict[str, object] = {}
         self.renews_in_place = True  # if False, a UPnP mapping must be deleted before it can be added again
-        self.alter: Callable[[bytes], bytes] = lambda answer: answer  # applied to each datagram that it sends
+        self.alter: Callable[[bytes], bytes] = lambda answer: answer  # applied to each outgoing datagram
         self.answers_from: socket.socket | None = None  # if set, UDP replies are sent from this socket
         self.may_answer_http = threading.Event()
         self.may_answer_http.set()
@@ -65,14 +65,14 @@ class FakeRouter:
                     self._http.handle_request()
                     continue
                 request, sender = ready.recvfrom(2048)
-                answer = self._search() if ready is self._ssdp else self._pcp_or_nat_pmp(request)
+                answer = self._ssdp_response() if ready is self._ssdp else self._pcp_or_nat_pmp_response(request)
                 if answer:
                     (self.answers_from or ready).sendto(self.alter(answer), sender)
 
-    def _search(self) -> bytes:
+    def _ssdp_response(self) -> bytes:
         return f"HTTP/1.1 200 OK\r\nLocation: {self.location}\r\n\r\n".encode() if "UPnP" in self.protocols else b""
 
-    def _pcp_or_nat_pmp(self, request: bytes) -> bytes:
+    def _pcp_or_nat_pmp_response(self, request: bytes) -> bytes:
         result = 2 if self.refuses else 0  # result codes: 2 is "not authorized", 0 is success
         if request[0] == 2 and "PCP" in self.protocols:  # the first byte is the version: 2 for PCP, 0 for NAT-PMP
             lifetime_s, inside, requested_port = struct.unpack("!4xI32xHH16x", request)

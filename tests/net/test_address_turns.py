@@ -11,7 +11,7 @@ from gossip.protocol.interface.routes import meeting_point_address
 from gossip.protocol.interface.wire_events import DIAL_TIMEOUT_S, LinkRefused, LinkUp, WireEvent
 
 PEER = b"p" * 32
-POINT = meeting_point_address("meet.example:7701")  # the address of a rendezvous server
+POINT = meeting_point_address("meet.example:7701")  # the address of a meeting point (a rendezvous server)
 ADDRESSES = f"192.168.1.10:7700,10.0.0.2:7700,{POINT}"
 
 

@@ -42,6 +42,7 @@ def registered_node(make_node: MakeNode, point: MeetingPoint) -> LoopbackNode:
 
 
 def call(a: LoopbackNode, b: LoopbackNode) -> None:
+    """Connect `a` to `b` through the meeting point at which `b` is registered."""
     a.dial(b.key, b.address)
     poll_until(lambda: a.is_up(b.key) and b.is_up(a.key), a, b)
 
@@ -88,7 +89,7 @@ def test_punched_link_survives_meeting_point_shutdown(make_node: MakeNode, monke
             a = make_node()
             b = registered_node(make_node, point)
             call(a, b)
-        poll_until(lambda: b.wait_for_registration(0), a, b)
+        poll_until(lambda: b.wait_for_registration(0), a, b)  # returns an error text once the registration is lost
         a.send(b.key, [b"hello"], "membership")
         poll_until(lambda: b.events_of_type(FramesReceived), a, b)
     finally:

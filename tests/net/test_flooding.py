@@ -132,7 +132,7 @@ def test_address_limit_applies_across_keys() -> None:
 
 
 def test_many_nodes_behind_one_address_join_despite_refused_offers() -> None:
-    """500 nodes start at once and retry every 3 s. Each second, the busy node refuses 30 exchange offers."""
+    """500 nodes dial one node at once and retry every 3 s. Each second, that node also refuses 30 exchange offers."""
     guard = FloodGuard()
     waiting = 500
     now = 0.0

@@ -86,7 +86,7 @@ def test_stable_home_address_is_advertised_unless_a_vpn_hides_it() -> None:
         ("clat", "192.0.0.1", False),
     ],
 )
-def test_provider_link_is_not_detected_as_vpn(
+def test_point_to_point_interface_counts_as_vpn_unless_it_is_the_isp_link(
     monkeypatch: pytest.MonkeyPatch, name: str, address: str, is_vpn: bool
 ) -> None:
     addresses = [(name, ipaddress.ip_address(address)), ("eth0", ipaddress.ip_address("3000::10"))]
@@ -96,10 +96,10 @@ def test_provider_link_is_not_detected_as_vpn(
     assert bool(interfaces.hidden_by_vpn()) == is_vpn
 
 
-TUNNELS = ("tun0", "tap0", "wg0", "ztabcdef12", "ProtonVPN", "Home WireGuard", "NordLynx", "Mullvad")
+VPN_INTERFACE_NAMES = ("tun0", "tap0", "wg0", "ztabcdef12", "ProtonVPN", "Home WireGuard", "NordLynx", "Mullvad")
 
 
-@pytest.mark.parametrize("name", [*TUNNELS, "wlan0", "Wi-Fi", "Ethernet 2", "macvtap0", "Neptune"])
+@pytest.mark.parametrize("name", [*VPN_INTERFACE_NAMES, "wlan0", "Wi-Fi", "Ethernet 2", "macvtap0", "Neptune"])
 def test_vpn_without_flags_is_recognised_by_its_name(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     """Windows reports no interface flags, and a TAP device is not point-to-point, so the name has to decide.
 
@@ -109,7 +109,7 @@ def test_vpn_without_flags_is_recognised_by_its_name(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(interfaces, "_addresses", lambda: addresses)
     monkeypatch.setattr(interfaces, "outgoing_address", lambda: "10.8.0.2")
     monkeypatch.setattr("psutil.net_if_stats", lambda: {name: SimpleNamespace(flags="")})
-    assert interfaces.vpn_interface() == (name if name in TUNNELS else "")
+    assert interfaces.vpn_interface() == (name if name in VPN_INTERFACE_NAMES else "")
 
 
 def test_ticket_note_warns_about_home_ipv6_address(monkeypatch: pytest.MonkeyPatch) -> None:

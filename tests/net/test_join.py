@@ -2,7 +2,7 @@
 
 A ticket is an invitation string that lists the members to dial (the seeds). A seed admits the newcomer with a welcome
 message, which holds the swarm's secret key and its experiment settings (the spec). A meeting point is a rendezvous
-server for seeds behind NAT.
+server for seeds behind NAT. `enter` founds a swarm if its ticket argument is None, and otherwise joins a swarm.
 """
 
 from __future__ import annotations
@@ -226,7 +226,10 @@ def test_join_with_backbone_adopts_swarm_features(
 
 
 def failing_join(addresses: str, newcomer: LoopbackNode, *codes: str) -> tuple[str, list[str]]:
-    """Join with a zero timeout and a fake `dial` that always fails. Return the error text and the dialed addresses."""
+    """Join with a zero timeout and a fake `dial` that fails with each of the error `codes` in turn.
+
+    Return the error text and the dialed addresses.
+    """
     dialed = []
 
     def dial(peer: bytes, address: str, connect_s: float) -> None:

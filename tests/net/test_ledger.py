@@ -53,7 +53,7 @@ def test_metered_bytes_includes_packet_overhead() -> None:
 
 def test_ledger_records_compression_savings() -> None:
     ledger = Ledger()
-    ledger.record_compression("planes", 3744, 2081)
+    ledger.record_compression("planes", 3744, 2081)  # (kind of data, bytes before compression, bytes after)
     ledger.record_compression("planes", 100, 100)
     ledger.record_compression("codes", 10, 10)
     assert ledger.compression_sizes() == {"codes": CompressionSizes(10, 10), "planes": CompressionSizes(3844, 2181)}

@@ -2,6 +2,8 @@
 
 A node registers its public key at the server. When another node calls that key, the server introduces the two: each
 gets the other's address, and a one-time token for the relay.
+
+Among the server's counters, `waiting` counts the registered nodes, and `replayed` counts invalid proofs and tokens.
 """
 
 from __future__ import annotations
@@ -116,7 +118,7 @@ class Harness:
     def raw_client(self) -> RawConnection:
         return RawConnection(self.stack.enter_context(socket.create_connection(("127.0.0.1", self.port))))
 
-    def fake_point(self) -> socket.socket:
+    def listen_as_fake_server(self) -> socket.socket:
         listener = self.stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         listener.settimeout(TIMEOUT_S)
         self.port = listener.getsockname()[1]
@@ -139,7 +141,7 @@ class Harness:
         caller.session.ask_for_relay(caller.next(Introduced).token)
         return caller.next(RelayOffered), callee.next(RelayOffered)
 
-    def relay_end(self, token: str, *, is_token_last: bool = False) -> RawConnection:
+    def connect_to_relay(self, token: str, *, is_token_last: bool = False) -> RawConnection:
         raw_client = self.raw_client()
         raw_client.socket.sendall(
             SIGNATURE + relay_opening(token) if is_token_last else relay_opening(token) + SIGNATURE
@@ -147,7 +149,7 @@ class Harness:
         return raw_client
 
     def relayed_pair(self) -> list[RawConnection]:
-        ends = [self.relay_end(offer.token) for offer in self.relay_offers()]
+        ends = [self.connect_to_relay(offer.token) for offer in self.relay_offers()]
         assert [end.read(10) for end in ends] == [SIGNATURE] * 2
         return ends
 
@@ -158,7 +160,7 @@ def harness() -> Iterator[Harness]:
         yield Harness(stack)
 
 
-def test_call_gives_each_end_the_other_address(harness: Harness) -> None:
+def test_call_gives_each_node_the_address_of_the_other(harness: Harness) -> None:
     harness.open()
     with socket.socket() as holder:  # keeps the port bound but shareable, as the real transport does
         holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -243,7 +245,7 @@ def test_node_can_be_called_only_while_registered(harness: Harness) -> None:
     assert caller.next(CallFailed).code == "NOT_THERE"
 
 
-def test_session_registers_again_after_point_restart(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_session_registers_again_after_server_restart(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "RETRY_FIRST_S", 0.01)
     with MeetingPoint(0, "127.0.0.1") as first:
         harness.port = first.port
@@ -314,9 +316,9 @@ def test_bad_input_is_counted_and_ends_its_connection_only(harness: Harness, sen
 def test_relay_token_is_single_use(harness: Harness) -> None:
     point = harness.open()
     tokens = [offer.token for offer in harness.relay_offers()]
-    ends = [harness.relay_end(tokens[0]), harness.relay_end(tokens[1], is_token_last=True)]
+    ends = [harness.connect_to_relay(tokens[0]), harness.connect_to_relay(tokens[1], is_token_last=True)]
     assert [end.read(10) for end in ends] == [SIGNATURE] * 2
-    assert harness.relay_end(tokens[0]).read_until_closed() == b""
+    assert harness.connect_to_relay(tokens[0]).read_until_closed() == b""
     assert point.counters().replayed == 1
     ends[0].socket.sendall(b"last words")
     ends[0].socket.close()
@@ -414,8 +416,8 @@ def test_relays_close_when_daily_budget_is_exhausted(harness: Harness) -> None:
     wait_until(lambda: point.counters().is_day_used_up)
 
 
-def test_session_detects_unresponsive_point(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
-    listener = harness.fake_point()
+def test_session_detects_unresponsive_server(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    listener = harness.listen_as_fake_server()
     monkeypatch.setattr(client, "KEEP_ALIVE_S", 0.02)
     monkeypatch.setattr(client, "CALL_TIMEOUT_S", 0.02)
     node = harness.node(registers=True)
@@ -429,11 +431,11 @@ def test_session_detects_unresponsive_point(harness: Harness, monkeypatch: pytes
     assert node.next(Lost).reason == "it does not answer"
 
 
-def test_dishonest_point_cannot_make_a_node_dial_without_limit(
+def test_dishonest_server_cannot_make_a_node_dial_without_limit(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(client, "DEFAULTS", dataclasses.replace(DEFAULTS, calls_by_callee=Rate(per_s=1e-3, burst=3)))
-    listener = harness.fake_point()
+    listener = harness.listen_as_fake_server()
     node = harness.node(registers=True)
     raw_client = harness.accept(listener)
     node.next(Registered)

@@ -44,7 +44,7 @@ def extract_older_version(folder: Path) -> Path:
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_members_of_0_3_0_train_with_new_ones(tmp_path: Path, request: pytest.FixtureRequest) -> None:
+def test_member_of_0_3_0_trains_with_current_members(tmp_path: Path, request: pytest.FixtureRequest) -> None:
     """A 0.3.0 member joins a current member. A second current member then joins through the 0.3.0 member only."""
     if importlib.util.find_spec("torch") is None:
         pytest.skip("needs PyTorch")

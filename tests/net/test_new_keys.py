@@ -106,7 +106,10 @@ def test_unknown_node_is_not_dialed_with_old_key(make_node: MakeNode) -> None:
 
 @pytest.mark.parametrize("is_new", [True, False])
 def test_unknown_node_rejoins_only_with_new_ticket(make_node: MakeNode, tmp_path: Path, is_new: bool) -> None:
-    """The node had joined with an old ticket, through members that did not know of the ban yet."""
+    """The node had joined with an old ticket, through members that did not know of the ban yet.
+
+    `is_new` says whether the ticket with which it rejoins is derived from the new key.
+    """
     experiment = load("mnist-mlp")
     member, returning_node = make_node(spec=experiment.canonical()), make_node(is_member=False)
     member.use_keys(KeyringAfterBan())

@@ -34,7 +34,7 @@ class HomeNetwork:
 
     def __init__(self, stack: contextlib.ExitStack, monkeypatch: pytest.MonkeyPatch) -> None:
         self.router = stack.enter_context(contextlib.closing(FakeRouter()))
-        self.changes: queue.Queue[str] = queue.Queue()
+        self.changes: queue.Queue[str] = queue.Queue()  # each new external address; "" means that the mapping is lost
         self._stack = stack
         self._monkeypatch = monkeypatch
 
@@ -182,7 +182,7 @@ def test_older_upnp_routers_keep_the_same_port(
     assert not home.router.table and home.changes.empty()
 
 
-def test_port_that_another_machine_got_after_a_restart_is_not_removed(home: HomeNetwork) -> None:
+def test_close_keeps_mapping_that_router_reassigned_to_another_machine(home: HomeNetwork) -> None:
     home.enable_protocols("UPnP")
     home.open(renewal_s_max=TIMEOUT_S)
     home.router.table[7700] = ("192.168.1.11", 7700, "gossip", 120)

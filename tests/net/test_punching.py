@@ -54,6 +54,7 @@ def poll_for(seconds: float, *nodes: LoopbackNode) -> None:
 
 
 def is_idle(node: LoopbackNode) -> bool:
+    """Return whether the node has no socket left that dials or accepts a hole punch."""
     return not node._outgoing.links and not node._incoming._connectors
 
 
@@ -162,7 +163,7 @@ def test_endless_message_over_a_punched_link_is_noticed(
     assert b.dropped["ENDLESS"] == 1
 
 
-def test_punched_link_replaces_an_older_one_of_the_same_key(make_node: MakeNode, proxy: PunchProxy) -> None:
+def test_punched_link_replaces_older_link_with_same_key(make_node: MakeNode, proxy: PunchProxy) -> None:
     original, b = make_node(), make_node()
     connect(original, b)
     restarted = make_node(keys=original._context.keys)

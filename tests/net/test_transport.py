@@ -45,7 +45,7 @@ def test_linked_members_exchange_messages(make_node: MakeNode) -> None:
     assert a.events_of_type(FramesReceived) == [FramesReceived(b.key, (b"header", b"body" * 1000))]
 
 
-def test_ledgers_of_both_ends_agree(make_node: MakeNode) -> None:
+def test_traffic_counters_of_both_ends_agree(make_node: MakeNode) -> None:
     a, b = make_node(), make_node()
     connect(a, b)
     a.send(b.key, [b"x" * 300], "membership")
@@ -219,7 +219,7 @@ def test_node_survives_connection_reset_with_unread_messages() -> None:
     assert (result.returncode, result.stdout) == (0, "200\n"), result.stderr
 
 
-def test_dial_of_unresponsive_seed_times_out(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dial_of_unresponsive_peer_times_out(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """The peer listens but is never polled, so it never authenticates us, and the handshake times out."""
     monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 0.3)
     node, stuck = make_node(), make_node()

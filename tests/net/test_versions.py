@@ -29,7 +29,8 @@ from gossip.protocol.interface.compatibility import FIELDS_OF_0_3
 from gossip.protocol.interface.wire_events import FramesReceived, LinkUp
 from gossip.protocol.node import Node, NodeSettings
 
-# Encoded by version 0.3.0, from the messages in MESSAGES. Never change them.
+# Frames that version 0.3.0 encoded, most of them from the messages in MESSAGES. Never change these frames.
+# RECORDED["adam"] holds the status of a PyTorch member that trains with Adam.
 RECORDED = {
     name: bytes.fromhex(text)
     for name, text in json.loads(Path(__file__).with_name("frames_of_0_3_0.json").read_text()).items()
@@ -142,7 +143,7 @@ def test_header_hello_and_welcome_of_0_3_0_are_unchanged() -> None:
 def test_second_moments_flag_uses_speed_field_only_for_old_peers() -> None:
     """PyTorch members of 0.3.0 signal Adam's second moments with `speed` = 1.
 
-    This is translated in both directions, and in statuses forwarded from an older member to a newer one.
+    A current member converts between that signal and `has_second_moments` when it receives, sends or forwards a status.
     """
     member = Member(has_own_optimizer=True, has_second_moments=True)
     member.link(KEY, msg.NO_GREETING)
@@ -187,7 +188,7 @@ def test_longer_header_hello_and_greeting_are_read() -> None:
     assert not greeting.supports(msg.Feature.LISTS_GREETINGS)
 
 
-def test_missing_fields_are_still_an_error() -> None:
+def test_missing_fields_are_an_error() -> None:
     # A ping without its updates, a status with only two fields, and a negative message kind.
     for values in ([msg.VERSION, 0, 7], [msg.VERSION, 3, [[KEY, "", 0, 0, [1, 1]]]], [msg.VERSION, -1]):
         with pytest.raises(PeerError, match="DECODE_FAILED"):

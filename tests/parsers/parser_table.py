@@ -164,6 +164,7 @@ def canonical_experiment() -> bytes:
 
 
 def sweep(path: Path) -> object:
+    """Parse a sweep file, after writing the experiment file that it refers to."""
     (path.parent / "test.toml").write_text(SPEC, encoding="utf-8")
     return read_sweep(path, (), {})
 
@@ -276,6 +277,7 @@ def fragments() -> list[bytes]:
     return [encode_fragment(Fragment(first, np.full(count, 9, np.uint8), peaks, levels, peaks, levels)).body]
 
 
+# What the sender of an offer remembers about it, and needs in order to decode the answer.
 OFFERED = Offered(np.arange(9, dtype=np.int32), np.full(9, 100, np.uint8), 4, False)
 
 
@@ -299,7 +301,7 @@ EVENTS = "".join(
 )
 
 
-def run_history(path: Path) -> object:
+def read_run_metrics(path: Path) -> object:
     log = RunHistory(path)
     log.update()
     return log.metrics
@@ -410,7 +412,7 @@ def pickles() -> list[bytes]:
     ]
 
 
-def labelled_idx(data: bytes) -> object:
+def read_idx_with_labels(data: bytes) -> object:
     """Parse `data` as an idx image file, next to a valid label file."""
     Path("idx").mkdir(exist_ok=True)
     Path("idx/train-labels-idx1-ubyte").write_bytes(struct.pack(">II", 0x0801, 6) + bytes(n % 2 for n in range(6)))
@@ -429,7 +431,7 @@ def npz_files() -> list[bytes]:
     return [stream.getvalue()]
 
 
-def array_in_npz(data: bytes) -> object:
+def read_array_in_npz(data: bytes) -> object:
     """Parse `data` as the image array of an .npz file. Mutating the archive itself would only fail its checksum."""
     labels = io.BytesIO()
     np.save(labels, np.arange(6) % 2)
@@ -540,7 +542,7 @@ PARSERS = {
     "model file": Parser(models, from_file("model.safetensors", read_model), SpecError),
     "checkpoint": Parser(checkpoints, from_file("checkpoint-1.safetensors", read_checkpoint), SpecError),
     "event": Parser(literals(*EVENTS.splitlines()), from_text(parse_event), GossipError),
-    "events.jsonl": Parser(literals(EVENTS), from_file("events.jsonl", run_history), GossipError),
+    "events.jsonl": Parser(literals(EVENTS), from_file("events.jsonl", read_run_metrics), GossipError),
     "table of numbers": Parser(tables_of_numbers, from_file("numbers.csv", read_samples), DataError),
     "table of any name": Parser(tables_with_unknown_suffix, from_file("table.data", read_samples), DataError),
     "table in JSON": Parser(tables_in_json, from_file("rows.json", read_samples), DataError),
@@ -552,9 +554,9 @@ PARSERS = {
     "pickle": Parser(pickles, lambda data: read_plain_pickle(data, "data_batch_1"), DataError),
     "CIFAR": Parser(pickles, from_file("data_batch_1", lambda path: read_samples(path.parent)), DataError),
     "idx of a recipe": Parser(idx_files, lambda data: parse_idx(data, (6, 3, 4)), DataError),
-    "idx": Parser(idx_files, labelled_idx, DataError),
+    "idx": Parser(idx_files, read_idx_with_labels, DataError),
     "npz": Parser(npz_files, from_file("arrays.npz", read_samples), DataError),
-    "array in npz": Parser(npy_files, array_in_npz, DataError),
+    "array in npz": Parser(npy_files, read_array_in_npz, DataError),
     "zip of a recipe": Parser(zips, lambda data: read_zip(data, ("cat", "dog"), SHAPE, 99), DataError),
     "zip": Parser(zips, from_file("pictures.zip", read_samples), DataError),
     "tar": Parser(tars, from_file("pictures.tar", read_samples), DataError),

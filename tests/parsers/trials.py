@@ -98,8 +98,8 @@ def _repeat(part: bytes, times: int) -> bytes:
 def _random_offsets(data: bytes, rng: random.Random) -> list[int]:
     """Draw four sorted offsets into `data`. Half of the time they are moved to word boundaries."""
     start = rng.randint(0, len(data))
-    reach = rng.choice((2, 8, 40, len(data)))
-    offsets = sorted(min(len(data), start + rng.randint(0, reach)) for _ in range(4))
+    max_distance = rng.choice((2, 8, 40, len(data)))
+    offsets = sorted(min(len(data), start + rng.randint(0, max_distance)) for _ in range(4))
     return [_word_boundary(data, position) for position in offsets] if rng.random() < 0.5 else offsets
 
 
@@ -109,7 +109,7 @@ def _word_boundary(data: bytes, position: int) -> int:
     return position
 
 
-# -- Trials --------------------------------------------------------------------------------------------------------
+# -- Running the cases ---------------------------------------------------------------------------------------------
 
 
 def failures(table: Path, names: Sequence[str], seed: int, count: int) -> list[str]:

@@ -92,7 +92,9 @@ def test_volunteer_command_installs_and_removes_windows_startup_app(
     assert first_words == ["removed", "nothing"]
 
 
-def test_as_typed_repairs_powershell_folder_completion(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_arguments_joined_by_powershell_folder_completion_are_split(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(shell, "IS_WINDOWS", True)
     assert shell.repair_powershell_arguments(["train", f'{tmp_path}" --nodes 2']) == [
         "train",

@@ -54,6 +54,7 @@ def test_replacing_an_open_file_fails_and_keeps_its_contents(tmp_path: Path) -> 
 
 @pytest.mark.parametrize("held", ["events.jsonl", "events.1.jsonl"])
 def test_no_event_is_lost_while_a_reader_blocks_rotation(tmp_path: Path, held: str) -> None:
+    """`held` is the log file that the reader keeps open. Windows cannot rename that file meanwhile."""
     log = EventFile(tmp_path / "events.jsonl", bytes_max=4)
     for number in range(4):
         log.write(f"{number}\n")

@@ -82,11 +82,13 @@ def test_windows_node_joins_linux_and_resumes_after_kill(windows: wine.WindowsPy
     local_options = ("--listen", "127.0.0.1:0", "--run-dir")
     with contextlib.ExitStack() as stack:
 
-        def on_linux(*args: str, name: str) -> GossipProcess:
+        def start_linux_command(*args: str, name: str) -> GossipProcess:
             process = GossipProcess(*args, cwd=home, name=name, prefix=PACED, GOSSIP_CACHE=str(home / "cache"))
             return stack.enter_context(contextlib.closing(process))
 
-        founder = on_linux("node", "first", "--classes", "blue", "--time", "5 h", *local_options, "linux", name="linux")
+        founder = start_linux_command(
+            "node", "first", "--classes", "blue", "--time", "5 h", *local_options, "linux", name="linux"
+        )
         ticket = founder.wait_for_text("gossip node --join ", TIMEOUT_S)
         folder = home / "côté Windows"
         tail = EventTail(home / "côté Windows")
@@ -98,8 +100,8 @@ def test_windows_node_joins_linux_and_resumes_after_kill(windows: wine.WindowsPy
 
             return wait_until(poll, TIMEOUT_S, f"{name} on Windows")
 
-        def on_windows(*args: str) -> None:
-            paced = (
+        def start_windows_node(*args: str) -> None:
+            paced_command = (
                 r"G:\analysis\harness\live\paced.py",
                 "python",
                 "-m",
@@ -109,20 +111,20 @@ def test_windows_node_joins_linux_and_resumes_after_kill(windows: wine.WindowsPy
                 *local_options,
                 folder.name,
             )
-            stack.callback(start(windows, *paced).kill)
+            stack.callback(start(windows, *paced_command).kill)
 
-        on_windows("--join", ticket, "Mes photos d'été")
+        start_windows_node("--join", ticket, "Mes photos d'été")
         wait_for("status", lambda event: event["step"] > 300 and event["exchanges"] > 10)
         wait_for("checkpoint_saved")
         run(windows, "-c", f"import os; os.kill({wait_for('started')['pid']}, 9)")
         tail.read()
         tail.events.clear()
 
-        on_windows()
+        start_windows_node()
         assert wait_for("restored")["step"] > 0
         resumed_step = wait_for("status", lambda event: event["members"] == 2 and event["phase"] == "training")["step"]
         wait_for("status", lambda event: event["step"] > resumed_step + 100)
         run(windows, "-m", "gossip", "stop", folder.name, "--patience", "300")
         assert wait_for("finished")["why"] == "stopped by SIGTERM"
-        prediction = on_linux("predict", folder.name, "first/red/IMG_0.png", "--json", name="predict")
+        prediction = start_linux_command("predict", folder.name, "first/red/IMG_0.png", "--json", name="predict")
         assert prediction.result(TIMEOUT_S)["class"] == "red"

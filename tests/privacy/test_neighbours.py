@@ -84,7 +84,7 @@ def test_extra_sample_changes_private_traffic_only_through_noised_queries(
     founder_data = Own(data=write("first", False)) if joins else None
     original_noised = Mechanism.noised
     queries = []
-    shifts = []
+    shifts_in_deviations = []
     spent_mu_squared = []
 
     def record(self: Mechanism, values: Any, sensitivity: float = 1.0, share: float = 1.0) -> np.ndarray:
@@ -99,7 +99,7 @@ def test_extra_sample_changes_private_traffic_only_through_noised_queries(
             first_values, answer = np.append(first_values, 0), np.append(answer, 1)
         assert self.split_off(share).deviation(sensitivity) == pytest.approx(deviation, rel=1e-12)
         assert np.linalg.norm(values - first_values) <= sensitivity * (1 + 1e-6)
-        shifts.append(np.linalg.norm(values - first_values) / deviation)
+        shifts_in_deviations.append(np.linalg.norm(values - first_values) / deviation)
         return answer
 
     monkeypatch.setattr(Mechanism, "noised", record)
@@ -107,7 +107,7 @@ def test_extra_sample_changes_private_traffic_only_through_noised_queries(
     monkeypatch.setattr(Mechanism, "noised", replay)
     assert record_traffic(Own(data=write("other", True), budget=BUDGET), founder_data, monkeypatch) == baseline_traffic
     assert not queries
-    assert BUDGET.mu / 2 < math.hypot(*shifts), "the extra sample must affect the exact query values"
+    assert BUDGET.mu / 2 < math.hypot(*shifts_in_deviations), "the extra sample must affect the exact query values"
     assert math.sqrt(sum(spent_mu_squared)) <= BUDGET.mu * (1 + 1e-9)
 
 

@@ -103,7 +103,7 @@ def test_private_decimal_mark_is_independent_of_swarm_range() -> None:
     assert real.test_images[:, 0, 0, 0].min() > 3
 
 
-def test_one_photo_does_not_move_its_class_to_the_test_part() -> None:
+def test_one_photo_does_not_move_its_class_to_the_test_split() -> None:
     shutil.copytree(write_photos(Path("p/train")), "p/test")
     write_photos(Path("p/train"), ("red",), 1, seed=1)
     assert not any(item.is_held_out for item in open_source(Path("p"), options=ReadOptions(is_private=True)).items)
@@ -234,16 +234,17 @@ def test_partial_overlap_with_added_column_counts_against_budget() -> None:
 def test_schema_mistake_is_reported_before_the_release() -> None:
     path = write_patients("t.csv")
     read_options = schema_options(open_source(path).schema.to_toml().replace('"well"', '"healthy"'))
-    releases_at_line = {}
+    releases_by_message = {}
     begin_with(
         Own(
             data=path,
             budget=BUDGET,
             read_options=read_options,
-            say=lambda line: releases_at_line.update({line: list(ledger.releases())}),
+            say=lambda line: releases_by_message.update({line: list(ledger.releases())}),
         )
     )
-    assert [releases for line, releases in releases_at_line.items() if "(well)" in line] == [[]]
+    # The warning about the undeclared label "well" is printed once, while the ledger is still empty.
+    assert [releases for line, releases in releases_by_message.items() if "(well)" in line] == [[]]
 
 
 SCHEMA_WITHOUT_WARD = 'classes = ["ill", "well"]\n[columns]\nfever.type = "number"\nlabel.role = "label"\n'

@@ -66,7 +66,7 @@ def test_a_table_is_released_once_whatever_its_name_order_and_separator() -> Non
     assert len([*ledger.releases()]) == 1
 
 
-def test_photos_are_released_once_for_swarms_with_other_classes() -> None:
+def test_swarms_with_different_classes_reuse_one_release_of_the_same_photos() -> None:
     member_data = Own(data=write_photos(Path("p")), budget=BUDGET)
     assert "amber" in begin_with(member_data, ["amber"]).recipe.classes
     assert epsilon_after_release(shutil.copytree(member_data.data, Path("copy"))) == 8
@@ -154,6 +154,7 @@ def test_few_samples_get_a_warning_before_the_release(kind: str, count: int, eps
     path = write_photos(Path("p"), count=count) if kind == "photos" else write_patients("t.csv", count)
     messages = []
     begin_with(Own(data=path, budget=Budget(epsilon), say=lambda line: messages.append((line, [*ledger.releases()]))))
+    # The ledger must still be empty when each warning is printed.
     assert [releases for line, releases in messages if "points of accuracy" in line] == [[]] * warnings
 
 

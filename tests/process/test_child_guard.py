@@ -100,10 +100,10 @@ def test_close_during_startup_leaves_no_process(tmp_path: Path) -> None:
     argv = fifo_holder_command(tmp_path / "pipe")
     fifo = os.open(tmp_path / "pipe", os.O_RDONLY | os.O_NONBLOCK)  # opening a FIFO for writing needs a reader
     os.set_blocking(fifo, True)
-    for spins in (0, 0, 0, *range(0, 400_000, 25_000)):
+    for busy_loop_iterations in (0, 0, 0, *range(0, 400_000, 25_000)):
         with ChildGuard() as guard:
             process = guard.start(argv)
-            for _ in range(spins):
+            for _ in range(busy_loop_iterations):
                 pass
             guard.close()
             process.communicate()

@@ -59,7 +59,7 @@ def test_supervisor_forwards_output_and_status_and_kills_leftovers(tools: Path) 
     ("tools", "trigger"), [("Linux", "silence"), ("no bash", "message"), ("macOS", "hang-up")], indirect=["tools"]
 )
 def test_supervisor_stops_the_command_gracefully(tools: Path, trigger: str) -> None:
-    """The trigger is an `end` message, or a closed or silent connection. The command's child has time to save."""
+    """The trigger is an `end` message, or a closed or silent connection. The command's child can exit cleanly."""
     save_on_sigterm = "trap 'sleep 0.3; touch saved; exit' TERM; echo $$; while true; do sleep 0.1; done"
     process = start(tools, f"sh -c {shlex.quote(save_on_sigterm)}; echo over", 2 if trigger == "silence" else 600)
     assert process.stdin is not None and process.stdout is not None

@@ -95,6 +95,7 @@ class Readers:
 
     def __init__(self, count: int) -> None:
         self._weights: dict[bytes, float] = {}
+        # For each chunk: (the shortest waiting time, the key of the member with that time, which is the reader).
         self._winners: list[tuple[float, bytes]] = [(math.inf, b"")] * count
 
     def set_weights(self, weights: Mapping[bytes, float]) -> bool:
@@ -106,9 +107,9 @@ class Readers:
         changed_members = [key for key in weights if key in changed]
         for chunk, (wait, reader) in enumerate(self._winners):
             if reader in changed or not reader:
-                self._winners[chunk] = min(self._waits(weights, chunk), default=(math.inf, b""))
+                self._winners[chunk] = min(self._waiting_times(weights, chunk), default=(math.inf, b""))
             else:
-                self._winners[chunk] = min([(wait, reader), *self._waits(changed_members, chunk)])
+                self._winners[chunk] = min([(wait, reader), *self._waiting_times(changed_members, chunk)])
         return True
 
     def reader_of(self, chunk: int) -> bytes:
@@ -116,21 +117,24 @@ class Readers:
         return self._winners[chunk][1]
 
     def reader_without(self, chunk: int, key: bytes) -> bytes:
-        """Return the member that would read the chunk without `key`, as before `key` joined; b"" if there is none."""
+        """Return the chunk's reader among all members except `key`, or b"" if there is no other member."""
         others = (other for other in self._weights if other != key)
-        return min(self._waits(others, chunk), default=(math.inf, b""))[1]
+        return min(self._waiting_times(others, chunk), default=(math.inf, b""))[1]
 
     def read_by(self, key: bytes, chunks: Iterable[int]) -> list[int]:
-        """Return the `chunks` assigned to member `key`. If it has none, return the chunk with its shortest wait."""
+        """Return the `chunks` assigned to member `key`.
+
+        If the member has no chunk, return the chunk for which its waiting time is shortest.
+        """
         chunks = list(chunks)
-        won = [chunk for chunk in chunks if self._winners[chunk][1] == key]
-        return won or sorted(chunks, key=lambda chunk: next(self._waits([key], chunk)))[:1]
+        assigned_chunks = [chunk for chunk in chunks if self._winners[chunk][1] == key]
+        return assigned_chunks or sorted(chunks, key=lambda chunk: next(self._waiting_times([key], chunk)))[:1]
 
-    def _waits(self, keys: Iterable[bytes], chunk: int) -> Iterator[tuple[float, bytes]]:
-        return ((_draw(key, chunk) / self._weights.get(key, 1.0), key) for key in keys)
+    def _waiting_times(self, keys: Iterable[bytes], chunk: int) -> Iterator[tuple[float, bytes]]:
+        return ((_exponential_hash(key, chunk) / self._weights.get(key, 1.0), key) for key in keys)
 
 
-def _draw(key: bytes, chunk: int) -> float:
+def _exponential_hash(key: bytes, chunk: int) -> float:
     """Hash a key and a chunk to an exponentially distributed number with mean 1 (SplitMix, Steele et al. 2014)."""
     z = (int.from_bytes(key[:8], "big") + chunk * 0x9E3779B97F4A7C15) & _MASK
     z = ((z ^ z >> 30) * 0xBF58476D1CE4E5B9) & _MASK

@@ -9,9 +9,9 @@ A node first asks its *neighbours*, the members to which it is connected. If no 
 *reader*, the node to which it is assigned, fetches it from the web. A web server therefore sends the data set about
 once, regardless of the number of nodes.
 
-Model averaging has priority: while it waits for bandwidth, chunks are served at a low rate. Sets of chunks are integers
-with one bit per chunk (sets.py). Methods do no I/O. They return *effects*, such as messages to send, which the caller
-executes.
+Model averaging has priority: while averaging waits for bandwidth, chunks are served at a low rate. Sets of chunks are
+integers with one bit per chunk (sets.py). Methods do no I/O. They return *effects*, such as messages to send, which the
+caller executes.
 """
 
 from __future__ import annotations
@@ -77,8 +77,8 @@ class _Incoming:
 
     peer: bytes
     next_offset: int  # byte offset of the next piece to request
-    progress_at: float
-    open: dict[int, int] = field(default_factory=dict)  # pending requests: request id -> byte offset
+    progress_at: float  # when the download began, or its last piece arrived
+    open: dict[int, int] = field(default_factory=dict)  # request id -> byte offset
 
 
 @dataclass(slots=True)
@@ -99,22 +99,22 @@ class ChunkTransfer:
         self._assignment = ChunkAssignment(
             membership, len(settings.sizes), settings.train_chunk_count, settings.are_divided
         )
-        self.held = to_bitset(settings.held)
+        self.held = to_bitset(settings.held)  # bit set of the complete chunks on this machine
         self._incoming: dict[int, _Incoming] = {}
-        self._downloading = 0
-        self._stored = dict(settings.partial_bytes)  # chunk -> bytes stored so far
+        self._web_downloads = 0  # bit set of the chunks that are arriving from web servers
+        self._stored_bytes = dict(settings.partial_bytes)  # chunk -> bytes stored so far
         # Arriving chunk -> the sources of its pieces. Data stored by an earlier process is attributed to WEB.
         self._suppliers: dict[int, dict[bytes, None]] = {chunk: {WEB: None} for chunk in settings.partial_bytes}
         self._sources: dict[bytes, _Source] = {}
-        self._distrusted: dict[bytes, None] = {}
+        self._distrusted_peers: dict[bytes, None] = {}
         self._web = _Source()
-        self._serving: dict[tuple[bytes, int], None] = {}
+        self._pieces_being_read: dict[tuple[bytes, int], None] = {}
         self._served_at = -math.inf
-        self._number = rng.getrandbits(31) if settings.sizes else 0
+        self._number = rng.getrandbits(31) if settings.sizes else 0  # the id of our latest request
         self._check_at = 0.0 if settings.sizes else math.inf
         self._arrived_at = -math.inf  # when data last arrived; initially the time of the first tick
         self._pause_until = -math.inf  # nothing is asked for after a failure of our own disk
-        self._is_full = False
+        self._has_reported_disk_limit = False
 
     @property
     def missing(self) -> int:
@@ -146,7 +146,9 @@ class ChunkTransfer:
         likely_holders = self._assignment.likely_to_have(random_chunk(unavailable, self._rng))
         others = [member.key for member in self._membership.random_members(SOURCES_TO_DIAL)]
         alive = filter(self._membership.is_alive, dict.fromkeys((*likely_holders, *others)))
-        return [peer for peer in alive if peer not in self._sources and peer not in self._distrusted][:SOURCES_TO_DIAL]
+        return [peer for peer in alive if peer not in self._sources and peer not in self._distrusted_peers][
+            :SOURCES_TO_DIAL
+        ]
 
     # -- Members -------------------------------------------------------------------------------------
 
@@ -175,48 +177,49 @@ class ChunkTransfer:
     def on_request(self, peer: bytes, request: msg.PieceRequest, is_busy: bool, now: float) -> list[Effect]:
         """Serve or refuse a request for a piece. `is_busy` means that our connection has a backlog."""
         chunk = request.chunk
-        number = request.number
+        request_id = request.number
         has_chunk = chunk == msg.MANIFEST or (chunk < len(self._settings.sizes) and self.held >> chunk & 1)
         if not self._settings.sizes or not has_chunk:
-            return [self._refuse(peer, number, "NO_SUCH_CHUNK")]
-        if (is_busy and now - self._served_at < THROTTLED_INTERVAL_S) or len(self._serving) >= SERVING_MAX:
-            return [self._refuse(peer, number, "BUSY")]
+            return [self._refuse(peer, request_id, "NO_SUCH_CHUNK")]
+        if (is_busy and now - self._served_at < THROTTLED_INTERVAL_S) or len(self._pieces_being_read) >= SERVING_MAX:
+            return [self._refuse(peer, request_id, "BUSY")]
         self._served_at = now
-        self._serving[peer, number] = None
-        return [ReadPiece(peer, number, chunk, request.offset)]
+        self._pieces_being_read[peer, request_id] = None
+        return [ReadPiece(peer, request_id, chunk, request.offset)]
 
     def on_read(self, event: PieceRead, incarnation: int, step: int) -> list[Effect]:
-        self._serving.pop((event.peer, event.number), None)
+        self._pieces_being_read.pop((event.peer, event.number), None)
         if event.body is not None:
             return [SendPayload(event.peer, Header(PayloadKind.PIECE, incarnation, event.number, step), event.body)]
         effects: list[Effect] = [self._refuse(event.peer, event.number, "NO_SUCH_CHUNK")]
         return effects + self._mark_missing(event.chunk) if self.held >> event.chunk & 1 else effects
 
     @staticmethod
-    def _refuse(peer: bytes, number: int, code: str) -> Send:
-        return Send(peer, msg.Refusal(PayloadKind.PIECE, number, code))
+    def _refuse(peer: bytes, request_id: int, code: str) -> Send:
+        return Send(peer, msg.Refusal(PayloadKind.PIECE, request_id, code))
 
     # -- Downloading ---------------------------------------------------------------------------------
 
-    def on_data(self, peer: bytes, number: int, body: bytes, now: float) -> list[Effect]:
-        request = self._find_request(peer, number)
+    def on_data(self, peer: bytes, request_id: int, body: bytes, now: float) -> list[Effect]:
+        request = self._find_request(peer, request_id)
         if request is None:
             return []
         chunk, incoming = request
-        offset = incoming.open.pop(number)
+        offset = incoming.open.pop(request_id)
         size = self._settings.sizes[chunk]
         if len(body) != min(PIECE_BYTES, size - offset):
             return self._abandon_source(chunk, "a piece has the wrong size", now)
-        if offset != self._stored.get(chunk, 0):  # an earlier piece was lost, so request again from the gap
+        if offset != self._stored_bytes.get(chunk, 0):  # an earlier piece was lost, so request again from the gap
             incoming.open.clear()
-            incoming.next_offset = self._stored.get(chunk, 0)
+            incoming.next_offset = self._stored_bytes.get(chunk, 0)
             return self._request_pieces(chunk, incoming)
         incoming.progress_at = self._arrived_at = now
-        self._stored[chunk] = offset + len(body)
+        self._stored_bytes[chunk] = offset + len(body)
         self._suppliers.setdefault(chunk, {})[peer] = None
         return [StorePiece(chunk, offset, body), *self._request_pieces(chunk, incoming)]
 
     def on_refusal(self, peer: bytes, number: int, code: str, now: float, linked: Iterable[bytes]) -> list[Effect]:
+        """Handle the refusal of our request with the id `number`."""
         request = self._find_request(peer, number)
         if request is None:
             return []
@@ -228,44 +231,44 @@ class ChunkTransfer:
         """Handle a completed download, a failed download, or the loss of a stored chunk."""
         chunk = event.chunk
         linked = list(linked)
-        was_download = bool(self._downloading >> chunk & 1)
-        self._downloading &= ~(1 << chunk)
+        was_web_download = bool(self._web_downloads >> chunk & 1)
+        self._web_downloads &= ~(1 << chunk)
         incoming = self._incoming.pop(chunk, None)
         suppliers = self._suppliers.pop(chunk, {})
-        self._stored.pop(chunk, None)
-        if not event.why:
+        self._stored_bytes.pop(chunk, None)
+        if not event.why:  # `why` is the error text, which is empty on success
             peer = incoming.peer if incoming else WEB
-            source = self._web if was_download else self._sources.get(peer)
+            source = self._web if was_web_download else self._sources.get(peer)
             if source is not None:
                 source.backoff.wait_s = BACKOFF_FIRST_S
             self._arrived_at = now
             self.held |= 1 << chunk
             return [*self._announce_chunk(chunk, linked), *self._request_chunks(now, linked)]
         if event.stored_bytes:
-            self._stored[chunk] = event.stored_bytes
+            self._stored_bytes[chunk] = event.stored_bytes
             self._suppliers[chunk] = {WEB: None}
         fields = {"chunk": chunk, "why": event.why}
-        if was_download:
+        if was_web_download:
             self._web.backoff.fail(now, WEB_BACKOFF_MAX_S, self._rng)
         elif not event.is_damaged and incoming is not None:
             self._pause_until = now + DISK_PAUSE_S
         elif len(suppliers) == 1:  # with several suppliers, the damage cannot be attributed
             (supplier,) = suppliers
             if supplier != WEB:
-                self._distrusted[supplier] = None
+                self._distrusted_peers[supplier] = None
             fields["peer"] = supplier.hex()[:8]
         lost = self._mark_missing(chunk) if self.held >> chunk & 1 else []
         return [Emit("chunk_failed", fields), *lost, *self._request_chunks(now, linked)]
 
     def _request_chunks(self, now: float, linked: Iterable[bytes]) -> list[Effect]:
         """Request missing chunks, up to the limits on concurrent downloads."""
-        missing = self.missing & ~self._downloading & ~to_bitset(self._incoming)
+        missing = self.missing & ~self._web_downloads & ~to_bitset(self._incoming)
         if not missing or now < self._pause_until:
             return []
         effects: list[Effect] = []
         busy = {incoming.peer for incoming in self._incoming.values()}
-        rare = self._held_by_one()
-        trusted = (peer for peer in linked if peer in self._sources and peer not in self._distrusted)
+        rare = self._held_by_one_neighbour()
+        trusted = (peer for peer in linked if peer in self._sources and peer not in self._distrusted_peers)
         candidates = [peer for peer in trusted if self._sources[peer].backoff.until <= now]
         for peer in self._rng.sample(candidates, len(candidates)):
             offered = self._sources[peer].held & missing
@@ -274,19 +277,19 @@ class ChunkTransfer:
                 if not self._make_room(chunk, effects):
                     return effects
                 missing &= ~(1 << chunk)
-                incoming = self._incoming[chunk] = _Incoming(peer, self._stored.get(chunk, 0), now)
+                incoming = self._incoming[chunk] = _Incoming(peer, self._stored_bytes.get(chunk, 0), now)
                 effects += self._request_pieces(chunk, incoming)
         if not self._settings.has_urls or now < self._web.backoff.until:
             return effects
         is_starved = not self._incoming and now - self._arrived_at > STARVED_S
         if not is_starved:
             missing &= self._assignment.own & ~self._held_by_neighbours()
-        while missing and self._downloading.bit_count() < DOWNLOADS_MAX:
+        while missing and self._web_downloads.bit_count() < DOWNLOADS_MAX:
             chunk = random_chunk(missing, self._rng)
             if not self._make_room(chunk, effects):
                 return effects
             missing &= ~(1 << chunk)
-            self._downloading |= 1 << chunk
+            self._web_downloads |= 1 << chunk
             effects.append(DownloadChunk(chunk))
         return effects
 
@@ -299,19 +302,19 @@ class ChunkTransfer:
             incoming.next_offset += PIECE_BYTES
         return effects
 
-    def _find_request(self, peer: bytes, number: int) -> tuple[int, _Incoming] | None:
+    def _find_request(self, peer: bytes, request_id: int) -> tuple[int, _Incoming] | None:
         """Return the arriving chunk that a request belongs to."""
         for chunk, incoming in self._incoming.items():
-            if incoming.peer == peer and number in incoming.open:
+            if incoming.peer == peer and request_id in incoming.open:
                 return chunk, incoming
         return None
 
-    def _abandon_source(self, chunk: int, why: str, now: float) -> list[Effect]:
+    def _abandon_source(self, chunk: int, reason: str, now: float) -> list[Effect]:
         """Back off from the chunk's current source. The received part is kept, so another source can resume."""
         peer = self._incoming.pop(chunk).peer
         if peer in self._sources:
             self._sources[peer].backoff.fail(now, BACKOFF_MAX_S, self._rng)
-        return [Emit("chunk_delayed", {"chunk": chunk, "peer": peer.hex()[:8], "why": why})] if why else []
+        return [Emit("chunk_delayed", {"chunk": chunk, "peer": peer.hex()[:8], "why": reason})] if reason else []
 
     # -- Availability of chunks ----------------------------------------------------------------------
 
@@ -319,10 +322,10 @@ class ChunkTransfer:
         """Return the chunks that a trusted neighbour has."""
         held = 0
         for peer, source in self._sources.items():
-            held |= 0 if peer in self._distrusted else source.held
+            held |= 0 if peer in self._distrusted_peers else source.held
         return held
 
-    def _held_by_one(self) -> int:
+    def _held_by_one_neighbour(self) -> int:
         """Return the chunks that exactly one neighbour has. They are fetched first, in case that neighbour leaves."""
         held_once = held_twice = 0
         for source in self._sources.values():
@@ -356,7 +359,7 @@ class ChunkTransfer:
         if limit_bytes == math.inf:
             return True
         used_bytes = sum(
-            sizes[index] for index in iter_chunks(self.held | self._downloading | to_bitset(self._incoming))
+            sizes[index] for index in iter_chunks(self.held | self._web_downloads | to_bitset(self._incoming))
         )
         evictable = to_bitset(
             chunk for chunk in iter_chunks(self.held & ~self._assignment.wanted) if self._is_held_by_reader(chunk)
@@ -368,7 +371,7 @@ class ChunkTransfer:
             effects += [DeleteChunk(deleted), *self._mark_missing(deleted)]
         if used_bytes + sizes[chunk] <= limit_bytes:
             return True
-        if not self._is_full:
-            self._is_full = True
+        if not self._has_reported_disk_limit:
+            self._has_reported_disk_limit = True
             effects.append(Emit("disk_limit", {"held": self.held.bit_count(), "missing": self.missing.bit_count()}))
         return False

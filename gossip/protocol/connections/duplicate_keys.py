@@ -13,10 +13,10 @@ from gossip.protocol.interface.events import Effect, Emit
 
 # Warn if a peer's connection is replaced this many times within WITHIN_S. Restarts and unreliable networks cause fewer
 # replacements.
-REPLACED_MAX = 3
+REPLACEMENTS_TO_WARN = 3
 WITHIN_S = 60.0
 WARNING_INTERVAL_S = 600.0
-REMEMBERED_MAX = 64  # number of recent replacements that are stored, over all peers
+REPLACEMENT_HISTORY_MAX = 64  # number of recent replacements that are stored, over all peers
 ADVICE = "two processes use one key file; give each its own --key"
 
 
@@ -24,7 +24,7 @@ class DuplicateKeys:
     """Counts how often each peer's connection (link) is replaced by a new connection with the same key."""
 
     def __init__(self) -> None:
-        self._replacements: deque[tuple[bytes, float]] = deque(maxlen=REMEMBERED_MAX)
+        self._replacements: deque[tuple[bytes, float]] = deque(maxlen=REPLACEMENT_HISTORY_MAX)
         self._warned_at: dict[bytes, float] = {}
 
     def on_replaced(self, peer: bytes, now: float) -> list[Effect]:
@@ -32,7 +32,7 @@ class DuplicateKeys:
         self._replacements.append((peer, now))
         count = sum(key == peer and now - at <= WITHIN_S for key, at in self._replacements)
         self._warned_at = {key: at for key, at in self._warned_at.items() if now - at < WARNING_INTERVAL_S}
-        if count < REPLACED_MAX or peer in self._warned_at:
+        if count < REPLACEMENTS_TO_WARN or peer in self._warned_at:
             return []
         self._warned_at[peer] = now
         return [Emit("same_key_elsewhere", {"peer": peer.hex()[:8], "times": count, "advice": ADVICE})]

@@ -80,7 +80,7 @@ class _Attempt:
     """An introduction in progress, requested by us or by the other end."""
 
     introducer: bytes
-    until: float
+    until: float  # the time at which the attempt counts as failed
     is_requested_by_us: bool  # whether this node requested the introduction
     address: str = ""  # the address to hole-punch to; "" until the introduction arrives
 
@@ -107,10 +107,10 @@ class Introductions:
         self._membership = membership
         self._rng = rng
         self._own_addresses = own_addresses
-        self._linked: set[bytes] = set()
+        self._linked_peers: set[bytes] = set()
         self._neighbours: dict[bytes, _Neighbour] = {}
         self._attempts: dict[bytes, _Attempt] = {}
-        self._failed: dict[bytes, Backoff] = {}  # peers that our last attempt did not reach
+        self._backoff_by_failed_peer: dict[bytes, Backoff] = {}  # peers that our last attempt did not reach
         self._failures_in_a_row = 0
         self._next_request_at = -math.inf
         self._accepted_introductions = _RateCounter()
@@ -133,7 +133,7 @@ class Introductions:
 
     def is_punch_unlikely(self, peer: bytes) -> bool:
         """Return whether our last attempt to reach `peer` failed, or our last ATTEMPTS_MAX attempts all failed."""
-        return peer in self._failed or self._failures_in_a_row >= ATTEMPTS_MAX
+        return peer in self._backoff_by_failed_peer or self._failures_in_a_row >= ATTEMPTS_MAX
 
     def is_punching(self, peer: bytes, address: str) -> bool:
         return peer in self._attempts and self._attempts[peer].address == address
@@ -164,7 +164,7 @@ class Introductions:
         """
         if peer in self._attempts:
             return True
-        if peer in self._failed or now < self._next_request_at:
+        if peer in self._backoff_by_failed_peer or now < self._next_request_at:
             return False
         return any(peer in neighbour.listed or now < neighbour.answer_due_at for neighbour in self._neighbours.values())
 
@@ -172,7 +172,7 @@ class Introductions:
 
     def on_link_up(self, link: LinkUp) -> bytes | None:
         """Register a new link. Return the introducer if an introduction to this peer was in progress."""
-        self._linked.add(link.peer)
+        self._linked_peers.add(link.peer)
         if (
             link.greeting.supports(msg.Feature.INTRODUCES)
             and (ip := parse_ip_address(link.observed_address)) is not None
@@ -182,19 +182,19 @@ class Introductions:
                 link.observed_address, ip, network_scope(link.observed_address), is_listening_port
             )
         if link.route == Route.PUNCHED:
-            self._failed.pop(link.peer, None)
+            self._backoff_by_failed_peer.pop(link.peer, None)
             self._failures_in_a_row = 0
             self._next_request_at = -math.inf
         attempt = self._attempts.pop(link.peer, None)
         return None if attempt is None else attempt.introducer
 
     def on_link_down(self, peer: bytes) -> None:
-        self._linked.discard(peer)
+        self._linked_peers.discard(peer)
         self._neighbours.pop(peer, None)
 
     def on_moved(self) -> None:
         """Forget earlier failures, because this machine has moved to another network."""
-        self._failed.clear()
+        self._backoff_by_failed_peer.clear()
         self._failures_in_a_row = 0
         self._next_request_at = -math.inf
 
@@ -206,8 +206,10 @@ class Introductions:
         """Record that the attempt to reach `peer` failed, and delay the next attempt."""
         attempt = self._attempts.pop(peer)
         members = self._membership.members
-        self._failed.setdefault(peer, Backoff(RETRY_FIRST_S)).fail(now, RETRY_MAX_S)
-        self._failed = {key: backoff for key, backoff in self._failed.items() if key in members}
+        self._backoff_by_failed_peer.setdefault(peer, Backoff(RETRY_FIRST_S)).fail(now, RETRY_MAX_S)
+        self._backoff_by_failed_peer = {
+            key: backoff for key, backoff in self._backoff_by_failed_peer.items() if key in members
+        }
         if not attempt.address:
             return []
         if attempt.is_requested_by_us:
@@ -236,7 +238,7 @@ class Introductions:
     # -- Asking --------------------------------------------------------------------------------------
 
     def ask_for_lists(self, now: float) -> list[Effect]:
-        """Request a new neighbour list from each neighbour whose last one is out of date."""
+        """Request a new list of introducible members from each neighbour whose last list is out of date."""
         effects: list[Effect] = []
         for peer, neighbour in self._neighbours.items():
             if now >= neighbour.list_backoff.until and self._membership.is_alive(peer):
@@ -255,14 +257,16 @@ class Introductions:
             return []
         members = self._membership.members
         candidates = sorted(
-            peer for peer in self.listed() if peer in members and is_wanted(peer) and self._is_due(peer, now)
+            peer for peer in self.listed() if peer in members and is_wanted(peer) and self._may_try_peer(peer, now)
         )
         self._rng.shuffle(candidates)
-        return sorted(candidates, key=lambda peer: (peer in self._failed, members[peer].status.links <= LINKS_FEW))
+        return sorted(
+            candidates, key=lambda peer: (peer in self._backoff_by_failed_peer, members[peer].status.links <= LINKS_FEW)
+        )
 
     def ask_for(self, peer: bytes, now: float) -> list[Effect]:
         """Request an introduction to `peer`, if a neighbour lists it and the back-off and rate limits allow it."""
-        if not self._is_due(peer, now) or not self._may_ask(now):
+        if not self._may_try_peer(peer, now) or not self._may_ask(now):
             return []
         common_neighbours = [key for key, neighbour in self._neighbours.items() if peer in neighbour.listed]
         candidates = [
@@ -286,9 +290,11 @@ class Introductions:
             and self._accepted_introductions.count(now) < ACCEPTED_TOTAL_MAX
         )
 
-    def _is_due(self, peer: bytes, now: float) -> bool:
-        is_free = peer not in self._linked and peer not in self._attempts
-        return is_free and (peer not in self._failed or now >= self._failed[peer].until)
+    def _may_try_peer(self, peer: bytes, now: float) -> bool:
+        is_unlinked_and_idle = peer not in self._linked_peers and peer not in self._attempts
+        return is_unlinked_and_idle and (
+            peer not in self._backoff_by_failed_peer or now >= self._backoff_by_failed_peer[peer].until
+        )
 
     def _on_list(self, peer: bytes, message: msg.Neighbours) -> None:
         neighbour = self._neighbours[peer]
@@ -356,7 +362,7 @@ class Introductions:
     def _act_on_introduction(self, introducer: bytes, message: msg.Introduction, now: float) -> list[Effect]:
         peer = message.peer
         attempt = self._attempts.get(peer)
-        if peer in self._linked or (attempt is not None and attempt.address):
+        if peer in self._linked_peers or (attempt is not None and attempt.address):
             return []  # a duplicate, because both nodes requested the introduction
         fields = {"peer": peer.hex()[:8], "address": message.address, "by": introducer.hex()[:8]}
         if refusal := self._refusal_code(introducer, message, now):

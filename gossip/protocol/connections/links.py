@@ -79,11 +79,11 @@ class Links:
     def __init__(self, membership: Membership, rng: random.Random) -> None:
         self._membership = membership
         self._rng = rng
-        self.up: dict[bytes, float] = {}  # peer -> when the link opened; without links that we have closed
+        self.up: dict[bytes, float] = {}  # peer -> when its link opened; excludes links that we have begun to close
         # Returns the peers that are downloading the model from us or serving it to us. Their links are kept open.
         self.protected_peers: Callable[[], list[bytes]] = list
         self._routes: dict[bytes, Route] = {}  # whether each open link is dialed, hole-punched or relayed
-        self._parting: dict[bytes, None] = {}  # peers that have announced the end of their link
+        self._parting_peers: dict[bytes, None] = {}  # peers that have announced the end of their link
         self._seeds: dict[bytes, str] = {}
         self._dialing: dict[bytes, str] = {}  # peer -> the address being dialed
         self._retry: dict[bytes, _Retry] = {}
@@ -92,16 +92,16 @@ class Links:
         self._split_detection = SplitDetection(membership)
         self.reachability = Reachability(membership, rng)
         self.introductions = Introductions(membership, rng, lambda: self.reachability.addresses)
-        self._failed: dict[bytes, set[str]] = {}  # member -> its addresses at which our dials have failed
+        self._failed_addresses: dict[bytes, set[str]] = {}  # member -> its addresses at which our dials have failed
         # Peers that closed our link because they had too many links, with the time until which we avoid them.
         self._full_until: dict[bytes, float] = {}
         self._last_peer: bytes | None = None  # the peer whose link ended last
-        self._replacement: bytes | None = None  # once the link to this peer is up, rotation closes an old one
+        self._replacement: bytes | None = None  # once the link to this peer is up, rotation closes an old link
         self._rotates_by_introduction = False  # whether the current rotation still has to request an introduction
         self._logged_refusals: dict[tuple[bytes, str], _LoggedRefusal] = {}
         self._rotate_at: float | None = None
         self._next_check_at = 0.0
-        self._next_lost_at = 0.0
+        self._next_lost_peer_dial_at = 0.0
 
     @property
     def relayed(self) -> int:
@@ -109,10 +109,10 @@ class Links:
         return sum(self._routes[peer] == Route.RELAYED for peer in self.up)
 
     def is_out_of_reach(self, peer: bytes, now: float) -> bool:
-        """Return whether hole punching and dialing are unlikely to reach `peer`, and no meeting point is left."""
+        """Return whether hole punching and dialing are unlikely to reach `peer`, and no meeting point is untried."""
         if not self._needs_introduction(peer):
             return False
-        untried = set(self._membership.members[peer].address.split(",")) - self._failed.get(peer, set())
+        untried = set(self._membership.members[peer].address.split(",")) - self._failed_addresses.get(peer, set())
         if self.introductions.is_punch_unlikely(peer):
             return not any(map(parse_meeting_point, untried))
         return not any(untried) and self.introductions.is_unlisted(peer, now)
@@ -131,7 +131,7 @@ class Links:
         """
         for lost in self._split_detection.on_members(peer, updates):
             self._retry.pop(lost, None)
-            self._next_lost_at = now
+            self._next_lost_peer_dial_at = now
         self.check_soon(now)
 
     def dial_seed(self, peer: bytes, address: str) -> list[Effect]:
@@ -159,10 +159,10 @@ class Links:
     def on_link_up(self, link: LinkUp, now: float) -> list[Effect]:
         peer = link.peer
         self._dialing.pop(peer, None)
-        self._parting.pop(peer, None)
+        self._parting_peers.pop(peer, None)
         self._retry.pop(peer, None)
         if link.route == Route.DIALED:
-            self._failed.pop(peer, None)
+            self._failed_addresses.pop(peer, None)
         self._logged_refusals = {
             peer_address: logged for peer_address, logged in self._logged_refusals.items() if peer_address[0] != peer
         }
@@ -193,12 +193,12 @@ class Links:
     def on_parting(self, peer: bytes) -> None:
         """Record that `peer` will close our link on purpose, so that it is not suspected of a crash."""
         if peer in self.up:
-            self._parting[peer] = None
+            self._parting_peers[peer] = None
 
     def on_link_down(self, peer: bytes, now: float, reason: str) -> list[Effect]:
-        if peer in self._parting and peer in self._membership.members:
+        if peer in self._parting_peers and peer in self._membership.members:
             self._full_until[peer] = now + RETRY_MAX_S
-        self._parting.pop(peer, None)
+        self._parting_peers.pop(peer, None)
         self._dialing.pop(peer, None)
         self._routes.pop(peer, None)
         self.introductions.on_link_down(peer)
@@ -212,7 +212,7 @@ class Links:
 
     def is_disconnect_unexpected(self, peer: bytes) -> bool:
         """Return whether `peer` is linked and has not announced a disconnect. Call this before `on_link_down`."""
-        return peer in self.up and peer not in self._parting
+        return peer in self.up and peer not in self._parting_peers
 
     def on_link_refused(self, peer: bytes, address: str, code: str, reason: str, now: float) -> list[Effect]:
         if self.introductions.is_punching(peer, address) and self._dialing.get(peer) != address:
@@ -220,7 +220,7 @@ class Links:
         dialed = self._dialing.pop(peer, None)
         if dialed is not None:
             self._back_off(peer, now)
-            self._failed.setdefault(peer, set()).add(dialed)
+            self._failed_addresses.setdefault(peer, set()).add(dialed)
         logged = self._logged_refusals.get((peer, address))
         if logged is not None and logged.code == code and now < logged.at + REFUSAL_LOG_INTERVAL_S:
             logged.repeats += 1  # lost peers are redialed indefinitely: one line in the log is enough
@@ -229,6 +229,7 @@ class Links:
         if self._may_be_on_another_lan(peer, address, code):
             fields["is_expected"] = True
         if logged is not None:
+            # "is_known": the same code was logged before. "untold": how many refusals were not logged since then.
             fields |= {"is_known": logged.code == code, "untold": logged.repeats}
         put_newest(self._logged_refusals, (peer, address), _LoggedRefusal(code, now), LOGGED_REFUSALS_MAX)
         return [Emit("link_refused", fields)]
@@ -237,25 +238,25 @@ class Links:
         if now < self._next_check_at:
             return []
         self._next_check_at = now + CHECK_EVERY_S
-        missing = max(0, LINKS_WANTED - self._useful_links())
+        missing_links = max(0, LINKS_WANTED - self._count_useful_links())
         should_rotate = self._rotate_at is not None and now >= self._rotate_at
         effects = self.introductions.on_tick(now) + self._make_room() + self._dial_last_peer(now)
-        if missing > len(self._dialing) or should_rotate:
-            effects += self._dial_random_members(missing, should_rotate, now)
-        elif missing or self._rotates_by_introduction:
-            effects += self._ask_for_introductions(missing, now)
+        if missing_links > len(self._dialing) or should_rotate:
+            effects += self._dial_random_members(missing_links, should_rotate, now)
+        elif missing_links or self._rotates_by_introduction:
+            effects += self._ask_for_introductions(missing_links, now)
         if should_rotate:
-            self._forget_unknown()
+            self._forget_unknown_peers()
         if self._rotate_at is None or should_rotate:
             self._rotate_at = now + ROTATE_EVERY_S * self._rng.uniform(0.5, 1.5)
         effects += (
             self._split_detection.on_tick(now, self.up) + self.reachability.on_tick(now) + self._partition.on_tick(now)
         )
-        for peer, address in self._partition.next_to_dial(self._undialed(self._partition.addresses()), now):
+        for peer, address in self._partition.next_to_dial(self._dialable_peers(self._partition.addresses()), now):
             effects.append(self._dial(peer, address, CONNECT_QUICKLY_S))
-        if now >= self._next_lost_at:
+        if now >= self._next_lost_peer_dial_at:
             for peer, address in self._due_for_dial(self._lost_peers(), now)[:1]:
-                self._next_lost_at = now + LOST_PEER_DIAL_INTERVAL_S
+                self._next_lost_peer_dial_at = now + LOST_PEER_DIAL_INTERVAL_S
                 effects.append(self._dial(peer, address))
         return effects
 
@@ -273,7 +274,7 @@ class Links:
 
     # -- Decisions -----------------------------------------------------------------------------------
 
-    def _useful_links(self) -> int:
+    def _count_useful_links(self) -> int:
         """Count our links, excluding peers that cannot be dialed and that depend on us to reach the swarm."""
         linked = map(self._membership.members.get, self.up)
         return sum(
@@ -293,27 +294,27 @@ class Links:
     def _any_needs_introduction(self) -> bool:
         return any(self._needs_introduction(member.key) for member in self._membership.members.alive())
 
-    def _dial_random_members(self, missing: int, should_rotate: bool, now: float) -> list[Effect]:
+    def _dial_random_members(self, missing_links: int, should_rotate: bool, now: float) -> list[Effect]:
         """Dial random members. Also request introductions, since most dials to members behind NAT fail."""
-        effects = self._ask_for_introductions(missing, now)
+        effects = self._ask_for_introductions(missing_links, now)
         sample = [member for member in self._membership.random_members(DIAL_CANDIDATES) if member.is_alive]
         undialable_count = sum(self._needs_introduction(member.key) for member in sample)
         # If few members accept connections, these members soon reach their link limit. Redialing such a member
         # immediately would only make it drop another peer.
         avoids_full_peers = undialable_count > 0 and len(self.up) >= LINKS_FEW
         eligible = [m for m in sample if not (avoids_full_peers and now < self._full_until.get(m.key, now))]
-        may_relay = missing > 0 and (len(self.up) < LINKS_FEW or not self.introductions.under_way)
+        may_relay = missing_links > 0 and (len(self.up) < LINKS_FEW or not self.introductions.under_way)
         candidates = self._due_for_dial(((m.key, self._addresses(m, now, may_relay)) for m in eligible), now)
         # Prefer members to which we can be introduced if the dial fails.
         if introducible := self.introductions.listed():
             candidates.sort(key=lambda entry: (self._needs_introduction(entry[0]), entry[0] not in introducible))
-        count = max(0, missing - len(self._dialing))
+        count = max(0, missing_links - len(self._dialing))
         effects += [self._dial(peer, address) for peer, address in candidates[:count]]
         return effects + self._begin_rotation(candidates[count:], undialable_count) if should_rotate else effects
 
-    def _ask_for_introductions(self, missing: int, now: float) -> list[Effect]:
+    def _ask_for_introductions(self, missing_links: int, now: float) -> list[Effect]:
         introductions = self.introductions
-        count = max(missing - introductions.under_way, 1 if self._rotates_by_introduction else 0)
+        count = max(missing_links - introductions.under_way, 1 if self._rotates_by_introduction else 0)
         if not count or not self._any_needs_introduction():
             return []
         effects = introductions.ask_for_lists(now)
@@ -331,7 +332,9 @@ class Links:
         if member.state != State.ALIVE or peer in self.up:
             return False
         untried = [
-            address for address in direct_addresses_in(member.address) if address not in self._failed.get(peer, ())
+            address
+            for address in direct_addresses_in(member.address)
+            if address not in self._failed_addresses.get(peer, ())
         ]
         return not untried or (all(map(is_private, untried)) and self.introductions.has_outside_neighbour)
 
@@ -370,7 +373,7 @@ class Links:
         gone = (peer for peer in self._seeds if members.state_of(peer) in (None, State.LEFT))
         return dead + [(peer, self._seeds[peer]) for peer in gone]
 
-    def _undialed(self, peers: Iterable[tuple[bytes, str]]) -> list[tuple[bytes, str]]:
+    def _dialable_peers(self, peers: Iterable[tuple[bytes, str]]) -> list[tuple[bytes, str]]:
         return [(peer, address) for peer, address in peers if address and self._may_be_dialed(peer)]
 
     def _may_be_dialed(self, peer: bytes) -> bool:
@@ -380,7 +383,7 @@ class Links:
     def _due_for_dial(self, peers: Iterable[tuple[bytes, str]], now: float) -> list[tuple[bytes, str]]:
         """Return the unlinked peers whose back-off has expired, in random order."""
         due_peers = []
-        for peer, address in self._undialed(peers):
+        for peer, address in self._dialable_peers(peers):
             retry = self._retry.setdefault(peer, self._first_retry(peer, now))
             if now >= retry.until:
                 due_peers.append((peer, address))
@@ -407,13 +410,15 @@ class Links:
             longest_s = DEPARTED_SEED_RETRY_S if self._membership.members.state_of(peer) == State.LEFT else RETRY_MAX_S
             retry.fail(now, longest_s, self._rng)
 
-    def _forget_unknown(self) -> None:
+    def _forget_unknown_peers(self) -> None:
         """Drop the back-off of peers that are no longer in the member table."""
         members = self._membership.members
         self._retry = {p: retry for p, retry in self._retry.items() if p in members or p in self._seeds}
         self._full_until = {p: until for p, until in self._full_until.items() if p in members}
-        addresses_by_peer = {p: {*members[p].address.split(",")} for p in self._failed if p in members}
-        self._failed = {p: self._failed[p] & addresses for p, addresses in addresses_by_peer.items()}
+        addresses_by_peer = {p: {*members[p].address.split(",")} for p in self._failed_addresses if p in members}
+        self._failed_addresses = {
+            p: self._failed_addresses[p] & addresses for p, addresses in addresses_by_peer.items()
+        }
 
     def _begin_rotation(self, candidates: list[tuple[bytes, str]], undialable_count: int) -> list[Effect]:
         """Open a link that will replace an old one, if there are more members than links.
@@ -442,7 +447,7 @@ class Links:
         """
         self._replacement = None
         candidates = closable_links(self.up, self._membership.members, [replacement, *self.protected_peers()])
-        if not candidates or self._useful_links() <= LINKS_WANTED:
+        if not candidates or self._count_useful_links() <= LINKS_WANTED:
             return []
         return self.hang_up(
             introducer if introducer is not None and introducer in candidates else candidates[0], "rotated"

@@ -23,8 +23,8 @@ REDIAL_DURATION_S = 600.0  # how long the lost members are dialed in turn
 
 @dataclass(slots=True)
 class _LostMember:
-    until: float
-    dialed_at: float
+    until: float  # when the frequent redialing ends
+    dialed_at: float  # when the member was last dialed
 
 
 class NetworkPartition:
@@ -34,7 +34,7 @@ class NetworkPartition:
         self._membership = membership
         self._lost: dict[bytes, _LostMember] = {}
         self._began_at = 0.0
-        self._given_up = 0  # members lost in this partition that never came back
+        self._abandoned_count = 0  # members lost in this partition that never came back
 
     def on_tick(self, now: float) -> list[Effect]:
         """Look for members that died together. Emits an event when a partition is suspected, and when it is over.
@@ -47,11 +47,11 @@ class NetworkPartition:
             if members.state_of(peer) != State.DEAD or now >= lost.until:
                 del self._lost[peer]
                 if members.state_of(peer) in (None, State.DEAD):
-                    self._given_up += 1
+                    self._abandoned_count += 1
                 if not self._lost:
-                    fields = {"after_s": round(now - self._began_at, 2), "given_up": self._given_up}
+                    fields = {"after_s": round(now - self._began_at, 2), "given_up": self._abandoned_count}
                     effects.append(Emit("partition_over", fields))
-                    self._given_up = 0
+                    self._abandoned_count = 0
         recently_dead = [m.key for m in members.gone() if m.state == State.DEAD and now - m.since <= DEATH_WINDOW_S]
         newly_dead = [peer for peer in recently_dead if peer not in self._lost]
         alive = members.alive_count + 1

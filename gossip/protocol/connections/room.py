@@ -53,8 +53,8 @@ def surplus_links(
     dependent = (peer for peer in opened_at if peer not in protected and depends_on_us(members.get(peer)))
     # Keep LINKS_WANTED links to well-connected peers, because the dependent peers reach the rest of the swarm through
     # these links.
-    has_enough = excess + LINKS_MAX > LINKS_WANTED
-    candidates = closable_links(opened_at, members, protected) if has_enough else []
+    has_enough_well_connected_peers = excess + LINKS_MAX > LINKS_WANTED
+    candidates = closable_links(opened_at, members, protected) if has_enough_well_connected_peers else []
     return (candidates or _in_closing_order(dependent, opened_at, members))[:1]
 
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 # Even two nodes need several rounds: quantisation leaves a difference between their models, and each further exchange
-# halves it.
+# halves that difference.
 ROUNDS_MIN = 3
 
 

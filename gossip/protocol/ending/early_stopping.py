@@ -103,7 +103,7 @@ class EarlyStopping:
         return min(1.0, share if share <= start_fraction else start_fraction + (share - start_fraction) * self.speed_up)
 
     def on_link_up(self, link: LinkUp) -> None:
-        """Registers a peer that dialed us as a newcomer. Command-line clients have no address, and are skipped."""
+        """Counts the peer as a newcomer if it dialed us. Command-line clients have no address, and are skipped."""
         if link.address and not link.dialed and self._after_s < math.inf:
             self._newcomers.add(link.peer)
 
@@ -139,8 +139,8 @@ class EarlyStopping:
         votes = [self._is_on_plateau, *(status.is_on_plateau for status in statuses)]
         if run_s >= self._after_s and 0 < share < 1:
             if cooldown_starts and 2 * len(cooldown_starts) >= len(statuses):
-                earliest = math.floor(COOLDOWN_UNITS * share * self._after_s / run_s)
-                self._cooldown_start = max(earliest, median_low(cooldown_starts))
+                earliest_start = math.floor(COOLDOWN_UNITS * share * self._after_s / run_s)
+                self._cooldown_start = max(earliest_start, median_low(cooldown_starts))
             elif 3 * sum(votes) > 2 * len(votes) and not awaits_newcomer:
                 self._cooldown_start = math.ceil(COOLDOWN_UNITS * share)
         self._publish_status()

@@ -39,9 +39,9 @@ SPACING_ROUND_TRIPS = 3.0
 SPACING_MAX_S = 0.5
 # Minimum and maximum number of times that a node offers its whole model after the last member has stopped training. The
 # node continues beyond the minimum while its last exchange showed a distance above AGREEMENT_DISTANCE.
-# If exchanges were small and frequent during training, one offer each brings eight nodes within 0.1 percentage points
-# of accuracy. The minimum is higher because a lost message would leave a node without any exchange. Nodes that
-# exchanged only every 32 steps are 0.3 points apart after two offers, and 0.1 points after ten.
+# If exchanges were small and frequent during training, one offer per node brings the accuracies of eight nodes within
+# 0.1 percentage points. The minimum is higher because a lost message would leave a node without any exchange. Nodes
+# that exchanged only every 32 steps are 0.3 points apart after two offers, and 0.1 points after ten.
 EXCHANGES = 2
 EXCHANGES_MAX = 10
 # Relative distance |x - y| / |x| below which two models agree. Non-IID data need a low threshold. Three members that
@@ -91,24 +91,27 @@ class FinalAveraging:
         # Whether the members download each other's models instead of exchanging. The trainer then computes the mean
         # (loop/means.py) and calls `release`.
         self.by_download = is_streamed
-        self.is_in_pieces = False
+        self.is_in_pieces = False  # whether the members average in pieces, because a connection is slow
         self._is_complete = False
-        self._is_released = False
+        self._is_released = False  # whether `release` has been called
         self._averaged_at = -math.inf
-        self.exchanges = exchanges
+        self.exchanges = exchanges  # number of exchanges needed to average the whole model once
         self._membership = membership
         self.began_at = math.inf
         self._step_s = 0.0  # duration of the slowest training step that we may have to wait for
-        self._completed = 0.0  # number of completed full-size exchanges that we started
+        self._completed_exchanges = 0.0  # number of completed full-size exchanges that we started
         self._max_blocks = 0  # number of blocks in our largest offer so far
-        self._completed_at_training_end: float | None = None  # `_completed` when the last partner stopped training
-        self._next_at = math.inf  # the next check whether an exchange should begin
+        # The value of `_completed_exchanges` when the last partner stopped training.
+        self._exchanges_at_training_end: float | None = None
+        self._next_check_at = math.inf  # the next check whether an exchange should begin
         self._exchange_at: float | None = None  # when the next exchange may begin
         self._no_partner_since = math.inf  # since when there has been no partner
         self._distance = 0.0  # relative distance to the partner's model in the last exchange; infinite if unknown
         self._has_failed_blocks = False  # whether too many blocks failed in the last exchange
-        self._shares: defaultdict[bytes, float] = defaultdict(float)  # fraction averaged in pieces, by partner
-        self._unreadable: set[bytes] = set()  # partners with which many blocks failed, until decoding works again
+        # The fraction of the model that has been averaged in pieces with each partner.
+        self._averaged_share_by_peer: defaultdict[bytes, float] = defaultdict(float)
+        # Partners with which many blocks failed. A partner is removed when decoding works again.
+        self._undecodable_peers: set[bytes] = set()
         self._plan: DimensionExchange | None = None  # None: partners are random
         self._round = 0  # the current round of the plan
         self._sends_offers = False  # whether this node sends the offers in the current round of pieces
@@ -129,11 +132,11 @@ class FinalAveraging:
         return OVERDUE_S + 3 * self._round_trip_s
 
     def next_deadline(self) -> float:
-        return self._next_at
+        return self._next_check_at
 
     def begin(self, now: float, step_s: float = 0.0) -> None:
         """Starts the final averaging. `step_s` is the duration of one of our training steps."""
-        self.began_at = self._next_at = now
+        self.began_at = self._next_check_at = now
         statuses = [member.status for member in self._membership.alive() if is_trained(member)]
         self.by_download = self.would_download()
         peer_step_times = [status.run_s / status.step for status in statuses if status.step > 0]
@@ -151,7 +154,7 @@ class FinalAveraging:
 
     def decide_on_pieces(self, all_support_pieces: bool) -> None:
         """Switches to averaging in pieces if a member's link is slow. The choice is final once nobody trains."""
-        if self._completed_at_training_end is None:
+        if self._exchanges_at_training_end is None:
             statuses = (self._membership.status, *(member.status for member in self._membership.alive()))
             self.is_in_pieces = all_support_pieces and any(status.has_slow_link for status in statuses)
 
@@ -174,11 +177,15 @@ class FinalAveraging:
         Both nodes count the piece, even if they have no plan yet or have not reached their round with each other.
         """
         self.averaged += 1
-        self._completed += 0.0 if has_answered else share * self.exchanges
+        self._completed_exchanges += 0.0 if has_answered else share * self.exchanges
         member = self._membership.members.get(peer)
-        # Offers from a member that still trains are not pieces. The limit keeps a peer from delaying us indefinitely.
-        if member is not None and member.status.phase == Phase.SETTLING and self._shares[peer] < EXCHANGES_MAX:
-            self._shares[peer] += share
+        # Offers from a member that still trains are not pieces. EXCHANGES_MAX keeps a peer from delaying us forever.
+        if (
+            member is not None
+            and member.status.phase == Phase.SETTLING
+            and self._averaged_share_by_peer[peer] < EXCHANGES_MAX
+        ):
+            self._averaged_share_by_peer[peer] += share
             self._averaged_at = now
             self._answered_at = now if has_answered else self._answered_at
 
@@ -202,9 +209,9 @@ class FinalAveraging:
         if not self.has_begun or 2 * blocks <= self._max_blocks:
             return
         if failed <= RESIDUAL_FAILURES_MAX * blocks:
-            self._unreadable.discard(peer)
+            self._undecodable_peers.discard(peer)
         elif failed >= FAILED_SHARE_MAX * blocks:
-            self._unreadable.add(peer)
+            self._undecodable_peers.add(peer)
 
     def on_mixed(self, distance: float, blocks: int, failed: int) -> None:
         """Records the result of an exchange that we began, with an offer of the whole model.
@@ -222,15 +229,15 @@ class FinalAveraging:
         if 2 * blocks <= self._max_blocks:
             return
         if failed < blocks:
-            self._completed += 1
+            self._completed_exchanges += 1
         self._distance = distance if failed < FAILED_SHARE_MAX * blocks else math.inf
         self._has_failed_blocks = failed > RESIDUAL_FAILURES_MAX * blocks
 
     def exchange_is_due(self, now: float) -> bool:
         """Returns True once every EXCHANGE_EVERY_S. The caller should then call `is_over` and `should_exchange`."""
-        if now < self._next_at:
+        if now < self._next_check_at:
             return False
-        self._next_at = now + EXCHANGE_EVERY_S
+        self._next_check_at = now + EXCHANGE_EVERY_S
         return True
 
     def should_exchange(self, round_trip_s: float, jitter: float, now: float) -> bool:
@@ -256,9 +263,12 @@ class FinalAveraging:
         return True
 
     def _is_piece_due(self, now: float) -> bool:
-        """Returns whether to offer a piece now. Pieces wait until all members stop, since steps undo the averaging."""
+        """Returns whether to offer a piece now.
+
+        Pieces wait until all members have stopped training, because further steps would undo the averaging.
+        """
         if self._plan is None:
-            return self._completed_at_training_end is not None
+            return self._exchanges_at_training_end is not None
         is_overdue = now - max(self._averaged_at, self._exchange_at or 0.0) >= self._overdue_s
         self._sends_offers = self._plan.is_first or self._sends_offers or is_overdue
         return self._sends_offers and not self._plan.is_over
@@ -268,12 +278,12 @@ class FinalAveraging:
 
         `in_flight` is the total fraction in our open offers.
         """
-        remaining = 1.0 - self._shares[self.partner] if self.partner else 1.0
+        remaining = 1.0 - self._averaged_share_by_peer[self.partner] if self.partner else 1.0
         return max(0.0, min(default_share, remaining - in_flight))
 
     def piece_needs_more_bits(self, in_flight: float) -> bool:
         """Returns whether the next piece may hold running statistics, and therefore needs more bits."""
-        return self.partner is None or self._shares[self.partner] + in_flight < FINE_SHARE
+        return self.partner is None or self._averaged_share_by_peer[self.partner] + in_flight < FINE_SHARE
 
     def is_over(self, linked: Collection[bytes], now: float) -> bool:
         """Return whether this node may leave. It stays up to AVERAGING_TIMEOUT_S for a peer that is still joining."""
@@ -294,14 +304,14 @@ class FinalAveraging:
             timeout_s += self._overdue_s
         if all(member.status.phase == Phase.DONE for member in others):
             return True
-        if self.is_in_pieces and self._completed_at_training_end is None and now - self.began_at > timeout_s:
+        if self.is_in_pieces and self._exchanges_at_training_end is None and now - self.began_at > timeout_s:
             # Begin without the members that still train.
-            self._completed_at_training_end = self._completed
+            self._exchanges_at_training_end = self._completed_exchanges
             self._averaged_at = now
         # If the model needs several exchanges, each successful exchange restarts the timeout. This cannot go on
         # forever, because a plan has a fixed number of exchanges.
-        is_single = self.exchanges == 1 and not self.is_in_pieces
-        if now - self.began_at > timeout_s and (is_single or now - self._averaged_at > timeout_s):
+        needs_one_exchange = self.exchanges == 1 and not self.is_in_pieces
+        if now - self.began_at > timeout_s and (needs_one_exchange or now - self._averaged_at > timeout_s):
             self.is_cut_short = (
                 bool(self._plan) or self.averaged < self.exchanges or self._distance >= AGREEMENT_DISTANCE
             )
@@ -313,28 +323,28 @@ class FinalAveraging:
         self._no_partner_since = math.inf if partners else min(self._no_partner_since, now)
         if not partners:
             return now - self._no_partner_since >= NO_PARTNER_TIMEOUT_S
-        waits_for_all = self._completed_at_training_end is None or not self.is_in_pieces
+        waits_for_all = self._exchanges_at_training_end is None or not self.is_in_pieces
         if waits_for_all and any(member.status.phase != Phase.SETTLING for member in partners.values()):
             return False
-        if self._completed_at_training_end is None:
-            self._completed_at_training_end = self._completed
+        if self._exchanges_at_training_end is None:
+            self._exchanges_at_training_end = self._completed_exchanges
             if len(partners) == sum(map(self._takes_part, others)) and not self._membership.status.is_ignored:
                 rounds = 1 if self.is_in_pieces else ROUNDS_MIN
                 self._plan = DimensionExchange(self._membership.key, partners, self.exchanges, rounds)
                 self._exchange_at = now
         if self.is_in_pieces:
             return self._are_pieces_done(partners, now)
-        are_readable = self._unreadable.isdisjoint(partners)
+        are_partners_decodable = self._undecodable_peers.isdisjoint(partners)
         if self._plan:
             partner = partners.get(self._plan.partner or b"")
             if partner and partner.state == State.ALIVE:
                 return False
-            if self._plan.is_over and self._plan.is_exact and self._distance < math.inf and are_readable:
+            if self._plan.is_over and self._plan.is_exact and self._distance < math.inf and are_partners_decodable:
                 return now - self._answered_at >= LINGER_S + 2 * self._round_trip_s
             self._plan = None
         rounds = EXCHANGES if self._distance < AGREEMENT_DISTANCE and not self._has_failed_blocks else EXCHANGES_MAX
-        rounds = rounds if are_readable else 2 * EXCHANGES_MAX
-        return self._completed - self._completed_at_training_end >= rounds * self.exchanges
+        rounds = rounds if are_partners_decodable else 2 * EXCHANGES_MAX
+        return self._completed_exchanges - self._exchanges_at_training_end >= rounds * self.exchanges
 
     def _takes_part(self, member: Member) -> bool:
         """Returns whether our model must agree with the model of `member`.
@@ -353,7 +363,7 @@ class FinalAveraging:
         while self._plan and self._plan.partner:
             plan = self._plan
             partner = self._plan.partner
-            share = self._shares[partner]
+            share = self._averaged_share_by_peer[partner]
             is_linked = partner in partners
             if is_linked and share < (1.0 - ROUNDING if plan.is_first else ANSWERED_SHARE):
                 return False
@@ -366,7 +376,7 @@ class FinalAveraging:
         if self._plan and self._plan.is_exact:
             return now - self._answered_at >= LINGER_S + 2 * self._round_trip_s
         self._plan = None
-        return self._completed - (self._completed_at_training_end or 0.0) >= EXCHANGES * self.exchanges
+        return self._completed_exchanges - (self._exchanges_at_training_end or 0.0) >= EXCHANGES * self.exchanges
 
 
 def is_link_slow(bytes_per_s: float, parameters: int, bits: int) -> bool:

@@ -37,9 +37,12 @@ class FinalEvaluation:
         self._next_check_at = now + CHECK_EVERY_S
         if now >= self._deadline:
             return True
-        return self._membership.status.has_last_scores and not any(map(self._is_awaited, self._membership.alive()))
+        return self._membership.status.has_last_scores and not any(
+            map(self._awaits_results_of, self._membership.alive())
+        )
 
-    def _is_awaited(self, member: Member) -> bool:
+    def _awaits_results_of(self, member: Member) -> bool:
+        """Return whether `member` has yet to report its per-class results (scores) for the final model."""
         scores = self._membership.members.scores_by_member.get(member.key)
         if scores is not None:
             return is_trained(member) and not scores.are_all_final

@@ -42,7 +42,7 @@ class Stopping:
         self._target_accuracy = target_accuracy
         self._plateau = plateau
         self._best_score = 0.0
-        self._evaluations_since = 0  # evaluations since the best accuracy grew by PROGRESS_MIN
+        self._evaluations_without_progress = 0  # reset whenever the best accuracy grows by PROGRESS_MIN
         self.stop_reason = ""  # why this node wants the run to end; "" while it does not
         self._last_stop_reason = ""
 
@@ -57,12 +57,12 @@ class Stopping:
         score = accuracy if balanced is None else balanced
         if score >= self._best_score + PROGRESS_MIN:
             self._best_score = score
-            self._evaluations_since = 0
+            self._evaluations_without_progress = 0
         else:
-            self._evaluations_since += 1
+            self._evaluations_without_progress += 1
         if self._target_accuracy and accuracy >= self._target_accuracy:
             self.stop_reason = f"an accuracy of {self._target_accuracy:g} is reached"
-        elif self._plateau and self._evaluations_since >= self._plateau:
+        elif self._plateau and self._evaluations_without_progress >= self._plateau:
             self.stop_reason = f"{self._plateau} evaluations without progress"
         else:
             self.stop_reason = ""
@@ -78,19 +78,19 @@ class Stopping:
         stop_reason = self.stop_reason or (self._last_stop_reason if any(map(has_ended, members)) else "")
         own_vote = [bool(stop_reason)] if include_own_vote else []
         all_votes = [vote for vote in map(_vote, members) if vote is not None]
-        first_hand = (_first_hand_vote(member, now) for member in members)
-        direct_votes = [vote for vote in first_hand if vote is not None]
+        optional_direct_votes = (_direct_vote(member, now) for member in members)
+        direct_votes = [vote for vote in optional_direct_votes if vote is not None]
         if not (_is_majority(own_vote + all_votes) and _is_majority(own_vote + direct_votes)):
             return ""
         return stop_reason or ENDED_BY_MAJORITY
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the state to checkpoint. The stored key "looks_since" counts evaluations without progress."""
-        return {"best": self._best_score, "looks_since": self._evaluations_since}
+        return {"best": self._best_score, "looks_since": self._evaluations_without_progress}
 
     def restore(self, state: Mapping[str, Any]) -> None:
         self._best_score = float(state["best"])
-        self._evaluations_since = int(state["looks_since"])
+        self._evaluations_without_progress = int(state["looks_since"])
 
 
 def _vote(member: Member) -> bool | None:
@@ -107,7 +107,7 @@ def has_ended(member: Member) -> bool:
     return member.state == State.LEFT and member.status.phase == Phase.DONE and member.status.wants_end
 
 
-def _first_hand_vote(member: Member, now: float) -> bool | None:
+def _direct_vote(member: Member, now: float) -> bool | None:
     """Returns the vote that a member sent us directly within the last VOTE_TTL_S, or None.
 
     The vote still counts if other peers report that the member has left, since that report could be forged. The vote of

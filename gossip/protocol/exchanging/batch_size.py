@@ -40,10 +40,10 @@ class BatchSize:
             return []
         self._reassess_at = now + self._config.reassess_s
         local_rate = self._membership.status.samples_per_s
-        training = [member for member in self._membership.alive() if member.status.phase == Phase.TRAINING]
-        peer_rates = [member.status.samples_per_s for member in training if member.status.samples_per_s > 0]
-        if local_rate <= 0 or 2 * len(peer_rates) <= len(training):  # wait until more than half have reported a rate
-            return []
+        training_members = [member for member in self._membership.alive() if member.status.phase == Phase.TRAINING]
+        peer_rates = [member.status.samples_per_s for member in training_members if member.status.samples_per_s > 0]
+        if local_rate <= 0 or 2 * len(peer_rates) <= len(training_members):
+            return []  # wait until more than half of the members have reported a rate
         median = statistics.median([local_rate, *peer_rates])
         ideal_batch = self._base_batch * local_rate / median
         batch = _round_batch(ideal_batch)
@@ -52,10 +52,10 @@ class BatchSize:
             return []
         old_batch = self.batch
         self.batch = batch
-        why = (
+        reason = (
             f"{local_rate:,.0f} samples a second here, swarm median {median:,.0f}: this batch evens out the step rates"
         )
-        return [SetBatch(batch), Emit("batch", {"batch": batch, "before": old_batch, "why": why})]
+        return [SetBatch(batch), Emit("batch", {"batch": batch, "before": old_batch, "why": reason})]
 
 
 def _round_batch(batch: float) -> int:

@@ -85,14 +85,14 @@ class ScalingConfig:
     # Replaces `PaceConfig.blocks_min`. With a scaled learning rate, exchanges are limited by CPU time. Most of that
     # time is a fixed cost per exchange, so large exchanges, up to the whole model, are more efficient.
     blocks_min: float = 0.4
-    # Time constant for averaging the distance and adapting the factor. One unit is the time in which the whole model is
+    # Time constant for averaging the distance and adapting the factor. Its unit is the time in which the whole model is
     # exchanged once. The distance takes about one unit to respond to a new factor, so a lower value makes the factor
     # oscillate. A higher value delays the adaptation.
     memory_models: float = 2.0
     # Number of offers over which the interval between offers is averaged. A node without an exchange for this many
-    # intervals counts as cut off.
+    # intervals counts as isolated.
     memory_offers: int = 12
-    # Time constant, in steps, with which the factor decays when the node is cut off or members leave. It matches the
+    # Time constant, in steps, with which the factor decays when the node is isolated or members leave. It matches the
     # time constant of momentum.
     fall_steps: float = 10.0
 
@@ -163,8 +163,8 @@ class CongestionConfig:
     # same amount before peers' offers are refused. The cap is thus exceeded by at most 4 % in any 10 s. A smaller
     # bucket wastes bandwidth whenever the operating system does not schedule the process.
     bucket_s: float = 0.2
-    # Bucket size for a streamed model, which accumulates tokens during a step. At this size, 3/4 of the cap remains
-    # usable.
+    # Maximum bucket capacity for a streamed model, whose node accumulates tokens during a step. A larger bucket refills
+    # more slowly, so that its bursts stay within the cap. At this capacity, 3/4 of the cap remains usable.
     bucket_max_s: float = 2.0
 
 

@@ -70,19 +70,19 @@ class CongestionWindow:
         ):
             self.is_congested = True
             self.bytes /= 2
-        is_full = self.bytes < 2 * in_flight
-        is_used = self.bytes < 2 * max(in_flight, reserved)
+        is_over_half_in_flight = self.bytes < 2 * in_flight
+        is_over_half_in_use = self.bytes < 2 * max(in_flight, reserved)
         if self.is_congested:
-            is_clear = max(self._recent_delays) < config.clear_share * self._target_s
-            self._busy_at = self._busy_at if is_clear and not is_full else now
+            is_queue_empty = max(self._recent_delays) < config.clear_share * self._target_s
+            self._busy_at = self._busy_at if is_queue_empty and not is_over_half_in_flight else now
             self.is_congested = now - self._busy_at < config.memory_s
-            growth = self.bytes if is_clear else config.window_min_bytes
-            if not is_used:
+            growth = self.bytes if is_queue_empty else config.window_min_bytes
+            if not is_over_half_in_use:
                 growth = 0.0
             excess = min(1.0, max(0.0, queue_s / self._target_s - 1))
             change = config.gain * (growth * (1 - excess) - excess * self.bytes)
             self.bytes += min(1.0, size / self.bytes) * change
-        elif is_used and queue_s < self._target_s:
+        elif is_over_half_in_use and queue_s < self._target_s:
             self.bytes += size
         self.bytes = min(WINDOW_MAX_BYTES, max(config.window_min_bytes, self.bytes))
 
@@ -93,7 +93,7 @@ class CongestionWindows:
     def __init__(self, config: CongestionConfig = DEFAULTS.congestion) -> None:
         self._config = config
         self.queues = QueueingDelay(config)
-        self.train = PacketTrain()
+        self.train = PacketTrain()  # the first offers, which are sent back to back to measure the bandwidth
         # The shortest round trip to any peer; set to 0 if the connection is so slow that transmission time dominates.
         self._min_round_trip_s = math.inf
         self.burst_s = 0.0  # queueing delay to tolerate because this node sends in bursts, at the end of each step
@@ -153,14 +153,16 @@ class CongestionWindows:
         put_newest(self._peer_windows, peer, window, PEERS_MAX)
         self._min_round_trip_s = min(self._min_round_trip_s, round_trip_s)
         # Jitter grows with the length of a path, and looks like a queue. So the target is at least the one-way delay.
-        ignored_s = max(self.burst_s, self._min_round_trip_s / 2 - config.ours_target_s)
+        tolerated_delay_s = max(self.burst_s, self._min_round_trip_s / 2 - config.ours_target_s)
         peer_delay_s = (
-            max(0.0, self.queues.remote_delay_s(peer) - ignored_s) if is_plausible else 2 * config.theirs_target_s
+            max(0.0, self.queues.remote_delay_s(peer) - tolerated_delay_s)
+            if is_plausible
+            else 2 * config.theirs_target_s
         )
         window.on_trip(peer_delay_s, size, in_flight[1], now, reserved[1])
         if is_plausible:
             self.local_window.on_trip(
-                max(0.0, self.queues.local_delay_s(now) - ignored_s), size, in_flight[0], now, reserved[0]
+                max(0.0, self.queues.local_delay_s(now) - tolerated_delay_s), size, in_flight[0], now, reserved[0]
             )
         offer_s = self.train.add(Arrival(peer, now - round_trip_s, lags[0]))
         if offer_s and is_plausible:

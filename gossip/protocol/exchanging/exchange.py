@@ -46,11 +46,11 @@ class _Exchange:
     peer: bytes
     fraction: float  # share of the model
     began_at: float
-    deadline: float  # infinite once it is given up or answered
+    deadline: float  # infinite once the exchange is given up or answered
     sent: bool = False
     given_up: bool = False  # whether the exchange timed out or lost its connection; a late answer is still applied
     sent_at: float = math.inf
-    mixing: bool = False  # its answer is being applied
+    mixing: bool = False  # whether the answer is being applied
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,10 +94,10 @@ class Exchanges:
         self._key = key
         self._config = config
         self._initiated: dict[int, _Exchange] = {}  # by exchange id, in the order they began
-        self._served: dict[tuple[bytes, int, int], None] = {}
+        self._answered_offers: dict[tuple[bytes, int, int], None] = {}
         self._answering: dict[tuple[bytes, int], tuple[Header, int]] = {}  # the offer's header, and its `lag`
-        self._trips: dict[bytes, SmoothedTime] = {}  # per peer, since a peer with slow steps answers later
-        self._overall_trip = SmoothedTime()  # round-trip time over all peers, the fallback for unmeasured peers
+        self._round_trips: dict[bytes, SmoothedTime] = {}  # per peer, since a peer with slow steps answers later
+        self._overall_round_trip = SmoothedTime()  # round-trip time over all peers, the fallback for unmeasured peers
         # Time from choosing an offer's blocks to applying its answer, for the median peer; 0 if unknown. The value is
         # cached because it is read a dozen times per exchange.
         self.round_trip_s = 0.0
@@ -108,7 +108,7 @@ class Exchanges:
 
     def round_trip_with(self, peer: bytes) -> float:
         """Returns the round-trip time to `peer`, or the median over all peers if `peer` has not been measured."""
-        trip = self._trips.get(peer)
+        trip = self._round_trips.get(peer)
         return self.round_trip_s if trip is None else trip.mean_s
 
     @property
@@ -209,18 +209,18 @@ class Exchanges:
         exchange_id = self._next_id
         self._next_id += 1
         # Blocks whose answer is awaited are not offered again once a round trip takes longer than the time between two
-        # exchanges. Without this rule four nodes that offer everything every 4 steps diverge when an answer takes
-        # 8 steps. With shorter round trips it changes nothing.
+        # exchanges. Without this rule, four nodes that offer their whole models every 4 steps diverge when an answer
+        # takes 8 steps. With shorter round trips the rule has no effect.
         skip_in_flight = self.round_trip_s > every_s or any(
             not exchange.given_up and (now - exchange.began_at > every_s or not self.round_trip_s)
             for exchange in self._initiated.values()
         )
-        timeout_s = self._timeout_s(self._trips.get(peer, self._overall_trip))
+        timeout_s = self._timeout_s(self._round_trips.get(peer, self._overall_round_trip))
         self._initiated[exchange_id] = _Exchange(peer, fraction, now, now + timeout_s)
         pick = ev.PickBlocks(
             exchange_id, fraction, skip_in_flight, with_momentum, bits or self._bits, peer=peer, **offer_options
         )
-        return [*self._evict(), pick]
+        return [*self._evict_oldest_late_exchange(), pick]
 
     def on_offer_ready(self, exchange_id: int, body: bytes | None, step: int, now: float) -> list[Effect]:
         exchange = self._initiated.get(exchange_id)
@@ -229,8 +229,8 @@ class Exchanges:
         if body is None or exchange.given_up:
             # The offer was never sent, so no answer can come, and the id need not be remembered.
             del self._initiated[exchange_id]
-            why = "its deadline passed before it was sent" if exchange.given_up else "no block is free to be offered"
-            return [ev.Forget(exchange_id), Emit("exchange_skipped", {"why": why})]
+            reason = "its deadline passed before it was sent" if exchange.given_up else "no block is free to be offered"
+            return [ev.Forget(exchange_id), Emit("exchange_skipped", {"why": reason})]
         exchange.sent = True
         exchange.sent_at = now
         header = Header(PayloadKind.OFFER, self._incarnation, exchange_id, step, stamp(now))
@@ -239,7 +239,8 @@ class Exchanges:
     def on_answer(self, peer: bytes, header: Header, body: bytes) -> list[Effect]:
         """Applies an answer exactly once, even if it is late, because the peer has already changed its model.
 
-        Duplicate answers, unsolicited answers and answers from the wrong peer are dropped.
+        Duplicate answers, unsolicited answers and answers from the wrong peer are dropped. `header.number` is the
+        exchange id.
         """
         if not self.pending_offer(peer, header.number):
             return [self._dropped_event("answer", peer, header.number)]
@@ -282,21 +283,21 @@ class Exchanges:
 
     def on_link_down(self, peer: bytes) -> list[Effect]:
         """Gives up the exchanges with `peer`. Their ids are kept, since answers may arrive after a reconnection."""
-        if self._trips.pop(peer, None) is not None:
+        if self._round_trips.pop(peer, None) is not None:
             self._update_round_trip()
         self._backoffs.pop(peer, None)
-        lost = [
-            number
-            for number, exchange in self._initiated.items()
+        lost_ids = [
+            exchange_id
+            for exchange_id, exchange in self._initiated.items()
             if exchange.peer == peer and exchange.deadline < math.inf
         ]
-        return [effect for number in lost for effect in self._give_up(number, "link lost")]
+        return [effect for exchange_id in lost_ids for effect in self._give_up(exchange_id, "link lost")]
 
     def on_tick(self, now: float) -> list[Effect]:
         # A timeout is not recorded as a round-trip time (Karn's rule), because a lost message says nothing about
         # latency. If it were recorded, each loss would double the timeout, until every exchange waited `max_s`.
-        late = [number for number, exchange in self._initiated.items() if exchange.deadline <= now]
-        return [effect for number in late for effect in self._give_up(number, "no answer in time")]
+        late_ids = [exchange_id for exchange_id, exchange in self._initiated.items() if exchange.deadline <= now]
+        return [effect for exchange_id in late_ids for effect in self._give_up(exchange_id, "no answer in time")]
 
     # -- Exchanges we answer -------------------------------------------------------------------------
 
@@ -325,11 +326,11 @@ class Exchanges:
             with_momentum: Whether the peer's momentum may be averaged with ours.
         """
         key = (peer, header.incarnation, header.number)
-        if key in self._served or (peer, header.number) in self._answering:
+        if key in self._answered_offers or (peer, header.number) in self._answering:
             return [self._dropped_event("offer", peer, header.number)]
         if not is_ready or is_busy or len(self._answering) >= ANSWERING_MAX:
             return self._refuse(peer, header.number, "BUSY" if is_ready else "NOT_READY")
-        put_newest(self._served, key, None, SERVED_MAX)
+        put_newest(self._answered_offers, key, None, SERVED_MAX)
         self._answering[peer, header.number] = header, lag(header.sent_at, now)
         return [ev.Respond(peer, header, body, self._crossing_offers(peer), with_momentum)]
 
@@ -345,7 +346,9 @@ class Exchanges:
         if self._key >= peer:
             return ()
         return tuple(
-            number for number, exchange in self._initiated.items() if exchange.peer == peer and not exchange.given_up
+            exchange_id
+            for exchange_id, exchange in self._initiated.items()
+            if exchange.peer == peer and not exchange.given_up
         )
 
     def on_answer_ready(self, event: ev.AnswerReady, step: int, now: float) -> list[Effect]:
@@ -386,7 +389,7 @@ class Exchanges:
         fields = {"id": exchange_id, "peer": exchange.peer.hex()[:8], "why": code}
         return [ev.Forget(exchange_id), Emit("exchange_failed", fields)]
 
-    def _evict(self) -> list[Effect]:
+    def _evict_oldest_late_exchange(self) -> list[Effect]:
         """Forgets the oldest late exchange if there are more than LATE_MAX."""
         late = [
             exchange_id
@@ -404,8 +407,8 @@ class Exchanges:
 
     def _measure(self, peer: bytes, seconds: float) -> None:
         """Records a round-trip time. After the first measurement, outliers (as from a paused peer) are clipped."""
-        put_newest(self._trips, peer, self._trips.get(peer) or SmoothedTime(), ROUND_TRIPS_MAX)
-        for trip in (self._overall_trip, self._trips[peer]):
+        put_newest(self._round_trips, peer, self._round_trips.get(peer) or SmoothedTime(), ROUND_TRIPS_MAX)
+        for trip in (self._overall_round_trip, self._round_trips[peer]):
             trip.measure(min(seconds, 2 * self._timeout_s(trip)) if trip.mean_s else seconds)
         self._update_round_trip()
 
@@ -415,10 +418,10 @@ class Exchanges:
         return min(config.max_s, max(config.min_s, trip.timeout_estimate_s)) if trip.mean_s else config.first_s
 
     def _update_round_trip(self) -> None:
-        trips = [trip.mean_s for trip in self._trips.values()]
+        trips = [trip.mean_s for trip in self._round_trips.values()]
         self.round_trip_s = statistics.median_low(trips) if trips else 0.0
         self._overdue_s = (
-            statistics.median_low(trip.timeout_estimate_s for trip in self._trips.values()) if trips else math.inf
+            statistics.median_low(trip.timeout_estimate_s for trip in self._round_trips.values()) if trips else math.inf
         )
 
 

@@ -53,7 +53,7 @@ class Decision:
     with_momentum: bool = False
     # If True, an exchange starts as soon as the upload cap and the congestion window allow it.
     is_bandwidth_limited: bool = False
-    why: str = ""
+    why: str = ""  # the reason for this decision, as a message for the log
 
 
 def decide(
@@ -106,7 +106,7 @@ def decide(
         interval = every_steps
         why = f"every {every_steps} steps as the experiment says"
     share = blocks or min(max_fraction, max(config.blocks_min, measurements.share * interval))
-    # One more slot, because some messages take longer than others.
+    # Add one spare slot, because some round trips take longer than average.
     slots = min(measurements.slots_max, 1 + math.ceil(2 * delay_steps / interval))
     pace = Decision(every_steps=interval, blocks=share, slots=slots, why=why)
     pace = _limit_to_upload_cap(pace, measurements, every_steps, blocks, config)
@@ -175,7 +175,7 @@ def _limit_to_upload_cap(
     every_s = blocks * measurements.full_exchange_bytes / cap
     # Use half of the expected number of steps, so that the token bucket, not the step count, determines when an
     # exchange starts. Step times are unpredictable if other processes use the CPU too.
-    interval = fixed_every_steps or _steps_between(
+    interval = fixed_every_steps or _interval_for_smaller_exchanges(
         pace, blocks, int(every_s / measurements.step_s / 2), measurements, config
     )
     why = f"as often as {cap:,.0f} bytes a second allow: one exchange takes {every_s:.2f} s at that rate"
@@ -204,7 +204,7 @@ def _limit_to_window(
     blocks = min(pace.blocks, measurements.window_bytes / measurements.slots_max / measurements.full_exchange_bytes)
     # Before any congestion, the window grows with each exchange. Ignore the CPU budget in that phase, because rarer
     # exchanges would slow the window's growth.
-    interval = fixed_every_steps or _steps_between(
+    interval = fixed_every_steps or _interval_for_smaller_exchanges(
         pace, blocks, pace.every_steps if measurements.is_link_slow else 0, measurements, config
     )
     why = f"{measurements.window_bytes:,.0f} bytes may be in flight: more would only wait in a full queue"
@@ -213,7 +213,7 @@ def _limit_to_window(
     )
 
 
-def _steps_between(
+def _interval_for_smaller_exchanges(
     original: Decision, blocks: float, max_cpu_steps: int, measurements: Measurements, config: PaceConfig
 ) -> int:
     """Returns the interval for exchanges shrunk to `blocks`, so that they offer no more per step than `original`.

@@ -7,8 +7,8 @@ averages. If only two members exist, neither can be outvoted, so a large distanc
 
 Pairwise averaging cannot repair an ignored model, because its compressed messages can be decoded only by a node with a
 similar model. An ignored member therefore downloads the swarm's model: immediately, then periodically, and once more
-before the run ends. Once the cause is fixed, its model stays close to the other models and its updates are accepted
-again.
+before the run ends. Once the cause of the divergence is fixed, the member's model stays close to the other models and
+its updates are accepted again.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class IgnoredMembers:
         self._membership = membership
         self._published_keys = b"", b""  # `ignores` and `disputes` in our status
         self._has_warned_of_dispute = False
-        self._downloaded_at = -math.inf  # the run's progress at the last download
+        self._progress_at_last_download = -math.inf  # infinite after the download at the end of the run
 
     def on_steps(self, report: StepsDone, linked: Collection[bytes]) -> list[Effect]:
         """Publish the outliers that our trainer has found, and check whether the connected members ignore us."""
@@ -62,10 +62,14 @@ class IgnoredMembers:
 
     def try_start_download(self, progress: float, is_run_over: bool) -> bool:
         """Decide whether to download the swarm's model now, given the run's `progress` from 0 to 1."""
-        is_due = self._downloaded_at < math.inf if is_run_over else progress >= self._downloaded_at + DOWNLOAD_EVERY
+        is_due = (
+            self._progress_at_last_download < math.inf
+            if is_run_over
+            else progress >= self._progress_at_last_download + DOWNLOAD_EVERY
+        )
         if not (self.is_ignored and is_due):
             return False
-        self._downloaded_at = math.inf if is_run_over else progress
+        self._progress_at_last_download = math.inf if is_run_over else progress
         return True
 
     def _on_outliers(self, keys: tuple[bytes, ...]) -> list[Effect]:

@@ -1,8 +1,8 @@
 """Decides whether two nodes that average their parameters (an *exchange*) also average the optimizer's momentum.
 
 By default, the full momentum is averaged only if the learning rate is scaled up with the number of members. Otherwise
-it is enough to average low-rank projections of the momentum (rule/low_rank.py). Momentum reflects about the last 1 / (1
-- coefficient) steps, so averaging it helps only if exchanges are frequent.
+it is enough to average low-rank projections of the momentum (rule/low_rank.py). Momentum reflects about the last
+1 / (1 - coefficient) steps, so averaging it helps only if exchanges are frequent.
 """
 
 from __future__ import annotations

@@ -55,9 +55,9 @@ class OfferCredit:
             peer.steps /= 2
             peer.offers /= 2
         rates = [record.offers / record.steps for record in self._peers.values() if record.steps]
-        has_enough_peers = len(rates) >= config.peers_min  # until then, only large offers use up credit
-        earned = new_steps * config.share_max * statistics.median_low(rates) if has_enough_peers else new_steps
-        peer.credit = min(config.burst, peer.credit + earned)
+        has_enough_peers = len(rates) >= config.peers_min  # with fewer peers, only large offers cost credit
+        earned_credit = new_steps * config.share_max * statistics.median_low(rates) if has_enough_peers else new_steps
+        peer.credit = min(config.burst, peer.credit + earned_credit)
         if peer.credit < 1.0:
             return False
         if has_enough_peers:

@@ -96,7 +96,7 @@ class Pacing:
         self._config = thresholds.scaling.pace(thresholds.pace) if self._scale else thresholds.pace
         if settings.is_streamed:
             self._config = replace(self._config, cpu_share_max=self._config.cpu_share_streamed)
-        self._small_bytes = thresholds.congestion.small_exchange_bytes
+        self._small_exchange_bytes = thresholds.congestion.small_exchange_bytes
         self._busy_queue_s = thresholds.congestion.ours_target_s
         self._burst_max_s = thresholds.congestion.burst_max_s if settings.is_streamed else 0.0
         self.bucket = TokenBucket(settings.upload_bytes_per_s, thresholds.congestion)
@@ -122,13 +122,13 @@ class Pacing:
         self._answer_bytes = self._offer_bytes / 2
         self._failed_share = 0.0
         self._parameters = settings.parameters
-        self._cpu_before: tuple[float, int] | None = None  # CPU time and number of exchanges at the last measurement
+        self._previous_cpu_reading: tuple[float, int] | None = None  # the last (CPU time, number of exchanges)
         self._cpu_per_exchange_s = 0.0
         self._was_link_measured = False  # whether the bandwidth was known at the last decision
-        self._period = first_period(settings.every_steps)  # steps between the trainer's reports
+        self._report_period = first_period(settings.every_steps)  # steps between the trainer's reports
         self._begun_at_step = 0
-        self._exchanges_in_period = 0  # exchanges started in the current interval of `every_steps` steps
-        self.is_wanted = False  # enough steps are done for another exchange
+        self._exchanges_in_interval = 0  # exchanges started in the current interval of `every_steps` steps
+        self.is_wanted = False  # whether enough steps have passed for another exchange to start
         self._reassess_at = -math.inf
         self._retry_at = math.inf
 
@@ -181,12 +181,14 @@ class Pacing:
         """Handles a report of the trainer: an exchange may be wanted now, and the pace may need a change."""
         if report.steps - self._begun_at_step >= self.decision.every_steps:
             self.is_wanted = True
-            self._exchanges_in_period = 0
+            self._exchanges_in_interval = 0
         if self.is_measuring_link and self._is_packet_train_overdue(now):
             self._sends_packet_train = False
-        is_first_trip = self._is_link_measured and not self._was_link_measured
+        is_link_newly_measured = self._is_link_measured and not self._was_link_measured
         must_reassess = (
-            is_first_trip or self._is_first_cost_known() or not self._are_close(report.share, self.measurements.share)
+            is_link_newly_measured
+            or self._is_first_cost_known()
+            or not self._are_close(report.share, self.measurements.share)
         )
         if 0 < STEP_TIME_DROP * report.step_s < self.measurements.step_s:
             self.measurements = replace(self.measurements, step_s=report.step_s)
@@ -204,9 +206,9 @@ class Pacing:
         elif isinstance(event, LinkDown):
             self.windows.forget(event.peer)
         elif isinstance(event, ev.PayloadReceived) and event.header.kind == PayloadKind.ANSWER:
-            awaited = self._exchanges.pending_offer(event.peer, event.header.number)
-            if awaited is not None:
-                self._on_answer(event, *awaited, now)
+            pending_offer = self._exchanges.pending_offer(event.peer, event.header.number)
+            if pending_offer is not None:
+                self._on_answer(event, *pending_offer, now)
         elif isinstance(event, ev.Mixed) and self._exchanges.offered_fraction(event.exchange_id) is not None:
             self._failed_share += (event.failed / max(1, event.blocks) - self._failed_share) / self._config.memory
 
@@ -256,7 +258,7 @@ class Pacing:
         if self._fixed_blocks is not None:
             return blocks
         if self.is_measuring_link:
-            return min(blocks, self._small_bytes / self._full_exchange_bytes)
+            return min(blocks, self._small_exchange_bytes / self._full_exchange_bytes)
         if self.decision.is_bandwidth_limited:
             max_fraction = blocks if self.bucket.has_cap else min(1.0, self._config.change_min * blocks)
             blocks = min(max_fraction, self.windows.local_window.bytes / self._window_slots / self._full_exchange_bytes)
@@ -266,8 +268,10 @@ class Pacing:
 
     def sends_optimizer_state(self, report: ev.StepsDone) -> bool:
         """Returns whether the next offer should carry optimizer state: momentum, or Adam's factored second moments."""
-        are_due = self.shares_second_moments and (self._offers_since_moments + 1) * report.second_moments >= 1.0
-        return are_due or self.decision.with_momentum
+        are_second_moments_due = (
+            self.shares_second_moments and (self._offers_since_moments + 1) * report.second_moments >= 1.0
+        )
+        return are_second_moments_due or self.decision.with_momentum
 
     def partner_weight(self, peer: bytes) -> float:
         """Returns the sampling weight of `peer` as a partner, at most 1.
@@ -293,8 +297,8 @@ class Pacing:
         for offer in (effect for effect in effects if isinstance(effect, ev.PickBlocks)):
             self._offers_since_moments = 0 if offer.with_momentum else self._offers_since_moments + 1
             self._begun_at_step = steps
-            self._exchanges_in_period += 1
-            self.is_wanted = self._exchanges_in_period < self._max_exchanges_per_period()
+            self._exchanges_in_interval += 1
+            self.is_wanted = self._exchanges_in_interval < self._max_exchanges_per_period()
         return effects
 
     def next_deadline(self) -> float:
@@ -311,7 +315,7 @@ class Pacing:
         """
         if self._is_streamed:
             return OPEN_MIN
-        return max(OPEN_MIN, min(OPEN_MAX, int(self.windows.local_window.bytes / self._small_bytes)))
+        return max(OPEN_MIN, min(OPEN_MAX, int(self.windows.local_window.bytes / self._small_exchange_bytes)))
 
     @property
     def _is_link_measured(self) -> bool:
@@ -338,9 +342,11 @@ class Pacing:
             return TRAIN_LENGTH
         if not pace.is_bandwidth_limited or measurements.step_s <= LONG_STEP_S:
             return 1.0
-        by_share = measurements.share * pace.every_steps / pace.blocks
-        by_cpu = min_steps_for_cpu_budget(measurements, pace.blocks, self._config.cpu_share_max, self._config)
-        return min(by_share, pace.every_steps / max(1e-9, by_cpu))
+        limit_by_update_rule = measurements.share * pace.every_steps / pace.blocks
+        min_steps_per_exchange = min_steps_for_cpu_budget(
+            measurements, pace.blocks, self._config.cpu_share_max, self._config
+        )
+        return min(limit_by_update_rule, pace.every_steps / max(1e-9, min_steps_per_exchange))
 
     @property
     def _open_per_peer(self) -> int:
@@ -357,26 +363,31 @@ class Pacing:
         self._answer_bytes = self._average(self._answer_bytes, full_model_bytes)
         shares = self._exchanges.share_in_flight, self._exchanges.share_in_flight_with(event.peer)
         lags = event.header.lag, lag(event.header.sent_at, now)
-        size, in_total, to_peer = (part * self._full_exchange_bytes for part in (share, *shares))
+        size, bytes_to_all_peers, bytes_to_peer = (part * self._full_exchange_bytes for part in (share, *shares))
         reserved = (
             (self._window_slots * size, self._open_per_peer * size)
             if self.decision.is_bandwidth_limited
             else (0.0, 0.0)
         )
-        self.windows.on_trip(event.peer, lags, now - sent_at, size, (in_total, to_peer), now, reserved)
+        self.windows.on_trip(event.peer, lags, now - sent_at, size, (bytes_to_all_peers, bytes_to_peer), now, reserved)
 
     def _is_first_cost_known(self) -> bool:
         """Returns whether enough exchanges have just finished for a first estimate of their CPU time."""
         finished_count = self._exchanges.completed + self._exchanges.answered
-        return self._cpu_before is not None and self._cpu_before[1] < self._config.memory <= finished_count
+        return (
+            self._previous_cpu_reading is not None
+            and self._previous_cpu_reading[1] < self._config.memory <= finished_count
+        )
 
     def _measure(self, report: ev.StepsDone, now: float) -> None:
         finished_count = self._exchanges.completed + self._exchanges.answered
-        if self._cpu_before is not None and finished_count > self._cpu_before[1]:
-            cost = (report.exchange_cpu_s - self._cpu_before[0]) / (finished_count - self._cpu_before[1])
+        if self._previous_cpu_reading is not None and finished_count > self._previous_cpu_reading[1]:
+            cost = (report.exchange_cpu_s - self._previous_cpu_reading[0]) / (
+                finished_count - self._previous_cpu_reading[1]
+            )
             full_model_cpu_s = cost * (1 + self._config.fixed_share) / (self.decision.blocks + self._config.fixed_share)
             self._cpu_per_exchange_s = self._average(self._cpu_per_exchange_s, full_model_cpu_s / self._momentum_cost)
-        self._cpu_before = (report.exchange_cpu_s, finished_count)
+        self._previous_cpu_reading = (report.exchange_cpu_s, finished_count)
         self._was_link_measured = self._is_link_measured
         self.windows.burst_s = min(self._burst_max_s, report.step_s)
         if self._is_streamed:
@@ -443,10 +454,14 @@ class Pacing:
         every = self.decision.every_steps
         reports_per_exchange = max(1, min(every, math.ceil(self.every_s / REPORT_S)))
         period = math.ceil(every / reports_per_exchange)
-        is_equivalent = self._period < period and every % self._period == 0 and self._are_close(period, self._period)
-        if period == self._period or is_equivalent:
+        is_equivalent = (
+            self._report_period < period
+            and every % self._report_period == 0
+            and self._are_close(period, self._report_period)
+        )
+        if period == self._report_period or is_equivalent:
             return []
-        self._period = period
+        self._report_period = period
         return [ev.SetPeriod(period)]
 
     def _are_close(self, a: float, b: float) -> bool:

@@ -18,7 +18,8 @@ from gossip.protocol.exchanging.queueing_delay import signed_s
 # Number of offers in the train. Three offers give two gaps, and the smaller gap is used, because jitter or a busy CPU
 # seldom widens both.
 TRAIN_LENGTH = 3
-QUEUED_SHARE_MIN = 0.25  # a gap counts only if at least this fraction of it is due to queueing, not to sending later
+# A gap counts only if at least this fraction of it is queueing delay. The rest is the time between sending the offers.
+QUEUED_SHARE_MIN = 0.25
 
 
 class Arrival(NamedTuple):

@@ -25,14 +25,14 @@ from gossip.protocol.exchanging.config import DEFAULTS, CongestionConfig
 from gossip.protocol.interface.bookkeeping import put_newest
 
 STAMPS_PER_S = 10_000  # timestamps count ticks of 0.1 ms
-STAMPS = 2**32  # stamps wrap around here, every five days; only differences are used
-ROUNDING_S = 2 / STAMPS_PER_S  # largest rounding error of two stamps, in seconds
+STAMPS = 2**32  # timestamps wrap around at this value, every five days; only differences are used
+ROUNDING_S = 2 / STAMPS_PER_S  # largest rounding error of two timestamps, in seconds
 
 PEERS_MAX = 64
 
 
 def stamp(now: float) -> int:
-    """Returns our clock's time as a stamp for the wire."""
+    """Converts our clock's time to the 32-bit timestamp that is sent in a header."""
     return int(now * STAMPS_PER_S) % STAMPS
 
 
@@ -130,8 +130,8 @@ class QueueingDelay:
         if not histories:
             return 0.0
         # The median of three or more peers rejects an outlier; with fewer, each peer's smallest recent delay is used.
-        votes = [min(recent) if len(histories) < 3 else recent[-1] for recent in histories]
-        return statistics.median_high(own_delay_s for own_delay_s, _ in votes)
+        delays_by_peer = [min(recent) if len(histories) < 3 else recent[-1] for recent in histories]
+        return statistics.median_high(own_delay_s for own_delay_s, _ in delays_by_peer)
 
     def remote_delay_s(self, peer: bytes) -> float:
         """Returns the delay in that peer's connection; 0 if unknown."""

@@ -70,8 +70,8 @@ class RateScale:
         self._steps: int | None = None  # the trainer's step count at its last report
         self._steps_since_measurement = 0
         self._steps_since_exchange = 0  # reset by every exchange, whether we or the peer started it
-        self._measurements = 0
-        self._gap_steps = 0.0  # moving average of the steps between two measurements
+        self._measurement_count = 0
+        self._steps_per_measurement = 0.0  # moving average of the steps between two measurements
         self._share = 0.0  # moving average of the model fraction per measurement
         self._weight = 0.0  # decaying sum of model fractions
         self._weighted_squares = 0.0  # decaying sum of fraction * distance**2
@@ -98,12 +98,12 @@ class RateScale:
         decay = math.exp(-share / config.memory_models)
         self._weight = decay * self._weight + share
         self._weighted_squares = decay * self._weighted_squares + share * distance**2
-        self._measurements += 1
-        step_size = 1 / min(self._measurements, config.memory_offers)
-        self._gap_steps += step_size * (self._steps_since_measurement - self._gap_steps)
+        self._measurement_count += 1
+        step_size = 1 / min(self._measurement_count, config.memory_offers)
+        self._steps_per_measurement += step_size * (self._steps_since_measurement - self._steps_per_measurement)
         self._share += step_size * (share - self._share)
         self._steps_since_measurement = self._steps_since_exchange = 0
-        self._approach(scale_at(self.distance, self.members, config), share / config.memory_models)
+        self._decay_factor_towards(scale_at(self.distance, self.members, config), share / config.memory_models)
 
     def on_mixed(self) -> None:
         """Records that our own offer was averaged. Answers lack the peer's values, so no distance is measured."""
@@ -120,10 +120,10 @@ class RateScale:
         self._steps = steps
         self._steps_since_measurement += new_steps
         self._steps_since_exchange += new_steps
-        is_cut_off = self._steps_since_exchange > config.memory_offers * (self._gap_steps + 1)
-        max_factor = 1.0 if is_cut_off else ceiling(self.members, config)
+        is_isolated = self._steps_since_exchange > config.memory_offers * (self._steps_per_measurement + 1)
+        max_factor = 1.0 if is_isolated else ceiling(self.members, config)
         if self.value > max_factor:
-            self._approach(max_factor, new_steps / config.fall_steps)
+            self._decay_factor_towards(max_factor, new_steps / config.fall_steps)
         return [SetRateScale(self.value)] if self.is_applied else []
 
     def share_per_step(self) -> float:
@@ -132,11 +132,11 @@ class RateScale:
         The squared distance grows with the square of the learning rate, and is inversely proportional to the exchange
         rate (Gu et al. 2024, arXiv 2310.14423). Returns infinity until the exchange rate and the progress are known.
         """
-        if not (self._gap_steps and self._progress):
+        if not (self._steps_per_measurement and self._progress):
             return math.inf
         distance_at_ceiling = self.distance * ceiling(self.members, self._config) / self.value
-        return self._share / self._gap_steps * (distance_at_ceiling / self._config.distance_aim) ** 2
+        return self._share / self._steps_per_measurement * (distance_at_ceiling / self._config.distance_aim) ** 2
 
-    def _approach(self, target: float, time_constants: float) -> None:
+    def _decay_factor_towards(self, target: float, time_constants: float) -> None:
         """Moves the factor towards `target` by exponential decay on a logarithmic scale."""
         self.value = target * (self.value / target) ** math.exp(-time_constants)

@@ -27,7 +27,7 @@ class TokenBucket:
         self._balance = 0.0
         self._updated_at: float | None = None  # when `_balance` was last updated
         self._last_total_bytes: int | None = None  # total bytes sent, as last passed to `on_traffic`
-        self._spent_since_total = 0  # estimated bytes deducted since the last call of `on_traffic`
+        self._estimated_bytes_since_correction = 0  # bytes deducted since the last call of `on_traffic`
 
     @property
     def has_cap(self) -> bool:
@@ -67,7 +67,7 @@ class TokenBucket:
         if self.has_cap:
             size = body_bytes + PAYLOAD_OVERHEAD_BYTES
             self._balance = self.balance(now) - size
-            self._spent_since_total += size
+            self._estimated_bytes_since_correction += size
 
     def on_traffic(self, bytes_sent: int, now: float) -> None:
         """Corrects the balance with the exact total, which includes control messages, handshakes and heartbeats.
@@ -75,7 +75,7 @@ class TokenBucket:
         The first call only records a baseline, because the total includes bytes that were sent before a restart.
         """
         if self.has_cap and self._last_total_bytes is not None:
-            balance = self.balance(now) - (bytes_sent - self._last_total_bytes - self._spent_since_total)
+            balance = self.balance(now) - (bytes_sent - self._last_total_bytes - self._estimated_bytes_since_correction)
             self._balance = max(balance, -self._config.memory_s * self.bytes_per_s)
         self._last_total_bytes = bytes_sent
-        self._spent_since_total = 0
+        self._estimated_bytes_since_correction = 0

@@ -50,16 +50,16 @@ _SPEED_FOR_SECOND_MOMENTS = 1
 def to_legacy_message(message: Message) -> Message:
     """Convert `message` for a node of version 0.3.0, by removing the fields that were added since."""
     updates: tuple[Update, ...] = getattr(message, "updates", ())
-    return _reset_added_fields(_with_updates(message, [_update_for_older(update) for update in updates]))
+    return _reset_added_fields(_with_updates(message, [_to_legacy_update(update) for update in updates]))
 
 
 def from_legacy_loop_message(message: Message) -> Message:
     """Convert a message from a node of version 0.3.0, in a swarm whose members run their own training loops."""
     updates: tuple[Update, ...] = getattr(message, "updates", ())
-    return _with_updates(message, [_update_from_older_loop(update) for update in updates])
+    return _with_updates(message, [_from_legacy_loop_update(update) for update in updates])
 
 
-def _update_for_older(update: Update) -> Update:
+def _to_legacy_update(update: Update) -> Update:
     status = update.status
     if status.has_second_moments:
         status = replace(status, speed=_SPEED_FOR_SECOND_MOMENTS)
@@ -67,7 +67,7 @@ def _update_for_older(update: Update) -> Update:
     return _reset_added_fields(update if status is update.status else replace(update, status=status))
 
 
-def _update_from_older_loop(update: Update) -> Update:
+def _from_legacy_loop_update(update: Update) -> Update:
     if update.status.speed != _SPEED_FOR_SECOND_MOMENTS:
         return update
     return replace(update, status=replace(update.status, speed=0, has_second_moments=True))

@@ -91,7 +91,8 @@ class StepsDone:
     share: float = DEFAULT_EXCHANGE_SHARE
     heterogeneity: float = 0.0
     second_moments: float = 0.0
-    # Keys of peers whose models are outliers; see `mixing.outliers.Outliers`.
+    # Keys of peers whose models are outliers (`mixing.outliers.Outliers`). We reject updates from `ignored` peers. A
+    # `disputed` peer is our only peer, so no majority can decide which of the two models is wrong.
     ignored: tuple[bytes, ...] = ()
     disputed: tuple[bytes, ...] = ()
 
@@ -201,9 +202,9 @@ class AuditEvidenceReady:
     """The proof that we really train is encoded for an auditing peer. On failure, `body` is None and `why` is set."""
 
     peer: bytes
-    number: int
+    number: int  # identifies the audit
     body: bytes | None
-    why: str = ""  # OWN_DATA, OWN_LOOP, DATA_ARRIVES, TOO_LARGE or NO_STEPS
+    why: str = ""  # the error code: OWN_DATA, OWN_LOOP, DATA_ARRIVES, TOO_LARGE or NO_STEPS
 
 
 @dataclass(frozen=True, slots=True)
@@ -237,8 +238,8 @@ class CheckpointSaved:
 class CheckpointFailed:
     """A checkpoint could not be written. The previous checkpoint is intact."""
 
-    kind: str  # such as ENOSPC
-    why: str
+    kind: str  # the error code, such as ENOSPC
+    why: str  # the error message
 
 
 Input = (
@@ -302,7 +303,7 @@ class SetProgress:
 
 @dataclass(frozen=True, slots=True)
 class SetLearningRate:
-    """Set the peak of the learning rate schedule, by the owner's command."""
+    """Set the peak of the learning rate schedule, because the swarm's owner has sent a command to change it."""
 
     peak: float
 
@@ -395,8 +396,8 @@ class ReadFragment:
 
     peer: bytes
     index: int
-    start: bytes = b""  # see `FragmentRequest.start`
-    purpose: int = 0  # a `Purpose`
+    start: bytes = b""  # digest of the newcomer's initial weights, if it accepts a difference from these weights
+    purpose: int = 0  # why the fragment is requested; a value of `messages.Purpose`
 
 
 @dataclass(frozen=True, slots=True)
@@ -406,7 +407,7 @@ class LoadFragment:
     peer: bytes
     header: Header
     body: bytes
-    keep: bool = False  # keep it beside another donor's copy of the same fragment, to compare them
+    keep: bool = False  # store the fragment beside another donor's copy of it, to compare the two copies
 
 
 @dataclass(frozen=True, slots=True)
@@ -460,7 +461,8 @@ class TakeShared:
 class TakeSnapshot:
     """Copy our model as a reference for RetainClasses.
 
-    This also confirms that the previous copy is a valid reference: no class had been lost when it was taken.
+    This also confirms that the previous copy is a valid reference: every class still had a member with samples of it
+    when that copy was taken.
     """
 
 

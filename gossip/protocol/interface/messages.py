@@ -194,7 +194,7 @@ class Status:
     has_last_scores: bool = False  # `scores` were measured after the final averaging
     # The member's PyTorch loop uses Adam, so exchanges average second moments instead of momentum.
     has_second_moments: bool = False
-    is_clearly_non_iid: bool = False  # only nodes of version 0.4.0 set it, and only they read it
+    is_clearly_non_iid: bool = False  # only nodes of version 0.4.0 set and read this field
     is_on_plateau: bool = False  # the common model no longer improves on this member's samples (early_stopping.py)
     # The fraction of the run, in COOLDOWN_UNITS, at which the member started to decay its learning rate for an early
     # stop. It is 0 until then.
@@ -203,14 +203,15 @@ class Status:
     unfrozen: bytes = b""  # which initially frozen parameters are now exchanged
     frozen_sketch: bytes = b""  # a short summary of the parameters that are still frozen
     buffer_sketch: bytes = b""  # a short summary of the model's buffers
-    awaits_newcomer: bool = False  # a node that has joined through this one still prepares its data (early_stopping.py)
+    # A node that has joined through this member still prepares its data (early_stopping.py).
+    awaits_newcomer: bool = False
     relayed_links: int = 0  # how many of `links` go through a relay
     cut_off_from: int = 0  # number of members that became unreachable when its last link closed (isolation.py)
     # The member keeps its initial weights, so it can decode models sent as differences from these weights, and can do
     # the final averaging by downloading models.
     reads_differences: bool = False
     final_mean: bytes = b""  # a digest of the members whose models it has downloaded (loop/means.py)
-    is_spent: bool = False  # its training loop has used up its step budget, and waits for the final model
+    is_spent: bool = False  # the member's loop has used up its step budget, and waits for the final model
     # The member's connection is too slow for whole-model offers (ending/final_averaging.py).
     has_slow_link: bool = False
     # Outliers, that is members whose models are far from the majority (exchanging/ignored_members.py):
@@ -218,7 +219,7 @@ class Status:
     # If the member has a single peer and that peer is an outlier: the peer's key prefix. The two members still
     # exchange.
     disputes: bytes = b""
-    is_ignored: bool = False  # most of its own peers ignore it
+    is_ignored: bool = False  # most of the member's peers ignore the member
     scales: bytes = b""  # approximate learning rate and input scale of a user's loop (loop/scales.py)
 
     @property
@@ -289,7 +290,7 @@ class Update:
 class Ping:
     """Asks whether the receiver is alive. Answered by Ack with the same number."""
 
-    number: int
+    number: int  # identifies the probe
     updates: tuple[Update, ...] = ()
 
     def __post_init__(self) -> None:
@@ -436,7 +437,7 @@ class Holdings:
 class PieceRequest:
     """Asks for PIECE_BYTES of a chunk, or of the MANIFEST. Answered by a PIECE payload or a Refusal with its number."""
 
-    number: int
+    number: int  # identifies the request
     chunk: int
     offset: int
 

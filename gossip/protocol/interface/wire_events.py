@@ -70,7 +70,7 @@ class LinkUp:
     """Input: `peer` is authenticated and can receive messages. It is not repeated before the peer's LinkDown."""
 
     peer: bytes
-    dialed: bool
+    dialed: bool  # whether we opened the connection
     address: str  # the address that we dialed, or the address that the peer advertises; "" if the peer does not listen
     # The default, used for simulated peers, announces all features of this version.
     greeting: Greeting = field(default=Greeting(), compare=False)
@@ -139,7 +139,7 @@ class PeerCutOff:
     """Input: `peer` has flooded us. Its links are closed, and new ones are refused for `refused_s`."""
 
     peer: bytes
-    why: str
+    why: str  # describes the flood, for the log
     refused_s: float
 
 

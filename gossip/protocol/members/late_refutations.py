@@ -33,19 +33,19 @@ class LateRefutations:
         self.has_nat_members = False  # whether some members are known to be behind NAT
         self._members = members
         self._rng = rng
-        self._redialing: dict[bytes, tuple[float, str]] = {}  # leaf -> when to suspect it, and why
+        self._reconnecting_leaves: dict[bytes, tuple[float, str]] = {}  # leaf -> (when to suspect it, the reason)
 
     def on_leaf_lost(self, peer: bytes, now: float, why: str) -> None:
-        self._redialing[peer] = now + REDIAL_S, why
+        self._reconnecting_leaves[peer] = now + REDIAL_S, why
 
     def on_heard(self, peer: bytes) -> None:
-        self._redialing.pop(peer, None)
+        self._reconnecting_leaves.pop(peer, None)
 
     def take_overdue_leaves(self, now: float) -> list[tuple[Member, str]]:
         """Remove and return (member, reason) for each unsuspected leaf that did not reconnect in time."""
-        overdue = [peer for peer, (due_at, _) in self._redialing.items() if now >= due_at]
-        lost = [(self._members.get(peer), self._redialing.pop(peer)[1]) for peer in overdue]
-        return [(member, why) for member, why in lost if member is not None and member.state == State.ALIVE]
+        overdue = [peer for peer, (due_at, _) in self._reconnecting_leaves.items() if now >= due_at]
+        lost = [(self._members.get(peer), self._reconnecting_leaves.pop(peer)[1]) for peer in overdue]
+        return [(member, reason) for member, reason in lost if member is not None and member.state == State.ALIVE]
 
     def ask(self, now: float, linked: Iterable[bytes]) -> list[Effect]:
         """Send our longest-standing suspicions to a few connected peers, which may have received a refutation."""

@@ -67,8 +67,8 @@ class Member:
         """
         if first_hand:
             self._store_report(update, now)
-        is_later = first_hand or update.status.sequence > self.status.sequence
-        if not is_later or update.status == self.status:
+        is_newer = first_hand or update.status.sequence > self.status.sequence
+        if not is_newer or update.status == self.status:
             return False
         self.status = update.status
         self.heard_at = now
@@ -77,8 +77,8 @@ class Member:
         return True
 
     def _store_report(self, update: Update, now: float) -> None:
-        has_gone_early = update.state == State.LEFT and update.status.phase != Phase.DONE
-        self.report = None if has_gone_early else update.status
+        has_left_before_end = update.state == State.LEFT and update.status.phase != Phase.DONE
+        self.report = None if has_left_before_end else update.status
         self.report_at = now
         self.has_trained |= update.status.phase in TRAINED
 

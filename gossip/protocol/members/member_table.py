@@ -18,10 +18,10 @@ from itertools import islice, takewhile
 from gossip.protocol.interface.messages import Phase, State, Update
 from gossip.protocol.members.member import Member, ReportedScores
 
-ENDING = (Phase.SETTLING, Phase.DONE)
+ENDING_PHASES = (Phase.SETTLING, Phase.DONE)
 # Gone members stay in the table for three reasons: their samples still count towards the run's progress, they may
 # return, and peers that believe them alive must be corrected. To bound the table, a gone member is dropped after
-# KEPT_S, unless it is among the GONE_KEPT most recent.
+# KEPT_S, unless it is among the GONE_KEPT most recently gone members.
 GONE_KEPT = 1_024
 KEPT_S = 3_600.0
 
@@ -81,7 +81,7 @@ class MemberTable(dict[bytes, Member]):
 
     def _mark_changed(self, member: Member) -> None:
         self.changed[member.key] = None
-        if member.status.wants_end or member.status.phase in ENDING:
+        if member.status.wants_end or member.status.phase in ENDING_PHASES:
             self.ending_members[member.key] = None
         elif self.ending_members:
             self.ending_members.pop(member.key, None)

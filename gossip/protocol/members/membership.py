@@ -42,7 +42,7 @@ __all__ = ["Member", "Membership", "is_trained"]
 # A crash that breaks a connection is detected after this time. A node that just falls silent is detected within 5 s,
 # because the peers that have been silent for longest are probed first, and a suspicion is broadcast immediately.
 # A node that freezes for 2 s is suspected after 1.2 s at the earliest, so it has 1.4 s to refute when it wakes up. In
-# 1,000 such freezes, no node was wrongly declared dead. With a value of 2.0, two nodes were.
+# 1,000 such freezes, no node was wrongly declared dead. With a value of 2.0, two nodes were wrongly declared dead.
 SUSPICION_S = 2.2
 # If a tick is late by more than this, our process was suspended, and the peers' deadlines are extended by the delay.
 LATE_S = 0.3
@@ -76,7 +76,7 @@ class Membership:
         self.incarnation = min(incarnation, INCARNATION_MAX)
         self._status = Status(sequence=self.incarnation * STATUSES_PER_INCARNATION)
         self._status_fields = asdict(self._status)
-        self._changes: dict[str, Any] = {}
+        self._pending_status_changes: dict[str, Any] = {}
         self._cached_update: Update | None = None
         self.members = MemberTable()
         self.banned: dict[bytes, None] = {}  # keys that the owner has banned, possibly including our own key
@@ -87,7 +87,7 @@ class Membership:
         self._has_left = False
         self._probes = Probes()
         self._contact_at: dict[bytes, float] = {}  # linked peer -> when it last sent something, or was probed
-        self._listed_at: dict[bytes, float] = {}  # linked peer -> when it last got a member list
+        self._member_list_sent_at: dict[bytes, float] = {}  # linked peer -> when it last got a member list
         self._next_probe_at = 0.0
         self._has_new_suspicion = False  # a new suspicion must be announced at the next tick
         self._refute_again_at = -math.inf
@@ -132,16 +132,16 @@ class Membership:
     @property
     def status(self) -> Status:
         """Our own status. It is built lazily, since most changes are overwritten before they are sent."""
-        if self._changes:
-            self._status_fields |= self._changes
+        if self._pending_status_changes:
+            self._status_fields |= self._pending_status_changes
             self._status_fields["sequence"] += 1
             self._status = Status(**self._status_fields)
-            self._changes.clear()
+            self._pending_status_changes.clear()
         return self._status
 
     def set_status(self, **changes: Any) -> None:
         """Change fields of our own status; it is sent with the next probes."""
-        self._changes.update(changes)
+        self._pending_status_changes.update(changes)
 
     def set_cut_off(self, members: int) -> None:
         """Record how many members this node has lost contact with. Pass 0 once it has a link again."""
@@ -179,8 +179,10 @@ class Membership:
 
     def next_deadline(self) -> float:
         suspects = self.members.suspects.values()
-        last_verdict_at = min(map(self._answer_due_at, suspects)) + self._suspicion_s() if suspects else math.inf
-        return min(last_verdict_at, self._next_probe_at, self._probes.next_deadline())
+        first_suspect_expires_at = (
+            min(map(self._answer_due_at, suspects)) + self._suspicion_s() if suspects else math.inf
+        )
+        return min(first_suspect_expires_at, self._next_probe_at, self._probes.next_deadline())
 
     # -- Inputs --------------------------------------------------------------------------------------
 
@@ -197,8 +199,8 @@ class Membership:
                 )
         if now >= self._next_probe_at:
             effects += self._suspect_silent_members(now)
-            for leaf, why in self.late_refutations.take_overdue_leaves(now):
-                effects += self._suspect(leaf, now, why)
+            for leaf, reason in self.late_refutations.take_overdue_leaves(now):
+                effects += self._suspect(leaf, now, reason)
             effects += self.late_refutations.ask(now, linked)
             # Add jitter: probes of different nodes detect a crash sooner if they are spread out in time.
             self._next_probe_at = now + PROBE_INTERVAL_S * self._rng.uniform(0.8, 1.0)
@@ -222,7 +224,7 @@ class Membership:
     def on_link_closed(self, peer: bytes) -> None:
         """Cancel the probes of `peer`. Without a link, a missing answer does not indicate a crash."""
         self._contact_at.pop(peer, None)
-        self._listed_at.pop(peer, None)
+        self._member_list_sent_at.pop(peer, None)
         self._probes.forget(peer)
 
     def on_link_broken(self, peer: bytes, now: float, reason: str) -> list[Effect]:
@@ -242,8 +244,8 @@ class Membership:
         nodes join through one member, repeated full lists would saturate that member's connection.
         """
         is_newcomer = peer in self.members and self.members[peer].status.phase == Phase.JOINING
-        since = self._listed_at.get(peer, -math.inf) if is_newcomer else -math.inf
-        self._listed_at[peer] = now
+        since = self._member_list_sent_at.get(peer, -math.inf) if is_newcomer else -math.inf
+        self._member_list_sent_at[peer] = now
         return [Send(peer, self.sample(msg.MEMBERS_MAX - 1, since))]
 
     def on_ping(self, peer: bytes, message: msg.Ping, now: float) -> list[Effect]:
@@ -341,6 +343,7 @@ class Membership:
             return [self._incarnation_ignored_event(update)]
         self.incarnation = update.incarnation + 1
         self._refute_again_at = now + REFUTE_EVERY_S
+        # "said" is the state that the refuted record claimed for this node.
         return [Emit("refuted", {"said": State(update.state).name.lower(), "incarnation": self.incarnation})]
 
     def _add_member(self, update: Update, now: float, first_hand: bool) -> list[Effect]:
@@ -356,16 +359,16 @@ class Membership:
         member = Member(*identity, state, update.status, now, is_first_hand=first_hand, since=now, cached_update=update)
         self.members[update.key] = member
         self.members.pending.set_remaining(member, self._retransmit_count())
-        why = "said so itself" if first_hand else "reported"
-        fields = {"peer": member.key.hex()[:8], "address": member.address, "why": why}
+        reason = "said so itself" if first_hand else "reported"
+        fields = {"peer": member.key.hex()[:8], "address": member.address, "why": reason}
         return [Emit("member_" + member.state.name.lower(), fields)]
 
     def _merge(self, member: Member, update: Update, now: float, first_hand: bool) -> list[Effect]:
-        newer = update.incarnation > member.incarnation
+        has_newer_incarnation = update.incarnation > member.incarnation
         if not first_hand and update.incarnation > member.incarnation + INCARNATION_JUMP_MAX:
             return [self._incarnation_ignored_event(update)]
         self.members.record_status(member, update, now, first_hand)
-        if first_hand or newer:
+        if first_hand or has_newer_incarnation:
             member.set_address(update.address)
         # A reported death is only a suspicion.
         state = State.SUSPECT if update.state == State.DEAD else STATES[update.state]
@@ -376,7 +379,7 @@ class Membership:
                 return []
             if state == State.SUSPECT and member.key in self._contact_at and now < member.cleared_at + SUSPICION_S:
                 return []  # we have just told the member of the suspicion, so its refutation is on the way
-        elif first_hand or newer:
+        elif first_hand or has_newer_incarnation:
             # Accept a higher incarnation from any peer. Accept a lower incarnation from the member itself, because our
             # stored value must then be forged or belong to an earlier process.
             member.incarnation = update.incarnation
@@ -411,13 +414,13 @@ class Membership:
             self._probes.forget(member.key)
         return [Emit("member_" + state.name.lower(), {"peer": member.key.hex()[:8], "why": why})]
 
-    def _suspect(self, member: Member, now: float, why: str) -> list[Effect]:
+    def _suspect(self, member: Member, now: float, reason: str) -> list[Effect]:
         """Suspect a member on our own evidence.
 
         Neighbours are notified immediately, so that their timeouts start together and the suspect can refute early.
         """
         self._has_new_suspicion = True
-        return self._change_state(member, State.SUSPECT, now, why)
+        return self._change_state(member, State.SUSPECT, now, reason)
 
     def _extend_deadlines(self, late_s: float) -> None:
         """Give probed peers and suspects `late_s` more time, because this process was suspended for that long."""
@@ -434,8 +437,8 @@ class Membership:
         silent = self.members.silent_since(now - timeout_s)
         for member in silent:
             member.heard_at = now  # restart the timer, so that the same silence does not cause another suspicion
-        why = f"no new status for {timeout_s:.0f} s"
-        return [effect for member in silent for effect in self._suspect(member, now, why)]
+        reason = f"no new status for {timeout_s:.0f} s"
+        return [effect for member in silent for effect in self._suspect(member, now, reason)]
 
     # -- Probing -------------------------------------------------------------------------------------
 
@@ -446,11 +449,11 @@ class Membership:
         Linked peers that are dead or unknown are probed too, because an answer restores their membership.
         """
         candidates = [p for p in linked if self.members.state_of(p) != State.LEFT]
-        busy = {probe.target for probe in self._probes.values()}
-        free = [peer for peer in candidates if peer not in busy]
-        self._rng.shuffle(free)
-        suspects = [peer for peer in free if peer in self.members.suspects]
-        last_contact_at = {peer: self._contact_at.get(peer, -math.inf) for peer in suspects or free}
+        probed_peers = {probe.target for probe in self._probes.values()}
+        unprobed_peers = [peer for peer in candidates if peer not in probed_peers]
+        self._rng.shuffle(unprobed_peers)
+        suspects = [peer for peer in unprobed_peers if peer in self.members.suspects]
+        last_contact_at = {peer: self._contact_at.get(peer, -math.inf) for peer in suspects or unprobed_peers}
         targets = heapq.nsmallest(2, last_contact_at, key=last_contact_at.__getitem__)
         if len(targets) == 2 and now - last_contact_at[targets[1]] < PROBE_INTERVAL_S:
             del targets[1]

@@ -26,9 +26,8 @@ ROUND_TRIPS_KEPT = 3
 PROBES_MAX = 64  # maximum number of probes in flight, including probes on behalf of peers
 REMEMBERED_MAX = 1_024  # size limit of the tables of sent probes and of round-trip times
 
-ProbeRequester = (
-    tuple[bytes, int] | None
-)  # the peer that asked us to probe, and its own probe number; None for our own probes
+# The peer that asked us to probe, and that peer's probe number. It is None for our own probes.
+ProbeRequester = tuple[bytes, int] | None
 
 
 @dataclass(slots=True)
@@ -44,11 +43,11 @@ class Probes(dict[int, Probe]):
 
     def __init__(self) -> None:
         super().__init__()
-        self._number = 0
+        self._number = 0  # the number of the latest probe, which identifies it in the answer
         # Probe number -> (target, time sent). Entries outlive the timeout, so that late answers can be measured.
         self._sent_probes: dict[int, tuple[bytes, float]] = {}
         self._round_trips_s: dict[bytes, tuple[float, ...]] = {}  # the latest round-trip times of each peer
-        self._shortest_s = 0.0  # shortest of all known round trips
+        self._shortest_round_trip_s = 0.0
 
     def begin(self, target: bytes, now: float, on_behalf_of: ProbeRequester, is_member: bool = True) -> int:
         """Register a probe and return its number.
@@ -72,7 +71,7 @@ class Probes(dict[int, Probe]):
         delay of our own connection, which affects every peer.
         """
         round_trips_s = self._round_trips_s.get(target, ())
-        typical_s = median_low(round_trips_s) if len(round_trips_s) > 1 else self._shortest_s
+        typical_s = median_low(round_trips_s) if len(round_trips_s) > 1 else self._shortest_round_trip_s
         return max(PROBE_TIMEOUT_S, TIMEOUT_ROUND_TRIPS * typical_s)
 
     def measure(self, peer: bytes, number: int, now: float) -> None:
@@ -83,7 +82,7 @@ class Probes(dict[int, Probe]):
         del self._sent_probes[number]
         earlier_s = self._round_trips_s.get(peer, ())[1 - ROUND_TRIPS_KEPT :]
         put_newest(self._round_trips_s, peer, (*earlier_s, min(now - sent_at, ROUND_TRIP_MAX_S)), REMEMBERED_MAX)
-        self._shortest_s = min(map(min, self._round_trips_s.values()))
+        self._shortest_round_trip_s = min(map(min, self._round_trips_s.values()))
 
     def forget(self, target: bytes) -> None:
         """Drop the probes of `target`."""

@@ -42,9 +42,9 @@ class Donor:
         self._rng = rng
         self.serving: list[tuple[bytes, int]] = []  # (newcomer, fragment index) of the fragments being prepared
         self._asked_at: dict[bytes, float] = {}  # newcomer -> time of its last request; each entry is a slot
-        self._suggested_in: dict[bytes, int] = {}  # member -> sequence number of the last refusal that suggested it
-        self._refusals = count(1)
-        self._refused_in_debt_at = -math.inf  # when we last refused because the upload cap was used up
+        self._last_suggestion_by_member: dict[bytes, int] = {}  # sequence number of the last refusal that suggested it
+        self._refusal_counter = count(1)
+        self._refused_for_upload_cap_at = -math.inf  # when we last refused because the cap was used up
 
     @property
     def joiners(self) -> list[bytes]:
@@ -64,7 +64,7 @@ class Donor:
             in_debt: Whether our upload cap is used up. The newcomer is then referred to other donors.
         """
         index = request.index
-        start = request.start
+        start = request.start  # if not empty, the newcomer accepts a difference from its initial weights
         if not is_ready or (index >= self._fragments and index != fingerprint_index(self._fragments)):
             return [self._refuse(peer, index, "NO_SUCH_FRAGMENT" if is_ready else "NOT_READY")]
         self._free_slots(now)
@@ -77,7 +77,7 @@ class Donor:
             or self._pending_by_peer()[peer] >= per_peer_limit
             or len(self.serving) >= total_limit
         ):
-            self._refused_in_debt_at = now if in_debt else self._refused_in_debt_at
+            self._refused_for_upload_cap_at = now if in_debt else self._refused_for_upload_cap_at
             event = Emit("joiner_refused", {"peer": peer.hex()[:8], "index": index, "serving": len(self._asked_at)})
             return [event, self._refuse(peer, index, "BUSY")]
         self._asked_at[peer] = now
@@ -86,7 +86,7 @@ class Donor:
 
     def is_awaited(self, now: float) -> bool:
         """Return whether a newcomer was recently refused because of the upload cap, and will ask again."""
-        return now - self._refused_in_debt_at < SLOT_IDLE_S
+        return now - self._refused_for_upload_cap_at < SLOT_IDLE_S
 
     def on_ready(self, peer: bytes, index: int, body: bytes | None, step: int) -> list[Effect]:
         self.serving.remove((peer, index))
@@ -117,9 +117,11 @@ class Donor:
         """
         candidates = [m for m in self._membership.members.values() if is_trained(m) and m.address and m.key != peer]
         self._rng.shuffle(candidates)
-        chosen = sorted(candidates, key=lambda member: self._suggested_in.get(member.key, 0))[:SUGGESTED_DONORS_MAX]
-        refusal = next(self._refusals)
-        self._suggested_in.update((member.key, refusal) for member in chosen)
+        chosen = sorted(candidates, key=lambda member: self._last_suggestion_by_member.get(member.key, 0))[
+            :SUGGESTED_DONORS_MAX
+        ]
+        refusal = next(self._refusal_counter)
+        self._last_suggestion_by_member.update((member.key, refusal) for member in chosen)
         return tuple(member.update() for member in chosen)
 
     def _pending_by_peer(self) -> Counter[bytes]:

@@ -14,15 +14,15 @@ from gossip.protocol.run_state.clock import REPORTS_FOR_MEDIAN_MIN
 from gossip.protocol.run_state.contributions import lower_median
 
 # A loss is clearly worse than a baseline if it exceeds WORSE_FACTOR * baseline + WORSE_LOSS. The offset matters when
-# losses are small. Honest nodes of a non-IID swarm differ a lot: with three classes each, one had a loss of 4.28 and
-# another of 0.54, where an untrained model had 2.4.
+# losses are small. Honest nodes of a non-IID swarm differ a lot: with three classes each, one node's model had a
+# loss of 4.28 and another's 0.54, where an untrained model had 2.4.
 #
 # The values were measured with analysis/donor_comparison.py on 380 joins, half of them in the first fifth of a run.
-# They rejected no honest donor. Stricter (factor, offset) pairs did: (8, 0.5) in 2 joins, (4, 1) in 5 joins, and (2,
-# 0.2) in 60 joins. A model scaled by 10 or 1000 was caught in 380 of 380 cases. Noise, zeros or flipped signs were
-# caught in 450 of 760 cases, and in 236 of 248 cases in the second half of a run. A small model is downloaded from two
-# donors in full. If neither donor is rejected, the copy with the lower loss is kept, which was the bad copy in 23
-# cases.
+# They rejected no honest donor. Stricter (factor, offset) pairs rejected honest donors: (8, 0.5) in 2 joins, (4, 1) in
+# 5 joins, and (2, 0.2) in 60 joins. A model scaled by 10 or 1000 was caught in 380 of 380 cases. Noise, zeros or
+# flipped signs were caught in 450 of 760 cases, and in 236 of 248 cases in the second half of a run. A small model is
+# downloaded from two donors in full. If neither donor is rejected, the copy with the lower loss is kept, which was the
+# bad copy in 23 cases.
 WORSE_FACTOR = 8.0
 WORSE_LOSS = 1.0
 # Replaces WORSE_FACTOR if losses are measured on the joining node's private data. On a class that the swarm has never
@@ -48,19 +48,21 @@ def distrusted_donors(comparison: DonorsCompared) -> list[bytes]:
     donor whose removal helps most is returned. All donors are distrusted if each donor's part leaves the model clearly
     worse than an untrained model.
     """
-    untrained = comparison.untrained
+    untrained_loss = comparison.untrained
     factor = WORSE_FACTOR
-    floor = 0.0
+    min_baseline = 0.0
     if comparison.uses_local_data:
         # An honest part that was trained on other classes can raise the loss on our private data, so be more tolerant.
         factor = WORSE_FACTOR_LOCAL_DATA
-        floor = untrained
+        min_baseline = untrained_loss
     suspects = [
-        entry for entry in comparison.losses if is_clearly_worse(entry.loss, max(entry.loss_without, floor), factor)
+        entry
+        for entry in comparison.losses
+        if is_clearly_worse(entry.loss, max(entry.loss_without, min_baseline), factor)
     ]
     if suspects:
         return [min(suspects, key=_loss_without).peer]
-    if all(is_clearly_worse(entry.loss, untrained, factor) for entry in comparison.losses):
+    if all(is_clearly_worse(entry.loss, untrained_loss, factor) for entry in comparison.losses):
         return [entry.peer for entry in comparison.losses]
     return []
 

@@ -56,6 +56,7 @@ BACKOFF_FIRST_S = 0.5
 BACKOFF_MAX_S = 10.0
 CHECK_EVERY_S = 1.0  # interval at which the availability of donors is checked
 LATE_MAX = 64  # number of timed-out requests that are remembered, so that a late fragment is still accepted
+# Initial and maximum time between requests for a member list, while we know too few donors.
 ASK_MEMBERS_FIRST_S = 1.0
 ASK_MEMBERS_MAX_S = 10.0
 # The download is abandoned after this long without any live member that has a state. One minute is enough for a crashed
@@ -119,12 +120,12 @@ class Joiner:
         self._membership = membership
         self._rng = rng
         self._audited = sorted(rng.sample(range(fragments), min(AUDITED, fragments)))
-        self._missing = deque(index for index in range(fragments) if index not in self._audited)
+        self._unrequested_fragments = deque(index for index in range(fragments) if index not in self._audited)
         # For each fragment, the donors that have sent it.
         self._copies: list[list[bytes]] = [[] for _ in range(fragments)]
         self._missing_count = fragments  # number of fragments that have not arrived from any donor
-        self._loading: dict[tuple[bytes, int], bool] = {}
-        self._late: dict[tuple[bytes, int], bool] = {}
+        self._fragments_being_loaded: dict[tuple[bytes, int], bool] = {}
+        self._late_requests: dict[tuple[bytes, int], bool] = {}
         self._donor_records: dict[bytes, _DonorRecord] = {}
         self._suggested_donors: tuple[bytes, ...] = ()
         self._is_comparing = False
@@ -132,8 +133,8 @@ class Joiner:
         # The members' accuracies when the first fragment arrived. Later values would be an unfair baseline, because the
         # members improve a lot during a slow download.
         self._accuracies: list[float] = []
-        self._complete_since = math.inf
-        self._alone_since = math.inf
+        self._complete_since = math.inf  # since when we have had at least one copy of every fragment
+        self._no_donor_since = math.inf
         self._report_at = math.inf
         self._ask_members_at = -math.inf
         self._ask_members_s = ASK_MEMBERS_FIRST_S
@@ -156,19 +157,21 @@ class Joiner:
 
     def give_up_reason(self, progress: RunProgress, now: float, is_stopped: bool = False) -> str:
         """Return the reason to abandon the download, as a message for the user, or "" if it can still succeed."""
-        if self.is_done or self._alone_since == math.inf:
+        if self.is_done or self._no_donor_since == math.inf:
             return ""
         members = self._membership.members
         if progress.is_over or is_stopped or any(has_ended(members[key]) for key in members.ending_members):
             return RUN_ENDED_DURING_DOWNLOAD
-        has_part = self._missing_count < len(self._copies)
-        alone_s = now - self._alone_since
-        if alone_s < (ALONE_WITH_PART_MAX_S if has_part else ALONE_MAX_S):
+        has_some_fragments = self._missing_count < len(self._copies)
+        no_donor_s = now - self._no_donor_since
+        if no_donor_s < (ALONE_WITH_PART_MAX_S if has_some_fragments else ALONE_MAX_S):
             return ""
         distrusted = sum(record.is_distrusted for record in self._donor_records.values())
         if distrusted:
-            return f"no member gave a state better than an untrained one ({distrusted} tried, {alone_s:.0f} s waited)"
-        return f"for {alone_s:.0f} s no live member of this swarm has had a model to send: join again once one has"
+            return (
+                f"no member gave a state better than an untrained one ({distrusted} tried, {no_donor_s:.0f} s waited)"
+            )
+        return f"for {no_donor_s:.0f} s no live member of this swarm has had a model to send: join again once one has"
 
     def next_deadline(self) -> float:
         if self.is_done:
@@ -192,23 +195,28 @@ class Joiner:
         for peer, record in self._donor_records.items():
             if record.requests and record.progress_at + self._timeout_s(record) <= now:
                 effects += self._on_timeout(peer, record, now)
-        return effects + self._ask_members(now, linked) + self._check_donors(now) + self._compare_or_ask(now, linked)
+        return (
+            effects
+            + self._ask_members(now, linked)
+            + self._check_donors(now)
+            + self._compare_donors_or_request_fragments(now, linked)
+        )
 
     def on_link_up(self, peer: bytes, now: float, linked: Iterable[bytes]) -> list[Effect]:
         if self.is_done:
             return []
         effects: list[Effect] = [] if self._knows_enough_donors() else [Send(peer, MembersRequest())]
-        return effects + self._compare_or_ask(now, linked)
+        return effects + self._compare_donors_or_request_fragments(now, linked)
 
     def on_members(self, now: float, linked: Iterable[bytes]) -> list[Effect]:
         """Look for new donors after the member table has changed."""
-        return self._compare_or_ask(now, linked)
+        return self._compare_donors_or_request_fragments(now, linked)
 
     def on_fragment(self, peer: bytes, header: Header, body: bytes, now: float) -> list[Effect]:
         index = header.number
         record = self._donor_records.get(peer)
         was_asked = record is not None and index in record.requests
-        is_late = self._late.pop((peer, index), False)
+        is_late = self._late_requests.pop((peer, index), False)
         effects: list[Effect] = []
         if record is not None and was_asked:
             # Messages arrive in order, so the replies to older pending requests must have been dropped.
@@ -218,18 +226,18 @@ class Joiner:
             if self._digests:
                 window_limit = min(WINDOW_BYTES / max(1, len(body)), SLOW_S / max(1e-6, record.interval.mean_s))
                 record.window = max(WINDOW, min(DIFFERENCES_MAX, int(window_limit)))
-        if not (was_asked or is_late) or not self._needs(peer, index):
+        if not (was_asked or is_late) or not self._needs_fragment(peer, index):
             return [*effects, Emit("fragment_dropped", {"peer": peer.hex()[:8], "index": index})]
-        if is_late and index in self._missing:
-            self._missing.remove(index)
+        if is_late and index in self._unrequested_fragments:
+            self._unrequested_fragments.remove(index)
         if index not in self._audited:
             for other in self._donor_records.values():
                 other.requests.pop(index, None)
-        self._loading[peer, index] = True
+        self._fragments_being_loaded[peer, index] = True
         return [*effects, LoadFragment(peer, header, body, keep=index in self._audited)]
 
     def on_loaded(self, peer: bytes, index: int, now: float, linked: Iterable[bytes]) -> list[Effect]:
-        if not self._loading.pop((peer, index), False):
+        if not self._fragments_being_loaded.pop((peer, index), False):
             return []  # the fragment belongs to an earlier, abandoned download
         if not self._accuracies:
             self._accuracies = [
@@ -238,7 +246,7 @@ class Joiner:
         if not self._copies[index]:
             self._missing_count -= 1
         self._copies[index].append(peer)
-        return self._compare_or_ask(now, linked)
+        return self._compare_donors_or_request_fragments(now, linked)
 
     def on_refusal(
         self, peer: bytes, index: int, code: str, others: Sequence[Update], now: float, linked: Iterable[bytes]
@@ -251,10 +259,13 @@ class Joiner:
         if record.requests.pop(index, None) is not None:
             self._requeue(index)
         record.back_off(now, self._rng)
-        return [Emit("donor_refused", {"peer": peer.hex()[:8], "code": code}), *self._compare_or_ask(now, linked)]
+        return [
+            Emit("donor_refused", {"peer": peer.hex()[:8], "code": code}),
+            *self._compare_donors_or_request_fragments(now, linked),
+        ]
 
     def on_unreadable(self, peer: bytes, index: int, code: str, now: float) -> list[Effect]:
-        if not self._loading.pop((peer, index), False):
+        if not self._fragments_being_loaded.pop((peer, index), False):
             return []
         self._donor_records[peer].back_off(now, self._rng)
         return self._on_fragment_lost(peer, index, code)
@@ -267,7 +278,7 @@ class Joiner:
         requests = record.requests
         record.requests = {}
         effects = [effect for index in requests for effect in self._on_fragment_lost(peer, index, "link lost")]
-        return effects + self._compare_or_ask(now, linked)
+        return effects + self._compare_donors_or_request_fragments(now, linked)
 
     def on_compared(self, comparison: DonorsCompared, now: float, linked: Iterable[bytes]) -> list[Effect]:
         if not self._is_comparing:
@@ -286,7 +297,7 @@ class Joiner:
             return (
                 effects
                 + self._refetch_from_others(suspect, comparison.accuracy, now)
-                + self._compare_or_ask(now, linked)
+                + self._compare_donors_or_request_fragments(now, linked)
             )
         if not distrusted:
             self.is_done = True
@@ -297,7 +308,7 @@ class Joiner:
             if entry.peer in distrusted:
                 losses = {"loss": _rounded(entry.loss), "loss_without": _rounded(entry.loss_without)}
                 effects += self._distrust(entry.peer, losses | {"loss_untrained": _rounded(comparison.untrained)})
-        return effects + self._check_donors(now) + self._compare_or_ask(now, linked)
+        return effects + self._check_donors(now) + self._compare_donors_or_request_fragments(now, linked)
 
     # -- Choice of donors ----------------------------------------------------------------------------
 
@@ -307,7 +318,7 @@ class Joiner:
             return []
         linked = dict.fromkeys(linked)
         donors_needed = DONORS - len(
-            [peer for peer in linked if self._is_available(peer, now) and self._has_use_for(peer)]
+            [peer for peer in linked if self._is_available(peer, now) and self._has_pending_or_new_request(peer)]
         )
         if donors_needed <= 0:
             return []
@@ -331,12 +342,12 @@ class Joiner:
         """Return whether at least DONORS members can serve the state. Stops counting once it has found them."""
         return sum(1 for _ in islice(filter(self._can_donate, self._membership.members), DONORS)) == DONORS
 
-    def _has_use_for(self, peer: bytes) -> bool:
+    def _has_pending_or_new_request(self, peer: bytes) -> bool:
         record = self._donor_records.get(peer)
         return self._has_request_for(peer) or (record is not None and bool(record.requests))
 
     def _has_request_for(self, peer: bytes) -> bool:
-        return bool(self._missing) or any(self._wants_copy(peer, index) for index in self._audited)
+        return bool(self._unrequested_fragments) or any(self._wants_copy(peer, index) for index in self._audited)
 
     def _wants_copy(self, peer: bytes, index: int) -> bool:
         """Return whether to ask `peer` for a copy of this audited fragment, counting copies already requested."""
@@ -344,20 +355,22 @@ class Joiner:
         return (
             len(pending_donors) + self._copy_count(index) < COPIES
             and peer not in pending_donors
-            and self._needs(peer, index)
+            and self._needs_fragment(peer, index)
         )
 
-    def _needs(self, peer: bytes, index: int) -> bool:
-        has_copy = peer in self._copies[index] or (peer, index) in self._loading
+    def _needs_fragment(self, peer: bytes, index: int) -> bool:
+        has_copy = peer in self._copies[index] or (peer, index) in self._fragments_being_loaded
         copies_needed = COPIES if index in self._audited else 1
         return not self._is_comparing and not has_copy and self._copy_count(index) < copies_needed
 
     def _copy_count(self, index: int) -> int:
-        return len(self._copies[index]) + sum(loading == index for _, loading in self._loading)
+        return len(self._copies[index]) + sum(loading == index for _, loading in self._fragments_being_loaded)
 
     def _request_fragments(self, now: float, linked: Iterable[bytes]) -> list[Effect]:
         """Request fragments from up to DONORS members, until their windows are full."""
-        candidates = [peer for peer in linked if self._is_available(peer, now) and self._has_use_for(peer)]
+        candidates = [
+            peer for peer in linked if self._is_available(peer, now) and self._has_pending_or_new_request(peer)
+        ]
         in_use = self.in_use()
         others = [peer for peer in candidates if peer not in in_use]
         self._rng.shuffle(others)
@@ -371,7 +384,7 @@ class Joiner:
             window = record.window if 0 < record.interval.mean_s < SLOW_S else 1
             if len(record.requests) < window and self._has_request_for(donor):
                 copies = [index for index in self._audited if self._wants_copy(donor, index)]
-                index = copies[0] if copies else self._missing.popleft()
+                index = copies[0] if copies else self._unrequested_fragments.popleft()
                 record.progress_at = record.progress_at if record.requests else now
                 record.requests[index] = now
                 effects.append(Send(donor, FragmentRequest(index, self._digests[index] if self._digests else b"")))
@@ -389,11 +402,11 @@ class Joiner:
 
     # -- Progress ------------------------------------------------------------------------------------
 
-    def _compare_or_ask(self, now: float, linked: Iterable[bytes]) -> list[Effect]:
+    def _compare_donors_or_request_fragments(self, now: float, linked: Iterable[bytes]) -> list[Effect]:
         """Start the comparison if all fragments are here, else request what is missing."""
         if self._is_comparing or self.is_done:
             return []
-        if self._loading or self._missing_count:
+        if self._fragments_being_loaded or self._missing_count:
             self._complete_since = math.inf
             return self._request_fragments(now, linked)
         self._complete_since = min(self._complete_since, now)
@@ -411,16 +424,20 @@ class Joiner:
     def _check_donors(self, now: float) -> list[Effect]:
         """Track how long no live member has been able to serve a state, and log this periodically."""
         if any(map(self._can_donate, self._membership.members)):
-            self._alone_since = self._report_at = math.inf
+            self._no_donor_since = self._report_at = math.inf
             return []
-        if self._alone_since == math.inf:
-            self._alone_since = now
+        if self._no_donor_since == math.inf:
+            self._no_donor_since = now
             self._report_at = now + REPORT_FIRST_S
         if now < self._report_at:
             return []
         self._report_at = now + REPORT_EVERY_S
         total = len(self._copies)
-        fields = {"seconds": round(now - self._alone_since, 1), "fragments": total - self._missing_count, "of": total}
+        fields = {
+            "seconds": round(now - self._no_donor_since, 1),
+            "fragments": total - self._missing_count,
+            "of": total,
+        }
         return [Emit("no_donor", fields)]
 
     def _timeout_s(self, record: _DonorRecord) -> float:
@@ -437,38 +454,46 @@ class Joiner:
         """Ask for these fragments again, but accept them from `peer` if they still come."""
         for index in indices:
             del self._donor_records[peer].requests[index]
-            self._late[peer, index] = True
-            if len(self._late) > LATE_MAX:
-                del self._late[next(iter(self._late))]
+            self._late_requests[peer, index] = True
+            if len(self._late_requests) > LATE_MAX:
+                del self._late_requests[next(iter(self._late_requests))]
         return [effect for index in indices for effect in self._on_fragment_lost(peer, index, why)]
 
     def _requeue(self, index: int) -> None:
         if index not in self._audited:
-            self._missing.append(index)
+            self._unrequested_fragments.append(index)
 
-    def _on_fragment_lost(self, peer: bytes, index: int, why: str) -> list[Effect]:
+    def _on_fragment_lost(self, peer: bytes, index: int, reason: str) -> list[Effect]:
         self._requeue(index)
-        return [Emit("fragment_lost", {"peer": peer.hex()[:8], "index": index, "why": why})]
+        return [Emit("fragment_lost", {"peer": peer.hex()[:8], "index": index, "why": reason})]
 
     def _distrust(self, peer: bytes, fields: dict[str, float | None]) -> list[Effect]:
         """Discard all fragments from `peer`, and never ask that peer again."""
         self._donor_records[peer].is_distrusted = True
-        return [Emit("donor_distrusted", {"peer": peer.hex()[:8], "fragments": self._discard(peer), **fields})]
+        return [
+            Emit(
+                "donor_distrusted", {"peer": peer.hex()[:8], "fragments": self._discard_fragments_from(peer), **fields}
+            )
+        ]
 
     def _suspicious_donor(self, comparison: DonorsCompared, now: float, linked: list[bytes]) -> bytes | None:
         """Return the donor whose fragments should be replaced; None if the state is good or no other donor is free."""
         suspect = find_suspicious_donor(comparison, self._accuracies)
-        has_other = any(peer != suspect and self._is_available(peer, now) for peer in linked)
-        return suspect if has_other and self._refetches < REFETCHES_MAX else None
+        has_other_donor = any(peer != suspect and self._is_available(peer, now) for peer in linked)
+        return suspect if has_other_donor and self._refetches < REFETCHES_MAX else None
 
     def _refetch_from_others(self, peer: bytes, accuracy: float, now: float) -> list[Effect]:
         """Discard all fragments from `peer`, and use only other donors for SUSPECT_BACKOFF_S."""
         self._refetches += 1
         self._donor_records[peer].backoff.until = now + SUSPECT_BACKOFF_S
-        fields = {"peer": peer.hex()[:8], "fragments": self._discard(peer), "accuracy": round(accuracy, 4)}
+        fields = {
+            "peer": peer.hex()[:8],
+            "fragments": self._discard_fragments_from(peer),
+            "accuracy": round(accuracy, 4),
+        }
         return [Emit("donor_doubted", fields)]
 
-    def _discard(self, peer: bytes) -> int:
+    def _discard_fragments_from(self, peer: bytes) -> int:
         """Discard and requeue all fragments from `peer`, and return their number."""
         discarded = [index for index, copies in enumerate(self._copies) if peer in copies]
         for index in discarded:

@@ -1,15 +1,15 @@
 """Decides whether a restarted node continues from its checkpoint or downloads the swarm's current model (*state*).
 
-Every member keeps a *clock*: its estimate of the run's total samples and elapsed time. A *reading* is one value of that
-pair. A restarted node waits briefly for the reading of a training member, and compares it with the reading in its
-checkpoint. If the swarm is only slightly ahead, or no member answers, the node keeps its checkpoint. If the swarm is
-far ahead, the node downloads the state, but keeps its identity and counters.
+Every member keeps a *progress estimate*: the samples that all members have trained on, and the elapsed run time
+(run_state/clock.py). A restarted node waits briefly for the estimate of a training member, and compares it with the
+estimate in its checkpoint. If the swarm is only slightly ahead, or no member answers, the node keeps its checkpoint. If
+the swarm is far ahead, the node downloads the state, but keeps its identity and counters.
 
 Peers may become reachable only later. A node that has kept its checkpoint therefore goes on comparing until it has
 trained for the fraction FAR_AHEAD of the run.
 
 Nodes that restart together cannot all end up waiting to download from each other. A node downloads only if its peers'
-reading is ahead of the reading that it had before their message, so the node with the newest checkpoint always trains.
+estimate is ahead of its own estimate from before their message, so the node with the newest checkpoint always trains.
 """
 
 from __future__ import annotations
@@ -52,13 +52,13 @@ class Resuming:
     """
 
     def __init__(self, progress: RunProgress, waits_for_report: bool = False) -> None:
-        """With `waits_for_report`, compare with the first member that reports, however late that is."""
+        """With `waits_for_report`, compare with the first peer estimate that arrives, however late that is."""
         self._waits_for_report = waits_for_report
         self._progress = progress
-        self._waits_for: dict[bytes, list[str]] = {}  # peer -> its addresses that have not refused us yet
-        # The clock reading in the checkpoint: (samples, seconds). It is not stored as a fraction of the run, because
-        # the owner may have changed the run's length since then.
-        self._saved_at = (0.0, 0.0)
+        self._awaited_seeds: dict[bytes, list[str]] = {}  # peer -> its addresses that have not refused us yet
+        # The progress estimate in the checkpoint: (samples, seconds). It is not stored as a fraction of the run,
+        # because the owner may have changed the run's length since then.
+        self._checkpoint_estimate = (0.0, 0.0)
         self._deadline = math.inf
         self._unlinked_since = math.inf
         self.is_open = False  # whether the node may still decide to download the swarm's state
@@ -68,36 +68,42 @@ class Resuming:
 
     def begin(self, seeds: Iterable[tuple[bytes, str]], now: float) -> None:
         """Start waiting for answers from `seeds`, the members being dialed, as (key, comma-separated addresses)."""
-        self._waits_for = {peer: addresses.split(",") for peer, addresses in seeds}
-        self._saved_at = self._progress.clock_reading
-        self._deadline = now + FIRST_REPORT_S if self._waits_for else math.inf
+        self._awaited_seeds = {peer: addresses.split(",") for peer, addresses in seeds}
+        self._checkpoint_estimate = self._progress.clock_reading
+        self._deadline = now + FIRST_REPORT_S if self._awaited_seeds else math.inf
         self.is_open = True
 
     def on_refused(self, peer: bytes, address: str) -> None:
         """Record that `peer` was not reached at `address`. Keep waiting for the peer only if it has more addresses."""
-        remaining = [other for other in self._waits_for.pop(peer, []) if other != address]
+        remaining = [other for other in self._awaited_seeds.pop(peer, []) if other != address]
         if remaining:
-            self._waits_for[peer] = remaining
+            self._awaited_seeds[peer] = remaining
 
     def on_members(self, peer: bytes) -> None:
         """Stop waiting for `peer`, which has sent its member list."""
-        self._waits_for.pop(peer, None)
+        self._awaited_seeds.pop(peer, None)
 
     def choose(self, now: float) -> Source:
         """Return the source of our state, or UNDECIDED while we still wait for a report from a training member."""
-        swarm_reading = self._progress.clock.median_peer_reading()
-        if swarm_reading is None and self._waits_for and now < self._deadline:
+        swarm_estimate = self._progress.clock.median_peer_reading()
+        if swarm_estimate is None and self._awaited_seeds and now < self._deadline:
             return Source.UNDECIDED
         self._deadline = math.inf
-        self._waits_for_report &= swarm_reading is None
-        return Source.SWARM if swarm_reading is not None and self._is_far(swarm_reading, self._saved_at) else Source.OWN
+        self._waits_for_report &= swarm_estimate is None
+        return (
+            Source.SWARM
+            if swarm_estimate is not None and self._is_far_ahead(swarm_estimate, self._checkpoint_estimate)
+            else Source.OWN
+        )
 
     def is_far_behind(self, clock_reading: tuple[float, float]) -> bool:
-        """Return whether the swarm turns out to be far ahead of `clock_reading`, our clock before the last message."""
-        self.is_open = self.is_open and (self._waits_for_report or not self._is_far(clock_reading, self._saved_at))
-        swarm_reading = self._progress.clock.median_peer_reading() if self.is_open else None
-        self._waits_for_report &= swarm_reading is None
-        return swarm_reading is not None and self._is_far(swarm_reading, clock_reading)
+        """Return whether the swarm is far ahead of `clock_reading`, our estimate from before the last message."""
+        self.is_open = self.is_open and (
+            self._waits_for_report or not self._is_far_ahead(clock_reading, self._checkpoint_estimate)
+        )
+        swarm_estimate = self._progress.clock.median_peer_reading() if self.is_open else None
+        self._waits_for_report &= swarm_estimate is None
+        return swarm_estimate is not None and self._is_far_ahead(swarm_estimate, clock_reading)
 
     def is_left_alone(self, has_links: bool, now: float) -> bool:
         """Return whether a node that waits for the swarm's state has had no link for ALONE_AFTER_S."""
@@ -105,8 +111,8 @@ class Resuming:
         return now - self._unlinked_since > ALONE_AFTER_S
 
     def close(self) -> None:
-        """Stop considering the swarm's state after a failed download, unless a first report is still awaited."""
+        """Rule out another download after a failed download, unless the first peer estimate is still awaited."""
         self.is_open = self._waits_for_report
 
-    def _is_far(self, ahead: tuple[float, float], behind: tuple[float, float]) -> bool:
+    def _is_far_ahead(self, ahead: tuple[float, float], behind: tuple[float, float]) -> bool:
         return self._progress.share(ahead) - self._progress.share(behind) > FAR_AHEAD

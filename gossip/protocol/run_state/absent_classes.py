@@ -3,8 +3,8 @@
 The trainer needs a snapshot of the model from before the departure (training/retention.py). A crash takes seconds to
 detect, and by then a small model has already forgotten the class. Snapshots are therefore taken continually.
 
-A snapshot is known to predate any departure once, for every class, a member with that class has sent a status report
-after the snapshot. Only then is the next snapshot taken. A *suspect* is a member that may have crashed.
+The next snapshot is taken only when the previous snapshot is known to predate any departure. That is known when every
+class has a member that has sent a status report since that snapshot. A *suspect* is a member that may have crashed.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ class AbsentClasses:
     def __init__(self, membership: Membership, scores: Scores) -> None:
         self._members = membership.members
         self._scores = scores
-        self._absent: tuple[int, ...] = ()
-        self._reported: tuple[int, ...] = ()
+        self._absent_labels: tuple[int, ...] = ()
+        self._logged_absent_labels: tuple[int, ...] = ()
         self._snapshot_at = self._checked_at = -math.inf
         self._counts = 0, 0  # numbers of live members and of suspects at the last check
 
@@ -52,12 +52,12 @@ class AbsentClasses:
         )
 
         effects: list[Effect] = []
-        if absent != self._absent:
-            self._absent = absent
+        if absent != self._absent_labels:
+            self._absent_labels = absent
             effects.append(RetainClasses(absent))
         confirmed_absent = tuple(label for label in absent if label not in suspect_labels)
-        if confirmed_absent != self._reported:
-            self._reported = confirmed_absent
+        if confirmed_absent != self._logged_absent_labels:
+            self._logged_absent_labels = confirmed_absent
             effects.append(Emit("classes_absent", {"labels": list(confirmed_absent)}))
         heard_times = [at for label, at in heard_at.items() if label not in own_labels]
         if (heard_times or absent) and min(heard_times, default=now) > self._snapshot_at:

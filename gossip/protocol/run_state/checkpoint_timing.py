@@ -32,7 +32,7 @@ class CheckpointTiming:
         self._late_s = 0.0  # how long after its due time the current save started
         self._is_saving = False
         self._is_urgent = False
-        self._reported: dict[str, None] = {}  # kinds of failure since the last success
+        self._reported_failure_kinds: dict[str, None] = {}  # cleared by the next successful save
 
     def next_deadline(self) -> float:
         return self._due_at
@@ -55,7 +55,7 @@ class CheckpointTiming:
             self._is_urgent = True
 
     def on_tick(self, now: float, get_state: Callable[[], dict[str, Any]]) -> list[Effect]:
-        """Request a checkpoint if one is due. `get_state` returns the protocol state to save with the trainer's."""
+        """Request a checkpoint if one is due. `get_state` returns the protocol's part of the checkpoint."""
         if now < self._due_at:
             return []
         due_at = self._due_at
@@ -72,7 +72,7 @@ class CheckpointTiming:
 
     def on_saved(self, event: CheckpointSaved) -> list[Effect]:
         self._is_saving = False
-        self._reported.clear()
+        self._reported_failure_kinds.clear()
         self._lead_s = min(event.copy_s + event.seconds, LEAD_SHARE_MAX * self._every_s)
         fields = {
             "step": event.step,
@@ -85,7 +85,7 @@ class CheckpointTiming:
 
     def on_failed(self, event: CheckpointFailed) -> list[Effect]:
         self._is_saving = False
-        if event.kind in self._reported:
+        if event.kind in self._reported_failure_kinds:
             return []
-        self._reported[event.kind] = None
+        self._reported_failure_kinds[event.kind] = None
         return [Emit("checkpoint_failed", {"kind": event.kind, "why": event.why})]

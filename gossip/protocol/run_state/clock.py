@@ -1,18 +1,18 @@
-"""The swarm's *clock*: one member's estimate of the total samples trained on by all members, and of the run time.
+"""Maintains one member's *progress estimate*: the total samples that all members have trained on, and the run time.
 
-Each member gossips a *status* with its own sample count, its speed, and its *reading*, the current value of its clock.
-The total is the sum of all members' counts, including members that have died or left. Counts only grow and cover only
-finished steps, so a delayed message can make the total lag, but cannot make it too high.
+Each member gossips a *status* with its own sample count, its speed, and its progress estimate. The total is the sum of
+all members' counts, including members that have died or left. Counts only grow and cover only finished steps, so a
+delayed message can make the total lag, but cannot make it too high.
 
-Two rules protect the clock against false reports:
+Two rules protect the estimate against false reports:
 
 - A member's claimed count is accepted only if it is plausible (contributions.py).
-- If our reading deviates from the median of the peers' readings, our clock speeds up or slows down to approach the
-  median. It runs at between half and twice the swarm's training speed, and never backwards. Differences of up to one
+- If our estimate deviates from the median of the peers' estimates, it grows faster or more slowly to approach the
+  median. It grows at between half and twice the swarm's training speed, and never decreases. Differences of up to one
   step per member are not corrected, because a step may take a minute and is reported only when it ends.
 
-The clock stops while this process is suspended or waits for peers. Afterwards it catches up only if the peers report
-that they kept training.
+The estimate is frozen while this process is suspended or waits for peers. Afterwards it catches up only if the peers
+report that they kept training.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ from gossip.protocol.run_state.contributions import (
 )
 from gossip.protocol.run_state.speed import Speed
 
-ADVANCE_EVERY_S = 0.1  # minimum time between two updates of the clock
+ADVANCE_EVERY_S = 0.1  # minimum time between two updates of the estimate
 # In a swarm with more than MEMBER_SAMPLE_SIZE members, the time between updates grows up to this value, and medians are
 # computed over a random subset of the members.
 ADVANCE_EVERY_S_MAX = 1.0
-# Our sample total is not corrected if it differs from the median by less than the swarm trains in this time.
+# Our sample total is not corrected while it is within DEAD_BAND_S * (the swarm's samples per second) of the median.
 DEAD_BAND_S = 0.5
 # Our run time is not corrected if it differs from the median by less than this. A peer's value can be out of date by
 # one update interval plus the network delay.
@@ -45,19 +45,19 @@ RUN_DEAD_BAND_S = 0.3
 # are delayed while a large swarm forms, which causes needless corrections. Without the decay these would be permanent
 # (an error of 2 % after 60 s with 64 members).
 CORRECTION_DECAY = 0.1
-# With fewer than REPORTS_FOR_MEDIAN_MIN readings, a single false reading can determine the median. If a joining node
-# initialises its clock from fewer readings, the clock is *provisional* for up to PROVISIONAL_S. A provisional clock is
-# not published, and is initialised again if later readings disagree with it by more than PROVISIONAL_S.
+# With fewer than REPORTS_FOR_MEDIAN_MIN peer reports, a single false report can determine the median. If a joining node
+# initialises its estimate from fewer reports, the estimate is *provisional* for up to PROVISIONAL_S. A provisional
+# estimate is not published, and is initialised again if later reports disagree with it by more than PROVISIONAL_S.
 REPORTS_FOR_MEDIAN_MIN = 3
 PROVISIONAL_S = 5.0
-# After this run time, a member publishes its clock even if no step has finished yet. The value is well below
-# PROVISIONAL_S, so that a joining node that got a false reading first also gets a true reading while its clock is still
-# provisional.
-FIRST_READING_S = 1.0
+# After this run time, a member publishes its estimate even if no step has finished yet. The value is well below
+# PROVISIONAL_S, so that a joining node that got a false report first also gets a true report while its own estimate is
+# still provisional.
+FIRST_PUBLISH_S = 1.0
 
 
 class SwarmClock:
-    """One member's clock, which never runs backwards. Call `begin` when training starts, then `advance` regularly."""
+    """A progress estimate, which never decreases. Call `begin` when training starts, then `advance` regularly."""
 
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
@@ -68,23 +68,23 @@ class SwarmClock:
         self._confirmed_samples = 0.0
         self._own_samples_at_update = 0  # this node's sample count when `_confirmed_samples` was computed
         self.run_s = 0.0  # elapsed run time, excluding pauses
-        self.queued_s = 0.0  # how long peers' readings may have been delayed by congestion; widens the tolerances
-        self._offset = 0.0  # the swarm's samples from before this clock started counting
+        self.queued_s = 0.0  # how long peers' reports may have been delayed by congestion; widens the tolerances
+        self._offset = 0.0  # the swarm's samples from before we started counting
         self._correction = 0.0  # accumulated correction towards the median
-        self._own_samples_at_start = 0  # this node's sample count when the clock started counting
+        self._own_samples_at_start = 0  # this node's sample count when we started counting
         self._every_s = ADVANCE_EVERY_S
         self._swarm_per_s = 0.0
-        self._min_reading = (0.0, 0.0)  # lower bounds for (samples, run time): the reading from before a restart
+        self._min_estimate = (0.0, 0.0)  # lower bounds for (samples, run time): the estimate from before a restart
         self._saved_peer_samples: float | None = None  # the sample total in the checkpoint, minus this node's samples
         self.has_begun = False
         self._begun_at = 0.0
-        self._initial_report_count = 0  # number of peer readings from which the clock was initialised
-        # Whether the clock is based on too few readings to be trusted; see REPORTS_FOR_MEDIAN_MIN.
+        self._initial_report_count = 0  # number of peer reports from which the estimate was initialised
+        # Whether the estimate is based on too few reports to be trusted; see REPORTS_FOR_MEDIAN_MIN.
         self.is_provisional = False
         self._is_stepping = False
         self._paused_at: float | None = None
         self._resumed_at = -math.inf
-        # How long peers may have trained while our clock was stopped. The run time may jump forward by up to this much.
+        # How long peers may have trained while our estimate was frozen. The run time may jump forward by this much.
         self._missed_s = 0.0
         self._updated_at = 0.0
 
@@ -104,7 +104,7 @@ class SwarmClock:
         """Returns the swarm's throughput. In a small swarm, this node's speed is assumed for unmeasured members."""
         members = self._membership.members
         own_rate = self.speed.per_s(now)
-        if self._membership.cut_off_from:
+        if self._membership.cut_off_from:  # this node has lost contact with all other members
             return own_rate
         if len(members) > MEMBER_SAMPLE_SIZE:
             return self._swarm_per_s
@@ -113,7 +113,7 @@ class SwarmClock:
         )
 
     def extrapolated_samples(self, now: float) -> float:
-        """Returns `samples` extrapolated to `now`, without updating the clock."""
+        """Returns `samples` extrapolated to `now`, without updating the estimate."""
         return self.samples + (now - self._updated_at) * self._swarm_per_s
 
     @property
@@ -122,23 +122,23 @@ class SwarmClock:
         return PLAUSIBLE_SPEED_FACTOR * self._contributions.median_per_s
 
     def status_fields(self, now: float) -> dict[str, Any]:
-        """Returns the clock's fields for our status. `swarm_samples` is 0 if there is no reading to publish.
+        """Returns the progress fields of our status. `swarm_samples` is 0 if there is no estimate to publish.
 
-        After FIRST_READING_S, a total of 0 is published as 1, to mark the reading as valid. The first step may take a
-        minute, and joining nodes need a valid reading before then.
+        After FIRST_PUBLISH_S, a total of 0 is published as 1, to mark the estimate as valid. The first step may take a
+        minute, and joining nodes need a valid estimate before then.
         """
         if not self.has_begun:
             return {"swarm_samples": min(int(self.samples), COUNT_MAX), "run_s": self.run_s}
-        has_reading = not (self.is_provisional or (self._is_stepping and self._contributions.has_unchecked_claims))
-        min_reading = 1 if self.run_s > FIRST_READING_S else 0
-        reading = max(int(self.samples), min_reading) if has_reading else 0
-        swarm = {"swarm_samples": min(reading, COUNT_MAX), "run_s": self.run_s}
+        may_publish = not (self.is_provisional or (self._is_stepping and self._contributions.has_unchecked_claims))
+        min_total = 1 if self.run_s > FIRST_PUBLISH_S else 0
+        published_total = max(int(self.samples), min_total) if may_publish else 0
+        swarm = {"swarm_samples": min(published_total, COUNT_MAX), "run_s": self.run_s}
         rate = self.speed.per_s(now) if self._is_stepping else 0.0
         return swarm | {"samples": self.speed.samples, "samples_per_s": min(rate, 1e11)}
 
     def median_peer_reading(self) -> tuple[float, float] | None:
-        """Returns the lower medians of the peers' sample totals and run times, or None if no peer has a reading."""
-        peers = self._members_with_reading()
+        """Returns the lower medians of the peers' sample totals and run times, or None if no peer has an estimate."""
+        peers = self._members_with_estimate()
         if not peers:
             return None
         samples = lower_median(member.status.swarm_samples for member in peers)
@@ -147,33 +147,33 @@ class SwarmClock:
     # -- Inputs ----------------------------------------------------------------------------------------
 
     def begin(self, own_samples: int, now: float) -> None:
-        """Starts the clock at the lower median of the peers' readings, or at its last value if no peer has a reading.
+        """Initialises the estimate to the lower median of the peers' estimates, or to its last value without any.
 
         That starting value already includes the samples that each peer has reported so far. To avoid counting these
-        samples twice, only later increases of each peer's count are added. Calling `begin` again never sets the clock
-        back.
+        samples twice, only later increases of each peer's count are added. Calling `begin` again never lowers the
+        estimate.
         """
         if self.has_begun:
-            self._min_reading = self.samples, self.run_s
+            self._min_estimate = self.samples, self.run_s
         # The saved total included an estimate of this node's samples. Replace the estimate with the exact count from
         # the checkpoint.
         elif self._saved_peer_samples is not None:
-            saved = self._min_reading[0]
+            saved = self._min_estimate[0]
             exact = self._saved_peer_samples + own_samples
-            self._min_reading = exact, self._min_reading[1]
+            self._min_estimate = exact, self._min_estimate[1]
             self.samples = self.samples if self.samples > saved else exact
         self.speed.restart(own_samples, now)
         self._sync_with_swarm(now)
         self.has_begun = self._is_stepping = True
-        # A reading from our own checkpoint is trusted, so it is not provisional. It must be published immediately, so
+        # An estimate from our own checkpoint is trusted, so it is not provisional. It must be published immediately, so
         # that peers with older checkpoints learn that they are behind.
-        is_from_checkpoint = 0 < self._min_reading[0] == self.samples
+        is_from_checkpoint = 0 < self._min_estimate[0] == self.samples
         self.is_provisional = 0 < self._initial_report_count < REPORTS_FOR_MEDIAN_MIN and not is_from_checkpoint
         self._updated_at = self._begun_at = now
 
     def _sync_with_swarm(self, now: float) -> None:
         """Initialises the sample total, the run time and the speed estimates from the peers' statuses."""
-        peers = self._members_with_reading()
+        peers = self._members_with_estimate()
         self._initial_report_count = len(peers)
         rates = self._rates(self._membership.random_members(MEMBER_SAMPLE_SIZE), now, include_own=self.has_begun)
         known_rates = [rate for rate in rates if rate > 0]
@@ -181,13 +181,15 @@ class SwarmClock:
         self.speed.initial_per_s = lower_median(known_rates) if len(known_rates) > 1 else 0.0
         self._contributions.median_per_s = lower_median(rates) if len(rates) > 1 else 0.0
         if peers:
-            self.run_s = self._contributions.run_s = max(self._min_reading[1], self._estimate_run_s(peers, now))
+            self.run_s = self._contributions.run_s = max(self._min_estimate[1], self._estimate_run_s(peers, now))
             swarm_per_s = sum(map(self._contributions.plausible_rate, peers))
-            self.samples = max(self._min_reading[0], lower_median(self._current_readings(peers, swarm_per_s, now)))
+            self.samples = max(
+                self._min_estimate[0], lower_median(self._extrapolated_peer_totals(peers, swarm_per_s, now))
+            )
             self._contributions.reset_baselines(now)
-        else:  # no live peer has a reading, so keep the last values that we received
-            self.samples = max(self._min_reading[0], self.samples)
-            self.run_s = max(self._min_reading[1], self.run_s)
+        else:  # no live peer has an estimate, so keep the last values that we received
+            self.samples = max(self._min_estimate[0], self.samples)
+            self.run_s = max(self._min_estimate[1], self.run_s)
             self._contributions.run_s = self.run_s
             self._contributions.begin(now)
         self._offset = self.samples - self._contributions.samples
@@ -195,9 +197,9 @@ class SwarmClock:
         self._correction = 0.0
         self._own_samples_at_start = self._own_samples_at_update = self.speed.samples
 
-    def _recheck_provisional_clock(self, now: float) -> None:
-        """Initialises a provisional clock again if additional peers have reported and their readings disagree."""
-        reports = self._members_with_reading()
+    def _recheck_provisional_estimate(self, now: float) -> None:
+        """Initialises a provisional estimate again if additional peers have reported, and they disagree with it."""
+        reports = self._members_with_estimate()
         if len(reports) > self._initial_report_count:
             time_error_s = abs(self.run_s - self._estimate_run_s(reports, now))
             samples_error = abs(self.samples - lower_median(m.status.swarm_samples for m in reports))
@@ -233,7 +235,7 @@ class SwarmClock:
         self._resumed_at = now
 
     def on_stall(self, seconds: float) -> None:
-        """Excludes `seconds` of process suspension from the clock. Call this first when the process wakes up."""
+        """Excludes `seconds` of process suspension from the estimate. Call this first when the process wakes up."""
         self._updated_at += seconds
         self.speed.on_stall(seconds)
         self._contributions.on_stall(seconds)
@@ -242,11 +244,11 @@ class SwarmClock:
             self.on_missed(seconds)
 
     def on_missed(self, seconds: float) -> None:
-        """Records that peers may have trained for `seconds` while our clock was stopped."""
+        """Records that peers may have trained for `seconds` while our estimate was frozen."""
         self._missed_s += seconds
 
     def advance(self, now: float, force: bool = False) -> bool:
-        """Updates the clock if an update is due or `force` is set. Returns whether the clock was updated."""
+        """Updates the estimate if an update is due or `force` is set. Returns whether it was updated."""
         elapsed_s = now - self._updated_at
         if elapsed_s < self._every_s and not force:
             return False
@@ -254,16 +256,16 @@ class SwarmClock:
         size_factor = len(self._membership.members) / MEMBER_SAMPLE_SIZE
         self._every_s = min(ADVANCE_EVERY_S_MAX, ADVANCE_EVERY_S * max(1.0, size_factor))
         if not self.has_begun:
-            self._copy_peer_readings()
+            self._copy_peer_estimates()
             return True
         sampled_members = [] if self._membership.cut_off_from else self._membership.random_members(MEMBER_SAMPLE_SIZE)
-        peers = [member for member in sampled_members if has_reading(member)]
+        peers = [member for member in sampled_members if has_estimate(member)]
         self._advance_run_time(peers, elapsed_s, now)
         self._contributions.run_s = self.run_s
         median_rate = lower_median(self._rates(sampled_members, now, include_own=True))
         self._contributions.set_median_speed(median_rate, elapsed_s, self._is_stepping)
         if self.is_provisional:
-            self._recheck_provisional_clock(now)
+            self._recheck_provisional_estimate(now)
         self._advance_samples(peers, elapsed_s, now)
         return True
 
@@ -278,7 +280,7 @@ class SwarmClock:
         total = own_samples + self._contributions.samples  # includes members known only from our checkpoint
         swarm_per_s += self._contributions.per_s
         local_value = max(self.samples, self._offset + self._correction + total + unreported_samples)
-        median = lower_median((local_value, *self._current_readings(peers, swarm_per_s, now)))
+        median = lower_median((local_value, *self._extrapolated_peer_totals(peers, swarm_per_s, now)))
         self._swarm_per_s = swarm_per_s
         new_samples = swarm_per_s * elapsed_s
         dead_band = (DEAD_BAND_S + self.queued_s) * swarm_per_s + self._samples_in_flight(peers)
@@ -293,14 +295,14 @@ class SwarmClock:
         self._confirmed_samples = max(self._confirmed_samples, reported)
         self.samples = max(self.samples, reported + unreported_samples)
 
-    def _current_readings(self, peers: list[Member], swarm_per_s: float, now: float) -> list[float]:
+    def _extrapolated_peer_totals(self, peers: list[Member], swarm_per_s: float, now: float) -> list[float]:
         """Returns the sample totals that these members have reported, extrapolated to `now`."""
         return [_reported_total(m) + self._contributions.age_s(m, now) * swarm_per_s for m in peers]
 
     def _samples_in_flight(self, peers: list[Member]) -> float:
         """Returns the number of samples that the swarm processes if every member takes one step.
 
-        Two correct clocks may differ by this amount, because a step is reported only when it has finished.
+        Two correct estimates may differ by this amount, because a step is reported only when it has finished.
 
         The lower median of the batch sizes is used, so that a single member cannot inflate this tolerance.
         """
@@ -323,19 +325,19 @@ class SwarmClock:
         known_rates = [rate for rate in rates if rate > 0]
         return known_rates if self.speed.is_measured or len(known_rates) > 1 else []
 
-    def _members_with_reading(self) -> list[Member]:
-        return [m for m in self._membership.random_members(MEMBER_SAMPLE_SIZE) if has_reading(m)]
+    def _members_with_estimate(self) -> list[Member]:
+        return [m for m in self._membership.random_members(MEMBER_SAMPLE_SIZE) if has_estimate(m)]
 
-    def _copy_peer_readings(self) -> None:
-        """Copies the peers' median reading until `begin` is called. Uses departed members if no live peer has one."""
+    def _copy_peer_estimates(self) -> None:
+        """Copies the peers' median estimate, before `begin`. Uses departed members if no live peer has an estimate."""
         joined_members = [
             member
             for member in self._membership.random_members(MEMBER_SAMPLE_SIZE)
             if member.status.phase != Phase.JOINING
         ]
-        peers = self._members_with_reading()
-        self.samples = max(self._min_reading[0], lower_median(m.status.swarm_samples for m in peers or joined_members))
-        self.run_s = max(self._min_reading[1], lower_median(m.status.run_s for m in peers or joined_members))
+        peers = self._members_with_estimate()
+        self.samples = max(self._min_estimate[0], lower_median(m.status.swarm_samples for m in peers or joined_members))
+        self.run_s = max(self._min_estimate[1], lower_median(m.status.run_s for m in peers or joined_members))
 
     # -- Time ------------------------------------------------------------------------------------------
 
@@ -372,6 +374,7 @@ class SwarmClock:
 
     def state_dict(self) -> dict[str, Any]:
         """Returns what is needed after a restart, as plain JSON."""
+        # "without_own" is the sample total minus this node's samples.
         exact = {"without_own": self._confirmed_samples - self.speed.samples} if self.has_begun else {}
         return {"samples": self.samples, "run_s": self.run_s, **exact, **self._contributions.state_dict()}
 
@@ -379,12 +382,12 @@ class SwarmClock:
         """Restores `state`, before `begin`. Raises KeyError, TypeError or ValueError if it is malformed."""
         self._contributions.restore(state)
         self.samples, self.run_s = float(state["samples"]), float(state["run_s"])
-        self._min_reading = self.samples, self.run_s
+        self._min_estimate = self.samples, self.run_s
         self._saved_peer_samples = float(state["without_own"]) if "without_own" in state else None
 
 
-def has_reading(member: Member) -> bool:
-    """Returns whether the member publishes a clock. A provisional clock is not published, since it may be wrong."""
+def has_estimate(member: Member) -> bool:
+    """Returns whether the member publishes an estimate. A provisional estimate may be wrong, and is not sent."""
     return is_trained(member) and member.status.swarm_samples > 0
 
 
@@ -402,8 +405,8 @@ def _run_s_now(member: Member, now: float) -> float:
 def _correction_to(local_value: float, median: float, tolerance: float, increment: float) -> float:
     """Returns the correction that moves `local_value` to within `tolerance` of `median`.
 
-    `increment` is the clock's normal increase in this update. The correction is clipped to [-increment / 2, increment],
-    so that the clock runs at between half and double speed.
+    `increment` is the value's normal increase in this update. The correction is clipped to [-increment / 2, increment],
+    so that the value grows at between half and twice its normal rate.
     """
     if median > local_value + tolerance:
         return min(median - tolerance - local_value, increment)
