@@ -19,7 +19,7 @@ ACCURACY_LEVELS = (0.5, 0.8, 0.9, 0.95, 0.97, 0.98, 0.99)
 AXES = (("million samples", "samples", 1e6), ("seconds", "seconds", 1), ("MB sent", "bytes_sent", 1e6))
 
 
-def first_reaching(points: Sequence[Moment], accuracy: float) -> Moment | None:
+def first_point_reaching(points: Sequence[Moment], accuracy: float) -> Moment | None:
     """Return the first point of a learning curve at which the worst node had `accuracy`, or None if there is none."""
     return next((point for point in points if point.accuracy_min >= accuracy), None)
 
@@ -29,7 +29,7 @@ def milestones(runs: Sequence[Run]) -> str:
     rows = []
     for level in ACCURACY_LEVELS:
         for run in runs:
-            if point := first_reaching(run.moments, level):
+            if point := first_point_reaching(run.moments, level):
                 costs = f"{point.samples:,}", f"{point.seconds:.1f}", f"{point.bytes_sent / 1e6:.1f}"
                 rows.append((f"{run.name}: {level:.0%}", *costs))
     best = max((point.accuracy_min for run in runs for point in run.moments), default=0.0)

@@ -183,7 +183,7 @@ def health_check_cost(steps: int = 20_000) -> float:
         before = trainer.health.before(step, trainer.x)
         if before is not None:
             trainer.health.on_step(before, trainer.x, trainer.gradient)
-            trainer.health.on_dead(trainer.model.dead_relu_fractions())
+            trainer.health.on_dead_relu_fractions(trainer.model.dead_relu_fractions())
     return round((time.process_time() - start_time) / steps / step_s, 4)
 
 

@@ -23,7 +23,7 @@ import _paths  # noqa: F401
 import psutil
 
 from gossip.net.meeting import frames
-from gossip.net.meeting.opening import relay_opening
+from gossip.net.meeting.opening import relay_preamble
 from gossip.net.meeting.proof import prove
 from gossip.net.meeting.server import allow_open_files
 from gossip.net.security import KeyPair
@@ -71,8 +71,8 @@ def relay_seconds(port: int, caller: Node, callee: Node) -> float:
         socket.create_connection(("127.0.0.1", port)) as sender,
         socket.create_connection(("127.0.0.1", port)) as receiver,
     ):
-        sender.sendall(relay_opening(tokens[0].hex()))
-        receiver.sendall(relay_opening(tokens[1].hex()) + b"!")
+        sender.sendall(relay_preamble(tokens[0].hex()))
+        receiver.sendall(relay_preamble(tokens[1].hex()) + b"!")
         sender.recv(1)
         began_at = time.monotonic()
         threading.Thread(target=sender.sendall, args=(bytes(RELAYED_BYTES),)).start()

@@ -16,7 +16,7 @@ from harness.workloads import cached_dataset, make_experiment, single_trainer, t
 
 EPOCHS = 5
 AUGMENT = ["flip", "crop 4"]
-TRAIN = {
+TRAIN_SETTINGS_BY_PRESET = {
     "mlp": {"learning_rate": 0.1, "weight_decay": 1e-4},
     "mlp2": {"learning_rate": 0.05, "weight_decay": 1e-4},
     "lenet": {"learning_rate": 0.05, "weight_decay": 1e-4},
@@ -28,7 +28,7 @@ TRAIN = {
 
 
 def train(preset: str, seed: int) -> Row:
-    experiment = make_experiment(preset, seed=seed, warmup=0.03, **TRAIN[preset])
+    experiment = make_experiment(preset, seed=seed, warmup=0.03, **TRAIN_SETTINGS_BY_PRESET[preset])
     trainer = single_trainer(experiment)
     data = experiment.data.recipe
     cpu_s = time_calls(lambda: train_alone(trainer, EPOCHS * len(cached_dataset(data).train_labels)), 1, 1)
@@ -37,7 +37,7 @@ def train(preset: str, seed: int) -> Row:
 
 
 def main() -> None:
-    args = ArgumentParser(__doc__, presets=subset_option(TRAIN), seeds=[1], json=False).parse_args()
+    args = ArgumentParser(__doc__, presets=subset_option(TRAIN_SETTINGS_BY_PRESET), seeds=[1], json=False).parse_args()
     warm_up()
     report(grid(train, preset=args.presets, seed=args.seeds), args.json)
 

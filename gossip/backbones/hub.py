@@ -28,7 +28,7 @@ FILE = "model.safetensors"
 PUBLIC_HUB = "https://huggingface.co"
 TRUE_VALUES = ("1", "ON", "YES", "TRUE")  # case-insensitive; every other value is false
 # Variables that name a cache. The last three are those of older versions of huggingface_hub and transformers.
-CACHES = ("HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE", "TRANSFORMERS_CACHE", "PYTORCH_TRANSFORMERS_CACHE")
+CACHE_VARIABLES = ("HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE", "TRANSFORMERS_CACHE", "PYTORCH_TRANSFORMERS_CACHE")
 # Overrides of huggingface_hub's constants during our downloads. Its Xet client writes to the home folder, which may be
 # read-only for a service.
 SETTINGS = {"HF_HUB_DISABLE_TELEMETRY": True, "HF_HUB_DISABLE_XET": True, "HF_HUB_OFFLINE": False}
@@ -71,7 +71,7 @@ def weights_url(backbone: Backbone, hub: str = PUBLIC_HUB) -> str:
 def cache_folders() -> list[Path]:
     """Return all Hugging Face caches that environment variables name, even overridden ones, and the default cache."""
     homes = (("HF_HOME", "hub"), ("XDG_CACHE_HOME", "huggingface/hub"))
-    locations = [os.environ[name] for name in CACHES if os.environ.get(name)]
+    locations = [os.environ[name] for name in CACHE_VARIABLES if os.environ.get(name)]
     locations += [f"{os.environ[name]}/{subfolder}" for name, subfolder in homes if os.environ.get(name)]
     folders = []
     for text in [*locations, "~/.cache/huggingface/hub"]:

@@ -20,7 +20,7 @@ import numpy as np
 from gossip.codec.bits import bytes_for_bits, pack_bits, take_bits, take_packed_bits, take_quantised, take_range_codes
 from gossip.codec.body import Encoded, Part, Reader, join, malformed
 from gossip.codec.momentum import BlockMoments, momentum_parts, take_momentum
-from gossip.codec.offer import Offered
+from gossip.codec.offer import OfferRecord
 from gossip.kernels import bit_packing
 from gossip.kernels.blocks import BLOCK
 from gossip.protocol.interface.messages import BODY_BYTES_MAX
@@ -107,7 +107,7 @@ def _copied_parts(copies: Copies | None) -> tuple[Part, ...]:
     return Part("copied_peaks", copies.peaks.astype("<f4").tobytes()), Part("copied_levels", copies.levels.tobytes())
 
 
-def decode_answer(body: bytes, offered: Offered) -> Answer:
+def decode_answer(body: bytes, offered: OfferRecord) -> Answer:
     """Decode a peer's answer to our offer. Raises PeerError("DECODE_FAILED") if it is malformed.
 
     The answer may omit the optimizer's moments, but may contain them only if our offer did.

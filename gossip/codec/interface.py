@@ -44,18 +44,18 @@ class Codec(ABC):
         """
 
 
-class AnyOffered(Protocol):
+class AnyOfferRecord(Protocol):
     """The record that a node keeps of its offer until the answer arrives."""
 
     @property
     def blocks(self) -> Blocks: ...
 
 
-class AnyOffer(AnyOffered, Protocol):
+class AnyOffer(AnyOfferRecord, Protocol):
     @property
     def momentum(self) -> BlockMoments | None: ...
     @property
-    def offered(self) -> AnyOffered: ...
+    def offered(self) -> AnyOfferRecord: ...
 
 
 class AnyAnswer(Protocol):

@@ -22,8 +22,8 @@ from gossip.codec.answer import Answer, decode_answer, encode_answer
 from gossip.codec.body import Encoded
 from gossip.codec.interface import Applied, Blocks, Codec, Coder, Mask, Vector
 from gossip.codec.momentum import BlockMoments
-from gossip.codec.offer import MODEL_BLOCKS_MAX, Offer, Offered, decode_offer, encode_offer, offer_blocks_max
-from gossip.codec.unreadable_blocks import ASKS_FOR_VALUES, UnreadableBlocks
+from gossip.codec.offer import MODEL_BLOCKS_MAX, Offer, OfferRecord, decode_offer, encode_offer, offer_blocks_max
+from gossip.codec.unreadable_blocks import COPY_REQUEST_CODE, UnreadableBlocks
 from gossip.kernels import exchange, syndromes
 from gossip.kernels.blocks import BLOCK
 from gossip.kernels.ranges import DRIFT_MULTIPLE, INITIAL_RANGE, RANGE_MAX, RANGES, range_codes
@@ -110,7 +110,7 @@ class LatticeCoder(Coder):
         positions = np.arange(blocks.size, dtype=np.int32)
         exchange.encode(x, self._rows_of(blocks), ranges, bits, positions, codes, checks, symbols)
         if (lost := self.lost_blocks()).size:
-            codes[np.isin(blocks, lost)] = ASKS_FOR_VALUES
+            codes[np.isin(blocks, lost)] = COPY_REQUEST_CODE
         return Offer(blocks, codes, checks, symbols, momentum, bits)
 
     def respond(self, x: Vector, offer: Offer, unmoved: Mask) -> Applied:
@@ -141,7 +141,7 @@ class LatticeCoder(Coder):
         copies = self._unreadable.copies(x, self._rows_of(offer.blocks), offer)
         return Answer(codes, applied.failed, applied.levels.ravel(), momentum, copies, offer.bits, offer.is_compact)
 
-    def apply(self, x: Vector, offered: Offered, answer: Answer) -> Applied:
+    def apply(self, x: Vector, offered: OfferRecord, answer: Answer) -> Applied:
         ranges_before = self.ranges.take(offered.blocks)
         levels = answer.levels.copy()
         sums = exchange.apply(
@@ -159,7 +159,7 @@ class LatticeCoder(Coder):
         if share < 1.0:  # undo the ranges' growth too, or the peer's next update could be that much larger
             self.ranges[blocks] = ranges_before + np.float32(share) * (self.ranges[blocks] - ranges_before)
 
-    def finish(self, x: Vector, offered: Offered, answer: Answer, peer: bytes, is_trusted: bool) -> tuple[int, ...]:
+    def finish(self, x: Vector, offered: OfferRecord, answer: Answer, peer: bytes, is_trusted: bool) -> tuple[int, ...]:
         # Fast path if no block has failed. A block whose replacement we requested counts as failed, so there is nothing
         # to replace either.
         if not np.count_nonzero(answer.failed):
@@ -167,7 +167,7 @@ class LatticeCoder(Coder):
             self._unreadable.on_decoded_by(offered.blocks, peer)
             return ()
         blocks = offered.blocks
-        is_requested = offered.range_codes == ASKS_FOR_VALUES
+        is_requested = offered.range_codes == COPY_REQUEST_CODE
         failed = answer.failed
         replaced_blocks = []
         if answer.copies is not None and is_trusted:

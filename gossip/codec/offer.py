@@ -55,7 +55,7 @@ def offer_blocks_max(bits: int, with_momentum: bool) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class Offered:
+class OfferRecord:
     """The record that a node keeps of its offer until the answer arrives."""
 
     blocks: np.ndarray  # int32[n]
@@ -85,8 +85,8 @@ class Offer:
     syndromes: np.ndarray | None = None
 
     @property
-    def offered(self) -> Offered:
-        return Offered(self.blocks, self.range_codes, self.bits, self.momentum is not None, self.is_compact)
+    def offered(self) -> OfferRecord:
+        return OfferRecord(self.blocks, self.range_codes, self.bits, self.momentum is not None, self.is_compact)
 
 
 def blocks_part(blocks: np.ndarray, n_blocks: int) -> Part:

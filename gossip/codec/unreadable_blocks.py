@@ -6,8 +6,8 @@ largest difference between two nodes' values at which one node can still decode 
 
 While a node trains alone, a block can move further from the peers' values than the widest range that they accept. Every
 exchange of the block then fails. A single such block left one of 32 nodes at 23 % accuracy. A block counts as *lost*
-once LOST_AFTER different peers in a row have failed to decode it. The next offer then requests the peer's values, and
-the answer contains them in 8 bits.
+once LOST_AFTER_FAILURES different peers in a row have failed to decode it. The next offer then requests the peer's
+values, and the answer contains them in 8 bits.
 
 A successful exchange resets the block's count of failures, but the same peer cannot reset it twice in a row. Otherwise
 two nodes with the same diverged values would keep resetting each other's count.
@@ -28,8 +28,8 @@ from gossip.codec.offer import REQUESTED_COPIES_MAX, Offer
 from gossip.kernels import absmax
 from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
 
-LOST_AFTER = 3
-ASKS_FOR_VALUES = 0  # in an offer, this range code requests the peer's values of the block
+LOST_AFTER_FAILURES = 3
+COPY_REQUEST_CODE = 0  # in an offer, this range code requests the peer's values of the block
 # A peer's values are accepted only if their largest magnitude is at most this multiple of our block's. A lost block has
 # diverged, so the correct values are unlikely to be much larger. The limit bounds the harm that a malicious peer can
 # do.
@@ -63,7 +63,7 @@ class UnreadableBlocks:
         self._failed_by[blocks] |= np.uint16(1 << number % _PEER_BITS)
 
     def _is_lost(self, blocks: NDArray[np.int32] | slice) -> NDArray[np.bool_]:
-        return np.bitwise_count(self._failed_by[blocks]) >= LOST_AFTER
+        return np.bitwise_count(self._failed_by[blocks]) >= LOST_AFTER_FAILURES
 
     def blocks(self) -> NDArray[np.int64]:
         """Return the lost blocks to ask for in the next offer: int64[at most REQUESTED_COPIES_MAX], ascending."""
@@ -77,9 +77,9 @@ class UnreadableBlocks:
         A peak of 0 means that we have nothing to give: the block is lost here too, or not finite.
         `rows` holds the row indices in x of the offer's blocks.
         """
-        if ASKS_FOR_VALUES not in offer.range_codes.tobytes():
+        if COPY_REQUEST_CODE not in offer.range_codes.tobytes():
             return None
-        requested = offer.range_codes == ASKS_FOR_VALUES
+        requested = offer.range_codes == COPY_REQUEST_CODE
         peaks, levels = quantised(x.reshape(-1, BLOCK)[rows[requested]].ravel())
         is_usable = (peaks <= MAGNITUDE_MAX) & ~self._is_lost(offer.blocks[requested])
         return Copies(np.where(is_usable, peaks, np.float32(0)), levels * np.repeat(is_usable, BLOCK))

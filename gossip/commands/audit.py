@@ -55,7 +55,7 @@ def audit(where: str, member: str, data_dir: str) -> None:
     from gossip.live.auditor import Auditor
     from gossip.live.find_swarm import find_swarm
     from gossip.live.status import read_node_names
-    from gossip.thanks.audits import note_audits
+    from gossip.thanks.audits import append_audits
 
     swarm = find_swarm(where)
     if swarm.permit is None:
@@ -78,7 +78,7 @@ def audit(where: str, member: str, data_dir: str) -> None:
             _print_result(result, name_width)
     if swarm.run is not None:
         try:
-            note_audits(swarm.run.path, results)
+            append_audits(swarm.run.path, results)
         except SpecError as error:  # for example in another user's folder; the results are still valid
             click.echo(f"gossip: {error}", err=True)
     print_json({"members": results})

@@ -33,7 +33,9 @@ from gossip.ui.contact_sheet import CAPTIONED_TILE, captioned_sheet, drawable_cl
 # on a dark background. Above BRIGHT_MEAN_MIN, they are probably dark on a light background.
 DARK_MEAN_MAX, BRIGHT_MEAN_MIN = 0.4, 0.6
 MODEL_WRITE_DELAY_MAX_S = 5.0  # maximum time between a node's final checkpoint and its model file
-MISTAKES_SHOWN = 3  # the number of confusions listed per class if the confusion matrix does not fit the terminal
+CONFUSIONS_SHOWN_PER_CLASS = (
+    3  # the number of confusions listed per class if the confusion matrix does not fit the terminal
+)
 TOP_MISTAKES_SHOWN = 10  # the number of misclassified samples printed; --mistakes and --json give more
 PICTURES_SHOWN = 60
 MISSING_GREY = 224  # the grey level of the placeholder for a missing photo
@@ -180,7 +182,9 @@ def _print_confusion(confusion: np.ndarray, classes: tuple[str, ...]) -> None:
         table = Table("", "right", "taken for", pad_edge=False)
         for label, (name, row) in enumerate(zip(classes, confusion, strict=True)):
             confused_with = [other for other in np.argsort(-row, kind="stable") if other != label and row[other]]
-            mistakes = ", ".join(f"{classes[other]} ({row[other]})" for other in confused_with[:MISTAKES_SHOWN])
+            mistakes = ", ".join(
+                f"{classes[other]} ({row[other]})" for other in confused_with[:CONFUSIONS_SHOWN_PER_CLASS]
+            )
             table.add_row(Text(printable(name)), _format_recall(row, label), Text(printable(mistakes)))
     console.print(table)
 

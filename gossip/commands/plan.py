@@ -66,7 +66,7 @@ def plan(
     Example: gossip plan experiment.toml --nodes 16 --upload "2 mbit/s"
     """
     from gossip.deploy.planning import estimate
-    from gossip.deploy.planning.forecast import lines_with_machines, on_machines
+    from gossip.deploy.planning.forecast import estimate_for_machines, lines_with_machines
     from gossip.deploy.planning.measured import read_measured
     from gossip.observe import strict_json
 
@@ -88,6 +88,6 @@ def plan(
         experiment, nodes=nodes, round_trip_s=round_trip_ms / 1e3, seconds=seconds, slots=slots or 0
     )
     if swarm is not None and measured is not None:
-        forecast = on_machines(forecast, experiment, swarm, measured)
+        forecast = estimate_for_machines(forecast, experiment, swarm, measured)
     lines = estimate.lines(forecast) if swarm is None else lines_with_machines(forecast)
     click.echo(strict_json(forecast) if as_json else "\n".join(lines))

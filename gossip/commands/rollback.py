@@ -32,11 +32,11 @@ def rollback(run: str, to: str, yes: bool, key_file: Path | None) -> None:
     """
     from gossip.live.find_swarm import find_swarm
     from gossip.live.owner_client import resolve_rollback_time
-    from gossip.spec.points_in_time import clock_text
+    from gossip.spec.points_in_time import format_local_time
 
     now = time.time()
     rollback_point, checkpoint_time = resolve_rollback_time(find_swarm(run).run, to, now)
-    time_text = clock_text(checkpoint_time, now)
+    time_text = format_local_time(checkpoint_time, now)
     if not yes and is_terminal():
         question = f"Take every node of the swarm back to about {time_text}, and lose the training since?"
         click.confirm(question, abort=True, err=True)

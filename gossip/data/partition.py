@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     import numpy as np
     from numpy.typing import NDArray
 
-EXPECTED = 'expected "iid", "dirichlet(alpha)" with alpha from 0.001 to 1000, or "classes(k)" with k from 1'
+PARTITION_EXPECTED = 'expected "iid", "dirichlet(alpha)" with alpha from 0.001 to 1000, or "classes(k)" with k from 1'
 # The range of the Dirichlet alpha. At the minimum each shard has one class, and at the maximum the shards are IID.
 ALPHA_MIN = 0.001
 ALPHA_MAX = 1000.0
@@ -100,7 +100,7 @@ def parse_partition(text: str) -> Partition:
             return Partition("classes", classes_max=int(match[3]))
         if match and match[2] == "dirichlet" and ALPHA_MIN <= float(match[3]) <= ALPHA_MAX:
             return Partition("dirichlet", alpha=float(match[3]))
-    raise SpecError(EXPECTED)
+    raise SpecError(PARTITION_EXPECTED)
 
 
 def shard_of_key(public_key: bytes, seed: int, shards: int) -> int:

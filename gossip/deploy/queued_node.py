@@ -23,7 +23,7 @@ import msgspec
 
 from gossip import spec
 from gossip.deploy.background import DetachedConsole
-from gossip.deploy.queued_swarm import QueuedSwarm, find_proxy_detour, has_begun, is_oldest_job, ticket_for_job
+from gossip.deploy.queued_swarm import QueuedSwarm, find_proxy_detour, is_oldest_job, swarm_has_started, ticket_for_job
 from gossip.deploy.ssh.remote.files import file_size, write
 from gossip.deploy.ssh.remote.folders import NodeFolder
 from gossip.deploy.ssh.remote.job_script import job_script, stop_margin_s
@@ -108,7 +108,7 @@ class QueuedNode:
             has_state = self.folder.has_state()
             may_create_swarm = not has_state and not self.swarm.ticket and is_oldest_job(self.swarm, self.number, jobs)
             creates_swarm = may_create_swarm and (
-                not ticket or has_tried_joining or (is_first_attempt and not has_begun(self.swarm))
+                not ticket or has_tried_joining or (is_first_attempt and not swarm_has_started(self.swarm))
             )
             if creates_swarm and time.perf_counter() < self._started_at + QUEUE_LISTING_DELAY_S:
                 time.sleep(QUEUE_LISTING_DELAY_S)

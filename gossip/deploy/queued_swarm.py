@@ -142,7 +142,7 @@ def is_oldest_job(swarm: QueuedSwarm, node_number: int, jobs: Mapping[int, Batch
     return node_number == (min(running, key=lambda n: (running[n], n)) if node_number in running else min(swarm.nodes))
 
 
-def has_begun(swarm: QueuedSwarm) -> bool:
+def swarm_has_started(swarm: QueuedSwarm) -> bool:
     """Return whether any node that shares this job's folder has ever been a member of the swarm."""
     return any(True for _ in _swarm_files(swarm))
 

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from gossip import platforms
-from gossip.backbones.hub import CACHES
+from gossip.backbones.hub import CACHE_VARIABLES
 from gossip.data.store import cache_folder
 from gossip.deploy.doctor import memory_needed
 from gossip.errors import SpecError, writing_to
@@ -41,7 +41,7 @@ HUB_SETTINGS = (
 )
 INHERITED_VARIABLES = (
     *("GOSSIP_DATA", "GOSSIP_CACHE", "NUMBA_CACHE_DIR", "XDG_CACHE_HOME", "XDG_CONFIG_HOME", "PYTHONPATH"),
-    *("SSL_CERT_FILE", "SSL_CERT_DIR", "HF_HOME", *CACHES, *HUB_SETTINGS),
+    *("SSL_CERT_FILE", "SSL_CERT_DIR", "HF_HOME", *CACHE_VARIABLES, *HUB_SETTINGS),
 )
 SYSCTLS = Path("/proc/sys")
 # Linux settings that forbid user namespaces. With any of them, a user's systemd cannot apply PrivateUsers or the

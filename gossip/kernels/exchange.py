@@ -180,7 +180,7 @@ def dead_zone(gaps):
 
 
 @kernel(fastmath={"reassoc", "contract"})
-def halve(gaps, modulus, towards_zero, levels, n):
+def halve_gaps(gaps, modulus, towards_zero, levels, n):
     """Write levels[n]: half of each gap, in half steps, rounded and clipped to |level| < 2^(bits - 1).
 
     Each gap is first shortened by `towards_zero` steps, which must be below 0.5. Returns the sum of gap^2.
@@ -286,7 +286,7 @@ def answer(
             if is_valid and not refused:
                 local_range = range_after_failure(local_range, offer_range, ceiling)
         else:
-            gap_squares += step * step * halve(gaps, modulus, dead_zone(gaps) if use_dead_zone else 0.0, levels, n)
+            gap_squares += step * step * halve_gaps(gaps, modulus, dead_zone(gaps) if use_dead_zone else 0.0, levels, n)
             local_range = next_range(local_range, offer_range, large_share(levels, n, modulus), floor, ceiling)
             if is_pinned[n]:
                 levels[n] = 0

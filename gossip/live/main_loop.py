@@ -145,7 +145,7 @@ class MainLoop:
         """Raise NetworkError if this node has restarted with a different update rule, since it would train alone."""
         node = self.engine.node
         # The refusal is fatal only if this node is not training with the swarm's model, and has no other link.
-        if refusal.code == "BAD_RULE" and refusal.dialed and not (node.lifecycle.is_trained or node.links.up):
+        if refusal.code == "BAD_RULE" and refusal.dialed and not (node.lifecycle.can_share_model or node.links.up):
             raise NetworkError(f"could not join: {refusal.code}, {refusal.reason}")
 
     def result(self, name: str, outcome: str, accuracy: float, looked_at: int) -> dict[str, Any]:

@@ -149,7 +149,7 @@ def _run_once(experiment: Experiment | None, options: NodeOptions, console: Cons
             console.say(guard_warning)
         if previous_run is None and secret is not None and ticket is not None:
             console.say(f"waiting for the first node at {options.ticket}")
-        live_node.enter(experiment, ticket, secret, say=notify)
+        live_node.start_or_join(experiment, ticket, secret, say=notify)
         if live_node.entry.experiment.recipe.is_own:
             options = with_local_data(options, machine.data_dir)
         data = open_data(
@@ -288,7 +288,7 @@ class _TrainingNode:
         )
         if experiment.model.init_sha256 or experiment.model.freeze:
             self.live.observe(
-                "started_from", initial_model.started_from_fields(experiment.model, experiment.recipe, model)
+                "started_from", initial_model.initial_model_event_fields(experiment.model, experiment.recipe, model)
             )
         self.live.observe(
             "prepared",

@@ -261,26 +261,26 @@ class NewKeys:
 
     def __init__(self, options: NodeOptions, swarm: bytes) -> None:
         """Load, derive or generate the key pair for the swarm whose id is `swarm`. Raises GossipError."""
-        self._number: NodeNumber | None = None
+        self._key_reservation: NodeNumber | None = None
         key_file = options.key_file
         if key_file is None and options.run_dir is not None and RunFolder(options.run_dir).node_key.exists():
             key_file = RunFolder(options.run_dir).node_key
         if key_file is not None:
             self.pair = load_or_create_keys(key_file)
         elif person := read_person():
-            self._number = NodeNumber(person, swarm)
-            self.pair = KeyPair.from_secret(self._number.secret)
+            self._key_reservation = NodeNumber(person, swarm)
+            self.pair = KeyPair.from_secret(self._key_reservation.secret)
         else:
             self.pair = KeyPair.new()
 
     def keep_for(self, run: RunFolder) -> None:
         """Reserve the keys for this run, so that no other node of the same user derives them."""
-        if self._number is not None:
-            self._number.keep_for(run.path)
+        if self._key_reservation is not None:
+            self._key_reservation.keep_for(run.path)
 
     def release(self) -> None:
-        if self._number is not None:
-            self._number.release()
+        if self._key_reservation is not None:
+            self._key_reservation.release()
 
 
 def save_node_keys(run: RunFolder, keys: KeyPair) -> None:

@@ -120,11 +120,12 @@ def _rule_and_codec_names(rule: Rule | None) -> tuple[str, str]:
 class LiveNode:
     """A node's transport, swarm membership, run folder and event log. Use it as a context manager.
 
-    Call `enter`, `open_folder` and `open_log` in this order, then pass the node to a MainLoop. They are separate so
-    that the caller can check its model or its data in between: a node that cannot train leaves no folder behind.
+    Call `start_or_join`, `open_folder` and `open_log` in this order, then pass the node to a MainLoop. They are
+    separate so that the caller can check its model or its data in between: a node that cannot train leaves no folder
+    behind.
     """
 
-    entry: Entry  # set by `enter`
+    entry: Entry  # set by `start_or_join`
     folder: RunFolder  # set by `open_folder`
     addresses: SwarmFileWriter  # saves the members' addresses in swarm.json; set by `open_folder`
     observe: EventLog  # logs an event when it is called; set by `open_log`
@@ -177,7 +178,7 @@ class LiveNode:
             with contextlib.suppress(OSError):  # a full disk was reported when it happened
                 self._events.close()
 
-    def enter(
+    def start_or_join(
         self,
         experiment: Experiment | None,
         ticket: Ticket | None,
@@ -205,7 +206,7 @@ class LiveNode:
         known_addresses += [seed.address for seed in previous_run.swarm.seeds] if previous_run else []
         self._router.open(known_addresses, say, begins=previous_run is None and ticket is None)
         if previous_run is None:
-            entry = enter(self.transport, experiment, ticket, secret, self._options.swarm_key, timeout_s)
+            entry = start_or_join(self.transport, experiment, ticket, secret, self._options.swarm_key, timeout_s)
         else:
             # Save the new incarnation number before any peer sees it.
             self.addresses = SwarmFileWriter(previous_run.run, previous_run.next_swarm_file(ticket))
@@ -268,7 +269,7 @@ def read_secret_and_ticket(options: NodeOptions, *, begins: bool) -> tuple[Share
     )
 
 
-def enter(
+def start_or_join(
     transport: ZmqTransport,
     experiment: Experiment | None,
     ticket: Ticket | None,
@@ -347,7 +348,7 @@ def rejoin_swarm(
     experiment = previous_run.experiment
     endpoints = tuple((endpoint.address, endpoint.key_bytes) for endpoint in swarm.endpoints())
     can_resume = has_state or bool(previous_run.run.checkpoints.paths()) or not swarm.seeds
-    keys = swarm.kept_keys()
+    keys = swarm.decode_saved_keys()
     known_keys = [keys.key, *(old_key.key for old_key in keys.earlier)]
     has_new_key = ticket is not None and not any(ticket.permit.is_made_with(key) for key in known_keys)
     if not can_resume or has_new_key:

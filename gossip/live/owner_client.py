@@ -26,7 +26,7 @@ from gossip.protocol.run_state.commands import BAN, ROLLBACK, checked_value
 from gossip.runs import RunFolder, RunLock
 from gossip.runs.checkpoint import read_notes, saved_at
 from gossip.runs.swarmfile import read_swarm_file, write_swarm_file
-from gossip.spec.points_in_time import clock_text, time_of
+from gossip.spec.points_in_time import format_local_time, parse_past_time
 from gossip.util.text import join_first_names
 
 CONFIRM_TIMEOUT_S = 10.0  # timeout for all members to confirm; longer than it takes to detect a dead member
@@ -274,7 +274,7 @@ def resolve_rollback_time(run: RunFolder | None, time_text: str, now: float) -> 
             "the members of this swarm train in programs of their own, which keep the checkpoints; start these "
             "programs again from earlier ones"
         )
-    target_time = int(time_of(time_text, now))
+    target_time = int(parse_past_time(time_text, now))
     times = []
     for folder in run.with_nodes():
         for path in RunFolder(folder).checkpoints.paths():
@@ -284,12 +284,12 @@ def resolve_rollback_time(run: RunFolder | None, time_text: str, now: float) -> 
     if not earlier_times:
         # Round up, so that typing a listed time selects that checkpoint and not the previous one.
         available_times = ", ".join(
-            dict.fromkeys(clock_text(math.ceil(saved_time), now) for saved_time in sorted(times))
+            dict.fromkeys(format_local_time(math.ceil(saved_time), now) for saved_time in sorted(times))
         )
         advice = (
             f"expected one of these times or later: {available_times}" if times else f"{run.path} has none at all yet"
         )
-        raise SpecError(f"{time_text}: no checkpoint is from before {clock_text(target_time, now)}; {advice}")
+        raise SpecError(f"{time_text}: no checkpoint is from before {format_local_time(target_time, now)}; {advice}")
     return target_time, math.ceil(max(earlier_times))
 
 

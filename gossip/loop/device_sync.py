@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable
 
 from gossip.kernels.blocks import BLOCK
-from gossip.loop.limits import within_memory
+from gossip.loop.limits import policy_within_memory
 from gossip.loop.steps import LoopSteps
 from gossip.loop.user_model import UserModel
 from gossip.loop.whole_model import StreamedModel
@@ -56,7 +56,7 @@ class DeviceSync(LoopSteps):
         super().__init__(steps, clock)
         self._device = device
         self._store = DeviceStore(device, seed)
-        self.replica = Replica(self._store, seed, within_memory(policy, device.blocks * BLOCK))
+        self.replica = Replica(self._store, seed, policy_within_memory(policy, device.blocks * BLOCK))
         self.whole = StreamedModel(model, device, lambda: self.steps + self.replica.counts.exchanges, clock)
         self._is_finite = True
         self._rule_applied_at_step = steps

@@ -36,7 +36,7 @@ ANCHOR_BYTES = 2
 ADVICE = "freeze some layers, or train adapters such as LoRA"
 
 
-def within_memory(policy: PolicyConfig, values: int) -> PolicyConfig:
+def policy_within_memory(policy: PolicyConfig, values: int) -> PolicyConfig:
     """Return the policy for a streamed model of this size: outer momentum is turned off if memory is short."""
     if values * (STREAMED_BYTES + ANCHOR_BYTES) <= available_memory():
         return policy

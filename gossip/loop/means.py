@@ -27,7 +27,7 @@ from gossip.loop.downloads import FragmentCallback, Progress
 from gossip.loop.steps import LoopSteps
 from gossip.protocol.exchanging.ignored_members import is_outvoted
 from gossip.protocol.interface.messages import START_DIGEST_BYTES, FragmentRequest, Phase, Purpose, Status
-from gossip.protocol.members.member import is_trained
+from gossip.protocol.members.member import is_alive_with_model
 from gossip.protocol.node import Node
 from gossip.transfer.files import FragmentBuffer
 from gossip.transfer.transfer import ModelTransfer
@@ -80,7 +80,7 @@ def peer_statuses(node: Node, include_departed: bool) -> dict[bytes, Status]:
         include_departed: Include all known peers, even those that have left.
     """
     members = sorted(node.membership.members.values(), key=lambda member: member.key not in node.links.up)
-    return {member.key: member.status for member in members if include_departed or is_trained(member)}
+    return {member.key: member.status for member in members if include_departed or is_alive_with_model(member)}
 
 
 def ignored_members(statuses: dict[bytes, Status]) -> set[bytes]:

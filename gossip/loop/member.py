@@ -47,10 +47,10 @@ MEAN_WITHIN_S = 30.0  # default timeout for downloading peers' models in `mean`
 FINGERPRINT_TIMEOUT_S = 60.0  # long, because a fingerprint may be queued behind fragments
 FINGERPRINTS_ASKED = 3  # the maximum number of members that are asked for their fingerprints
 STEP_COUNT_TIMEOUT_S = 1.0  # timeout for the node to count the loop's last steps
-COUNT_SHARE = 0.04  # fraction of a long step's duration that the loop may wait for the node to count it
+STEP_COUNT_WAIT_SHARE = 0.04  # fraction of a long step's duration that the loop may wait for the node to count it
 LOSS_EVERY_S = 1.0  # minimum interval between reads of the loss tensor, because a read may wait for a GPU
 IDLE_POLLS_MAX = 1_000  # reads of `is_over` without a step, after which the loop counts as stuck
-OTHER_LAYOUT_S = 60.0  # warn if a peer has not adopted the unfrozen parameters after this long
+LAYOUT_WAIT_S = 60.0  # warn if a peer has not adopted the unfrozen parameters after this long
 # Timeouts of `wait_for_end`.
 CUT_OFF_S = 60.0  # how long to wait after all connections are lost
 IDLE_S = 600.0  # how long to wait while no member makes a step; long, because peers may be evaluating
@@ -327,10 +327,10 @@ class LoopMember:
         now = time.perf_counter()
         if not frozen.unfrozen or all(map(frozen.has_same_layout, self._node.others)):
             self._same_layout_at = max(self._same_layout_at, now)
-        elif now > self._same_layout_at + OTHER_LAYOUT_S:
+        elif now > self._same_layout_at + LAYOUT_WAIT_S:
             self._same_layout_at = math.inf
             warnings.warn(
-                f"parameters were unfrozen, and for {OTHER_LAYOUT_S:.0f} s another member has exchanged nothing with "
+                f"parameters were unfrozen, and for {LAYOUT_WAIT_S:.0f} s another member has exchanged nothing with "
                 "this one: it makes no steps, or it has gossip 0.3.0 or older and needs an upgrade",
                 stacklevel=2,
             )
@@ -604,7 +604,7 @@ class LoopMember:
         self._raise_failure()
         # Wait until the progress includes this step, so that `is_over` is current before the next slow step starts.
         if self._sync.has_long_steps:
-            self._node.wait_until_counted(COUNT_SHARE * self._sync.step_s)
+            self._node.wait_until_counted(STEP_COUNT_WAIT_SHARE * self._sync.step_s)
             # Counting may have started an exchange with a peer. Serve it now instead of after the next step.
             self._sync.do_jobs()
         if not self._sync.is_finite:

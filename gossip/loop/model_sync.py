@@ -116,7 +116,7 @@ class ModelSync(LoopSteps):
             if self.lock.acquire(blocking=False):
                 try:
                     if self.may_step.is_set():  # else the final averaging has begun, and x must stay as it is
-                        self._sync_some()
+                        self._sync_within_budget()
                 finally:
                     self.lock.release()
         if self.has_long_steps:
@@ -187,7 +187,7 @@ class ModelSync(LoopSteps):
             0.0 if is_sync_required else self._cost_s
         )  # an extra sync must not delay a required sync
 
-    def _sync_some(self) -> None:
+    def _sync_within_budget(self) -> None:
         if self._must_overwrite:
             self._sync_all()
             return

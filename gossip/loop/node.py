@@ -345,7 +345,7 @@ class BackgroundNode:
 
     def _publish(self, node: Node) -> None:
         """Update the attributes that the user's thread may read at any time."""
-        self.progress = node.progress.fraction_with(self._trainer.steps)
+        self.progress = node.progress.fraction_given_own_samples(self._trainer.steps)
         self.rate_scale = node.rate_scale.value
         self.received = node.joiner.share
         self._final_exchanges = node.lifecycle.final_averaging.averaged
@@ -368,7 +368,7 @@ class BackgroundNode:
             self._next_ticket_update_at = time.perf_counter() + TICKET_EVERY_S
             self._renew_ticket(node)
         self._notify_if_isolated(node.membership.cut_off_from)
-        self._trainer.policy.outliers.still_faulty = [
+        self._trainer.policy.outliers.peers_with_excessive_rate = [
             member.key
             for member in alive
             if member.key in node.lifecycle.ignored.keys
@@ -432,7 +432,9 @@ class BackgroundNode:
         self.key = transport.key
         # A member that never received the swarm's model must not resume training by itself.
         has_state = saved is not None and (bool(saved.notes) or invitation is None)
-        live.enter(None if options.ticket else self._experiment, invitation, has_state=has_state, say=options.on_notice)
+        live.start_or_join(
+            None if options.ticket else self._experiment, invitation, has_state=has_state, say=options.on_notice
+        )
         self._check_same_model(live.entry.experiment)
         self._trainer.sync.scales_rate = live.entry.experiment.train.scaling == "members"
         live.open_folder()

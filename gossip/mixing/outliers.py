@@ -118,7 +118,7 @@ class Outliers:
         # Ignored peers that still report too high a learning rate; any thread may replace the collection. The distance
         # test alone would accept them again: after downloading the model, a member with a tenfold learning rate is no
         # further away than an honest member with a class of its own.
-        self.still_faulty: Collection[bytes] = ()
+        self.peers_with_excessive_rate: Collection[bytes] = ()
         self.peak = 0.0  # the largest typical distance so far
         self.own_drift = 0.0  # how far our own steps take a block between two exchanges
         self.period = 0.0  # our steps between two exchanges of a block; set by the policy
@@ -161,7 +161,10 @@ class Outliers:
         current = max(latest, mean)
         others = self._baseline_peers(without=peer)
         typical = self._update_typical_distance(current, others)
-        is_far = self._is_far(peer, others, current, latest, typical, own_norm, is_training) or key in self.still_faulty
+        is_far = (
+            self._is_far(peer, others, current, latest, typical, own_norm, is_training)
+            or key in self.peers_with_excessive_rate
+        )
         if not is_training:
             return not (is_far and others)
 

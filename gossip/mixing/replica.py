@@ -35,7 +35,7 @@ from numpy.typing import NDArray
 
 from gossip.codec.body import Encoded, malformed
 from gossip.codec.fragment import Fragment, fragment_count, fragment_span, make_fragment
-from gossip.codec.interface import AnyAnswer, AnyOffer, AnyOffered, Applied, Blocks, Mask, Vector
+from gossip.codec.interface import AnyAnswer, AnyOffer, AnyOfferRecord, Applied, Blocks, Mask, Vector
 from gossip.codec.momentum import BlockMoments, Momentum, SquareMeans
 from gossip.codec.projections import BLOCKS_SHARE, attach_to, detach
 from gossip.errors import InvariantError
@@ -75,7 +75,7 @@ class Incoming(NamedTuple, Generic[Part]):
 
 @dataclass(slots=True)
 class _OpenOffer:
-    offered: AnyOffered  # the codec's record of the offer, which is needed to decode and apply the answer
+    offered: AnyOfferRecord  # the codec's record of the offer, which is needed to decode and apply the answer
     step: int  # our step count when the offer was made
     is_timed_out: bool = False  # the answer has timed out, so the blocks may be offered again
 
@@ -351,7 +351,7 @@ class Replica:
             self.store.reset_optimizer(stats.replaced_blocks)
         return stats
 
-    def _apply_blocks(self, offered: AnyOffered, answer: AnyAnswer, moments: Moments, peer: bytes) -> MixStatistics:
+    def _apply_blocks(self, offered: AnyOfferRecord, answer: AnyAnswer, moments: Moments, peer: bytes) -> MixStatistics:
         x = self.store.x
         blocks = offered.blocks
         with self.store.variances.widened(x):
@@ -371,7 +371,7 @@ class Replica:
         self.outer_momentum.forget(np.array(replaced_blocks, np.int32))
         return stats
 
-    def offered(self, exchange_id: int) -> AnyOffered:
+    def offered(self, exchange_id: int) -> AnyOfferRecord:
         """Return the record of an exchange's offer. Raises InvariantError if the exchange is not open."""
         if (open_offer := self._open.get(exchange_id)) is None:
             raise InvariantError(f"exchange {exchange_id} is not open in the trainer: answered twice, or forgotten")

@@ -24,7 +24,7 @@ from gossip.net.meeting_session import (
     MeetingSession,
     Registered,
     RelayOffered,
-    relay_opening,
+    relay_preamble,
 )
 from gossip.net.security import KeyPair
 from gossip.net.ways import ConnectPlan
@@ -222,7 +222,7 @@ class Calls:
                 if call := next((call for call in calls if call.peer == peer and call.stage is _Stage.CALLING), None):
                     yield from self._on_introduced(call, event, now)
             case RelayOffered(token=token, proxy=proxy):
-                plan = ConnectPlan(Route.RELAYED, proxy, opening=relay_opening(token))
+                plan = ConnectPlan(Route.RELAYED, proxy, opening=relay_preamble(token))
                 if caller := self._callers.pop((session.point, token), None):
                     yield Accept(caller.peer, plan, caller.address)
                 elif call := next((call for call in calls if call.token == token), None):

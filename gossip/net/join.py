@@ -61,14 +61,14 @@ class _Seed:
         self.addresses = addresses.split(",")
         self.dial_at = 0.0
         self.refusals: dict[str, LinkRefused] = {}  # the latest refusal at each address
-        self.is_final = False  # the seed has refused us permanently
+        self.has_final_refusal = False  # the seed has refused us permanently
         self._address_index = 0
         self._meeting_addresses = [address for address in self.addresses if parse_meeting_point(address)]
 
     @property
     def required_timeout_s(self) -> float:
         """The longest time needed to try each meeting point once; 0 if all have been tried, or there are none."""
-        if self.is_final or all(address in self.refusals for address in self._meeting_addresses):
+        if self.has_final_refusal or all(address in self.refusals for address in self._meeting_addresses):
             return 0.0
         return sum(
             MEETING_POINT_TIMEOUT_S if parse_meeting_point(address) else DIAL_TIMEOUT_S for address in self.addresses
@@ -81,19 +81,19 @@ class _Seed:
 
     def on_refused(self, refusal: LinkRefused, now: float) -> None:
         self.refusals[refusal.address] = refusal
-        self.is_final = refusal.code not in TRANSIENT_CODES and refusal.code != "CANNOT_DIAL"
+        self.has_final_refusal = refusal.code not in TRANSIENT_CODES and refusal.code != "CANNOT_DIAL"
         self._address_index = (self._address_index + 1) % len(self.addresses)
-        if not self.is_final and (self._address_index or self.may_retry):
+        if not self.has_final_refusal and (self._address_index or self.may_retry):
             self.dial_at = now + (0.0 if self._address_index else REDIAL_S)
 
     @property
     def may_retry(self) -> bool:
-        return not self.is_final and any(refusal.code in TRANSIENT_CODES for refusal in self.refusals.values())
+        return not self.has_final_refusal and any(refusal.code in TRANSIENT_CODES for refusal in self.refusals.values())
 
     @property
-    def has_answered(self) -> bool:
+    def has_failed(self) -> bool:
         """Whether the seed has refused us permanently, or each of its addresses has failed at least once."""
-        return self.is_final or len(self.refusals) == len(self.addresses)
+        return self.has_final_refusal or len(self.refusals) == len(self.addresses)
 
     @property
     def point_codes(self) -> set[str]:
@@ -105,7 +105,7 @@ class _Seed:
         refusals = sorted(self.refusals.items(), key=lambda item: not parse_meeting_point(item[0]))
         messages = [f"{describe_addresses(address)}: {refusal.code}, {refusal.reason}" for address, refusal in refusals]
         unanswered_addresses = [
-            address for address in self.addresses if address not in self.refusals and not self.is_final
+            address for address in self.addresses if address not in self.refusals and not self.has_final_refusal
         ]
         return messages + [
             f"{describe_addresses(address)}: NO_WELCOME, no answer within {timeout_s:g} s"
@@ -167,7 +167,7 @@ def join_swarm(
         if refusal.code == "BAD_RULE":  # every other member would refuse too
             raise NetworkError(f"could not join: {refusal.code}, {refusal.reason}")
     reasons = [reason for _, key in ticket.seeds for reason in seeds[key].reasons(timeout_s)]
-    if any(seed.is_final for seed in seeds.values()):
+    if any(seed.has_final_refusal for seed in seeds.values()):
         advice = ""
     elif any(seed.point_codes == {NO_NETWORK} for seed in seeds.values()):
         advice = f". To get in, {NETWORK_ADVICE}"
@@ -199,6 +199,6 @@ def _should_give_up(seeds: dict[bytes, _Seed]) -> bool:
     Retrying is pointless if no failure is temporary, or if one seed has refused permanently, since the other seeds
     would refuse for the same reason.
     """
-    if not all(seed.has_answered for seed in seeds.values()):
+    if not all(seed.has_failed for seed in seeds.values()):
         return False
-    return any(seed.is_final for seed in seeds.values()) or not any(seed.may_retry for seed in seeds.values())
+    return any(seed.has_final_refusal for seed in seeds.values()) or not any(seed.may_retry for seed in seeds.values())

@@ -26,7 +26,7 @@ from gossip.errors import NetworkError, PeerError
 from gossip.net.interfaces import outgoing_address
 from gossip.net.meeting import frames
 from gossip.net.meeting.limits import DEFAULTS, RateLimiter
-from gossip.net.meeting.opening import relay_opening as relay_opening
+from gossip.net.meeting.opening import relay_preamble as relay_preamble
 from gossip.net.meeting.proof import prove
 from gossip.net.name_lookup import NameLookup
 from gossip.net.security import KeyPair
@@ -90,7 +90,7 @@ class Introduced:
 
 @dataclass(frozen=True, slots=True)
 class RelayOffered:
-    """Connect to the point at `proxy` (IP:PORT), and write `relay_opening(token)` into that connection."""
+    """Connect to the point at `proxy` (IP:PORT), and write `relay_preamble(token)` into that connection."""
 
     token: str
     proxy: str

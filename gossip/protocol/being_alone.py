@@ -94,10 +94,10 @@ class SoloTrainingGuard:
     def has_waited_enough(self, now: float) -> bool:
         return self._alone_since is not None and now > self._alone_since + ALONE_S
 
-    def keep_common_model(self) -> list[ev.Effect]:
+    def revert_to_common_model(self) -> list[ev.Effect]:
         """Reverts our steps since the last exchanges. Training must have stopped."""
         return [ev.RevertToCommon()] if self.guards_model else []
 
     def on_leaving(self, now: float) -> list[ev.Effect]:
         """Reverts to the common model before this member saves and leaves, unless it has just exchanged."""
-        return self.keep_common_model() if now > self.averaged_at + CUT_OFF_S else []
+        return self.revert_to_common_model() if now > self.averaged_at + CUT_OFF_S else []

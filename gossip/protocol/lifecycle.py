@@ -100,7 +100,7 @@ class Lifecycle:
         return self.settings.resumed is not None and bool(self.settings.resumed.protocol_state)
 
     @property
-    def is_trained(self) -> bool:
+    def can_share_model(self) -> bool:
         """Whether this node can exchange, and serve its state to newcomers."""
         return self.phase in TRAINED
 
@@ -122,7 +122,7 @@ class Lifecycle:
 
     def on_link_up(self, peer: bytes, now: float) -> list[ev.Effect]:
         effects = self.joiner.on_link_up(peer, now, self.links.up)
-        if self.resuming.is_open and self.source != Source.SWARM:
+        if self.resuming.may_still_download and self.source != Source.SWARM:
             return [*effects, ev.Send(peer, MembersRequest())]
         return effects
 
@@ -136,13 +136,13 @@ class Lifecycle:
         self.resuming.on_members(peer)
         return self.joiner.on_members(now, self.links.up) + self._choose_source(now)
 
-    def download_if_far_behind(self, clock_reading: tuple[float, float], now: float) -> list[ev.Effect]:
+    def download_if_far_behind(self, estimated_progress: tuple[float, float], now: float) -> list[ev.Effect]:
         """Download the swarm's state if the last message reports that the swarm is far ahead of this node.
 
-        `clock_reading` is our progress estimate from before that message: (samples of all members, run time).
+        `estimated_progress` is our progress estimate from before that message: (samples of all members, run time).
         """
         trains_own_state = self.source == Source.OWN and self.phase in (Phase.TRAINING, Phase.PAUSED)
-        return self._download_state(now) if trains_own_state and self.resuming.is_far_behind(clock_reading) else []
+        return self._download_state(now) if trains_own_state and self.resuming.is_far_behind(estimated_progress) else []
 
     def on_donors_compared(self, event: ev.DonorsCompared, now: float) -> list[ev.Effect]:
         effects = self.joiner.on_compared(event, now, self.links.up)
@@ -164,7 +164,7 @@ class Lifecycle:
         """Download the swarm's state, as a joining node does. The local state is kept until the download completes."""
         self.source = Source.SWARM
         self.joiner = self._new_joiner()
-        progress_estimate = self.progress.clock.median_peer_reading() or self.progress.clock_reading
+        progress_estimate = self.progress.clock.median_peer_estimate() or self.progress.estimated_progress
         log_event = ev.Emit(
             event, {"step": self.last_report.steps, "progress": round(self.progress.share(progress_estimate), 4)}
         )
@@ -172,7 +172,7 @@ class Lifecycle:
 
     def _leave_training(self, now: float) -> list[ev.Effect]:
         """Stop training, averaging, serving and checkpointing until the downloaded state has arrived."""
-        if not self.is_trained:
+        if not self.can_share_model:
             return []
         self._has_trained = False
         self.checkpoint_timing.suspend()
@@ -182,7 +182,7 @@ class Lifecycle:
 
     def _keep_own_state(self, now: float) -> list[ev.Effect]:
         """Abandon the download because no donor is left, and resume training from the local state."""
-        self.resuming.close()
+        self.resuming.on_download_failed()
         self.source = Source.OWN
         self.joiner = self._new_joiner()
         effects: list[ev.Effect] = [ev.Emit("state_given_up", {"why": "no donor is left"}), ev.DropFragments()]
@@ -293,7 +293,7 @@ class Lifecycle:
 
     def _wait_alone(self, now: float) -> list[ev.Effect]:
         self._waiting_for_peers_since = now
-        return self._pause(now) + self.alone.keep_common_model()
+        return self._pause(now) + self.alone.revert_to_common_model()
 
     def _train(self, now: float) -> list[ev.Effect]:
         if self._waiting_for_peers_since is not None:
@@ -350,11 +350,11 @@ class Lifecycle:
             return effects
         return effects + self.finish(OLD_TICKET if self._has_old_ticket else give_up_reason, now)
 
-    def on_settled(self, now: float) -> list[ev.Effect]:
+    def on_final_averaging_done(self, now: float) -> list[ev.Effect]:
         """Finish after the final averaging. A node with its own held-out samples evaluates the result first."""
         if self.alone.guards_model and self.alone.averaged_at < self.final_averaging.began_at:
             reason = f"{self._end_reason()}; {OTHERS_LEFT} before the final averaging, so {LAST_COMMON_MODEL_NOTE}"
-            return self.alone.keep_common_model() + self.finish(reason, now)
+            return self.alone.revert_to_common_model() + self.finish(reason, now)
         if self.settings.has_local_holdout and not self.final_evaluation.has_begun:
             self.final_evaluation.begin(now)
             return [ev.Evaluate(full=False)]

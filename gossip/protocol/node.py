@@ -140,11 +140,11 @@ class Node:
             self.checkpoint_timing,
             rng,
         )
-        self.links.protected_peers = lambda: [*self.joiner.in_use(), *self.donor.joiners]
+        self.links.protected_peers = lambda: [*self.joiner.active_donors(), *self.donor.joiners]
         self._handlers: dict[type, Callable[[Any, float], list[ev.Effect]]] = {
             LinkUp: self._on_link_up,
             AddressTried: lambda e, now: self.links.reachability.on_tried(e),
-            AddressChanged: lambda e, now: self.links.on_moved(e.address, now),
+            AddressChanged: lambda e, now: self.links.on_address_changed(e.address, now),
             LinkDown: self._on_link_down,
             LinkRefused: self._on_link_refused,
             ev.MessageReceived: self._on_message_received,
@@ -240,7 +240,7 @@ class Node:
         if self.settings.has_own_optimizer:
             self.progress.advance(now, force=True)
         effects = self.membership.on_link_up(event.peer)
-        if len(self.links.up) >= LINKS_MAX and self.lifecycle.is_trained:
+        if len(self.links.up) >= LINKS_MAX and self.lifecycle.can_share_model:
             effects += self.donor.suggest_other_donors(event.peer)
         effects += self.links.on_link_up(event, now)
         effects += self.lifecycle.on_link_up(event.peer, now) + self.chunks.on_link_up(event.peer)
@@ -275,7 +275,7 @@ class Node:
             return []
         self.progress.advance(now)  # our replies contain the progress estimate
         old_incarnation = self.membership.incarnation
-        previous_estimate = self.progress.clock_reading
+        previous_estimate = self.progress.estimated_progress
         effects = self.membership.on_heard(event.peer, now)
         effects += self._on_message(event.peer, event.message, now)
         self.keys.on_heard(event.peer, now)
@@ -310,7 +310,7 @@ class Node:
                 return self.links.on_introduction(peer, message, now)
             case msg.FragmentRequest() as request:
                 in_debt = self.pacing.bucket.is_in_debt(now)
-                return self.donor.on_request(peer, request, self.lifecycle.is_trained, now, in_debt)
+                return self.donor.on_request(peer, request, self.lifecycle.can_share_model, now, in_debt)
             case msg.Command() as command:
                 return self._on_command(peer, command, now)
             case msg.SwarmKey() as key:
@@ -359,13 +359,13 @@ class Node:
         if header.kind == msg.PayloadKind.OFFER:
             # Answers to offers could use up the whole upload cap and starve a newcomer's download. So while a newcomer
             # waits for fragments, refuse offers as soon as the token bucket is overdrawn at all.
-            in_debt = self.pacing.bucket.is_in_debt(now, is_deep=not self.donor.is_awaited(now))
+            in_debt = self.pacing.bucket.is_in_debt(now, is_deep=not self.donor.has_waiting_newcomer(now))
             # In the final averaging, two nodes that offer each other the whole model simultaneously would swap their
             # models instead of averaging them. So the node with the lower key refuses the other node's offer.
             has_priority = self.phase == Phase.SETTLING and self.settings.key < peer
             is_busy = in_debt or (has_priority and peer in self.exchanges.open_partners())
             is_busy |= self.phase == Phase.TRAINING and not self.credit.admit_offer(peer)
-            is_ready = self.lifecycle.is_trained
+            is_ready = self.lifecycle.can_share_model
             has_same_optimizer = self._has_same_optimizer(peer)
             return effects + self.exchanges.on_offer(peer, header, body, now, is_ready, is_busy, has_same_optimizer)
         if header.kind == msg.PayloadKind.ANSWER:
@@ -594,12 +594,12 @@ class Node:
         if self.lifecycle.final_evaluation.has_begun:
             effects += self.scores.send_remaining(self.links.up)
             if self.lifecycle.final_evaluation.is_over(now) and self.scores.has_sent_all:
-                return effects + self.lifecycle.on_settled(now)
+                return effects + self.lifecycle.on_final_averaging_done(now)
         elif self.lifecycle.final_averaging.exchange_is_due(now):
             supports_pieces = partial(self.greetings.supports, feature=msg.Feature.ENDS_IN_PIECES)
             self.lifecycle.final_averaging.decide_on_pieces(all(map(supports_pieces, self.links.up)))
             if self.lifecycle.final_averaging.is_over(self.links.up, now):
-                effects += self.lifecycle.on_settled(now)
+                effects += self.lifecycle.on_final_averaging_done(now)
                 return effects + (self._save_and_report(now) if self.lifecycle.final_evaluation.has_begun else [])
             jitter = self._rng.random()
             round_trip_s = self.exchanges.round_trip_s

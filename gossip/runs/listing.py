@@ -16,7 +16,7 @@ from typing import Any
 
 from gossip.history import COMPLETED
 from gossip.observe import older_files, strict_json
-from gossip.runs.run_row import Row, read_object, read_row, time_of
+from gossip.runs.run_row import Row, file_mtime_ns, read_object, read_row
 from gossip.util.atomic_files import write_atomically
 
 DEPTH_MAX = 3
@@ -69,7 +69,7 @@ class Listing:
 
     def _read(self, name: str, path: Path) -> tuple[tuple[int, ...], Row]:
         """Return a run's (modification times, row), from the cache unless its files have changed."""
-        mtimes = tuple(time_of(f"{path}/{file}") for file in ("run.json", "events.jsonl", MARKS))
+        mtimes = tuple(file_mtime_ns(f"{path}/{file}") for file in ("run.json", "events.jsonl", MARKS))
         cached = self._cache.get(name)
         if cached is not None and cached[0] == mtimes:
             return cached

@@ -40,14 +40,14 @@ def read_row(path: Path, name: str) -> Row:
     result, spec, job = (_as_dict(metadata.get(part)) for part in ("result", "spec", "job"))
     nodes = len(result.get("nodes") or list(path.glob("nodes/*/events.jsonl")))
     log = _read_log_tail(path / "events.jsonl", min(TAIL_BYTES, NODE_BYTES * (nodes or 1)))
-    metadata_mtime = time_of(f"{path}/run.json") / 1e9
+    metadata_mtime = file_mtime_ns(f"{path}/run.json") / 1e9
     outcome = _outcome(metadata, result, log if log.last > metadata_mtime + RESULT_DELAY_MAX_S else None)
     result = result if outcome else {}
     by_kind = _as_dict(result["bytes_by_kind"]) if "bytes_by_kind" in result else None
     row: Row = {
         "id": name,
         "name": path.name,
-        "began": time_of(f"{path}/spec.toml") / 1e9 or job.get("began") or metadata_mtime,
+        "began": file_mtime_ns(f"{path}/spec.toml") / 1e9 or job.get("began") or metadata_mtime,
         "state": "",
         "progress": None,
         "accuracy": result_accuracy(result),
@@ -60,7 +60,7 @@ def read_row(path: Path, name: str) -> Row:
         "nodes": nodes or len(log.nodes) or 1,
         "settings": dict(_flatten({key: value for key, value in spec.items() if key != "name"})),
         "command": job.get("command", ""),
-        "last": time_of(f"{path}/events.jsonl") / 1e9,  # when the event log was last written, in Unix time
+        "last": file_mtime_ns(f"{path}/events.jsonl") / 1e9,  # when the event log was last written, in Unix time
         "findings": 0,  # the number of health warnings, which `Listing` fills in
         "outcome": outcome,
         "has_model": (path / "model.safetensors").is_file(),
@@ -160,7 +160,7 @@ def _as_dict(value: Any) -> dict[str, Any]:
     return value if isinstance(value, dict) else {}
 
 
-def time_of(path: str) -> int:
+def file_mtime_ns(path: str) -> int:
     """Return a file's modification time in nanoseconds, or 0 if it does not exist."""
     try:
         return os.stat(path).st_mtime_ns  # noqa: PTH116 - creating Path objects would double the listing's time

@@ -81,7 +81,7 @@ class SwarmFile(msgspec.Struct, frozen=True, kw_only=True):
     def swarm_key_bytes(self) -> bytes:
         return bytes.fromhex(self.swarm_key)
 
-    def kept_keys(self, unix_s: float = 0.0) -> SavedSwarmKeys:
+    def decode_saved_keys(self, unix_s: float = 0.0) -> SavedSwarmKeys:
         """Decode the stored keys and commands. Raises ValueError if they are malformed.
 
         `unix_s` is the Unix time that corresponds to 0 on the node's own clock.
@@ -131,7 +131,7 @@ def read_swarm_file(folder: Path) -> SwarmFile | None:
             len(bytes.fromhex(text)) for text in (content.swarm_id, content.swarm_key, content.spec_hash, content.key)
         ]
         key_lengths = [len(endpoint.key_bytes) for endpoint in (*content.seeds, *content.members)]
-        content.kept_keys()
+        content.decode_saved_keys()
     except (ValueError, RecursionError) as error:
         raise SpecError(f"{path}: damaged ({error}); remove it, and the node joins with a ticket again") from error
     if content.format != FORMAT or lengths != [8, 32, 8, 32] or any(length != 32 for length in key_lengths):

@@ -52,9 +52,9 @@ class SimPeers:
         """Whether the final averaging works by downloading the peers' models instead of by pairwise exchanges."""
         return self._node.node.lifecycle.final_averaging.by_download
 
-    def progress_with(self, steps: int) -> float:
+    def progress_given_own_steps(self, steps: int) -> float:
         """Return the run's progress, from 0 to 1, given this node's exact step count."""
-        return self._node.node.progress.fraction_with(steps)
+        return self._node.node.progress.fraction_given_own_samples(steps)
 
     def notify(self, line: str) -> None:
         """Discard a message to the user, since a simulated node has no user."""

@@ -183,7 +183,7 @@ class LoopWorkers(StagedWorkers):
             return
         trainer = self.trainer
         steps_before = self.trainer.steps
-        self._loop.step(self._peers.progress_with(steps_before))
+        self._loop.step(self._peers.progress_given_own_steps(steps_before))
         self._idle_calls = 0 if trainer.steps > steps_before else self._idle_calls + 1
         if self._idle_calls > IDLE_CALLS_MAX:
             raise SpecError(f"step was called {IDLE_CALLS_MAX} times in a row, and has not called optimizer.step()")

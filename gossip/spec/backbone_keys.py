@@ -30,7 +30,7 @@ IMAGE_LAYERS = ("conv", "maxpool", "avgpool")
 STOPPING_KEYS = ("time", "target_accuracy", "plateau", "early_stop_after")
 
 
-def with_backbone_of(recipe: Recipe, model: ModelSpec, train: TrainSpec, base_dir: Path | None) -> ModelSpec:
+def with_backbone_settings(recipe: Recipe, model: ModelSpec, train: TrainSpec, base_dir: Path | None) -> ModelSpec:
     """Return the [model] section with the backbone's name and checksum filled in, or with "" if there is no backbone.
 
     Args:

@@ -33,7 +33,7 @@ from gossip.platforms import shell
 from gossip.platforms.files import local_name
 from gossip.protocol.exchanging.momentum import momentum_setting_error
 from gossip.spec.addresses import ADVERTISE_EXPECTED, ENDPOINT_EXPECTED, is_advertisable, is_listenable
-from gossip.spec.backbone_keys import image_layer_of, recipe_of_features, with_backbone_of, with_head
+from gossip.spec.backbone_keys import image_layer_of, recipe_of_features, with_backbone_settings, with_head
 from gossip.spec.initial_model import validate_initial_model
 from gossip.spec.sections import DataSpec, ExchangeSpec, ModelSpec, NodeSpec, TrainSpec
 from gossip.spec.units import parse_byte_size, parse_data_rate, parse_duration
@@ -388,7 +388,7 @@ def from_table(
     flat_changes = dict(by_dotted_key(changes or {}))
     table_with_head = with_suggested_head(table, flat_changes, source, beside)
     with _error_prefix(f"{source}: "):
-        experiment = _experiment(_apply_changes(table_with_head or table, flat_changes), beside)
+        experiment = _build_experiment(_apply_changes(table_with_head or table, flat_changes), beside)
     if table_with_head is None:
         return experiment
     note = (
@@ -422,7 +422,7 @@ def with_suggested_head(
     base_table = {key: value for key, value in table.items() if key not in ("model", "train")}
     data_changes = {key: value for key, value in changes.items() if key.startswith("data.") or key == "model.backbone"}
     with _error_prefix(f"{source}: "):
-        base_experiment = _experiment(_apply_changes(base_table, data_changes), beside)
+        base_experiment = _build_experiment(_apply_changes(base_table, data_changes), beside)
         _parse_section(table, "train")
     return with_head(dict(table), base_experiment.recipe_trained_on, base_experiment.data.shards)
 
@@ -434,7 +434,7 @@ def _apply_changes(table: Mapping[str, Any], changes: Mapping[str, Any]) -> dict
     for key, value in changes.items():
         section, _, name = key.rpartition(".")
         values = table.setdefault(section, {}) if section else table
-        if isinstance(values, dict):  # `_experiment` refuses anything else
+        if isinstance(values, dict):  # `_build_experiment` refuses anything else
             values.pop(CONFLICTING_KEYS.get(key, ""), None)
             values[name] = value
     return table
@@ -462,7 +462,7 @@ def from_canonical(text: bytes) -> Experiment:
     with _error_prefix("the swarm's spec: "):
         if "name" not in table:
             raise SpecError("name: missing; is it another version of gossip?")
-        experiment = _experiment(table, recipe=recipe)
+        experiment = _build_experiment(table, recipe=recipe)
     if [layer.text for layer in experiment.layers] != layers:
         raise SpecError(
             f"the swarm's spec: preset {experiment.model.preset!r} has different layers in this "
@@ -471,7 +471,7 @@ def from_canonical(text: bytes) -> Experiment:
     return experiment
 
 
-def _experiment(table: dict[str, Any], base_dir: Path | None = None, recipe: Recipe | None = None) -> Experiment:
+def _build_experiment(table: dict[str, Any], base_dir: Path | None = None, recipe: Recipe | None = None) -> Experiment:
     _refuse_unknown_keys(table, (*TOP_LEVEL, *SECTIONS), "")
     top = {key: _convert_value(table[key], kind, key) for key, kind in TOP_LEVEL.items() if key in table}
     top.setdefault("seed", 1)
@@ -504,7 +504,7 @@ def _experiment(table: dict[str, Any], base_dir: Path | None = None, recipe: Rec
         data = sections["data"] = msgspec.structs.replace(data, recipe=str((base_dir / data.recipe).resolve()))
     with _error_prefix(f"data.recipe = {data.recipe!r}: "):
         recipe = recipe or find_recipe(data.recipe, base_dir)
-    model = sections["model"] = with_backbone_of(recipe, model, train, base_dir)
+    model = sections["model"] = with_backbone_settings(recipe, model, train, base_dir)
     with _error_prefix(f"data.partition = {data.partition!r}: "):
         parse_partition(data.partition).check(len(recipe.classes), data.shards)
     with _error_prefix(f"data.sample = {data.sample!r}: "):

@@ -92,7 +92,7 @@ def start_parameters(
         raise SpecError(f"model.init = {model.init!r}: {error}") from error
 
 
-def started_from_fields(section: ModelSpec, recipe: Recipe, model: Model) -> dict[str, Any]:
+def initial_model_event_fields(section: ModelSpec, recipe: Recipe, model: Model) -> dict[str, Any]:
     """Return the fields of the `started_from` event, which describes the initial model.
 
     "frozen" counts the frozen parameters. "fresh" names the parameters that the model file does not provide. "other"

@@ -52,7 +52,7 @@ from gossip.spec.members_tables import (
     has_unknown_scale,
     select_cells,
     unsupported_by_swarm,
-    without_rare_words,
+    without_rare_categories,
 )
 from gossip.spec.own_data import (
     Preparation,
@@ -308,7 +308,7 @@ def _choose_features(local_data: Own, source: Source) -> tuple[Source, bytes]:
     if choice.backbone:
         return with_backbone(source, choice.backbone), b""
     if source.columns and not local_data.budget:
-        source = without_rare_words(source)
+        source = without_rare_categories(source)
         return source, msgspec.json.encode(source.columns)
     return source, b""
 

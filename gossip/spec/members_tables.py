@@ -56,7 +56,7 @@ COLUMNS_BYTES_MAX = 40_000  # limits the features added for constant columns, so
 LEARNABLE_SPREAD_MIN = 0.1
 
 
-def without_rare_words(source: Source) -> Source:
+def without_rare_categories(source: Source) -> Source:
     """Return the table without the categories and columns that could reveal single rows to other members.
 
     A category is kept only if several rows share it, and a column only if such categories fill most of it. This drops
@@ -91,11 +91,11 @@ def without_rare_words(source: Source) -> Source:
     )
     columns = tuple(candidates[index] for index in kept_indices)
     source.diagnostics.clear_left_out_warnings({source_title(names[index], names) for index in kept_indices})
-    report_rare_words(source, columns)
+    report_rare_categories(source, columns)
     return replace(source, columns=columns, reader=Pixels(scale_rows(table[:, kept_indices], columns)))
 
 
-def report_rare_words(source: Source, columns: Sequence[Column]) -> None:
+def report_rare_categories(source: Source, columns: Sequence[Column]) -> None:
     """Add a warning to the source about the categories that `columns` do not encode."""
     assert source.cells is not None
     names = [name for name, _, _ in columns]
@@ -139,7 +139,7 @@ def unsupported_by_swarm(source: Source, recipe: Recipe) -> list[str]:
     """List the columns and categories that the swarm lacks, but would use if it had been founded with this table."""
     try:
         local_features = [
-            name for name, _, _ in without_rare_words(replace(source, diagnostics=DataDiagnostics())).columns
+            name for name, _, _ in without_rare_categories(replace(source, diagnostics=DataDiagnostics())).columns
         ]
     except DataError:
         return []

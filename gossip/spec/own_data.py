@@ -142,7 +142,7 @@ def write_file(path: Path, content: bytes, *, durable: bool = False) -> None:
 
 
 class Preparation:
-    """A job that converts a user's data into a prepared data set. Inspect `planned`, then call `run`."""
+    """A job that converts a user's data into a prepared data set. Inspect `preparation_plan`, then call `run`."""
 
     def __init__(
         self,
@@ -171,9 +171,9 @@ class Preparation:
         if source.photos:
             cache_key += source.photos.backbone_sha256.encode()
             options = replace(options, size=None, is_grey=None, normalisation=options.normalisation or NORMALISATION)
-        self.planned: Plan = plan(source, options, classes)
-        full_key = msgspec.json.encode((cache_key.hex(), self.planned.shape, options))
-        if self.planned.dtype == "float32":  # do not reuse a uint8 copy that an earlier version cached
+        self.preparation_plan: Plan = plan(source, options, classes)
+        full_key = msgspec.json.encode((cache_key.hex(), self.preparation_plan.shape, options))
+        if self.preparation_plan.dtype == "float32":  # do not reuse a uint8 copy that an earlier version cached
             full_key += b"float32"
         self.name = name if folder else f"{name[:50]}-{hashlib.sha256(full_key).hexdigest()[:8]}"
         self.folder = folder or cache_folder() / self.name
@@ -186,17 +186,17 @@ class Preparation:
 
     def forecast(self) -> str:
         """Describe to the user what `run` will do and how long it will take. Raises GossipError."""
-        planned = self.planned
-        if planned.source.photos:  # `photos` is set if a backbone computes the features
-            return forecast_of_features(planned.source)
-        seconds = max(1, round(planned.seconds()))
-        action = f"writing {planned.bytes / 1e6:,.0f} MB to {self.folder}"
-        return f"{planned.samples:,} samples found; {action}, in about {seconds} s"
+        preparation_plan = self.preparation_plan
+        if preparation_plan.source.photos:  # `photos` is set if a backbone computes the features
+            return forecast_of_features(preparation_plan.source)
+        seconds = max(1, round(preparation_plan.seconds()))
+        action = f"writing {preparation_plan.bytes / 1e6:,.0f} MB to {self.folder}"
+        return f"{preparation_plan.samples:,} samples found; {action}, in about {seconds} s"
 
     def run(self, report: Report = lambda done, total: None) -> Prepared:
         """Write the data set. Raises DataError."""
-        recipe = prepare(self.planned, self.folder, self.name, report)
-        source = self.planned.source
+        recipe = prepare(self.preparation_plan, self.folder, self.name, report)
+        source = self.preparation_plan.source
         label_lines = [f"{LABEL_PREFIX}{source.label}"] if source.label else []
         warning_lines = label_lines + source.diagnostics.lines()
         write_file(self.folder / WARNINGS_FILE, "".join(f"{line}\n" for line in warning_lines).encode(errors="replace"))

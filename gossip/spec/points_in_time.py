@@ -13,7 +13,7 @@ EXPECTED = 'a time in the past, such as "14:30", "2026-12-24 14:30" or "20 min a
 _CLOCK = re.compile(r"(?:([0-9]{4}-[0-9]{2}-[0-9]{2})[ T])?([0-9]{1,2}:[0-9]{2})(:[0-9]{2})?", re.ASCII)
 
 
-def time_of(text: str, now: float) -> float:
+def parse_past_time(text: str, now: float) -> float:
     """Parse a past time in the local time zone, and return it as Unix time. `now` is Unix time too.
 
     A time of day means its most recent occurrence. "20m" means 20 minutes ago.
@@ -32,7 +32,7 @@ def time_of(text: str, now: float) -> float:
     return timestamp
 
 
-def clock_text(unix_s: float, now: float) -> str:
+def format_local_time(unix_s: float, now: float) -> str:
     """Format a Unix time as local time, including the date unless it is today."""
     local, today = time.localtime(unix_s), time.localtime(now)
     return time.strftime("%H:%M:%S" if local[:3] == today[:3] else "%Y-%m-%d %H:%M:%S", local)

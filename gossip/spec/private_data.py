@@ -34,7 +34,7 @@ from gossip.privacy.gaussian import DELTA, Budget
 from gossip.privacy.ledger import Release
 from gossip.privacy.release import Request, make_or_reuse_release
 from gossip.privacy.synthesis import encode_with_columns, with_split
-from gossip.spec.members_tables import PUBLIC_NAME_ROWS_MIN, report_rare_words
+from gossip.spec.members_tables import PUBLIC_NAME_ROWS_MIN, report_rare_categories
 from gossip.spec.own_data import Preparation, Prepared, is_prepared, open_prepared, write_file
 
 GUARANTEE_FILE = "privacy.json"
@@ -196,7 +196,7 @@ def prepare_synthetic_data(
                 if source.fields[title].role == "feature"
             ),
         )
-        report_rare_words(source, release.columns)
+        report_rare_categories(source, release.columns)
         source = encode_with_columns(source, release.columns)
     real = real or prepare(with_split(source), msgspec.json.encode(("private", release.columns)))
     # The cache key determines the folder's name, which other members see. So the key must not depend on real samples.

@@ -33,7 +33,7 @@ class Audits:
     sound: dict[bytes, int] = field(default_factory=dict)
 
 
-def note_audits(folder: Path, results: Iterable[Mapping[str, Any]]) -> None:
+def append_audits(folder: Path, results: Iterable[Mapping[str, Any]]) -> None:
     """Append the conclusive audit results to the file in `folder`.
 
     Raises:

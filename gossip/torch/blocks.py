@@ -116,7 +116,7 @@ def locate_blocks(blocks: Blocks, starts: NDArray[np.int64], ends: NDArray[np.in
             yield Part(index, first - start, last - start, span_in_blocks, rows)
 
 
-def with_rows_on(device: torch.device, parts: Sequence[Part]) -> list[Part]:
+def upload_row_indices(device: torch.device, parts: Sequence[Part]) -> list[Part]:
     """Return these parts with their `rows` on a device, after at most one upload."""
     rows = [part.rows for part in parts if part.rows is not None]
     uploaded = iter(upload(np.concatenate(rows), device).split([len(indices) for indices in rows]) if rows else ())

@@ -22,12 +22,12 @@ from gossip.codec.interface import Blocks, Vector
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.device_model import SIGNS, SKETCH_SIZE, VALUES_PER_SKETCH_SUM
 from gossip.torch.adam import adam_moments
-from gossip.torch.blocks import PART_BLOCKS_MAX, Part, download, locate_blocks, upload, wait_for, with_rows_on
+from gossip.torch.blocks import PART_BLOCKS_MAX, Part, download, locate_blocks, upload, upload_row_indices, wait_for
 from gossip.torch.tensors import Tensors, preserve_float64
 
 DROPPED_BITS = {torch.bfloat16: 16, torch.float16: 13}  # mantissa bits lost when converting from float32
 NOISE_PERIOD = 1 << 16  # the length of the random sequence that stochastic rounding reuses
-SKETCHED_MAX = 1 << 20  # the maximum number of block sketches on a device at a time; they take 32 MB
+DEVICE_SKETCHES_MAX = 1 << 20  # the maximum number of block sketches on a device at a time; they take 32 MB
 
 TensorLookup = Callable[[int], "torch.Tensor | None"]  # maps a tensor's index to the tensor, or to its second moments
 
@@ -203,8 +203,8 @@ class TorchModel:
         scratch = torch.empty(
             min(len(out), PART_BLOCKS_MAX), SKETCH_SIZE, VALUES_PER_SKETCH_SUM, dtype=torch.float32, device=device
         )
-        for begin in range(0, len(out), SKETCHED_MAX):
-            target = out[begin : begin + SKETCHED_MAX]
+        for begin in range(0, len(out), DEVICE_SKETCHES_MAX):
+            target = out[begin : begin + DEVICE_SKETCHES_MAX]
             sums = torch.empty(target.shape, dtype=torch.float32, device=device)
             for row in range(0, len(target), PART_BLOCKS_MAX):
                 rows = scratch[: len(target) - row]
@@ -215,7 +215,7 @@ class TorchModel:
                 if out.shape[1] > SKETCH_SIZE:
                     self._read_on_device(device, first + begin + row, rows.view(-1), self._squares)
                     torch.sum(rows.view(-1, BLOCK), 1, out=sums[row : row + PART_BLOCKS_MAX, SKETCH_SIZE])
-            if begin + SKETCHED_MAX < len(out):  # the last, blocking download also completes this copy
+            if begin + DEVICE_SKETCHES_MAX < len(out):  # the last, blocking download also completes this copy
                 torch.from_numpy(target).copy_(sums, non_blocking=True)
             else:
                 download(sums, target)
@@ -258,7 +258,7 @@ def _group_by_device(
     """Group the parts by device, and upload their row indices."""
     for device in dict.fromkeys(tensor.device for tensor, _ in located_parts):
         tensors, parts = zip(*(pair for pair in located_parts if pair[0].device == device), strict=True)
-        yield device, list(zip(tensors, with_rows_on(device, parts), strict=True))
+        yield device, list(zip(tensors, upload_row_indices(device, parts), strict=True))
 
 
 def _parts_with_values(

@@ -23,7 +23,7 @@ from gossip.torch.optimizers import Optimizers, unwrap_optimizers
 from gossip.torch.ranks import Ranks
 from gossip.torch.rendezvous import find_process_group
 from gossip.torch.settings import Same
-from gossip.torch.swarm import CountedByCaller, Swarm
+from gossip.torch.swarm import ManuallyCountedOptimizers, Swarm
 from gossip.torch.trained_values import TrainedValues
 
 
@@ -37,7 +37,7 @@ class DistributedModel:
 
 def join(
     model: nn.Module | DistributedModel,
-    optimizer: Optimizers | CountedByCaller,
+    optimizer: Optimizers | ManuallyCountedOptimizers,
     ticket: str | SavedMember | None = "",
     *,
     steps: int | None = 0,
@@ -111,8 +111,8 @@ def join(
         rule=rule or Rule(),
         **router_options(meet, open_port),
     )
-    counts_steps = not isinstance(optimizer, CountedByCaller)
-    wrapped = optimizer.optimizers if isinstance(optimizer, CountedByCaller) else optimizer
+    counts_steps = not isinstance(optimizer, ManuallyCountedOptimizers)
+    wrapped = optimizer.optimizers if isinstance(optimizer, ManuallyCountedOptimizers) else optimizer
     optimizers = unwrap_optimizers(wrapped)
     module = unwrapped(model)
     unwrapped_optimizer = optimizers if len(optimizers) > 1 else optimizers[0]

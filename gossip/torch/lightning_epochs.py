@@ -21,8 +21,8 @@ class Epochs:
 
     Attributes:
         steps: The steps that the trainer plans, as the swarm counts them. Not positive, or infinite, without a limit.
-        is_by_steps: Whether `max_steps` ends the run. With manual optimisation, `max_steps` counts each optimizer's
-            steps instead of batches.
+        is_limited_by_max_steps: Whether `max_steps` ends the run. With manual optimisation, `max_steps` counts each
+            optimizer's steps instead of batches.
     """
 
     def __init__(self, trainer: Any) -> None:
@@ -33,20 +33,20 @@ class Epochs:
         # Weight averaging adds an epoch without steps, for the statistics of BatchNorm.
         self._max_epochs = min([trainer.max_epochs, *(callback.swa_end + 1 for callback in self._swa_callbacks)])
         self.steps = trainer.estimated_stepping_batches
-        self.is_by_steps = trainer.max_steps == self.steps != -1
-        if not self.is_by_steps and self._max_epochs < trainer.max_epochs:
+        self.is_limited_by_max_steps = trainer.max_steps == self.steps != -1
+        if not self.is_limited_by_max_steps and self._max_epochs < trainer.max_epochs:
             self.steps = self.steps // trainer.max_epochs * self._max_epochs
         # The run's number of epochs, divided by the number that the learning rate schedules were made for.
-        self.stretch = 1.0
+        self.epoch_scale = 1.0
         self.steps_per_batch = 1.0  # above 1 with several optimizers
         # Closing these stacks restores the trainer's overridden settings.
-        self.until_validation = ExitStack()
-        self.until_end = ExitStack()
+        self.restore_at_validation = ExitStack()
+        self.restore_after_fit = ExitStack()
 
     @property
-    def planned(self) -> float:
+    def planned_epochs(self) -> float:
         """The number of epochs in the run, which may be fractional; 0 if unknown."""
-        if not self.is_by_steps:
+        if not self.is_limited_by_max_steps:
             return max(0, self._max_epochs)
         batches = self._trainer.num_training_batches / self._trainer.accumulate_grad_batches
         return self.steps / self.steps_per_batch / math.ceil(batches) if batches < math.inf else 0
@@ -62,10 +62,10 @@ class Epochs:
             return False
         per_epoch = self.steps // self._max_epochs
         epochs = math.ceil(steps / per_epoch)
-        self.stretch = epochs / self._max_epochs
+        self.epoch_scale = epochs / self._max_epochs
         self._max_epochs = epochs
         self.steps = epochs * per_epoch
-        _override(self.until_end, self._trainer.fit_loop, "max_epochs", epochs)
+        _override(self.restore_after_fit, self._trainer.fit_loop, "max_epochs", epochs)
         return True
 
     @property
@@ -94,7 +94,7 @@ class Epochs:
         self._skip_to(swarm_epoch if batches == 1 else swarm_epoch - 1)
         # After the last batch, continue with the epoch whose start is nearest to the swarm's progress.
         if batches == trainer.num_training_batches:
-            self._skip_to(min(round(progress * self.planned), self._swarm_epoch(1.0)) - 1)
+            self._skip_to(min(round(progress * self.planned_epochs), self._swarm_epoch(1.0)) - 1)
         # Require about half of this member's share of the epoch. Otherwise a very large max_epochs would cause a
         # validation after each batch.
         has_enough_batches = batches * (2 * members - 1) >= trainer.num_training_batches
@@ -109,9 +109,9 @@ class Epochs:
         if self.is_last_before_swa:
             self._end_epoch()
         elif trainer.global_step != trainer.max_steps:
-            _override(self.until_end, trainer.fit_loop, "min_epochs", 0)
-            _override(self.until_end, trainer.fit_loop.epoch_loop, "min_steps", None)
-            _override(self.until_end, trainer, "should_stop", True)
+            _override(self.restore_after_fit, trainer.fit_loop, "min_epochs", 0)
+            _override(self.restore_after_fit, trainer.fit_loop.epoch_loop, "min_steps", None)
+            _override(self.restore_after_fit, trainer, "should_stop", True)
 
     @property
     def _can_end_epochs_early(self) -> bool:
@@ -120,12 +120,12 @@ class Epochs:
 
     def _swarm_epoch(self, progress: float) -> int:
         """Return the epoch of the swarm's latest step."""
-        return max(0, math.ceil(min(progress, 1.0) * self.planned - 1e-6) - 1)
+        return max(0, math.ceil(min(progress, 1.0) * self.planned_epochs - 1e-6) - 1)
 
     def _end_epoch(self) -> None:
         self._trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
         if self._trainer.check_val_every_n_epoch:
-            _override(self.until_validation, self._trainer, "val_check_batch", 1)
+            _override(self.restore_at_validation, self._trainer, "val_check_batch", 1)
 
     def _skip_to(self, epoch: int) -> None:
         """Advance the epoch counter.
@@ -140,7 +140,7 @@ class Epochs:
             counter.increment_ready()
             counter.increment_started()
             if (every := trainer.check_val_every_n_epoch or 1) > 1 and trainer.current_epoch % every == 0:
-                _override(self.until_validation, trainer, "check_val_every_n_epoch", 1)
+                _override(self.restore_at_validation, trainer, "check_val_every_n_epoch", 1)
             for callback in trainer.callbacks:
                 if isinstance(callback, BaseFinetuning | StochasticWeightAveraging):
                     callback.on_train_epoch_start(trainer, trainer.lightning_module)

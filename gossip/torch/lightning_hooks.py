@@ -21,7 +21,7 @@ from gossip.torch.lightning_epochs import Epochs
 from gossip.torch.membership import Membership, advance_schedule, schedule_position
 from gossip.torch.sharding import find_loaders
 from gossip.torch.side_effects import preserve_random_state
-from gossip.torch.swarm import CountedByCaller, Swarm
+from gossip.torch.swarm import ManuallyCountedOptimizers, Swarm
 
 PER_STEP_BATCHES_MIN = 3  # a schedule that was stepped after this many batches in a row counts as a per-step schedule
 
@@ -70,7 +70,7 @@ class GossipCallback(Callback):
     def state_dict(self) -> dict[str, Any]:
         """Return the extended number of epochs, if any, for Lightning's checkpoints."""
         is_extended = self.swarm is not None and self._membership.is_extended
-        return {"epochs": self._epochs.planned} if is_extended and self._epochs is not None else {}
+        return {"epochs": self._epochs.planned_epochs} if is_extended and self._epochs is not None else {}
 
     def on_load_checkpoint(self, trainer: Any, module: Any, checkpoint: dict[str, Any]) -> None:
         if trainer.state.fn == "fit" and trainer.max_epochs > 0:
@@ -91,7 +91,9 @@ class GossipCallback(Callback):
                 "this trainer has no last step: give the callback the number of steps that all members make "
                 "together, such as lightning_callback(steps=100_000)"
             )
-        optimizers = trainer.optimizers if module.automatic_optimization else CountedByCaller(trainer.optimizers)
+        optimizers = (
+            trainer.optimizers if module.automatic_optimization else ManuallyCountedOptimizers(trainer.optimizers)
+        )
         # Pass the DistributedDataParallel wrapper, if any, so that `join` finds the process group.
         swarm = join(trainer.strategy.model or module, optimizers, self._ticket, **steps, **self._join_options)
         self._membership.begin(swarm, [])
@@ -115,13 +117,13 @@ class GossipCallback(Callback):
 
     def on_train_epoch_end(self, trainer: Any, module: Any) -> None:
         if self._epochs is not None:
-            self._epochs.until_validation.close()
+            self._epochs.restore_at_validation.close()
         for schedule in self._manual_schedules.values():
             schedule.epochs += 1
 
     def on_validation_start(self, trainer: Any, module: Any) -> None:
         if self._epochs is not None:
-            self._epochs.until_validation.close()
+            self._epochs.restore_at_validation.close()
         if self._evaluates_mean:
             self._membership.load_mean()
 
@@ -165,8 +167,8 @@ class GossipCallback(Callback):
 
     def _leave(self, error: type[BaseException] | None = None) -> None:
         if self._epochs is not None:
-            self._epochs.until_validation.close()
-            self._epochs.until_end.close()
+            self._epochs.restore_at_validation.close()
+            self._epochs.restore_after_fit.close()
         self._loaders = []
         self._manual_schedules = {}
         self._epochs = None
@@ -174,7 +176,7 @@ class GossipCallback(Callback):
 
     def _steps_made(self, trainer: Any) -> int:
         assert self._epochs is not None
-        if trainer.lightning_module.automatic_optimization or self._epochs.is_by_steps:
+        if trainer.lightning_module.automatic_optimization or self._epochs.is_limited_by_max_steps:
             return trainer.global_step
         return trainer.fit_loop.total_batch_idx + 1
 
@@ -201,7 +203,7 @@ class GossipCallback(Callback):
             epochs.sync_with_swarm(progress, swarm.members, batches)
         before = [schedule_position(scheduler_config.scheduler) for scheduler_config in trainer.lr_scheduler_configs]
         with self._membership.advancing_schedules(self._schedules_with_known_interval(trainer)):
-            self._advance_schedules(trainer, epochs, steps / epochs.stretch, progress)
+            self._advance_schedules(trainer, epochs, steps / epochs.epoch_scale, progress)
         for index, manual_schedule in self._manual_schedules.items():
             manual_schedule.position += schedule_position(trainer.lr_scheduler_configs[index].scheduler) - before[index]
 
@@ -227,7 +229,7 @@ class GossipCallback(Callback):
                     scheduler_config.scheduler, progress, round(steps / epochs.steps_per_batch) // frequency
                 )
             elif interval == "epoch":
-                length = math.ceil(round(epochs.planned / epochs.stretch, 6) / frequency)
+                length = math.ceil(round(epochs.planned_epochs / epochs.epoch_scale, 6) / frequency)
                 if length:
-                    position = epochs.schedule_epoch(progress) / epochs.stretch // frequency
+                    position = epochs.schedule_epoch(progress) / epochs.epoch_scale // frequency
                     advance_schedule(scheduler_config.scheduler, position / length, length)

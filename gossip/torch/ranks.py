@@ -33,8 +33,8 @@ from gossip.torch.trained_values import TrainedValues
 PAUSE_S = 5.0  # interval of broadcasts while the run is paused, so that waiting ranks do not time out
 # How long the first rank waits in `mean` for the other ranks, which may never call it. The shorter timeout applies if
 # they did not call it last time.
-JOINT_MEAN_S = 10.0
-JOINT_MEAN_AGAIN_S = 1.0
+JOINT_MEAN_TIMEOUT_S = 10.0
+JOINT_MEAN_SHORT_TIMEOUT_S = 1.0
 # Attributes of the first rank's Swarm that every rank has, as of the last broadcast.
 STATE_ATTRIBUTES = ("ticket", "folder", "progress", "total_steps", "members", "key", "keys", "is_over", "is_paused")
 TRAINING_ATTRIBUTES = ("scales_rate", "rate_scale", "step_share", "is_non_iid", "is_private")
@@ -82,7 +82,7 @@ class Ranks:
         self._broadcast_at = time.perf_counter()
         self.is_first = self._rank == 0  # only this rank communicates with other members
         self._rendezvous = Rendezvous(group)
-        self._joint_mean_timeout_s = JOINT_MEAN_S
+        self._joint_mean_timeout_s = JOINT_MEAN_TIMEOUT_S
         self._rendezvous.expect_all("join")
         self._run_and_broadcast(lambda _: setattr(self, "_member", join()))
         on_step = self.step if counts_steps else None
@@ -123,7 +123,7 @@ class Ranks:
     def mean(self, within_s: float = MEAN_WITHIN_S) -> Iterator[int]:
         """Load the members' mean temporarily, like `Swarm.mean`. Either all ranks call this, or only the first."""
         is_joint = self._rendezvous.is_joint("swarm.mean()", self._joint_mean_timeout_s)
-        self._joint_mean_timeout_s = JOINT_MEAN_S if is_joint else JOINT_MEAN_AGAIN_S
+        self._joint_mean_timeout_s = JOINT_MEAN_TIMEOUT_S if is_joint else JOINT_MEAN_SHORT_TIMEOUT_S
         if not is_joint:
             if not self.is_first:
                 warnings.warn(

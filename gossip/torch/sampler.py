@@ -104,7 +104,7 @@ class SwarmSampler(Sampler[int]):
 
     def _assigned_parts(self) -> list[int]:
         self._readers.set_weights(dict.fromkeys(self._members(), 1.0))
-        return self._readers.read_by(self._key(), range(min(PARTS, self._count)))
+        return self._readers.chunks_assigned_to(self._key(), range(min(PARTS, self._count)))
 
     def _length(self, parts: Sequence[int]) -> int:
         """Return how many indices each of this member's processes gets."""

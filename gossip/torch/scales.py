@@ -31,7 +31,7 @@ def optimizer_scales(optimizer: Optimizer, has_trained: bool) -> Scales:
     return Scales("Adam" if "Adam" in name else name, max(rates, default=0.0))
 
 
-def present_rate(optimizer: Optimizer) -> float:
+def current_rate(optimizer: Optimizer) -> float:
     """Return the highest current learning rate of the optimizer's groups, or 0 if it has none."""
     return max((float(group.get("lr") or 0.0) for group in optimizer.param_groups), default=0.0)
 

@@ -37,7 +37,7 @@ from gossip.torch.renormalisation import Renormalisation
 from gossip.torch.sampler import SwarmSampler
 from gossip.torch.saved_progress import keep_progress, loaded_progress, save_progress
 from gossip.torch.scaled_rate import ScaledRate, require_rates
-from gossip.torch.scales import optimizer_scales, present_rate, watch_inputs
+from gossip.torch.scales import current_rate, optimizer_scales, watch_inputs
 from gossip.torch.settings import Same, collect_settings
 from gossip.torch.tensors import Tensors
 from gossip.torch.trained_values import TrainedValues
@@ -52,7 +52,7 @@ _active_swarms: weakref.WeakKeyDictionary[nn.Module, weakref.ref[Swarm]] = weakr
 
 
 @dataclass(frozen=True, slots=True)
-class CountedByCaller:
+class ManuallyCountedOptimizers:
     """Marks optimizers whose steps are not counted automatically. The caller calls `swarm.step` instead."""
 
     optimizers: Sequence[Optimizer]
@@ -172,7 +172,7 @@ class Swarm(LoopMember):
 
         donor_loss = None if loss is None or privacy.is_on else guarded_loss
         exchanged_model = user_model(model, optimizers, donor_loss, shared_buffers, options.rule, self._values)
-        self._guard = DownloadGuard(model.parameters())
+        self._download_guard = DownloadGuard(model.parameters())
         self._has_stepped = False
         self._unexchanged_count = 0  # trained tensors that are not exchanged, as of the last warning
         self._optimizers = optimizers
@@ -188,7 +188,7 @@ class Swarm(LoopMember):
                     require_rates(stepping_optimizer(opt))
             privacy_hooks = privacy.begin(self.folder, self._trainer.steps, self._node.notify, self._on_batch)
             on_failure.enter_context(privacy_hooks)
-            self._guard.on_joined()
+            self._download_guard.on_joined()
             self._scales = optimizer_scales(stepping_optimizer(optimizers[0]), has_trained=self._trainer.steps > 0)
             self._compare_with_others()
             if (external := len(self._values.external)) > self._unexchanged_count:
@@ -245,11 +245,11 @@ class Swarm(LoopMember):
         if not self._has_stepped and find_process_group(self.model) is not None:
             raise SpecError("DistributedDataParallel has wrapped this model after join; wrap it first, on all ranks")
         self._has_stepped = True
-        self._guard.on_step()
+        self._download_guard.on_step()
         super().step()
 
     def catch_up(self, patience_s: float) -> None:
-        self._guard.on_step()
+        self._download_guard.on_step()
         super().catch_up(patience_s)
 
     def saved(self) -> SavedMember | None:
@@ -276,7 +276,7 @@ class Swarm(LoopMember):
             return
         self._compare_at = now + COMPARE_EVERY_S
         self._warn_of_exchange_mismatches()
-        self._node.set_status(scales=self._scales.encode(present_rate(self._optimizers[0])))
+        self._node.set_status(scales=self._scales.encode(current_rate(self._optimizers[0])))
         for warning in self._scales.warnings(status.scales for status in self._node.others):
             self._node.notify(warning)
         if local_sketch := self._buffers.sketch():

@@ -146,7 +146,7 @@ class Judge:
         recomputed = self._gradient[audited_parameters(self._model.dim, audit_number)].astype(np.float64)
         reported = work.gradient
         norms = float(np.linalg.norm(recomputed)), float(np.linalg.norm(reported.astype(np.float64)))
-        if norms[0] <= self._config.gradient_shown_share_min * float(np.linalg.norm(self._gradient)):
+        if norms[0] <= self._config.gradient_audited_share_min * float(np.linalg.norm(self._gradient)):
             # The audited parameters have almost no gradient on this batch, so there is nothing to compare.
             return 1.0, 1.0, loss
         if not norms[1]:

@@ -164,7 +164,7 @@ class AuditConfig:
     gradient_norm_ratio_max: float = 1.25
     # A member sends only a part of its gradient. That part is not compared if its norm is below this fraction of the
     # whole gradient's norm. A higher value lets more gradients pass unchecked. A lower value compares rounding errors.
-    gradient_shown_share_min: float = 1e-5
+    gradient_audited_share_min: float = 1e-5
     # The gradient is not compared either if the batch's loss is below this, with the same trade-off.
     gradient_loss_min: float = 1e-4
 

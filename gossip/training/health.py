@@ -156,7 +156,7 @@ class Health:
             self._on_exchanges(totals[0] - self._exchanges[0], totals[1] - self._exchanges[1], fields["distance"])
             self._exchanges = totals
 
-    def on_dead(self, shares: Mapping[str, float]) -> None:
+    def on_dead_relu_fractions(self, shares: Mapping[str, float]) -> None:
         """Check for dead ReLUs, given each layer's share of outputs that were 0 for a whole batch."""
         for name, share in shares.items():
             self._report_if_confirmed(share > self._config.dead_share_max, name, Finding(

@@ -280,7 +280,7 @@ class Trainer:
             self.optimizer.step(self.x, self.gradient, rate, self.serve_exchanges, loss, 1 / max(1.0, self.rate_scale))
             if before is not None and isinstance(self.model, Layered):
                 self.health.on_step(before, self.x, self.gradient)
-                self.health.on_dead(self.model.dead_relu_fractions())
+                self.health.on_dead_relu_fractions(self.model.dead_relu_fractions())
         else:
             self._on_divergence(images, labels)
         self._log.on_step(loss, self.batch)

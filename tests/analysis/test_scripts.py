@@ -110,9 +110,9 @@ def test_milestones_use_the_worst_nodes_accuracy(run: finished_runs.Run) -> None
     assert (last.accuracy_min, last.accuracy_mean) == (run.result["accuracy_min"], run.result["accuracy_mean"])
     assert last.bytes_sent == sum(node["bytes_sent"] for node in run.result["nodes"])
     assert last.samples == run.result["samples"]
-    moment = convergence.first_reaching(run.moments, last.accuracy_min)
+    moment = convergence.first_point_reaching(run.moments, last.accuracy_min)
     assert moment is not None and moment.accuracy_min >= last.accuracy_min
-    assert convergence.first_reaching(run.moments, 1.1) is None
+    assert convergence.first_point_reaching(run.moments, 1.1) is None
 
 
 def test_open_run_returns_the_same_learning_curve_as_dicts(run: finished_runs.Run, tmp_path: Path) -> None:

@@ -23,7 +23,7 @@ from tiny_backbone import COLOURS, TINY, Network, install, write_photos
 
 from gossip import load_model
 from gossip.apps.board import extractors
-from gossip.apps.board.access import HEADER
+from gossip.apps.board.access import CSRF_HEADER
 from gossip.apps.board.app import application
 from gossip.apps.board.mistakes import mistakes_report
 from gossip.backbones import weights
@@ -238,7 +238,7 @@ def test_dashboard_loads_backbone_once_without_blocking_requests(
         return tensors(backbone)
 
     def upload_photo() -> dict[str, Any]:
-        return client.post("/api/picture?id=run", content=photo.read_bytes(), headers={HEADER: "1"}).json()["run"]
+        return client.post("/api/picture?id=run", content=photo.read_bytes(), headers={CSRF_HEADER: "1"}).json()["run"]
 
     monkeypatch.setattr(weights, "tensors", blocking_load)
     monkeypatch.setattr(extractors, "WAIT_S", 0)

@@ -103,7 +103,7 @@ def server(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[FakeHub]
     for name in [*os.environ]:
         if (
             name.startswith(("HF_", "TRANSFORMERS_", "XDG_", "SSL_"))
-            or name in hub.CACHES
+            or name in hub.CACHE_VARIABLES
             or name.lower().endswith("_proxy")
         ):
             monkeypatch.delenv(name)

@@ -37,7 +37,7 @@ from gossip.codec.offer import (
     MODEL_BLOCKS_MAX,
     REQUESTED_COPIES_MAX,
     Offer,
-    Offered,
+    OfferRecord,
     decode_offer,
     encode_offer,
     offer_blocks_max,
@@ -79,10 +79,10 @@ def random_answer(
     return Answer(codes, failed, levels.astype(np.int8).ravel(), bits=bits)
 
 
-def offered(n: int = 9, with_momentum: bool = False, lost: int = 0, bits: int = 4) -> Offered:
+def offered(n: int = 9, with_momentum: bool = False, lost: int = 0, bits: int = 4) -> OfferRecord:
     """Return the record of an offer of n blocks, of which the first `lost` request the peer's values."""
     codes = np.where(np.arange(n) < lost, 0, 100).astype(np.uint8)
-    return Offered(np.arange(n, dtype=np.int32), codes, bits, with_momentum)
+    return OfferRecord(np.arange(n, dtype=np.int32), codes, bits, with_momentum)
 
 
 def random_momentum(rng: np.random.Generator, n: int) -> Momentum:

@@ -21,7 +21,7 @@ from gossip.data.sources.text_table import guess_header
 from gossip.data.store import load_dataset
 from gossip.runs.prediction import Prediction
 from gossip.spec.members_data import Own, begin_with, in_form
-from gossip.spec.members_tables import without_rare_words
+from gossip.spec.members_tables import without_rare_categories
 from gossip.spec.own_data import plan_preparation
 from gossip.training.building import build_experiment_model
 from gossip.training.trainer import Trainer
@@ -64,7 +64,7 @@ def test_decimal_mark_is_inferred_from_other_columns_and_model_range(low: float,
 def test_training_table_decimal_mark_is_inferred_across_columns(other: str, largest: float) -> None:
     """`other` is the cell of a second column. It decides whether the income 4.500 is read as 4500 or as 4.5."""
     rows = [["income", "x", "label"], *[["4.500", other, "a"], ["1.200", other, "b"]] * 5]
-    source = without_rare_words(table_source(guess_header(rows), "t", DataDiagnostics()))
+    source = without_rare_categories(table_source(guess_header(rows), "t", DataDiagnostics()))
     assert source.columns[0][2] == largest
     assert source.reader.pixels(0, source.reader.shape(0), "crop").flat[0] == 1
 

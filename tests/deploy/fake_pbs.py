@@ -130,7 +130,7 @@ def is_alive(pid: int) -> bool:
         return False
 
 
-def show(job: dict[str, Any]) -> None:
+def print_job_status(job: dict[str, Any]) -> None:
     values = dict(job["options"])
     print(f"Job Id: {job['id']}\n    Job_Name = {values['-N']}\n    job_state = {'R' if job['pid'] else 'Q'}")
     if job["pid"]:
@@ -153,7 +153,7 @@ def main(name: str, args: list[str]) -> None:
         print("\n".join(jobs()))
     for job in [job for job in map(jobs().get, ids) if job]:
         if name == "qstat":
-            show(job)
+            print_job_status(job)
         elif name == "qsig":
             signal_job(job["id"].partition(".")[0], getattr(signal, dict(options)["-s"]))
         elif name == "qdel":

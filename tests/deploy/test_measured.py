@@ -13,7 +13,7 @@ from rich.console import Console
 
 from gossip.cli import cli
 from gossip.deploy.planning.estimate import plan
-from gossip.deploy.planning.forecast import lines_with_machines, on_machines
+from gossip.deploy.planning.forecast import estimate_for_machines, lines_with_machines
 from gossip.deploy.planning.measured import HostFigures, LinkFigures, Measured, MeasuredSwarm, read_measured
 from gossip.deploy.planning.measured_table import measured_table
 from gossip.deploy.planning.verdict import verdict
@@ -174,7 +174,7 @@ def test_forecast_adds_up_the_rates_of_unequal_hosts(tmp_path: Path) -> None:
     file.write_bytes(msgspec.json.encode(make_swarm(FakeHost("fast", steps_per_s=2_000.0), FakeHost("two", slots=2))))
     local_estimate = plan(EXPERIMENT, nodes=3, seconds=0.2)
     swarm = msgspec.structs.replace(read_measured(file), parameters=local_estimate["parameters"])
-    forecast = on_machines(local_estimate, EXPERIMENT, swarm, file)
+    forecast = estimate_for_machines(local_estimate, EXPERIMENT, swarm, file)
     fast, two_slots = forecast["machines"]
     # With batches of 32, 500 and 2,000 steps/s per node give at most 16,000 and 64,000 samples/s. The actual rates are
     # lower, because model averaging and evaluation also take time.
@@ -189,7 +189,7 @@ def test_forecast_adds_up_the_rates_of_unequal_hosts(tmp_path: Path) -> None:
 def test_forecast_rejects_measurements_of_another_model(tmp_path: Path) -> None:
     local_estimate = {"parameters": 1_000_000, "time": {"batch": 32}}
     with pytest.raises(SpecError, match=r"measured with 44,426 parameters .* and measure again"):
-        on_machines(local_estimate, EXPERIMENT, make_swarm(FakeHost("lab1")), tmp_path / "measured.json")
+        estimate_for_machines(local_estimate, EXPERIMENT, make_swarm(FakeHost("lab1")), tmp_path / "measured.json")
 
 
 @pytest.mark.parametrize(

@@ -209,7 +209,7 @@ def test_two_clusters_need_an_ordinary_host(tmp_path: Path) -> None:
             state.plan(EXPERIMENT, Options(), parse_hostfile(queues_only, "hosts"))
         state.plan(EXPERIMENT, Options(), parse_hostfile(f"lab1\n{queues_only}", "hosts"))
         deployment = state.load()
-    assert (len(deployment.nodes), deployment.is_one_cluster, deployment.tickets_valid) == (5, False, "30 days")
+    assert (len(deployment.nodes), deployment.is_one_cluster, deployment.ticket_lifetime) == (5, False, "30 days")
 
 
 def jobs_started_at(*start_times: str) -> dict[int, BatchJob]:

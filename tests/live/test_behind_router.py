@@ -184,7 +184,7 @@ def test_joiner_registers_at_ticket_meeting_points(
 def founder(options: NodeOptions) -> Iterator[LiveNode]:
     experiment = spec.load(Path("two-machines"))
     with LiveNode(KeyPair.new(), options, machine_settings(options, experiment, joins=False), None) as live:
-        live.enter(experiment, None)
+        live.start_or_join(experiment, None)
         yield live
 
 

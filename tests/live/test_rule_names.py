@@ -40,7 +40,7 @@ def swarm(rule: Rule | None) -> Iterator[Ticket]:
             first.transport.poll(0.01)
 
     with node(rule) as first:
-        first.enter(spec.load("mnist-mlp"), None)
+        first.start_or_join(spec.load("mnist-mlp"), None)
         stop = threading.Event()
         thread = threading.Thread(target=serve)
         thread.start()
@@ -60,7 +60,7 @@ def test_rule_mismatch_error_names_both_rules(rule: Rule, older_end: str, monkey
         f"BAD_RULE.*'{rule.name}' with codec '{rule.codec.name}'.*swarm has rule 'gossip' with codec 'lattice'; ask"
     )
     with swarm(None) as ticket, node(rule) as joiner, pytest.raises(NetworkError, match=expected_error):
-        joiner.enter(None, ticket)
+        joiner.start_or_join(None, ticket)
 
 
 @pytest.mark.parametrize(
@@ -69,7 +69,7 @@ def test_rule_mismatch_error_names_both_rules(rule: Rule, older_end: str, monkey
 def test_matching_rule_and_clients_are_admitted(swarm_rule: Rule | None, joiner_rule: Rule) -> None:
     client = open_transport(security.KeyPair.new(), OPTIONS, Ledger())
     with swarm(swarm_rule) as ticket, node(joiner_rule) as joiner, contextlib.closing(client):
-        joiner.enter(None, ticket)
+        joiner.start_or_join(None, ticket)
         assert join_swarm(client, ticket).greeting.rule == joiner_rule.name
 
 

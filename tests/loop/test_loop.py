@@ -136,7 +136,7 @@ def train_and_count_steps(members: list[LoopMember], steps_s: list[float], steps
 def test_slow_loop_makes_no_extra_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each slow step is counted before the loop reads `is_over`."""
     # Allow more time for counting a step, because a busy machine exceeds the default of 8 ms.
-    monkeypatch.setattr("gossip.loop.member.COUNT_SHARE", 50.0)
+    monkeypatch.setattr("gossip.loop.member.STEP_COUNT_WAIT_SHARE", 50.0)
     member = LoopMember(model(Weights()), options(tmp_path / "a"), 4, "numbers")
     assert train_and_count_steps([member], [0.2], 4) == [4]
 
@@ -287,7 +287,7 @@ def test_pause_requests_new_sync_after_multi_step_sync(monkeypatch: pytest.Monke
     loop.begin(0)
     while not loop.sync._syncs:
         loop.sync.steps += 1
-        loop.sync._sync_some()  # without any time budget, this advances by one bucket
+        loop.sync._sync_within_budget()  # without any time budget, this advances by one bucket
     monkeypatch.setattr(loop.sync._last_sync, "wait", lambda *args: waits.append(args))
     with loop.lock:
         loop.pause()
@@ -622,7 +622,7 @@ def test_incremental_sync_copies_each_bucket_once(monkeypatch: pytest.MonkeyPatc
         replace(model(Weights(bucket=100)), momentum=Weights(bucket=100)), seed=1, clock=lambda: next(clock)
     )
     for _ in range(2 * 2 * 7):  # 2 vectors, 2 operations (begin and end) per bucket, 7 buckets
-        loop.sync._sync_some()
+        loop.sync._sync_within_budget()
     assert loop.sync._syncs == 1
 
 

@@ -15,7 +15,7 @@ import pytest
 
 from gossip.codec.answer import decode_answer
 from gossip.codec.body import Part, join
-from gossip.codec.offer import Offered
+from gossip.codec.offer import OfferRecord
 from gossip.errors import PeerError
 from gossip.kernels import syndromes
 from gossip.kernels.blocks import BLOCK
@@ -130,7 +130,7 @@ def deflated(levels: bytes) -> bytes:
     ids=["garbage", "too few", "too many", "bytes after them", "cut off", "too high", "too low"],
 )
 def test_a_malformed_compact_answer_is_refused(levels: bytes, reason: str) -> None:
-    offered = Offered(np.zeros(1, np.int32), np.full(1, 100, np.uint8), 4, with_momentum=False, is_compact=True)
+    offered = OfferRecord(np.zeros(1, np.int32), np.full(1, 100, np.uint8), 4, with_momentum=False, is_compact=True)
     body = join(Part("failed_bitmap", b"\0"), Part("ranges", b"d"), Part("levels", levels, is_uniform=True)).body
     with pytest.raises(PeerError, match=reason):
         decode_answer(body, offered)

@@ -110,9 +110,9 @@ def test_member_that_hardly_drifts_does_not_dispute_a_near_peer(outliers: Outlie
 
 def test_reported_peer_stays_ignored_while_its_learning_rate_is_too_high(outliers: Outliers) -> None:
     run_rounds(outliers, healthy=1, other=50)
-    outliers.still_faulty = [OTHER]
+    outliers.peers_with_excessive_rate = [OTHER]
     assert not any(run_rounds(outliers, healthy=1, other=4))
-    outliers.still_faulty = []
+    outliers.peers_with_excessive_rate = []
     assert run_rounds(outliers, healthy=1, other=4)[-1]
 
 

@@ -20,7 +20,7 @@ import pytest
 
 from gossip.codec.answer import Answer, Copies
 from gossip.codec.momentum import GROUPS, Momentum, SquareMeans
-from gossip.codec.unreadable_blocks import LOST_AFTER
+from gossip.codec.unreadable_blocks import LOST_AFTER_FAILURES
 from gossip.errors import InvariantError
 from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
 from gossip.kernels.momentum import BLOCK_BYTES
@@ -398,7 +398,7 @@ def test_noisy_block_is_repaired_within_four_rounds_of_training(new_store: NewSt
 def test_lost_block_is_replaced_in_the_next_exchange(new_store: NewStore) -> None:
     subject, *others = swarm(new_store)
     before = [peer.rows[DIVERGED_BLOCK].copy() for peer in others]
-    for peer in others[:LOST_AFTER]:
+    for peer in others[:LOST_AFTER_FAILURES]:
         subject.exchange_with(peer)
     assert subject.replica.coder.lost_blocks().tolist() == [DIVERGED_BLOCK]
     assert np.abs(subject.rows[DIVERGED_BLOCK]).max() > 5
@@ -475,7 +475,7 @@ def test_malicious_peer_cannot_replace_a_block(new_store: NewStore) -> None:
 def test_copy_far_larger_than_the_lost_block_is_not_taken(new_store: NewStore) -> None:
     """The peer that is asked for its values may be a liar."""
     subject, *others = swarm(new_store)
-    for peer in others[:LOST_AFTER]:
+    for peer in others[:LOST_AFTER_FAILURES]:
         subject.exchange_with(peer)
     assert subject.replica.coder.lost_blocks().size
     assert offer_to_malicious_peer(subject).replaced_blocks == () and np.abs(subject.x).max() < 100

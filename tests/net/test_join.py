@@ -2,7 +2,7 @@
 
 A ticket is an invitation string that lists the members to dial (the seeds). A seed admits the newcomer with a welcome
 message, which holds the swarm's secret key and its experiment settings (the spec). A meeting point is a rendezvous
-server for seeds behind NAT. `enter` founds a swarm if its ticket argument is None, and otherwise joins a swarm.
+server for seeds behind NAT. `start_or_join` founds a swarm if its ticket argument is None, and otherwise joins a swarm.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from tiny_backbone import install
 import gossip
 from gossip.backbones.catalog import BACKBONES
 from gossip.errors import NetworkError
-from gossip.live.node_start import enter
+from gossip.live.node_start import start_or_join
 from gossip.net import dialing
 from gossip.net.join import TRANSIENT_CODES, join_swarm
 from gossip.net.security import KeyPair, Welcome
@@ -61,9 +61,11 @@ def test_swarm_can_start_with_preshared_key(make_node: MakeNode) -> None:
     first, second = make_node(is_member=False), make_node(is_member=False)
     key = bytes(range(32))
     experiment = load("mnist-mlp")
-    assert enter(first, experiment, None, swarm_key=key).swarm_key == key
+    assert start_or_join(first, experiment, None, swarm_key=key).swarm_key == key
     with running(first):
-        entry = enter(second, experiment, mint(key, [(first.address, first.key)], now=time.time()), within_s=20.0)
+        entry = start_or_join(
+            second, experiment, mint(key, [(first.address, first.key)], now=time.time()), within_s=20.0
+        )
     assert entry.swarm_key == key
 
 
@@ -209,11 +211,11 @@ def test_join_with_backbone_adopts_swarm_features(
 
     first = make_node(is_member=False)
     key = bytes(range(32))
-    swarm_experiment = enter(first, with_features(make_experiment("tiny")), None, swarm_key=key).experiment
+    swarm_experiment = start_or_join(first, with_features(make_experiment("tiny")), None, swarm_key=key).experiment
     ticket = mint(key, [(first.address, first.key)], now=time.time())
     with running(first):
         assert (
-            enter(make_node(is_member=False), make_experiment("tiny"), ticket, within_s=20.0).experiment.hash
+            start_or_join(make_node(is_member=False), make_experiment("tiny"), ticket, within_s=20.0).experiment.hash
             == swarm_experiment.hash
         )
         for experiment, expected_error in (
@@ -222,7 +224,7 @@ def test_join_with_backbone_adopts_swarm_features(
             (make_experiment("tiny", 30), "differs from this node's experiment"),
         ):
             with pytest.raises(NetworkError, match=expected_error):
-                enter(make_node(is_member=False), experiment, ticket, within_s=20.0)
+                start_or_join(make_node(is_member=False), experiment, ticket, within_s=20.0)
 
 
 def failing_join(addresses: str, newcomer: LoopbackNode, *codes: str) -> tuple[str, list[str]]:

@@ -16,7 +16,7 @@ import pytest
 from gossip.errors import PeerError
 from gossip.net.meeting import frames
 from gossip.net.meeting.limits import DAY_S, Rate, RateLimiter
-from gossip.net.meeting.opening import FIRST_BYTES, OpeningReader, relay_opening
+from gossip.net.meeting.opening import FIRST_BYTES, PreambleReader, relay_preamble
 from gossip.net.meeting.proof import prove
 from gossip.net.meeting.relay import DailyBudget
 
@@ -85,12 +85,12 @@ def test_opening_reader_extracts_token_or_raises() -> None:
         rng = random.Random(seed)
         token = rng.randbytes(frames.TOKEN_BYTES)
         signature = b"\xff" + rng.randbytes(9)
-        data = b"".join(rng.sample([relay_opening(token.hex()), signature], 2))
-        reader = OpeningReader()
+        data = b"".join(rng.sample([relay_preamble(token.hex()), signature], 2))
+        reader = PreambleReader()
         assert (b"".join(map(reader.feed, split_randomly(data, rng))), reader.buffered) == (token, signature), seed
         try:
             parsed_token = b"".join(
-                map(OpeningReader().feed, split_randomly(corrupt(data, rng) * rng.randint(1, 4), rng))
+                map(PreambleReader().feed, split_randomly(corrupt(data, rng) * rng.randint(1, 4), rng))
             )
         except PeerError as error:
             codes.add(error.code)

@@ -26,7 +26,7 @@ from gossip.errors import NetworkError
 from gossip.net import meeting_session as client
 from gossip.net.meeting import frames, server
 from gossip.net.meeting.limits import DEFAULTS, Rate
-from gossip.net.meeting.opening import relay_opening
+from gossip.net.meeting.opening import relay_preamble
 from gossip.net.meeting.proof import Verifier, prove
 from gossip.net.meeting.server import MeetingPoint
 from gossip.net.meeting_session import CallFailed, Introduced, Lost, MeetingSession, Registered, RelayOffered
@@ -144,7 +144,7 @@ class Harness:
     def connect_to_relay(self, token: str, *, is_token_last: bool = False) -> RawConnection:
         raw_client = self.raw_client()
         raw_client.socket.sendall(
-            SIGNATURE + relay_opening(token) if is_token_last else relay_opening(token) + SIGNATURE
+            SIGNATURE + relay_preamble(token) if is_token_last else relay_preamble(token) + SIGNATURE
         )
         return raw_client
 
@@ -205,7 +205,7 @@ def test_libzmq_links_through_the_relay_with_curve(harness: Harness) -> None:
         while (event := recv_monitor_message(monitor))["event"] != zmq.EVENT_CONNECTED:
             assert monitor.poll(int(TIMEOUT_S * 1000))
         with borrow_socket(event["value"]) as connection:
-            connection.send(relay_opening(offer.token))
+            connection.send(relay_preamble(offer.token))
     dealer[0].send(bytes(200_000))
     name, body = router[0].recv_multipart()
     router[0].send_multipart([name, b"thanks"])
@@ -298,8 +298,8 @@ def test_registration_requires_fresh_proof(harness: Harness) -> None:
         (frames.encode(frames.Hello()) + frames.encode(frames.Accepted()), "malformed"),
         (b"\x81\xff", "oversized"),
         (SIGNATURE + b"\x03", "malformed"),
-        (relay_opening("00" * 16) + bytes(100), "oversized"),
-        (relay_opening("00" * 16), "replayed"),
+        (relay_preamble("00" * 16) + bytes(100), "oversized"),
+        (relay_preamble("00" * 16), "replayed"),
         (frames.encode(frames.Hello()) + frames.encode(frames.KeepAlive()) * 500, "over_limit"),
     ],
     ids=["http", "version", "no hello", "a point's frame", "long", "no token", "early data", "unknown token", "flood"],

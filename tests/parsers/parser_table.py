@@ -28,7 +28,7 @@ from gossip.apps.sweep.space import parse_grid_arguments
 from gossip.apps.sweep.sweep_file import read_sweep
 from gossip.codec.answer import Answer, decode_answer, encode_answer
 from gossip.codec.fragment import Fragment, decode_fragment, encode_fragment, fragment_span
-from gossip.codec.offer import Offer, Offered, decode_offer, encode_offer
+from gossip.codec.offer import Offer, OfferRecord, decode_offer, encode_offer
 from gossip.data.chunks import parse_manifest
 from gossip.data.idx import parse_idx
 from gossip.data.images import PIXELS_MAX, read_image
@@ -278,7 +278,7 @@ def fragments() -> list[bytes]:
 
 
 # What the sender of an offer remembers about it, and needs in order to decode the answer.
-OFFERED = Offered(np.arange(9, dtype=np.int32), np.full(9, 100, np.uint8), 4, False)
+OFFERED = OfferRecord(np.arange(9, dtype=np.int32), np.full(9, 100, np.uint8), 4, False)
 
 
 # -- Models and runs -----------------------------------------------------------------------------------------------

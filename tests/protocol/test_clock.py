@@ -1,4 +1,4 @@
-"""Tests of SwarmClock, which holds a node's progress estimate: the total samples of all members, and the run time.
+"""Tests of ProgressEstimator, which estimates the total samples of all members, and the run time.
 
 Each peer gossips a *status* with its own sample count and its own estimate (`swarm_samples`, `run_s`). A node sums the
 counts, and corrects the sum towards the median of the peers' estimates. Both steps must be robust to false reports.
@@ -14,7 +14,7 @@ import pytest
 
 from gossip.protocol.interface.messages import Phase, State, Status, Update
 from gossip.protocol.members.membership import MEMBERS_KNOWN_MAX, SUSPICION_S, Membership
-from gossip.protocol.run_state.clock import CORRECTION_DECAY, DEAD_BAND_S, SwarmClock
+from gossip.protocol.run_state.clock import CORRECTION_DECAY, DEAD_BAND_S, ProgressEstimator
 from gossip.protocol.run_state.contributions import EXTRAPOLATE_MAX_S, PLAUSIBLE_SPEED_FACTOR, SLACK_S
 
 A, B, C = b"a" * 32, b"b" * 32, b"c" * 32
@@ -22,11 +22,11 @@ RATE = 100.0  # samples per second of the node under test, and by default of its
 
 
 class ClockHarness:
-    """The SwarmClock of a node that trains on 100 samples/s in two steps a second. Tests supply the peers' statuses."""
+    """The estimator of a node that trains on 100 samples/s in two steps a second. Tests supply the peers' statuses."""
 
     def __init__(self) -> None:
         self.membership = Membership(b"m" * 32, "m:1", random.Random(1))
-        self.clock = SwarmClock(self.membership)
+        self.clock = ProgressEstimator(self.membership)
         self.now = 0.0
         self.own_samples = 0
         self._sequence = 0

@@ -138,9 +138,9 @@ def test_new_donor_is_suggested_first(donor: Donor) -> None:
 
 
 def test_donor_reserves_upload_for_newcomer_that_it_refused_at_upload_cap(donor: Donor) -> None:
-    """While `is_awaited` is true, the node reserves its upload for the newcomer by refusing requests to average.
+    """While `has_waiting_newcomer` is true, the node reserves its upload by refusing requests to average.
 
     Such requests are ten times as frequent as the newcomer's requests, and would otherwise use up the upload cap.
     """
     assert refusal(donor.on_request(key(100), FragmentRequest(0), True, 0.0, in_debt=True)).code == "BUSY"
-    assert donor.is_awaited(1.0) and not donor.is_awaited(SLOT_IDLE_S)
+    assert donor.has_waiting_newcomer(1.0) and not donor.has_waiting_newcomer(SLOT_IDLE_S)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from gossip.protocol.connections.duplicate_keys import WARNING_INTERVAL_S, WITHIN_S, DuplicateKeys
+from gossip.protocol.connections.duplicate_keys import REPLACEMENT_WINDOW_S, WARNING_INTERVAL_S, DuplicateKeys
 from gossip.protocol.interface.events import Emit
 
 A, B = b"a" * 32, b"b" * 32
@@ -21,4 +21,4 @@ def test_restarts_are_not_reported_as_duplicate_keys() -> None:
     """Covers many nodes that restart once each, and one node that restarts every half hour."""
     detector = DuplicateKeys()
     assert not any(detector.on_replaced(bytes([n]) * 32, now=1.0) for n in range(50))
-    assert not any(detector.on_replaced(B, 30 * WITHIN_S * n) for n in range(50))
+    assert not any(detector.on_replaced(B, 30 * REPLACEMENT_WINDOW_S * n) for n in range(50))

@@ -134,7 +134,7 @@ def test_accepted_introductions_are_rate_limited(introducers: int, limit: int) -
         links.introductions.on_tick(now)
         message = msg.Introduction(number.to_bytes(32, "big")[::-1][:31] + b"x", "198.51.100.1:80", dials=True)
         punches += len(without_log_events(links.on_introduction(bytes([number % introducers]) * 32, message, now)))
-        assert links.introductions.under_way <= intro.PUNCHES_MAX
+        assert links.introductions.pending_count <= intro.PUNCHES_MAX
     assert punches == limit
 
 

@@ -217,7 +217,7 @@ def test_fragment_is_accepted_after_timeout(joiner: Joiner) -> None:
     assert isinstance(joiner.on_fragment(peer, fragment(index), b"x", now=6.0)[-1], ev.LoadFragment)
     joiner.on_loaded(peer, index, now=6.0, linked=[])
     new_requests = fragment_requests(joiner.on_tick(8.0, [B]))
-    assert (B, index) not in new_requests or index in joiner._audited
+    assert (B, index) not in new_requests or index in joiner._audited_fragments
 
 
 def test_skipped_fragment_is_requested_again_without_timeout(joiner: Joiner) -> None:

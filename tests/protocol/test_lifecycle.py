@@ -92,7 +92,7 @@ class LifecycleHarness:
         """Link `peer`, and deliver its member list."""
         self.links.up.setdefault(peer, self.now)
         self.sequence += 1
-        progress_estimate = self.progress.clock_reading
+        progress_estimate = self.progress.estimated_progress
         status = Status(self.sequence, phase=phase, samples=samples, swarm_samples=samples)
         self.membership.on_updates(peer, (Update(peer, "x:1", 0, State.ALIVE, status), *others), self.now)
         return self.record(
@@ -194,7 +194,7 @@ def test_owner_can_stop_paused_run() -> None:
     harness.send_command("pause")
     harness.send_command("stop")
     assert harness.lifecycle.phase == Phase.SETTLING
-    assert harness.lifecycle.on_settled(1.0)[-1] == ev.Finish("stopped by the owner")
+    assert harness.lifecycle.on_final_averaging_done(1.0)[-1] == ev.Finish("stopped by the owner")
     assert harness.lifecycle.phase == Phase.DONE
 
 
@@ -202,7 +202,7 @@ def test_completed_run_enters_final_averaging_and_finishes_with_reason() -> None
     harness = LifecycleHarness()
     assert ev.StopTraining() in harness.step(TOTAL) and harness.lifecycle.phase == Phase.SETTLING
     assert harness.step(32) == [], "a report of steps that were in progress has no effects"
-    assert harness.lifecycle.on_settled(harness.now)[-1] == ev.Finish(
+    assert harness.lifecycle.on_final_averaging_done(harness.now)[-1] == ev.Finish(
         f"the run is over: all {TOTAL:,} samples have been trained on"
     )
 
@@ -303,9 +303,9 @@ def test_restarted_node_stops_training_to_download_when_far_behind() -> None:
     download_index = effects.index(ev.TakeFragments())
     request_index = next(n for n, e in enumerate(effects) if isinstance(e, ev.Send) and e.message == FragmentRequest(0))
     assert stop_index < download_index < request_index
-    progress_estimate = restarted.progress.clock_reading
+    progress_estimate = restarted.progress.estimated_progress
     restarted.serve_download()
-    assert restarted.lifecycle.phase == Phase.TRAINING and restarted.progress.clock_reading >= progress_estimate
+    assert restarted.lifecycle.phase == Phase.TRAINING and restarted.progress.estimated_progress >= progress_estimate
     assert restarted.event_names() == ["training", "far_behind", "donors_compared", "state_received", "training"]
     assert restarted.checkpoint_timing.next_deadline() < math.inf
     assert restarted.receive_status(A, Phase.TRAINING, samples=TOTAL * 3 // 4) == [], "it downloads only once"
@@ -333,7 +333,7 @@ def test_the_trainer_is_never_started_twice(is_restarted: bool, inputs: list[str
         ]
         assert not any(a and b for a, b in pairwise(started)), "two starts, and no stop between"
         assert (started[-1:] == [True]) == (harness.lifecycle.phase == Phase.TRAINING)
-        assert harness.lifecycle.has_state or not harness.lifecycle.is_trained
+        assert harness.lifecycle.has_state or not harness.lifecycle.can_share_model
         assert harness.membership.status.phase == harness.lifecycle.phase
 
 

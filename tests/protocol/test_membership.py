@@ -18,12 +18,12 @@ from gossip.protocol.members.membership import (
     INCARNATION_JUMP_MAX,
     INCARNATION_MAX,
     PROBE_INTERVAL_S,
+    REFUTATION_INCARNATION_MAX,
     REFUTE_EVERY_S,
-    REFUTED_MAX,
     SILENT_S,
     SUSPICION_S,
     Membership,
-    is_trained,
+    is_alive_with_model,
 )
 from gossip.protocol.members.probes import PROBE_TIMEOUT_S, PROBES_MAX, TIMEOUT_ROUND_TRIPS, Probes
 
@@ -370,7 +370,7 @@ def test_larger_swarms_leave_more_time_to_refute(membership: Membership) -> None
 def test_joining_member_does_not_count_as_trained(membership: Membership) -> None:
     """A joining member has no model to average yet."""
     membership.on_updates(A, (make_update(A, sequence=2, phase=Phase.TRAINING),), now=1.0)
-    assert is_trained(membership.members[A]) and not is_trained(membership.members[B])
+    assert is_alive_with_model(membership.members[A]) and not is_alive_with_model(membership.members[B])
 
 
 def test_unknown_member_is_accepted_with_high_incarnation(membership: Membership) -> None:
@@ -381,12 +381,12 @@ def test_unknown_member_is_accepted_with_high_incarnation(membership: Membership
 
 
 def test_incarnation_does_not_overflow(membership: Membership) -> None:
-    """Refutations stop at REFUTED_MAX, which leaves values for restarts. Restarts stop at INCARNATION_MAX."""
-    membership.incarnation = REFUTED_MAX - 5
+    """Refutations stop at REFUTATION_INCARNATION_MAX, so that restarts can go on up to INCARNATION_MAX."""
+    membership.incarnation = REFUTATION_INCARNATION_MAX - 5
     for second in range(1, 10):
         suspected_incarnation = membership.incarnation + 1
         membership.on_updates(A, (make_update(ME, State.SUSPECT, incarnation=suspected_incarnation),), float(second))
-    assert membership.own_update().incarnation == REFUTED_MAX + 1
+    assert membership.own_update().incarnation == REFUTATION_INCARNATION_MAX + 1
     restarted = Membership(ME, "m:1", random.Random(1), incarnation=INCARNATION_MAX + 1)
     restarted.set_address("m:2")
     assert restarted.own_update().incarnation == INCARNATION_MAX

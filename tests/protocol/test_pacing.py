@@ -187,7 +187,7 @@ def test_report_interval_divides_exchange_interval() -> None:
     pacing.measurements = replace(pacing.measurements, step_s=0.01)
     for every, expected in ((4, [SetPeriod(4)]), (5, [SetPeriod(5)]), (5, []), (10, [SetPeriod(10)])):
         pacing.decision = replace(pacing.decision, every_steps=every)
-        assert pacing._set_period() == expected
+        assert pacing._set_report_period() == expected
 
 
 def test_pace_adapts_immediately_to_cpu_cost_of_first_exchanges() -> None:
@@ -216,7 +216,7 @@ def test_node_with_long_steps_and_upload_cap_sends_little_more_than_requested_sh
     report_steps(pacing, step_s=0.25, seconds=10, share=0.002)
     pace = pacing.decision
     assert pace.is_bandwidth_limited
-    assert max(1, pacing._max_exchanges_per_period()) * pace.blocks / pace.every_steps < 1 / 400
+    assert max(1, pacing._max_exchanges_per_interval()) * pace.blocks / pace.every_steps < 1 / 400
 
 
 def test_pace_adapts_immediately_to_requested_share() -> None:

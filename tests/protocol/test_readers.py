@@ -32,8 +32,8 @@ def test_each_member_is_assigned_chunks_in_proportion_to_its_weight(seed: int) -
     assigned = []
     for key, weight in weights.items():
         expected = CHUNKS * weight / sum(weights.values())
-        assigned += readers.read_by(key, range(CHUNKS))
-        assert len(readers.read_by(key, range(CHUNKS))) == pytest.approx(expected, abs=5 * expected**0.5)
+        assigned += readers.chunks_assigned_to(key, range(CHUNKS))
+        assert len(readers.chunks_assigned_to(key, range(CHUNKS))) == pytest.approx(expected, abs=5 * expected**0.5)
     assert sorted(assigned) == list(range(CHUNKS)), "each chunk has one reader"
 
 
@@ -68,7 +68,7 @@ def test_a_join_and_a_death_move_the_fewest_chunks() -> None:
 def test_every_member_gets_at_least_one_chunk() -> None:
     weights = dict.fromkeys(keys(50), 1.0)
     readers = make_readers(weights, chunks=10)
-    assert all(len(readers.read_by(key, range(10))) >= 1 for key in weights)
+    assert all(len(readers.chunks_assigned_to(key, range(10))) >= 1 for key in weights)
 
 
 def test_reported_speed_ignores_small_changes() -> None:

@@ -45,7 +45,7 @@ class RestartedNode:
 
     def is_far_behind_peer(self, peer: bytes, samples: int) -> bool:
         """Deliver the peer's status, and return whether the node now finds the swarm far ahead."""
-        progress_estimate = self.progress.clock_reading
+        progress_estimate = self.progress.estimated_progress
         self.receive_status(peer, Phase.TRAINING, samples=samples)
         return self.resuming.is_far_behind(progress_estimate)
 
@@ -86,18 +86,18 @@ def test_own_state_is_used_when_no_seed_is_left_to_wait_for() -> None:
     assert restarted.resuming.choose(0.1) == Source.OWN
     silent = RestartedNode()
     assert silent.resuming.choose(FIRST_REPORT_S - 0.1) == Source.UNDECIDED
-    assert silent.resuming.choose(FIRST_REPORT_S) == Source.OWN and silent.resuming.is_open
+    assert silent.resuming.choose(FIRST_REPORT_S) == Source.OWN and silent.resuming.may_still_download
 
 
 def test_late_peer_report_triggers_download_only_soon_after_restart() -> None:
     """There is no download if the swarm is hardly ahead, or if the node has trained for long since its restart."""
     restarted = node_training_alone()
-    assert not restarted.is_far_behind_peer(A, samples=SAVED + 5_000) and restarted.resuming.is_open
+    assert not restarted.is_far_behind_peer(A, samples=SAVED + 5_000) and restarted.resuming.may_still_download
     assert restarted.is_far_behind_peer(B, samples=SAVED + TOTAL // 4) is False, "one report out of two may be false"
     assert restarted.is_far_behind_peer(A, samples=SAVED + TOTAL // 4)
     advanced = node_training_alone()
     advanced.progress.on_steps(TOTAL // 20, 60.0)
-    assert not advanced.is_far_behind_peer(A, samples=SAVED + TOTAL // 4) and not advanced.resuming.is_open
+    assert not advanced.is_far_behind_peer(A, samples=SAVED + TOTAL // 4) and not advanced.resuming.may_still_download
 
 
 def test_correction_of_progress_estimate_does_not_hide_that_swarm_is_ahead() -> None:
@@ -122,7 +122,7 @@ def test_at_least_one_of_jointly_restarted_nodes_keeps_its_state(saved: list[int
         now = step / 10
         restarted.progress.advance(now)
         reports = [report for report in all_reports if report[0] != key]
-        before = restarted.progress.clock_reading
+        before = restarted.progress.estimated_progress
         if reports and rng.random() < 0.7:
             peer, phase, samples = rng.choice(reports)
             restarted.receive_status(peer, phase, samples=samples)
@@ -133,7 +133,7 @@ def test_at_least_one_of_jointly_restarted_nodes_keeps_its_state(saved: list[int
         elif restarted.source == Source.OWN and restarted.resuming.is_far_behind(before):
             restarted.source = Source.SWARM
         phase = Phase.TRAINING if restarted.source == Source.OWN else Phase.JOINING
-        all_reports.append((key, phase, int(restarted.progress.clock_reading[0])))
+        all_reports.append((key, phase, int(restarted.progress.estimated_progress[0])))
         sources = [node.source for node in swarm.values()]
         assert Source.SWARM not in sources or Source.OWN in sources
 

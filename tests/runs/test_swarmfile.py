@@ -52,7 +52,7 @@ def test_file_from_0_1_0_has_an_empty_key_history(tmp_path: Path) -> None:
     del old["history"]
     (tmp_path / "swarm.json").write_bytes(msgspec.json.encode(old))
     loaded = read_swarm_file(tmp_path)
-    assert loaded == FILE and loaded.kept_keys() == SavedSwarmKeys(key=bytes(32))
+    assert loaded == FILE and loaded.decode_saved_keys() == SavedSwarmKeys(key=bytes(32))
 
 
 def test_key_history_round_trips_after_a_ban(tmp_path: Path) -> None:
@@ -63,7 +63,7 @@ def test_key_history_round_trips_after_a_ban(tmp_path: Path) -> None:
     write_swarm_file(tmp_path, FILE.after_ban(ban, key))
     loaded = read_swarm_file(tmp_path)
     assert loaded is not None
-    keys = loaded.kept_keys()
+    keys = loaded.decode_saved_keys()
     assert keys == SavedSwarmKeys(key=key.key, announcement=key, earlier=(EarlierKey(bytes(32), 0),), commands=(ban,))
     assert KeyHistory.of(keys) == loaded.history
     # Malformed histories: a key rotation without a signature, a short old key, an invalid command, and a non-hex key.

@@ -47,7 +47,7 @@ def has_rolled_back(swarm: SimSwarm, count: int, command: Command) -> bool:
 
 
 def progress_samples(node: SimNode) -> float:
-    return node.node.progress.clock_reading[0]
+    return node.node.progress.estimated_progress[0]
 
 
 @pytest.mark.slow

@@ -21,7 +21,7 @@ from gossip.spec import Experiment, from_canonical, load, without_owner
 from gossip.spec.experiment import CANONICAL_BYTES_MAX
 
 CHECKOUT = Path(__file__).parents[2]
-SMALL = '[data]\nrecipe = "glyphs"\n[model]\npreset = "mlp"\n'
+MINIMAL_SPEC = '[data]\nrecipe = "glyphs"\n[model]\npreset = "mlp"\n'
 
 
 def write_spec(tmp_path: Path, text: str, name: str = "small.toml") -> Path:
@@ -53,7 +53,7 @@ def test_omitted_keys_have_defaults_and_the_name_comes_from_the_file(tmp_path: P
 
 def test_owner_changes_the_hash_and_can_be_stripped(tmp_path: Path) -> None:
     """The owner's public key is part of the hash, but a joining node may have the original file without that key."""
-    experiment = load(write_spec(tmp_path, SMALL))
+    experiment = load(write_spec(tmp_path, MINIMAL_SPEC))
     owned = experiment.owned_by("0f" * 32)
     assert owned.hash != experiment.hash
     assert without_owner(owned.canonical()) == experiment.canonical() == without_owner(experiment.canonical())
@@ -61,12 +61,12 @@ def test_owner_changes_the_hash_and_can_be_stripped(tmp_path: Path) -> None:
     assert load(write_spec(tmp_path, owned.to_toml())) == owned
     for invalid in ("0f", "0F" * 32, "x" * 64, "0f" * 32 + "\n"):
         with pytest.raises(SpecError, match="64 lowercase hex digits"):
-            load(write_spec(tmp_path, f"owner = {json.dumps(invalid)}\n" + SMALL))
+            load(write_spec(tmp_path, f"owner = {json.dumps(invalid)}\n" + MINIMAL_SPEC))
 
 
 def test_experiment_survives_a_toml_round_trip(tmp_path: Path) -> None:
     """A run keeps its spec as a file with every default spelled out."""
-    text = SMALL + '[train]\nsamples = 5\nwarmup = 0.5\n[node]\nadvertise = "a.example:1"\n'
+    text = MINIMAL_SPEC + '[train]\nsamples = 5\nwarmup = 0.5\n[node]\nadvertise = "a.example:1"\n'
     experiment = load(write_spec(tmp_path, text))
     reloaded = load(write_spec(tmp_path, experiment.to_toml(), "again.toml"))
     assert reloaded == experiment
@@ -74,30 +74,30 @@ def test_experiment_survives_a_toml_round_trip(tmp_path: Path) -> None:
 
 def test_to_toml_escapes_special_characters(tmp_path: Path) -> None:
     """JSON's escaping is not enough: TOML forbids surrogate pairs and a bare DEL."""
-    experiment = with_node(load(write_spec(tmp_path, SMALL)), data_dir='/🐢/\x7f\x1b\t"\\\n#')
+    experiment = with_node(load(write_spec(tmp_path, MINIMAL_SPEC)), data_dir='/🐢/\x7f\x1b\t"\\\n#')
     assert load(write_spec(tmp_path, experiment.to_toml(), "small.toml")) == experiment
 
 
 def test_node_settings_are_not_hashed_or_shared(tmp_path: Path) -> None:
     """An address or data folder does not affect the hash, but the learning rate does."""
-    experiment = load(write_spec(tmp_path, SMALL))
+    experiment = load(write_spec(tmp_path, MINIMAL_SPEC))
     private = with_node(experiment, listen="tcp://127.0.0.1:1", data_dir="/secret/place")
     assert private.node.data_dir == "/secret/place"
     assert private.hash == experiment.hash
     assert b"secret" not in private.canonical()
-    assert load(write_spec(tmp_path, SMALL + "[train]\nlearning_rate = 0.2\n")).hash != experiment.hash
+    assert load(write_spec(tmp_path, MINIMAL_SPEC + "[train]\nlearning_rate = 0.2\n")).hash != experiment.hash
 
 
 def test_preset_equals_its_explicit_layers(tmp_path: Path) -> None:
-    preset = load(write_spec(tmp_path, SMALL))
+    preset = load(write_spec(tmp_path, MINIMAL_SPEC))
     layers = json.dumps([layer.text for layer in preset.layers])
-    written_out = load(write_spec(tmp_path, SMALL.replace('preset = "mlp"', f"layers = {layers}")))
+    written_out = load(write_spec(tmp_path, MINIMAL_SPEC.replace('preset = "mlp"', f"layers = {layers}")))
     assert written_out.layers == preset.layers
 
 
 def test_recipe_path_is_relative_to_the_experiment_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "own.toml").write_text((CHECKOUT / "datasets" / "glyphs.toml").read_text())
-    path = write_spec(tmp_path, SMALL.replace('"glyphs"', '"own.toml"'))
+    path = write_spec(tmp_path, MINIMAL_SPEC.replace('"glyphs"', '"own.toml"'))
     monkeypatch.chdir("/")
     assert load(path).recipe.shape == (28, 28, 1)
 
@@ -106,7 +106,7 @@ def test_recipe_path_is_relative_to_the_experiment_file(tmp_path: Path, monkeypa
 def test_invalid_name_is_rejected(tmp_path: Path, name: str) -> None:
     """This includes a trailing line break, which the regex anchor `$` would accept."""
     with pytest.raises(SpecError, match=r"name = .*: expected up to 64 letters"):
-        load(write_spec(tmp_path, f'name = "{name}"\n{SMALL}'))
+        load(write_spec(tmp_path, f'name = "{name}"\n{MINIMAL_SPEC}'))
 
 
 @pytest.mark.parametrize("line", ["preset", ""])
@@ -118,9 +118,9 @@ def test_model_needs_exactly_one_of_preset_and_layers(tmp_path: Path, line: str)
 
 def test_misplaced_key_error_suggests_its_section(tmp_path: Path) -> None:
     with pytest.raises(SpecError, match=r"exchange\.scaling = 'members': unknown key; did you mean train\.scaling\?"):
-        load(write_spec(tmp_path, SMALL + '[exchange]\nscaling = "members"\n'))
+        load(write_spec(tmp_path, MINIMAL_SPEC + '[exchange]\nscaling = "members"\n'))
     with pytest.raises(SpecError, match=r"samples = 5: unknown key; did you mean train\.samples\?"):
-        load(write_spec(tmp_path, f"samples = 5\n{SMALL}"))
+        load(write_spec(tmp_path, f"samples = 5\n{MINIMAL_SPEC}"))
 
 
 def test_section_must_be_a_table(tmp_path: Path) -> None:
@@ -174,14 +174,14 @@ EXPERIMENT = load(CHECKOUT / "deploy" / "experiments" / "two-machines.toml")
 
 
 def test_momentum_averaging_requires_momentum(tmp_path: Path) -> None:
-    text = SMALL + '[train]\nmomentum = 0\n[exchange]\nmomentum = "{}"\n'
+    text = MINIMAL_SPEC + '[train]\nmomentum = 0\n[exchange]\nmomentum = "{}"\n'
     with pytest.raises(SpecError, match=r"exchange\.momentum = 'on': train\.momentum = 0 leaves nothing to average"):
         load(write_spec(tmp_path, text.format("on")))
     assert load(write_spec(tmp_path, text.format("auto"))).exchange.momentum == "auto"
 
 
 def test_invalid_optimizer_settings_are_rejected(tmp_path: Path) -> None:
-    adamw = SMALL + '[train]\noptimizer = "adamw"\n'
+    adamw = MINIMAL_SPEC + '[train]\noptimizer = "adamw"\n'
     with pytest.raises(SpecError, match=r"expected a learning_rate beside it, such as 0\.001"):
         load(write_spec(tmp_path, adamw))
     adamw += "learning_rate = 0.001\n"
@@ -189,11 +189,11 @@ def test_invalid_optimizer_settings_are_rejected(tmp_path: Path) -> None:
         load(write_spec(tmp_path, adamw + '[exchange]\nmomentum = "on"\n'))
     assert load(write_spec(tmp_path, adamw)).train.shared_momentum == 0.0
     with pytest.raises(SpecError, match=r"train\.momentum = 0\.0: expected a number above 0 with nesterov"):
-        load(write_spec(tmp_path, SMALL + '[train]\noptimizer = "nesterov"\nmomentum = 0\n'))
+        load(write_spec(tmp_path, MINIMAL_SPEC + '[train]\noptimizer = "nesterov"\nmomentum = 0\n'))
     with pytest.raises(
         SpecError, match=r"train\.optimizer = 'adam': expected .sgd., .nesterov., .deflated., .muon. or"
     ):
-        load(write_spec(tmp_path, SMALL + '[train]\noptimizer = "adam"\n'))
+        load(write_spec(tmp_path, MINIMAL_SPEC + '[train]\noptimizer = "adam"\n'))
 
 
 @pytest.mark.parametrize(
@@ -206,11 +206,11 @@ def test_invalid_optimizer_settings_are_rejected(tmp_path: Path) -> None:
 )
 def test_invalid_augmentation_is_rejected(tmp_path: Path, augment: str, message: str) -> None:
     with pytest.raises(SpecError, match=message):
-        load(write_spec(tmp_path, SMALL + f"[train]\naugment = {augment}\n"))
+        load(write_spec(tmp_path, MINIMAL_SPEC + f"[train]\naugment = {augment}\n"))
 
 
 def test_momentum_averaging_changes_the_hash(tmp_path: Path) -> None:
-    text = SMALL + '[exchange]\nmomentum = "{}"\n'
+    text = MINIMAL_SPEC + '[exchange]\nmomentum = "{}"\n'
     assert load(write_spec(tmp_path, text.format("on"))).hash != load(write_spec(tmp_path, text.format("off"))).hash
 
 
@@ -219,8 +219,8 @@ def test_momentum_averaging_changes_the_hash(tmp_path: Path) -> None:
 
 def test_subsample_is_sharded_and_changes_the_hash(tmp_path: Path) -> None:
     """Nodes with different subsamples would have overlapping shards, so their experiment hashes must differ."""
-    full = load(write_spec(tmp_path, SMALL))
-    subsampled = load(write_spec(tmp_path, SMALL), {"data.sample": "10%"})
+    full = load(write_spec(tmp_path, MINIMAL_SPEC))
+    subsampled = load(write_spec(tmp_path, MINIMAL_SPEC), {"data.sample": "10%"})
     assert subsampled.hash != full.hash
     assert from_canonical(subsampled.canonical()) == subsampled
     labels = (np.arange(full.recipe.train_samples) % 10).astype(np.uint8)
@@ -248,18 +248,18 @@ def test_shared_subset_is_added_to_every_shard(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("sample", ['"0%"', '"130%"', "9", "12_001", "true", '"some"'])
 def test_invalid_subsample_size_is_rejected_on_load(tmp_path: Path, sample: str) -> None:
-    text = SMALL.replace("[model]", f"sample = {sample}\n[model]")
+    text = MINIMAL_SPEC.replace("[model]", f"sample = {sample}\n[model]")
     with pytest.raises(SpecError, match=r"small.toml: data.sample = .*: .*expected"):
         load(write_spec(tmp_path, text))
 
 
 def test_subsample_with_fewer_samples_than_shards_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(SpecError, match="50 samples leave some of 100 shards empty; expected fewer shards"):
-        load(write_spec(tmp_path, SMALL), {"data.sample": 50, "data.shards": 100})
+        load(write_spec(tmp_path, MINIMAL_SPEC), {"data.sample": 50, "data.shards": 100})
 
 
 def test_overrides_replace_file_values_and_are_validated(tmp_path: Path) -> None:
-    path = write_spec(tmp_path, SMALL + "[train]\nbatch = 16\n")
+    path = write_spec(tmp_path, MINIMAL_SPEC + "[train]\nbatch = 16\n")
     changed = load(path, {"train.batch": 64, "seed": 9, "exchange.blocks": "auto", "model.layers": ["dense 10"]})
     assert (changed.train.batch, changed.seed, changed.exchange.blocks) == (64, 9, "auto")
     assert changed.model.preset == ""

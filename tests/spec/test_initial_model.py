@@ -47,7 +47,9 @@ def experiment(tmp_path: Path) -> Experiment:
 def test_model_is_initialised_from_the_file(tmp_path: Path, experiment: Experiment) -> None:
     x = write_model(tmp_path / "trained.safetensors")
     assert build_experiment_model(experiment).init(5).tobytes() == x.tobytes()
-    fields = initial_model.started_from_fields(experiment.model, experiment.recipe, build_experiment_model(experiment))
+    fields = initial_model.initial_model_event_fields(
+        experiment.model, experiment.recipe, build_experiment_model(experiment)
+    )
     # "fresh" lists the parameters that the file lacks, and "other" lists the metadata that differ from the file's.
     assert fields["fresh"] == [] and fields["frozen"] == 0 and fields["other"] == ["normalisation", "classes"]
 
@@ -56,7 +58,7 @@ def test_other_class_count_reinitialises_the_last_layer(tmp_path: Path) -> None:
     x = write_model(tmp_path / "trained.safetensors", classes=7)
     experiment = load(write_spec(tmp_path, 'init = "trained.safetensors"\nfreeze = ["conv", "2.*"]'))
     model = build_experiment_model(experiment)
-    fields = initial_model.started_from_fields(experiment.model, experiment.recipe, model)
+    fields = initial_model.initial_model_event_fields(experiment.model, experiment.recipe, model)
     assert fields["fresh"] == ["4.dense.weight", "4.dense.bias"]
     head_start = model.layout["4.dense.weight"].start
     assert fields["frozen"] == head_start and np.array_equal(model.init(1)[:head_start], x[:head_start])
@@ -82,7 +84,7 @@ def test_newcomer_without_the_file_reports_it_missing(experiment: Experiment) ->
     assert not model.has_initial_weights and build_experiment_model(experiment).has_initial_weights
     assert (
         "the file is not on this machine"
-        in initial_model.started_from_fields(received.model, received.recipe, model)["why"]
+        in initial_model.initial_model_event_fields(received.model, received.recipe, model)["why"]
     )
 
 
@@ -147,11 +149,11 @@ def test_error_names_the_file_and_key(tmp_path: Path, extra: str, chain: tuple[s
 
 
 def test_starting_a_swarm_requires_the_file(tmp_path: Path, experiment: Experiment) -> None:
-    from gossip.live.node_start import enter
+    from gossip.live.node_start import start_or_join
 
     without_file = msgspec.structs.replace(experiment, model=msgspec.structs.replace(experiment.model, init=""))
     with pytest.raises(SpecError, match=r"a model file that is not here: put its path into model\.init"):
-        enter(None, without_file, None)  # type: ignore[arg-type]
+        start_or_join(None, without_file, None)  # type: ignore[arg-type]
 
 
 def test_frozen_layers_are_excluded_from_the_trained_segments(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from gossip.errors import SpecError
-from gossip.spec.points_in_time import EXPECTED, clock_text, time_of
+from gossip.spec.points_in_time import EXPECTED, format_local_time, parse_past_time
 
 DAY_S = 86_400
 NOW = time.mktime((2026, 3, 4, 15, 0, 0, 0, 0, -1))
@@ -29,7 +29,7 @@ NOW = time.mktime((2026, 3, 4, 15, 0, 0, 0, 0, -1))
     ],
 )
 def test_time_resolves_to_its_latest_past_occurrence(text: str, ago_s: float) -> None:
-    assert time_of(text, NOW) == NOW - ago_s
+    assert parse_past_time(text, NOW) == NOW - ago_s
 
 
 @pytest.mark.parametrize(
@@ -37,12 +37,14 @@ def test_time_resolves_to_its_latest_past_occurrence(text: str, ago_s: float) ->
 )
 def test_invalid_time_error_shows_the_expected_format(text: str) -> None:
     with pytest.raises(SpecError) as error:
-        time_of(text, NOW)
+        parse_past_time(text, NOW)
     assert str(error.value) == f"{text!r}: expected {EXPECTED}"
 
 
 def test_clock_text_includes_the_date_unless_it_is_today() -> None:
-    assert clock_text(NOW - 60, NOW) == "14:59:00" and clock_text(NOW - DAY_S, NOW) == "2026-03-03 15:00:00"
+    assert (
+        format_local_time(NOW - 60, NOW) == "14:59:00" and format_local_time(NOW - DAY_S, NOW) == "2026-03-03 15:00:00"
+    )
 
 
 @pytest.mark.posix("tzset")
@@ -53,6 +55,6 @@ def test_yesterday_is_not_24_hours_ago_when_summer_time_ends(monkeypatch: pytest
             zone.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")
             time.tzset()
             now = time.mktime((2026, 10, 25, 9, 0, 0, 0, 0, -1))
-            assert clock_text(time_of("23:30", now), now) == "2026-10-24 23:30:00"
+            assert format_local_time(parse_past_time("23:30", now), now) == "2026-10-24 23:30:00"
     finally:
         time.tzset()

@@ -21,7 +21,7 @@ from gossip.errors import SpecError
 from gossip.identity.owner import SwarmName
 from gossip.protocol.interface.messages import Thanks
 from gossip.runs import RunFolder
-from gossip.thanks.audits import note_audits
+from gossip.thanks.audits import append_audits
 from gossip.thanks.record import NAME, Record, Signer
 from gossip.thanks.weighting import Work, lower_median, rank_contributors
 
@@ -150,7 +150,7 @@ def test_thanks_page_escapes_markup_in_names(run: RunFolder, tmp_path: Path) -> 
 def test_stored_audit_overrides_reports(run: RunFolder) -> None:
     """Verdicts of `gossip audit` in the run folder take precedence over members' reports."""
     verdicts = {ANNA: "unsound", CLEO: "sound", BERT: "unclear"}
-    note_audits(
+    append_audits(
         run.path, [{"key": key.hex(), "verdict": verdict, "samples": 5_000} for key, verdict in verdicts.items()]
     )
     output = CliRunner().invoke(cli, ["thanks", str(run.path)], catch_exceptions=False).output

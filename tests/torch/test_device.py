@@ -205,7 +205,7 @@ def test_exchange_waits_for_device_four_times(gpu: Gpu, with_moments: bool) -> N
 
 
 def test_temporaries_do_not_grow_with_the_model(gpu: Gpu, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossip.torch.device.SKETCHED_MAX", 1500)
+    monkeypatch.setattr("gossip.torch.device.DEVICE_SKETCHES_MAX", 1500)
     tensors = [torch.randn(1024, 1024).to(torch.device(gpu.kind, 0)).T]
     model = make_device_model(tensors)
     expected = count_sketch(as_blocks(tensors))

@@ -214,7 +214,7 @@ class ScheduledModule(Module):
         super().__init__()
         self.shuffles = shuffles
         self.rates = []
-        self.validated = []  # the epoch of each validation
+        self.validated_epochs = []  # the epoch of each validation
 
     def training_step(self, batch: Any, number: int) -> Any:
         self.rates.append(self.optimizers().param_groups[0]["lr"])
@@ -229,7 +229,7 @@ class ScheduledModule(Module):
         return torch.utils.data.DataLoader(X, 128)
 
     def validation_step(self, batch: Any) -> None:
-        self.validated.append(self.current_epoch)
+        self.validated_epochs.append(self.current_epoch)
 
     def configure_optimizers(self) -> Any:
         optimizer = super().configure_optimizers()
@@ -256,7 +256,7 @@ def test_epochs_follow_swarm_progress(fit_in_fake_swarm: Any, limits: Any, shuff
     module = ScheduledModule(shuffles)
     trainer = fit_in_fake_swarm(module, check_val_every_n_epoch=4, **limits)
     assert list(dict.fromkeys(module.rates)) == pytest.approx(COSINE)
-    assert module.validated == [3, 7]
+    assert module.validated_epochs == [3, 7]
     assert trainer.global_step == 32 and module.head.bias == 7, "no step follows the final mean"
     assert shuffles or len(set().union(*module.seen.values())) == 128, "data in a fixed order are read to their end"
     assert all(getattr(trainer, name) == value for name, value in limits.items())
@@ -267,7 +267,7 @@ def test_late_joiner_skips_completed_epochs(fit_in_fake_swarm: Any, monkeypatch:
     monkeypatch.setattr(FakeSwarm, "steps_before", 84)  # 5.25 epochs of 16 steps
     module = ScheduledModule()
     fit_in_fake_swarm(module, max_epochs=8)
-    assert module.validated == [5, 6, 7] and list(dict.fromkeys(module.rates)) == pytest.approx(COSINE[5:])
+    assert module.validated_epochs == [5, 6, 7] and list(dict.fromkeys(module.rates)) == pytest.approx(COSINE[5:])
 
 
 @pytest.mark.parametrize(("shuffles", "has_norm"), [(True, False), (True, True), (False, True)])

@@ -37,7 +37,7 @@ optimizer = torch.optim.SGD(model.parameters(), 0.01)
 variants = torch.compile(model, backend="eager"), torch.nn.ModuleList([model]), model.module
 assert all(rendezvous.find_process_group(variant) is not None for variant in variants)
 assert rendezvous.find_process_group(torch.nn.Linear(2, 1)) is None
-ranks.JOINT_MEAN_S = 0.1
+ranks.JOINT_MEAN_TIMEOUT_S = 0.1
 with gossip.join(variants[0], optimizer, steps=1000, listen="tcp://127.0.0.1:0") as swarm:
     for step in range(4):
         model(torch.rand(4, 2)).sum().backward()

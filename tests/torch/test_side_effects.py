@@ -32,7 +32,7 @@ EPOCHS = 3
 STEPS = 12
 
 
-class Plain:
+class PlainLoop:
     """An ordinary training program. Each subclass changes one aspect of it."""
 
     def __init__(self) -> None:
@@ -87,17 +87,17 @@ class Plain:
         }
 
 
-class Dampening(Plain):
+class Dampening(PlainLoop):
     def prepare(self) -> Any:
         return optim.SGD(self.model.parameters(), 0.05, momentum=0.9, dampening=0.5)
 
 
-class TensorRate(Plain):
+class TensorRate(PlainLoop):
     def prepare(self) -> Any:
         return optim.AdamW([{"params": parameter} for parameter in self.model.parameters()], torch.tensor(0.01))
 
 
-class FrozenNorm(Plain):
+class FrozenNorm(PlainLoop):
     def prepare(self) -> Any:
         self.model[1:3].eval().requires_grad_(False)
         return optim.Adam(self.model.parameters(), 0.01)
@@ -109,12 +109,12 @@ class Unfreezing(FrozenNorm):
         super().step(x)
 
 
-class Checkpointing(Plain):
+class Checkpointing(PlainLoop):
     def predict(self, x: Any) -> Any:
         return checkpoint(self.model, x, use_reentrant=False)
 
 
-class MixedPrecision(Plain):
+class MixedPrecision(PlainLoop):
     def step(self, x: Any) -> None:
         self.optimizer.zero_grad()
         scaler = torch.amp.GradScaler("cpu")
@@ -127,7 +127,7 @@ class MixedPrecision(Plain):
         scaler.step(self.optimizer)
 
 
-class Bfloat16(Plain):
+class Bfloat16(PlainLoop):
     def prepare(self) -> Any:
         return optim.AdamW(self.model.bfloat16().parameters(), 0.01)
 
@@ -135,7 +135,7 @@ class Bfloat16(Plain):
         return self.model(x.bfloat16())
 
 
-class PhysicsInformed(Plain):
+class PhysicsInformed(PlainLoop):
     def prepare(self) -> Any:
         return optim.LBFGS(self.model.double().parameters(), 0.05, max_iter=2)
 
@@ -147,7 +147,7 @@ class PhysicsInformed(Plain):
         self.optimizer.step(lambda: self.backward(x))
 
 
-class SubclassedOptimizer(Plain):
+class SubclassedOptimizer(PlainLoop):
     def prepare(self) -> Any:
         class Subclass(optim.SGD):
             def step(self) -> None:
@@ -156,7 +156,7 @@ class SubclassedOptimizer(Plain):
         return Subclass(super().prepare().param_groups)
 
 
-class MediumSize(Plain):
+class MediumSize(PlainLoop):
     """Has a model large enough that gossip copies it in several parts."""
 
     def prepare(self) -> Any:
@@ -164,7 +164,7 @@ class MediumSize(Plain):
         return super().prepare()
 
 
-class WithOpacus(Plain):
+class WithOpacus(PlainLoop):
     def prepare(self) -> Any:
         opacus = pytest.importorskip("opacus")
         self.model[1] = nn.LayerNorm(8)
@@ -173,7 +173,7 @@ class WithOpacus(Plain):
         return opacus.optimizers.DPOptimizer(super().prepare(), **settings)
 
 
-class Lightning(Plain):
+class Lightning(PlainLoop):
     interval = "step"
 
     def __init__(self) -> None:
@@ -219,7 +219,7 @@ class LightningWithWeightAveraging(Lightning):
         return {"max_epochs": 5, "callbacks": [callbacks.StochasticWeightAveraging(0.01, 3)]}
 
 
-class HuggingFace(Plain):
+class HuggingFace(PlainLoop):
     def run(self, folder: Path, join_options: dict[str, Any]) -> None:
         transformers = pytest.importorskip("transformers")
         callback = trainer_callback(**join_options)
@@ -238,7 +238,7 @@ def with_subclasses(loop_class: type) -> list[type]:
     return [loop_class, *(subclass for child in loop_class.__subclasses__() for subclass in with_subclasses(child))]
 
 
-@pytest.mark.parametrize("loop_class", with_subclasses(Plain))
+@pytest.mark.parametrize("loop_class", with_subclasses(PlainLoop))
 def test_single_member_swarm_matches_plain_training(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], loop_class: Any
 ) -> None:
@@ -256,7 +256,7 @@ def test_single_member_swarm_matches_plain_training(
     assert len(messages[1] - messages[0]) == capsys.readouterr().err.count("gossip:") == expected
 
 
-class Detector(Plain):
+class Detector(PlainLoop):
     """Imitates an object detection model, from which a loss can be computed only in training mode."""
 
     def predict(self, x: Any) -> Any:
@@ -295,8 +295,8 @@ def test_downloads_do_not_round_frozen_statistics(tmp_path: Path, has_loss: bool
 
 
 def test_join_reports_invalid_optimizer_lazy_model_and_failing_loss(tmp_path: Path) -> None:
-    first = Plain()
-    loop = Plain()
+    first = PlainLoop()
+    loop = PlainLoop()
     join_options = {"steps": 100, "listen": LISTEN, "folder": tmp_path / "b"}
     with pytest.raises(SpecError, match="steps of a Sequential cannot be counted"):
         join(loop.model, loop.model, **join_options)
@@ -323,8 +323,8 @@ def test_learning_rate_tensor_shared_by_groups_is_scaled_once() -> None:
 
 @pytest.mark.filterwarnings("ignore:Detected call of")
 def test_a_chained_schedule_follows_the_swarm_and_stays_at_its_end() -> None:
-    plain = Plain().schedule
-    member = Plain().schedule
+    plain = PlainLoop().schedule
+    member = PlainLoop().schedule
     for _ in range(STEPS // 2):
         plain.step()
     advance_schedule(member, 0.5, STEPS)

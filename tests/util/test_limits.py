@@ -16,7 +16,7 @@ CGROUP_V2_MOUNT = "31 25 0:27 {top} /sys/fs/cgroup ro,nosuid - cgroup2 cgroup2 r
 SYSFS_MOUNT = "22 28 0:21 / /sys rw,nosuid,nodev shared:7 - sysfs sysfs rw\n"
 
 
-def machine(root: Path, *, group: str, mounts: str, **files: str) -> Path:
+def write_fake_root(root: Path, *, group: str, mounts: str, **files: str) -> Path:
     """Write a fake root. The keys of `files` are paths in /sys/fs/cgroup, with __ for / and _dot_ for a dot."""
     contents = {"proc/self/cgroup": group, "proc/self/mountinfo": SYSFS_MOUNT + mounts}
     contents |= {f"sys/fs/cgroup/{name.replace('__', '/').replace('_dot_', '.')}": text for name, text in files.items()}
@@ -37,13 +37,15 @@ def _many_cores(monkeypatch: pytest.MonkeyPatch) -> None:
 )
 def test_fraction_of_a_core_is_rounded_to_the_nearest(tmp_path: Path, quota: str, cores: int) -> None:
     """The thread count must follow the CPU quota: 64 threads on a quota of 1.5 cores would mostly be throttled."""
-    root = machine(tmp_path, group="0::/\n", mounts=CGROUP_V2_MOUNT.format(top="/"), cpu_dot_max=f"{quota} 100000\n")
+    root = write_fake_root(
+        tmp_path, group="0::/\n", mounts=CGROUP_V2_MOUNT.format(top="/"), cpu_dot_max=f"{quota} 100000\n"
+    )
     assert available_cores(root) == cores
 
 
 def test_tightest_ancestor_cgroup_limit_applies(tmp_path: Path) -> None:
     """The service's slice has tighter limits than the service itself."""
-    root = machine(
+    root = write_fake_root(
         tmp_path,
         group="0::/user.slice/a.service\n",
         mounts=CGROUP_V2_MOUNT.format(top="/"),
@@ -64,7 +66,7 @@ def test_tightest_ancestor_cgroup_limit_applies(tmp_path: Path) -> None:
 def test_cgroup_v1_limits_are_read(tmp_path: Path, top: str) -> None:
     """/proc/self/cgroup gives the host's path, but a container may mount only its own group."""
     prefix = "docker__ab12__" if top == "/" else ""
-    root = machine(
+    root = write_fake_root(
         tmp_path,
         group="4:memory:/docker/ab12\n2:cpu,cpuacct:/docker/ab12\n1:name=systemd:/docker/ab12\n0::/\n",
         mounts=CGROUP_V1_MOUNT.format(top=top, name="cpu,cpuacct") + CGROUP_V1_MOUNT.format(top=top, name="memory"),
@@ -82,7 +84,7 @@ def test_cgroup_v1_limits_are_read(tmp_path: Path, top: str) -> None:
 
 def test_unlimited_cgroup_gives_the_whole_machine(tmp_path: Path) -> None:
     """In cgroup v1, -1 and a number near 2^63 mean unlimited."""
-    root = machine(
+    root = write_fake_root(
         tmp_path,
         group="4:memory:/\n2:cpu:/\n",
         mounts=CGROUP_V1_MOUNT.format(top="/", name="cpu") + CGROUP_V1_MOUNT.format(top="/", name="memory"),

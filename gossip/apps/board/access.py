@@ -24,7 +24,7 @@ from gossip.identity.key_files import create_secret, read_secret
 KEY_FILE = ".board.key"  # the key is saved in the folder of runs, so the board's URL survives a restart
 KEY_FILE_PREFIX = "gossip board key 1: "
 COOKIE_MAX_AGE_S = 180 * 86_400
-HEADER = "x-gossip-board"  # required on state-changing requests, against cross-site request forgery
+CSRF_HEADER = "x-gossip-board"  # required on state-changing requests, against cross-site request forgery
 # These headers prevent clickjacking and script injection.
 SECURITY_HEADERS = {
     "Cache-Control": "no-cache",  # an upgraded server must not be used with cached scripts
@@ -83,6 +83,6 @@ class RequireKeyMiddleware:
         cookie_key = request.cookies.get(self._cookie, "")
         if not hmac.compare_digest(cookie_key.encode(), self._key.encode()):
             return PlainTextResponse("Open the address that gossip board has printed; the key is in it.", 401)
-        if request.method not in ("GET", "HEAD") and HEADER not in request.headers:
+        if request.method not in ("GET", "HEAD") and CSRF_HEADER not in request.headers:
             return PlainTextResponse("Only the board's own page may do that.", 403)
         return None

@@ -8,20 +8,20 @@ from pathlib import Path
 from gossip.platforms.files import replace_file
 from gossip.runs.pidfile import running_pid
 
-NAME = "status.txt"
+STATUS_FILE = "status.txt"
 
 
 def write_status_line(folder: Path, line: str) -> None:
     """Save the status line. Skips fsync, which could delay pausing the training when the user returns."""
-    temporary = folder / f".{NAME}"
+    temporary = folder / f".{STATUS_FILE}"
     with contextlib.suppress(OSError):  # a full disk must not stop the training
         temporary.write_text(line, encoding="utf-8")
-        replace_file(temporary, folder / NAME)
+        replace_file(temporary, folder / STATUS_FILE)
 
 
 def read_status_line(folder: Path) -> str:
     """Return the status line of the `gossip volunteer` process that uses this folder, or "" if none is running."""
     try:
-        return (folder / NAME).read_text(encoding="utf-8", errors="replace") if running_pid(folder) else ""
+        return (folder / STATUS_FILE).read_text(encoding="utf-8", errors="replace") if running_pid(folder) else ""
     except OSError:
         return ""

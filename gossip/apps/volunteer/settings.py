@@ -20,7 +20,7 @@ from gossip.platforms.folders import user_state
 from gossip.spec.addresses import ENDPOINT_EXPECTED, NONE, is_listenable, normalise_endpoint
 from gossip.spec.units import SHARE_EXPECTED, parse_percentage
 
-NAME = "settings.json"
+SETTINGS_FILE = "settings.json"
 
 
 def state_folder() -> Path:
@@ -78,7 +78,7 @@ class Settings:
 
     def save(self, folder: Path) -> None:
         """Save the settings, readable only by the user because a ticket is a secret. Raises SpecError on failure."""
-        path = folder / NAME
+        path = folder / SETTINGS_FILE
         with writing_to(path, "make room there"):
             write_atomically(path, strict_json(asdict(self), indent=1).encode(), mode=0o600)
 
@@ -86,12 +86,14 @@ class Settings:
 def load_volunteer_settings(folder: Path) -> Settings:
     """Load the saved settings. Raises SpecError if they are missing or unreadable."""
     try:
-        return Settings(**json.loads((folder / NAME).read_text(encoding="utf-8")))
+        return Settings(**json.loads((folder / SETTINGS_FILE).read_text(encoding="utf-8")))
     except FileNotFoundError as error:
         raise SpecError("expected the address of a directory of runs, https://..., or a ticket") from error
     except (OSError, ValueError, TypeError) as error:
-        raise SpecError(f"{folder / NAME}: cannot be read; repeat gossip volunteer ADDRESS --install") from error
+        raise SpecError(
+            f"{folder / SETTINGS_FILE}: cannot be read; repeat gossip volunteer ADDRESS --install"
+        ) from error
 
 
 def forget_settings(folder: Path) -> None:
-    (folder / NAME).unlink(missing_ok=True)
+    (folder / SETTINGS_FILE).unlink(missing_ok=True)

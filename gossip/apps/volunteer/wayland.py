@@ -20,7 +20,7 @@ INTERFACE_IDS = {"wl_seat": SEAT, "ext_idle_notifier_v1": NOTIFIER}
 ANSWER_WITHIN_S = 0.3  # the socket timeout; a reply that takes longer is read during a later call
 # Just after login, KDE's compositor (KWin) has created its socket but does not respond yet. A user who has just logged
 # in is active, so an unresponsive compositor counts as user activity for this many seconds.
-START_S = 60.0
+STARTUP_GRACE_S = 60.0
 MESSAGES_BYTES_MAX = 1 << 16
 
 
@@ -73,7 +73,7 @@ class WaylandIdleMonitor:
         except (OSError, EOFError):
             self._close()
             return None
-        if not self._is_subscribed and time.perf_counter() > self._connected_at + START_S:
+        if not self._is_subscribed and time.perf_counter() > self._connected_at + STARTUP_GRACE_S:
             return None
         return self._after_s if self._is_idle else 0.0
 

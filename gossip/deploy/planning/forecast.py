@@ -27,7 +27,9 @@ from gossip.spec import Experiment
 from gossip.spec.units import duration
 
 
-def on_machines(estimate: dict[str, Any], experiment: Experiment, swarm: MeasuredSwarm, source: Path) -> dict[str, Any]:
+def estimate_for_machines(
+    estimate: dict[str, Any], experiment: Experiment, swarm: MeasuredSwarm, source: Path
+) -> dict[str, Any]:
     """Replace the time and traffic of an estimate with those of the measured machines.
 
     Args:

@@ -127,7 +127,7 @@ class Fleet:
                 )
             )
 
-    def switched_off(self, host: Host) -> list[str]:
+    def stopped_machine_ids(self, host: Host) -> list[str]:
         """Return the ids of stopped machines that must be deleted before this host can be rented again."""
         return [machine.id for machine in self._stopped_machines if machine.name == self.machine_name(host)]
 

@@ -42,7 +42,9 @@ class Order:
         now = time.time()
         self.cloud = cloud = CLOUDS[rental.cloud]
         self.ends_at = now + rental.hours * 3600
-        self.switched_off = fleet.switched_off(host)  # ids of stopped machines with this name; they are deleted first
+        self.stopped_machine_ids = fleet.stopped_machine_ids(
+            host
+        )  # ids of stopped machines with this name; they are deleted first
         # These commands run before the first machine of a zone or region is created. With `rental.closed`, nodes make
         # only outgoing connections, so their ports are not opened.
         self.firewall_commands = [command for command in cloud.setup if not (rental.closed and "{ports}" in command)]
@@ -64,13 +66,13 @@ class Order:
     def lines(self) -> list[str]:
         """Return the exact commands of `open_firewall` and `submit`, as a person would type them."""
         commands = (
-            self.cloud.delete if self.switched_off else "",
+            self.cloud.delete if self.stopped_machine_ids else "",
             *self.firewall_commands,
             self.create,
             self.cloud.schedule_shutdown,
         )
         return [
-            shlex.join(build_command(self.cloud, command, self.values, self.switched_off))
+            shlex.join(build_command(self.cloud, command, self.values, self.stopped_machine_ids))
             for command in commands
             if command
         ]
@@ -93,8 +95,8 @@ class Order:
         fleet = self.fleet
         cloud = self.cloud
         values = self.values
-        if self.switched_off:
-            run(cloud, cloud.delete, values, self.switched_off, ignored_error=cloud.not_found_error)
+        if self.stopped_machine_ids:
+            run(cloud, cloud.delete, values, self.stopped_machine_ids, ignored_error=cloud.not_found_error)
         host_key = fleet.host_key.read_text(encoding="utf-8")
         public_key = fleet.key.with_suffix(".pub").read_text(encoding="utf-8")
         boot = Path(values["boot"])

@@ -38,7 +38,7 @@ class Collection:
         """Return {path: (size, SHA-256)} for the files already downloaded, including partial ones."""
         files = {}
         for node in self.nodes:
-            run = self._run(node)
+            run = self._run_folder(node)
             for path in sorted([*run.glob("*"), *run.glob("checkpoints/*")]):
                 name = path.relative_to(run).as_posix().removesuffix(".part")
                 # If both NAME and NAME.part exist, the newer NAME.part sorts later and replaces the entry.
@@ -62,7 +62,7 @@ class Collection:
         node, _, name = message["file"].partition("/")
         if node not in self.nodes or not self._is_wanted(name):  # a host must not choose which files are written here
             raise HostError("refused", f"it sends {message['file']!r}, which was not requested")
-        path = self._run(node) / name
+        path = self._run_folder(node) / name
         with writing_to(path, "make room or choose another folder"):
             self._receive(path, message, read)
 
@@ -84,7 +84,7 @@ class Collection:
         part.replace(path)
         self.files += 1
 
-    def _run(self, node: str) -> Path:
+    def _run_folder(self, node: str) -> Path:
         return self.folder / node / "run" if self.keys else self.folder / node
 
     def _is_wanted(self, name: str) -> bool:

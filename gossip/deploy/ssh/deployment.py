@@ -71,7 +71,7 @@ class Deployment(msgspec.Struct, kw_only=True):
         return next(host for host in self.hosts if host.label == label)
 
     @property
-    def tickets_valid(self) -> str:
+    def ticket_lifetime(self) -> str:
         """How long new tickets are valid. Batch jobs get longer, because a job may wait in its queue for weeks."""
         return "30 days" if any(host.queue for host in self.hosts) else "1 day"
 

@@ -260,7 +260,7 @@ class Operations(Calls):
             label for label, answer in host_status.answers.items() if any(node["pid"] for node in answer["nodes"])
         ]
         tickets = self.ask(
-            [self.deployment.host(label) for label in running_labels], "ticket", valid=self.deployment.tickets_valid
+            [self.deployment.host(label) for label in running_labels], "ticket", valid=self.deployment.ticket_lifetime
         )
         return _best_ticket(list(tickets.answers.values()))
 

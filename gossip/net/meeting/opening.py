@@ -23,12 +23,12 @@ _BUFFERED_BYTES_MAX = 64  # a whole ZMTP greeting
 FIRST_BYTES = (_MARKER[0], _SIGNATURE)  # no control frame begins with one of these
 
 
-def relay_opening(token: str) -> bytes:
+def relay_preamble(token: str) -> bytes:
     """Return the bytes that a node writes into a new relay connection. `token` is in hexadecimal."""
     return _MARKER + bytes.fromhex(token)
 
 
-class OpeningReader:
+class PreambleReader:
     """Extracts the token from a relay connection, and buffers its other bytes until the peer connects."""
 
     def __init__(self) -> None:

@@ -19,7 +19,7 @@ from typing import cast
 from gossip.errors import PeerError
 from gossip.net.meeting import frames
 from gossip.net.meeting.limits import Counters, Limits, RateLimiter
-from gossip.net.meeting.opening import FIRST_BYTES, OpeningReader
+from gossip.net.meeting.opening import FIRST_BYTES, PreambleReader
 from gossip.net.meeting.proof import Verifier
 from gossip.net.meeting.relay import READ_BYTES, DailyBudget, Forwarder
 
@@ -42,7 +42,7 @@ class _Introduction:
     clients: tuple[ClientConnection, ClientConnection]
     tokens: tuple[bytes, bytes]
     expires_at: float
-    is_offered: bool = False  # whether both sides have been told to use the relay
+    is_relay_offered: bool = False  # whether both sides have been told to use the relay
     first: ClientConnection | None = None  # the relay connection that arrived first, and waits for the second
 
 
@@ -138,7 +138,7 @@ class MeetingState:
 
     def request_relay(self, caller: ClientConnection, request: frames.RelayRequest, now: float) -> None:
         introduction = self._by_token.get(request.token)
-        if introduction is None or request.token != introduction.tokens[0] or introduction.is_offered:
+        if introduction is None or request.token != introduction.tokens[0] or introduction.is_relay_offered:
             self.counters.replayed += 1
             caller.send(frames.Refusal(request.number, frames.NO_RELAY))
         elif not self._can_relay(now):
@@ -152,7 +152,7 @@ class MeetingState:
         Raises PeerError for an invalid token.
         """
         introduction = self._by_token.pop(token, None)
-        if introduction is None or not introduction.is_offered:
+        if introduction is None or not introduction.is_relay_offered:
             raise PeerError("REPLAYED", "no relay is offered for this token")
         first = introduction.first
         if first is None:
@@ -177,7 +177,7 @@ class MeetingState:
         return self.counters.relays < self.limits.relays_max and not self._budget.is_used_up(now)
 
     def _offer_relay(self, introduction: _Introduction) -> None:
-        introduction.is_offered = True
+        introduction.is_relay_offered = True
         for client, token in zip(introduction.clients, introduction.tokens, strict=True):
             client.send(frames.RelayOffer(token))
 
@@ -204,7 +204,7 @@ class ClientConnection(asyncio.BufferedProtocol):
         self.forwarder: Forwarder | None = None  # forwards this connection's bytes to the other end
         self._state = state
         self._frame_limit = RateLimiter(limits.frames_by_connection, now)
-        self._reader: frames.Parser | OpeningReader | None = None
+        self._reader: frames.Parser | PreambleReader | None = None
         self._verifier: Verifier | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -249,7 +249,7 @@ class ClientConnection(asyncio.BufferedProtocol):
 
     def start_copying(self, forwarder: Forwarder) -> None:
         self.forwarder = forwarder
-        forwarder.copy(cast(OpeningReader, self._reader).buffered, time.perf_counter())
+        forwarder.copy(cast(PreambleReader, self._reader).buffered, time.perf_counter())
 
     def send(self, frame: frames.Frame) -> None:
         if self.transport.is_closing():
@@ -262,8 +262,8 @@ class ClientConnection(asyncio.BufferedProtocol):
     def _read(self, data: bytes, now: float) -> None:
         """Parse and handle received bytes. Raises PeerError, whose code names a field of `Counters`."""
         if self._reader is None:
-            self._reader = OpeningReader() if data[0] in FIRST_BYTES else frames.Parser()
-        if isinstance(self._reader, OpeningReader):
+            self._reader = PreambleReader() if data[0] in FIRST_BYTES else frames.Parser()
+        if isinstance(self._reader, PreambleReader):
             if token := self._reader.feed(data):
                 self._state.pair(self, token, now)
             return

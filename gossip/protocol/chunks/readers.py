@@ -17,7 +17,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from gossip.protocol.chunks.sets import to_bitset
 from gossip.protocol.interface.chunk_events import AssignChunks
 from gossip.protocol.interface.events import Effect, Emit
-from gossip.protocol.members.member import is_trained
+from gossip.protocol.members.member import is_alive_with_model
 from gossip.protocol.members.membership import Membership
 
 # A new speed is reported only if its log2 has changed by more than this, because each report reassigns chunks.
@@ -67,14 +67,14 @@ class ChunkAssignment:
         speed = speed_to_report(status.speed, status.samples_per_s) if status.samples_per_s else status.speed
         if speed != status.speed:
             self._membership.set_status(speed=speed)
-        speeds = {member.key: member.status.speed for member in self._membership.alive() if is_trained(member)}
+        speeds = {member.key: member.status.speed for member in self._membership.alive() if is_alive_with_model(member)}
         speeds[key] = speed
         median_speed = statistics.median_low([reported for reported in speeds.values() if reported] or [1])
         if not self.readers.set_weights({key: 2.0 ** (reported or median_speed) for key, reported in speeds.items()}):
             return []
-        self.own = to_bitset(self.readers.read_by(key, range(self._count)))
+        self.own = to_bitset(self.readers.chunks_assigned_to(key, range(self._count)))
         train_chunks = range(self._train_chunk_count)
-        assigned = self.readers.read_by(key, train_chunks) if self._are_divided else train_chunks
+        assigned = self.readers.chunks_assigned_to(key, train_chunks) if self._are_divided else train_chunks
         held_out = (1 << self._count) - (1 << self._train_chunk_count)
         previously_wanted = self.wanted
         self.wanted = to_bitset(assigned) | held_out
@@ -82,7 +82,7 @@ class ChunkAssignment:
             return []
         return [AssignChunks(tuple(assigned)), Emit("chunks_dealt", {"chunks": len(assigned), "readers": len(speeds)})]
 
-    def likely_to_have(self, chunk: int) -> tuple[bytes, bytes]:
+    def likely_holders_of(self, chunk: int) -> tuple[bytes, bytes]:
         """Return the chunk's reader, and the member that would be the reader without this node (b"" if none)."""
         return self.readers.reader_of(chunk), self.readers.reader_without(chunk, self._membership.key)
 
@@ -121,7 +121,7 @@ class Readers:
         others = (other for other in self._weights if other != key)
         return min(self._waiting_times(others, chunk), default=(math.inf, b""))[1]
 
-    def read_by(self, key: bytes, chunks: Iterable[int]) -> list[int]:
+    def chunks_assigned_to(self, key: bytes, chunks: Iterable[int]) -> list[int]:
         """Return the `chunks` assigned to member `key`.
 
         If the member has no chunk, return the chunk for which its waiting time is shortest.

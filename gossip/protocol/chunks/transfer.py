@@ -78,7 +78,7 @@ class _Incoming:
     peer: bytes
     next_offset: int  # byte offset of the next piece to request
     progress_at: float  # when the download began, or its last piece arrived
-    open: dict[int, int] = field(default_factory=dict)  # request id -> byte offset
+    pending_requests: dict[int, int] = field(default_factory=dict)  # request id -> byte offset
 
 
 @dataclass(slots=True)
@@ -110,7 +110,7 @@ class ChunkTransfer:
         self._web = _Source()
         self._pieces_being_read: dict[tuple[bytes, int], None] = {}
         self._served_at = -math.inf
-        self._number = rng.getrandbits(31) if settings.sizes else 0  # the id of our latest request
+        self._last_request_id = rng.getrandbits(31) if settings.sizes else 0  # the id of our latest request
         self._check_at = 0.0 if settings.sizes else math.inf
         self._arrived_at = -math.inf  # when data last arrived; initially the time of the first tick
         self._pause_until = -math.inf  # nothing is asked for after a failure of our own disk
@@ -143,7 +143,7 @@ class ChunkTransfer:
         unavailable = self.missing & ~self._held_by_neighbours() & ~to_bitset(self._incoming)
         if not unavailable or self._settings.has_urls:
             return []
-        likely_holders = self._assignment.likely_to_have(random_chunk(unavailable, self._rng))
+        likely_holders = self._assignment.likely_holders_of(random_chunk(unavailable, self._rng))
         others = [member.key for member in self._membership.random_members(SOURCES_TO_DIAL)]
         alive = filter(self._membership.is_alive, dict.fromkeys((*likely_holders, *others)))
         return [peer for peer in alive if peer not in self._sources and peer not in self._distrusted_peers][
@@ -205,12 +205,12 @@ class ChunkTransfer:
         if request is None:
             return []
         chunk, incoming = request
-        offset = incoming.open.pop(request_id)
+        offset = incoming.pending_requests.pop(request_id)
         size = self._settings.sizes[chunk]
         if len(body) != min(PIECE_BYTES, size - offset):
             return self._abandon_source(chunk, "a piece has the wrong size", now)
         if offset != self._stored_bytes.get(chunk, 0):  # an earlier piece was lost, so request again from the gap
-            incoming.open.clear()
+            incoming.pending_requests.clear()
             incoming.next_offset = self._stored_bytes.get(chunk, 0)
             return self._request_pieces(chunk, incoming)
         incoming.progress_at = self._arrived_at = now
@@ -295,17 +295,17 @@ class ChunkTransfer:
 
     def _request_pieces(self, chunk: int, incoming: _Incoming) -> list[Effect]:
         effects: list[Effect] = []
-        while len(incoming.open) < WINDOW and incoming.next_offset < self._settings.sizes[chunk]:
-            self._number = (self._number + 1) % 2**32
-            incoming.open[self._number] = incoming.next_offset
-            effects.append(Send(incoming.peer, msg.PieceRequest(self._number, chunk, incoming.next_offset)))
+        while len(incoming.pending_requests) < WINDOW and incoming.next_offset < self._settings.sizes[chunk]:
+            self._last_request_id = (self._last_request_id + 1) % 2**32
+            incoming.pending_requests[self._last_request_id] = incoming.next_offset
+            effects.append(Send(incoming.peer, msg.PieceRequest(self._last_request_id, chunk, incoming.next_offset)))
             incoming.next_offset += PIECE_BYTES
         return effects
 
     def _find_request(self, peer: bytes, request_id: int) -> tuple[int, _Incoming] | None:
         """Return the arriving chunk that a request belongs to."""
         for chunk, incoming in self._incoming.items():
-            if incoming.peer == peer and request_id in incoming.open:
+            if incoming.peer == peer and request_id in incoming.pending_requests:
                 return chunk, incoming
         return None
 

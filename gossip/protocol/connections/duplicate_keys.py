@@ -11,10 +11,10 @@ from collections import deque
 
 from gossip.protocol.interface.events import Effect, Emit
 
-# Warn if a peer's connection is replaced this many times within WITHIN_S. Restarts and unreliable networks cause fewer
-# replacements.
+# Warn if a peer's connection is replaced this many times within REPLACEMENT_WINDOW_S. Restarts and unreliable networks
+# cause fewer replacements.
 REPLACEMENTS_TO_WARN = 3
-WITHIN_S = 60.0
+REPLACEMENT_WINDOW_S = 60.0
 WARNING_INTERVAL_S = 600.0
 REPLACEMENT_HISTORY_MAX = 64  # number of recent replacements that are stored, over all peers
 ADVICE = "two processes use one key file; give each its own --key"
@@ -30,7 +30,7 @@ class DuplicateKeys:
     def on_replaced(self, peer: bytes, now: float) -> list[Effect]:
         """Record that a new link of `peer` has replaced its old one, and warn if that happens too often."""
         self._replacements.append((peer, now))
-        count = sum(key == peer and now - at <= WITHIN_S for key, at in self._replacements)
+        count = sum(key == peer and now - at <= REPLACEMENT_WINDOW_S for key, at in self._replacements)
         self._warned_at = {key: at for key, at in self._warned_at.items() if now - at < WARNING_INTERVAL_S}
         if count < REPLACEMENTS_TO_WARN or peer in self._warned_at:
             return []

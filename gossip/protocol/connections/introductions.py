@@ -119,7 +119,7 @@ class Introductions:
     # -- Queries -------------------------------------------------------------------------------------
 
     @property
-    def under_way(self) -> int:
+    def pending_count(self) -> int:
         """The number of introductions in progress."""
         return len(self._attempts)
 
@@ -192,7 +192,7 @@ class Introductions:
         self._linked_peers.discard(peer)
         self._neighbours.pop(peer, None)
 
-    def on_moved(self) -> None:
+    def on_address_changed(self) -> None:
         """Forget earlier failures, because this machine has moved to another network."""
         self._backoff_by_failed_peer.clear()
         self._failures_in_a_row = 0

@@ -178,17 +178,17 @@ class Links:
             effects.append(Send(peer, MembersRequest()))
         if peer == self._replacement:
             effects += self._end_rotation(peer, introducer)
-        return effects + self._make_room(peer)
+        return effects + self._close_surplus_links(peer)
 
     def on_introduction(self, peer: bytes, message: IntroductionMessage, now: float) -> list[Effect]:
         if isinstance(message, Neighbours):
             self.check_soon(now)
         return self.introductions.on_message(peer, message, now)
 
-    def on_moved(self, address: str, now: float) -> list[Effect]:
+    def on_address_changed(self, address: str, now: float) -> list[Effect]:
         """Handle a change of this machine's addresses."""
-        self.introductions.on_moved()
-        return self.reachability.on_moved(address, now)
+        self.introductions.on_address_changed()
+        return self.reachability.on_address_changed(address, now)
 
     def on_parting(self, peer: bytes) -> None:
         """Record that `peer` will close our link on purpose, so that it is not suspected of a crash."""
@@ -240,7 +240,7 @@ class Links:
         self._next_check_at = now + CHECK_EVERY_S
         missing_links = max(0, LINKS_WANTED - self._count_useful_links())
         should_rotate = self._rotate_at is not None and now >= self._rotate_at
-        effects = self.introductions.on_tick(now) + self._make_room() + self._dial_last_peer(now)
+        effects = self.introductions.on_tick(now) + self._close_surplus_links() + self._dial_last_peer(now)
         if missing_links > len(self._dialing) or should_rotate:
             effects += self._dial_random_members(missing_links, should_rotate, now)
         elif missing_links or self._rotates_by_introduction:
@@ -303,7 +303,7 @@ class Links:
         # immediately would only make it drop another peer.
         avoids_full_peers = undialable_count > 0 and len(self.up) >= LINKS_FEW
         eligible = [m for m in sample if not (avoids_full_peers and now < self._full_until.get(m.key, now))]
-        may_relay = missing_links > 0 and (len(self.up) < LINKS_FEW or not self.introductions.under_way)
+        may_relay = missing_links > 0 and (len(self.up) < LINKS_FEW or not self.introductions.pending_count)
         candidates = self._due_for_dial(((m.key, self._addresses(m, now, may_relay)) for m in eligible), now)
         # Prefer members to which we can be introduced if the dial fails.
         if introducible := self.introductions.listed():
@@ -314,7 +314,7 @@ class Links:
 
     def _ask_for_introductions(self, missing_links: int, now: float) -> list[Effect]:
         introductions = self.introductions
-        count = max(missing_links - introductions.under_way, 1 if self._rotates_by_introduction else 0)
+        count = max(missing_links - introductions.pending_count, 1 if self._rotates_by_introduction else 0)
         if not count or not self._any_needs_introduction():
             return []
         effects = introductions.ask_for_lists(now)
@@ -453,7 +453,7 @@ class Links:
             introducer if introducer is not None and introducer in candidates else candidates[0], "rotated"
         )
 
-    def _make_room(self, *newest: bytes) -> list[Effect]:
+    def _close_surplus_links(self, *newest: bytes) -> list[Effect]:
         if len(self.up) <= LINKS_MAX:
             return []
         closed = surplus_links(self.up, self._membership.members, [*newest, *self.protected_peers()])

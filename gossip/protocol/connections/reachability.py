@@ -86,7 +86,7 @@ class Reachability:
                 test.next_at = min(test.next_at, now + FIRST_TEST_S)
         return []
 
-    def on_moved(self, address: str, now: float) -> list[Effect]:
+    def on_address_changed(self, address: str, now: float) -> list[Effect]:
         """Advertise this machine's changed addresses, and schedule tests of the new ones."""
         old_tests = self._tests
         self._tests = {}

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 
-from gossip.protocol.members.member import LINKS_FEW, Member, is_trained
+from gossip.protocol.members.member import LINKS_FEW, Member, is_alive_with_model
 
 LINKS_WANTED = 8  # a node opens new links until it has this many
 LINKS_MAX = 16  # maximum number of links to peers that do not depend on us
@@ -66,4 +66,6 @@ def _in_closing_order(
     If many nodes join at the same time, this order keeps them from displacing the links that training needs. It also
     keeps them from displacing each other before any of them has downloaded the model.
     """
-    return sorted(peers, key=lambda peer: (peer in members and is_trained(members[peer]), opened_at[peer], peer))
+    return sorted(
+        peers, key=lambda peer: (peer in members and is_alive_with_model(members[peer]), opened_at[peer], peer)
+    )

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 
 from gossip.protocol.interface.messages import COOLDOWN_UNITS
 from gossip.protocol.interface.wire_events import LinkUp
-from gossip.protocol.members.member import is_trained
+from gossip.protocol.members.member import is_alive_with_model
 from gossip.protocol.members.membership import Membership
 
 CONVERGED = "the common model has stopped improving"
@@ -127,7 +127,7 @@ class EarlyStopping:
             return
         self._next_count_at = now + COUNT_EVERY_S
         members = self._membership.alive()
-        has_model_by_member = {member.key: is_trained(member) for member in members}
+        has_model_by_member = {member.key: is_alive_with_model(member) for member in members}
         if any(self._has_model_by_member.get(key) != has_model for key, has_model in has_model_by_member.items()):
             self._history.clear()
             self._plateau_streak = 0

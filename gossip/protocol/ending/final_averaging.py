@@ -27,7 +27,7 @@ from collections.abc import Collection, Iterable
 from gossip.protocol.ending.dimension_exchange import ROUNDS_MIN, DimensionExchange
 from gossip.protocol.interface.events import AnswerReady, Mixed
 from gossip.protocol.interface.messages import Phase, State
-from gossip.protocol.members.membership import Member, Membership, is_trained
+from gossip.protocol.members.membership import Member, Membership, is_alive_with_model
 
 BODY_BYTES = 890_000  # maximum size of the parameters in one offer
 FINE_BITS = 8  # bits per parameter if the usual quantisation is too coarse for the models to agree
@@ -137,14 +137,14 @@ class FinalAveraging:
     def begin(self, now: float, step_s: float = 0.0) -> None:
         """Starts the final averaging. `step_s` is the duration of one of our training steps."""
         self.began_at = self._next_check_at = now
-        statuses = [member.status for member in self._membership.alive() if is_trained(member)]
+        statuses = [member.status for member in self._membership.alive() if is_alive_with_model(member)]
         self.by_download = self.would_download()
         peer_step_times = [status.run_s / status.step for status in statuses if status.step > 0]
         self._step_s = max(step_s, min(PEER_STEP_RATIO_MAX * step_s, max(peer_step_times, default=0.0)))
 
     def would_download(self) -> bool:
         """Returns whether the current members would average by downloading each other's models, not by exchanges."""
-        statuses = [member.status for member in self._membership.alive() if is_trained(member)]
+        statuses = [member.status for member in self._membership.alive() if is_alive_with_model(member)]
         all_support_download = all(status.reads_differences for status in (self._membership.status, *statuses))
         return self.by_download or (all_support_download and len(statuses) < DOWNLOADING_MAX)
 
@@ -352,7 +352,7 @@ class FinalAveraging:
         We do not wait for a member that is ignored as an outlier, although we still answer its offers.
         """
         is_ignored = member.status.is_ignored or self._membership.status.is_ignoring(member.key)
-        return is_trained(member) and not is_ignored
+        return is_alive_with_model(member) and not is_ignored
 
     def _are_pieces_done(self, partners: Collection[bytes], now: float) -> bool:
         """Advances the plan, and returns whether averaging in pieces is complete.

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 
 from gossip.protocol.interface.messages import Phase
-from gossip.protocol.members.member import Member, is_trained
+from gossip.protocol.members.member import Member, is_alive_with_model
 from gossip.protocol.members.membership import Membership
 
 WAIT_S = 10.0  # timeout for this node's evaluation and the other members' results
@@ -45,5 +45,5 @@ class FinalEvaluation:
         """Return whether `member` has yet to report its per-class results (scores) for the final model."""
         scores = self._membership.members.scores_by_member.get(member.key)
         if scores is not None:
-            return is_trained(member) and not scores.are_all_final
+            return is_alive_with_model(member) and not scores.are_all_final
         return member.status.phase == Phase.SETTLING and not member.status.has_last_scores

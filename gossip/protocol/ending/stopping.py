@@ -19,7 +19,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from gossip.protocol.interface.messages import Phase, State
-from gossip.protocol.members.member import TRAINED, Member, is_trained
+from gossip.protocol.members.member import TRAINED, Member, is_alive_with_model
 from gossip.protocol.members.membership import Membership
 
 ENDED_BY_MAJORITY = "most members have ended the run"
@@ -95,14 +95,14 @@ class Stopping:
 
 def _vote(member: Member) -> bool | None:
     """Returns a member's vote, whether received directly or forwarded; None if the member has no vote."""
-    if is_trained(member):
+    if is_alive_with_model(member):
         return member.status.wants_end or member.status.phase == Phase.SETTLING
     return True if has_ended(member) else None
 
 
 def has_ended(member: Member) -> bool:
     """Returns whether a member is in the final averaging, or has left after it."""
-    if is_trained(member):
+    if is_alive_with_model(member):
         return member.status.phase == Phase.SETTLING
     return member.state == State.LEFT and member.status.phase == Phase.DONE and member.status.wants_end
 

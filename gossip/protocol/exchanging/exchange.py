@@ -259,7 +259,7 @@ class Exchanges:
         self.completed += 1
         self.blocks_offered += event.blocks
         self._backoffs.pop(exchange.peer, None)
-        self._measure(exchange.peer, now - exchange.began_at)
+        self._record_round_trip(exchange.peer, now - exchange.began_at)
         fields = {"id": event.exchange_id, "peer": exchange.peer.hex()[:8], **_block_counts(event)}
         return [
             Emit("exchange_mixed", fields | {"seconds": round(now - exchange.began_at, 4), "late": exchange.given_up})
@@ -405,7 +405,7 @@ class Exchanges:
     def _dropped_event(self, what: str, peer: bytes, exchange_id: int) -> Emit:
         return Emit("exchange_dropped", {"what": what, "peer": peer.hex()[:8], "id": exchange_id})
 
-    def _measure(self, peer: bytes, seconds: float) -> None:
+    def _record_round_trip(self, peer: bytes, seconds: float) -> None:
         """Records a round-trip time. After the first measurement, outliers (as from a paused peer) are clipped."""
         put_newest(self._round_trips, peer, self._round_trips.get(peer) or SmoothedTime(), ROUND_TRIPS_MAX)
         for trip in (self._overall_round_trip, self._round_trips[peer]):

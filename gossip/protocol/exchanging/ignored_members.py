@@ -18,7 +18,7 @@ from collections.abc import Collection, Iterable
 
 from gossip.protocol.interface.events import Effect, Emit, StepsDone
 from gossip.protocol.interface.messages import IGNORED_MAX, SHORT_KEY_BYTES, Status
-from gossip.protocol.members.membership import Membership, is_trained
+from gossip.protocol.members.membership import Membership, is_alive_with_model
 
 CAUSES = "a wrong learning rate, inputs that are not normalised, or weights that were loaded during the run"
 DOWNLOAD_EVERY = 0.2  # fraction of the run between two downloads; each download costs the healthy members bandwidth
@@ -45,7 +45,7 @@ class IgnoredMembers:
         """Publish the outliers that our trainer has found, and check whether the connected members ignore us."""
         members = self._membership.members
         own_key = self._membership.key
-        peers = {key: members[key].status for key in linked if key in members and is_trained(members[key])}
+        peers = {key: members[key].status for key in linked if key in members and is_alive_with_model(members[key])}
         effects = self._on_votes(peers.values())
         if not self.is_ignored:  # if our own model is the outlier, every peer looks like an outlier to us
             effects += self._on_outliers(report.ignored)

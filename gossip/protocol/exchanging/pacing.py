@@ -298,7 +298,7 @@ class Pacing:
             self._offers_since_moments = 0 if offer.with_momentum else self._offers_since_moments + 1
             self._begun_at_step = steps
             self._exchanges_in_interval += 1
-            self.is_wanted = self._exchanges_in_interval < self._max_exchanges_per_period()
+            self.is_wanted = self._exchanges_in_interval < self._max_exchanges_per_interval()
         return effects
 
     def next_deadline(self) -> float:
@@ -330,7 +330,7 @@ class Pacing:
         """Returns whether an answer to the packet train is so late that a message must have been lost."""
         return 0 < (TRAIN_LENGTH + 1) * self._exchanges.round_trip_s < self._exchanges.longest_wait_s(now)
 
-    def _max_exchanges_per_period(self) -> float:
+    def _max_exchanges_per_interval(self) -> float:
         """Returns how many exchanges may start per interval of `every_steps` steps.
 
         This is normally 1. If steps are long and low bandwidth keeps exchanges small, it is higher, within the CPU
@@ -428,7 +428,7 @@ class Pacing:
             and self._are_close(proposal.blocks, current.blocks)
         )
         self.decision = replace(current, slots=proposal.slots) if is_same else proposal
-        effects = self._set_period()
+        effects = self._set_report_period()
         if is_same:
             return effects
         fields = {
@@ -449,7 +449,7 @@ class Pacing:
         }
         return [*effects, Emit("pacing", fields)]
 
-    def _set_period(self) -> list[Effect]:
+    def _set_report_period(self) -> list[Effect]:
         """Sets the trainer's report interval: `every_steps`, subdivided so that reports come about every REPORT_S."""
         every = self.decision.every_steps
         reports_per_exchange = max(1, min(every, math.ceil(self.every_s / REPORT_S)))

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable
 
 from gossip.protocol.interface.events import Turn
 from gossip.protocol.interface.messages import State
-from gossip.protocol.members.membership import Membership, is_trained
+from gossip.protocol.members.membership import Membership, is_alive_with_model
 
 # Multiplicative hashing (Knuth) shuffles the cycle. In numerical order, three consecutive XOR values such as 1, 2 and 3
 # would often average a block within a group of only four members, instead of eight.
@@ -58,7 +58,7 @@ class Partners:
     def turn_of(self, peer: bytes, linked: Iterable[bytes]) -> Turn:
         """Returns the position of `peer` in the cycle of all eligible partners."""
         own_key = self._membership.key
-        keys = sorted([own_key, *(member.key for member in self._membership.alive() if is_trained(member))])
+        keys = sorted([own_key, *(member.key for member in self._membership.alive() if is_alive_with_model(member))])
         rank = bisect_left(keys, own_key)
         cycle = sorted(
             self._eligible_peers(linked), key=lambda key: (rank ^ bisect_left(keys, key)) * HASH_MULTIPLIER % 2**32
@@ -67,4 +67,4 @@ class Partners:
 
     def _eligible_peers(self, linked: Iterable[bytes]) -> list[bytes]:
         members = self._membership.members
-        return [peer for peer in linked if members.state_of(peer) == State.ALIVE and is_trained(members[peer])]
+        return [peer for peer in linked if members.state_of(peer) == State.ALIVE and is_alive_with_model(members[peer])]

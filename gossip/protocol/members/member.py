@@ -121,7 +121,7 @@ class ReportedScores:
         return self.rows.keys() <= self.final_rows.keys()
 
 
-def is_trained(member: Member) -> bool:
+def is_alive_with_model(member: Member) -> bool:
     """Return whether the member is alive and has the swarm's model, so that it can average and serve that model."""
     return member.state <= State.SUSPECT and member.status.phase in TRAINED
 

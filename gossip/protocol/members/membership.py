@@ -23,7 +23,7 @@ from gossip.protocol.interface import messages as msg
 from gossip.protocol.interface.events import Effect, Emit, Send
 from gossip.protocol.interface.messages import UPDATES_MAX, Phase, State, Status, Update
 from gossip.protocol.members.late_refutations import LateRefutations
-from gossip.protocol.members.member import Member, is_leaf, is_trained
+from gossip.protocol.members.member import Member, is_alive_with_model, is_leaf
 from gossip.protocol.members.member_table import GONE_KEPT, MemberTable, expired_keys
 from gossip.protocol.members.probes import (
     INDIRECT_PROBES,
@@ -35,7 +35,7 @@ from gossip.protocol.members.probes import (
     Probes,
 )
 
-__all__ = ["Member", "Membership", "is_trained"]
+__all__ = ["Member", "Membership", "is_alive_with_model"]
 
 # Time until a suspect is declared dead, in a swarm of up to 8 members. It grows with log(members), because a refutation
 # needs more hops in a larger swarm.
@@ -55,7 +55,7 @@ INCARNATION_JUMP_MAX = 1_000  # reports that raise a known incarnation by more a
 INCARNATION_MAX = 2**32 - 1  # the largest incarnation that the wire format allows
 # Refutations may raise our incarnation up to this value. Higher values are reserved for restarts, so that false reports
 # cannot use them up.
-REFUTED_MAX = INCARNATION_MAX - 2**20
+REFUTATION_INCARNATION_MAX = INCARNATION_MAX - 2**20
 REFUTE_EVERY_S = 0.1  # shortest time between refutations: peers ignore an incarnation that rises too fast
 MEMBERS_KNOWN_MAX = 4_096
 STATES = tuple(State)
@@ -170,7 +170,7 @@ class Membership:
         )
         has_large_statuses = has_large_statuses or any(member.status.ignores for member in self.members.values())
         count = min(count, msg.MEMBERS_WITH_SCORES_MAX - 1) if has_large_statuses else count
-        relevant = (member for member in self.members.values() if member.since >= since or is_trained(member))
+        relevant = (member for member in self.members.values() if member.since >= since or is_alive_with_model(member))
         others = sorted(relevant, key=lambda member: (member.state, member.key))
         living = [member for member in others if member.is_alive]
         if len(living) > count:
@@ -339,7 +339,7 @@ class Membership:
         is_accurate = update.state == State.ALIVE and update.incarnation == self.incarnation
         if self._has_left or is_outdated or is_accurate or now < self._refute_again_at:
             return []
-        if update.incarnation > min(self.incarnation + INCARNATION_JUMP_MAX, REFUTED_MAX):
+        if update.incarnation > min(self.incarnation + INCARNATION_JUMP_MAX, REFUTATION_INCARNATION_MAX):
             return [self._incarnation_ignored_event(update)]
         self.incarnation = update.incarnation + 1
         self._refute_again_at = now + REFUTE_EVERY_S

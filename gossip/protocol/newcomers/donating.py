@@ -17,7 +17,7 @@ from itertools import count
 
 from gossip.protocol.interface.events import Effect, Emit, ReadFragment, Send, SendPayload
 from gossip.protocol.interface.messages import FragmentRequest, Header, PayloadKind, Refusal, Update, fingerprint_index
-from gossip.protocol.members.membership import Membership, is_trained
+from gossip.protocol.members.membership import Membership, is_alive_with_model
 
 JOINERS_MAX = 4  # maximum number of newcomers that are served concurrently; each occupies a *slot*
 # Maximum number of fragments being prepared for one newcomer (this matches joining.WINDOW), and for all newcomers. A
@@ -84,7 +84,7 @@ class Donor:
         self.serving.append((peer, index))
         return [ReadFragment(peer, index, start, request.purpose)]
 
-    def is_awaited(self, now: float) -> bool:
+    def has_waiting_newcomer(self, now: float) -> bool:
         """Return whether a newcomer was recently refused because of the upload cap, and will ask again."""
         return now - self._refused_for_upload_cap_at < SLOT_IDLE_S
 
@@ -115,7 +115,9 @@ class Donor:
 
         Without the rotation, all newcomers would be sent to the same donor.
         """
-        candidates = [m for m in self._membership.members.values() if is_trained(m) and m.address and m.key != peer]
+        candidates = [
+            m for m in self._membership.members.values() if is_alive_with_model(m) and m.address and m.key != peer
+        ]
         self._rng.shuffle(candidates)
         chosen = sorted(candidates, key=lambda member: self._last_suggestion_by_member.get(member.key, 0))[
             :SUGGESTED_DONORS_MAX
@@ -131,6 +133,6 @@ class Donor:
         members = self._membership.members
         pending = self._pending_by_peer()
         for peer, asked_at in list(self._asked_at.items()):
-            has_state = peer in members and is_trained(members[peer])
+            has_state = peer in members and is_alive_with_model(members[peer])
             if not pending[peer] and (has_state or now - asked_at > SLOT_IDLE_S):
                 del self._asked_at[peer]

@@ -28,7 +28,7 @@ from gossip.protocol.ending.stopping import has_ended
 from gossip.protocol.interface.bookkeeping import Backoff, SmoothedTime
 from gossip.protocol.interface.events import CompareDonors, DonorsCompared, Effect, Emit, LoadFragment, Send
 from gossip.protocol.interface.messages import FragmentRequest, Header, MembersRequest, Update
-from gossip.protocol.members.membership import Membership, is_trained
+from gossip.protocol.members.membership import Membership, is_alive_with_model
 from gossip.protocol.newcomers.donating import DIFFERENCES_MAX
 from gossip.protocol.newcomers.donor_check import distrusted_donors, find_suspicious_donor
 from gossip.protocol.run_state.progress import RunProgress
@@ -119,8 +119,8 @@ class Joiner:
         self._is_out_of_reach = is_out_of_reach
         self._membership = membership
         self._rng = rng
-        self._audited = sorted(rng.sample(range(fragments), min(AUDITED, fragments)))
-        self._unrequested_fragments = deque(index for index in range(fragments) if index not in self._audited)
+        self._audited_fragments = sorted(rng.sample(range(fragments), min(AUDITED, fragments)))
+        self._unrequested_fragments = deque(index for index in range(fragments) if index not in self._audited_fragments)
         # For each fragment, the donors that have sent it.
         self._copies: list[list[bytes]] = [[] for _ in range(fragments)]
         self._missing_count = fragments  # number of fragments that have not arrived from any donor
@@ -151,7 +151,7 @@ class Joiner:
         """The fraction of the fragments that have arrived, from 0 to 1."""
         return 1.0 - self._missing_count / max(1, len(self._copies))
 
-    def in_use(self) -> list[bytes]:
+    def active_donors(self) -> list[bytes]:
         """Return the donors with open requests."""
         return [peer for peer, record in self._donor_records.items() if record.requests]
 
@@ -230,18 +230,18 @@ class Joiner:
             return [*effects, Emit("fragment_dropped", {"peer": peer.hex()[:8], "index": index})]
         if is_late and index in self._unrequested_fragments:
             self._unrequested_fragments.remove(index)
-        if index not in self._audited:
+        if index not in self._audited_fragments:
             for other in self._donor_records.values():
                 other.requests.pop(index, None)
         self._fragments_being_loaded[peer, index] = True
-        return [*effects, LoadFragment(peer, header, body, keep=index in self._audited)]
+        return [*effects, LoadFragment(peer, header, body, keep=index in self._audited_fragments)]
 
     def on_loaded(self, peer: bytes, index: int, now: float, linked: Iterable[bytes]) -> list[Effect]:
         if not self._fragments_being_loaded.pop((peer, index), False):
             return []  # the fragment belongs to an earlier, abandoned download
         if not self._accuracies:
             self._accuracies = [
-                member.status.accuracy for member in self._membership.members.values() if is_trained(member)
+                member.status.accuracy for member in self._membership.members.values() if is_alive_with_model(member)
             ]
         if not self._copies[index]:
             self._missing_count -= 1
@@ -302,7 +302,7 @@ class Joiner:
         if not distrusted:
             self.is_done = True
             donors = {peer.hex()[:8]: count for peer, count in self.donors.items()}
-            audited = [index for index in self._audited if len(self._copies[index]) == COPIES]
+            audited = [index for index in self._audited_fragments if len(self._copies[index]) == COPIES]
             return [*effects, Emit("state_received", {"donors": donors, "audited": len(audited)})]
         for entry in comparison.losses:
             if entry.peer in distrusted:
@@ -336,7 +336,7 @@ class Joiner:
         member = self._membership.members.get(peer)
         if member is None or member.status.is_ignored:
             return False
-        return is_trained(member) and (record is None or not record.is_distrusted)
+        return is_alive_with_model(member) and (record is None or not record.is_distrusted)
 
     def _knows_enough_donors(self) -> bool:
         """Return whether at least DONORS members can serve the state. Stops counting once it has found them."""
@@ -347,7 +347,9 @@ class Joiner:
         return self._has_request_for(peer) or (record is not None and bool(record.requests))
 
     def _has_request_for(self, peer: bytes) -> bool:
-        return bool(self._unrequested_fragments) or any(self._wants_copy(peer, index) for index in self._audited)
+        return bool(self._unrequested_fragments) or any(
+            self._wants_copy(peer, index) for index in self._audited_fragments
+        )
 
     def _wants_copy(self, peer: bytes, index: int) -> bool:
         """Return whether to ask `peer` for a copy of this audited fragment, counting copies already requested."""
@@ -360,7 +362,7 @@ class Joiner:
 
     def _needs_fragment(self, peer: bytes, index: int) -> bool:
         has_copy = peer in self._copies[index] or (peer, index) in self._fragments_being_loaded
-        copies_needed = COPIES if index in self._audited else 1
+        copies_needed = COPIES if index in self._audited_fragments else 1
         return not self._is_comparing and not has_copy and self._copy_count(index) < copies_needed
 
     def _copy_count(self, index: int) -> int:
@@ -371,10 +373,10 @@ class Joiner:
         candidates = [
             peer for peer in linked if self._is_available(peer, now) and self._has_pending_or_new_request(peer)
         ]
-        in_use = self.in_use()
-        others = [peer for peer in candidates if peer not in in_use]
+        active_donors = self.active_donors()
+        others = [peer for peer in candidates if peer not in active_donors]
         self._rng.shuffle(others)
-        donors = ([peer for peer in candidates if peer in in_use] + others)[:DONORS]
+        donors = ([peer for peer in candidates if peer in active_donors] + others)[:DONORS]
         effects: list[Effect] = []
         for turn in range(DIFFERENCES_MAX * len(donors)):
             donor = donors[turn % len(donors)]
@@ -383,7 +385,7 @@ class Joiner:
             # time, because a queue of fragments would delay its liveness probes.
             window = record.window if 0 < record.interval.mean_s < SLOW_S else 1
             if len(record.requests) < window and self._has_request_for(donor):
-                copies = [index for index in self._audited if self._wants_copy(donor, index)]
+                copies = [index for index in self._audited_fragments if self._wants_copy(donor, index)]
                 index = copies[0] if copies else self._unrequested_fragments.popleft()
                 record.progress_at = record.progress_at if record.requests else now
                 record.requests[index] = now
@@ -410,7 +412,7 @@ class Joiner:
             self._complete_since = math.inf
             return self._request_fragments(now, linked)
         self._complete_since = min(self._complete_since, now)
-        lacking_copies = [index for index in self._audited if len(self._copies[index]) < COPIES]
+        lacking_copies = [index for index in self._audited_fragments if len(self._copies[index]) < COPIES]
         members = self._membership.members if lacking_copies else ()
         others = (peer for peer in members if self._can_donate(peer) and not self._is_out_of_reach(peer, now))
         has_second_donor = any(peer not in self._copies[index] for peer in others for index in lacking_copies)
@@ -460,7 +462,7 @@ class Joiner:
         return [effect for index in indices for effect in self._on_fragment_lost(peer, index, why)]
 
     def _requeue(self, index: int) -> None:
-        if index not in self._audited:
+        if index not in self._audited_fragments:
             self._unrequested_fragments.append(index)
 
     def _on_fragment_lost(self, peer: bytes, index: int, reason: str) -> list[Effect]:

@@ -61,7 +61,7 @@ class Resuming:
         self._checkpoint_estimate = (0.0, 0.0)
         self._deadline = math.inf
         self._unlinked_since = math.inf
-        self.is_open = False  # whether the node may still decide to download the swarm's state
+        self.may_still_download = False  # whether the node may still decide to download the swarm's state
 
     def next_deadline(self) -> float:
         return self._deadline
@@ -69,9 +69,9 @@ class Resuming:
     def begin(self, seeds: Iterable[tuple[bytes, str]], now: float) -> None:
         """Start waiting for answers from `seeds`, the members being dialed, as (key, comma-separated addresses)."""
         self._awaited_seeds = {peer: addresses.split(",") for peer, addresses in seeds}
-        self._checkpoint_estimate = self._progress.clock_reading
+        self._checkpoint_estimate = self._progress.estimated_progress
         self._deadline = now + FIRST_REPORT_S if self._awaited_seeds else math.inf
-        self.is_open = True
+        self.may_still_download = True
 
     def on_refused(self, peer: bytes, address: str) -> None:
         """Record that `peer` was not reached at `address`. Keep waiting for the peer only if it has more addresses."""
@@ -85,7 +85,7 @@ class Resuming:
 
     def choose(self, now: float) -> Source:
         """Return the source of our state, or UNDECIDED while we still wait for a report from a training member."""
-        swarm_estimate = self._progress.clock.median_peer_reading()
+        swarm_estimate = self._progress.clock.median_peer_estimate()
         if swarm_estimate is None and self._awaited_seeds and now < self._deadline:
             return Source.UNDECIDED
         self._deadline = math.inf
@@ -96,23 +96,23 @@ class Resuming:
             else Source.OWN
         )
 
-    def is_far_behind(self, clock_reading: tuple[float, float]) -> bool:
-        """Return whether the swarm is far ahead of `clock_reading`, our estimate from before the last message."""
-        self.is_open = self.is_open and (
-            self._waits_for_report or not self._is_far_ahead(clock_reading, self._checkpoint_estimate)
+    def is_far_behind(self, estimated_progress: tuple[float, float]) -> bool:
+        """Return whether the swarm is far ahead of `estimated_progress`, our estimate from before the last message."""
+        self.may_still_download = self.may_still_download and (
+            self._waits_for_report or not self._is_far_ahead(estimated_progress, self._checkpoint_estimate)
         )
-        swarm_estimate = self._progress.clock.median_peer_reading() if self.is_open else None
+        swarm_estimate = self._progress.clock.median_peer_estimate() if self.may_still_download else None
         self._waits_for_report &= swarm_estimate is None
-        return swarm_estimate is not None and self._is_far_ahead(swarm_estimate, clock_reading)
+        return swarm_estimate is not None and self._is_far_ahead(swarm_estimate, estimated_progress)
 
     def is_left_alone(self, has_links: bool, now: float) -> bool:
         """Return whether a node that waits for the swarm's state has had no link for ALONE_AFTER_S."""
         self._unlinked_since = math.inf if has_links else min(self._unlinked_since, now)
         return now - self._unlinked_since > ALONE_AFTER_S
 
-    def close(self) -> None:
+    def on_download_failed(self) -> None:
         """Rule out another download after a failed download, unless the first peer estimate is still awaited."""
-        self.is_open = self._waits_for_report
+        self.may_still_download = self._waits_for_report
 
     def _is_far_ahead(self, ahead: tuple[float, float], behind: tuple[float, float]) -> bool:
         return self._progress.share(ahead) - self._progress.share(behind) > FAR_AHEAD

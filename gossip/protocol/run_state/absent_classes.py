@@ -13,7 +13,7 @@ import math
 
 from gossip.protocol.interface.events import Effect, Emit, RetainClasses, TakeSnapshot
 from gossip.protocol.interface.messages import State
-from gossip.protocol.members.member import is_trained
+from gossip.protocol.members.member import is_alive_with_model
 from gossip.protocol.members.membership import Membership
 from gossip.protocol.run_state.scores import Scores
 
@@ -45,7 +45,7 @@ class AbsentClasses:
             if member.state == State.SUSPECT:
                 suspect_labels |= dict.fromkeys(scores.rows)
             # A member that has reported final scores finished the run, so its classes are not absent.
-            elif is_trained(member) or scores.final_rows:
+            elif is_alive_with_model(member) or scores.final_rows:
                 heard_at |= {label: max(member.heard_at, heard_at.get(label, -math.inf)) for label in scores.rows}
         absent = tuple(
             label for label in self._scores.others_classes() if label not in own_labels and label not in heard_at

@@ -23,7 +23,7 @@ from typing import Any
 
 from gossip.protocol.interface.messages import COUNT_MAX, Phase
 from gossip.protocol.members.member import is_stepping
-from gossip.protocol.members.membership import Member, Membership, is_trained
+from gossip.protocol.members.membership import Member, Membership, is_alive_with_model
 from gossip.protocol.run_state.contributions import (
     MEMBER_SAMPLE_SIZE,
     PLAUSIBLE_SPEED_FACTOR,
@@ -56,7 +56,7 @@ PROVISIONAL_S = 5.0
 FIRST_PUBLISH_S = 1.0
 
 
-class SwarmClock:
+class ProgressEstimator:
     """A progress estimate, which never decreases. Call `begin` when training starts, then `advance` regularly."""
 
     def __init__(self, membership: Membership) -> None:
@@ -88,7 +88,7 @@ class SwarmClock:
         self._missed_s = 0.0
         self._updated_at = 0.0
 
-    def samples_with(self, own_samples: int) -> float:
+    def total_given_own_samples(self, own_samples: int) -> float:
         """Returns the swarm's sample total, using the exact `own_samples` for this node instead of an estimate."""
         return self._confirmed_samples + own_samples - self._own_samples_at_update if self.has_begun else self.samples
 
@@ -136,7 +136,7 @@ class SwarmClock:
         rate = self.speed.per_s(now) if self._is_stepping else 0.0
         return swarm | {"samples": self.speed.samples, "samples_per_s": min(rate, 1e11)}
 
-    def median_peer_reading(self) -> tuple[float, float] | None:
+    def median_peer_estimate(self) -> tuple[float, float] | None:
         """Returns the lower medians of the peers' sample totals and run times, or None if no peer has an estimate."""
         peers = self._members_with_estimate()
         if not peers:
@@ -388,7 +388,7 @@ class SwarmClock:
 
 def has_estimate(member: Member) -> bool:
     """Returns whether the member publishes an estimate. A provisional estimate may be wrong, and is not sent."""
-    return is_trained(member) and member.status.swarm_samples > 0
+    return is_alive_with_model(member) and member.status.swarm_samples > 0
 
 
 def _reported_total(member: Member) -> int:

@@ -1,8 +1,8 @@
 """Sums the samples that the other members have trained on, for this node's estimate of the run's progress.
 
-`SwarmClock` (clock.py) holds that progress estimate. Each member gossips a *status* with its sample count, speed and
-run time. A status is *first-hand* if the member sent it to us directly, and *relayed* otherwise. Between statuses, a
-member's count is extrapolated.
+`ProgressEstimator` (clock.py) holds that progress estimate. Each member gossips a *status* with its sample count, speed
+and run time. A status is *first-hand* if the member sent it to us directly, and *relayed* otherwise. Between statuses,
+a member's count is extrapolated.
 
 If a member claims an implausible count, it is credited with the samples of a node of median speed instead. Only totals
 are checked. Increments are not, because delayed statuses make an honest member's count jump.
@@ -66,7 +66,7 @@ class Contributions:
 
     def __init__(self, membership: Membership) -> None:
         self.samples = self.per_s = 0.0  # sums over all other members, including dead and departed members
-        self.run_s = 0.0  # the run time; SwarmClock sets it before each call
+        self.run_s = 0.0  # the run time; ProgressEstimator sets it before each call
         self.median_per_s = 0.0  # the lower median of all speeds; 0 while it is unknown
         self._membership = membership
         self._entries: dict[bytes, _Entry] = {}

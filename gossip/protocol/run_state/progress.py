@@ -1,8 +1,8 @@
 """The progress of a run, from 0 to 1, which determines the learning rate, when to evaluate, and when to stop.
 
-`SwarmClock` (clock.py) estimates two totals: the samples trained on by all members, and the elapsed run time. A run has
-a sample limit, a time limit, or both. Its progress is the larger of samples / sample limit and run time / time limit.
-Even a run limited to ninety seconds thus goes through the whole cosine learning rate schedule, and has forty
+`ProgressEstimator` (clock.py) estimates two totals: the samples trained on by all members, and the elapsed run time. A
+run has a sample limit, a time limit, or both. Its progress is the larger of samples / sample limit and run time / time
+limit. Even a run limited to ninety seconds thus goes through the whole cosine learning rate schedule, and has forty
 evaluations if time allows.
 
 If the run stops early, progress speeds up during a final *cooldown* of the learning rate (ending/early_stopping.py).
@@ -19,7 +19,7 @@ from gossip.protocol.ending.stopping import ENDED_BY_MAJORITY, Stopping
 from gossip.protocol.interface.messages import Phase
 from gossip.protocol.members.member import is_stepping
 from gossip.protocol.members.membership import Membership
-from gossip.protocol.run_state.clock import SwarmClock
+from gossip.protocol.run_state.clock import ProgressEstimator
 
 EVALUATIONS = 40  # number of evaluations on held-out samples per run; each gives one point of the accuracy plot
 
@@ -41,7 +41,7 @@ class RunProgress:
         self._limit_description = "steps have been made" if counts_steps else "samples have been trained on"
         self.samples_total = samples_total  # the swarm's owner may change it
         self._time_s = time_s
-        self.clock = SwarmClock(membership)
+        self.clock = ProgressEstimator(membership)
         self._stopping = Stopping(membership, target_accuracy, plateau)
         self.early = EarlyStopping(membership, early_stop_after_s)
         self._evaluations = 0
@@ -65,11 +65,11 @@ class RunProgress:
 
         The estimate extrapolates our own samples, so it can reach 1 before the last steps if our trainer stalls.
         """
-        return self.share(self.clock_reading)
+        return self.share(self.estimated_progress)
 
-    def fraction_with(self, own_samples: int) -> float:
+    def fraction_given_own_samples(self, own_samples: int) -> float:
         """Returns the progress, given this node's exact sample count. The result is exact if there are no peers."""
-        return self.share((self.clock.samples_with(own_samples), self.clock.run_s))
+        return self.share((self.clock.total_given_own_samples(own_samples), self.clock.run_s))
 
     @property
     def training_members(self) -> int:
@@ -86,13 +86,13 @@ class RunProgress:
         return seconds * per_s * self.early.speed_up
 
     @property
-    def clock_reading(self) -> tuple[float, float]:
+    def estimated_progress(self) -> tuple[float, float]:
         """The current estimate of (samples of all members, run time in seconds)."""
         return self.clock.samples, self.clock.run_s
 
-    def share(self, clock_reading: tuple[float, float]) -> float:
+    def share(self, estimated_progress: tuple[float, float]) -> float:
         """Returns the progress that corresponds to (samples, run time in seconds), under the run's current limits."""
-        return self.early.progress_at(self._share_of_limit(clock_reading))
+        return self.early.progress_at(self._share_of_limit(estimated_progress))
 
     @property
     def is_cooling_down(self) -> bool:
@@ -196,8 +196,8 @@ class RunProgress:
 
     # -- Internals --------------------------------------------------------------------------------------
 
-    def _share_of_limit(self, clock_reading: tuple[float, float]) -> float:
-        samples, run_s = clock_reading
+    def _share_of_limit(self, estimated_progress: tuple[float, float]) -> float:
+        samples, run_s = estimated_progress
         return max(samples / self.samples_total, run_s / self._time_s)
 
     def _evaluations_due(self) -> int:
@@ -211,7 +211,7 @@ class RunProgress:
 
     def _check_end(self, now: float) -> None:
         if self.clock.has_begun and not self._has_stopped:
-            self.early.count(self._share_of_limit(self.clock_reading), self.run_s, now)
+            self.early.count(self._share_of_limit(self.estimated_progress), self.run_s, now)
         # Once training has started, an end reason is final. Before that, it is recomputed at every call, because a
         # joining node's information may still change.
         if self._ends_with_peers:

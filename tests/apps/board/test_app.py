@@ -19,7 +19,7 @@ import pytest
 from starlette.requests import Request
 from starlette.testclient import TestClient
 
-from gossip.apps.board.access import HEADER, board_key
+from gossip.apps.board.access import CSRF_HEADER, board_key
 from gossip.apps.board.app import PAGE, Board, application
 from gossip.apps.board.watch import Watch, apprise_notifier
 from gossip.apps.queue.store import Store
@@ -73,7 +73,7 @@ def test_board_requires_key_and_csrf_header(tmp_path: Path) -> None:
     assert all(word in response.headers["set-cookie"].lower() for word in ("httponly", "samesite=lax"))
     assert client.get("/api/runs").json()["runs"][0]["id"] == "a"
     assert client.post("/api/mark", json={"id": "a", "note": "x"}).status_code == 403
-    assert client.post("/api/mark", json={"id": "a", "note": "x"}, headers={HEADER: "1"}).status_code == 200
+    assert client.post("/api/mark", json={"id": "a", "note": "x"}, headers={CSRF_HEADER: "1"}).status_code == 200
     headers = client.get("/page/board.js").headers
     assert "frame-ancestors 'none'" in headers["content-security-policy"]
     assert headers["cache-control"] == "no-cache", "scripts must not be cached across upgrades"
@@ -156,9 +156,9 @@ def test_run_ids_outside_the_board_folder_are_rejected(client: TestClient, tmp_p
 def test_notes_and_tags_are_stored_verbatim(client: TestClient, tmp_path: Path) -> None:
     run = write_run(tmp_path, "a", status())
     annotations = {"id": "a", "note": "<script>alert(1)</script>", "tags": ["best", "<b>"], "if_sick": "halve"}
-    assert client.post("/api/mark", json=annotations, headers={HEADER: "1"}).json()["tags"] == ["best", "<b>"]
+    assert client.post("/api/mark", json=annotations, headers={CSRF_HEADER: "1"}).json()["tags"] == ["best", "<b>"]
     assert json.loads((run / "board.json").read_text())["note"] == annotations["note"]
-    assert client.post("/api/mark", content=b"no json", headers={HEADER: "1"}).status_code == 400
+    assert client.post("/api/mark", content=b"no json", headers={CSRF_HEADER: "1"}).status_code == 400
 
 
 def test_page_is_small_and_self_contained() -> None:
@@ -255,9 +255,9 @@ def test_requeueing_a_job_restarts_the_scheduler(
         store.cancel(job_id)
     [job] = client.get("/api/queue").json()["jobs"]
     assert (job["state"], job["view"]) == ("cancelled", "a")  # "view" is the id of the job's run
-    [job] = client.post("/api/job", json={"id": job_id, "do": "again"}, headers={HEADER: "1"}).json()["jobs"]
+    [job] = client.post("/api/job", json={"id": job_id, "do": "again"}, headers={CSRF_HEADER: "1"}).json()["jobs"]
     assert job["state"] == "waiting" and scheduler_starts
-    assert client.post("/api/job", json={"id": job_id, "do": "burn"}, headers={HEADER: "1"}).status_code == 400
+    assert client.post("/api/job", json={"id": job_id, "do": "burn"}, headers={CSRF_HEADER: "1"}).status_code == 400
 
 
 def test_monitor_notifies_once_per_event(tmp_path: Path) -> None:

@@ -28,7 +28,7 @@ from PIL import Image, ImageDraw
 from starlette.testclient import TestClient
 from tiny_backbone import install
 
-from gossip.apps.board.access import HEADER
+from gossip.apps.board.access import CSRF_HEADER
 from gossip.apps.board.app import PAGE, application
 from gossip.apps.board.mistakes import mistakes_report
 from gossip.apps.board.models import serialize_model
@@ -329,7 +329,9 @@ def test_backbone_model_classifies_uploaded_photo(
             return route.abort()
         if "api/mistakes" in request.url:
             return route.fulfill(json=mistakes_report(run.path))
-        response = client.request(request.method, request.url, content=request.post_data_buffer, headers={HEADER: "1"})
+        response = client.request(
+            request.method, request.url, content=request.post_data_buffer, headers={CSRF_HEADER: "1"}
+        )
         return route.fulfill(body=response.content, content_type=response.headers["content-type"])
 
     page = browser.new_context(accept_downloads=True).new_page()

@@ -13,7 +13,7 @@ import pytest
 from PIL import Image, ImageDraw
 from starlette.testclient import TestClient
 
-from gossip.apps.board.access import HEADER
+from gossip.apps.board.access import CSRF_HEADER
 from gossip.apps.board.app import PAGE, application
 from gossip.apps.board.models import serialize_model
 from gossip.commands.evaluate import predict_image
@@ -125,13 +125,13 @@ def test_board_prepares_a_file_as_predict_does(tmp_path: Path) -> None:
     for name, content in files.items():
         path = tmp_path / "picture"
         path.write_bytes(content)
-        response = client.post("/api/picture", params={"id": "a"}, content=content, headers={HEADER: "1"}).json()
+        response = client.post("/api/picture", params={"id": "a"}, content=content, headers={CSRF_HEADER: "1"}).json()
         pixels = np.frombuffer(base64.b64decode(response["a"]["pixels"]), np.uint8).reshape(model.shape)
         expected = predict_image(str(run), path)["probabilities"]
         assert model.predict(pixels)[1][0].tolist() == pytest.approx(list(expected.values())), name
         assert model.predict(path)[1][0].tolist() == pytest.approx(list(expected.values())), name
     response = client.post(
-        "/api/picture", params={"id": ["a", "b"]}, content=b"no picture", headers={HEADER: "1"}
+        "/api/picture", params={"id": ["a", "b"]}, content=b"no picture", headers={CSRF_HEADER: "1"}
     ).json()
     assert "not a readable picture" in response["a"]["error"] and "no run there" in response["b"]["error"]
     assert client.post("/api/picture", params={"id": "a"}, content=content).status_code == 403, "no CSRF header"

@@ -231,7 +231,7 @@ def test_wayland_monitor_waits_for_a_slow_compositor(
     with listening(path) as server:
         assert monitor.idle_seconds() == 0 and monitor.idle_seconds() == 0
         with monkeypatch.context() as patch:
-            patch.setattr("gossip.apps.volunteer.wayland.START_S", -1.0)
+            patch.setattr("gossip.apps.volunteer.wayland.STARTUP_GRACE_S", -1.0)
             assert monitor.idle_seconds() is None
         with server.accept()[0] as compositor:
             notifier = global_event(9, b"ext_idle_notifier_v1") if has_notifier else b""
