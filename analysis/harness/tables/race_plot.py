@@ -38,7 +38,9 @@ def _draw_bars(panel: Axes, measurements: dict[str, list[float]]) -> None:
             text = NOT_REACHED
             text_x = 0.0
         else:
-            text = f"{median:.1f}" + (f" (once {NOT_REACHED})" if math.inf in values else "")
+            text = f"{median:.1f}" + (
+                f" ({NOT_REACHED} in {values.count(math.inf)} of {len(values)})" if math.inf in values else ""
+            )
             text_x = max(filter(math.isfinite, values))
             panel.barh(y, median, 0.65, color="C0" if label.startswith("gossip") else "0.72")
             panel.hlines(y, min(values), text_x, color="0.15", linewidth=1)
