@@ -159,8 +159,8 @@ class TrainSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
         tuple[str, ...], Meta(max_length=8, description=f"{AUGMENT_EXPECTED}; [] for images as they are")
     ] = ()
     # Nodes that begin at the full learning rate drift apart in their first steps, and need the rest of the run to agree
-    # again. This warm-up gains 0.4 to 0.7 point of accuracy for gossip and for local SGD, and 0.2 for all-reduce, whose
-    # models cannot drift apart. In runs that are five times as long, the gain is 0.1 to 0.2 point.
+    # again. This warm-up raises accuracy by 0.4 to 0.7 percentage points for gossip and for local SGD, and by 0.2 for
+    # all-reduce, whose models cannot drift apart. In runs that are five times as long, the gain is 0.1 to 0.2 points.
     warmup: Annotated[float, Meta(ge=0, lt=1, description="the share of the run, 0 to below 1")] = 0.2
 
     @property
@@ -231,8 +231,8 @@ class ExchangeSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     def bits(self) -> int:
         """Bits sent per parameter.
 
-        "auto" means 4 bits. At equal traffic, 3 bits are 0.1 to 0.2 point less accurate than 4 bits, and 8 bits need
-        twice the bytes per parameter.
+        "auto" means 4 bits. At equal traffic, 3 bits give an accuracy that is 0.1 to 0.2 percentage points lower, and
+        8 bits need twice the bytes per parameter.
         """
         return 4 if self.method == "auto" else int(self.method[0])
 

@@ -68,5 +68,7 @@ def read_audits(folders: Iterable[Path]) -> Audits:
         except FileNotFoundError:
             continue
         except (OSError, ValueError, LookupError, TypeError) as error:
-            raise SpecError(f"{path}: cannot be read ({cause(error)}); remove it, and audit again") from error
+            raise SpecError(
+                f"{path}: cannot be read ({cause(error)}); remove it, and run gossip audit again"
+            ) from error
     return audits

@@ -49,7 +49,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     def verified_reports(self) -> dict[bytes, Thanks]:
         """Return the reports with valid signatures, by member."""
         swarm = SwarmName(self.spec_hash, self.swarm_id)
-        return {member: report for member, report in self.words if is_signed(report, member, swarm)}
+        return {member: report for member, report in self.words if has_valid_signature(report, member, swarm)}
 
 
 class Signer:
@@ -72,7 +72,7 @@ class Signer:
         return replace(report, signer=self._key.public_key().public_bytes_raw(), signature=signature)
 
 
-def is_signed(report: Thanks, member: bytes, swarm: SwarmName) -> bool:
+def has_valid_signature(report: Thanks, member: bytes, swarm: SwarmName) -> bool:
     """Return whether the report's signature is valid for this member and swarm."""
     try:
         Ed25519PublicKey.from_public_bytes(report.signer).verify(report.signature, _signed_bytes(report, member, swarm))

@@ -59,7 +59,8 @@ class Moments(NamedTuple):
         blocks = _pad_to_rows(squares, len(scales))
         scales.copy_(blocks.amax(1))
         codes = torch.bucketize(blocks / scales[:, None].clamp(min=1e-38), (levels[1:] + levels[:-1]) / 2)
-        codes = codes.maximum(blocks > 0)  # a second moment that is rounded to 0 would give a huge step
+        # Give positive values at least code 1, because a second moment that is rounded to 0 would cause a huge step.
+        codes = codes.maximum(blocks > 0)
         stored.copy_(codes.view(-1)[: stored.numel()].view(stored.shape))
 
     def _read(self, moment_index: int) -> torch.Tensor:
@@ -89,8 +90,9 @@ def find_adam_optimizers(optimizers: Sequence[Optimizer]) -> Sequence[Optimizer]
 def adam_moments(adams: Sequence[Optimizer], with_quantized: bool) -> dict[torch.Tensor, Moments]:
     """Return the moments of each parameter that has had a gradient.
 
-    If any moments are in an unsupported format, the result is empty, because peers would otherwise get zeros. Quantized
-    moments count as unsupported unless `with_quantized` is set.
+    If any moments are in an unsupported format, the result is empty. A partial result would make peers average their
+    moments with zeros in place of the missing values. Quantized moments count as unsupported unless `with_quantized` is
+    set.
     """
     moments = {}
     for adam in adams:
@@ -139,11 +141,15 @@ def _probe(optimizer: Any) -> MomentKeys | None:
     state = probe.state[weight]
     (beta1, beta2) = probe.param_groups[0]["betas"]
     tensors = {key: value.float() for key, value in state.items() if getattr(value, "shape", None) == weight.shape}
-    means, squares = (
+    first_moment_keys, second_moment_keys = (
         [key for key, value in tensors.items() if torch.allclose(value, expected, rtol=0.02)]
         for expected in ((1 - beta1) * gradient, (1 - beta2) * gradient.square())
     )
-    return (means[0], squares[0]) if means and squares and "step" in state else None
+    return (
+        (first_moment_keys[0], second_moment_keys[0])
+        if first_moment_keys and second_moment_keys and "step" in state
+        else None
+    )
 
 
 def _pad_to_rows(values: torch.Tensor, count: int) -> torch.Tensor:

@@ -39,7 +39,7 @@ class Part(NamedTuple):
     rows: Any = None
 
     def read(self, tensor: torch.Tensor, out: torch.Tensor | None = None) -> torch.Tensor:
-        """Copy these values of a tensor to a vector: `out`, or a new one of the tensor's type."""
+        """Copy the selected values of `tensor` to `out`, or to a new vector of the tensor's dtype."""
         if out is None:
             out = tensor.new_empty(self.span_in_blocks.stop - self.span_in_blocks.start)
         if self.rows is None:
@@ -56,7 +56,7 @@ class Part(NamedTuple):
         return out
 
     def write(self, tensor: torch.Tensor, values: torch.Tensor) -> None:
-        """Replace these values of a tensor by a vector, of any floating-point type."""
+        """Overwrite the selected values of `tensor` with the vector `values`, which may have any float dtype."""
         if self.rows is None:
             for view, span in covering_views(
                 tensor.view(-1) if tensor.is_contiguous() else tensor, self.first, self.end
@@ -143,6 +143,7 @@ def covering_views(array: Any, first: int, end: int, offset: int = 0) -> Iterato
 
 def strided_sample(tensor: torch.Tensor, count: int = 256) -> torch.Tensor:
     """Return a float32 copy of about `count` evenly spaced values, on the tensor's device."""
+    # `| 1` makes the stride odd, so that the sample reaches more columns of a matrix.
     return tensor.detach().reshape(-1)[:: tensor.numel() // count | 1].to(torch.float32, copy=True)
 
 

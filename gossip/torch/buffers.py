@@ -29,15 +29,15 @@ class Buffers:
     sketch.
     """
 
-    def __init__(self, model: nn.Module, shared: Sequence[str] = ()) -> None:
-        """Group the model's buffers, except those named in `shared`, which are exchanged."""
+    def __init__(self, model: nn.Module, shared_buffers: Sequence[str] = ()) -> None:
+        """Group the model's buffers, except those named in `shared_buffers`, which are exchanged."""
         self._model = model
         names_by_pattern: dict[str, list[str]] = {}
         modules = dict(model.named_modules())
         for name, buffer in model.named_buffers():
             is_counter = buffer.numel() == 1 and not buffer.is_floating_point()
             owner = modules[name.rpartition(".")[0]]
-            is_exchanged = name.endswith(STATISTICS) or name in shared
+            is_exchanged = name.endswith(STATISTICS) or name in shared_buffers
             if not (is_exchanged or is_counter or IGNORED_BUFFERS.search(name) or _is_loss_or_metric(owner)):
                 names_by_pattern.setdefault(re.sub(r"[0-9]+", "#", name), []).append(name)
         self._groups: list[list[str]] = [
@@ -57,18 +57,19 @@ class Buffers:
         """Return a warning about buffers that differ from a peer's and were not reported before, or ""."""
         spans = [slice(start, start + GROUP_BYTES) for start in range(0, len(local_sketch), GROUP_BYTES)]
         peer_sketches = [peer for peer in others if len(peer) == len(local_sketch)]
-        differing = {
+        differing_groups = {
             n for n, span in enumerate(spans) for peer in peer_sketches if not are_near(local_sketch[span], peer[span])
         }
-        names = [name for index in sorted(differing - self._reported_groups) for name in self._groups[index]]
-        self._reported_groups |= differing
+        names = [name for index in sorted(differing_groups - self._reported_groups) for name in self._groups[index]]
+        self._reported_groups |= differing_groups
         if not names:
             return ""
         more = f" and {len(names) - LISTED_NAMES_MAX} more" if len(names) > LISTED_NAMES_MAX else ""
         return (
             f"another member has other values in the model's buffers: {', '.join(names[:LISTED_NAMES_MAX])}{more}. "
-            "gossip does not exchange these, so the common parameters may not fit this model. Give all members the "
-            "same values, with one seed or one file, or let all of them join with shared_buffers=[...]"
+            "gossip does not exchange these buffers, so the averaged parameters may not work with this member's "
+            "values. Give all members the same values, with one seed or one file, or let all of them join with "
+            "shared_buffers=[...]"
         )
 
 

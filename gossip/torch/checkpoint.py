@@ -30,7 +30,7 @@ from gossip.torch.swarm import Swarm
 from gossip.torch.trained_values import TrainedValues
 
 MEMBER_SUFFIX = ".member"  # appended to a checkpoint's file name, to name the identity file
-EXTERNAL_KEY = "parameters_outside_the_model"
+EXTERNAL_PARAMETERS_KEY = "parameters_outside_the_model"
 
 
 def save(path: str | Path, swarm: Swarm | Ranks, **others: Any) -> None:
@@ -51,7 +51,7 @@ def save(path: str | Path, swarm: Swarm | Ranks, **others: Any) -> None:
     if isinstance(swarm, Ranks) and not swarm.is_first:
         return
     file = Path(path)
-    others |= {EXTERNAL_KEY: swarm._values} if swarm._values.external else {}
+    others |= {EXTERNAL_PARAMETERS_KEY: swarm._values} if swarm._values.external else {}
     states = {
         name: _without_numpy_scalars(part.state_dict())
         for name, part in _stateful_objects(swarm.model, swarm.optimizer, others).items()
@@ -96,7 +96,7 @@ def load(path: str | Path, model: nn.Module, optimizer: Optimizers, **others: An
     with _open_checkpoint(file, parts) as states:
         _load_state(parts.pop("model"), states["model"])
         if values is not None:
-            values.load_state_dict(states.get(EXTERNAL_KEY, values.state_dict()))
+            values.load_state_dict(states.get(EXTERNAL_PARAMETERS_KEY, values.state_dict()))
             values.copies.overwrite()  # an optimizer's state_dict may lack its master weights
         for name, part in parts.items():
             _load_state(part, states[name])
@@ -140,7 +140,9 @@ def _open_checkpoint(file: Path, parts: dict[str, Any]) -> Iterator[dict[str, An
         with _allow_numpy_types():
             states = torch.load(file, map_location="cpu", weights_only=True)
         if missing := [name for name in parts if name not in states]:
-            raise SpecError(f"{file}: no {missing[0]} in it; expected a file that gossip.torch.save wrote with one")
+            raise SpecError(
+                f"{file}: no {missing[0]} in it; expected a file to which gossip.torch.save wrote this object"
+            )
         yield states
     except (pickle.UnpicklingError, struct.error) as error:
         if unknown := re.search(r"GLOBAL ([\w.]+)", str(error)):

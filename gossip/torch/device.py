@@ -125,7 +125,7 @@ class TorchModel:
 
     def add(self, blocks: Blocks, change: Vector) -> None:
         located_parts = self._locate(blocks, self._values)
-        before = [
+        statistics_before = [
             (mean, variance, mean.clone(), variance / 2) for mean, variance in self._running_statistics(located_parts)
         ]
         for tensor, part, part_values in _parts_with_values(located_parts, change):
@@ -133,21 +133,21 @@ class TorchModel:
                 self._add(tensor, part, part_values)
         # Pooling data with different means increases their variance, so add the squared shift of the running mean.
         # An update may at most halve a running variance, which keeps it positive.
-        for mean, variance, mean_before, half_variance in before:
+        for mean, variance, mean_before, half_variance in statistics_before:
             variance.add_((mean - mean_before).square_()).clamp_(min=half_variance)
 
     def add_to_squares(self, blocks: Blocks, change: Vector) -> None:
-        factors: dict[int, Any] = {}
+        bound_factors: dict[int, Any] = {}
         for tensor, part, part_values in _parts_with_values(self._locate(blocks, self._squares), change):
             moments = self._moments[self._values(part.tensor)]
-            if part.tensor not in factors:
-                factors[part.tensor] = moments.bound()
+            if part.tensor not in bound_factors:
+                bound_factors[part.tensor] = moments.bound()
             means = part.read(moments.means().data, torch.empty_like(part_values))
-            self._add(tensor, part, part_values, lower_bound=means.square_().mul_(factors[part.tensor]))
+            self._add(tensor, part, part_values, lower_bound=means.square_().mul_(bound_factors[part.tensor]))
 
     def write(self, blocks: Blocks, values: Vector) -> None:
         located_parts = self._locate(blocks, self._values)
-        for tensor, part, part_values in _parts_with_values(located_parts, values, is_reused=True):
+        for tensor, part, part_values in _parts_with_values(located_parts, values, may_change_later=True):
             exact = preserve_float64(part.read(tensor), part_values) if tensor.dtype == torch.float64 else part_values
             with self._updating_copies(part):
                 part.write(tensor, exact)
@@ -249,6 +249,7 @@ class _StochasticRounding:
             period = self._random.permutation(NOISE_PERIOD).astype(np.int32) % unit
             self._noise[key] = upload(np.resize(period, NOISE_PERIOD + PART_BLOCKS_MAX * BLOCK), values.device)
         offset = int(self._random.integers(NOISE_PERIOD))
+        # Add noise to the low mantissa bits that the conversion drops, and then clear these bits.
         values.view(torch.int32).add_(self._noise[key][offset : offset + len(values)]).bitwise_and_(-unit)
 
 
@@ -262,13 +263,13 @@ def _group_by_device(
 
 
 def _parts_with_values(
-    located_parts: Sequence[tuple[torch.Tensor, Part]], values: Vector, is_reused: bool = False
+    located_parts: Sequence[tuple[torch.Tensor, Part]], values: Vector, may_change_later: bool = False
 ) -> Iterator[tuple[torch.Tensor, Part, torch.Tensor]]:
     """Yield each tensor and part with its share of `values`, float32[n, BLOCK], uploaded to its device.
 
-    `is_reused` says that the caller may change `values` later, so they are copied first.
+    If the caller may change `values` before the upload ends, it sets `may_change_later`, and they are copied first.
     """
     for device, parts in _group_by_device(located_parts):
-        part_values = upload(values.copy() if is_reused and device.type != "cpu" else values, device).view(-1)
+        part_values = upload(values.copy() if may_change_later and device.type != "cpu" else values, device).view(-1)
         for tensor, part in parts:
             yield tensor, part, part_values[part.span_in_blocks]

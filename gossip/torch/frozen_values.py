@@ -19,11 +19,12 @@ from gossip.loop.sketches import MAGNITUDE_MAX, MAGNITUDE_MIN
 # Tensors are sketched in segments, so that one changed row of an embedding stands out from rounding errors.
 SEGMENT_ROWS = 256
 SEGMENTS_MAX = 128
-# The segment limit for quantized tensors. It is lower because their packed values may form one very long column.
-QUANTIZED_SEGMENTS = 8
+# The segment limit for quantized tensors. Their packed values may be stored with shape [n, 1], so that even a small
+# tensor has enough rows to reach the limit. A lower limit keeps their summaries small.
+QUANTIZED_SEGMENTS_MAX = 8
 # For a projection, values are reshaped into rows of this width. Each value is multiplied by a random sign for its
 # column and a random sign for its row.
-WIDTH = 1024
+PROJECTION_WIDTH = 1024
 CONVERTED_VALUES_MAX = 1 << 22  # values that are converted to float32 at a time
 PLAIN_TYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 
@@ -56,7 +57,7 @@ def frozen_tensor(tensor: torch.Tensor) -> FrozenTensor:
     """Describe how a tensor is stored, and sketch its values in a single pass."""
     storage = storage_name(tensor)
     device = tensor.device.type
-    segments_max = SEGMENTS_MAX if storage == FLOATS else QUANTIZED_SEGMENTS
+    segments_max = SEGMENTS_MAX if storage == FLOATS else QUANTIZED_SEGMENTS_MAX
     with torch.autocast(device, enabled=False) if torch.amp.is_autocast_available(device) else nullcontext():
         rows = [_sketch(segment) for part in stored_tensors(tensor) for segment in _segments(part, segments_max)]
     return FrozenTensor(storage, b"".join(row.cpu().numpy().astype("<f4").tobytes() for row in rows))
@@ -81,19 +82,20 @@ def _segments(tensor: torch.Tensor, segments_max: int) -> tuple[torch.Tensor, ..
 def _sketch(segment: torch.Tensor) -> torch.Tensor:
     """Return a segment's norm and projections, float32[1 + PROJECTIONS].
 
-    The norm is clamped from below, because float16 is imprecise for tiny values.
+    Peers' projections may differ by a fixed fraction of this norm. float16 rounds tiny values with a large relative
+    error, which would exceed that tolerance. So the norm is clamped from below, which widens the tolerance for them.
     """
-    signs = _signs(WIDTH + math.ceil(segment.numel() / WIDTH)).to(segment.device)
+    signs = _signs(PROJECTION_WIDTH + math.ceil(segment.numel() / PROJECTION_WIDTH)).to(segment.device)
     sums = []
     norms = []
     for batch in segment.reshape(-1).split(CONVERTED_VALUES_MAX):
         values = batch.float().nan_to_num().clamp_(-MAGNITUDE_MAX, MAGNITUDE_MAX)
-        if padding := -len(values) % WIDTH:
+        if padding := -len(values) % PROJECTION_WIDTH:
             values = torch.nn.functional.pad(values, (0, padding))
-        sums.append(values.view(-1, WIDTH) @ signs[:WIDTH])
+        sums.append(values.view(-1, PROJECTION_WIDTH) @ signs[:PROJECTION_WIDTH])
         norms.append(values.norm())
     norm = torch.stack(norms).norm().clamp(min=MAGNITUDE_MIN * math.sqrt(segment.numel()))
-    return torch.cat([norm[None], (torch.cat(sums) * signs[WIDTH:]).sum(0)])
+    return torch.cat([norm[None], (torch.cat(sums) * signs[PROJECTION_WIDTH:]).sum(0)])
 
 
 def _signs(count: int) -> torch.Tensor:

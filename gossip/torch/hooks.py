@@ -71,7 +71,7 @@ def trainer_callback(
         def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
             self._leave(KeyboardInterrupt)  # in case the previous run ended without calling its callbacks
             if getattr(args, "deepspeed", None):
-                raise SpecError("DeepSpeed spreads a model over processes, and a member of a swarm holds all of it")
+                raise SpecError("DeepSpeed splits a model across processes, but a swarm's member needs the whole model")
             steps: dict[str, Any] = {} if ticket or "steps" in wishes else {"steps": state.max_steps}
             model = kwargs["model"]  # not wrapped, even under DistributedDataParallel
             if distributed.is_available() and distributed.is_initialized() and distributed.get_world_size() > 1:
@@ -80,16 +80,16 @@ def trainer_callback(
             same = WithPreprocessor(wishes.get("same"), kwargs.get("processing_class") or kwargs.get("tokenizer"))
             options: dict[str, Any] = {**steps, **wishes, "same": same}
             swarm = join(model, kwargs["optimizer"], ticket, **options)
-            loop = caller_outside("transformers.trainer_callback")
-            self._watch = LoopWatch(loop, lambda: self._membership.leave(KeyboardInterrupt))
+            loop_frame = caller_outside("transformers.trainer_callback")
+            self._watch = LoopWatch(loop_frame, lambda: self._membership.leave(KeyboardInterrupt))
             self._membership.begin(swarm, [] if has_own_data else [kwargs["train_dataloader"]])
             self._had_peers = False
             self._planned_steps = state.max_steps
             if has_own_data:
                 self._membership.extend_to_run_length(
                     self._planned_steps,
-                    bool(ticket),
-                    lambda total: args.max_steps < 0 and extend_trainer(loop, state, total),
+                    bool(ticket),  # whether this member joins an existing swarm
+                    lambda total: args.max_steps < 0 and extend_trainer(loop_frame, state, total),
                 )
             self._advance_schedule(kwargs.get("lr_scheduler"), state)
 
@@ -139,14 +139,15 @@ def trainer_callback(
                 args.load_best_model_at_end = True
                 self._skips_best_checkpoint = False
                 warnings.warn(
-                    "load_best_model_at_end is skipped, because it judges by this member's own data: the model is the "
-                    f"swarm's final one. This member's best checkpoint is {state.best_model_checkpoint}",
+                    "load_best_model_at_end is skipped, because the best checkpoint is chosen on this member's own "
+                    "data. The trainer keeps the swarm's final model. "
+                    f"This member's best checkpoint is {state.best_model_checkpoint}",
                     stacklevel=2,
                 )
             elif has_loaded_best and self._had_peers and not best_is_final_model:
                 warnings.warn(
                     f"load_best_model_at_end has loaded {state.best_model_checkpoint}, so this member does not hold "
-                    "the swarm's final model; turn it off to end with the same model as the others",
+                    "the swarm's final model; turn the option off to end with the same model as the other members",
                     stacklevel=2,
                 )
 
@@ -156,6 +157,7 @@ def trainer_callback(
                     advance_schedule(schedule, self.swarm.progress, self._planned_steps)
 
         def _leave(self, error: type[BaseException] | None = None) -> None:
+            """Leave the swarm. With an `error`, such as KeyboardInterrupt, the model's weights stay as they are."""
             if self._watch is not None:
                 self._watch.stop()
             self._membership.leave(error)

@@ -151,8 +151,8 @@ def unwrapped(model: nn.Module | DistributedModel) -> nn.Module:
     while True:
         if type(model).__name__ == "FullyShardedDataParallel":
             raise SpecError(
-                "FullyShardedDataParallel spreads a model over processes, and a member of a swarm holds all of it; use "
-                "DistributedDataParallel, or give join the model itself"
+                "FullyShardedDataParallel splits a model across processes, but a swarm's member needs the whole model; "
+                "use DistributedDataParallel, or pass the unwrapped model to join()"
             )
         if isinstance(model, DataParallel | DistributedDataParallel | DistributedModel):
             model = model.module

@@ -30,7 +30,7 @@ class Epochs:
         self._swa_callbacks = [
             callback for callback in trainer.callbacks if isinstance(callback, StochasticWeightAveraging)
         ]
-        # Weight averaging adds an epoch without steps, for the statistics of BatchNorm.
+        # Stochastic weight averaging (SWA) adds an epoch without steps, to update BatchNorm's statistics. Exclude it.
         self._max_epochs = min([trainer.max_epochs, *(callback.swa_end + 1 for callback in self._swa_callbacks)])
         self.steps = trainer.estimated_stepping_batches
         self.is_limited_by_max_steps = trainer.max_steps == self.steps != -1
@@ -95,8 +95,8 @@ class Epochs:
         # After the last batch, continue with the epoch whose start is nearest to the swarm's progress.
         if batches == trainer.num_training_batches:
             self._skip_to(min(round(progress * self.planned_epochs), self._swarm_epoch(1.0)) - 1)
-        # Require about half of this member's share of the epoch. Otherwise a very large max_epochs would cause a
-        # validation after each batch.
+        # End an epoch only after about half of this member's share of its batches. With a very large max_epochs, the
+        # swarm's epoch could otherwise advance with each batch, and each end of an epoch starts a validation.
         has_enough_batches = batches * (2 * members - 1) >= trainer.num_training_batches
         is_epoch_end_due = swarm_epoch > trainer.current_epoch and batches % trainer.accumulate_grad_batches == 0
         if is_epoch_end_due and has_enough_batches and self._can_end_epochs_early:
@@ -130,7 +130,8 @@ class Epochs:
     def _skip_to(self, epoch: int) -> None:
         """Advance the epoch counter.
 
-        A skipped validation runs later, and fine-tuning and SWA callbacks see every epoch.
+        A validation that was due in a skipped epoch runs later. Fine-tuning and SWA callbacks are called for every
+        skipped epoch.
         """
         trainer = self._trainer
         counter = self._trainer.fit_loop.epoch_progress

@@ -68,7 +68,7 @@ class GossipCallback(Callback):
         return self._membership.swarm
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the extended number of epochs, if any, for Lightning's checkpoints."""
+        """Return the number of epochs for Lightning's checkpoints, if it was raised to last until the run ends."""
         is_extended = self.swarm is not None and self._membership.is_extended
         return {"epochs": self._epochs.planned_epochs} if is_extended and self._epochs is not None else {}
 
@@ -77,7 +77,9 @@ class GossipCallback(Callback):
             self._resumed_epochs = checkpoint["callbacks"].get(self.state_key, {}).get("epochs", 0)
 
     def on_fit_start(self, trainer: Any, module: Any) -> None:
-        if self._resumed_epochs:  # Lightning refuses a checkpoint from beyond its last epoch
+        # A member with its own data may have trained beyond `max_epochs`. Lightning refuses such a checkpoint, so raise
+        # the limit until `on_train_start`.
+        if self._resumed_epochs:
             trainer.fit_loop.max_epochs += self._resumed_epochs
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
@@ -135,11 +137,11 @@ class GossipCallback(Callback):
     def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, batch: Any, batch_index: int) -> None:
         if (swarm := self.swarm) is None or (epochs := self._epochs) is None:
             return
-        before = self._steps
+        steps_before = self._steps
         self._steps = self._steps_made(trainer)
         if not module.automatic_optimization:
             epochs.steps_per_batch = self._steps / (trainer.fit_loop.total_batch_idx + 1) or 1.0
-            for _ in range(before, self._steps):
+            for _ in range(steps_before, self._steps):
                 swarm.step()
             for index, manual_schedule in self._manual_schedules.items():
                 manual_schedule.on_batch(schedule_position(trainer.lr_scheduler_configs[index].scheduler))
@@ -201,11 +203,15 @@ class GossipCallback(Callback):
             return
         if batches:
             epochs.sync_with_swarm(progress, swarm.members, batches)
-        before = [schedule_position(scheduler_config.scheduler) for scheduler_config in trainer.lr_scheduler_configs]
+        positions_before = [
+            schedule_position(scheduler_config.scheduler) for scheduler_config in trainer.lr_scheduler_configs
+        ]
         with self._membership.advancing_schedules(self._schedules_with_known_interval(trainer)):
             self._advance_schedules(trainer, epochs, steps / epochs.epoch_scale, progress)
         for index, manual_schedule in self._manual_schedules.items():
-            manual_schedule.position += schedule_position(trainer.lr_scheduler_configs[index].scheduler) - before[index]
+            manual_schedule.position += (
+                schedule_position(trainer.lr_scheduler_configs[index].scheduler) - positions_before[index]
+            )
 
     def _schedules_with_known_interval(self, trainer: Any) -> list[Any]:
         """Return the schedules that are known to count either steps or epochs."""

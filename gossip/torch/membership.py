@@ -40,7 +40,7 @@ def advance_schedule(schedule: Any, progress: float, steps: int) -> None:
 
 
 def _unwrap_schedule(schedule: Any) -> Any:
-    """Return the schedule without what Accelerate wraps it in; None unless it counts steps."""
+    """Return the schedule without Accelerate's wrappers, or None if it does not count steps."""
     while hasattr(schedule, "scheduler"):
         schedule = schedule.scheduler
     counts_steps = isinstance(schedule, LRScheduler) and not isinstance(schedule, ReduceLROnPlateau)
@@ -93,8 +93,9 @@ class Membership:
     def extend_to_run_length(self, planned_steps: float, is_joiner: bool, extend: Callable[[int], bool]) -> None:
         """Add epochs to a trainer whose data no other member has, so that it trains until the run ends.
 
-        If the trainer stopped early, the shared model would forget its data. Spreading the planned steps over the whole
-        run does not help: when a member made only a tenth of the steps, the model did not learn its classes.
+        If the trainer stopped early, the shared model would forget this member's data. Spreading the planned steps over
+        the whole run does not help: when a member made only a tenth of the steps, the model did not learn that member's
+        classes.
 
         Args:
             planned_steps: The number of steps that the trainer is configured to make.
@@ -108,13 +109,13 @@ class Membership:
             self._is_behind = True
             print(
                 f"gossip: this trainer plans {planned_steps:,} of the swarm's {total:,} steps, so it repeats its data "
-                "until the run is over; max_steps sets a limit",
+                "until the run is over; set the trainer's max_steps to limit its steps",
                 file=sys.stderr,
             )
         elif is_joiner and 2 * total < planned_steps < math.inf:
             warnings.warn(
-                f"this trainer plans {planned_steps:,} steps on its own data, but the swarm ends after {total:,} of "
-                "all members; give the first member's callback a larger steps=",
+                f"this trainer plans {planned_steps:,} steps on its own data, but the run ends after {total:,} steps "
+                "of all members together; pass a larger value as steps= to the first member's callback",
                 stacklevel=2,
             )
 
@@ -130,9 +131,11 @@ class Membership:
 
     @contextlib.contextmanager
     def advancing_schedules(self, schedules: Iterable[Any]) -> Iterator[None]:
-        """Wrap calls of `advance_schedule`.
+        """Return a context in which to call `advance_schedule`.
 
-        If the trainer was extended, this undoes its own scheduler steps, which would end the schedules early.
+        The trainer steps its schedules too. An extended trainer makes more steps than its schedules were made for, so
+        they would end before the run does. For such a trainer, this context saves the schedules' counters and learning
+        rates on exit, and restores them on the next entry. That undoes the trainer's scheduler steps in between.
         """
         if any(part.last_epoch != counters["last_epoch"] for part, counters in self._saved_counters):
             for part, counters in self._saved_counters:

@@ -46,7 +46,7 @@ def _unwrapped(candidate: Any) -> Optimizer:
     if len(inner) != 1:
         raise SpecError(
             f"the steps of a {type(candidate).__name__} cannot be counted; expected a torch.optim.Optimizer. "
-            "If it wraps optimizers, give join a list of them"
+            "If it wraps optimizers, pass a list of them to join()"
         )
     return _unwrapped(inner.pop())
 

@@ -25,7 +25,7 @@ CHANGE_MIN = 1e-5
 WATCHED_STEPS = 12
 # Models with fewer values are not checked, because an ordinary step could happen to move them back to their old
 # weights.
-VALUES_MIN = 64
+SAMPLED_VALUES_MIN = 64
 DOWNLOAD_CHANGE_MIN = 0.05  # a model is checked only if the download changed its weights by more than this share
 
 
@@ -41,12 +41,12 @@ class FrozenChanges:
             tensor: strided_sample(tensor) for tensor in dense_parameters if tensor.data_ptr() not in trained
         }
         self._steps = 0
-        self._check_at = 0.0
+        self._next_check_at = 0.0
 
     def on_step(self) -> None:
         """Count a step, and run `check` if it is due."""
         self._steps += 1
-        if self._steps.bit_count() == 1 or time.perf_counter() > self._check_at:
+        if self._steps.bit_count() == 1 or time.perf_counter() > self._next_check_at:
             self.check()
 
     def ignore(self, exchanged: Iterable[torch.Tensor]) -> None:
@@ -58,9 +58,10 @@ class FrozenChanges:
         """Update `changed`.
 
         Once any tensor has changed beyond rounding, all differing tensors are added, even those with tiny changes.
-        Every addition makes all members restart their networking, so adding the tensors together saves restarts.
+        Tensors in `changed` are then exchanged with peers. Each change of the set of exchanged tensors makes all
+        members restart their networking, so adding the tensors together saves restarts.
         """
-        self._check_at = time.perf_counter() + CHECK_EVERY_S
+        self._next_check_at = time.perf_counter() + CHECK_EVERY_S
         changes = {}
         for tensor, old_sample in self._samples.items():
             if tensor.requires_grad or not _is_plain(tensor):
@@ -94,7 +95,7 @@ class DownloadGuard:
         """Record how far the download has moved the weights."""
         self._distance = float((self._read() - self._initial_sample).norm())
         is_download_detectable = (
-            len(self._initial_sample) >= VALUES_MIN
+            len(self._initial_sample) >= SAMPLED_VALUES_MIN
             and self._distance > DOWNLOAD_CHANGE_MIN * float(self._initial_sample.norm()) > 0
         )
         self._steps_left = WATCHED_STEPS if is_download_detectable else 0

@@ -79,7 +79,7 @@ def user_model(
         if parameter.is_meta:
             raise SpecError(f"{name} is on the meta device: expected a model whose weights are all loaded")
         if name in trained and type(parameter).__name__ == "DTensor":
-            raise SpecError(f"{name} is spread over processes, and a member of a swarm is one process")
+            raise SpecError(f"{name} is split across processes, but a swarm's member needs the whole model")
         if name in trained and not parameter.is_floating_point():
             raise SpecError(f"{name} has dtype {_dtype_name(parameter)}: expected parameters of floating-point numbers")
     float_buffers = [name for name, buffer in model.named_buffers() if buffer.is_floating_point()]
@@ -92,7 +92,7 @@ def user_model(
     builder = _ModelBuilder(model, unwrap_optimizers(optimizer), loss, parameters, buffers, trained, rule, values)
     frozen = [parameter for name, parameter in parameters.items() if name not in trained]
     names = (*builder.description(), *([DIGEST + _digest(frozen)] if frozen else []))
-    return replace(builder, names=names).build(0)
+    return replace(builder, names=names).build(0)  # 0: no frozen parameter has been unfrozen yet
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +122,10 @@ class _ModelBuilder:
         return tuple(_compact_names([f"{name} {_shape(tensor)}" for name, tensor in tensors]))
 
     def with_layout(self, names: tuple[str, ...], unfrozen: int) -> UserModel | None:
-        """See `UserModel.with_layout`."""
+        """Build the `UserModel` for a swarm's description `names`, or return None if this model does not match it.
+
+        `unfrozen` is the bit mask of the frozen tensors that the swarm exchanges too. See `UserModel.with_layout`.
+        """
         if names == self.names:
             return self.build(unfrozen)
         external = self.trained & self.values.external.keys()
@@ -238,14 +241,15 @@ class _ModelBuilder:
             has_new_parameters = any(parameter.requires_grad and parameter not in original for parameter in current)
             if not set(current).issuperset(trained) or has_new_parameters:
                 raise SpecError(
-                    "the model has other parameters than when it joined the swarm: leave it, and join again"
+                    "the model has other parameters than when it joined the swarm: leave the swarm, and join again"
                 )
         return [self.model.get_buffer(name) for name in self.buffers]
 
 
 def _running_variances(spans: Mapping[str, slice]) -> list[tuple[slice, slice]]:
-    means = {name: name.replace("running_var", "running_mean") for name in spans if name.endswith("running_var")}
-    return [(spans[mean], spans[name]) for name, mean in means.items() if mean in spans]
+    """Return the spans of each BatchNorm layer's running mean and running variance in the flat vector."""
+    mean_names = {name: name.replace("running_var", "running_mean") for name in spans if name.endswith("running_var")}
+    return [(spans[mean], spans[name]) for name, mean in mean_names.items() if mean in spans]
 
 
 def _momentum_coefficient(optimizer: Optimizer) -> float:
@@ -263,7 +267,8 @@ def _momentum_lookup(
     Missing buffers are created as zeros, which SGD treats like no buffer unless it uses dampening.
     """
     optimizers = [optimizer for optimizer in optimizers if isinstance(optimizer, SGD)]
-    # An optimizer's state_dict fails if it has state for parameters that it does not hold.
+    # Buffers that no optimizer uses are kept here, because an optimizer's `state_dict` fails if it has state for
+    # parameters that it does not hold.
     placeholders: dict[nn.Parameter, dict[str, torch.Tensor]] = {}
 
     def find() -> list[torch.Tensor]:

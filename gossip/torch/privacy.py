@@ -104,6 +104,7 @@ class Privacy:
         for optimizer in optimizers:
             trained = [parameter for parameter in parameter_owners([optimizer]) if parameter.requires_grad]
             self._probe_parameters += trained[:1]
+        # Each probe parameter's `summed_grad` at the last check. False stands for a missing attribute.
         self._summed_grads: list[object] = [False] * len(self._probe_parameters)
         names = [name.rpartition(".")[0] for name, _ in model.named_buffers() if name.endswith(STATISTICS)]
         self._norm_layer_names = {model.get_submodule(name): name for name in names}
@@ -180,17 +181,20 @@ class Privacy:
         }
         self.is_on |= bool(wrappers)
         if wrappers and self._shared_buffers:
-            raise SpecError("shared_buffers would be sent without Opacus's noise; let all members join without them")
+            raise SpecError(
+                "shared_buffers would be sent without Opacus's noise; let all members join without shared_buffers"
+            )
         return {
             wrapper: optimizer for wrapper, optimizer in wrappers.items() if wrapper not in self._optimizers_by_wrapper
         }
 
-    def _watch(self, wrappers: dict[Any, Optimizer], since: str) -> None:
-        """Intercept the steps of these DPOptimizers. `since` is a phrase for the notice, "from now on " or ""."""
+    def _watch(self, wrappers: dict[Any, Optimizer], start_text: str) -> None:
+        """Intercept the steps of these DPOptimizers. `start_text`, "from now on " or "", goes into the notice."""
         if wrappers and not self._optimizers_by_wrapper:
             remaining = f"{max(0, self.planned - self.spent):,} more steps" if self.planned else "the steps of its loop"
             self._notify(
-                f"with Opacus, this member {since}sends noised updates for {remaining}, and no losses or accuracies"
+                f"with Opacus, this member {start_text}sends noised updates for {remaining}, "
+                "and no losses or accuracies"
             )
             # Use a global hook, because a hook on a layer would be inherited by deep copies of the model.
             if self._norm_layer_names:
@@ -239,7 +243,9 @@ class Privacy:
             if inner is optimizer and wrapper not in known_wrappers
         ]
         if not new_wrappers or new_wrappers[0].params[0].summed_grad is None or self.is_spent:
-            raise SpecError("this step has no noise, or exceeds private_steps; step the optimizer from make_private")
+            raise SpecError(
+                "this step has no noise, or exceeds private_steps; use the optimizer that make_private returns"
+            )
         self._count_step(new_wrappers[0])
 
     def _before_forward(self, layer: nn.Module, *_: Any) -> None:

@@ -30,7 +30,8 @@ from gossip.torch.swarm import Swarm, hook_steps
 from gossip.torch.tensors import Tensors
 from gossip.torch.trained_values import TrainedValues
 
-PAUSE_S = 5.0  # interval of broadcasts while the run is paused, so that waiting ranks do not time out
+# The interval of broadcasts while no steps are made, as in a paused run, so that waiting ranks do not time out.
+IDLE_BROADCAST_EVERY_S = 5.0
 # How long the first rank waits in `mean` for the other ranks, which may never call it. The shorter timeout applies if
 # they did not call it last time.
 JOINT_MEAN_TIMEOUT_S = 10.0
@@ -95,7 +96,7 @@ class Ranks:
         if self._member is not None:
             self._member.count()
         while (self._steps >= self._steps_per_broadcast or self.is_paused) and not self.is_over:
-            self._run_and_broadcast(lambda member: member.catch_up(PAUSE_S))
+            self._run_and_broadcast(lambda member: member.catch_up(IDLE_BROADCAST_EVERY_S))
 
     def wait_for_end(self) -> None:
         """Wait for the end of the run without making steps. All ranks must call this."""
@@ -103,13 +104,13 @@ class Ranks:
         waits = iter(()) if self._member is None else self._member._serve_until_end()
         is_done = False
 
-        def wait_a_while(_: Swarm) -> None:
+        def wait_until_next_broadcast(_: Swarm) -> None:
             nonlocal is_done
-            deadline = time.perf_counter() + PAUSE_S
+            deadline = time.perf_counter() + IDLE_BROADCAST_EVERY_S
             is_done = all(time.perf_counter() < deadline for _ in waits)
 
         while not self._broadcast_object(is_done):
-            self._run_and_broadcast(wait_a_while)
+            self._run_and_broadcast(wait_until_next_broadcast)
 
     def log(self, *, loss: Any = None, accuracy: float | None = None) -> None:
         if self._member is not None:
@@ -127,10 +128,11 @@ class Ranks:
         if not is_joint:
             if not self.is_first:
                 warnings.warn(
-                    "the first rank has entered swarm.mean() without the other ranks, so this one holds the member's "
-                    "own model; call torch.distributed.barrier() before it",
+                    "the first rank has entered swarm.mean() without the other ranks, so this rank holds the member's "
+                    "own model instead of the mean; call torch.distributed.barrier() before swarm.mean()",
                     stacklevel=3,
                 )
+            # The yielded number counts the models in the mean. The other ranks hold only this member's model.
             with nullcontext(1) if self._member is None else self._member.mean(within_s) as model_count:
                 yield model_count
             return
@@ -188,10 +190,12 @@ class Ranks:
         self._broadcast_at = time.perf_counter()
 
     def _state(self, sync_s: float) -> Any:
-        """Return the state to broadcast, including the number of steps until the next broadcast.
+        """Return (attributes, step controls, steps until the next broadcast, new layout), to be broadcast.
 
-        That number is chosen so that applying peers' updates, which took `sync_s` seconds, stays within its allowed
-        fraction of the loop's time.
+        The step controls are the learning rate factor and the strength of batch renormalisation.
+
+        The number of steps is chosen so that applying peers' updates, which took `sync_s` seconds, stays within its
+        allowed fraction of the loop's time.
         """
         assert self._member is not None
         trainer = self._member._trainer

@@ -87,7 +87,7 @@ class Rendezvous:
 
     def _wait_for_all(self, key: str, timeout_s: float) -> bool:
         deadline = time.perf_counter() + timeout_s
-        while self._store.add(key, 0) < self._world_size:
+        while self._store.add(key, 0) < self._world_size:  # adding 0 reads the counter
             if time.perf_counter() > deadline:
                 return False
             time.sleep(POLL_S)

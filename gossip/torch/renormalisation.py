@@ -60,15 +60,15 @@ class Renormalisation:
         if not (training and self._announces):
             return
         self._announces = False
-        unsupported = sum(not (_is_supported(layer) and _is_active(layer)) for layer in training)
+        unsupported = sum(not (_is_supported(layer) and _updates_running_statistics(layer)) for layer in training)
         message = (
             "gossip: the members' data seem non-IID, so BatchNorm layers train with the swarm's running statistics "
             "(batch renormalisation). To turn that off, join with renormalise=False."
         )
         if unsupported:
             message += (
-                f" {unsupported} of the {len(training)} layers cannot, which may cost accuracy: they are SyncBatchNorm "
-                "or TorchScript, or have momentum=None or no running statistics."
+                f" {unsupported} of the {len(training)} layers cannot be renormalised, which may cost accuracy: they "
+                "are SyncBatchNorm or TorchScript, or have momentum=None or no running statistics."
             )
         print(message, file=sys.stderr)
 
@@ -81,8 +81,8 @@ def _is_supported(layer: nn.Module) -> bool:
     return isinstance(layer, _BatchNorm) and not isinstance(layer, nn.SyncBatchNorm)
 
 
-def _is_active(layer: Any) -> bool:
-    """Return whether a layer now updates its statistics with momentum. `swa_utils.update_bn` changes that midway."""
+def _updates_running_statistics(layer: Any) -> bool:
+    """Return whether a layer updates its statistics with momentum. `swa_utils.update_bn` suspends the momentum."""
     is_tracking = layer.track_running_stats and layer.running_mean is not None
     return layer.training and is_tracking and layer.momentum is not None
 
@@ -102,20 +102,20 @@ def _set_layer_strength(layer: Any, strength: float) -> Any:
 
 @functools.cache
 def _renormalised_class(cls: Any) -> Any:
-    is_plain = cls.forward is _BatchNorm.forward
+    has_standard_forward = cls.forward is _BatchNorm.forward
 
     def forward(layer: Any, *args: Any, **kwargs: Any) -> Any:
-        if not _is_active(layer) or (not torch.compiler.is_compiling() and is_capturing()):
+        if not _updates_running_statistics(layer) or (not torch.compiler.is_compiling() and is_capturing()):
             return cls.forward(layer, *args, **kwargs)
         # Handle a standard layer directly, because older versions of torch.compile cannot trace `_InterceptBatchNorm`.
-        if is_plain and args and isinstance(args[0], torch.Tensor):
+        if has_standard_forward and args and isinstance(args[0], torch.Tensor):
             layer._check_input_dim(args[0])
             layer.num_batches_tracked.add_(1)
             return _batch_norm(layer, args[0], layer.weight, layer.bias, True, layer.momentum, layer.eps)
         with _InterceptBatchNorm(layer):
             return cls.forward(layer, *args, **kwargs)
 
-    def as_plain(layer: Any, protocol: int) -> tuple[Any, ...]:
+    def reduce_to_original_class(layer: Any, protocol: int) -> tuple[Any, ...]:
         """Make pickle and deepcopy produce the original class."""
         state = {name: value for name, value in layer.__getstate__().items() if name != "_gossip_state"}
         return copyreg._reconstructor, (cls, object, None), state  # type: ignore[attr-defined]
@@ -123,7 +123,7 @@ def _renormalised_class(cls: Any) -> Any:
     attributes = {
         "forward": forward,
         "_gossip_class": cls,
-        "__reduce_ex__": as_plain,
+        "__reduce_ex__": reduce_to_original_class,
         "__module__": cls.__module__,  # torch.fx recognises PyTorch's own layers by this attribute
         # torch.jit.script gets the plain layer, which stays until the next step.
         "__prepare_scriptable__": lambda layer: _set_layer_strength(layer, 0.0),

@@ -36,8 +36,8 @@ def current_rate(optimizer: Optimizer) -> float:
     return max((float(group.get("lr") or 0.0) for group in optimizer.param_groups), default=0.0)
 
 
-def watch_inputs(model: nn.Module, on_size: Callable[[float], None]) -> Callable[[], None]:
-    """Report the root mean square of the model's next input to `on_size`, or 0 if it is not floating-point.
+def watch_inputs(model: nn.Module, on_rms: Callable[[float], None]) -> Callable[[], None]:
+    """Report the root mean square of the model's next input to `on_rms`, or 0 if it is not floating-point.
 
     The model's direct submodules are hooked too, because Lightning does not call the top-level module. Compiled models
     report nothing.
@@ -46,28 +46,28 @@ def watch_inputs(model: nn.Module, on_size: Callable[[float], None]) -> Callable
         A function that removes the hooks. The first forward pass also removes them.
     """
     modules = [child for child in (model, *model.children()) if not isinstance(child, torch.jit.ScriptModule)]
-    handles = [child.register_forward_pre_hook(_measure, with_kwargs=True) for child in modules]
+    handles = [child.register_forward_pre_hook(_measure_input, with_kwargs=True) for child in modules]
 
     def remove() -> None:
         for module, handle in zip(modules, handles, strict=True):
             handle.remove()
             _callbacks_by_module.pop(module, None)
 
-    def report(size: float) -> None:
+    def report(rms: float) -> None:
         remove()
-        on_size(size)
+        on_rms(rms)
 
     _callbacks_by_module.update(dict.fromkeys(modules, report))
     return remove
 
 
-def _measure(model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-    if torch.compiler.is_compiling() or (on_size := _callbacks_by_module.pop(model, None)) is None:
+def _measure_input(model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    if torch.compiler.is_compiling() or (on_rms := _callbacks_by_module.pop(model, None)) is None:
         return
     inputs = args[0] if args else kwargs.get("pixel_values")
     is_capturing = torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
-    size = 0.0
+    rms = 0.0
     if isinstance(inputs, torch.Tensor) and inputs.is_floating_point() and not is_capturing:
         with suppress(RuntimeError):  # raised for sparse tensors, nested tensors, and tensors inside vmap
-            size = float(inputs.detach().float().square().mean().sqrt())
-    on_size(size)
+            rms = float(inputs.detach().float().square().mean().sqrt())
+    on_rms(rms)

@@ -55,12 +55,12 @@ class ShardedSampler(Sampler[int]):
         owns = self._shard.owns
         while yielded < length:
             self._begin_pass()
-            before = yielded
+            yielded_before = yielded
             for index in self.base_sampler:  # always exhaust it, because it may draw random numbers at its end
                 if yielded < length and owns(index):
                     yield index
                     yielded += 1
-            if yielded == before:
+            if yielded == yielded_before:
                 yield from self.base_sampler
                 return
 
@@ -71,7 +71,7 @@ class ShardedSampler(Sampler[int]):
 
 
 class BatchShardedSampler(ShardedSampler):
-    """Shards by whole batches, for a sampler whose order matters: it repeats prompts, or groups by length or class."""
+    """Shards by whole batches, for samplers whose order matters, such as those that repeat or group samples."""
 
     def __init__(self, base_sampler: Any, shard: SwarmSampler, batch_size: int) -> None:
         super().__init__(base_sampler, shard)
@@ -84,12 +84,13 @@ class BatchShardedSampler(ShardedSampler):
         while True:
             self._begin_pass()
             order = list(itertools.islice(self.base_sampler, length + 1))[:length]
-            before = remaining
+            remaining_before = remaining
             for group_index, group in enumerate(_batch_groups(order[:full_length], size)):
                 if remaining and self._shard.owns(group_index):
                     yield from group[:remaining]
                     remaining -= min(remaining, len(group))
-            if remaining in (0, before):  # an incomplete batch goes last, so that the other batches stay aligned
+            if remaining in (0, remaining_before):  # enough batches were yielded, or the shard has none of them
+                # An incomplete batch goes last, so that the other batches stay aligned.
                 yield from order[:remaining] + order[full_length:]
                 return
 
@@ -123,8 +124,9 @@ def shard_loader(loader: Any, sampler: Callable[[Any], SwarmSampler]) -> Callabl
     dataset = getattr(loader, "dataset", None)
     if isinstance(dataset, IterableDataset) or type(batches) is not BatchSampler or not hasattr(dataset, "__len__"):
         warnings.warn(
-            "gossip cannot divide this training data among the members, because it has no length or a batch sampler "
-            "of its own: give each member a different part or order, or all of them train on the same samples",
+            "gossip cannot divide this training data among the members, because the dataset has no length or the "
+            "loader has a custom batch sampler. Give each member a different part or order of the data; otherwise all "
+            "members train on the same samples",
             stacklevel=2,
         )
         return lambda: None

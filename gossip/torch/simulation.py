@@ -169,6 +169,7 @@ def _bytes_per_s(link: Any) -> float:
 
 
 def _validate_member(member: Any) -> Member:
+    """Return `member` as (model, optimizer, step, evaluate). Raises SpecError if it has another form."""
     has_four_items = isinstance(member, tuple | list) and len(member) == 4
     if not (has_four_items and isinstance(member[0], nn.Module) and all(map(callable, member[2:]))):
         type_names = ", ".join(

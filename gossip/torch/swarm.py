@@ -91,11 +91,11 @@ def hook_steps(
         others = (
             parameter_owners(optimizers).keys() - parameter_owners([stepped]).keys() if len(optimizers) > 1 else set()
         )
-        layers.set_strength(controls()[1], others)
+        layers.set_strength(controls()[1], others)  # [1] is the strength of renormalisation
 
     with ExitStack() as hooks:
         hooks.callback(layers.set_strength, 0.0)
-        for opt in optimizers:
+        for opt in optimizers:  # `controls()[0]` is the learning rate factor
             hooks.callback(ScaledRate(stepping_optimizer(opt), lambda: controls()[0]).remove)
         if on_step is not None:
             hooks.enter_context(after_steps(optimizers[-1], on_step))
@@ -109,8 +109,9 @@ def _warn_on_load_state_dict(model: nn.Module, incompatible_keys: Any) -> None:
     swarm = _active_swarms[model]() if model in _active_swarms else None  # a copy of the model has this hook too
     if swarm is not None and len(swarm.keys) > 1:
         warnings.warn(
-            "load_state_dict inside a swarm counts as a step: the other members move towards these weights, or ignore "
-            "this member. Load checkpoints before join, or after the with block",
+            "load_state_dict inside a swarm changes the weights that are averaged with peers: the other members' "
+            "models move towards the loaded weights, or the other members ignore this member. Load checkpoints before "
+            "calling join(), or after the `with` block",
             stacklevel=4,
         )
 
@@ -145,10 +146,11 @@ class Swarm(LoopMember):
     ) -> None:
         """Join or start a swarm; see `join` for the arguments.
 
-        If `counts_steps` is False, the caller calls `step`. With `is_rank`, the caller installs the step hooks.
+        If `counts_steps` is False, the caller calls `step`. `is_rank` means that this process is the first of several
+        DistributedDataParallel ranks that form one member. The caller then installs the step hooks.
         """
         if model in _active_swarms:
-            raise SpecError("this model is in a swarm already; leave that one first")
+            raise SpecError("this model is in a swarm already; leave that swarm first")
         optimizers = unwrap_optimizers(optimizer)
         self._values = values or TrainedValues(model, optimizer)
         self._values.check_optimizer_trains_model()
@@ -158,12 +160,12 @@ class Swarm(LoopMember):
             for opt in optimizers:
                 require_rates(stepping_optimizer(opt))
         self._buffers = Buffers(model, shared_buffers)
-        self._compare_at = 0.0
+        self._next_comparison_at = 0.0
         if is_rank and private_steps is not None:
             raise SpecError("private_steps: not supported with several ranks; limit the steps in your own loop")
         privacy = Privacy(model, optimizers, shared_buffers, private_steps)
         self._privacy = privacy
-        self._is_rank = is_rank
+        self._has_several_ranks = is_rank
 
         def guarded_loss() -> Any:
             # The loss decides which donors' models are accepted, so peers could learn about private data from that
@@ -195,7 +197,8 @@ class Swarm(LoopMember):
                 self._node.notify(f"also exchanging {external} of the optimizer's tensors that are outside the model")
 
             def controls() -> tuple[float, float]:
-                return self._trainer.step_controls()  # unfreezing replaces the trainer
+                # Look `_trainer` up in each call, because it is replaced when frozen parameters start being exchanged.
+                return self._trainer.step_controls()
 
             on_step = self.step if counts_steps else None
             self._hooks = ExitStack() if is_rank else hook_steps(model, optimizer, controls, on_step, renormalise)
@@ -230,20 +233,22 @@ class Swarm(LoopMember):
     def _on_inputs(self, size: float) -> None:
         if not self._privacy.check():
             self._scales.on_inputs(size)
-            self._compare_at = 0.0
+            self._next_comparison_at = 0.0
 
     def _on_batch(self) -> None:
-        # Reset the count that detects a loop that never steps, because one Opacus step may take thousands of batches.
+        # `is_over` raises an error if it is read too often without a step, since the loop then seems stuck. One Opacus
+        # step may accumulate thousands of batches, so each batch resets that count too.
         self._polls_since_step = 0
 
     def step(self) -> None:
         """Count a step that gossip cannot see, such as the replay of a CUDA graph. Waits only while the run is paused.
 
         Raises:
-            GossipError: If the model holds invalid numbers, or the loop has undone a newcomer's download.
+            GossipError: If the model holds invalid numbers, or the loop has replaced the weights that this member
+                downloaded by the weights that it had before joining.
         """
         if not self._has_stepped and find_process_group(self.model) is not None:
-            raise SpecError("DistributedDataParallel has wrapped this model after join; wrap it first, on all ranks")
+            raise SpecError("DistributedDataParallel has wrapped this model after join(); wrap it first, on all ranks")
         self._has_stepped = True
         self._download_guard.on_step()
         super().step()
@@ -259,7 +264,7 @@ class Swarm(LoopMember):
         # Record recent changes to frozen parameters. Otherwise, on rejoining, the model would be rejected for having
         # different pretrained weights.
         self._values.frozen.check()
-        return msgspec.structs.replace(
+        return msgspec.structs.replace(  # `unfrozen` is a bit mask of tensors, in hexadecimal
             member, unfrozen=f"{int(member.unfrozen, 16) | self._model.frozen.newly_trained():x}"
         )
 
@@ -272,9 +277,9 @@ class Swarm(LoopMember):
         self._compare_with_others()
 
     def _compare_with_others(self) -> None:
-        if (now := time.perf_counter()) < self._compare_at:
+        if (now := time.perf_counter()) < self._next_comparison_at:
             return
-        self._compare_at = now + COMPARE_EVERY_S
+        self._next_comparison_at = now + COMPARE_EVERY_S
         self._warn_of_exchange_mismatches()
         self._node.set_status(scales=self._scales.encode(current_rate(self._optimizers[0])))
         for warning in self._scales.warnings(status.scales for status in self._node.others):
@@ -301,8 +306,8 @@ class Swarm(LoopMember):
             parameter in exchanged and not parameter.requires_grad for parameter in self.model.parameters()
         ):
             self._privacy.warn(
-                "the swarm exchanges parameters that are frozen here; what the loop writes to them is sent without "
-                "noise, so it must use no private data"
+                "the swarm exchanges parameters that are frozen in this member's model; values that the loop writes "
+                "to them are sent without noise, so these values must not depend on private data"
             )
 
     def sampler(self, data: Sized) -> SwarmSampler:
@@ -318,7 +323,13 @@ class Swarm(LoopMember):
         _active_swarms.pop(self.model, None)
         privacy = self._privacy
         try:
-            if exc_type is None and privacy.is_on and not self._is_rank and (privacy.is_spent or not privacy.planned):
+            # A private member that has no steps left to make keeps serving its peers until the run ends.
+            if (
+                exc_type is None
+                and privacy.is_on
+                and not self._has_several_ranks
+                and (privacy.is_spent or not privacy.planned)
+            ):
                 wait_for(self._serve_until_end(ignore_idle=True))
         except BaseException as interruption:
             exc_type = type(interruption)

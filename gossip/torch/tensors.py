@@ -35,8 +35,8 @@ class Rows(NamedTuple):
     def of(self, tensor: torch.Tensor) -> torch.Tensor:
         """Return these rows of `tensor`.
 
-        If the rows cover the whole tensor, it is returned as it is, because slicing costs as much as thousands of
-        additions.
+        If the rows cover the whole tensor, it is returned as it is, because one slicing operation takes as long as
+        adding thousands of values.
         """
         return tensor if not tensor.dim() or self.end - self.first == tensor.shape[0] else tensor[self.first : self.end]
 
@@ -44,13 +44,13 @@ class Rows(NamedTuple):
 class _InFlight(NamedTuple):
     """A bucket's updated values, while they are being copied to CPU memory."""
 
-    exact: Sequence[torch.Tensor]  # one tensor for each part of the bucket, or one for all
+    exact: Sequence[torch.Tensor]  # the values before rounding: a tensor for each part of the bucket, or one for all
     dtype: torch.dtype  # the dtype of the user's tensors
     event: Any = None  # a CUDA event that is set once the copy is complete
 
 
 class _View(NamedTuple):
-    """A tensor in CPU memory, as other threads may read it."""
+    """A NumPy view of a tensor in CPU memory, which other threads may read."""
 
     memory: tuple[Any, ...]  # its address, type and strides, which tell whether the view is still valid
     array: NDArray[Any]  # has at least one axis; bfloat16 is viewed as int16
@@ -75,7 +75,7 @@ class Tensors:
 
         Args:
             find: Returns the current tensors. Their number and shapes must not change.
-            buffers_index: The index of the first buffer. It is aligned to a new block of 256 values. A block is
+            buffers_index: The index of the first buffer. That buffer starts a new block of 256 values. A block is
                 quantized relative to its largest value, so large buffer values would reduce the precision of weights in
                 the same block.
             lower_bound: Called before rows change. Returns their minimum values, or None for no limit.

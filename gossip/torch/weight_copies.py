@@ -77,13 +77,13 @@ class WeightCopies:
         for number, root in enumerate(self._roots):
             for path, ref in _find_tensors(root, (str(number),), None, seen):
                 refs_by_path.setdefault(path, []).append(ref)
-        optimized = {ref.tensor for path, refs in refs_by_path.items() if path[-1] == "params" for ref in refs}
+        optimized_tensors = {ref.tensor for path, refs in refs_by_path.items() if path[-1] == "params" for ref in refs}
         self._copies = {}
         assigned = set(self._parameters)
         for path, refs in refs_by_path.items():
             refs = [ref for ref in refs if ref.tensor not in assigned]
             if len(refs) != len(self._owners.get(path, ())):
-                self._owners[path] = self._match_to_parameters(path, refs, optimized)
+                self._owners[path] = self._match_to_parameters(path, refs, optimized_tensors)
             for ref, owner in zip(refs, self._owners.get(path, ()), strict=False):
                 if owner is not None and ref.tensor not in assigned:
                     assigned.add(ref.tensor)
@@ -136,7 +136,7 @@ class WeightCopies:
             self.overwrite()
 
     def _match_to_parameters(
-        self, path: KeyPath, refs: Sequence[_TensorRef], optimized: set[torch.Tensor]
+        self, path: KeyPath, refs: Sequence[_TensorRef], optimized_tensors: set[torch.Tensor]
     ) -> Sequence[torch.Tensor | None]:
         """Return the parameter that each tensor copies, or None.
 
@@ -144,14 +144,14 @@ class WeightCopies:
         equals any zero-initialised state.
         """
         self._attempts[path] += 1
-        # Back off exponentially, because reading waits for a GPU.
+        # Retry an undecided path only on attempts 1, 2, 4, 8 and so on, because reading the tensors waits for a GPU.
         if not self._owners.get(path) and self._attempts[path].bit_count() > 1:
             return ()
         is_master = path[-1] == "params"
         unmatched = [
             parameter
             for parameter in self._parameters
-            if parameter.requires_grad and not (is_master and parameter in optimized)
+            if parameter.requires_grad and not (is_master and parameter in optimized_tensors)
         ]
         values = _SampleCache()
         owners: list[torch.Tensor | None] = []
@@ -162,8 +162,8 @@ class WeightCopies:
                 if _could_be_copy(ref, parameter)
             ]
             distances = [_distance(values[ref.tensor], values[parameter]) for parameter in candidates]
-            is_possible = candidates and not (is_master and min(distances) > MASTER_DISTANCE_MAX)
-            owners.append(candidates[int(np.argmin(distances))] if is_possible else None)
+            has_match = candidates and not (is_master and min(distances) > MASTER_DISTANCE_MAX)
+            owners.append(candidates[int(np.argmin(distances))] if has_match else None)
             unmatched = [parameter for parameter in unmatched if parameter is not owners[-1]]
         pairs = [
             (values[ref_to_copy.tensor], values[owner])

@@ -149,7 +149,7 @@ class Judge:
         if norms[0] <= self._config.gradient_audited_share_min * float(np.linalg.norm(self._gradient)):
             # The audited parameters have almost no gradient on this batch, so there is nothing to compare.
             return 1.0, 1.0, loss
-        if not norms[1]:
+        if not norms[1]:  # the reported gradient is zero
             return 0.0, 0.0, loss
         return float(recomputed @ reported) / math.prod(norms), norms[1] / norms[0], loss
 
@@ -159,8 +159,9 @@ class Judge:
         """Compare reported and recomputed losses. Return the outcome and its reason, and add to `measurements`."""
         config = self._config
         ratio_max = self._config.loss_level_ratio_max
+        # Only recent steps whose smoothed loss is near the latest value can be compared with the current model.
         trend = _moving_average(work.losses, config.trend_window_steps)
-        recent = np.arange(len(trend)) >= len(trend) - _judged_steps(work, config)
+        recent = np.arange(len(trend)) >= len(trend) - _audited_step_count(work, config)
         comparable = recent & (trend <= ratio_max * trend[-1]) & (trend >= trend[-1] / ratio_max)
         if comparable.sum() < config.comparable_steps_min:
             return "unclear", f"it has made {work.steps:,} steps, too few to audit; try again later"
@@ -176,7 +177,11 @@ class Judge:
         }
         loss = min(float(comparison.recomputed.mean()), float(np.median(work.losses[recent])))
         if loss > self._untrained_loss_limit(claims.others_loss):
-            return "unsound", f"its model has learnt nothing: a loss of {loss:.2f}, others {claims.others_loss:.2f}"
+            return (
+                "unsound",
+                f"its model has learnt nothing: its loss is {loss:.2f}, and the others' is {claims.others_loss:.2f}",
+            )
+        # The expected correlation is a random estimate. So repeat it, and fail the member only if all estimates agree.
         if comparison.are_losses_invented and all(
             comparison._replace(
                 expected=self._expected_correlation(steps, work, comparison, claims.progress)
@@ -261,8 +266,8 @@ class _Comparison(NamedTuple):
 
     @property
     def are_losses_genuine(self) -> bool:
-        chance = self.config.genuine_sigmas / math.sqrt(len(self.step_indices))
-        return self.correlation >= max(self.config.genuine_correlation_share * self.expected, chance)
+        chance_correlation = self.config.genuine_sigmas / math.sqrt(len(self.step_indices))
+        return self.correlation >= max(self.config.genuine_correlation_share * self.expected, chance_correlation)
 
     @property
     def are_losses_invented(self) -> bool:
@@ -277,12 +282,12 @@ class _Comparison(NamedTuple):
         In such a period the reported losses do not correlate with the recomputed losses, although they did in an
         earlier period. Returns None if there is no such period.
         """
-        was_busy = False
+        was_training = False
         for part in np.array_split(np.arange(len(self.step_indices)), self.config.idle_check_periods):
             correlation = _rank_correlation(self.reported[part], self.recomputed[part])
-            if was_busy and correlation < 0.0:
+            if was_training and correlation < 0.0:
                 return int(self.step_indices[part[0]]), int(self.step_indices[part[-1]])
-            was_busy |= correlation > self.config.busy_correlation_min
+            was_training |= correlation > self.config.busy_correlation_min
         return None
 
 
@@ -311,14 +316,14 @@ class _StepBatches:
         return self._batches.next(self._sizes[index], self._first_step + index)
 
 
-def _judged_steps(work: Work, config: AuditConfig) -> int:
+def _audited_step_count(work: Work, config: AuditConfig) -> int:
     """Return how many of the member's latest steps the audit covers, even if it has sent the losses of fewer steps."""
     return max(int(work.steps * config.recent_share), min(work.steps // 2, config.sampled_steps))
 
 
 def _reason_for_doubt(work: Work, claims: Claims, config: AuditConfig) -> str:
     """Return a reason to suspect that the member computed its evidence only when audited, or "" if there is none."""
-    required_steps = min(STEPS_MAX, _judged_steps(work, config))
+    required_steps = min(STEPS_MAX, _audited_step_count(work, config))
     if len(work.losses) < required_steps:
         return f"it was restarted {len(work.losses):,} steps ago, and cannot report earlier steps; try again later"
     if not claims.samples_per_s:

@@ -97,7 +97,7 @@ class Batches:
         images = self._images[:batch]
         labels = self._labels[:batch]
         source = self._dataset.train_images
-        # "clip" because the sampler's indices are in range: with "raise" NumPy would write to a temporary copy first.
+        # The indices are in range, so mode "clip" changes none of them. It avoids the temporary copy of mode "raise".
         self._dataset.train_labels.take(indices, 0, labels, "clip")
         if self._augmentation.is_none:
             source.take(indices, 0, images, "clip")
