@@ -64,7 +64,7 @@ class Request:
 
     @cached_property
     def origin(self) -> bytes:
-        """A hash of the data and how they are read.
+        """A hash of the data and how they are read, which identifies the data that a release was made from.
 
         This hash decides whether a release is reused, which other members can observe. It ignores the swarm's classes.
         Otherwise a swarm could add a class, and learn from the reuse whether this member has samples of that class.
@@ -93,7 +93,7 @@ class TotalGuarantee(NamedTuple):
 
 
 def make_or_reuse_release(request: Request, notify: Callable[[str], object]) -> tuple[Release, TotalGuarantee]:
-    """Make and record a release, or find the one that was made of the same data.
+    """Make and record a release, or find an earlier release of the same data.
 
     With --total-epsilon the release is always new. If it were reused only for unchanged data, comparing two models
     would reveal whether the data had changed.
@@ -131,8 +131,8 @@ def make_or_reuse_release(request: Request, notify: Callable[[str], object]) -> 
             reason = REUSE_ADVICE if reusable_release else NO_REUSE_REASON
             raise DataError(
                 f"{request.path or 'the data'}: epsilon {_compose_releases(earlier_releases).epsilon:g} is spent on "
-                f"these data, or on some that cannot be distinguished from them. {reason}. Another one would bring the "
-                f"total to {total.epsilon:g}; to allow it, add --epsilon {budget.epsilon:g} --total-epsilon "
+                f"these data, or on data that cannot be distinguished from them. {reason}. A new release would bring "
+                f"the total to {total.epsilon:g}; to allow it, add --epsilon {budget.epsilon:g} --total-epsilon "
                 f"{total.epsilon:g}"
             )
         if coincidental_matches:
@@ -142,7 +142,9 @@ def make_or_reuse_release(request: Request, notify: Callable[[str], object]) -> 
             )
         if request.detected_group and not total.group:
             advice = (
-                "an earlier release did not protect it" if request.group else f"add --group {request.detected_group}"
+                "an earlier release did not protect these groups"
+                if request.group
+                else f"add --group {request.detected_group}"
             )
             notify(f"warning: epsilon holds for each sample, not for each {request.detected_group}; {advice}")
         _warn_before_release(request, notify)
@@ -173,7 +175,8 @@ def _warn_of_new_classes(release: Release, request: Request, notify: Callable[[s
     missing_classes = [name for label, name in request.same_as.items() if name and release.same_as.get(label) == ""]
     if missing_classes:
         notify(
-            f"warning: that release lacks the classes {', '.join(missing_classes)}; --total-epsilon makes one with them"
+            f"warning: that release lacks the classes {', '.join(missing_classes)}; --total-epsilon makes a new "
+            "release that includes them"
         )
 
 
@@ -188,7 +191,10 @@ def _compose_releases(releases: Sequence[Release | Request]) -> TotalGuarantee:
 
 
 def _make_release(request: Request, fingerprint: ledger.Fingerprint) -> Release:
-    """Draw the noise, and record the release. A failure that depends on noised values has spent the budget too."""
+    """Make the synthetic samples, and record the release.
+
+    A failure after noise was drawn is recorded as a release too, since the error reveals something about the data.
+    """
     mechanism = Mechanism(request.budget.mu)
     release = Release(
         data=fingerprint,

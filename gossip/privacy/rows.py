@@ -32,11 +32,11 @@ INPUT_NORM = 3.0  # root mean square norm of the whitened inputs
 MOMENTUM = 0.8
 EMA_RATE = 0.1  # weight of the latest step in the moving average of the parameters
 PRETRAINING_STEPS = 150
-PRETRAINING_RATE = 0.3
-STEPS = 100
-RATE_MAX = 1.0
-# The learning rate is limited so that one step's noise changes a weight with at most this standard deviation.
-NOISE_PER_STEP = 0.012
+PRETRAINING_LEARNING_RATE = 0.3
+STEPS = 100  # steps of noised gradient descent on the real rows
+LEARNING_RATE_MAX = 1.0
+# The learning rate is limited so that the noise that one step adds to a weight has at most this standard deviation.
+STEP_NOISE_STD_MAX = 0.012
 ACCURACY_LOSS_FACTOR = 500  # accuracy points lost = this * sqrt(features * classes) / (rows * mu)
 
 
@@ -105,12 +105,14 @@ class Network:
 
     def pretrain(self, synthetic: Samples) -> None:
         """Train on synthetic rows, without noise."""
-        rate = PRETRAINING_RATE / self._class_weights[synthetic[1]].sum()
+        rate = PRETRAINING_LEARNING_RATE / self._class_weights[synthetic[1]].sum()
         self._run_gradient_descent(lambda: self._gradient(synthetic, 10.0), rate, PRETRAINING_STEPS)
 
     def train(self, real: Samples, mechanism: Mechanism) -> None:
         """Train on the real rows with clipped, noised gradients. Spends the mechanism's whole budget."""
-        rate = min(RATE_MAX / self._weighted_row_count, NOISE_PER_STEP / mechanism.deviation(1.0, 1 / STEPS))
+        rate = min(
+            LEARNING_RATE_MAX / self._weighted_row_count, STEP_NOISE_STD_MAX / mechanism.deviation(1.0, 1 / STEPS)
+        )
         self._run_gradient_descent(lambda: mechanism.noised(self._gradient(real, 1.0), 1.0, 1 / STEPS), rate, STEPS)
 
     def _run_gradient_descent(self, gradient: Callable[[], Floats], rate: float, steps: int) -> None:
@@ -142,7 +144,10 @@ class Network:
 
 
 def _whitening(synthetic: Samples, classes: int) -> Callable[[Floats], Floats]:
-    """Return a function that partly whitens rows, since noise drowns the directions of low within-class variance."""
+    """Return a function that partly whitens rows.
+
+    Without whitening, the gradient along directions of low within-class variance is small compared with the noise.
+    """
     rows, labels = synthetic
     mean = rows.mean(axis=0)
     class_means = sum_rows_by_group(labels, rows, classes) / np.bincount(labels)[:, None]

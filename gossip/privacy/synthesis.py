@@ -40,7 +40,7 @@ def one_per_group(source: Source) -> Source:
     would cancel the benefit of the additional samples.
     """
     cells = source.cells() if source.cells else {}
-    # An ignored column may be a row number, which would make the choice depend on other groups.
+    # Hash only the feature columns. An ignored column may be a row number, which depends on the other groups' rows.
     features = [texts for title, texts in cells.items() if source.fields[title].role == "feature"]
 
     def digest(index: int) -> bytes:
@@ -103,7 +103,7 @@ def encode_with_columns(source: Source, columns: tuple[Column, ...]) -> Source:
 
 
 def with_split(source: Source) -> Source:
-    """Hold out a fifth of the samples, by a hash of each one's group or content, unless the data have a split."""
+    """Hold out a fifth of the samples, chosen by a hash of their group or content, unless the data have a split."""
     if source.schema:
         has_split = source.schema.has_split
     else:

@@ -24,7 +24,7 @@ from gossip.process.errors import MachineError
 
 # Long enough for a busy Slurm or PBS server, but below the minute of silence after which `gossip deploy` gives up.
 BATCH_COMMAND_TIMEOUT_S = 50.0
-IDS_MAX = 100  # the most job ids on one command line
+JOB_IDS_PER_COMMAND_MAX = 100
 
 
 class BatchJob(NamedTuple):
@@ -44,8 +44,8 @@ class System(NamedTuple):
 
     title: str
     submit: tuple[str, ...]  # reads a script from standard input, and prints the job's id
-    leave: tuple[str, ...]  # signals the node to save and exit, with no SIGKILL afterwards
-    is_leave_repeated: bool  # whether to resend `leave`, which a starting node misses; repeats are harmless
+    leave: tuple[str, ...]  # signals the job's gossip node to save and exit, with no SIGKILL afterwards
+    is_leave_repeated: bool  # whether to repeat `leave`, since a node misses the signal during its start-up
     cancel: tuple[str, ...]  # ends the job, with SIGKILL after a short delay
     requeue: tuple[str, ...]  # puts a running job back into the queue; () if only administrators may do that
     takes_arrays: bool  # whether to submit many nodes as one job array
@@ -76,8 +76,10 @@ def compute_node_address(system: str, host: str) -> str:
 
 def run_for_jobs(system: str, argv: Sequence[str], jobs: Sequence[BatchJob]) -> None:
     """Run a batch command on these jobs. A failing exit status is ignored, since some jobs may have ended already."""
-    for start in range(0, len(jobs), IDS_MAX):
-        run_batch_command(system, [*argv, *(job.id for job in jobs[start : start + IDS_MAX])], is_strict=False)
+    for start in range(0, len(jobs), JOB_IDS_PER_COMMAND_MAX):
+        run_batch_command(
+            system, [*argv, *(job.id for job in jobs[start : start + JOB_IDS_PER_COMMAND_MAX])], is_strict=False
+        )
 
 
 def run_batch_command(
@@ -148,7 +150,7 @@ def resolve_batch_command(system: str, name: str) -> list[str]:
             return [*call, name]
     title = SYSTEMS[system].title
     raise MachineError(
-        "no queue", f"no {name} there; name the login node of a cluster with {title}, or load it in .profile"
+        "no queue", f"no {name} there; name the login node of a cluster with {title}, or load that system in .profile"
     )
 
 
@@ -173,13 +175,13 @@ def without_stale_job_variables(variables: Mapping[str, str], runs_as_new_job: b
     return environment
 
 
-def _is_enclosing_job(name: str, job: str) -> bool:
-    """Return whether this process was started within that job, which still runs."""
+def _is_enclosing_job(name: str, job_id: str) -> bool:
+    """Return whether this process was started within the job `job_id` of the system `name`, and that job still runs."""
     system = SYSTEMS[name]
-    if os.environ.get(system.job_id_variable) != job:
+    if os.environ.get(system.job_id_variable) != job_id:
         return False
     with contextlib.suppress(MachineError):
-        return system.is_running.search(run_batch_command(name, [*system.state, job], is_strict=False)) is not None
+        return system.is_running.search(run_batch_command(name, [*system.state, job_id], is_strict=False)) is not None
     return False
 
 
@@ -187,16 +189,20 @@ def _is_enclosing_job(name: str, job: str) -> bool:
 
 
 # Explanations of why a job is pending. Most other reasons are self-explanatory; squeue(1) lists them all.
-# "run down, then up" means `gossip deploy down`, then `gossip deploy up`. Words like hours= are hostfile options.
+# Words like hours= are hostfile options.
 SLURM_REASONS = {
     "Resources": "no machine is free",
     "Priority": "other jobs are ahead of it",
     "BeginTime": "Slurm makes a requeued job wait for two minutes",
     "JobArrayTaskLimit": "its job array already runs as many jobs as allowed",
-    "PartitionTimeLimit": "it asks for more hours than its partition allows: lower hours= and run down, then up",
-    "PartitionNodeLimit": "it asks for more than its partition allows: lower cpus= and run down, then up",
-    "PartitionConfig": "it asks for more than its partition allows: lower cpus= or mem= and run down, then up",
-    "BadConstraints": "no machine offers what it asks for: change constraint= and run down, then up",
+    "PartitionTimeLimit": "it asks for more hours than its partition allows: lower hours=, "
+    "then run `gossip deploy down` and `gossip deploy up`",
+    "PartitionNodeLimit": "it asks for more than its partition allows: lower cpus=, "
+    "then run `gossip deploy down` and `gossip deploy up`",
+    "PartitionConfig": "it asks for more than its partition allows: lower cpus= or mem=, "
+    "then run `gossip deploy down` and `gossip deploy up`",
+    "BadConstraints": "no machine offers what it asks for: change constraint=, "
+    "then run `gossip deploy down` and `gossip deploy up`",
     "None": "the scheduler has not considered it yet",
 }
 
@@ -221,11 +227,11 @@ SLURM_ERRORS = (
      "`sacctmgr show associations user=$USER` there lists yours: say which with account="),
     (r"[Ii]nvalid qos", "no qos", "`sacctmgr show qos` there lists them: say which with qos="),
     (r"accounting/QOS policy|(QOS|Assoc)\w*Limit", "over the limit",
-     "you may have fewer jobs, cores or hours there: lower count=, cpus= or hours="),
+     "your account there is limited to fewer jobs, cores or hours: lower count=, cpus= or hours="),
     (r"time limit is", "over the limit", "`sinfo -o '%P %l'` there shows how long a job may take: lower hours="),
     (r"configuration is not available|feature|memory spec", "no such machine",
      "no compute node offers that: lower cpus= or mem=, or change constraint="),
-    (r"not permitted|[Pp]ermission denied", "not allowed", "ask its administrators, or change partition="),
+    (r"not permitted|[Pp]ermission denied", "not allowed", "ask the cluster's administrators, or change partition="),
     (r"contact slurm controller|timed out", "queue is down", "try again later"),
 )  # fmt: skip
 
@@ -236,9 +242,12 @@ SLURM_ERRORS = (
 def _pbs_jobs(name: str) -> list[BatchJob]:
     ids = run_batch_command("pbs", ["qselect", "-u", current_account().pw_name]).split()
     jobs = []
-    for start in range(0, len(ids), IDS_MAX):  # -t: the jobs of an array one by one
+    for start in range(0, len(ids), JOB_IDS_PER_COMMAND_MAX):  # -t: the jobs of an array one by one
         jobs += parse_pbs_jobs(
-            run_batch_command("pbs", ["qstat", "-t", "-f", *ids[start : start + IDS_MAX]], is_strict=False), name
+            run_batch_command(
+                "pbs", ["qstat", "-t", "-f", *ids[start : start + JOB_IDS_PER_COMMAND_MAX]], is_strict=False
+            ),
+            name,
         )
     return jobs
 
@@ -288,10 +297,11 @@ def _seconds(duration: str) -> float:
 
 PBS_ERRORS = (
     (r"[Uu]nknown queue|cannot locate queue", "no partition", "`qstat -Q` there lists them: say which with queue="),
-    (r"[Aa]ccount", "no account", "its administrators know yours: say which with account="),
+    (r"[Aa]ccount", "no account", "ask the cluster's administrators for your account: say which with account="),
     (r"[Ee]xceed|[Vv]iolates|[Mm]aximum number", "over the limit",
      "`qstat -Qf` there shows what a queue allows: lower count=, ppn=, mem= or hours="),
-    (r"[Uu]nauthorized|not allowed|[Aa]ccess to queue", "not allowed", "ask its administrators, or change queue="),
+    (r"[Uu]nauthorized|not allowed|[Aa]ccess to queue", "not allowed",
+     "ask the cluster's administrators, or change queue="),
     (r"cannot connect|[Cc]onnection refused|not responding", "queue is down", "try again later"),
 )  # fmt: skip
 

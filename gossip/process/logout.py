@@ -18,7 +18,7 @@ from gossip.platforms.processes import current_account
 from gossip.process.errors import MachineError
 from gossip.process.processes import output_or_empty, run_checked
 
-SETTINGS = ("KillUserProcesses", "KillOnlyUsers", "KillExcludeUsers")
+LOGIND_KILL_SETTINGS = ("KillUserProcesses", "KillOnlyUsers", "KillExcludeUsers")
 USER_SCOPE_PREFIX = ("systemd-run", "--user", "--scope", "--quiet", "--collect", "--")
 CGROUP_FILE = Path("/proc/self/cgroup")
 
@@ -37,7 +37,7 @@ def user_unit(cgroups: str) -> str:
 def logout_kills_processes(settings: str, user: str) -> bool:
     """Return whether logind kills a user's processes at logout, given the output of a bare `loginctl show-session`."""
     properties = dict(line.split("=", 1) for line in settings.splitlines() if "=" in line)
-    kills, only_users, excluded_users = (properties.get(name, "") for name in SETTINGS)
+    kills, only_users, excluded_users = (properties.get(name, "") for name in LOGIND_KILL_SETTINGS)
     return (
         kills == "yes"
         and user not in (excluded_users or "root").split()
@@ -52,12 +52,12 @@ def survive_logout_prefix() -> list:
         MachineError: If this host does not let the user's processes survive.
     """
     cgroups, user = _cgroups_and_user()
-    property_args = [word for name in SETTINGS for word in ("--property", name)]
+    property_args = [word for name in LOGIND_KILL_SETTINGS for word in ("--property", name)]
     if not is_in_login_session(cgroups) or not logout_kills_processes(
         output_or_empty("loginctl", "show-session", *property_args), user
     ):
         return []
-    problem = f"when {user} logs out, it ends everything that {user} has started (KillUserProcesses=yes in logind.conf)"
+    problem = f"when {user} logs out, the host ends all processes of {user} (KillUserProcesses=yes in logind.conf)"
     try:
         if "Linger=yes" not in output_or_empty("loginctl", "show-user", user, "--property", "Linger").splitlines():
             run_checked("loginctl", "enable-linger", user)
@@ -91,7 +91,7 @@ def survive_logout_prefix_or_warn(description: str) -> list:
 def _desktop_prefix(description: str, unit: str, user: str) -> list:
     """Return the prefix that moves a command out of the desktop's systemd unit.
 
-    Lingering is left to the user: it would also keep all other services of a personal machine running.
+    This function does not enable lingering, which would keep all the user's other services running after logout too.
     """
     prefix = []
     if not re.fullmatch(r"run-.*\.scope|gossip-.*\.service", unit):  # these units already outlive the desktop session
@@ -102,7 +102,7 @@ def _desktop_prefix(description: str, unit: str, user: str) -> list:
             return []
         prefix = list(USER_SCOPE_PREFIX)
     if "Linger=no" in output_or_empty("loginctl", "show-user", user, "--property", "Linger").splitlines():
-        _warn(description, "systemd ends a desktop's programs then; to keep it running: loginctl enable-linger")
+        _warn(description, "systemd ends a desktop's programs at logout; to keep it running: loginctl enable-linger")
     return prefix
 
 

@@ -22,8 +22,8 @@ from typing import IO
 
 GRACE_S = 15  # time that a command gets to save its work after SIGTERM
 SILENCE_S = 30  # the connection counts as dead after this long without a heartbeat
-ALIVE = "alive"  # the heartbeat
-ALIVE_EVERY_S = 5.0
+ALIVE = "alive"  # the text of a heartbeat line
+HEARTBEAT_EVERY_S = 5.0
 # After a connection is lost, wait this long to be sure that the remote command has ended. It exceeds SILENCE_S +
 # GRACE_S.
 REMOTE_EXIT_WAIT_S = 50.0
@@ -93,7 +93,7 @@ def main(argv: Sequence[str]) -> int:
 
 def _send_heartbeats(ssh_stdin: IO[bytes], stop_requested: threading.Event) -> None:
     with contextlib.suppress(OSError):  # ssh has ended
-        while not stop_requested.wait(ALIVE_EVERY_S):
+        while not stop_requested.wait(HEARTBEAT_EVERY_S):
             ssh_stdin.write(f"{ALIVE}\n".encode())
             ssh_stdin.flush()
         ssh_stdin.write(b"end\n")

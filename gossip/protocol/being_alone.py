@@ -21,8 +21,9 @@ from gossip.protocol.members.membership import Membership
 from gossip.protocol.settings import NodeSettings
 
 ALONE_S = 600.0  # how long a member without peers waits for a peer to return
-# A member that has ended its run is disregarded if we last heard from it more than this long before our last exchange.
-ENDED_WITHIN_S = 60.0
+# A member that has ended its run can make us end ours (`have_others_ended`). It does not count if we last heard from it
+# more than this long before our last exchange.
+ENDED_MEMBER_AGE_MAX_S = 60.0
 # If a member leaves and its last exchange is older than this, it reverts its latest steps, because it may have lost its
 # peers without noticing.
 CUT_OFF_S = 1.0
@@ -58,7 +59,7 @@ class SoloTrainingGuard:
         """Whether no peer can train with us. A paused peer counts as available, since it resumes when we appear."""
         if not self.guards_model:
             return self._has_own_data and not self._membership.reachable_count
-        if self._membership.cut_off_from:
+        if self._membership.cut_off_from:  # the number of members that we lost when our last link closed
             return True
         return not any(member.status.phase in (Phase.TRAINING, Phase.PAUSED) for member in self._members.alive())
 
@@ -66,7 +67,10 @@ class SoloTrainingGuard:
     def have_others_ended(self) -> bool:
         """Whether all possible partners have ended the run. If so, we stop too, even if our progress is below 1."""
         ended_members = filter(has_ended, (self._members[key] for key in self._members.ending_members))
-        return any(member.heard_at > self.averaged_at - ENDED_WITHIN_S for member in ended_members) and self._is_alone
+        return (
+            any(member.heard_at > self.averaged_at - ENDED_MEMBER_AGE_MAX_S for member in ended_members)
+            and self._is_alone
+        )
 
     def on_steps(self, report: ev.StepsDone) -> None:
         if not self._is_alone:  # the trainer needs exchanges to detect non-IID data

@@ -75,7 +75,7 @@ class ChunkAssignment:
         self.own = to_bitset(self.readers.chunks_assigned_to(key, range(self._count)))
         train_chunks = range(self._train_chunk_count)
         assigned = self.readers.chunks_assigned_to(key, train_chunks) if self._are_divided else train_chunks
-        held_out = (1 << self._count) - (1 << self._train_chunk_count)
+        held_out = (1 << self._count) - (1 << self._train_chunk_count)  # bit set of all chunks after the training ones
         previously_wanted = self.wanted
         self.wanted = to_bitset(assigned) | held_out
         if previously_wanted == self.wanted:

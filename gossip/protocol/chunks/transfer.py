@@ -38,9 +38,9 @@ from gossip.protocol.interface.messages import PIECE_BYTES, Header, PayloadKind
 from gossip.protocol.members.membership import Membership
 
 CHECK_EVERY_S = 1.0  # interval at which chunks are reassigned and timeouts are checked
-INCOMING_MAX = 4  # maximum number of parallel chunk downloads from members, at most one per member
-DOWNLOADS_MAX = 3  # maximum number of parallel chunk downloads from web servers
-WINDOW = 8  # maximum number of pending piece requests per chunk, which allows 256 kB per round trip
+PEER_DOWNLOADS_MAX = 4  # maximum number of parallel chunk downloads from members, at most one per member
+WEB_DOWNLOADS_MAX = 3  # maximum number of parallel chunk downloads from web servers
+PENDING_PIECES_MAX = 8  # maximum number of pending piece requests per chunk, which allows 256 kB per round trip
 SERVING_MAX = 32  # maximum number of 32 kB pieces being read from disk for peers
 THROTTLED_INTERVAL_S = 0.5  # minimum time between served pieces while our connection is busy; gives 64 kB/s
 PIECE_TIMEOUT_S = 15.0  # timeout for a source's next piece; even at 1 Mbit/s a piece arrives within 1 s
@@ -48,7 +48,7 @@ PIECE_TIMEOUT_S = 15.0  # timeout for a source's next piece; even at 1 Mbit/s a 
 BACKOFF_FIRST_S = 0.25
 BACKOFF_MAX_S = 10.0
 WEB_BACKOFF_MAX_S = 60.0
-STARVED_S = 20.0  # if nothing arrives for this long, we also fetch other readers' chunks from the web
+NO_DATA_TIMEOUT_S = 20.0  # if nothing arrives for this long, we also fetch other readers' chunks from the web
 DISK_PAUSE_S = 30.0  # downloads pause for this long after a failed write to disk
 WEB = b""  # used in place of a member's key when the source is a web server
 SOURCES_TO_DIAL = 2  # how many members are dialed in parallel to get chunks that no neighbour has
@@ -72,7 +72,7 @@ NO_CHUNKS = ChunkSettings(sizes=(), train_chunk_count=0)
 
 
 @dataclass(slots=True)
-class _Incoming:
+class _PeerDownload:
     """A chunk that is arriving from a member."""
 
     peer: bytes
@@ -85,7 +85,7 @@ class _Incoming:
 class _Source:
     """A neighbour or the web as a source of chunks: the chunks that it holds, and its retry back-off."""
 
-    held: int = 0
+    held: int = 0  # bit set of chunks
     backoff: Backoff = field(default_factory=lambda: Backoff(BACKOFF_FIRST_S))
 
 
@@ -100,7 +100,7 @@ class ChunkTransfer:
             membership, len(settings.sizes), settings.train_chunk_count, settings.are_divided
         )
         self.held = to_bitset(settings.held)  # bit set of the complete chunks on this machine
-        self._incoming: dict[int, _Incoming] = {}
+        self._incoming: dict[int, _PeerDownload] = {}
         self._web_downloads = 0  # bit set of the chunks that are arriving from web servers
         self._stored_bytes = dict(settings.partial_bytes)  # chunk -> bytes stored so far
         # Arriving chunk -> the sources of its pieces. Data stored by an earlier process is attributed to WEB.
@@ -113,7 +113,7 @@ class ChunkTransfer:
         self._last_request_id = rng.getrandbits(31) if settings.sizes else 0  # the id of our latest request
         self._check_at = 0.0 if settings.sizes else math.inf
         self._arrived_at = -math.inf  # when data last arrived; initially the time of the first tick
-        self._pause_until = -math.inf  # nothing is asked for after a failure of our own disk
+        self._pause_until = -math.inf  # after a failed write to our disk, no chunk is requested until this time
         self._has_reported_disk_limit = False
 
     @property
@@ -223,7 +223,7 @@ class ChunkTransfer:
         request = self._find_request(peer, number)
         if request is None:
             return []
-        if code != "BUSY":
+        if code != "BUSY":  # the peer does not have the requested chunk, whose index is `request[0]`
             self._sources[peer].held &= ~(1 << request[0])
         return self._abandon_source(request[0], "", now) + self._request_chunks(now, linked)
 
@@ -267,24 +267,24 @@ class ChunkTransfer:
             return []
         effects: list[Effect] = []
         busy = {incoming.peer for incoming in self._incoming.values()}
-        rare = self._held_by_one_neighbour()
+        rare_chunks = self._held_by_one_neighbour()
         trusted = (peer for peer in linked if peer in self._sources and peer not in self._distrusted_peers)
         candidates = [peer for peer in trusted if self._sources[peer].backoff.until <= now]
         for peer in self._rng.sample(candidates, len(candidates)):
             offered = self._sources[peer].held & missing
-            if offered and peer not in busy and len(self._incoming) < INCOMING_MAX:
-                chunk = random_chunk(offered & rare or offered, self._rng)
+            if offered and peer not in busy and len(self._incoming) < PEER_DOWNLOADS_MAX:
+                chunk = random_chunk(offered & rare_chunks or offered, self._rng)
                 if not self._make_room(chunk, effects):
                     return effects
                 missing &= ~(1 << chunk)
-                incoming = self._incoming[chunk] = _Incoming(peer, self._stored_bytes.get(chunk, 0), now)
+                incoming = self._incoming[chunk] = _PeerDownload(peer, self._stored_bytes.get(chunk, 0), now)
                 effects += self._request_pieces(chunk, incoming)
         if not self._settings.has_urls or now < self._web.backoff.until:
             return effects
-        is_starved = not self._incoming and now - self._arrived_at > STARVED_S
-        if not is_starved:
+        has_timed_out = not self._incoming and now - self._arrived_at > NO_DATA_TIMEOUT_S
+        if not has_timed_out:
             missing &= self._assignment.own & ~self._held_by_neighbours()
-        while missing and self._web_downloads.bit_count() < DOWNLOADS_MAX:
+        while missing and self._web_downloads.bit_count() < WEB_DOWNLOADS_MAX:
             chunk = random_chunk(missing, self._rng)
             if not self._make_room(chunk, effects):
                 return effects
@@ -293,16 +293,18 @@ class ChunkTransfer:
             effects.append(DownloadChunk(chunk))
         return effects
 
-    def _request_pieces(self, chunk: int, incoming: _Incoming) -> list[Effect]:
+    def _request_pieces(self, chunk: int, incoming: _PeerDownload) -> list[Effect]:
         effects: list[Effect] = []
-        while len(incoming.pending_requests) < WINDOW and incoming.next_offset < self._settings.sizes[chunk]:
+        while (
+            len(incoming.pending_requests) < PENDING_PIECES_MAX and incoming.next_offset < self._settings.sizes[chunk]
+        ):
             self._last_request_id = (self._last_request_id + 1) % 2**32
             incoming.pending_requests[self._last_request_id] = incoming.next_offset
             effects.append(Send(incoming.peer, msg.PieceRequest(self._last_request_id, chunk, incoming.next_offset)))
             incoming.next_offset += PIECE_BYTES
         return effects
 
-    def _find_request(self, peer: bytes, request_id: int) -> tuple[int, _Incoming] | None:
+    def _find_request(self, peer: bytes, request_id: int) -> tuple[int, _PeerDownload] | None:
         """Return the arriving chunk that a request belongs to."""
         for chunk, incoming in self._incoming.items():
             if incoming.peer == peer and request_id in incoming.pending_requests:

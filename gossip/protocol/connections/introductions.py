@@ -47,7 +47,7 @@ RETRY_FIRST_S = 5.0
 RETRY_MAX_S = 600.0
 ATTEMPTS_MAX = 4  # maximum number of pending introductions that this node has requested
 # After this many failures in a row our own router is the likely cause, so we ask only once per THROTTLED_INTERVAL_S.
-FAILURES_IN_A_ROW = 12
+FAILURES_TO_THROTTLE = 12
 THROTTLED_INTERVAL_S = 30.0
 PUNCHES_MAX = 8  # maximum number of concurrent hole punches
 # Rate limits on introductions. They allow a joining node to get all its links (up to 16) through one neighbour.
@@ -70,7 +70,7 @@ class _Neighbour:
     scope: Scope
     is_listening_port: bool  # whether we dialed the neighbour, and so see its listening port and not its source port
     listed: tuple[bytes, ...] = ()  # members to which it can introduce us
-    at_our_ip: tuple[bytes, ...] = ()  # members that the neighbour sees at the same IP address as us
+    members_at_our_ip: tuple[bytes, ...] = ()  # members that the neighbour sees at the same IP address as us
     answer_due_at: float = -math.inf  # deadline of our pending request for its neighbour list
     list_backoff: Backoff = field(default_factory=lambda: Backoff(LIST_INTERVAL_FIRST_S))  # spaces our list requests
 
@@ -144,7 +144,7 @@ class Introductions:
 
     def shares_our_router(self, peer: bytes) -> bool:
         """Return whether a neighbour sees `peer` at our IP address. Few routers allow hole punching in that case."""
-        return any(peer in neighbour.at_our_ip for neighbour in self._neighbours.values())
+        return any(peer in neighbour.members_at_our_ip for neighbour in self._neighbours.values())
 
     def is_unlisted(self, peer: bytes, now: float) -> bool:
         """Return whether no neighbour lists `peer`, either as introducible or as sharing our IP address.
@@ -226,7 +226,7 @@ class Introductions:
             return [Send(peer, msg.Neighbours())] if isinstance(message, msg.NeighboursRequest) else []
         match message:
             case msg.NeighboursRequest():
-                return [Send(peer, self._list_for(peer))]
+                return [Send(peer, self._neighbour_list_for(peer))]
             case msg.Neighbours():
                 self._on_list(peer, message)
                 return []
@@ -253,7 +253,7 @@ class Introductions:
 
         Members with few links come last, because having few links suggests that their router prevents hole punching.
         """
-        if not self._may_ask(now):
+        if not self._may_request_introduction(now):
             return []
         members = self._membership.members
         candidates = sorted(
@@ -266,7 +266,7 @@ class Introductions:
 
     def ask_for(self, peer: bytes, now: float) -> list[Effect]:
         """Request an introduction to `peer`, if a neighbour lists it and the back-off and rate limits allow it."""
-        if not self._may_try_peer(peer, now) or not self._may_ask(now):
+        if not self._may_try_peer(peer, now) or not self._may_request_introduction(now):
             return []
         common_neighbours = [key for key, neighbour in self._neighbours.items() if peer in neighbour.listed]
         candidates = [
@@ -278,11 +278,11 @@ class Introductions:
             return []
         introducer = self._rng.choice(candidates)
         self._attempts[peer] = _Attempt(introducer, now + ANSWER_WITHIN_S, is_requested_by_us=True)
-        if self._failures_in_a_row >= FAILURES_IN_A_ROW:
+        if self._failures_in_a_row >= FAILURES_TO_THROTTLE:
             self._next_request_at = now + THROTTLED_INTERVAL_S
         return [Send(introducer, msg.IntroductionRequest(peer))]
 
-    def _may_ask(self, now: float) -> bool:
+    def _may_request_introduction(self, now: float) -> bool:
         pending_requests = sum(attempt.is_requested_by_us for attempt in self._attempts.values())
         return (
             now >= self._next_request_at
@@ -299,7 +299,7 @@ class Introductions:
     def _on_list(self, peer: bytes, message: msg.Neighbours) -> None:
         neighbour = self._neighbours[peer]
         neighbour.listed = message.members
-        neighbour.at_our_ip = message.at_your_ip
+        neighbour.members_at_our_ip = message.at_your_ip
         neighbour.answer_due_at = -math.inf
         for wanted, attempt in list(self._attempts.items()):
             if attempt.introducer == peer and not attempt.address and wanted not in message.members:
@@ -307,7 +307,7 @@ class Introductions:
 
     # -- Introducing ---------------------------------------------------------------------------------
 
-    def _list_for(self, asker: bytes) -> msg.Neighbours:
+    def _neighbour_list_for(self, asker: bytes) -> msg.Neighbours:
         ip = self._neighbours[asker].ip
         candidates = [peer for peer in self._neighbours if self._can_introduce(asker, peer)]
         same_ip = [peer for peer, neighbour in self._neighbours.items() if peer != asker and neighbour.ip == ip]
@@ -342,7 +342,7 @@ class Introductions:
         if self._made_introductions.count(now, asker) >= MADE_PER_REQUESTER_MAX:
             return [Send(asker, msg.Neighbours())]
         if not self._can_introduce(asker, wanted):
-            return [Send(asker, self._list_for(asker))]
+            return [Send(asker, self._neighbour_list_for(asker))]
         self._made_introductions.add(asker, now)
         self._membership.late_refutations.has_nat_members = True
         requester = self._neighbours[asker]

@@ -95,8 +95,8 @@ class Links:
         self._failed_addresses: dict[bytes, set[str]] = {}  # member -> its addresses at which our dials have failed
         # Peers that closed our link because they had too many links, with the time until which we avoid them.
         self._full_until: dict[bytes, float] = {}
-        self._last_peer: bytes | None = None  # the peer whose link ended last
-        self._replacement: bytes | None = None  # once the link to this peer is up, rotation closes an old link
+        self._most_recent_peer: bytes | None = None  # the peer whose link ended last
+        self._replacement_peer: bytes | None = None  # once the link to this peer is up, rotation closes an old link
         self._rotates_by_introduction = False  # whether the current rotation still has to request an introduction
         self._logged_refusals: dict[tuple[bytes, str], _LoggedRefusal] = {}
         self._rotate_at: float | None = None
@@ -176,7 +176,7 @@ class Links:
         if self._membership.members.state_of(peer) == State.DEAD:
             # A partition may have ended, so ask the peer which other members are alive.
             effects.append(Send(peer, MembersRequest()))
-        if peer == self._replacement:
+        if peer == self._replacement_peer:
             effects += self._end_rotation(peer, introducer)
         return effects + self._close_surplus_links(peer)
 
@@ -206,7 +206,7 @@ class Links:
         if self.up.pop(peer, None) is None:
             return []
         self._back_off(peer, now)
-        self._last_peer = peer
+        self._most_recent_peer = peer
         effects: list[Effect] = [Emit("link_down", {"peer": peer.hex()[:8], "reason": reason})]
         return effects + self._duplicate_keys.on_replaced(peer, now) if reason == REPLACED else effects
 
@@ -240,7 +240,7 @@ class Links:
         self._next_check_at = now + CHECK_EVERY_S
         missing_links = max(0, LINKS_WANTED - self._count_useful_links())
         should_rotate = self._rotate_at is not None and now >= self._rotate_at
-        effects = self.introductions.on_tick(now) + self._close_surplus_links() + self._dial_last_peer(now)
+        effects = self.introductions.on_tick(now) + self._close_surplus_links() + self._redial_most_recent_peer(now)
         if missing_links > len(self._dialing) or should_rotate:
             effects += self._dial_random_members(missing_links, should_rotate, now)
         elif missing_links or self._rotates_by_introduction:
@@ -255,7 +255,7 @@ class Links:
         for peer, address in self._partition.next_to_dial(self._dialable_peers(self._partition.addresses()), now):
             effects.append(self._dial(peer, address, CONNECT_QUICKLY_S))
         if now >= self._next_lost_peer_dial_at:
-            for peer, address in self._due_for_dial(self._lost_peers(), now)[:1]:
+            for peer, address in self._peers_due_for_dial(self._lost_peers(), now)[:1]:
                 self._next_lost_peer_dial_at = now + LOST_PEER_DIAL_INTERVAL_S
                 effects.append(self._dial(peer, address))
         return effects
@@ -275,21 +275,21 @@ class Links:
     # -- Decisions -----------------------------------------------------------------------------------
 
     def _count_useful_links(self) -> int:
-        """Count our links, excluding peers that cannot be dialed and that depend on us to reach the swarm."""
+        """Count our links, except links to peers that have no direct address and also depend on their link to us."""
         linked = map(self._membership.members.get, self.up)
         return sum(
             member is None or not depends_on_us(member) or bool(direct_addresses_in(member.address))
             for member in linked
         )
 
-    def _dial_last_peer(self, now: float) -> list[Effect]:
+    def _redial_most_recent_peer(self, now: float) -> list[Effect]:
         """Redial the most recent peer if no link is left.
 
         If most members are behind NAT, dialing random members would seldom find one that accepts connections.
         """
-        if self.up or self._last_peer is None or not self._membership.is_alive(self._last_peer):
+        if self.up or self._most_recent_peer is None or not self._membership.is_alive(self._most_recent_peer):
             return []
-        return self.seek([self._last_peer], now) if self._any_needs_introduction() else []
+        return self.seek([self._most_recent_peer], now) if self._any_needs_introduction() else []
 
     def _any_needs_introduction(self) -> bool:
         return any(self._needs_introduction(member.key) for member in self._membership.members.alive())
@@ -304,7 +304,7 @@ class Links:
         avoids_full_peers = undialable_count > 0 and len(self.up) >= LINKS_FEW
         eligible = [m for m in sample if not (avoids_full_peers and now < self._full_until.get(m.key, now))]
         may_relay = missing_links > 0 and (len(self.up) < LINKS_FEW or not self.introductions.pending_count)
-        candidates = self._due_for_dial(((m.key, self._addresses(m, now, may_relay)) for m in eligible), now)
+        candidates = self._peers_due_for_dial(((m.key, self._addresses(m, now, may_relay)) for m in eligible), now)
         # Prefer members to which we can be introduced if the dial fails.
         if introducible := self.introductions.listed():
             candidates.sort(key=lambda entry: (self._needs_introduction(entry[0]), entry[0] not in introducible))
@@ -322,7 +322,7 @@ class Links:
             request = introductions.ask_for(peer, now)
             if request and self._rotates_by_introduction:
                 self._rotates_by_introduction = False
-                self._replacement = peer
+                self._replacement_peer = peer
             effects += request
         return effects
 
@@ -380,7 +380,7 @@ class Links:
         is_under_way = peer in self._dialing or self.introductions.is_under_way(peer)
         return peer not in self.up and not is_under_way and peer not in self._membership.banned
 
-    def _due_for_dial(self, peers: Iterable[tuple[bytes, str]], now: float) -> list[tuple[bytes, str]]:
+    def _peers_due_for_dial(self, peers: Iterable[tuple[bytes, str]], now: float) -> list[tuple[bytes, str]]:
         """Return the unlinked peers whose back-off has expired, in random order."""
         due_peers = []
         for peer, address in self._dialable_peers(peers):
@@ -427,7 +427,7 @@ class Links:
             candidates: (key, address) of the members that could be dialed.
             undialable_count: How many of the sampled members need an introduction.
         """
-        self._replacement = None
+        self._replacement_peer = None
         self._rotates_by_introduction = False
         if len(self.up) < LINKS_WANTED:
             return []
@@ -435,7 +435,7 @@ class Links:
         if undialable_count and self._rng.random() * (undialable_count + len(candidates)) < undialable_count:
             self._rotates_by_introduction = True
         elif candidates:
-            self._replacement = candidates[0][0]
+            self._replacement_peer = candidates[0][0]
             return [self._dial(*candidates[0])]
         return []
 
@@ -445,7 +445,7 @@ class Links:
         The introducer remains reachable in two hops, through the new peer. Keeping the direct link would add a triangle
         to the graph with every rotation, and models mix slowly in a highly clustered graph.
         """
-        self._replacement = None
+        self._replacement_peer = None
         candidates = closable_links(self.up, self._membership.members, [replacement, *self.protected_peers()])
         if not candidates or self._count_useful_links() <= LINKS_WANTED:
             return []

@@ -16,8 +16,8 @@ from gossip.protocol.interface.messages import State
 from gossip.protocol.members.membership import Membership
 
 DEATH_WINDOW_S = 10.0  # deaths within this time count as one group
-GROUP_MIN = 2  # smallest group that indicates a partition; 1 is enough if no other member is left
-GROUP_SHARE = 0.25  # the group must also be this fraction of the members that were alive before
+PARTITION_DEATHS_MIN = 2  # smallest group that indicates a partition; 1 is enough if no other member is left
+PARTITION_DEATH_SHARE_MIN = 0.25  # the group must also be this fraction of the members that were alive before
 REDIAL_DURATION_S = 600.0  # how long the lost members are dialed in turn
 
 
@@ -55,7 +55,9 @@ class NetworkPartition:
         recently_dead = [m.key for m in members.gone() if m.state == State.DEAD and now - m.since <= DEATH_WINDOW_S]
         newly_dead = [peer for peer in recently_dead if peer not in self._lost]
         alive = members.alive_count + 1
-        threshold = max(GROUP_MIN if alive > 1 else 1, GROUP_SHARE * (len(recently_dead) + alive))
+        threshold = max(
+            PARTITION_DEATHS_MIN if alive > 1 else 1, PARTITION_DEATH_SHARE_MIN * (len(recently_dead) + alive)
+        )
         if newly_dead and len(recently_dead) >= threshold:
             self._began_at = self._began_at if self._lost else now
             self._lost |= {peer: _LostMember(now + REDIAL_DURATION_S, now) for peer in newly_dead}

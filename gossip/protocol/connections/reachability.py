@@ -38,7 +38,7 @@ DIAL_BACK_WINDOW_S = 60.0
 DIAL_BACK_HISTORY_MAX = 256
 USUAL_PORT = 7700  # suggested instead of an ephemeral port, which changes with every start
 EPHEMERAL_PORT_MIN = 32_768
-INCONCLUSIVE = ("BUSY", "NOT_YOURS", "CANNOT_DIAL")  # answers that do not tell whether we can be reached
+INCONCLUSIVE_CODES = ("BUSY", "NOT_YOURS", "CANNOT_DIAL")  # answers that do not tell whether we can be reached
 
 
 @dataclass(slots=True)
@@ -57,7 +57,7 @@ class Reachability:
     def __init__(self, membership: Membership, rng: random.Random) -> None:
         self._membership = membership
         self._rng = rng
-        self._tests = {address: _new_address_test(address) for address in _split(membership.address)}
+        self._tests = {address: _new_address_test(address) for address in _split_addresses(membership.address)}
         self._links: dict[bytes, str | None] = {}  # peer -> the addresses in its handshake; None if we dialed the peer
         self._has_punched = False
         self._pending_dial_backs: dict[tuple[bytes, str], float] = {}  # pending dial-backs: (peer, address) -> deadline
@@ -90,7 +90,7 @@ class Reachability:
         """Advertise this machine's changed addresses, and schedule tests of the new ones."""
         old_tests = self._tests
         self._tests = {}
-        for new_address in _split(address):
+        for new_address in _split_addresses(address):
             self._tests[new_address] = old_tests.get(new_address) or _new_address_test(new_address, now + FIRST_TEST_S)
         advertised = self._reachable_addresses()
         self._membership.set_address(advertised)
@@ -110,7 +110,7 @@ class Reachability:
         effects: list[Effect] = []
         for address, test in self._tests.items():
             if now >= test.next_at:
-                effects += self._ask(address, test, now)
+                effects += self._request_dial_back(address, test, now)
         return effects
 
     def _on_answer(self, peer: bytes, answer: DialBack, now: float) -> list[Effect]:
@@ -120,18 +120,18 @@ class Reachability:
         test.asked_peer = b""
         if not answer.code:
             return self._finish_test(answer.address, test, "", now)
-        if answer.code not in INCONCLUSIVE:
+        if answer.code not in INCONCLUSIVE_CODES:
             test.failed_peers.append(peer)
         if len(test.failed_peers) >= FAILURES_TO_WITHDRAW:
             return self._finish_test(answer.address, test, answer.code, now)
         test.next_at = now + RETRY_INTERVAL_S
         return []
 
-    def _ask(self, address: str, test: _AddressTest, now: float) -> list[Effect]:
+    def _request_dial_back(self, address: str, test: _AddressTest, now: float) -> list[Effect]:
         """Ask a peer to dial us at `address`. Prefer a peer that has not yet failed to reach the address."""
         test.next_at = now + ANSWER_WITHIN_S + RETRY_INTERVAL_S
-        is_advertised = address in _split(self._membership.address)
-        candidates = [peer for peer, hello in self._links.items() if self._membership.is_alive(peer)]
+        is_advertised = address in _split_addresses(self._membership.address)
+        candidates = [peer for peer, handshake_addresses in self._links.items() if self._membership.is_alive(peer)]
         # A peer tests only addresses that it knows to be ours. A peer that we dialed learned all our addresses in the
         # handshake. Other peers know only the addresses that we still advertise.
         candidates = [peer for peer in candidates if is_advertised or self._links[peer] is None]
@@ -160,7 +160,9 @@ class Reachability:
     # -- Addresses of peers --------------------------------------------------------------------------
 
     def _on_request(self, peer: bytes, address: str, now: float) -> list[Effect]:
-        self._pending_dial_backs = {trial: until for trial, until in self._pending_dial_backs.items() if now < until}
+        self._pending_dial_backs = {
+            dial_back: until for dial_back, until in self._pending_dial_backs.items() if now < until
+        }
         if refusal := self._refusal_code(peer, address, now):
             return [
                 Emit("dial_back_refused", {"peer": peer.hex()[:8], "address": address, "code": refusal}),
@@ -172,12 +174,15 @@ class Reachability:
 
     def on_tried(self, tried: AddressTried) -> list[Effect]:
         self._pending_dial_backs.pop((tried.peer, tried.address), None)
-        code = tried.code if tried.code in ("", *INCONCLUSIVE) else "UNREACHABLE"
+        code = tried.code if tried.code in ("", *INCONCLUSIVE_CODES) else "UNREACHABLE"
         return [Send(tried.peer, DialBack(tried.address, code))]
 
     def _refusal_code(self, peer: bytes, address: str, now: float) -> str:
         member = self._membership.members.get(peer)
-        peer_addresses = [*_split(member.address if member is not None else ""), *_split(self._links.get(peer) or "")]
+        peer_addresses = [
+            *_split_addresses(member.address if member is not None else ""),
+            *_split_addresses(self._links.get(peer) or ""),
+        ]
         if address not in peer_addresses:
             return "NOT_YOURS"
         if parse_meeting_point(address) or is_forbidden(address, self.addresses):
@@ -186,7 +191,7 @@ class Reachability:
         return "BUSY" if len(self._pending_dial_backs) >= DIAL_BACKS_MAX or recent >= DIAL_BACKS_PER_PEER_MAX else ""
 
 
-def _split(addresses: str) -> Iterable[str]:
+def _split_addresses(addresses: str) -> Iterable[str]:
     return addresses.split(",") if addresses else ()
 
 
@@ -197,13 +202,14 @@ def _new_address_test(address: str, first_at: float = math.inf) -> _AddressTest:
 def _advice(address: str) -> str:
     if is_private(address):
         return (
-            f"others cannot dial this node at {address}, as is usual behind a router or firewall: it takes part all "
-            "the same, but newcomers need another member's ticket"
+            f"others cannot dial this node at {address}, as is usual behind a router or firewall: it still takes "
+            "part in training, but newcomers need another member's ticket"
         )
     port = address.rpartition(":")[2]
     fixed_port = port if port.isdigit() and int(port) < EPHEMERAL_PORT_MIN else USUAL_PORT
     return (
-        f"others cannot dial this node at {address}: it takes part all the same; to let newcomers join through it, "
+        f"others cannot dial this node at {address}: it still takes part in training; "
+        "to let newcomers join through it, "
         f"forward TCP port {fixed_port} to this machine and pass --listen {fixed_port} --advertise HOST:{fixed_port}, "
         "or use --meet"
     )

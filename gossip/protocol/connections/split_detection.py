@@ -14,9 +14,9 @@ from gossip.protocol.interface.messages import MembersRequest, State, Update
 from gossip.protocol.members.membership import Membership
 
 CHECK_EVERY_S = 1.0
-# Two counts differ if they are apart by more than DIFFER_MIN members, and by more than DIFFER_SHARE of the larger one.
-DIFFER_MIN = 1
-DIFFER_SHARE = 0.1
+# Two counts differ if their difference exceeds both this number of members and this share of the larger count.
+TOLERATED_DIFFERENCE = 1
+TOLERATED_DIFFERENCE_SHARE = 0.1
 MISMATCH_TIMEOUT_S = 10.0
 REQUEST_INTERVAL_S = 60.0  # shortest time between two requests to the same peer
 
@@ -65,4 +65,6 @@ class SplitDetection:
 
 
 def _counts_differ(local_count: int, peer_count: int) -> bool:
-    return abs(local_count - peer_count) > max(DIFFER_MIN, DIFFER_SHARE * max(local_count, peer_count))
+    return abs(local_count - peer_count) > max(
+        TOLERATED_DIFFERENCE, TOLERATED_DIFFERENCE_SHARE * max(local_count, peer_count)
+    )

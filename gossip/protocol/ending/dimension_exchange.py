@@ -33,7 +33,7 @@ class DimensionExchange:
         """
         self._keys = sorted({own_key, *peer_keys})
         self._rank = self._keys.index(own_key)
-        self._exchanges = self._exchanges_left = exchanges
+        self._exchanges_per_round = self._exchanges_left = exchanges
         self._rounds_min = rounds_min
         self._dimensions = (len(self._keys) - 1).bit_length()
         self.round = 0
@@ -70,7 +70,7 @@ class DimensionExchange:
             self.next_round()
 
     def next_round(self) -> None:
-        self._exchanges_left = self._exchanges
+        self._exchanges_left = self._exchanges_per_round
         self.round += 1
         self._skip_unpaired_rounds()
 

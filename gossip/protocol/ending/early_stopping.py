@@ -26,7 +26,7 @@ from gossip.protocol.members.member import is_alive_with_model
 from gossip.protocol.members.membership import Membership
 
 CONVERGED = "the common model has stopped improving"
-COOLDOWN = 1 / 3  # length of the cooldown, as a fraction of the run before it
+COOLDOWN_SHARE = 1 / 3  # length of the cooldown, as a fraction of the run before it
 SPEED_UP_MIN = 2.0  # minimum speed-up of the schedule, for a cooldown that begins late in the run
 # A plateau is detected by comparing two windows: the latest quarter of the evaluations, and the quarter before it. Each
 # window holds at least this many evaluations.
@@ -36,9 +36,9 @@ EVALUATIONS_KEPT = 60
 # The smallest improvements between two windows that count as progress. The loss must fall by both the relative and the
 # absolute amount, because with separable classes it keeps approaching 0.
 ACCURACY_GAIN_MIN = 0.003
-LOSS_SHARE_MIN = 0.02
-LOSS_GAIN_MIN = 0.005
-COUNT_EVERY_S = 0.5  # minimum time between two counts of the members' votes
+RELATIVE_LOSS_DROP_MIN = 0.02
+ABSOLUTE_LOSS_DROP_MIN = 0.005
+COUNT_VOTES_EVERY_S = 0.5  # minimum time between two counts of the members' votes
 
 
 class CommonEvaluation(NamedTuple):
@@ -68,7 +68,7 @@ def is_plateau(history: Sequence[CommonEvaluation]) -> bool:
 
 
 def _has_loss_stalled(loss: float, previous: float) -> bool:
-    return previous - loss < max(LOSS_GAIN_MIN, LOSS_SHARE_MIN * previous)
+    return previous - loss < max(ABSOLUTE_LOSS_DROP_MIN, RELATIVE_LOSS_DROP_MIN * previous)
 
 
 class EarlyStopping:
@@ -95,7 +95,7 @@ class EarlyStopping:
     def speed_up(self) -> float:
         """The factor by which the schedule is accelerated: 1 before the cooldown."""
         start_fraction = self._cooldown_start / COOLDOWN_UNITS
-        return max(SPEED_UP_MIN, (1 - start_fraction) / (COOLDOWN * start_fraction)) if start_fraction else 1.0
+        return max(SPEED_UP_MIN, (1 - start_fraction) / (COOLDOWN_SHARE * start_fraction)) if start_fraction else 1.0
 
     def progress_at(self, share: float) -> float:
         """Returns the position in the schedule, from 0 to 1, when the fraction `share` of the budget is used."""
@@ -116,7 +116,7 @@ class EarlyStopping:
         self._publish_status()
 
     def count(self, share: float, run_s: float, now: float) -> None:
-        """Counts the members' votes, at most every COUNT_EVERY_S, and starts the cooldown if enough members agree.
+        """Counts the members' votes, at most every COUNT_VOTES_EVERY_S, and starts the cooldown if enough agree.
 
         Args:
             share: The fraction of the run's time or sample budget that is used.
@@ -125,7 +125,7 @@ class EarlyStopping:
         """
         if self._after_s == math.inf or self._cooldown_start or now < self._next_count_at:
             return
-        self._next_count_at = now + COUNT_EVERY_S
+        self._next_count_at = now + COUNT_VOTES_EVERY_S
         members = self._membership.alive()
         has_model_by_member = {member.key: is_alive_with_model(member) for member in members}
         if any(self._has_model_by_member.get(key) != has_model for key, has_model in has_model_by_member.items()):
@@ -139,6 +139,7 @@ class EarlyStopping:
         votes = [self._is_on_plateau, *(status.is_on_plateau for status in statuses)]
         if run_s >= self._after_s and 0 < share < 1:
             if cooldown_starts and 2 * len(cooldown_starts) >= len(statuses):
+                # The value that `_cooldown_start` would have had at the run time `_after_s`.
                 earliest_start = math.floor(COOLDOWN_UNITS * share * self._after_s / run_s)
                 self._cooldown_start = max(earliest_start, median_low(cooldown_starts))
             elif 3 * sum(votes) > 2 * len(votes) and not awaits_newcomer:

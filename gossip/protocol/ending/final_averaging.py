@@ -58,8 +58,9 @@ NO_PARTNER_TIMEOUT_S = 1.0  # after this long without a partner, the remaining m
 OVERDUE_S = 1.0
 LINGER_S = 0.3  # we stay this long, plus two round trips, after our last answer, which may have to be repeated
 AVERAGING_TIMEOUT_S = 8.0  # time limit of the final averaging, including the wait for members that still train
-EXCHANGE_S = 1.0  # added to the time limit for each further exchange that a large model takes
-DOWNLOADING_MAX = 4  # up to this many members download each other's models; for more, pairwise averaging is cheaper
+TIMEOUT_PER_EXCHANGE_S = 1.0  # added to the time limit for each further exchange that a large model takes
+# Up to this many members download each other's models; for more, pairwise averaging is cheaper.
+DOWNLOADING_MEMBERS_MAX = 4
 # A connection is slow if sending the whole model takes longer than this, because a liveness probe queued behind the
 # model would time out.
 SLOW_OFFER_S = 0.5
@@ -70,8 +71,8 @@ FAILED_BLOCK_WEIGHT = 0.25  # fraction of a piece's failed blocks that count as 
 ANSWERED_SHARE = 0.9
 # The first pieces of a round, up to this fraction of the model, get more bits per value because they hold the running
 # statistics of batch normalisation.
-FINE_SHARE = 0.05
-ROUNDING = 1e-9  # tolerance for rounding errors in a sum of fractions
+HIGH_PRECISION_SHARE = 0.05
+ROUNDING_TOLERANCE = 1e-9  # tolerance for rounding errors in a sum of fractions
 PEER_STEP_RATIO_MAX = 10.0  # we wait for a partner's training step for at most this multiple of our own step time
 
 
@@ -93,7 +94,7 @@ class FinalAveraging:
         self.by_download = is_streamed
         self.is_in_pieces = False  # whether the members average in pieces, because a connection is slow
         self._is_complete = False
-        self._is_released = False  # whether `release` has been called
+        self._has_trainer_computed_mean = False  # whether `release` has been called
         self._averaged_at = -math.inf
         self.exchanges = exchanges  # number of exchanges needed to average the whole model once
         self._membership = membership
@@ -146,11 +147,11 @@ class FinalAveraging:
         """Returns whether the current members would average by downloading each other's models, not by exchanges."""
         statuses = [member.status for member in self._membership.alive() if is_alive_with_model(member)]
         all_support_download = all(status.reads_differences for status in (self._membership.status, *statuses))
-        return self.by_download or (all_support_download and len(statuses) < DOWNLOADING_MAX)
+        return self.by_download or (all_support_download and len(statuses) < DOWNLOADING_MEMBERS_MAX)
 
     def release(self) -> None:
         """Allows this node to leave: the trainer has computed the mean, and no longer needs the other members."""
-        self._is_released = True
+        self._has_trainer_computed_mean = True
 
     def decide_on_pieces(self, all_support_pieces: bool) -> None:
         """Switches to averaging in pieces if a member's link is slow. The choice is final once nobody trains."""
@@ -162,6 +163,7 @@ class FinalAveraging:
         """Records the result of an exchange: a peer's offer that we answered, or our own final-averaging offer."""
         has_answered = isinstance(result, AnswerReady)
         if self.is_in_pieces and self.has_begun:
+            # `result.offered` is the fraction of the model in the offer, and `result.failed` counts its failed blocks.
             done_share = result.offered * (1 - (1 - FAILED_BLOCK_WEIGHT) * result.failed / result.blocks)
             self._on_piece(peer, done_share, now, has_answered)
             return
@@ -206,7 +208,7 @@ class FinalAveraging:
         models converge. A member that has missed a round may therefore be too far away for decoding. Each failure
         widens the ranges, so the member's partners keep exchanging until decoding succeeds.
         """
-        if not self.has_begun or 2 * blocks <= self._max_blocks:
+        if not self.has_begun or 2 * blocks <= self._max_blocks:  # small exchanges are ignored, as in `on_mixed`
             return
         if failed <= RESIDUAL_FAILURES_MAX * blocks:
             self._undecodable_peers.discard(peer)
@@ -283,7 +285,7 @@ class FinalAveraging:
 
     def piece_needs_more_bits(self, in_flight: float) -> bool:
         """Returns whether the next piece may hold running statistics, and therefore needs more bits."""
-        return self.partner is None or self._averaged_share_by_peer[self.partner] + in_flight < FINE_SHARE
+        return self.partner is None or self._averaged_share_by_peer[self.partner] + in_flight < HIGH_PRECISION_SHARE
 
     def is_over(self, linked: Collection[bytes], now: float) -> bool:
         """Return whether this node may leave. It stays up to AVERAGING_TIMEOUT_S for a peer that is still joining."""
@@ -297,9 +299,9 @@ class FinalAveraging:
     def _do_models_agree(self, linked: Iterable[bytes], now: float) -> bool:
         """Returns whether all partners have stopped training and agree with our model, or waiting is pointless."""
         if not self.has_begun or self.by_download:
-            return self.has_begun and self._is_released
+            return self.has_begun and self._has_trainer_computed_mean
         others = self._membership.alive()
-        timeout_s = AVERAGING_TIMEOUT_S + self._step_s + EXCHANGE_S * (self.exchanges - 1)
+        timeout_s = AVERAGING_TIMEOUT_S + self._step_s + TIMEOUT_PER_EXCHANGE_S * (self.exchanges - 1)
         if self.is_in_pieces and self._plan:  # allow time to send the offers ourselves if the partner is silent
             timeout_s += self._overdue_s
         if all(member.status.phase == Phase.DONE for member in others):
@@ -319,16 +321,16 @@ class FinalAveraging:
         # Consider only directly connected members. Our information about other members is delayed, and their parameters
         # reach us only through the connected members.
         members = self._membership.members
-        partners = {peer: members[peer] for peer in linked if peer in members and self._takes_part(members[peer])}
+        partners = {peer: members[peer] for peer in linked if peer in members and self._must_agree_with(members[peer])}
         self._no_partner_since = math.inf if partners else min(self._no_partner_since, now)
         if not partners:
             return now - self._no_partner_since >= NO_PARTNER_TIMEOUT_S
-        waits_for_all = self._exchanges_at_training_end is None or not self.is_in_pieces
-        if waits_for_all and any(member.status.phase != Phase.SETTLING for member in partners.values()):
+        waits_for_training_partners = self._exchanges_at_training_end is None or not self.is_in_pieces
+        if waits_for_training_partners and any(member.status.phase != Phase.SETTLING for member in partners.values()):
             return False
         if self._exchanges_at_training_end is None:
             self._exchanges_at_training_end = self._completed_exchanges
-            if len(partners) == sum(map(self._takes_part, others)) and not self._membership.status.is_ignored:
+            if len(partners) == sum(map(self._must_agree_with, others)) and not self._membership.status.is_ignored:
                 rounds = 1 if self.is_in_pieces else ROUNDS_MIN
                 self._plan = DimensionExchange(self._membership.key, partners, self.exchanges, rounds)
                 self._exchange_at = now
@@ -346,7 +348,7 @@ class FinalAveraging:
         rounds = rounds if are_partners_decodable else 2 * EXCHANGES_MAX
         return self._completed_exchanges - self._exchanges_at_training_end >= rounds * self.exchanges
 
-    def _takes_part(self, member: Member) -> bool:
+    def _must_agree_with(self, member: Member) -> bool:
         """Returns whether our model must agree with the model of `member`.
 
         We do not wait for a member that is ignored as an outlier, although we still answer its offers.
@@ -365,7 +367,7 @@ class FinalAveraging:
             partner = self._plan.partner
             share = self._averaged_share_by_peer[partner]
             is_linked = partner in partners
-            if is_linked and share < (1.0 - ROUNDING if plan.is_first else ANSWERED_SHARE):
+            if is_linked and share < (1.0 - ROUNDING_TOLERANCE if plan.is_first else ANSWERED_SHARE):
                 return False
             # A partner may have left because, by its own count of the pieces, the round was complete. So keep the plan
             # if most of the round was done.

@@ -24,7 +24,7 @@ from gossip.protocol.members.membership import Membership
 
 ENDED_BY_MAJORITY = "most members have ended the run"
 VOTE_TTL_S = 60.0  # how long a directly received vote is valid; a connected peer resends its vote at least every 16 s
-PROGRESS_MIN = 0.001  # smallest accuracy gain that counts as an improvement: one sample in an evaluation of 1,000
+ACCURACY_GAIN_MIN = 0.001  # smallest accuracy gain that counts as an improvement: one sample in an evaluation of 1,000
 
 
 class Stopping:
@@ -40,9 +40,9 @@ class Stopping:
         """
         self._membership = membership
         self._target_accuracy = target_accuracy
-        self._plateau = plateau
+        self._patience = plateau
         self._best_score = 0.0
-        self._evaluations_without_progress = 0  # reset whenever the best accuracy grows by PROGRESS_MIN
+        self._evaluations_without_progress = 0  # reset whenever the best accuracy grows by ACCURACY_GAIN_MIN
         self.stop_reason = ""  # why this node wants the run to end; "" while it does not
         self._last_stop_reason = ""
 
@@ -55,15 +55,15 @@ class Stopping:
                 because an early model that predicts only the largest class can have the best plain accuracy.
         """
         score = accuracy if balanced is None else balanced
-        if score >= self._best_score + PROGRESS_MIN:
+        if score >= self._best_score + ACCURACY_GAIN_MIN:
             self._best_score = score
             self._evaluations_without_progress = 0
         else:
             self._evaluations_without_progress += 1
         if self._target_accuracy and accuracy >= self._target_accuracy:
             self.stop_reason = f"an accuracy of {self._target_accuracy:g} is reached"
-        elif self._plateau and self._evaluations_without_progress >= self._plateau:
-            self.stop_reason = f"{self._plateau} evaluations without progress"
+        elif self._patience and self._evaluations_without_progress >= self._patience:
+            self.stop_reason = f"{self._patience} evaluations without progress"
         else:
             self.stop_reason = ""
         self._last_stop_reason = self.stop_reason or self._last_stop_reason

@@ -53,7 +53,8 @@ class BatchSize:
         old_batch = self.batch
         self.batch = batch
         reason = (
-            f"{local_rate:,.0f} samples a second here, swarm median {median:,.0f}: this batch evens out the step rates"
+            f"{local_rate:,.0f} samples a second here, swarm median {median:,.0f}: this batch size evens out the "
+            "members' step rates"
         )
         return [SetBatch(batch), Emit("batch", {"batch": batch, "before": old_batch, "why": reason})]
 

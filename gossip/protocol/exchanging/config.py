@@ -35,7 +35,7 @@ class PaceConfig:
     cpu_share_streamed: float = 0.1
     # The next two values estimate the CPU cost of an exchange (analysis/bench/exchange_cost.py). If they are too high,
     # exchanges are rarer than necessary.
-    # An exchange's total CPU time divided by its encoding and averaging time. Socket I/O doubles the cost.
+    # An exchange's total CPU time divided by its encoding and averaging time. The main loop's socket I/O doubles it.
     loop_factor: float = 2.0
     # The fixed CPU time of an exchange, relative to the time for processing the whole model. The measured cost is 0.15
     # ms + 0.57 ms x the offered fraction of the model.
@@ -85,9 +85,9 @@ class ScalingConfig:
     # Replaces `PaceConfig.blocks_min`. With a scaled learning rate, exchanges are limited by CPU time. Most of that
     # time is a fixed cost per exchange, so large exchanges, up to the whole model, are more efficient.
     blocks_min: float = 0.4
-    # Time constant for averaging the distance and adapting the factor. Its unit is the time in which the whole model is
-    # exchanged once. The distance takes about one unit to respond to a new factor, so a lower value makes the factor
-    # oscillate. A higher value delays the adaptation.
+    # Time constant of the moving average of the distance, and of the factor's adaptation. Its unit is the time in which
+    # the whole model is exchanged once. The distance takes about one unit to respond to a new factor, so a lower value
+    # makes the factor oscillate. A higher value delays the adaptation.
     memory_models: float = 2.0
     # Number of offers over which the interval between offers is averaged. A node without an exchange for this many
     # intervals counts as isolated.
@@ -125,9 +125,9 @@ class DeadlineConfig:
 class CongestionConfig:
     """Limits on the bytes in flight. Used by congestion.py, queueing_delay.py and token_bucket.py."""
 
-    # Target queueing delay in this node's internet connection and in a peer's connection (LEDBAT, RFC 6817, allows 0.1
-    # s). A liveness probe waits in both queues, and must be answered within 0.6 s. Lower targets sometimes leave the
-    # connection idle.
+    # Target queueing delay in this node's internet connection ("ours") and in a peer's connection ("theirs"). LEDBAT
+    # (RFC 6817) allows 0.1 s. A liveness probe waits in both queues, and must be answered within 0.6 s. Lower targets
+    # sometimes leave the connection idle.
     ours_target_s: float = 0.12
     theirs_target_s: float = 0.3
     # A node with a streamed model sends all its messages at the end of a step. Its target delay is therefore raised by

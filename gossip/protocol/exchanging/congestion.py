@@ -159,21 +159,22 @@ class CongestionWindows:
             if is_plausible
             else 2 * config.theirs_target_s
         )
+        # In `in_flight` and `reserved`, index 0 covers all peers and index 1 this peer. `lags[0]` is the offer's delay.
         window.on_trip(peer_delay_s, size, in_flight[1], now, reserved[1])
         if is_plausible:
             self.local_window.on_trip(
                 max(0.0, self.queues.local_delay_s(now) - tolerated_delay_s), size, in_flight[0], now, reserved[0]
             )
-        offer_s = self.train.add(Arrival(peer, now - round_trip_s, lags[0]))
-        if offer_s and is_plausible:
-            self._on_packet_train(size, offer_s, now)
+        offer_transmission_s = self.train.add(Arrival(peer, now - round_trip_s, lags[0]))
+        if offer_transmission_s and is_plausible:
+            self._on_packet_train(size, offer_transmission_s, now)
 
-    def _on_packet_train(self, size: float, offer_s: float, now: float) -> None:
+    def _on_packet_train(self, size: float, offer_transmission_s: float, now: float) -> None:
         """Shrink the initial window if it is far too large for the bandwidth measured from the first offers.
 
-        `size` is the bytes of one exchange, and `offer_s` is the transmission time of its offer.
+        `size` is the bytes of one exchange, and `offer_transmission_s` is the transmission time of its offer.
         """
-        bytes_per_s = size / 2 / offer_s  # an offer is at least half of an exchange
+        bytes_per_s = size / 2 / offer_transmission_s  # an offer is at least half of an exchange
         window_bytes = bytes_per_s * (self._min_round_trip_s + self._config.ours_target_s)
         if window_bytes < self._config.window_first_bytes / 2:
             self.local_window.on_slow_link(window_bytes, now)

@@ -34,7 +34,8 @@ OPEN_MAX = 4  # maximum number of exchanges that a node may have open simultaneo
 # for its answer.
 OPEN_MIN = 2
 LATE_MAX = 64  # maximum number of timed-out exchanges that are remembered in case their answer arrives
-SERVED_MAX = 512  # number of answered offers that are remembered, so that a duplicate offer is not applied twice
+# Number of answered offers that are remembered, so that a duplicate offer is not applied twice.
+ANSWERED_OFFERS_MAX = 512
 ANSWERING_MAX = 8  # maximum number of offers being answered concurrently; further offers are refused as BUSY
 ROUND_TRIPS_MAX = 64  # maximum number of peers whose round-trip times are stored
 
@@ -95,7 +96,8 @@ class Exchanges:
         self._config = config
         self._initiated: dict[int, _Exchange] = {}  # by exchange id, in the order they began
         self._answered_offers: dict[tuple[bytes, int, int], None] = {}
-        self._answering: dict[tuple[bytes, int], tuple[Header, int]] = {}  # the offer's header, and its `lag`
+        # (peer, exchange id) -> (the offer's header, the offer's `lag`)
+        self._offers_being_answered: dict[tuple[bytes, int], tuple[Header, int]] = {}
         self._round_trips: dict[bytes, SmoothedTime] = {}  # per peer, since a peer with slow steps answers later
         self._overall_round_trip = SmoothedTime()  # round-trip time over all peers, the fallback for unmeasured peers
         # Time from choosing an offer's blocks to applying its answer, for the median peer; 0 if unknown. The value is
@@ -169,7 +171,7 @@ class Exchanges:
 
     def counts(self) -> Counts:
         open_count = len(self.open_partners())
-        return Counts(open_count, len(self._initiated) - open_count, len(self._answering))
+        return Counts(open_count, len(self._initiated) - open_count, len(self._offers_being_answered))
 
     def next_deadline(self) -> float:
         return min((exchange.deadline for exchange in self._initiated.values()), default=math.inf)
@@ -208,7 +210,7 @@ class Exchanges:
             return [Emit("exchange_skipped", {"why": "enough exchanges are open already", "open": slots})]
         exchange_id = self._next_id
         self._next_id += 1
-        # Blocks whose answer is awaited are not offered again once a round trip takes longer than the time between two
+        # Blocks whose answer is awaited are not offered again if a round trip takes longer than the time between two
         # exchanges. Without this rule, four nodes that offer their whole models every 4 steps diverge when an answer
         # takes 8 steps. With shorter round trips the rule has no effect.
         skip_in_flight = self.round_trip_s > every_s or any(
@@ -326,12 +328,12 @@ class Exchanges:
             with_momentum: Whether the peer's momentum may be averaged with ours.
         """
         key = (peer, header.incarnation, header.number)
-        if key in self._answered_offers or (peer, header.number) in self._answering:
+        if key in self._answered_offers or (peer, header.number) in self._offers_being_answered:
             return [self._dropped_event("offer", peer, header.number)]
-        if not is_ready or is_busy or len(self._answering) >= ANSWERING_MAX:
+        if not is_ready or is_busy or len(self._offers_being_answered) >= ANSWERING_MAX:
             return self._refuse(peer, header.number, "BUSY" if is_ready else "NOT_READY")
-        put_newest(self._answered_offers, key, None, SERVED_MAX)
-        self._answering[peer, header.number] = header, lag(header.sent_at, now)
+        put_newest(self._answered_offers, key, None, ANSWERED_OFFERS_MAX)
+        self._offers_being_answered[peer, header.number] = header, lag(header.sent_at, now)
         return [ev.Respond(peer, header, body, self._crossing_offers(peer), with_momentum)]
 
     def _crossing_offers(self, peer: bytes) -> tuple[int, ...]:
@@ -354,7 +356,7 @@ class Exchanges:
     def on_answer_ready(self, event: ev.AnswerReady, step: int, now: float) -> list[Effect]:
         peer = event.peer
         exchange_id = event.exchange_id
-        header, offer_lag = self._answering.pop((peer, exchange_id))
+        header, offer_lag = self._offers_being_answered.pop((peer, exchange_id))
         self.answered += 1
         # Echo the offer's incarnation, so that the peer can recognise an answer to an offer from before its restart.
         answer = Header(PayloadKind.ANSWER, header.incarnation, exchange_id, step, stamp(now), offer_lag)
@@ -362,7 +364,7 @@ class Exchanges:
         return [ev.SendPayload(peer, answer, event.body), Emit("exchange_answered", fields)]
 
     def on_offer_unreadable(self, peer: bytes, exchange_id: int, code: str) -> list[Effect]:
-        self._answering.pop((peer, exchange_id), None)
+        self._offers_being_answered.pop((peer, exchange_id), None)
         return self._refuse(peer, exchange_id, code)
 
     # -- Internals -----------------------------------------------------------------------------------

@@ -18,7 +18,7 @@ from gossip.protocol.exchanging.exchange import OPEN_MAX
 from gossip.protocol.exchanging.momentum import ALWAYS
 from gossip.protocol.interface.events import DEFAULT_EXCHANGE_SHARE
 
-BODY_BYTES = 1_000_000  # maximum size of an offer
+OFFER_BYTES_MAX = 1_000_000  # maximum size of an offer
 OFFER_SHARE = 0.7  # the offer's fraction of an exchange's bytes; the rest is the answer
 
 
@@ -121,7 +121,7 @@ def decide(
 def _max_offer_fraction(measurements: Measurements, config: PaceConfig) -> float:
     """Returns the largest share of the model that one exchange offers: half, or what fits into a message."""
     full_offer_bytes = OFFER_SHARE * measurements.full_exchange_bytes
-    return min(config.blocks_max, BODY_BYTES / full_offer_bytes) if full_offer_bytes > 0 else config.blocks_max
+    return min(config.blocks_max, OFFER_BYTES_MAX / full_offer_bytes) if full_offer_bytes > 0 else config.blocks_max
 
 
 def min_steps_for_cpu_budget(
@@ -132,6 +132,7 @@ def min_steps_for_cpu_budget(
     `blocks` is the fixed fraction of the model per exchange, or None if more frequent exchanges may be smaller.
     """
     cpu_budget_s = cpu_share * measurements.step_cpu_s
+    # The CPU time per offered fraction of the model. It is doubled because a node answers as many offers as it sends.
     cost = 2 * config.loop_factor * measurements.exchange_cpu_s / (1 + config.fixed_share)
     if cpu_budget_s <= 0:
         return config.every_min
@@ -145,7 +146,7 @@ def min_steps_for_cpu_budget(
 
 def _explain_interval(measurements: Measurements, interval: int, delay_limit: float, cpu_limit: float) -> str:
     """Returns a log message that explains `interval`. A limit of 0 means that it does not apply."""
-    step = f"a step of {_format_ms(measurements.step_s)}"
+    step = f"and a step takes {_format_ms(measurements.step_s)}"
     cost = _format_ms(measurements.exchange_cpu_s)
     if math.ceil(delay_limit) >= interval:
         return f"every {interval} steps: the round trip takes {_format_ms(measurements.round_trip_s)}, {step}"

@@ -20,8 +20,9 @@ from gossip.protocol.interface.events import Effect, Emit, StepsDone
 from gossip.protocol.interface.messages import IGNORED_MAX, SHORT_KEY_BYTES, Status
 from gossip.protocol.members.membership import Membership, is_alive_with_model
 
-CAUSES = "a wrong learning rate, inputs that are not normalised, or weights that were loaded during the run"
-DOWNLOAD_EVERY = 0.2  # fraction of the run between two downloads; each download costs the healthy members bandwidth
+LIKELY_CAUSES = "a wrong learning rate, inputs that are not normalised, or weights that were loaded during the run"
+# Fraction of the run between two downloads; each download costs the healthy members bandwidth.
+PROGRESS_BETWEEN_DOWNLOADS = 0.2
 
 
 class IgnoredMembers:
@@ -33,13 +34,14 @@ class IgnoredMembers:
     """
 
     def __init__(self, membership: Membership, is_restarted: bool = False) -> None:
-        self._has_old_votes = is_restarted  # peers may still be ignoring us for the model that we had before a restart
+        # Peers may still be ignoring us for the model that we had before a restart.
+        self._may_have_stale_votes = is_restarted
         self.keys: tuple[bytes, ...] = ()
         self.is_ignored = False
         self._membership = membership
         self._published_keys = b"", b""  # `ignores` and `disputes` in our status
         self._has_warned_of_dispute = False
-        self._progress_at_last_download = -math.inf  # infinite after the download at the end of the run
+        self._progress_at_last_download = -math.inf  # set to +inf by the download at the end of the run
 
     def on_steps(self, report: StepsDone, linked: Collection[bytes]) -> list[Effect]:
         """Publish the outliers that our trainer has found, and check whether the connected members ignore us."""
@@ -65,7 +67,7 @@ class IgnoredMembers:
         is_due = (
             self._progress_at_last_download < math.inf
             if is_run_over
-            else progress >= self._progress_at_last_download + DOWNLOAD_EVERY
+            else progress >= self._progress_at_last_download + PROGRESS_BETWEEN_DOWNLOADS
         )
         if not (self.is_ignored and is_due):
             return False
@@ -82,9 +84,9 @@ class IgnoredMembers:
         own_key = self._membership.key
         if not self.is_ignored and is_outvoted(own_key, peers):
             self.is_ignored = True
-            return [_still_ignored_finding() if self._has_old_votes else _ignored_finding(own_key)]
+            return [_still_ignored_finding() if self._may_have_stale_votes else _ignored_finding(own_key)]
         if peers and not _votes_against(own_key, peers):
-            self._has_old_votes = False
+            self._may_have_stale_votes = False
         if self.is_ignored and peers and 2 * _votes_against(own_key, peers) < len(peers):
             self.is_ignored = False
             return [Emit("accepted_again", {})]
@@ -113,25 +115,25 @@ def _outlier_finding(key: bytes) -> Emit:
         "ignored member",
         f"the model of member {_short_name(key)} is far from the others'",
         "its updates are ignored until its model is close to the other models again",
-        f"ask its user to check for {CAUSES}",
+        f"ask its user to check for {LIKELY_CAUSES}",
     )
 
 
 def _ignored_finding(own_key: bytes) -> Emit:
     return Emit.finding(
         "ignored by the others",
-        f"the other members ignore this one ({_short_name(own_key)}), because its model is far from their models",
+        f"the other members ignore this member ({_short_name(own_key)}), because its model is far from their models",
         "this member's training does not affect the common model, and its model is periodically replaced by that model",
-        f"check for {CAUSES}. Once that is fixed, it is accepted again",
+        f"check for {LIKELY_CAUSES}. Once that is fixed, this member is accepted again",
     )
 
 
 def _still_ignored_finding() -> Emit:
     return Emit.finding(
         "ignored by the others",
-        "the other members still ignore this one, as before its restart",
+        "the other members still ignore this member, as before its restart",
         "if the cause is fixed, they accept this member again after some exchanges, and a message confirms it",
-        f"wait, and otherwise check for {CAUSES}",
+        f"wait, and otherwise check for {LIKELY_CAUSES}",
     )
 
 
@@ -140,5 +142,5 @@ def _dispute_finding(key: bytes) -> Emit:
         "members far apart",
         f"this model and that of member {_short_name(key)} are much further apart than training explains",
         "two members cannot outvote each other, so they keep averaging, which may spoil both models",
-        f"check both for {CAUSES}",
+        f"check both for {LIKELY_CAUSES}",
     )

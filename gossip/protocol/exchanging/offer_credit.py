@@ -25,8 +25,8 @@ PEERS_MAX = 256
 class _Peer:
     step: int  # the peer's last reported step
     credit: float  # how many more offers the peer may send now
-    steps: float = 0.0  # steps and offers are counted over about the last `memory_steps` steps
-    offers: float = 0.0
+    steps: float = 0.0  # number of the peer's recent steps; halved whenever it exceeds `memory_steps`
+    offers: float = 0.0  # number of the peer's offers during those steps
     blocks: int = 0  # size of the peer's last answered offer
 
 

@@ -41,11 +41,11 @@ WEIGHT_MIN = 1e-6  # sampling weight of a peer whose congestion window is full
 RETRY_S = 0.001  # the shortest wait before the token bucket is asked again
 # The average step time is reset if steps become this many times faster. This discards the first step of a PyTorch loop,
 # which is slow because it includes start-up work.
-STEP_TIME_DROP = 3.0
+STEP_TIME_RESET_RATIO = 3.0
 # The size of a whole-model offer is extrapolated from actual offers, but limited to this multiple of the quantised
 # parameters' size. Headers and projections have a fixed size, so a small offer overestimates the total. Without the
 # limit, the overestimate would shrink the next offer, which would raise the estimate further.
-OVERHEAD_MAX = 4.0
+OFFER_OVERHEAD_FACTOR_MAX = 4.0
 PACING_INPUTS = (ev.Traffic, LinkDown, ev.PayloadReceived, ev.Mixed)  # the inputs that `Pacing.on_input` measures
 
 
@@ -120,13 +120,14 @@ class Pacing:
         self._min_offer_bytes = settings.bits / 8 * settings.parameters  # lower bound for a whole-model offer
         self._offer_bytes = self._min_offer_bytes  # measured size of an offer, scaled to the whole model
         self._answer_bytes = self._offer_bytes / 2
-        self._failed_share = 0.0
+        self._failed_share = 0.0  # moving average of the fraction of offered blocks that could not be averaged
         self._parameters = settings.parameters
-        self._previous_cpu_reading: tuple[float, int] | None = None  # the last (CPU time, number of exchanges)
+        # The total CPU time of exchanges, and the number of finished exchanges, at the last measurement.
+        self._previous_cpu_s_and_count: tuple[float, int] | None = None
         self._cpu_per_exchange_s = 0.0
         self._was_link_measured = False  # whether the bandwidth was known at the last decision
         self._report_period = first_period(settings.every_steps)  # steps between the trainer's reports
-        self._begun_at_step = 0
+        self._last_exchange_step = 0
         self._exchanges_in_interval = 0  # exchanges started in the current interval of `every_steps` steps
         self.is_wanted = False  # whether enough steps have passed for another exchange to start
         self._reassess_at = -math.inf
@@ -179,7 +180,7 @@ class Pacing:
 
     def on_steps(self, report: ev.StepsDone, now: float) -> list[Effect]:
         """Handles a report of the trainer: an exchange may be wanted now, and the pace may need a change."""
-        if report.steps - self._begun_at_step >= self.decision.every_steps:
+        if report.steps - self._last_exchange_step >= self.decision.every_steps:
             self.is_wanted = True
             self._exchanges_in_interval = 0
         if self.is_measuring_link and self._is_packet_train_overdue(now):
@@ -187,10 +188,10 @@ class Pacing:
         is_link_newly_measured = self._is_link_measured and not self._was_link_measured
         must_reassess = (
             is_link_newly_measured
-            or self._is_first_cost_known()
+            or self._is_first_cpu_estimate_due()
             or not self._are_close(report.share, self.measurements.share)
         )
-        if 0 < STEP_TIME_DROP * report.step_s < self.measurements.step_s:
+        if 0 < STEP_TIME_RESET_RATIO * report.step_s < self.measurements.step_s:
             self.measurements = replace(self.measurements, step_s=report.step_s)
             must_reassess = True
         if report.step_s <= 0 or (now < self._reassess_at and not must_reassess):
@@ -221,7 +222,9 @@ class Pacing:
                 share = self._exchanges.offered_fraction(header.number) if header.kind == PayloadKind.OFFER else None
                 if share is not None:
                     full_model_bytes = len(effect.body) / share / self._momentum_cost
-                    full_model_bytes = min(full_model_bytes, OVERHEAD_MAX * self._min_offer_bytes or math.inf)
+                    full_model_bytes = min(
+                        full_model_bytes, OFFER_OVERHEAD_FACTOR_MAX * self._min_offer_bytes or math.inf
+                    )
                     # An offer may hold fewer parameters than requested, which would make the estimate too low.
                     self._offer_bytes = self._average(self._offer_bytes, max(self._min_offer_bytes, full_model_bytes))
 
@@ -264,7 +267,7 @@ class Pacing:
             blocks = min(max_fraction, self.windows.local_window.bytes / self._window_slots / self._full_exchange_bytes)
         elif not window.is_congested:
             return blocks
-        return min(blocks, window.bytes / self._open_per_peer / self._full_exchange_bytes)
+        return min(blocks, window.bytes / self._open_exchanges_per_peer / self._full_exchange_bytes)
 
     def sends_optimizer_state(self, report: ev.StepsDone) -> bool:
         """Returns whether the next offer should carry optimizer state: momentum, or Adam's factored second moments."""
@@ -296,7 +299,7 @@ class Pacing:
         self.is_wanted = False
         for offer in (effect for effect in effects if isinstance(effect, ev.PickBlocks)):
             self._offers_since_moments = 0 if offer.with_momentum else self._offers_since_moments + 1
-            self._begun_at_step = steps
+            self._last_exchange_step = steps
             self._exchanges_in_interval += 1
             self.is_wanted = self._exchanges_in_interval < self._max_exchanges_per_interval()
         return effects
@@ -349,7 +352,7 @@ class Pacing:
         return min(limit_by_update_rule, pace.every_steps / max(1e-9, min_steps_per_exchange))
 
     @property
-    def _open_per_peer(self) -> int:
+    def _open_exchanges_per_peer(self) -> int:
         """The number of open exchanges per peer, if peers are chosen uniformly."""
         return math.ceil(self._window_slots / max(1, self.windows.peers))
 
@@ -365,29 +368,29 @@ class Pacing:
         lags = event.header.lag, lag(event.header.sent_at, now)
         size, bytes_to_all_peers, bytes_to_peer = (part * self._full_exchange_bytes for part in (share, *shares))
         reserved = (
-            (self._window_slots * size, self._open_per_peer * size)
+            (self._window_slots * size, self._open_exchanges_per_peer * size)
             if self.decision.is_bandwidth_limited
             else (0.0, 0.0)
         )
         self.windows.on_trip(event.peer, lags, now - sent_at, size, (bytes_to_all_peers, bytes_to_peer), now, reserved)
 
-    def _is_first_cost_known(self) -> bool:
+    def _is_first_cpu_estimate_due(self) -> bool:
         """Returns whether enough exchanges have just finished for a first estimate of their CPU time."""
         finished_count = self._exchanges.completed + self._exchanges.answered
         return (
-            self._previous_cpu_reading is not None
-            and self._previous_cpu_reading[1] < self._config.memory <= finished_count
+            self._previous_cpu_s_and_count is not None
+            and self._previous_cpu_s_and_count[1] < self._config.memory <= finished_count
         )
 
     def _measure(self, report: ev.StepsDone, now: float) -> None:
         finished_count = self._exchanges.completed + self._exchanges.answered
-        if self._previous_cpu_reading is not None and finished_count > self._previous_cpu_reading[1]:
-            cost = (report.exchange_cpu_s - self._previous_cpu_reading[0]) / (
-                finished_count - self._previous_cpu_reading[1]
+        if self._previous_cpu_s_and_count is not None and finished_count > self._previous_cpu_s_and_count[1]:
+            cost = (report.exchange_cpu_s - self._previous_cpu_s_and_count[0]) / (
+                finished_count - self._previous_cpu_s_and_count[1]
             )
             full_model_cpu_s = cost * (1 + self._config.fixed_share) / (self.decision.blocks + self._config.fixed_share)
             self._cpu_per_exchange_s = self._average(self._cpu_per_exchange_s, full_model_cpu_s / self._momentum_cost)
-        self._previous_cpu_reading = (report.exchange_cpu_s, finished_count)
+        self._previous_cpu_s_and_count = (report.exchange_cpu_s, finished_count)
         self._was_link_measured = self._is_link_measured
         self.windows.burst_s = min(self._burst_max_s, report.step_s)
         if self._is_streamed:
