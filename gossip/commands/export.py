@@ -39,7 +39,8 @@ def export(model: str, out: Path, is_onnx: bool) -> None:
     if out.exists() and out.suffix != ".onnx":  # avoid overwriting the model file by mistake
         raise SpecError(f"{out}: exists already and is not an .onnx file; choose another name, or remove it")
     trained = open_model(model)
-    portable = replace(trained.found, columns=trained.columns)  # older model files do not store their columns
+    # `found` is the content of the model file. Older files do not store a table's columns, so these are added.
+    portable = replace(trained.found, columns=trained.columns)
     result = save_onnx(portable, out)
     name, dtype, shape = input_of(portable)
     click.echo(

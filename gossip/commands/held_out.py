@@ -75,7 +75,7 @@ def held_out_for(model: TrainedModel, name: str, data_dir: str, recipe_name: str
         )
     else:
         folder = data_dir or model.data_dir
-        recipe, folder = real_data(recipe, folder)
+        recipe, folder = real_data(recipe, folder)  # a model trained on synthetic samples is tested on the originals
         dataset = load_dataset(recipe, folder, parts=("test",))
         held_out = HeldOut(dataset, previews=previews_of(recipe, folder, dataset) if recipe.backbone else None)
     if model.backbone and not recipe.backbone:
@@ -89,6 +89,7 @@ def held_out_for(model: TrainedModel, name: str, data_dir: str, recipe_name: str
 def _held_out_member_data(model: TrainedModel, recipe: Recipe, data_path: Path) -> HeldOut:
     """Split the data in the same way as during training, and return the held-out part."""
     with progress() as report:
+        # `Own` describes a member's local data. `in_form` converts them to the recipe's classes and input format.
         prepared = in_form(
             Own(data=data_path, report=report, read_options=_saved_read_options(model, data_path)), recipe
         )
@@ -120,7 +121,8 @@ def _remap_labels(labels: np.ndarray, recipe: Recipe, model: TrainedModel) -> np
 def _check_compatible(model: TrainedModel, name: str, recipe: Recipe) -> None:
     """Raise SpecError if the model cannot read the recipe's samples, or has other classes."""
     advice = "choose another with --recipe"
-    model_file = model.found
+    model_file = model.found  # the contents of the model's file
+    # The shape is (height, width, channels).
     are_pictures = recipe.dtype == "uint8" and recipe.shape[0] > 1 and recipe.shape[2] in (1, 3)
     if not (model.backbone and are_pictures):  # a backbone accepts pictures of any size
         if model_file.backbone_sha256 != (recipe.backbone_sha256 or ""):

@@ -87,12 +87,12 @@ def lr_find(
     if suggestion.rate is None:
         raise GossipError(f"{spec}: {suggestion.reason}")
     click.echo(f"learning_rate = {suggestion.rate:.2g}   # {suggestion.reason}")
-    click.echo('scaling = "members"   # that rate is for one node; a swarm raises it by itself')
+    click.echo('scaling = "members"   # that rate is for one node; a swarm scales it up automatically')
     result = {
         "learning_rate": suggestion.rate,
         "scaling": "members",
         "reason": suggestion.reason,
-        "steepest": suggestion.steepest,
+        "steepest": suggestion.steepest,  # the learning rate at which the loss falls fastest
         "diverged_at": curve.diverged_at,
         "samples": len(indices),
         "steps": len(curve.rates),

@@ -103,9 +103,9 @@ def startup_message(point: MeetingPoint) -> str:
         else "relays nothing",
     ]
     if limits.connections_max < DEFAULTS.connections_max:
-        lines.append(f"takes only {limits.connections_max} connections; for more, raise the limit on open files")
-    if obstacle := virtual_network():
-        lines.append(f"warning: {obstacle}")
+        lines.append(f"accepts only {limits.connections_max} connections; for more, raise the limit on open files")
+    if reachability_problem := virtual_network():  # a container's or VM's network hides this machine from others
+        lines.append(f"warning: {reachability_problem}")
     return "\n".join(lines)
 
 
@@ -119,12 +119,13 @@ def report_changes(point: MeetingPoint, wait: Callable[[float], object]) -> None
 
 
 def counters_line(counters: Counters) -> str:
+    """Format the server's statistics. "waiting" counts the registered nodes, which other nodes can call."""
     quota_note = " (--relay-per-day is used up)" if counters.is_day_used_up else ""
     return (
         f"{time.strftime('%Y-%m-%d %H:%M:%S')}  connections {counters.connections}, waiting {counters.waiting}, "
         f"relays {counters.relays}{quota_note}; "
         f"so far: introductions {counters.introductions}, "
-        f"relayed {_size_text(counters.relayed_bytes)}, not there {counters.not_there}, "
+        f"relayed {_size_text(counters.relayed_bytes)}, calls to unknown nodes {counters.not_there}, "
         f"over a limit {counters.over_limit}, timed out {counters.timed_out}, malformed {counters.malformed}, "
         f"oversized {counters.oversized}, replayed {counters.replayed}"
     )

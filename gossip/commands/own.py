@@ -151,7 +151,7 @@ def release_synthetic_data(
 def data_for_joining(
     data: Path, same_as: Sequence[str], label_column: str, backbone: str, read_options: ReadOptions, *, may_ask: bool
 ) -> Own:
-    """Describe the data of a joining member.
+    """Return an `Own`, which holds the path of a joining member's local data and the options for reading them.
 
     `same_as` holds the values of --as. `may_ask` allows prompts about ambiguous classes, at a terminal.
     """

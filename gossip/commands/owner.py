@@ -188,7 +188,7 @@ def send_owner_command(
         check_command(name, value)
     swarm = find_swarm(where)
     key = find_owner_key(swarm, key_file)
-    if swarm.permit is None:
+    if swarm.permit is None:  # the credentials for connecting to the members
         raise SpecError(f"{where}: no swarm.json there, so nobody can be reached; give a ticket: --run TICKET")
     if confirm:
         _ask_whether_to_end(swarm)
@@ -214,7 +214,9 @@ def send_owner_command(
         )
         click.echo(warning + NEW_TICKET_NOTICE)
         click.echo(
-            f"gossip node --join {delivery.ticket}" if delivery.ticket else "gossip ticket RUN, where a node runs"
+            f"gossip node --join {delivery.ticket}"
+            if delivery.ticket
+            else "run gossip ticket RUN on a machine that runs a node"
         )
         result["ticket"] = delivery.ticket
     print_json(result)
@@ -244,7 +246,7 @@ def _delivery_summary(description: str, result: dict[str, Any], unconfirmed: lis
 
     members_text = format_count(result["members"], "living member")
     if not result["members"]:
-        return f"{description}: every member that is still alive knows it, after {result['seconds']} s"
+        return f"{description}: every member that is still alive has received it, after {result['seconds']} s"
     if not unconfirmed:
         return f"{description}: known to all {members_text}, after {result['seconds']} s"
     return printable(

@@ -55,7 +55,7 @@ def predict_many(
         name: The run or model file, as for `open_model`.
         path: A table, a picture, or a folder or archive of pictures.
         out: A CSV file for the probabilities of all classes.
-        invert: As for `predict_image`.
+        invert: Whether to invert the pictures' colours. None inverts dark-on-light pictures for a model of digits.
         more: Additional pictures and folders.
 
     Returns:
@@ -120,7 +120,7 @@ def _predict_rows(trained: TrainedModel, paths: Sequence[Path]) -> NamedPredicti
     path, *others = paths
     if others or (path.exists() and not (path.is_dir() or is_table(path))):
         raise DataError(
-            f"{paths[-1]}: the model of {trained.path} was trained on a table; expected one, such as new.csv"
+            f"{paths[-1]}: the model of {trained.path} was trained on a table; expected one table, such as new.csv"
         )
     prediction = trained.predict(path, warn=False)
     return [f"row {number + 1}" for number in range(len(prediction[0]))], prediction, {}
@@ -129,7 +129,7 @@ def _predict_rows(trained: TrainedModel, paths: Sequence[Path]) -> NamedPredicti
 def _predict_pictures(
     trained: TrainedModel, paths: Sequence[Path], invert: bool | None, data_issues: DataDiagnostics
 ) -> NamedPredictions:
-    if trained.is_of_table:
+    if trained.is_of_table:  # the model was trained on a table
         raise DataError(
             f"{trained.path}: this model was trained on a table, and the names of its columns are not on this machine; "
             "use the machine that has the prepared data"
@@ -138,18 +138,22 @@ def _predict_pictures(
     names = [*pictures]
     read = _reader(trained, pictures, invert)
     unreadable: dict[str, str] = {}
-    parts = []
+    batch_predictions = []  # (labels, probabilities) of each batch
     with progress("classifying") as report, closing(read_all(read, len(names), report)) as results:
         named_results = zip(names, results, strict=True)
         while batch := [*islice(named_results, PICTURES_PER_BATCH)]:
+            # An unreadable picture yields its error message in place of a sample.
             unreadable |= {name: sample for name, sample in batch if isinstance(sample, str)}
             if samples := [sample for _, sample in batch if not isinstance(sample, str)]:
-                parts.append(trained.predict(np.stack(samples)))
-    if not parts:
+                batch_predictions.append(trained.predict(np.stack(samples)))
+    if not batch_predictions:
         summary = f"none of the {len(names):,} pictures can be read; " if len(names) > 1 else ""
         raise DataError(summary + unreadable[names[0]])
     prediction = Prediction(
-        ([label for part in parts for label in part[0]], np.concatenate([part[1] for part in parts]))
+        (
+            [label for part in batch_predictions for label in part[0]],
+            np.concatenate([part[1] for part in batch_predictions]),
+        )
     )
     data_issues.leave_out(UNREADABLE, *unreadable.values())
     unreadable |= {

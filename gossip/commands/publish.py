@@ -82,7 +82,7 @@ def publish(
     if is_removed:
         result["id"] = Publisher(folder, key_file, "removed", "").remove(places).id
         click.echo(
-            f"removed from {_format_directories(places)}; tickets that were read there stay valid until they expire"
+            f"removed from {_format_directories(places)}; tickets that people have copied stay valid until they expire"
         )
     elif title is not None:
         publisher = Publisher(folder, key_file, title, description)

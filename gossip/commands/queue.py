@@ -16,12 +16,12 @@ from gossip.commands.options import flag, json_flag, option, seconds, text_optio
 from gossip.commands.output import print_json, say, wants_json
 from gossip.errors import SpecError
 
-UNITS = {"": 1, "k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12}
+BYTES_PER_UNIT = {"": 1, "k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12}
 
 
 def _parse_size(text: str) -> int:
     match = re.fullmatch(r"\s*([0-9]+(?:\.[0-9]*)?)\s*([kmgt]?)i?b?\s*", text.lower())
-    size = float(match[1]) * UNITS[match[2]] if match else 0
+    size = float(match[1]) * BYTES_PER_UNIT[match[2]] if match else 0
     if match is None or size > 1e18:
         raise click.BadParameter(f"{text!r}: expected a size such as 4GB")
     return int(size)
@@ -98,7 +98,7 @@ def add(command: tuple[str, ...], name: str, cores: int | None, place: str, fold
     from gossip.apps.queue.store import Store
 
     shares_file_system = get_backend(place).shares_file_system
-    machine = Capacity.this()
+    machine = Capacity.this()  # the resources of this machine
     if name and not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", name):
         raise click.BadParameter(f"{name!r}: expected letters, digits, '.', '_' or '-'", param_hint="--name")
     words = command[0].split()
@@ -152,7 +152,7 @@ def again(job: int) -> None:
     with Store() as store:
         store.requeue(job)
     ensure_scheduler()
-    click.echo(f"job {job} waits")
+    click.echo(f"job {job} is queued again")
 
 
 @queue.command(context_settings={"ignore_unknown_options": True})  # so that -5 is read as a priority
@@ -213,7 +213,7 @@ def unit(is_installed: bool) -> None:
     require_linux("after a reboot, run gossip queue to continue")
     click.echo(f"wrote  {install(QUEUE_UNIT, queue_unit_text())}")
     click.echo(f"start  systemctl --user daemon-reload && systemctl --user enable --now {QUEUE_UNIT}")
-    click.echo("keep   loginctl enable-linger    (or it ends when you log out)")
+    click.echo("keep   loginctl enable-linger    (otherwise the queue stops when you log out)")
     click.echo(f"stop   systemctl --user disable --now {QUEUE_UNIT}    (this interrupts running jobs)")
     say(*install_warnings(is_sandboxed=False), err=True)
 

@@ -16,13 +16,13 @@ from gossip.runs import RunFolder
 
 
 def print_rent_commands(state: StateFolder, deployment: Deployment) -> None:
-    """Print the commands that `up` would run to rent machines, one per line.
+    """Print the commands that `gossip deploy up` would run to rent machines, one per line.
 
     Raises:
         GossipError: If a cloud provider cannot say which machines are already rented.
     """
     fleet = Fleet(state, deployment)
-    unavailable = fleet.refresh(sets_shutdown=False)
+    unavailable = fleet.refresh(sets_shutdown=False)  # host label -> the error that makes the host unavailable
     hosts_to_rent = missing(fleet, unavailable)
     for line in dict.fromkeys(line for host in hosts_to_rent for line in Order(fleet, host).lines()):
         click.echo(line)
@@ -31,7 +31,7 @@ def print_rent_commands(state: StateFolder, deployment: Deployment) -> None:
             f"cannot tell whether some of these machines are rented already: {'; '.join(sorted(lookup_errors))}"
         )
     if not hosts_to_rent:
-        click.echo("nothing to rent: up would use the existing hosts", err=True)
+        click.echo("nothing to rent: gossip deploy up would use the existing hosts", err=True)
 
 
 def rent_missing(calls: Calls, is_confirmed: bool, only: tuple[str, ...]) -> dict[str, HostError]:
@@ -60,7 +60,9 @@ def rent_missing(calls: Calls, is_confirmed: bool, only: tuple[str, ...]) -> dic
     if hosts_to_rent and any(
         RunFolder(file.parent).is_finished for file in state.backups.glob("*/nodes/*/run/run.json")
     ):
-        raise GossipError("the run is over, so no machine is rented for it; collect fetches the models")
+        raise GossipError(
+            "the run is over, so no machine is rented for it; run gossip deploy collect to fetch the models"
+        )
     if hosts_to_rent:
         for reason in sorted({str(error) for label, error in inaccessible.items() if label in (only or inaccessible)}):
             console.print(f"cannot rent all machines: {reason}", markup=False)
@@ -81,7 +83,7 @@ def release_machines(calls: Calls) -> None:
     deployment = calls.deployment
     console = calls.console
     if deployment.rented_at:
-        with console.status("deleting the rented machines; done once none has been listed for 30 s"):
+        with console.status("deleting the rented machines, and waiting until the provider has listed none for 30 s"):
             Fleet(state, deployment).delete_all(console.print)
         state.save(deployment)
         console.print("no rented machines remain")

@@ -37,7 +37,9 @@ def _parse_rates(text: str) -> tuple[float, float]:
     try:
         return _parse_rate(up), _parse_rate(down or up)
     except SpecError as error:
-        raise SpecError(f'{text!r}: expected a rate, such as "10mbit", or up and down, "10mbit,50mbit"') from error
+        raise SpecError(
+            f'{text!r}: expected a rate, such as "10mbit", or upload and download rates, "10mbit,50mbit"'
+        ) from error
 
 
 def _parse_factor(text: str) -> float:
@@ -64,7 +66,7 @@ def _parse_partition(text: str) -> Partition:
 
     duration, _, start = text.partition("@")
     if not start:
-        raise SpecError(f"{text!r}: expected how long and when, such as 30s@60s")
+        raise SpecError(f"{text!r}: expected a duration and a start time, such as 30s@60s")
     return Partition(seconds(duration), seconds(start))
 
 
@@ -174,11 +176,13 @@ def simulate(
             option_name = next(
                 parameter.opts[0] for parameter in context.command.params if parameter.name == unexpected_options[0]
             )
-            raise click.UsageError(f"{option_name} needs a SPEC: without one, each trial draws these settings itself")
+            raise click.UsageError(
+                f"{option_name} needs a SPEC: without one, each trial chooses these settings at random"
+            )
         _run_trials(overrides["seed"], trials or 1)
         return
     if trials:
-        raise click.UsageError("--trials draws its own experiments: leave out SPEC")
+        raise click.UsageError("--trials generates random experiments: leave out SPEC")
     from gossip.sim.conditions import PRESETS
     from gossip.sim.simulation import Plan, Simulation
     from gossip.ui.simulation_console import SimulationConsole

@@ -80,7 +80,7 @@ def _connect(swarm: FoundSwarm) -> tuple[SwarmClient | None, str]:
     """
     from gossip.net.client import SwarmClient
 
-    if swarm.permit is None:
+    if swarm.permit is None:  # the credentials for connecting to the members
         return None, "no swarm.json in that folder, so no member could be contacted"
     try:
         return SwarmClient(swarm.permit, swarm.endpoints, swarm.swarm_id), ""

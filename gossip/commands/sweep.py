@@ -123,9 +123,9 @@ def run(
         spec, grid_words, {key: value for key, value in overrides.items() if value is not None}, backbone
     )
     say(request.note, err=True)
-    saved = request.base.shared()
-    if (current := experiments.refresh_if_data_changed(saved)) is not saved:
-        changes = {**request.base.changes, "data.recipe": current.data.recipe}
+    base_experiment = request.base.shared()  # has the name, seed, data and classes that all trials share
+    if (refreshed_experiment := experiments.refresh_if_data_changed(base_experiment)) is not base_experiment:
+        changes = {**request.base.changes, "data.recipe": refreshed_experiment.data.recipe}
         request = replace(request, base=replace(request.base, changes=changes))
     base = request.base.with_features(
         lambda source: experiments.ensure_features(source.on_this_machine(data_dir=data_dir))
@@ -139,7 +139,7 @@ def run(
             sweep_folder.records = {
                 key: record for key, record in sweep_folder.records.items() if record.state != "stopped"
             }
-        rows = sweep_folder.add_points(request.points)
+        rows = sweep_folder.add_points(request.points)  # a point is one combination of hyperparameter values
         trials = list_trials(rows, request.seed, request.seeds)
         worker_config = {"base": base.to_json(), "data_dir": data_dir}
         with SweepConsole() as console:
@@ -153,11 +153,13 @@ def run(
         console.show_best(runner)
         print_json(runner.result())
     remaining = format_count(runner.unsaved, "trial")
-    if runner.stopped_by:
+    if runner.stopped_by:  # the number of the signal that interrupted the sweep
         click.echo(f"gossip: stopped; {remaining} to go; run the same command again to continue", err=True)
         sys.exit(128 + runner.stopped_by)
     if runner.unsaved:
-        raise GossipError(f"{remaining} failed; the same command tries again; more in {sweep_folder.path}/worker-*.log")
+        raise GossipError(
+            f"{remaining} failed; run the same command again to retry; see {sweep_folder.path}/worker-*.log"
+        )
 
 
 @sweep.command()
@@ -194,4 +196,4 @@ def promote(folder: Path, out: Path, trial: int | None) -> None:
         write_atomically(out, (header + text).encode(errors="replace"))
     click.echo(f"{out}: trial {chosen_row.number}, {format_point(chosen_row.point)} ({score})")
     if not has_comments:
-        click.echo("its comments could not be kept: the file's layout is unusual")
+        click.echo("the experiment file's comments could not be kept, because its layout is unusual")

@@ -60,19 +60,20 @@ class SweepConsole:
         self.say(
             f"{format_count(trials, 'trial')}, {sweep.pool.size} at a time: each trains on {train_size:,} of "
             f"{experiment.recipe.train_samples:,} training samples, "
-            f"until it has seen {base.sample_budget(experiment):,}"
+            f"until it has seen {base.sample_budget(experiment):,} samples"
         )
         self.say(
             f"validated on {validation_samples:,} other training samples, the same for all trials; "
             "the test set is not used"
         )
         if experiment.train.class_weights == "balanced":
-            self.say(
-                "the classes are weighted: if they are imbalanced, each accuracy is the balanced one (mean per class)"
-            )
+            self.say("the classes are weighted: if they are imbalanced, each accuracy is the mean over the classes")
 
     def on_change(self, sweep: Sweep, ended: TrialProgress | None) -> None:
-        """Update the display after a trial has started, been evaluated, or ended. `ended` is set in the last case."""
+        """Update the display after a trial has started, been evaluated, or ended.
+
+        `ended` is the trial that has just ended, if any. `sweep.ended` is the number of all ended trials.
+        """
         self._sweep = sweep
         if self._live is not None:
             self._live.start()

@@ -42,7 +42,7 @@ def thanks(run: str, out: Path | None) -> None:
         with writing_to(out, "choose another file"):
             out.write_text(_page(folder.name, contributors), encoding="utf-8")
     if not contributors:
-        click.echo("nobody yet: no work has been confirmed by peers or audits")
+        click.echo("no contributors yet: no work has been confirmed by peers or audits")
     else:
         click.echo(f"{'samples':>15}  {'exchanges':>9}  {'hours':>7}  key       name")
     for contributor in contributors:
@@ -72,7 +72,7 @@ def run_contributors(run: RunFolder) -> list[Contributor]:
     records = [record for folder in folders if (record := read_record(folder / NAME))]
     if not records:
         raise SpecError(
-            f"{run.path}: no {NAME} there; nodes write it some seconds after they begin, from version 0.3.0 on"
+            f"{run.path}: no {NAME} there; nodes of version 0.3.0 or later write it a few seconds after they start"
         )
     audits = read_audits(folders)
     swarms = [swarm for folder in folders if (swarm := read_swarm_file(folder))]

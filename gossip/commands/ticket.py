@@ -62,6 +62,7 @@ def ticket(run: str, valid_s: float) -> None:
         )
         click.echo(f"from outside the local network, it works only while a member runs at {public_addresses}", err=True)
     result = folder.notes().get("result") or {}
+    # Only the final result of a whole run on this machine has the key "nodes".
     if "nodes" in result or result.get("outcome") in COMPLETED:
         click.echo("this run has ended here, so the ticket works only while another member is running", err=True)
     # "doors" lists the addresses that the ticket connects to.

@@ -65,8 +65,8 @@ def unit(
             raise SpecError("expected a run's folder, an experiment file, or --join TICKET")
         if meet or open_port is not None:
             raise SpecError(
-                "--meet and --open-port go with SPEC or --join. A run keeps those of its last start: give them once "
-                f"to gossip node --run-dir {shlex.quote(what)}"
+                "--meet and --open-port go with SPEC or --join. An existing run reuses the values of its last start; "
+                f"to change them, give them once to gossip node --run-dir {shlex.quote(what)}"
             )
         run = RunFolder.open(Path(what))
     if not is_installed:
@@ -77,7 +77,7 @@ def unit(
     if running_pid(run.path):
         click.echo(f"first  gossip stop {shlex.quote(str(run.path))}    (a node runs there now)")
     click.echo(f"start  systemctl --user daemon-reload && systemctl --user enable --now {name}")
-    click.echo("keep   loginctl enable-linger    (or it ends when you log out)")
+    click.echo("keep   loginctl enable-linger    (otherwise the node stops when you log out)")
     click.echo(f"watch  journalctl --user -fu {name}\nstop   systemctl --user disable --now {name}")
     for line in install_warnings():
         click.echo(line, err=True)

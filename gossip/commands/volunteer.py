@@ -83,7 +83,7 @@ def volunteer(address: str, is_installed: bool, is_removed: bool, **option_value
         else load_volunteer_settings(folder)
     )
     if is_installed and is_directory(address) and not is_url(address):
-        existing_folder(address)
+        existing_folder(address)  # raises if the directory's folder does not exist
     run_source_id(settings.address)  # validate the address now, not when the machine first becomes idle
     if is_installed:
         (_add_startup_app if IS_WINDOWS else _install_systemd_unit)(settings, folder)
@@ -177,7 +177,7 @@ def _remove_systemd_unit(folder: Path) -> None:
 def _add_startup_app(settings: Settings, folder: Path) -> None:
     from gossip.platforms.desktop import add_startup_app
 
-    settings.limits()
+    settings.limits()  # validate now, so that errors reach the user instead of a log
     settings.save(folder)
     try:
         add_startup_app(STARTUP_APP, ["-P", "-m", "gossip", "volunteer"])

@@ -35,8 +35,8 @@ class ArrivingData:
         test_images, test_labels: The held-out samples received so far, in order of arrival.
     """
 
-    # As in `Dataset`: the samples are not one node's local data (`is_own`), and are neither synthetic nor shared by a
-    # peer (`is_given`).
+    # `Dataset` has these two flags. `is_own` means that the samples are one node's local data. `is_given` means that
+    # they are synthetic or were shared by a peer. Neither applies to downloaded chunks.
     is_own = is_given = False
 
     def __init__(self, manifest: Manifest, mean: tuple[float, ...], memory_bytes: float) -> None:
@@ -66,17 +66,17 @@ class ArrivingData:
     def put(self, slot: int, number: int, content: bytes) -> int:
         """Copy a training chunk into a slot, and return its number of samples. Raises DataError if it is invalid."""
         images, labels = checked_samples(content, self.manifest, number)
-        rows = slice(slot * self.rows, slot * self.rows + len(labels))
-        self.train_images[rows] = images
-        self.train_labels[rows] = labels
+        destination = slice(slot * self.rows, slot * self.rows + len(labels))
+        self.train_images[destination] = images
+        self.train_labels[destination] = labels
         return len(labels)
 
     def add_test_chunk(self, number: int, content: bytes) -> None:
         """Append a chunk of held-out samples. Raises DataError if it is invalid."""
         images, labels = checked_samples(content, self.manifest, number)
-        rows = slice(self._test_count, self._test_count + len(labels))
-        self._test_images[rows] = images
-        self._test_labels[rows] = labels
+        destination = slice(self._test_count, self._test_count + len(labels))
+        self._test_images[destination] = images
+        self._test_labels[destination] = labels
         self._test_count += len(labels)
 
 
@@ -103,20 +103,20 @@ class ChunkSampler(BatchSampler):
             DataError: If no chunk can be read.
         """
         super().__init__(batch)
-        self.rounds = 0
+        self.rounds = 0  # the number of rounds started so far
         self.on_planned: Callable[[], object] = lambda: None  # called when `load` has something to do
         self._data = data
         self._read = read
         self._seed = seed
-        self._draw: Draw = shuffled
+        self._order_samples: Draw = shuffled
         self._lock = threading.Lock()
         self._available_chunks = set(available)
         self._assigned_chunks = sorted(self._available_chunks)
         # The chunks of this epoch's past, current and planned rounds.
         self._used_chunks: set[int] = set()
         self._slots: dict[int, tuple[int, int]] = {}  # chunk in memory -> its slot, and number of samples
-        self._round: list[int] = []
-        self._planned_chunks = self._plan()
+        self._current_round_chunks: list[int] = []
+        self._planned_chunks = self._choose_next_round()
         while self._planned_chunks and not self._slots:
             self.load()
         if not self._slots:
@@ -131,8 +131,8 @@ class ChunkSampler(BatchSampler):
 
     def set_sample_order(self, draw: Draw) -> None:
         """Use `draw` to order the samples of the current round and all later ones."""
-        self._draw = draw
-        self._order = self._shuffled_indices(self._round)
+        self._order_samples = draw
+        self._order = self._shuffled_indices(self._current_round_chunks)
 
     def round_indices(self) -> NDArray[np.int64]:
         """Return the sample indices of the current round."""
@@ -150,7 +150,7 @@ class ChunkSampler(BatchSampler):
             "epoch": self.epoch,
             "rounds": self.rounds,
             "position": self.position,
-            "round": self._round,
+            "round": self._current_round_chunks,
             "done": np.packbits(flags).tobytes().hex(),
         }
 
@@ -166,7 +166,7 @@ class ChunkSampler(BatchSampler):
             flags = np.unpackbits(np.frombuffer(bytes.fromhex(state["done"]), np.uint8))
             done = {int(chunk) for chunk in np.flatnonzero(flags[: len(self._data.manifest.chunks)])}
         except (KeyError, TypeError, ValueError) as error:
-            raise DataError(f"data position {dict(state)} is of another version") from error
+            raise DataError(f"data position {dict(state)} was saved by another version") from error
         with self._lock:
             self.epoch = epoch
             self.rounds = rounds
@@ -176,31 +176,31 @@ class ChunkSampler(BatchSampler):
             return
         self.load()
         if all(chunk in self._slots for chunk in current):
-            self._round = current
+            self._current_round_chunks = current
             self._order = self._shuffled_indices(current)
             self.position = min(position, len(self._order))
             with self._lock:
-                self._planned_chunks = self._plan()
+                self._planned_chunks = self._choose_next_round()
             self.on_planned()
 
     def _next_order(self) -> None:
         """Advance to the planned round if it is loaded. Otherwise repeat the current round."""
         with self._lock:
             if self._planned_chunks and all(chunk in self._slots for chunk in self._planned_chunks):
-                self._round = self._planned_chunks
+                self._current_round_chunks = self._planned_chunks
                 self._planned_chunks = []
-            elif not self._round:  # the first round starts with the chunks that are loaded
-                self._round = [chunk for chunk in self._planned_chunks if chunk in self._slots]
+            elif not self._current_round_chunks:  # the first round starts with the chunks that are loaded
+                self._current_round_chunks = [chunk for chunk in self._planned_chunks if chunk in self._slots]
                 self._planned_chunks = [chunk for chunk in self._planned_chunks if chunk not in self._slots]
             self.rounds += 1
-            self._planned_chunks = self._planned_chunks or self._plan()
+            self._planned_chunks = self._planned_chunks or self._choose_next_round()
             is_loaded = all(chunk in self._slots for chunk in self._planned_chunks)
-        self._order = self._shuffled_indices(self._round)
+        self._order = self._shuffled_indices(self._current_round_chunks)
         self.position = 0
         if not is_loaded:
             self.on_planned()
 
-    def _plan(self) -> list[int]:
+    def _choose_next_round(self) -> list[int]:
         """Choose the next round among the available chunks, preferring those not yet used in this epoch."""
         remaining = [chunk for chunk in self._assigned_chunks if chunk not in self._used_chunks]
         if not remaining:
@@ -219,7 +219,7 @@ class ChunkSampler(BatchSampler):
         rows = self._data.rows
         slots = [self._slots[chunk] for chunk in chunks]
         indices = np.concatenate([np.arange(slot * rows, slot * rows + count) for slot, count in slots])
-        return self._draw(indices, np.random.RandomState([self._seed, self.rounds % 2**32]))
+        return self._order_samples(indices, np.random.RandomState([self._seed, self.rounds % 2**32]))
 
     # -- Other threads -------------------------------------------------------------------------------
 
@@ -268,6 +268,6 @@ class ChunkSampler(BatchSampler):
         if free is not None:
             return free
         for chunk in self._slots:
-            if chunk not in self._round and chunk not in self._planned_chunks:
+            if chunk not in self._current_round_chunks and chunk not in self._planned_chunks:
                 return self._slots.pop(chunk)[0]
         return None

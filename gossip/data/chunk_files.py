@@ -37,7 +37,7 @@ class ChunkFiles:
         self._paths: dict[int, Path] = {}
         self._verified_chunks: set[int] = set()
         # The unfinished downloads, by chunk number.
-        self._parts: dict[int, PartialDownload] = {}
+        self._open_downloads: dict[int, PartialDownload] = {}
 
     @property
     def have_urls(self) -> bool:
@@ -48,7 +48,7 @@ class ChunkFiles:
         """Return the chunks whose file is on this machine and has the right size."""
         for folder in reversed(self._folders):
             for number, path in self._files_in(folder, r"(\d{5,6})\.bin"):
-                self._add(number, path)
+                self._register_if_complete(number, path)
         return sorted(self._paths)
 
     def partial_downloads(self) -> dict[int, int]:
@@ -60,7 +60,9 @@ class ChunkFiles:
     def read(self, number: int) -> bytes | None:
         """Return a chunk's content, or None if its file is missing or damaged."""
         if number not in self._paths:
-            self._add(number, self._cache_path(number))  # another process of this machine may have received it
+            self._register_if_complete(
+                number, self._cache_path(number)
+            )  # another process of this machine may have received it
         try:
             content = self._paths[number].read_bytes()
         except (KeyError, OSError):
@@ -93,16 +95,16 @@ class ChunkFiles:
             DamagedError: If the complete chunk has the wrong SHA-256.
             OSError: If it cannot be written.
         """
-        part = self._parts.get(number)
+        part = self._open_downloads.get(number)
         if part is None:
-            part = self._parts[number] = PartialDownload(self._partial_path(number))
+            part = self._open_downloads[number] = PartialDownload(self._partial_path(number))
         if offset != len(part.content):
             return False
         part.append(body)
         file = self._files[number]
         if len(part.content) < file.bytes:
             return False
-        del self._parts[number]
+        del self._open_downloads[number]
         content = bytes(part.content)
         part.clear()
         part.close()
@@ -113,7 +115,7 @@ class ChunkFiles:
 
     def download(self, number: int) -> None:
         """Get a chunk from the web. Raises DataError or OSError."""
-        part = self._parts.pop(number, None)
+        part = self._open_downloads.pop(number, None)
         if part is not None:
             part.close()
         if self.read(number) is None:
@@ -123,8 +125,8 @@ class ChunkFiles:
 
     def received_bytes(self, number: int) -> int:
         """Return how many bytes of an incomplete chunk have been received."""
-        if number in self._parts:
-            return len(self._parts[number].content)
+        if number in self._open_downloads:
+            return len(self._open_downloads[number].content)
         try:
             return self._partial_path(number).stat().st_size
         except OSError:
@@ -147,7 +149,7 @@ class ChunkFiles:
                 if (match := re.fullmatch(pattern, path.name)) and int(match[1]) < len(self._files):
                     yield int(match[1]), path
 
-    def _add(self, number: int, path: Path) -> None:
+    def _register_if_complete(self, number: int, path: Path) -> None:
         with suppress(OSError):
             if path.stat().st_size == self._files[number].bytes:
                 self._paths[number] = path

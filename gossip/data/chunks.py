@@ -93,7 +93,7 @@ def parse_manifest(content: bytes, file_name: object) -> Manifest:
         raise DataError(f"{file_name}: a chunk's size does not match its number of samples")
     parts = [chunk.part for chunk in manifest.chunks]
     if parts != sorted(parts, key=PARTS.index):
-        raise DataError(f"{file_name}: expected the chunks to train on before the held-out ones")
+        raise DataError(f"{file_name}: expected the training chunks before the held-out ones")
     return manifest
 
 

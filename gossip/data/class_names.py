@@ -91,11 +91,11 @@ def match_labels(labels: Collection[str], classes: Sequence[str], answers: Mappi
     Raises:
         DataError: If an answer names an unknown label or class.
     """
-    confirmed = {}
+    confirmed = {}  # local label -> the class that the user has chosen
     for label, name in answers.items():
         local_label = _require_class(label, labels, "your data have")
         confirmed[local_label] = _require_class(name, classes, f"{label!r} can be one of") if name else ""
-    are_codes = len(classes) <= CODE_CLASSES_MAX and all(name.strip().isdecimal() for name in classes)
+    classes_are_numeric_codes = len(classes) <= CODE_CLASSES_MAX and all(name.strip().isdecimal() for name in classes)
     matches = {label: same_class(label, classes) for label in labels if label not in confirmed}
     spellings: dict[str, set[str]] = {}  # swarm's class -> the spellings of the local labels that match it
     for label, name in matches.items():
@@ -104,12 +104,13 @@ def match_labels(labels: Collection[str], classes: Sequence[str], answers: Mappi
     names = dict(confirmed)
     unsure = {}
     for label, name in matches.items():
+        # A suggestion of None means that the user is not asked, and "" that the user is asked without a default.
         if not name:
             suggestion = _suggest_class(label, classes, taken=spellings)
         elif len(spellings[name]) > 1 and _normalise_case_and_spaces(label) != _normalise_case_and_spaces(name):
             suggestion = ""
         else:
-            suggestion = name if are_codes else None
+            suggestion = name if classes_are_numeric_codes else None
         if suggestion is None:
             names[label] = name
         else:
@@ -122,8 +123,8 @@ def same_class(label: str, classes: Sequence[str]) -> str:
     if label in classes:
         return label
     plain_label = _simplified(label)
-    candidates = [name for name in classes if _letters(name) == _letters(label)]
-    if len(candidates) > 1:  # if classes differ only in symbols (x1, x+1), these must match too
+    candidates = [name for name in classes if _letters_and_digits(name) == _letters_and_digits(label)]
+    if len(candidates) > 1:  # classes such as x1 and x+1 differ only in symbols, so the label's symbols must match too
         matches = [name for name in candidates if _normalise_case_and_spaces(name) == _normalise_case_and_spaces(label)]
         matches = matches or [
             name for name in candidates if _simplified(name) == plain_label and name.count("-") == label.count("-")
@@ -189,7 +190,7 @@ def _suggest_class(label: str, classes: Sequence[str], taken: Collection[str]) -
 
     `taken` holds the classes that other local labels already match.
     """
-    matcher = SequenceMatcher(b=_letters(label), autojunk=False)
+    matcher = SequenceMatcher(b=_letters_and_digits(label), autojunk=False)
     similar = []
     for name in classes:
         if _are_same_number(label, name):
@@ -199,19 +200,19 @@ def _suggest_class(label: str, classes: Sequence[str], taken: Collection[str]) -
             and not _negates(label, name)
             and not _negates(name, label)
         ):
-            matcher.set_seq1(_letters(name))
+            matcher.set_seq1(_letters_and_digits(name))
             if (
                 matcher.real_quick_ratio() >= SIMILARITY_MIN
                 and matcher.quick_ratio() >= SIMILARITY_MIN
                 and matcher.ratio() >= SIMILARITY_MIN
             ):
-                if _differ_in_a_code(label, name):
+                if _differ_in_letter_or_roman_numeral(label, name):
                     continue
                 similar.append(name)
-    probable = [name for name in similar if _are_same_number(label, name) or _is_mistyped(label, name)]
-    if len(probable) == 1 and probable[0] not in taken:
-        return probable[0]
-    return "" if probable or any(name not in taken for name in similar) else None
+    likely_matches = [name for name in similar if _are_same_number(label, name) or _is_mistyped(label, name)]
+    if len(likely_matches) == 1 and likely_matches[0] not in taken:
+        return likely_matches[0]
+    return "" if likely_matches or any(name not in taken for name in similar) else None
 
 
 def _are_same_number(label: str, name: str) -> bool:
@@ -221,8 +222,8 @@ def _are_same_number(label: str, name: str) -> bool:
 
 def _negates(label: str, name: str) -> bool:
     """Return whether the label is the name with a negation: unhealthy, "cell, not infected", nicht reif, sugar-free."""
-    longer = _letters(label)
-    shorter = _letters(name)
+    longer = _letters_and_digits(label)
+    shorter = _letters_and_digits(name)
     if len(longer) <= len(shorter):
         return False
     starts = [len("".join(_words(name)[:count])) for count in range(len(_words(name)) + 1)]
@@ -249,7 +250,7 @@ def _differing_words(label: str, name: str) -> tuple[str, str] | None:
     return pairs[0] if len(pairs) == 1 else None
 
 
-def _differ_in_a_code(label: str, name: str) -> bool:
+def _differ_in_letter_or_roman_numeral(label: str, name: str) -> bool:
     """Return whether the names differ only in a single letter or Roman numeral, such as vitamin A and vitamin B."""
     pair = _differing_words(label, name)
     return pair is not None and all(word.isascii() and (len(word) == 1 or ROMAN.fullmatch(word)) for word in pair)
@@ -342,7 +343,7 @@ def _words(name: str) -> tuple[str, ...]:
 
 
 @lru_cache(NAME_CACHE_SIZE)
-def _letters(name: str) -> str:
+def _letters_and_digits(name: str) -> str:
     return "".join(_words(name))
 
 

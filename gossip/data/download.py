@@ -38,7 +38,7 @@ CHUNK_BYTES = 1 << 16
 # Delays between retries. The sequence restarts whenever an attempt gets further into the file than any earlier attempt.
 RETRY_DELAYS_S = (1.0, 3.0, 9.0)
 RETRY_AFTER_MAX_S = 60.0  # give up on a server whose Retry-After header asks for a longer delay
-WAIT = time.sleep
+DEFAULT_SLEEP = time.sleep
 RETRY_STATUSES = (408, 425, 429, 500, 502, 503, 504)  # HTTP statuses after which the request is tried again
 DOWNLOADED: Counter[str] = Counter()
 """Bytes that this process has downloaded, by file."""
@@ -115,7 +115,7 @@ class PartialDownload:
                     folder.rmdir()
 
 
-def download(file: RecipeFile, path: Path, report: Progress, pause: Callable[[float], object] = WAIT) -> bytes:
+def download(file: RecipeFile, path: Path, report: Progress, pause: Callable[[float], object] = DEFAULT_SLEEP) -> bytes:
     """Download a file from the first of its urls that has it, and return its verified content.
 
     Args:
@@ -196,7 +196,7 @@ def _fetch(
         retry_after_s = 0.0
         try:
             is_complete = _receive(web, url, file, part, report)
-            if verified_content := recognise(part.content, file.contents):
+            if verified_content := recognise(part.content, file.contents):  # checks the size and the SHA-256
                 return verified_content
             if not is_complete:
                 raise ConnectionError(CONNECTION_BROKE_MESSAGE)
@@ -246,7 +246,7 @@ def _receive(web: WebClient, url: str, file: RecipeFile, part: PartialDownload, 
         raise
     # A server may compress a file again, or decompress it (Content-Encoding). `recognise` accepts both, so the size may
     # differ a little from the expected ones.
-    max_bytes = max(file.contents)
+    max_bytes = max(file.contents)  # its keys are the expected sizes
     max_bytes += max_bytes // 1000 + 1000
     with response:
         # Without a Content-Length, a broken connection looks like the end of the file, so compare with the expected
@@ -257,7 +257,7 @@ def _receive(web: WebClient, url: str, file: RecipeFile, part: PartialDownload, 
             content_range = re.match(r"bytes (\d+)-\d+/(\d*)", response.headers.get("Content-Range", ""), re.IGNORECASE)
             if content_range is None or int(content_range[1]) != len(part.content):
                 part.clear()
-                raise ConnectionError("it sent a different part of the file from the one requested")
+                raise ConnectionError("the server sent a different part of the file from the one requested")
             size = int(content_range[2] or file.bytes)
         else:
             if chunk.lstrip().startswith(b"<") and b"\0" not in chunk[:8]:  # a binary file may begin with "<"
@@ -276,8 +276,8 @@ def _receive(web: WebClient, url: str, file: RecipeFile, part: PartialDownload, 
 def _describe_mismatch(content: bytes | bytearray, file: RecipeFile) -> str:
     if len(content) == file.bytes:
         digest = hashlib.sha256(content).hexdigest()
-        return f"it has a file of that size, but with another sha256: {digest}"
-    return f"it sent {'more' if len(content) > file.bytes else 'fewer'} bytes than the expected {file.bytes:,}"
+        return f"the server has a file of that size, but with another sha256: {digest}"
+    return f"the server sent {'more' if len(content) > file.bytes else 'fewer'} bytes than the expected {file.bytes:,}"
 
 
 def _format_progress(done: int, total: int) -> str:

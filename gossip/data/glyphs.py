@@ -20,7 +20,7 @@ SIDE = 28
 # Each shape is rendered once as a template of about twice the image size. Images are warped copies of the templates.
 TEMPLATE_SIDE = 64
 STROKE_WIDTHS = (0, 1, 2, 3)  # in template pixels; each digit has one template per width
-# The warp is a sine wave with this many periods across a template.
+# The warp is a sine angular_frequency with this many periods across a template.
 WARP_PERIODS = 1.5
 BATCH_IMAGES = 500  # images drawn at a time, so that temporary arrays fit the CPU's caches
 
@@ -120,7 +120,7 @@ def _warp_templates(
     template_indices: NDArray[np.int64],
     matrices: NDArray[np.float64],
     shifts: NDArray[np.float64],
-    bends: NDArray[np.float64],
+    sine_warps: NDArray[np.float64],
 ) -> NDArray[np.float32]:
     """Sample templates bilinearly into images, float32[n, 28, 28]. The area outside a template is black.
 
@@ -129,28 +129,28 @@ def _warp_templates(
         template_indices: int[n], the template of each image.
         matrices: [n, 2, 2], from image to template (row, column), relative to their centres.
         shifts: [n, 2], in image pixels.
-        bends: [n, 4], sine waves that displace rows and columns: two amplitudes in template pixels, then two phases.
+        sine_warps: [n, 4], waves that displace rows and columns: two amplitudes in template pixels, then two phases.
     """
     axis = np.arange(SIDE) - (SIDE - 1) / 2
     grid = np.stack(np.meshgrid(axis, axis, indexing="ij")).reshape(2, -1)
     coordinates = (matrices @ (grid - shifts[:, :, None])).astype(np.float32)
     rows = coordinates[:, 0]
     columns = coordinates[:, 1]
-    wave = np.float32(WARP_PERIODS * 2 * np.pi / TEMPLATE_SIDE)
-    row_amplitude, column_amplitude, row_phase, column_phase = bends.astype(np.float32).T[:, :, None]
+    angular_frequency = np.float32(WARP_PERIODS * 2 * np.pi / TEMPLATE_SIDE)
+    row_amplitude, column_amplitude, row_phase, column_phase = sine_warps.astype(np.float32).T[:, :, None]
     rows, columns = (
-        rows + row_amplitude * np.sin(wave * columns + row_phase),
-        columns + column_amplitude * np.sin(wave * rows + column_phase),
+        rows + row_amplitude * np.sin(angular_frequency * columns + row_phase),
+        columns + column_amplitude * np.sin(angular_frequency * rows + column_phase),
     )
     max_coordinate = np.float32(TEMPLATE_SIDE - 1.001)
     rows = np.clip(rows + (TEMPLATE_SIDE - 1) / 2, 0, max_coordinate)
     columns = np.clip(columns + (TEMPLATE_SIDE - 1) / 2, 0, max_coordinate)
     top = rows.astype(np.int32)
     left = columns.astype(np.int32)
-    down = rows - top
-    right = columns - left
+    row_fraction = rows - top
+    column_fraction = columns - left
     corner = np.asarray(template_indices, dtype=np.int32)[:, None] * TEMPLATE_SIDE**2 + top * TEMPLATE_SIDE + left
     flat = templates.ravel()
-    upper = flat[corner] * (1 - right) + flat[corner + 1] * right
-    lower = flat[corner + TEMPLATE_SIDE] * (1 - right) + flat[corner + TEMPLATE_SIDE + 1] * right
-    return (upper * (1 - down) + lower * down).reshape(-1, SIDE, SIDE)
+    upper = flat[corner] * (1 - column_fraction) + flat[corner + 1] * column_fraction
+    lower = flat[corner + TEMPLATE_SIDE] * (1 - column_fraction) + flat[corner + TEMPLATE_SIDE + 1] * column_fraction
+    return (upper * (1 - row_fraction) + lower * row_fraction).reshape(-1, SIDE, SIDE)

@@ -111,7 +111,7 @@ def read_image(
     except DECODE_ERRORS as error:
         raise DataError(
             f"{name}: not a readable picture: damaged, cut short or in an unsupported format; expected"
-            " an intact one, such as a PNG"
+            " an intact picture, such as a PNG"
         ) from error
     if exact and picture.size != (width, height):
         raise _wrong_size_error(name, picture, shape)
@@ -123,7 +123,7 @@ def picture_shape(content: bytes, name: str) -> Shape:
     try:
         with warnings.catch_warnings(action="ignore"), Image.open(io.BytesIO(content), formats=_formats()) as file:
             is_grey = file.mode in GREY_MODES or file.mode.startswith("I;")
-            is_rotated = file.getexif().get(ORIENTATION, 1) >= 5
+            is_rotated = file.getexif().get(ORIENTATION, 1) >= 5  # the orientations 5 to 8 swap width and height
             width, height = file.size[::-1] if is_rotated else file.size
             return height, width, 1 if is_grey else 3
     except (*DECODE_ERRORS, Image.DecompressionBombError) as error:
@@ -200,21 +200,21 @@ def _to_8_bits(picture: Image.Image, name: str) -> Image.Image:
         return picture
     values: NDArray[Any] = np.asarray(picture)
     tags = getattr(picture, "tag_v2", {})
-    if picture.mode == "I" and tags.get(TIFF_SAMPLE_FORMAT, (1,))[0] == 1:
+    if picture.mode == "I" and tags.get(TIFF_SAMPLE_FORMAT, (1,))[0] == 1:  # the format 1 means unsigned integers
         values = values.view(np.uint32)
     min_value, max_value = float(values.min()), float(values.max())  # both are NaN if any pixel is NaN
     if not math.isfinite(max_value):
         raise DataError(f"{name}: has pixels that are not numbers (NaN or infinity); expected a picture without them")
     if picture.mode == "F":
-        # Filters overshoot at edges, so values slightly above white or below black are accepted. Numbers from 0 to 3
-        # are rejected: they may be distances, or images that were normalised for a model.
+        # Filters overshoot at edges, so values slightly above white or below black are accepted. A range that fits no
+        # white level, such as 0 to 3, is rejected: the values may be distances, or pixels normalised for a model.
         white = next((white for white in WHITE_LEVELS if max_value < 1.5 * white), 0)
-        is_picture = min_value >= -0.25 * max_value and (white == 1 or max_value > white / 16 > 0)
-        grey = np.clip(np.rint(values * (255 / white)), 0, 255) if is_picture else values
+        has_plausible_range = min_value >= -0.25 * max_value and (white == 1 or max_value > white / 16 > 0)
+        grey = np.clip(np.rint(values * (255 / white)), 0, 255) if has_plausible_range else values
     else:
-        is_picture = min_value >= 0
+        has_plausible_range = min_value >= 0
         grey = values >> (next(bits for bits in BIT_DEPTHS if max_value < 2**bits) - 8)
-    if not is_picture:
+    if not has_plausible_range:
         raise DataError(
             f"{name}: its pixels are numbers from {min_value:g} to {max_value:g}; expected a picture, 0 for black and "
             "1, 255 or 65,535 for white"
@@ -274,8 +274,8 @@ def _resized(picture: Image.Image, size: tuple[int, int], fit: Fit) -> Image.Ima
     background = background_colour(np.atleast_3d(np.asarray(picture)))
     scale = min(size[0] / picture.width, size[1] / picture.height)
     if min(picture.size) * scale < 1:  # a thin line: keep it one pixel wide
-        thin = max(1, round(picture.width * scale)), max(1, round(picture.height * scale))
-        picture = picture.resize(thin, Image.Resampling.LANCZOS)
+        line_size = max(1, round(picture.width * scale)), max(1, round(picture.height * scale))
+        picture = picture.resize(line_size, Image.Resampling.LANCZOS)
     return ImageOps.pad(picture, size, Image.Resampling.LANCZOS, color=background)
 
 

@@ -174,13 +174,15 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         if in_memory > PIXEL_BYTES_MAX:
             raise ValueError(f"expected at most {PIXEL_BYTES_MAX} bytes of pixels in memory")
         if not (self.is_chunked or self.is_own) and len(self.classes) > 256:
-            raise ValueError("expected at most 256 classes in this format; gossip data prepare takes more")
+            raise ValueError("expected at most 256 classes in this format; for more, run gossip data prepare")
         if self.format == "glyphs" and (self.files or self.shape != (28, 28, 1) or len(self.classes) != 10):
-            raise ValueError("format glyphs expects shape [28, 28, 1], ten classes and no files: it is drawn")
+            raise ValueError(
+                "format glyphs expects shape [28, 28, 1], ten classes and no files: its images are generated"
+            )
         if self.format == "idx" and sorted(file.role for file in self.files) != sorted(ROLES):
             raise ValueError(f"format idx expects four files, one per role: {', '.join(ROLES)}")
         if self.is_chunked and [file.role for file in self.files] != ["manifest"]:
-            raise ValueError("format chunks expects one file, of the role manifest; gossip data prepare makes it")
+            raise ValueError("format chunks expects one file, of the role manifest; run gossip data prepare to make it")
         if self.format == "zips" and ({file.role for file in self.files} != ZIP_ROLES or channels not in (1, 3)):
             raise ValueError(f"format zips expects files of the roles {', '.join(sorted(ZIP_ROLES))}; 1 or 3 channels")
         if self.is_own and self.files:
@@ -192,7 +194,7 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         ):
             raise ValueError("expected backbone and backbone_sha256 together, with float32 features and no columns")
         if any(not low < high for _, low, high in self.columns or ()):
-            raise ValueError("expected columns with two numbers, the lower one first")
+            raise ValueError("expected columns with two numbers for each range, the lower one first")
         train_hashes = {file.sha256 for file in self.files if file.role == "train_images"}
         for file in self.files:
             if self.format == "zips" and file.role == "test_images" and file.sha256 in train_hashes:

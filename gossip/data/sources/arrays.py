@@ -32,7 +32,7 @@ IMAGE_WORDS = {"x", "image", "images", "img", "imgs", "data", "pixels", "picture
 LABEL_WORDS = {"y", "label", "labels", "target", "targets", "class", "classes", "fine", "outputs"}
 SAMPLED_ROWS = 100  # rows inspected to decide whether they are flattened images
 # The most distinct values that 8-bit pixels can have after each of three channels is normalised separately.
-LEVELS_MAX = 3 * 256
+DISTINCT_PIXEL_VALUES_MAX = 3 * 256
 # Files up to this size are exempt from the decompression-bomb check, because sorted labels compress 1000-fold.
 DECOMPRESSED_BYTES_ALLOWED = 1 << 26
 IDX_TYPES = {8: ">u1", 9: ">i1", 11: ">i2", 12: ">i4", 13: ">f4", 14: ">f8"}
@@ -70,7 +70,7 @@ def from_arrays(parts: Sequence[Part], name: str, classes: Sequence[str] = ()) -
         items += [Item(f"{name} [{number}]", label, is_held_out) for number, label in enumerate(label_texts)]
     if len({pixels.shape[1:] for pixels in images}) > 1:
         sizes = ", ".join(f"{pixels.shape[1:]}" for pixels in images)
-        raise DataError(f"{name}: images of different shapes ({sizes}); expected one")
+        raise DataError(f"{name}: images of different shapes ({sizes}); expected one shape")
     if classes and {item.label for item in items} <= {str(number) for number in range(len(classes))}:
         items = [item._replace(label=classes[int(item.label)]) for item in items]
     joined = np.concatenate(images)
@@ -99,14 +99,16 @@ def _are_flattened_images(rows: NDArray[Any]) -> bool:
     if not is_square_image_size(rows.shape[1]):
         return False
     sample = rows[:: max(1, len(rows) // SAMPLED_ROWS)]
-    return bool(sample.min(initial=0) >= 0) or len(np.unique(sample)) <= LEVELS_MAX
+    return bool(sample.min(initial=0) >= 0) or len(np.unique(sample)) <= DISTINCT_PIXEL_VALUES_MAX
 
 
 def _as_array(samples: Any, name: str) -> NDArray[Any]:
     try:
         return np.asarray(samples)
     except ValueError as error:
-        raise DataError(f"{name}: images of different sizes; expected one, or a folder with the pictures") from error
+        raise DataError(
+            f"{name}: images of different sizes; expected one size, or a folder with the pictures"
+        ) from error
 
 
 def as_pixels(samples: Any, name: str) -> NDArray[np.uint8]:
@@ -168,7 +170,7 @@ def labels_to_strings(labels: Any, name: str) -> list[str]:
     if values.ndim == 2 and values.shape[1] == 1:
         values = values[:, 0]
     if values.ndim == 2 and values.dtype.kind in "buif" and (np.sort(values, axis=1)[:, :-1] == 0).all():
-        values = values.argmax(axis=1)
+        values = values.argmax(axis=1)  # one-hot labels: all but the largest value of each row are 0
     if values.ndim != 1 or values.dtype.kind not in "buifUSO":
         raise DataError(f"{name}: labels have the shape {list(values.shape)}; expected [n], one for each image")
     missing_index = next(
@@ -228,9 +230,9 @@ def _idx_array(content: bytes, name: str) -> NDArray[Any]:
     """Parse an idx file, using the dtype and shape in its header."""
     try:
         content = _decompress(content, name) if content[:2] == b"\x1f\x8b" else content
-        zero, kind, dimensions = struct.unpack_from(">HBB", content)
+        reserved_bytes, kind, dimensions = struct.unpack_from(">HBB", content)
         sizes = struct.unpack_from(f">{dimensions}I", content, 4)
-        if zero or kind not in IDX_TYPES:
+        if reserved_bytes or kind not in IDX_TYPES:
             raise DataError(f"{name}: not an idx file")
         return np.frombuffer(content, IDX_TYPES[kind], offset=4 + 4 * dimensions).reshape(sizes)
     except ARCHIVE_READ_ERRORS as error:

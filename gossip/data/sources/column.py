@@ -104,6 +104,7 @@ class TableColumn:
 
     def numbers(self, field: Field) -> NDArray[np.float64]:
         """Return float64[n] in the field's unit, with NaN for missing and unreadable cells. Do not modify it."""
+        # `marks` allows cells such as <5 and 5*, and `grouping` allows Indian digit groups such as 1,20,000.
         notation = field.decimal, field.unit, field.marks, field.grouping
         if isinstance(self.cells, np.ndarray):
             values = self.cells
@@ -136,6 +137,7 @@ class TableColumn:
 
 def are_missing_codes(cells: Sequence[str], field: Field) -> list[bool]:
     """Return for each cell that was read as NaN whether it is one of the field's codes for missing values."""
+    # Parse the cells again without the codes. A cell that then gives a number was NaN only because it is a code.
     is_number = np.isfinite(TableColumn(cells).numbers(replace(field, missing=())))
     words = set(map(normalise_category, field.missing))
     return [bool(flag) or normalise_category(cell) in words for cell, flag in zip(cells, is_number, strict=True)]

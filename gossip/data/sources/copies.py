@@ -125,20 +125,22 @@ def _group_identical(sizes: Sequence[int], content: Callable[[int], bytes]) -> l
 def _find_album_label(pictures: Sequence[set[str]]) -> str:
     """Return a label that only repeats other classes, such as "All", "Best of" or "cat copy", or "" if there is none.
 
-    `pictures` holds the set of labels of each distinct picture. A label qualifies if most of its pictures are also
-    in two other classes or in a similarly named one, if it is a subset of a larger class, or if it contains most of
-    the pictures of two other classes.
+    `pictures` holds the set of labels of each distinct picture. A label qualifies in any of these cases:
+
+    - Most of its pictures are also in other classes: in at least two, or in one whose name is part of the label.
+    - All its pictures are also in one larger class.
+    - It contains most of the pictures of two other classes.
     """
     sizes = Counter(label for labels in pictures for label in labels)
-    shared: dict[str, Counter[str]] = {}  # label -> the number of pictures that it shares with each other label
+    overlaps: dict[str, Counter[str]] = {}  # label -> the number of pictures that it shares with each other label
     for labels in pictures:
         for label in labels if 1 < len(labels) <= NEIGHBOUR_RANK else ():
-            shared.setdefault(label, Counter()).update(labels - {label})
-    for label in sorted(shared, key=lambda label: (-len(shared[label]), -sizes[label], label)):
-        others = shared[label]
-        is_selection = 2 * others.total() > sizes[label] and (len(others) > 1 or min(others) in label)
+            overlaps.setdefault(label, Counter()).update(labels - {label})
+    for label in sorted(overlaps, key=lambda label: (-len(overlaps[label]), -sizes[label], label)):
+        others = overlaps[label]
+        mostly_repeats_others = 2 * others.total() > sizes[label] and (len(others) > 1 or min(others) in label)
         is_subset = any(count == sizes[label] < sizes[other] for other, count in others.items())
-        if is_selection or is_subset or sum(2 * count > sizes[other] for other, count in others.items()) > 1:
+        if mostly_repeats_others or is_subset or sum(2 * count > sizes[other] for other, count in others.items()) > 1:
             return label
     return ""
 
@@ -173,10 +175,10 @@ class DuplicateFinder:
         candidates = {(first.setdefault(digest, index), index) for index, digest in enumerate(self._digests)}
         if self._sketches and len(self._digests) > NEIGHBOUR_RANK:
             sketches = np.concatenate(self._sketches)
-            squares = np.einsum("ij,ij->i", sketches, sketches)
+            squared_norms = np.einsum("ij,ij->i", sketches, sketches)
             for begin in range(0, len(sketches), DISTANCE_BATCH_ROWS):
                 rows = slice(begin, begin + DISTANCE_BATCH_ROWS)
-                distances = squares[rows, np.newaxis] + squares - 2 * sketches[rows] @ sketches.T
+                distances = squared_norms[rows, np.newaxis] + squared_norms - 2 * sketches[rows] @ sketches.T
                 reference_distances = np.partition(distances, NEIGHBOUR_RANK)[:, [NEIGHBOUR_RANK]]
                 candidates |= {
                     (b, begin + a)

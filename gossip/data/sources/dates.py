@@ -26,14 +26,16 @@ MONTHS = {word: number for number, word in enumerate(ENGLISH_MONTHS, 1)} | GERMA
 # The regex groups: "half" is the a or p of AM/PM, "word" is the start of a month's name, and "mark" is the separator.
 # "a" and "b" are the day and the month, in an order that is not yet known.
 CLOCK = r"(?P<hour>\d{1,2}):(?P<minute>\d\d)(:(?P<second>\d\d)([.,]\d+)?)?( ?(?P<half>[ap])\.?m\.?)?"
-TIME = rf"([t ,]+{CLOCK}( ?(z|utc|gmt|[+-]\d\d:?(\d\d)?))?)?"
+TIME_SUFFIX = rf"([t ,]+{CLOCK}( ?(z|utc|gmt|[+-]\d\d:?(\d\d)?))?)?"
 WEEKDAY = r"([^\W\d_]{2,10}[., ]+)?"
 MONTH = r"(?P<word>[^\W\d_]{3})[^\W\d_]*"
 NOTATIONS = {
-    "year first": re.compile(rf"(?P<year>\d{{4}})(?P<mark>[-/.])(?P<month>\d\d?)((?P=mark)(?P<day>\d\d?))?{TIME}"),
-    "in numbers": re.compile(rf"(?P<a>\d\d?)(?P<mark>[-/.])(?P<b>\d\d?)(?P=mark)(?P<year>\d{{4}}|\d\d){TIME}"),
-    "day, month": re.compile(rf"{WEEKDAY}(?P<day>\d\d?)[-., ]+{MONTH}[-., ]+(?P<year>\d{{4}}|\d\d){TIME}"),
-    "month, day": re.compile(rf"{WEEKDAY}{MONTH}[-. ]+(?P<day>\d\d?)[-, ]+(?P<year>\d{{4}}){TIME}"),
+    "year first": re.compile(
+        rf"(?P<year>\d{{4}})(?P<mark>[-/.])(?P<month>\d\d?)((?P=mark)(?P<day>\d\d?))?{TIME_SUFFIX}"
+    ),
+    "in numbers": re.compile(rf"(?P<a>\d\d?)(?P<mark>[-/.])(?P<b>\d\d?)(?P=mark)(?P<year>\d{{4}}|\d\d){TIME_SUFFIX}"),
+    "day, month": re.compile(rf"{WEEKDAY}(?P<day>\d\d?)[-., ]+{MONTH}[-., ]+(?P<year>\d{{4}}|\d\d){TIME_SUFFIX}"),
+    "month, day": re.compile(rf"{WEEKDAY}{MONTH}[-. ]+(?P<day>\d\d?)[-, ]+(?P<year>\d{{4}}){TIME_SUFFIX}"),
     "time alone": re.compile(CLOCK),
 }
 
@@ -60,29 +62,30 @@ class DateColumn:
         self._parts: dict[str, Parts] = {}
         self._unreadable_count = 0
         # Row counts by notation, for dates in which day and month cannot be confused.
-        self._notations = Counter[str]()
-        self._separators = Counter[str]()  # rows by separator, for dates that can be read in both orders
+        self._counts_by_notation = Counter[str]()
+        # Row counts by separator, for dates that can be read in both orders.
+        self._counts_by_separator = Counter[str]()
         self._order_matters = False
         for cell, count in Counter(cells).items():
             if parts := _parts(cell):
                 self._parts[cell] = parts
-                self._count(parts, count)
+                self._tally_notation(parts, count)
             elif cell.casefold() not in MISSING:
                 self._unreadable_count += count
 
-    def _count(self, parts: Parts, count: int) -> None:
+    def _tally_notation(self, parts: Parts, count: int) -> None:
         notation, _, first, second, _ = parts
         if notation not in SEPARATORS:
-            self._notations[notation] += count
+            self._counts_by_notation[notation] += count
         elif max(first, second) > 12:
-            self._notations["day/month" if first > 12 else "month/day"] += count
+            self._counts_by_notation["day/month" if first > 12 else "month/day"] += count
         else:
-            self._separators[notation] += count
+            self._counts_by_separator[notation] += count
             self._order_matters |= first != second
 
     def has_dates(self, share: float) -> bool:
         """Return whether there is a date, and at least this share of the filled cells are dates."""
-        dates = self._notations.total() + self._separators.total()
+        dates = self._counts_by_notation.total() + self._counts_by_separator.total()
         return dates > 0 and dates >= share * (dates + self._unreadable_count)
 
     def guess_order(self, preferred: Order | None = None) -> Order | None:
@@ -92,20 +95,23 @@ class DateColumn:
         Returns None if there is no preference and no date has such a format.
         """
         if preferred:
-            return max((preferred, *ORDERS), key=self._notations.__getitem__)
-        if any(self._notations[order] for order in ORDERS):
-            return max(ORDERS, key=self._notations.__getitem__)
-        if not self._separators:
+            return max((preferred, *ORDERS), key=self._counts_by_notation.__getitem__)
+        if any(self._counts_by_notation[order] for order in ORDERS):
+            return max(ORDERS, key=self._counts_by_notation.__getitem__)
+        if not self._counts_by_separator:
             return None
-        return "month/day" if self._separators.most_common(1)[0][0] == "/" else "day/month"
+        return "month/day" if self._counts_by_separator.most_common(1)[0][0] == "/" else "day/month"
 
     def read(self, order: Order | None) -> Dates:
         """Parse each cell independently. If `order` is None, ambiguous dates such as 11/12/2026 become NaN."""
         numbers = {cell: _to_days_and_hours(parts, order) for cell, parts in self._parts.items()}
         missing = np.nan, np.nan
         days, hours = np.array([numbers.get(cell, missing) for cell in self._cells], np.float64).reshape(-1, 2).T
-        is_order_known = any(self._notations[candidate] for candidate in ORDERS) or list(self._separators) == ["."]
-        notations = self._notations + Counter({order: self._separators.total()} if order else {})
+        # Dates with dots, such as 11.12.2026, have the day first by convention.
+        is_order_known = any(self._counts_by_notation[candidate] for candidate in ORDERS) or list(
+            self._counts_by_separator
+        ) == ["."]
+        notations = self._counts_by_notation + Counter({order: self._counts_by_separator.total()} if order else {})
         by_frequency = tuple(notation for notation, _ in notations.most_common())
         return Dates(
             days, hours, order if self._order_matters else None, is_order_known or not self._order_matters, by_frequency
