@@ -26,13 +26,14 @@ from gossip.kernels.ranges import CODE_OF_ONE, CODES_PER_OCTAVE, RANGE_CODE_MAX,
 
 # The largest step, as a multiple of the learning rate. If only one of n members has a gradient for a parameter,
 # averaging divides its step by n, so that member needs to make large steps. With a bound of 1, the other members' steps
-# outweigh it (analysis/bench/non_iid.py). A higher bound lets a malicious peer do more harm.
+# outweigh that member's (analysis/bench/non_iid.py). A higher bound lets a malicious peer do more harm.
 STEP_MAX = 4.0
 # A group's mean counts as 0 if it is below this fraction of the peer's mean. This keeps the rescaling factor within
 # the range of float32.
 NEGLIGIBLE_SHARE = 1e-20
-# Maximum number of blocks that are sampled to estimate the mean and the maximum of v. These million values take 0.3 ms.
-SAMPLED_MAX = 4096
+# Maximum number of blocks that are sampled to estimate the mean and the maximum of v. Reading this many blocks (a
+# million values) takes 0.3 ms.
+SAMPLED_BLOCKS_MAX = 4096
 
 
 class SecondMoments(NamedTuple):
@@ -49,7 +50,7 @@ class SecondMoments(NamedTuple):
         model_mean, _ = self._mean_and_max()
         if model_mean == 0.0:
             return None
-        means = _means(self._groups()[blocks]) / model_mean
+        means = _group_means(self._groups()[blocks]) / model_mean
         with np.errstate(divide="ignore", invalid="ignore"):
             codes = np.nan_to_num(np.rint(CODE_OF_ONE + CODES_PER_OCTAVE / 2 * np.log2(means)))
         return SquareMeans(codes.clip(0, RANGE_CODE_MAX).astype(np.uint8))
@@ -65,7 +66,7 @@ class SecondMoments(NamedTuple):
             return 0
         groups = self._groups()[blocks]
         peer_means = model_mean * np.square(RANGES[peer_moments.codes])
-        own_means = _means(groups)
+        own_means = _group_means(groups)
         is_negligible = ~(own_means > NEGLIGIBLE_SHARE * peer_means)  # such a group is refilled with equal values
         groups[is_negligible] = model_mean
         own_means[is_negligible] = model_mean
@@ -88,12 +89,12 @@ class SecondMoments(NamedTuple):
     def _mean_and_max(self) -> tuple[float, float]:
         """Estimate the mean and the maximum of the second moments. Return zeros if they are unset or not finite."""
         rows = self.squares.reshape(-1, BLOCK)
-        sample = rows[:: 1 + len(rows) // SAMPLED_MAX] if self.sample is None else self.sample
+        sample = rows[:: 1 + len(rows) // SAMPLED_BLOCKS_MAX] if self.sample is None else self.sample
         model_mean = float(sample.mean(dtype=np.float64))
         return (model_mean, float(sample.max())) if 1e-37 < model_mean < 1e37 else (0.0, 0.0)
 
 
-def _means(groups: Vector) -> NDArray[np.float64]:
+def _group_means(groups: Vector) -> NDArray[np.float64]:
     """Return the mean over the last of three axes. `einsum` is several times faster at this than `mean`."""
     sums: Vector = np.einsum("ijk->ij", groups)
     return sums.astype(np.float64) / groups.shape[2]

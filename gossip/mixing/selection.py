@@ -5,7 +5,8 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-# Up to this many scores are partitioned exactly. Half a million would take 15 to 30 ms, and a histogram takes 7 ms.
+# Up to this many scores, `argpartition` selects the highest exactly. With more, a histogram selects them approximately.
+# For half a million scores, the histogram takes 7 ms, and `argpartition` takes 15 to 30 ms.
 EXACT_MAX = 16_384
 
 

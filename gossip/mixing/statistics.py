@@ -22,7 +22,7 @@ class MixStatistics:
 
     blocks: int  # number of blocks in the offer
     failed: int  # blocks that were not mixed, for any reason
-    refused: int  # failed blocks in which the codec found the peer too far away
+    refused: int  # failed blocks in which the codec found the peer's values too far from ours
     displacement_rms: float  # root mean square of the update, over the mixed blocks
     relative_distance: float  # |peer - own| / |own| on mixed blocks; the offerer estimates it from the answer
     momentum_mixed: int = 0  # blocks whose momentum or second moments were averaged too
@@ -54,7 +54,7 @@ class MixStatistics:
 
 @dataclass(slots=True)
 class ExchangeCounts:
-    """Totals since the start, and averages of about the last 20 exchanges. Checkpoints keep them by these names."""
+    """Totals since the start, and averages of about the last 20 exchanges. Checkpoints store the fields by name."""
 
     offers: int = 0
     answers: int = 0  # answers that we gave to peers' offers
@@ -65,8 +65,8 @@ class ExchangeCounts:
     momentum_mixed: int = 0  # blocks whose moments were averaged
     draws: int = 0  # how often momentum was quantised; each quantisation derives its random seed from this count
     failed_share: float = 0.0  # recent share of failed blocks
-    # Moving average of the distance to peers' models. Only offers update it, because answers do not contain the peer's
-    # parameters.
+    # Moving average of the distance to peers' models. Only offers that we receive update it, because answers do not
+    # contain the peer's parameters.
     relative_distance: float = 0.0
 
     @property

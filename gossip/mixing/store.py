@@ -1,7 +1,7 @@
 """The interface through which a node reads and writes its parameters while it averages them with peers.
 
     ArrayStore     the whole model as a NumPy vector, which its trainer changes in place
-    DeviceStore    a large model that stays in its owner's tensors; the blocks of one message are fetched at a time
+    DeviceStore    a large model that stays in the user's tensors; only one message's blocks are copied out at a time
 
 In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. A block's *drift* is how far
 it has moved since it was last averaged.
@@ -35,20 +35,21 @@ class ParameterStore(ABC):
 
     blocks: int  # number of blocks in the model
     exchanged: int  # number of values in the blocks that are not frozen
-    frozen_blocks: Mask  # bool[blocks]: never offered
+    frozen_blocks: Mask  # bool[blocks]: the blocks that are not trained, and so are never sent in an offer
     x: Vector  # the current values of the open blocks; it may hold other blocks too
     ref: Vector  # reference values, laid out like x, such that |x - ref| in a block is the block's drift
     variances: RunningVariances  # the running variances in x that the replica has to correct
     # The spans that hold running statistics. The checks for harmful updates skip them.
     statistics: Sequence[slice]
-    layout: Layout  # describes `rule_values`
-    shares_momentum: bool  # exchanges may average the optimizer's momentum
-    has_second_moments: bool  # exchanges may average Adam's second moments instead, after the first step
-    gradient_squares: Vector  # float32[blocks], summed second moments or squared momentum, at the last survey
+    layout: Layout  # the layout of the vector `rule_values`
+    shares_momentum: bool  # whether exchanges may average the optimizer's momentum
+    has_second_moments: bool  # whether exchanges may average Adam's second moments instead, after the first step
+    # float32[blocks]: each block's sum of second moments or of squared momentum, as of the last call of `survey`
+    gradient_squares: Vector
 
     @abstractmethod
     def coder(self, codec: Codec, seed: int) -> Coder:
-        """Make the coder that works on this store's `x` and `ref`. Called once."""
+        """Create the coder, which encodes and decodes exchanges on this store's `x` and `ref`. Called once."""
 
     @abstractmethod
     def survey(self, coder: Coder, drift: Vector, offered: int) -> slice:
@@ -57,10 +58,10 @@ class ParameterStore(ABC):
         Args:
             coder: The coder that `coder()` returned.
             drift: float32[blocks], |x - ref|^2 or -1 if that is not finite. Measured blocks are overwritten.
-            offered: How many blocks the next offer will hold; 0 if the coder needs a survey before an answer.
+            offered: How many blocks the next offer will hold; 0 if the call prepares an answer to a peer's offer.
 
         Returns:
-            The blocks among which that offer may choose.
+            The range of blocks from which the next offer's blocks may be chosen.
         """
 
     @abstractmethod
@@ -88,7 +89,7 @@ class ParameterStore(ABC):
 
     @property
     def rule_values(self) -> Vector:
-        """The flat vector that the update rule sees: the model or a sample of it, in `layout.blocks` blocks."""
+        """The flat vector that is passed to the update rule: the model or a sample of it, in `layout.blocks` blocks."""
         return self.x
 
     def restrict_to_rule_sample(self, update: Update, failed: Mask) -> tuple[Update, Mask]:

@@ -5,8 +5,8 @@ An *update* is the change to our parameter vector x from averaging some *blocks*
 
 1. Trials. We measure the loss on common samples with and without a suspect update. If the update raises the loss, it
    is reverted, and its peer is ignored for a while, each time for longer. An update is suspect if its norm is far above
-   the baseline, if the loss of our next batch jumps, if its peer is new, or if it covers much of the model and its
-   peer has a poor record.
+   the baseline (see below), if the loss of our next batch jumps, if its peer is new, or if it covers much of the model
+   and its peer has a poor record. Each reverted update counts as a *strike* against its peer.
 2. Steady harm. A peer whose updates raise the loss slightly but consistently is trusted less, and finally not at all.
    The dot product of an update with the gradient on the common samples estimates its effect on the loss. Each peer is
    compared with the other peers, because with non-IID data even honest updates may appear harmful.
@@ -43,7 +43,7 @@ from gossip.mixing.update import Update, Vector
 
 # Maximum number of updates since our last step that are kept so that they can be reverted. Without a limit they would
 # pile up after the last step of a run.
-REVERTIBLE_MAX = 8
+REVERTIBLE_UPDATES_MAX = 8
 
 
 class Trust:
@@ -58,19 +58,19 @@ class Trust:
         spans = [np.arange(span.start // BLOCK, -(-span.stop // BLOCK)) for span in statistics]
         self._config = config
         self._statistics_blocks = np.concatenate(spans) if spans else None
-        # The numbers of trials, of comparisons with a fresh gradient, and of reverted updates.
+        # `checks` counts the comparisons of an update with a fresh gradient, and `reverted` the reverted updates.
         self.trials = self.checks = self.reverted = 0
-        # Number of updates that were reverted only at the next step. The peer's model keeps its side of such an update.
+        # Number of updates that were reverted only at our next step. The peer does not revert its half of the exchange.
         self.reverted_late = 0
         self._common_loss: Callable[[int], float] | None = None
         self._common_gradient: Callable[[], Vector] | None = None
         self._peers: dict[bytes, PeerStats] = {}  # in the order in which we met them
         self._baseline = PeerBaseline()
         self._updates = 0  # total over all peers
-        self._horizon = config.horizon
+        self._horizon = config.horizon  # a peer is active if it sent any of the last `horizon` updates
         # The mean gradient on the common samples, divided by their loss: float32[blocks, BLOCK].
         self.gradient: Vector | None = None
-        self._updates_since_step: deque[Update] = deque(maxlen=REVERTIBLE_MAX)
+        self._updates_since_step: deque[Update] = deque(maxlen=REVERTIBLE_UPDATES_MAX)
         self._steps = 0
         self._own_loss = self._own_variance = 0.0  # moving mean and variance of our training loss
 
@@ -101,7 +101,7 @@ class Trust:
         if peer.strikes > 0 and peer.persistence.value > config.report_persistence:
             return True
         # An update moves half way to the peer's model, in the fraction `share` of the blocks. So 2 * effect / share
-        # estimates by how much the peer's loss exceeds our loss.
+        # estimates by how much the peer's loss exceeds our loss. `gross_harm[0]` is the tolerated relative excess.
         return self._harm_score(peer) == 1.0 and 2 * peer.effect > config.gross_harm[0] * peer.share
 
     # -- What a checkpoint keeps ---------------------------------------------------------------------
@@ -162,8 +162,8 @@ class Trust:
         """Record an update that has been added to x, and return the share of it to keep, 0 to 1."""
         config = self._config
         if not (norm := update.norm):  # no block could be decoded
-            # Trust still matters: a decoding failure widens the codec's quantisation ranges, and may cause our blocks
-            # to be replaced with the peer's values.
+            # The peer's trust score still matters, because a decoding failure widens the codec's quantisation ranges,
+            # and may cause our blocks to be replaced with the peer's values.
             stats = self._peers.get(update.peer, PeerStats())
             return 0.0 if stats.ignored else self._trust_score(stats)
         if self._statistics_blocks is not None:
@@ -198,7 +198,7 @@ class Trust:
         config = self._config
         peer = self._peers.get(key)
         is_large = norm > config.length_ratio_max * self._baseline.length
-        is_baseline_due = peer is None or is_large or self._updates % config.memory == 0
+        should_recompute_baseline = peer is None or is_large or self._updates % config.memory == 0
         if peer is None:
             if len(self._peers) == PEERS_MAX:
                 del self._peers[min(self._peers, key=lambda other: self._peers[other].seen_at)]
@@ -206,7 +206,7 @@ class Trust:
         self._updates = peer.seen_at = self._updates + 1
         previous_norm = peer.length
         peer.length = norm
-        if is_baseline_due:
+        if should_recompute_baseline:
             active = [stats for stats in self._peers.values() if stats.seen_at > self._updates - self._horizon]
             self._baseline = PeerBaseline.of(active[: config.baseline_peers], config)
         return peer, self._baseline.length if len(self._peers) > 1 else previous_norm
@@ -256,8 +256,10 @@ class Trust:
         if not (self._persistence_score(peer) or self._harm_score(peer)) or self._is_exempt(peer):
             return 1.0
         peer.is_suspect |= self.gradient is not None and len(update.blocks) >= config.wide_share * len(self.gradient)
-        is_check_due = peer.checked.count < config.min_observations or peer.updates % config.min_observations == 0
-        if is_check_due and self._common_gradient is not None:
+        is_gradient_check_due = (
+            peer.checked.count < config.min_observations or peer.updates % config.min_observations == 0
+        )
+        if is_gradient_check_due and self._common_gradient is not None:
             self.checks += 1
             gradient = self._common_gradient().reshape(-1, BLOCK)
             product, squares = products(gradient, update.blocks, update.levels, update.scales)
@@ -274,14 +276,16 @@ class Trust:
         persistence = self._persistence_score(peer)
         if not peer.checked.count or not persistence:
             return trust
+        # `checked` and `uphill` are mean cosines between updates and gradients. They are positive if updates do harm.
         baseline = max(config.helpful_cosine, self._baseline.uphill)
         return min(trust, 1.0 - persistence * _ramp(peer.checked.value - baseline, config.unhelpful))
 
     def _is_exempt(self, peer: PeerStats) -> bool:
+        """Return whether rules 2 and 3 skip this peer, because its updates are small and hardly change the loss."""
         config = self._config
         has_same_loss = 2 * math.sqrt(peer.effect * peer.effect + peer.variance) < config.same_loss_share * peer.share
-        is_ordinary = peer.length <= config.ordinary_ratio * self._baseline.length
-        return has_same_loss and is_ordinary and not peer.strikes
+        has_ordinary_norm = peer.length <= config.ordinary_ratio * self._baseline.length
+        return has_same_loss and has_ordinary_norm and not peer.strikes
 
     def _persistence_score(self, peer: PeerStats) -> float:
         """Return a score from 0 to 1 for how consistently a peer's updates point the same way."""
@@ -297,8 +301,8 @@ class Trust:
         baseline = self._baseline.effect
         if peer.updates < config.min_observations or peer.effect <= 0.0 or baseline is None:
             return 0.0
-        error = math.sqrt(self._baseline.variance / min(peer.updates, config.memory))
-        return _ramp((peer.effect - max(0.0, baseline)) / max(error, 1e-12), config.harm_sigmas)
+        standard_error = math.sqrt(self._baseline.variance / min(peer.updates, config.memory))
+        return _ramp((peer.effect - max(0.0, baseline)) / max(standard_error, 1e-12), config.harm_sigmas)
 
 
 def _ramp(value: float, band: Band) -> float:

@@ -20,17 +20,17 @@ def warm_up() -> None:
     ones = np.ones(BLOCK, np.float32)
     trust = Trust(TrustConfig())
     trust.on_gradient(ones, 1.0)
-    outer = OuterMomentum(1)
+    outer_momentum = OuterMomentum(1)
     block = np.zeros(1, np.int32)
-    outer.step(block, ones[None], 0.5)
+    outer_momentum.step(block, ones[None], 0.5)
     for dtype in (np.int8, np.float32):
-        outer.on_update(block, np.ones((1, BLOCK), dtype), np.ones(1, np.float32))
+        outer_momentum.on_update(block, np.ones((1, BLOCK), dtype), np.ones(1, np.float32))
         trust.accepted_share(
             Update(b"", np.zeros(1, np.int32), np.ones((1, BLOCK), dtype), np.ones(1, np.float32), 1.0)
         )
     first, second = (Replica(ArrayStore(np.ones(BLOCK, np.float32), ExternalOptimizerState(ones))) for _ in range(2))
     exchange(first, second, 1.0, with_moments=True)
     exchange(first, second, 1.0, is_compact=True)
-    fragment = first.fragment(0)
+    fragment = first.fragment(0)  # a piece of the model, as a joining node downloads it
     assert fragment is not None
     second.load(np.zeros(1, np.int32), fragment.values, fragment.range_codes)

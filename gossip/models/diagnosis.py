@@ -24,7 +24,7 @@ def describe_faulty_layer(
         layers: The model's layers.
         table: One record per operation, with its sizes and memory offsets (kernels/table.py).
         x: The parameters, float32[>= dim].
-        values: The activations of a forward pass, float32[groups, ...], with one row per group of 16 samples.
+        values: The activations of a forward pass, float32[groups, ...], with one row per group of LANES (16) samples.
         samples: The number of samples in that pass.
     """
     values = values[: -(-samples // LANES)]

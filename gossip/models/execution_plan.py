@@ -54,7 +54,7 @@ class Sizes:
 
     groups: int  # groups of 16 samples in a micro-batch
     values: int  # activations and their gradients, for one group
-    prepared: int  # flipped and Winograd-transformed weights, and batch statistics
+    prepared: int  # precomputed data: flipped and Winograd-transformed weights, and batch statistics
     scratch: int
     channels: int  # channels of the widest batch normalisation
 
@@ -87,11 +87,11 @@ def plan(
     for row, op in zip(rows, ops, strict=True):
         row["layer_index"] = op.layer_index
         _set_shapes(row, op.layer)
-        _find_parameters(row, op)
+        _set_parameter_offsets(row, op)
         row["has_relu"], row["adds"] = op.output.has_relu, op.other is not None
         row["winograd"] = _choose_winograd(op.layer, winograd)
-    prepared = _place_prepared(rows, ops)
-    values = _place_grads(rows, ops, _place_values(rows, ops))
+    prepared = _assign_prepared_offsets(rows, ops)
+    values = _assign_gradient_offsets(rows, ops, _assign_activation_offsets(rows, ops))
     values += LANES * LANES  # padding, since 16 x 16 transposes may read past the last feature
     groups = _groups_per_micro_batch(ops, values, batch, 1 if rows["winograd"].any() else GROUPS_MIN)
     scratch = max(LANES * _round_up_to_lanes(size(layers[0].input)), *(_scratch_floats(row, groups) for row in rows))
@@ -117,7 +117,7 @@ def _set_shapes(row: np.void, layer: Layer) -> None:
     row["out_height"], row["out_width"], row["out_channels"] = layer.output
 
 
-def _find_parameters(row: np.void, op: Operation) -> None:
+def _set_parameter_offsets(row: np.void, op: Operation) -> None:
     """Fill in the offsets of the layer's parameters in the flat vector, and whether they are trained."""
     trainable = [slot for slot in op.slots.values() if not slot.is_statistic]
     row["parameters_end"] = max((slot.end for slot in trainable), default=0)
@@ -142,7 +142,7 @@ def _choose_winograd(layer: Layer, winograd: Winograd) -> int:
 # -- Memory layout -------------------------------------------------------------------------------------------
 
 
-def _place_prepared(rows: np.ndarray, ops: Sequence[Operation]) -> int:
+def _assign_prepared_offsets(rows: np.ndarray, ops: Sequence[Operation]) -> int:
     """Assign offsets to flipped weights, Winograd transforms and batch statistics. Return the total size."""
     end = 0
     for row, op in zip(rows, ops, strict=True):
@@ -157,13 +157,13 @@ def _place_prepared(rows: np.ndarray, ops: Sequence[Operation]) -> int:
     return end
 
 
-def _place_values(rows: np.ndarray, ops: Sequence[Operation]) -> int:
+def _assign_activation_offsets(rows: np.ndarray, ops: Sequence[Operation]) -> int:
     """Assign consecutive offsets to one group's activations and groupnorm statistics. Return the total size."""
     offsets: dict[Tensor, int] = {ops[0].source: 0}
     end = LANES * ops[0].source.features
     for row, op in zip(rows, ops, strict=True):
         row["cache_at"] = end
-        end += 2 * op.layer.parts * LANES
+        end += 2 * op.layer.parts * LANES  # two statistics for each of a groupnorm's channel groups
         row["input_at"], row["output_at"] = offsets[op.source], end
         row["other_at"] = offsets[op.other] if op.other else 0
         offsets[op.output] = end
@@ -171,7 +171,7 @@ def _place_values(rows: np.ndarray, ops: Sequence[Operation]) -> int:
     return end
 
 
-def _place_grads(rows: np.ndarray, ops: Sequence[Operation], begin: int) -> int:
+def _assign_gradient_offsets(rows: np.ndarray, ops: Sequence[Operation], begin: int) -> int:
     """Assign offsets from `begin` to the activations' gradients, reusing memory, and return the end offset.
 
     Also record whether each operation overwrites or accumulates these gradients, and whether it applies a ReLU mask.
@@ -193,7 +193,7 @@ def _place_grads(rows: np.ndarray, ops: Sequence[Operation], begin: int) -> int:
 
 
 def _gradient_targets(op: Operation) -> list[tuple[str, Tensor]]:
-    """Return the tensors whose gradients the operation writes, in the order of kernels.step.backward.
+    """Return (field prefix, tensor) for each gradient that the operation writes, ordered as in kernels.step.backward.
 
     A batchnorm writes its input's gradients before its shortcut's. All other operations do the reverse.
     """

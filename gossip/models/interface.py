@@ -27,7 +27,8 @@ class Evaluation:
     loss: float
     accuracy: float
     predictions: NDArray[np.uint16]
-    scores: tuple[tuple[int, int, int], ...] = ()  # (class, correct, total), if the samples are private to this node
+    # (class, correct predictions, samples) for each class. It is set only if the samples are private to this node.
+    scores: tuple[tuple[int, int, int], ...] = ()
     common: tuple[float, float] | None = None  # accuracy and loss of the nodes' averaged model on the same samples
     balanced: float | None = None  # the balanced accuracy, if it was computed and the classes are imbalanced
 
@@ -153,7 +154,7 @@ class Layered(Protocol):
 
 @runtime_checkable
 class MayLackInitialWeights(Protocol):
-    """A model that may not know the swarm's initial parameters: they may be in a file that this machine lacks."""
+    """A model whose initial parameters may be unavailable, because this machine may lack their pretrained file."""
 
     @property
     def has_initial_weights(self) -> bool:

@@ -8,7 +8,7 @@ It allocates no arrays; `gossip.models.model` does that.
                                N filters of K by K pixels; `same` keeps height and width (divided by the stride)
     maxpool K | avgpool K      the largest, or the mean, of every K by K pixels
     avgpool all                the mean of the whole image, channel by channel
-    batchnorm | groupnorm P    normalised over the batch, or per sample in P groups of channels
+    batchnorm | groupnorm P    normalisation over the batch, or per sample in P groups of channels
     relu                       negative values become 0
     mark NAME                  save the current activation under a name, for a later `add`
     add NAME                   add the saved activation (a residual connection). It is subsampled if it is larger, and
@@ -173,6 +173,7 @@ def _parse(text: str, shape: Shape, classes: int, marks: Mapping[str, Shape]) ->
     match = pattern.fullmatch(" ".join(words))
     if match is None:
         raise SpecError(f"cannot be read; expected {example}")
+    # The numbered groups of `match` are those of the kind's pattern in GRAMMAR.
     if kind == "dense":
         outputs = int(match[1] or classes)
         return Layer(f"dense {outputs}", "dense", shape, (1, 1, outputs))
@@ -204,9 +205,9 @@ def _parse(text: str, shape: Shape, classes: int, marks: Mapping[str, Shape]) ->
 
 def _conv(text: str, filters: int, kernel: int, same: bool, stride: int, has_bias: bool, shape: Shape) -> Layer:
     height, width, _ = shape
-    largest = min(height, width)
-    if kernel > largest:
-        raise SpecError(f"its kernel exceeds its input {_format_shape(shape)}; use at most {largest}x{largest}")
+    kernel_max = min(height, width)
+    if kernel > kernel_max:
+        raise SpecError(f"its kernel exceeds its input {_format_shape(shape)}; use at most {kernel_max}x{kernel_max}")
     if same and kernel % 2 == 0:
         raise SpecError(f'"same" needs an odd kernel; use {kernel - 1}x{kernel - 1} or {kernel + 1}x{kernel + 1}')
     padding = kernel // 2 if same else 0

@@ -55,7 +55,7 @@ class Model:
     _workspaces: tuple[step.Workspace, ...]  # one per thread
     _single_workspace: step.Workspace  # the first workspace, set up for single-threaded use
     _team: Team  # the thread pool
-    _products: int  # multiplications in one sample's forward pass
+    _multiplications: int  # multiplications in one sample's forward pass
 
     def init(self, seed: int) -> np.ndarray:
         """Return initial parameters, float32[dim], with He initialisation (He et al. 2015) and zero biases.
@@ -76,7 +76,7 @@ class Model:
 
     @property
     def has_initial_weights(self) -> bool:
-        """Whether `init` returns the run's true initial parameters. It does not if their pretrained file is missing."""
+        """Whether `init` returns the run's initial parameters. False if this machine lacks their pretrained file."""
         return self.start is not None
 
     def loss_and_grad(self, x: np.ndarray, images: np.ndarray, labels: np.ndarray, gradient: np.ndarray) -> float:
@@ -117,8 +117,8 @@ class Model:
     ) -> float:
         """Run `loss_and_grad` through the multi-threaded code, even with one thread or a very short step."""
         samples = self._samples(images, labels)
-        size = min(self._team.limit, -(-len(images) // LANES))
-        return self._team.loss_and_grad(x, gradient, samples, self.smoothing, size)
+        threads = min(self._team.limit, -(-len(images) // LANES))
+        return self._team.loss_and_grad(x, gradient, samples, self.smoothing, threads)
 
     def use_threads(self, count: int) -> None:
         """Compute with up to `count` threads from the next step on, at most as many as the model was built for."""
@@ -127,7 +127,11 @@ class Model:
     def _threads_for(self, batch: int) -> int:
         """Return the number of threads for a step: at most one per 16 samples, and only one if the step is short."""
         # The forward and backward passes together take about three times the multiplications of the forward pass.
-        return min(self._team.limit, -(-batch // LANES)) if 3 * batch * self._products > MULTITHREAD_PRODUCTS_MIN else 1
+        return (
+            min(self._team.limit, -(-batch // LANES))
+            if 3 * batch * self._multiplications > MULTITHREAD_PRODUCTS_MIN
+            else 1
+        )
 
     @property
     def classes(self) -> int:
@@ -187,9 +191,9 @@ class Model:
         """Describe the first layer that makes the loss of these samples non-finite, or return "" if it is finite."""
         gradient = np.zeros_like(x)
         workspace = self._single_workspace
-        size = workspace.values.shape[0] * LANES
-        for first in range(0, len(images), size):
-            samples = self._samples(images[first : first + size], labels[first : first + size])
+        chunk_size = workspace.values.shape[0] * LANES  # the number of samples that fit into the workspace
+        for first in range(0, len(images), chunk_size):
+            samples = self._samples(images[first : first + chunk_size], labels[first : first + chunk_size])
             loss = step.loss_and_grad(self._table, x, gradient, samples, self.smoothing, workspace)
             if not math.isfinite(loss):
                 return describe_faulty_layer(self.layers, self._table, x, workspace.values, len(samples.indices))
@@ -206,14 +210,14 @@ class Model:
         """Return the outputs for n images, before softmax: float32[n, classes]."""
         last = self._table[-1]
         values = self._single_workspace.values
-        size = values.shape[0] * LANES
+        chunk_size = values.shape[0] * LANES  # the number of samples that fit into the workspace
         classes = int(last["out_channels"])
         logits = np.empty((len(images), classes), np.float32)
-        for first in range(0, len(images), size):
-            part = images[first : first + size]
-            self.evaluate(x, part, np.zeros(len(part), np.uint16))
+        for first in range(0, len(images), chunk_size):
+            chunk = images[first : first + chunk_size]
+            self.evaluate(x, chunk, np.zeros(len(chunk), np.uint16))  # leaves the logits in the workspace
             tensor = values[:, last["output_at"] :][:, : LANES * classes].reshape(-1, classes, LANES)
-            logits[first : first + size] = tensor.transpose(0, 2, 1).reshape(-1, classes)[: len(part)]
+            logits[first : first + chunk_size] = tensor.transpose(0, 2, 1).reshape(-1, classes)[: len(chunk)]
         return logits
 
     def _samples(self, images: np.ndarray, labels: np.ndarray) -> step.Samples:
@@ -285,13 +289,13 @@ def build_model(
         _workspaces=thread_workspaces,
         _single_workspace=thread_workspaces[0]._replace(size=1),
         _team=Team(table, thread_workspaces),
-        _products=sum(layer.products for layer in layers),
+        _multiplications=sum(layer.products for layer in layers),
     )
 
 
 def _segments(layout: Mapping[str, Slot], frozen: Collection[str]) -> np.ndarray:
     """Return SEGMENT records for all parameters that are not frozen, merging adjacent ones of the same kind."""
-    segments: list[list[int]] = []
+    segments: list[list[int]] = []  # [start, end, kind] of each segment
     for name, slot in layout.items():
         if name in frozen:
             continue

@@ -77,7 +77,7 @@ def to_onnx(portable: PortableModel, name: str = "gossip") -> ModelProto:
 
 
 def input_of(portable: PortableModel) -> tuple[str, str, tuple[int, ...]]:
-    """Return (name, dtype, shape without n) of what the graph reads. Raises SpecError for an unknown backbone."""
+    """Return the graph input's name, dtype and shape per sample. Raises SpecError for an unknown backbone."""
     if portable.backbone:
         return "images", "uint8", find_backbone(portable.backbone, portable.backbone_sha256).shape
     if portable.columns:
@@ -117,7 +117,11 @@ def save_onnx(portable: PortableModel, out: Path) -> dict[str, Any]:
 
 
 class _ModelGraph(Graph):
-    """A model's nodes, from its input to its last layer."""
+    """Builds a model's ONNX nodes, from its input to its last layer.
+
+    Each call of `add` appends a node. Its first input is the previous node's output, unless `read` names another
+    tensor.
+    """
 
     def __init__(self, portable: PortableModel) -> None:
         super().__init__(*input_of(portable))
@@ -205,7 +209,7 @@ class _ModelGraph(Graph):
         self._reshape(layer.output)
 
     def _conv(self, layer: Layer, params: dict[str, np.ndarray]) -> None:
-        """Weights change from (filters, rows, columns, channels) to (filters, channels, rows, columns)."""
+        """Add a convolution, with its weights transposed to ONNX's order: (filters, channels, rows, columns)."""
         constants = [self.constant(params["weight"].transpose(0, 3, 1, 2))]
         if "bias" in params:
             constants.append(self.constant(params["bias"]))
@@ -229,11 +233,12 @@ class _ModelGraph(Graph):
         shortcut = self._shortcuts_by_name[layer.name]
         main_branch_output = self.last_output
         if layer.stride > 1:
-            ends = np.iinfo(np.int64).max
+            axis_end = np.iinfo(np.int64).max
             # The inputs of Slice: starts, ends, axes and steps.
-            slice_inputs = ([0, 0], [ends, ends], [2, 3], [layer.stride, layer.stride])
+            slice_inputs = ([0, 0], [axis_end, axis_end], [2, 3], [layer.stride, layer.stride])
             shortcut = self.add("Slice", *(self.integers(*n) for n in slice_inputs), read=shortcut)
-        if padding := layer.output[2] - layer.other[2]:
+        if padding := layer.output[2] - layer.other[2]:  # the number of channels that the shortcut lacks
+            # The padding before each of the four axes, then after each. Only the channel axis is padded.
             pads = [0, layer.padding, 0, 0, 0, padding - layer.padding, 0, 0]
             shortcut = self.add("Pad", self.integers(*pads), read=shortcut)
         self.last_output = main_branch_output

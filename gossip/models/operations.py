@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 from gossip.models.layers import Layer, size
 from gossip.models.layout import Slot
 
-FUSES_RELU = ("dense", "conv", "batchnorm", "groupnorm", "add")
-FUSES_SUM = ("batchnorm", "groupnorm")
+KINDS_THAT_FUSE_RELU = ("dense", "conv", "batchnorm", "groupnorm", "add")
+KINDS_THAT_FUSE_SUM = ("batchnorm", "groupnorm")
 
 
 @dataclass(slots=True, eq=False)
@@ -22,9 +22,9 @@ class Tensor:
     """The model's input or an operation's output. `features` is its number of values per sample."""
 
     features: int
-    needs_grads: bool  # the operation that produces it, or an earlier one, is trainable
-    has_relu: bool = False  # it is the output of a ReLU, so its gradient is 0 where its value is 0
-    is_marked: bool = False  # a "mark" layer has saved it as a shortcut
+    needs_grads: bool  # whether the operation that produces this tensor, or an earlier operation, is trainable
+    has_relu: bool = False  # whether it is the output of a ReLU; if so, its gradient is 0 where its value is 0
+    is_marked: bool = False  # whether a "mark" layer has saved it as a shortcut
 
 
 @dataclass(slots=True, eq=False)
@@ -65,12 +65,12 @@ def operations(
 
 
 def _can_fuse_relu(last: Operation) -> bool:
-    return last.layer.kind in FUSES_RELU and not (last.output.is_marked or last.output.has_relu)
+    return last.layer.kind in KINDS_THAT_FUSE_RELU and not (last.output.is_marked or last.output.has_relu)
 
 
 def _can_fuse_sum(last: Operation, layer: Layer) -> bool:
     is_unfused = last.other is None and not (last.output.is_marked or last.output.has_relu)
-    return last.layer.kind in FUSES_SUM and layer.other == layer.input and is_unfused
+    return last.layer.kind in KINDS_THAT_FUSE_SUM and layer.other == layer.input and is_unfused
 
 
 def _add(operation: Operation, other: Tensor) -> None:

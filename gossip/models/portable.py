@@ -1,11 +1,12 @@
 """Reads and writes a trained model as one safetensors file that describes itself.
 
-Tensors have names such as "0.conv.weight". The file's metadata holds, as JSON, all else that is needed to use them: the
-layers, the size of an image, the classes and the normalisation; for a model of a table, also how its columns become
-features; for a model of photos, the backbone (a frozen, pretrained feature extractor) before its layers. It also holds
-the training settings (the experiment) for reference, and a digest of the metadata and tensors. So a file can be loaded
-without its run folder, on another machine, or by a later version; an earlier version ignores unknown fields of the
-description.
+Tensors have names such as "0.conv.weight". The file's metadata holds, as JSON, everything else that is needed to use
+them: the layers, the size of an image, the classes and the normalisation. For a tabular model, it says how the columns
+become features. For a model with a backbone (a frozen, pretrained feature extractor), it names the backbone. It also
+holds the training settings (the experiment) for reference, and a digest of the metadata and tensors.
+
+So a file can be loaded without its run folder, on another machine, or by a later version. An earlier version ignores
+unknown fields of the description.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
     from gossip.models.model import Model
 
 FORMAT = "gossip-"  # the metadata's "format" is this prefix followed by a version number
-FORMAT_NUMBER = 5  # the newest format version that this module reads
+NEWEST_FORMAT_VERSION = 5  # the newest format version that this module reads
 # A file is written with the lowest format version that can describe it. An older gossip then either reads the file
 # correctly or rejects it. Otherwise it would clip float features as if they were pixels, or mistake a backbone's
 # features for a table's columns.
@@ -43,7 +44,7 @@ FORMAT_WITH_BACKBONE = 4
 FORMAT_WITH_COLUMN_FORMATS = 5  # an earlier version would read a missing-value code such as -999 as a number
 HEADER_BYTES_MAX = 2**20  # 256 layers and 2,000 classes take 100 kB
 FEATURES_MAX = 8192  # the maximum input width, which must fit a backbone's feature vector
-_LENGTH = struct.Struct("<Q")
+_HEADER_LENGTH = struct.Struct("<Q")
 
 Side = Annotated[int, Meta(ge=1, le=1024)]
 Width = Annotated[int, Meta(ge=1, le=FEATURES_MAX)]
@@ -53,7 +54,7 @@ Dtype = Literal["uint8", "float32"]
 
 
 class Privacy(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The differential privacy of a model, for the data of the node that saved it."""
+    """A model's differential privacy guarantee. It covers the data of the node that saved the model."""
 
     epsilon: float
     delta: float
@@ -154,8 +155,8 @@ def pack(
 ) -> bytes:
     """Serialise a model. `x` is the flat float32 parameter vector; `Description` documents the metadata arguments.
 
-    If the columns overflow the header (at about 20,000), they are omitted, and must be read from the cached training
-    data instead.
+    If the columns do not fit into the header (about 20,000 do), they are omitted, and must be read from the cached
+    training data instead.
     """
     description = Description(
         layers=tuple(layer.text for layer in layers),
@@ -189,17 +190,17 @@ def pack(
     header += b" " * (-len(header) % 8)
     if len(header) > HEADER_BYTES_MAX and columns:
         return pack(layers, classes, mean, std, x, spec, label=label, dtype=dtype, formats=formats, privacy=privacy)
-    return _LENGTH.pack(len(header)) + header + content
+    return _HEADER_LENGTH.pack(len(header)) + header + content
 
 
 def read(path: Path) -> PortableModel:
     """Read a model file. Raises SpecError with a one-line explanation if the file is missing or invalid."""
     try:
         if not path.is_file():
-            raise SpecError(f"{path}: no such file; expected a model.safetensors, which a run leaves at its end")
+            raise SpecError(f"{path}: no such file; expected a model.safetensors, which a run writes when it ends")
         with path.open("rb") as file:
-            header = _header(file.read(_LENGTH.size), path, file)
-            return _model(header, path, file)
+            header = _read_header(file.read(_HEADER_LENGTH.size), path, file)
+            return _read_model(header, path, file)
     except OSError as error:
         raise SpecError(f"{path}: cannot be read ({error.strerror})") from error
 
@@ -207,9 +208,9 @@ def read(path: Path) -> PortableModel:
 # -- Reading, from the first byte to the last --------------------------------------------------------------
 
 
-def _header(start: bytes, path: Path, file: BinaryIO) -> dict[str, Any]:
+def _read_header(start: bytes, path: Path, file: BinaryIO) -> dict[str, Any]:
     """Return the JSON header, which says where each tensor is. Never reads more than HEADER_BYTES_MAX."""
-    length = _LENGTH.unpack(start)[0] if len(start) == _LENGTH.size else 0
+    length = _HEADER_LENGTH.unpack(start)[0] if len(start) == _HEADER_LENGTH.size else 0
     head = file.read(min(length, HEADER_BYTES_MAX))
     if length < 2 or not head.startswith(b"{"):
         raise SpecError(f"{path}: not a safetensors file; expected the model.safetensors of a run")
@@ -228,11 +229,11 @@ def _header(start: bytes, path: Path, file: BinaryIO) -> dict[str, Any]:
     return header
 
 
-def _model(header: dict[str, Any], path: Path, file: BinaryIO) -> PortableModel:
+def _read_model(header: dict[str, Any], path: Path, file: BinaryIO) -> PortableModel:
     """Return the model, from the header and the tensors that follow it."""
     metadata = header.pop("__metadata__", None)
     metadata = metadata if isinstance(metadata, dict) else {}
-    version = _format_number(metadata, path)
+    version = _parse_format_version(metadata, path)
     description = _parse_description(metadata, version, path)
     try:
         layers = resolve_layers(description.layers, description.input, len(description.classes))
@@ -276,7 +277,7 @@ def _model(header: dict[str, Any], path: Path, file: BinaryIO) -> PortableModel:
     )
 
 
-def _format_number(metadata: Mapping[str, Any], path: Path) -> int:
+def _parse_format_version(metadata: Mapping[str, Any], path: Path) -> int:
     text = str(metadata.get("format", ""))
     digits = text.removeprefix(FORMAT)
     if not text.startswith(FORMAT) or not (digits.isascii() and digits.isdecimal()) or not 0 < len(digits) < 9:
@@ -284,10 +285,10 @@ def _format_number(metadata: Mapping[str, Any], path: Path) -> int:
             f"{path}: a safetensors file, but not a model of gossip: its metadata does not say format = "
             f'"{FORMAT}{FORMAT_OF_PIXELS}"'
         )
-    if (version := int(digits)) > FORMAT_NUMBER:
+    if (version := int(digits)) > NEWEST_FORMAT_VERSION:
         raise SpecError(
             f"{path}: written by a newer gossip in format {version}, "
-            f"this one reads up to {FORMAT_NUMBER}; update gossip"
+            f"this one reads up to {NEWEST_FORMAT_VERSION}; update gossip"
         )
     return version
 

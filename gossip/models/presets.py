@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 def _resnet20() -> tuple[str, ...]:
-    """ResNet-20 for CIFAR-10 (He et al. 2015, arXiv 1512.03385, section 4.2), shortcuts without parameters."""
+    """ResNet-20 for CIFAR-10 (He et al. 2015, arXiv 1512.03385, section 4.2). Its shortcuts have no parameters."""
     layers = ["conv 16 3x3 same nobias", "batchnorm", "relu"]
     for filters in (16, 32, 64):
         for block in range(3):

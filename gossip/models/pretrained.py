@@ -33,7 +33,8 @@ def pretrained_parameters(
     Args:
         pretrained: The trained model.
         layers: The layers of the new network.
-        classes: Its class names. If the pretrained model has the same ones, its output rows are reordered to match.
+        classes: The new network's class names. If the pretrained model has the same classes in another order, its
+            output rows are reordered to match.
 
     Raises:
         SpecError: If the layers or their shapes do not match. The message lists the differences.
@@ -48,10 +49,11 @@ def pretrained_parameters(
         for name, slot in target_layout.items()
         if source_layout[name].shape != slot.shape and not name.startswith(head_prefix)
     ]
-    weights = f"{head_prefix}dense.weight"
-    if source_layout[weights].shape[1] != target_layout[weights].shape[1]:
+    head_weight_name = f"{head_prefix}dense.weight"  # its shape is (classes, inputs), and the inputs must match
+    if source_layout[head_weight_name].shape[1] != target_layout[head_weight_name].shape[1]:
         mismatches.append(
-            f"{weights} takes {source_layout[weights].shape[1]} values, expected {target_layout[weights].shape[1]}"
+            f"{head_weight_name} takes {source_layout[head_weight_name].shape[1]} values, "
+            f"expected {target_layout[head_weight_name].shape[1]}"
         )
     if mismatches:
         raise SpecError(f"does not fit: {'; '.join(mismatches)}")

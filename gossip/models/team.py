@@ -16,7 +16,7 @@ from gossip.kernels import step, team
 from gossip.kernels.denormals import flush_denormals
 
 
-class _Shared:
+class _SharedState:
     """The state shared with helper threads.
 
     The helpers must not reference the Team itself, so that it can be garbage-collected and stop them in `__del__`.
@@ -41,8 +41,8 @@ class _Shared:
             job = self.job
             if job is None:
                 return
-            # If the step that woke this thread did not need it, that step may be over, and `job` belongs to a later
-            # step.
+            # A step does not wait for helpers that it does not use. So the step that woke this thread may be over, and
+            # `job` may belong to a later step. The step number is therefore taken from `job`.
             last_step, *args, size = job
             if rank < size:
                 step.loss_and_grad_together(self.table, *args, self.workspaces[rank]._replace(size=size))
@@ -53,7 +53,7 @@ class Team:
 
     def __init__(self, table: np.ndarray, workspaces: Sequence[step.Workspace]) -> None:
         """Create a team with one workspace per thread. The workspaces must share their flags and partial sums."""
-        self._shared = _Shared(table, workspaces)
+        self._shared = _SharedState(table, workspaces)
         self._helper_gradients = np.zeros((0, 0), np.float32)
         self._has_started_helpers = False
         self.limit = len(workspaces)  # most threads to use; may change between steps

@@ -1,9 +1,9 @@
 """Chooses between Winograd's and direct convolution by measuring how far their results differ.
 
 A larger m in F(m x m, 3 x 3) needs fewer multiplications but loses more precision. The error depends on the number of
-channels, so each size is measured before its first use. The measurement compares the gradients of a three-layer network
-with the convolution in the middle, which depend on its forward and backward passes. With 16 samples and 64 channels it
-takes 3 ms, once per process.
+channels, so it is measured for each combination of channels and filters before the first use. The measurement computes
+the gradients of a three-layer network with both algorithms. The convolution is the middle layer, so the gradients
+depend on both its forward and its backward pass. With 16 samples and 64 channels this takes 3 ms, once per process.
 """
 
 from __future__ import annotations

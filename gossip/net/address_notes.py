@@ -30,5 +30,5 @@ def vpn_note(endpoint: str) -> str:
         return ""
     return (
         f"this machine uses a VPN ({vpn_interface()}), so its public addresses outside the VPN are not advertised; "
-        "--advertise overrides that"
+        "use --advertise to advertise them anyway"
     )

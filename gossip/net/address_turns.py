@@ -23,9 +23,8 @@ class MultiAddressDialer:
 
     def __init__(self, transport: ZmqTransport) -> None:
         self._transport = transport
-        self._untried_addresses: dict[
-            bytes, list[tuple[str, float]]
-        ] = {}  # by member: addresses, and their connect timeouts
+        # For each member that is being dialed: its remaining (address, connect timeout) pairs.
+        self._untried_addresses: dict[bytes, list[tuple[str, float]]] = {}
 
     def __contains__(self, key: bytes) -> bool:
         return key in self._untried_addresses
@@ -34,7 +33,7 @@ class MultiAddressDialer:
         return len(self._untried_addresses)
 
     def dial(self, key: bytes, addresses: str, connect_s: float = DIAL_TIMEOUT_S) -> None:
-        """Start dialing a member, unless it is linked, is being dialed, or has no address.
+        """Start dialing a member, unless it is already connected, is being dialed, or has no address.
 
         Args:
             key: The member's public key.
@@ -51,7 +50,7 @@ class MultiAddressDialer:
         self._dial_next(key)
 
     def hang_up(self, key: bytes) -> None:
-        """End the dial or the link."""
+        """Cancel the dial to this member, or close its link."""
         self._untried_addresses.pop(key, None)
         self._transport.hang_up(key)
 

@@ -31,7 +31,7 @@ class Admission:
         self._guard = context.guard
         self._verifier: HelloVerifier | None = None
         self._banned: dict[bytes, None] = {}
-        # by ZAP domain: the only key allowed in it, and that peer's IP address
+        # Maps a ZAP domain to the only key that is allowed in it, and to that peer's IP address.
         self._expected_peers: dict[bytes, tuple[bytes, str]] = {}
         self._domain_count = 0
         self.zap = context.zmq_context.socket(zmq.REP)
@@ -55,7 +55,7 @@ class Admission:
 
         Args:
             peer: The expected public key.
-            host: The IP address that flood control charges for this peer's traffic.
+            host: The IP address whose rate limit applies to this peer's traffic.
         """
         self._domain_count += 1
         domain = b"%d" % self._domain_count
@@ -79,8 +79,9 @@ class Admission:
             host = request[3].decode()
             mechanism = request[5]
             keys = request[6:]
-            is_allowed = mechanism == b"CURVE" and len(keys) == 1 and self._may_enter(keys[0], domain, host, now)
+            is_allowed = mechanism == b"CURVE" and len(keys) == 1 and self._is_key_allowed(keys[0], domain, host, now)
             status, user_id = (b"200", z85.encode(keys[0])) if is_allowed else (b"400", b"")
+            # The reply's frames are: version, request id, status code, status text, user id and metadata.
             self.zap.send_multipart([b"1.0", request[1], status, b"", user_id, b""])
 
     def verify(self, message: Message, peer: bytes) -> Admitted | HelloRefusal:
@@ -94,7 +95,7 @@ class Admission:
     def close(self) -> None:
         self.zap.close(linger=0)
 
-    def _may_enter(self, key: bytes, domain: bytes, host: str, now: float) -> bool:
+    def _is_key_allowed(self, key: bytes, domain: bytes, host: str, now: float) -> bool:
         if domain != LISTENER_DOMAIN:
             expected_key, host = self._expected_peers.get(domain, (b"", ""))
             if key != expected_key:

@@ -27,7 +27,8 @@ class ConnectingAcceptor(Acceptor):
         admission: Authenticates the peer.
         peer: The only public key to accept.
         plan: How to connect.
-        host: The peer's IP address, for flood control. A relay's address would be shared by all of its users.
+        host: The peer's own IP address, for rate limiting. The relay's address is not used, since all of its users
+            would then share one limit.
         now: Monotonic time in seconds.
 
     Raises:

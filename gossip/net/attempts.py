@@ -62,20 +62,20 @@ class Attempts:
     ) -> None:
         self.peer = peer
         self.plan = ConnectPlan(Route.DIALED, "")  # how the current attempt connects
-        self.is_detour = False
+        self.is_detour = False  # whether the current attempt goes through the detour
         self.timeout_fraction = 1.0  # the fraction of the dial's timeout that each attempt gets
         self._context = context
         self._detour = detour
         self._source = source
         self._is_connect_started = False  # whether the operating system has started to connect for the current attempt
-        self._untried: list[tuple[str, Detour | None]] = []
+        self._untried_routes: list[tuple[str, Detour | None]] = []
         self.socket, self.monitor = self._open(self.plan)
 
     def begin(self, addresses: Sequence[str]) -> None:
-        """Connect to the first of `addresses`, IP:PORT each.
+        """List the attempts to make for `addresses` (IP:PORT each), and start the first attempt.
 
         Raises:
-            ZMQError: If libzmq cannot dial it.
+            ZMQError: If libzmq cannot dial the first address.
         """
         detour = self._detour
         detour_addresses = [address for address in addresses if detour.pop_unreachable(address)] if detour else []
@@ -84,9 +84,9 @@ class Attempts:
             routes = [detour]
         elif detour:
             routes = [None, detour]
-        self._untried = [(address, route) for route in routes for address in detour_addresses or addresses]
-        self.timeout_fraction = 1 / len(self._untried)
-        self._connect(*self._untried.pop(0))
+        self._untried_routes = [(address, route) for route in routes for address in detour_addresses or addresses]
+        self.timeout_fraction = 1 / len(self._untried_routes)
+        self._connect(*self._untried_routes.pop(0))
 
     def connect_with(self, plan: ConnectPlan) -> None:
         """Connect only as `plan` describes, without fallbacks.
@@ -108,7 +108,8 @@ class Attempts:
     def try_any_port(self) -> bool:
         """Dial the same address from any port, if the system has refused the source port.
 
-        That happens while an earlier connection between the same two ports is still closing.
+        The system refuses it while an earlier connection between the same two ports is still closing. Returns whether
+        a new attempt has started.
         """
         if self.plan.route is Route.DIALED and self.plan.source_port and not self._is_connect_started:
             with contextlib.suppress(zmq.ZMQError):
@@ -118,8 +119,8 @@ class Attempts:
 
     def try_next(self) -> bool:
         """Connect to the next IP address; False if there is none."""
-        while self._untried:
-            address, detour = self._untried.pop(0)
+        while self._untried_routes:
+            address, detour = self._untried_routes.pop(0)
             if detour is not None:
                 detour.mark_unreachable(address)
             with contextlib.suppress(zmq.ZMQError):

@@ -36,7 +36,7 @@ NO_NETWORK = "NO_NETWORK"  # the code of a dial that fails because this machine 
 # Maps call failures that are not the meeting point's fault to the error code that the dial reports.
 _DIAL_ERROR_CODES = {"NOT_THERE": "UNREACHABLE", NO_NETWORK: NO_NETWORK}
 SESSIONS_MAX = 16  # limited because each session has a thread, and other members choose the meeting points
-CALLERS_MAX = 256  # max. introductions that are remembered in case the caller requests a relay
+INCOMING_CALLS_MAX = 256  # max. introductions that are remembered in case the caller requests a relay
 _RELAY_FALLBACK_CODES = ("UNREACHABLE", "NO_HANDSHAKE")  # hole punching failures after which the relay is tried
 _UNKNOWN_HOST = "0.0.0.0"  # flood control treats all callers with an unknown address as this host
 
@@ -118,20 +118,22 @@ class Calls:
         self._source_port = source_port
         self._wake = wake
         self._sessions: dict[str, MeetingSession] = {}  # by point, the most recently used last
-        self._problems: dict[str, str] = {}  # by point: why we are not registered there, or "" if we are
-        self._outages: dict[str, str] = {}  # like `_problems`, but without points whose first answer is still pending
+        # For each point at which we want to be registered: why we are not, or "" if we are.
+        self._registration_errors: dict[str, str] = {}
+        # The error of each such point whose connection has failed. A point that has yet to answer is not included.
+        self._outages: dict[str, str] = {}
         self._calls: list[_Call] = []
-        self._callers: dict[tuple[str, str], Introduced] = {}  # by point and token
+        self._incoming_calls: dict[tuple[str, str], Introduced] = {}  # by point and token
 
     def register_at(self, points: Sequence[str]) -> None:
         """Register at these meeting points (HOST:PORT each), and register again after every disconnect."""
         for point in points:
-            self._problems.setdefault(point, f"the meeting point {point} does not answer")
+            self._registration_errors.setdefault(point, f"the meeting point {point} does not answer")
             self._session(point).register()
 
     def problem(self) -> str:
         """Return why no meeting point has registered us; "" if one has, or if none is configured."""
-        return "; ".join(self._problems.values()) if all(self._problems.values()) else ""
+        return "; ".join(self._registration_errors.values()) if all(self._registration_errors.values()) else ""
 
     def outages(self) -> dict[str, str]:
         """Return the error for each meeting point at which we want to be registered but cannot connect."""
@@ -158,7 +160,7 @@ class Calls:
         return sum(call.is_probe == is_probe and call.stage is not _Stage.PUNCHING for call in self._calls)
 
     def cancel(self, peer: bytes) -> None:
-        """Forget the dial of `peer`."""
+        """Cancel the dial to `peer`. Probes of its addresses continue."""
         self._calls = [call for call in self._calls if call.peer != peer or call.is_probe]
 
     def fall_back_to_relay(self, result: LinkRefused | AddressTried, now: float) -> bool:
@@ -201,7 +203,7 @@ class Calls:
 
     def _close_idle_session(self) -> None:
         """Close the least recently used idle session. Raises NetworkError if none is idle."""
-        in_use = {*self._problems, *(call.session.point for call in self._calls)}
+        in_use = {*self._registration_errors, *(call.session.point for call in self._calls)}
         idle_point = next((point for point in self._sessions if point not in in_use), None)
         if idle_point is None:
             raise NetworkError(f"{SESSIONS_MAX} other meeting points are in use already")
@@ -211,10 +213,12 @@ class Calls:
         calls = [call for call in self._calls if call.session is session]
         match event:
             case Registered():
-                self._problems[session.point] = ""
+                self._registration_errors[session.point] = ""
                 self._outages.pop(session.point, None)
-            case Lost(reason=reason) if session.point in self._problems:
-                self._problems[session.point] = f"the meeting point {session.point} cannot be reached: {reason}"
+            case Lost(reason=reason) if session.point in self._registration_errors:
+                self._registration_errors[session.point] = (
+                    f"the meeting point {session.point} cannot be reached: {reason}"
+                )
                 self._outages[session.point] = reason
             case Introduced(is_caller=False):
                 yield from self._on_called(session.point, event)
@@ -223,7 +227,7 @@ class Calls:
                     yield from self._on_introduced(call, event, now)
             case RelayOffered(token=token, proxy=proxy):
                 plan = ConnectPlan(Route.RELAYED, proxy, opening=relay_preamble(token))
-                if caller := self._callers.pop((session.point, token), None):
+                if caller := self._incoming_calls.pop((session.point, token), None):
                     yield Accept(caller.peer, plan, caller.address)
                 elif call := next((call for call in calls if call.token == token), None):
                     self._calls.remove(call)
@@ -241,9 +245,9 @@ class Calls:
                     yield call.failure(reason, _DIAL_ERROR_CODES.get(code, POINT_FAILED))
 
     def _on_called(self, point: str, introduction: Introduced) -> Iterator[CallAction]:
-        self._callers[point, introduction.token] = introduction
-        if len(self._callers) > CALLERS_MAX:
-            del self._callers[next(iter(self._callers))]
+        self._incoming_calls[point, introduction.token] = introduction
+        if len(self._incoming_calls) > INCOMING_CALLS_MAX:
+            del self._incoming_calls[next(iter(self._incoming_calls))]
         if plan := _punch_plan(introduction):
             yield Accept(introduction.peer, plan, introduction.address)
 

@@ -50,8 +50,9 @@ from gossip.util.text import join_first_names
 
 WELCOME_TIMEOUT_S = 4.0  # timeout from a dial to the member's welcome; meeting points take longer
 ANSWER_TIMEOUT_S = 3.0
-ASK_EVERY_S = 0.3  # interval between requests for the member list while a command spreads
-# Limit on concurrent dials to members that have not confirmed a command. Each of them also reports on its neighbours.
+POLL_INTERVAL_S = 0.3  # interval between requests for the member list while a command spreads
+# Limit on concurrent dials to members that have not confirmed a command. A few dials are enough, because each dialed
+# member also reports its neighbours' confirmations.
 CONCURRENT_DIALS_MAX = 4
 # Timeout for collecting versions and names. A member behind a firewall must not delay `gossip status` for long.
 NAMES_TIMEOUT_S = 1.5
@@ -62,7 +63,7 @@ NAME_DIALS_MAX = 64
 MEMBERS_MAX = 4_096
 ADDRESSES_SHOWN = 3  # addresses that an error message lists for each reason
 
-Endpoint = tuple[str, bytes]  # a member to dial: HOST:PORT or several with commas, public key
+Endpoint = tuple[str, bytes]  # a member to dial: (its comma-separated HOST:PORT addresses, its public key)
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,14 +100,14 @@ class SwarmClient:
         self.members: dict[bytes, MemberRecord] = {}
         self.registers: dict[str, Command] = {}  # the owner's latest verified command for each setting
         self.names = MemberNames()  # complete only after `collect_names`
-        self._name_providers: set[bytes] = set()  # peers that answer a GreetingsRequest
+        self._peers_that_list_names: set[bytes] = set()  # peers that answer a GreetingsRequest
         # for each peer that was sent a GreetingsRequest: whether it has answered
         self._names_received: dict[bytes, bool] = {}
-        self._name_dials: set[bytes] = set()  # members being dialed for names
+        self._pending_name_dials: set[bytes] = set()  # members being dialed for names
         self._dialed_for_names: set[bytes] = set()  # members already dialed for names, successfully or not
-        self._member_list_at = 0.0  # when the last member list came
+        self._member_list_received_at = 0.0  # when the last member list came
         self._linked: dict[bytes, None] = {}
-        self._dialed: set[bytes] = set()  # members that were dialed for a lasting link
+        self._dialed_for_links: set[bytes] = set()  # members that were dialed for a lasting link
         self._swarm_id = swarm
         self._key = b""  # the secret swarm key, once a member has admitted us
         self._command: Command | None = None  # the latest command, which is sent over every new link
@@ -156,7 +157,7 @@ class SwarmClient:
         """
         asked_at = time.perf_counter()
         self._request_members()
-        if not self._wait(lambda: self._member_list_at > asked_at, timeout_s):
+        if not self._wait(lambda: self._member_list_received_at > asked_at, timeout_s):
             raise NetworkError(f"the member we reached did not answer within {timeout_s:g} s; is its machine busy?")
 
     look = refresh  # alias for programs written for version 0.3.0 and older
@@ -175,11 +176,12 @@ class SwarmClient:
         for key in also:
             self._dial_for_names(key)
         within_s += max(
-            (meeting_points_timeout_s(self.members[key].update.address) for key in self._name_dials), default=0.0
+            (meeting_points_timeout_s(self.members[key].update.address) for key in self._pending_name_dials),
+            default=0.0,
         )
 
         def is_complete() -> bool:
-            for peer in self._name_providers.intersection(self._linked).difference(self._names_received):
+            for peer in self._peers_that_list_names.intersection(self._linked).difference(self._names_received):
                 self._names_received[peer] = False
                 self._send((peer,), GreetingsRequest())
             if any(not has_answered and peer in self._linked for peer, has_answered in self._names_received.items()):
@@ -189,15 +191,15 @@ class SwarmClient:
             # Also dial members whose names are known: they can report the names of neighbours that NAT hides from us.
             for key in (*missing, *alive_keys) if missing else ():
                 if (
-                    len(self._name_dials) < CONCURRENT_NAME_DIALS_MAX
+                    len(self._pending_name_dials) < CONCURRENT_NAME_DIALS_MAX
                     and len(self._dialed_for_names) < len(dialed_before) + NAME_DIALS_MAX
                 ):
                     self._dial_for_names(key)
-            return not self._name_dials
+            return not self._pending_name_dials
 
         self._wait(is_complete, within_s)
-        self._name_dials.clear()
-        for key in self._dialed_for_names - dialed_before - self._dialed:
+        self._pending_name_dials.clear()
+        for key in self._dialed_for_names - dialed_before - self._dialed_for_links:
             self._linked.pop(key, None)
             self._dials.hang_up(key)
 
@@ -237,7 +239,7 @@ class SwarmClient:
             return [record for record in self.alive_members() if record.update.status.command < command.sequence]
 
         def is_done() -> bool:
-            if may_lose_links or time.perf_counter() > start_time + ASK_EVERY_S:
+            if may_lose_links or time.perf_counter() > start_time + POLL_INTERVAL_S:
                 self._dial_unconfirmed(unconfirmed_members())
             return not unconfirmed_members() or not (self._linked or may_lose_links)
 
@@ -250,7 +252,7 @@ class SwarmClient:
         """Dial all members concurrently until one admits this client. Raises NetworkError if none does."""
         refusals: dict[bytes, LinkRefused] = {}
         for addresses, key in endpoints:
-            self._dialed.add(key)
+            self._dialed_for_links.add(key)
             self._dials.dial(key, addresses)
         slowest_s = max((meeting_points_timeout_s(addresses) for addresses, _ in endpoints), default=0.0)
         deadline = time.perf_counter() + WELCOME_TIMEOUT_S + slowest_s
@@ -277,7 +279,7 @@ class SwarmClient:
             and key not in self._linked
         ):
             self._dialed_for_names.add(key)
-            self._name_dials.add(key)
+            self._pending_name_dials.add(key)
             has_several_addresses = "," in record.update.address
             self._dials.dial(key, record.update.address, NAMES_TIMEOUT_S if has_several_addresses else DIAL_TIMEOUT_S)
 
@@ -300,13 +302,13 @@ class SwarmClient:
         With `poll_members`, request the member list periodically while waiting.
         """
         deadline = time.perf_counter() + timeout_s
-        next_poll_at = time.perf_counter() + ASK_EVERY_S
+        next_poll_at = time.perf_counter() + POLL_INTERVAL_S
         while not condition():
             now = time.perf_counter()
             if now >= deadline:
                 return False
             if poll_members and now >= next_poll_at:
-                next_poll_at = now + ASK_EVERY_S
+                next_poll_at = now + POLL_INTERVAL_S
                 self._request_members()
             for event in self._transport.poll(min(deadline, next_poll_at) - now if poll_members else deadline - now):
                 self._on_event(event)
@@ -318,17 +320,17 @@ class SwarmClient:
         match event:
             case LinkUp(peer=peer, greeting=greeting):
                 self._linked[peer] = None
-                self._name_dials.discard(peer)
+                self._pending_name_dials.discard(peer)
                 self.names.on_greeting(peer, greeting)
                 if greeting.supports(Feature.LISTS_GREETINGS):
-                    self._name_providers.add(peer)
+                    self._peers_that_list_names.add(peer)
                 self._send((peer,), MembersRequest())
                 self._send_command((peer,))
             case LinkDown(peer=peer):
                 self._linked.pop(peer, None)
-                self._name_providers.discard(peer)
+                self._peers_that_list_names.discard(peer)
             case LinkRefused(peer=peer):
-                self._name_dials.discard(peer)
+                self._pending_name_dials.discard(peer)
             case FramesReceived(peer=peer, frames=(frame,)):
                 try:
                     self._on_message(peer, wire.decode_message(frame))
@@ -342,7 +344,7 @@ class SwarmClient:
             self.names.on_list(peer, message)
             self._names_received[peer] = True
         if isinstance(message, Members):
-            self._member_list_at = time.perf_counter()
+            self._member_list_received_at = time.perf_counter()
         for update in getattr(message, "updates", ()):
             self._merge(peer, update)
 
@@ -382,8 +384,8 @@ class SwarmClient:
         for record in unconfirmed:
             if len(self._dials) >= CONCURRENT_DIALS_MAX or len(self._linked) >= LINKS_DIALED_MAX // 2:
                 return
-            if record.update.address and record.update.key not in self._dialed:
-                self._dialed.add(record.update.key)
+            if record.update.address and record.update.key not in self._dialed_for_links:
+                self._dialed_for_links.add(record.update.key)
                 self._dials.dial(record.update.key, record.update.address)
 
     def _send(self, peers: Iterable[bytes], message: Message) -> None:
@@ -400,7 +402,7 @@ def _version(update: Update) -> tuple[int, int]:
 def _failure_message(endpoints: Sequence[Endpoint], refusals: dict[bytes, LinkRefused]) -> str:
     """Return an error message that lists the dialed addresses, grouped by the reason for their failure."""
     if not endpoints:
-        return "no member's address is known there yet: try again once the node trains, or give a ticket"
+        return "no member's address is known yet: try again once the node has started training, or give a ticket"
     addresses: dict[str, list[str]] = {}
     for address, key in endpoints:
         refusal = refusals.get(key)

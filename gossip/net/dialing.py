@@ -35,7 +35,7 @@ from gossip.protocol.interface.wire_events import (
 
 # The stages that a dial goes through, in order: TCP connect, CURVE handshake, and waiting for the welcome. Each stage
 # is named by the error code of a dial that fails there, and maps to the error message.
-_FAILURES = {
+_FAILURE_REASON_BY_STAGE = {
     "UNREACHABLE": "nothing answers there; is that node running, and its port open to us?",
     "NO_HANDSHAKE": "the connection ends during the handshake: that node has stopped and something else has its port, "
     "or it has a new key, bans ours, or is still starting",
@@ -45,7 +45,7 @@ _FAILURES = {
 _SILENT_PORT_REASON = (
     "the port is open, but silent: that node is suspended or overloaded, or another program has its port"
 )
-_FAILURES_BY_ROUTE = {
+_FAILURE_REASON_BY_ROUTE_AND_STAGE = {
     (Route.PUNCHED, "UNREACHABLE"): "no direct connection was possible: one of the two routers does not allow it",
     (Route.RELAYED, "UNREACHABLE"): "the meeting point does not accept the relay connection",
     (Route.RELAYED, "NO_HANDSHAKE"): "that member did not connect to the meeting point's relay, or it bans our key",
@@ -64,7 +64,7 @@ class AddressProbe(Attempts):
         self.address = address
         self._final_deadline = now + DIAL_TIMEOUT_S
         self.deadline = self._final_deadline  # when the attempt at the current IP address times out
-        self._code = "UNREACHABLE"  # the error code to report if the probe gets no further
+        self._error_code = "UNREACHABLE"  # the error code to report if the probe gets no further
         self._lookup = None if isinstance(target, ConnectPlan) else target
         if isinstance(target, ConnectPlan):
             self.deadline = now + PUNCH_S if target.route is Route.PUNCHED else self._final_deadline
@@ -75,14 +75,14 @@ class AddressProbe(Attempts):
                 raise
 
     def outcome(self, now: float) -> AddressTried | None:
-        """Return the result, or None while there is none yet."""
+        """Advance the probe, and return its result, or None while it is still running."""
         if self._lookup is not None and self._lookup.done():
             lookup = self._lookup
             self._lookup = None
             try:
                 self.begin(lookup.result())
             except (NetworkError, zmq.ZMQError):
-                return AddressTried(self.peer, self.address, self._code)
+                return AddressTried(self.peer, self.address, self._error_code)
             self.deadline = now + (self._final_deadline - now) * self.timeout_fraction
         has_failed = now >= self.deadline
         for event, fd in monitor_events(self.monitor):
@@ -90,14 +90,14 @@ class AddressProbe(Attempts):
             if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 return AddressTried(self.peer, self.address, "")
             if event == zmq.EVENT_CONNECTED:
-                self._code = "NO_HANDSHAKE"
+                self._error_code = "NO_HANDSHAKE"
             has_failed = has_failed or event in (zmq.EVENT_DISCONNECTED, zmq.EVENT_CLOSED)
         if not has_failed:
             return None
         if now < self._final_deadline and self.try_next():
             self.deadline = min(self._final_deadline, now + DIAL_TIMEOUT_S * self.timeout_fraction)
             return None
-        return AddressTried(self.peer, self.address, self._code)
+        return AddressTried(self.peer, self.address, self._error_code)
 
 
 class DialedLink(Attempts):
@@ -127,7 +127,8 @@ class DialedLink(Attempts):
             detour: The fallback route, if there is one.
             source: The local port to dial from.
             hello: The first message to send.
-            is_member: Whether this node has just created the hello's permit from a swarm key.
+            is_member: Whether this node is a member. If so, it has just created the hello's permit (an expiring
+                credential) from the swarm key.
             connect_s: The TCP connect timeout. libzmq's default is the kernel's, two minutes.
 
         Raises:
@@ -141,12 +142,12 @@ class DialedLink(Attempts):
         self._welcome_deadline = now + DIAL_TIMEOUT_S
         self._connect_s = connect_s
         self._connect_deadline = math.inf  # set once the IP addresses are known
-        # the stage reached at the current IP address, and the furthest at any address
+        # The stage reached at the current IP address, and the furthest stage reached at any address.
         self._stage = self._furthest_stage = "UNREACHABLE"
         # The pending DNS lookup; None once the addresses are known.
         self._lookup = None if isinstance(target, ConnectPlan) else target
         self._hello = hello
-        self._opening_bytes = len(make_routing_id(context.greeting)) + message_bytes([hello])
+        self._hello_and_id_bytes = len(make_routing_id(context.greeting)) + message_bytes([hello])
         self._is_member = is_member
         self._meter: LinkMeter | None = None
         self._backlog_guard = tcp.BacklogGuard(None, now)
@@ -189,7 +190,7 @@ class DialedLink(Attempts):
         events = list(monitor_events(self.monitor))
         if any(event == zmq.EVENT_HANDSHAKE_SUCCEEDED for event, _ in events):
             self._meter = LinkMeter(self._context.ledger, dialed=True, now=now)
-            self._context.ledger.record("sent", "handshake", self._opening_bytes)
+            self._context.ledger.record("sent", "handshake", self._hello_and_id_bytes)
         for event, fd in events:
             if connection := self.on_monitor_event(event, fd):
                 self._backlog_guard = tcp.BacklogGuard(connection, now)
@@ -209,10 +210,10 @@ class DialedLink(Attempts):
         if self._lookup is not None and self._lookup.done():
             yield from self._on_lookup_done(self._lookup, now)
         if not self.is_up and not self.is_over and now >= self.deadline:
-            yield from self._give_up(now)
+            yield from self._try_next_or_fail(now)
         if self._backlog_guard.close_if_overflowing(now, has_hello=True):
             self._context.guard.on_backlog_overflow(self.peer)
-            yield FramesDropped(self.peer, "ENDLESS", 1)
+            yield FramesDropped(self.peer, "ENDLESS", 1)  # too many bytes without a complete message
 
     def end(self, linger_s: float, now: float) -> None:
         """Close the link permanently. Queued messages get `linger_s` seconds to be sent."""
@@ -253,7 +254,7 @@ class DialedLink(Attempts):
         except (NetworkError, zmq.ZMQError) as error:
             yield self._fail("UNREACHABLE", str(error))
 
-    def _give_up(self, now: float) -> Iterator[WireEvent]:
+    def _try_next_or_fail(self, now: float) -> Iterator[WireEvent]:
         """Give up the current IP address, and go on to the next if there is one."""
         if now < self._welcome_deadline and (self.try_any_port() or self.try_next()):
             self._stage = "UNREACHABLE"
@@ -267,8 +268,8 @@ class DialedLink(Attempts):
                 f"the name {tcp.parse_host(self.address)} is still being looked up; is this machine's name server up?"
             )
         is_silent = self._stage == self._furthest_stage == "NO_HANDSHAKE" and now >= self._welcome_deadline
-        default_reason = _SILENT_PORT_REASON if is_silent else _FAILURES[self._furthest_stage]
-        return _FAILURES_BY_ROUTE.get((self.plan.route, self._furthest_stage), default_reason)
+        default_reason = _SILENT_PORT_REASON if is_silent else _FAILURE_REASON_BY_STAGE[self._furthest_stage]
+        return _FAILURE_REASON_BY_ROUTE_AND_STAGE.get((self.plan.route, self._furthest_stage), default_reason)
 
     def _on_reply(self, message: Message) -> WireEvent:
         """Read the peer's first message, which answers our hello: a welcome or a refusal."""
@@ -279,7 +280,7 @@ class DialedLink(Attempts):
             return self._fail(error.code, str(error))
         if isinstance(reply, HelloRefusal):
             return self._fail(reply.code, self._refusal_message(reply))
-        if refusal := rule_refusal(self._context.greeting, reply.greeting):
+        if refusal := rule_refusal(self._context.greeting, reply.greeting):  # the update rules or codecs differ
             return self._fail(refusal.code, refusal.reason)
         self.is_up = True
         self.welcome = reply
@@ -320,11 +321,11 @@ class DialedLink(Attempts):
                 self.is_over = True
                 yield LinkDown(self.peer, "the connection was lost")
             else:
-                yield from self._give_up(now)
+                yield from self._try_next_or_fail(now)
 
     def _enter_stage(self, stage: str) -> None:
         self._stage = stage
-        self._furthest_stage = max(self._furthest_stage, stage, key=list(_FAILURES).index)
+        self._furthest_stage = max(self._furthest_stage, stage, key=list(_FAILURE_REASON_BY_STAGE).index)
 
     def _fail(self, code: str, reason: str) -> LinkRefused:
         self.is_over = True

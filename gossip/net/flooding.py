@@ -33,7 +33,7 @@ KEY_REFILL_RATE = 0.01
 KEY_LINK_COST_S = 5e-3
 # An address's budget, which allows a burst of 250 links, then five per second. A hundred nodes that start together
 # behind one address open about a hundred links to the node that they join, within the first minute. Unlike a key, an
-# address is not blocked for longer after each offence, since with that policy 500 nodes took seven minutes to join.
+# address is not blocked for longer after each offence. With growing blocks, 500 nodes took seven minutes to join.
 ADDRESS_BURST_S = 0.5
 ADDRESS_REFILL_RATE = 0.01
 BLOCKED_KEY_COST_S = 5e-3  # charged to an address for each connection with a blocked key
@@ -74,17 +74,17 @@ class _Charges:
     seconds: float = 0.0
     links: int = 0
     cause: str = "too many new links"
-    _largest_s: float = 0.0
+    _largest_charge_s: float = 0.0
 
     def add(self, seconds: float, cause: str) -> None:
         self.seconds += seconds
-        if seconds > self._largest_s:
-            self._largest_s = seconds
+        if seconds > self._largest_charge_s:
+            self._largest_charge_s = seconds
             self.cause = cause
 
 
 @dataclass(slots=True)
-class _Penalty:
+class _KeyBlock:
     until: float
     seconds: float  # the duration of the key's latest block
 
@@ -97,7 +97,7 @@ class FloodGuard:
         self._addresses = _LeakyBuckets(ADDRESS_BURST_S, ADDRESS_REFILL_RATE)
         self._charges: defaultdict[bytes, _Charges] = defaultdict(_Charges)  # by key, since the last `peers_to_cut_off`
         self._network_by_key: dict[bytes, str] = {}  # the source address of each key's latest link
-        self._penalties: dict[bytes, _Penalty] = {}
+        self._penalties: dict[bytes, _KeyBlock] = {}
         self._blocked_until: dict[str, float] = {}  # the time at which each address is unblocked
 
     def allows_link(self, host: str, now: float) -> bool:
@@ -156,14 +156,14 @@ class FloodGuard:
 
     def blocked_seconds_left(self, peer: bytes, now: float) -> float:
         """Return the seconds for which this key remains blocked; 0 if it is not blocked."""
-        penalty = self._penalties.get(peer)
-        return max(0.0, penalty.until - now) if penalty is not None else 0.0
+        block = self._penalties.get(peer)
+        return max(0.0, block.until - now) if block is not None else 0.0
 
     def _block_key(self, peer: bytes, now: float) -> float:
         previous = self._penalties.pop(peer, None)
-        is_repeated = previous is not None and now < previous.until + KEY_BLOCK_MAX_S
-        seconds = min(KEY_BLOCK_MAX_S, 2 * previous.seconds) if previous and is_repeated else KEY_BLOCK_FIRST_S
-        self._penalties[peer] = _Penalty(now + seconds, seconds)
+        is_repeat_offence = previous is not None and now < previous.until + KEY_BLOCK_MAX_S
+        seconds = min(KEY_BLOCK_MAX_S, 2 * previous.seconds) if previous and is_repeat_offence else KEY_BLOCK_FIRST_S
+        self._penalties[peer] = _KeyBlock(now + seconds, seconds)
         _forget_oldest(self._penalties)
         return seconds
 

@@ -31,8 +31,7 @@ def reachable_hosts(host: str) -> list[str]:
 
     Global addresses come first, because any peer can use them, whereas a private address costs each peer outside the
     local network a failed attempt. The wildcard "::" includes IPv4. Loopback is returned only if there is no other
-    address.
-    Addresses that a VPN hides are left out.
+    address. If a VPN is in use, global addresses outside it are left out.
     """
     bind_ip = parse_ip(host)
     if not bind_ip.is_unspecified:
@@ -62,7 +61,8 @@ def vpn_interface() -> str:
     candidates = _addresses()
     source = outgoing_address()
     name = next((name for name, address in candidates if str(address) == source), "")
-    if not name or all(other == name for other, _ in candidates):  # a VPN runs over another interface
+    # A VPN needs a second interface to run over, so a machine's only interface is not a VPN.
+    if not name or all(other == name for other, _ in candidates):
         return ""
     if name.startswith(_PROVIDER_INTERFACES) or (name.startswith("ppp") and parse_ip(source).is_global):
         return ""
@@ -88,7 +88,7 @@ def rank_addresses(
         sources: The source addresses of outgoing packets. Candidates with the same address or /64 are preferred.
         flags: The kernel's flags of each IPv6 address.
     """
-    prefixes = [parse_ip(source).packed[:8] for source in sources if source]
+    prefixes = [parse_ip(source).packed[:8] for source in sources if source]  # an IPv6 /64, or a whole IPv4 address
 
     def rank(candidate: tuple[str, IPAddress]) -> tuple[object, ...]:
         name, ip = candidate

@@ -59,7 +59,7 @@ class _Seed:
     def __init__(self, key: bytes, addresses: str) -> None:
         self.key = key
         self.addresses = addresses.split(",")
-        self.dial_at = 0.0
+        self.next_dial_at = 0.0
         self.refusals: dict[str, LinkRefused] = {}  # the latest refusal at each address
         self.has_final_refusal = False  # the seed has refused us permanently
         self._address_index = 0
@@ -75,7 +75,7 @@ class _Seed:
         )
 
     def dial(self, transport: ZmqTransport) -> None:
-        self.dial_at = float("inf")  # until this dial is refused
+        self.next_dial_at = float("inf")  # until this dial is refused
         address = self.addresses[self._address_index]
         transport.dial(self.key, address, _connect_timeout_s(address, self.addresses))
 
@@ -84,7 +84,7 @@ class _Seed:
         self.has_final_refusal = refusal.code not in TRANSIENT_CODES and refusal.code != "CANNOT_DIAL"
         self._address_index = (self._address_index + 1) % len(self.addresses)
         if not self.has_final_refusal and (self._address_index or self.may_retry):
-            self.dial_at = now + (0.0 if self._address_index else REDIAL_S)
+            self.next_dial_at = now + (0.0 if self._address_index else REDIAL_S)
 
     @property
     def may_retry(self) -> bool:
@@ -96,7 +96,7 @@ class _Seed:
         return self.has_final_refusal or len(self.refusals) == len(self.addresses)
 
     @property
-    def point_codes(self) -> set[str]:
+    def meeting_point_error_codes(self) -> set[str]:
         """The error codes of the failed dials through this seed's meeting points."""
         return {refusal.code for address, refusal in self.refusals.items() if address in self._meeting_addresses}
 
@@ -149,9 +149,9 @@ def join_swarm(
         if now >= deadline:
             break
         for seed in seeds.values():
-            if seed.dial_at <= now:
+            if seed.next_dial_at <= now:
                 seed.dial(transport)
-        events = transport.poll(max(0.0, min([deadline, *(seed.dial_at for seed in seeds.values())]) - now))
+        events = transport.poll(max(0.0, min([deadline, *(seed.next_dial_at for seed in seeds.values())]) - now))
         for event in events:
             if isinstance(event, LinkRefused) and event.dialed:
                 seeds[event.peer].on_refused(event, time.perf_counter())
@@ -164,16 +164,16 @@ def join_swarm(
                 transport.put_back(other_events)
                 return welcome
     for refusal in (refusal for seed in seeds.values() for refusal in seed.refusals.values()):
-        if refusal.code == "BAD_RULE":  # every other member would refuse too
+        if refusal.code == "BAD_RULE":  # our update rule or codec is not the swarm's, so every member would refuse
             raise NetworkError(f"could not join: {refusal.code}, {refusal.reason}")
     reasons = [reason for _, key in ticket.seeds for reason in seeds[key].reasons(timeout_s)]
     if any(seed.has_final_refusal for seed in seeds.values()):
         advice = ""
-    elif any(seed.point_codes == {NO_NETWORK} for seed in seeds.values()):
-        advice = f". To get in, {NETWORK_ADVICE}"
+    elif any(seed.meeting_point_error_codes == {NO_NETWORK} for seed in seeds.values()):
+        advice = f". To join, {NETWORK_ADVICE}"
     # every meeting point that could be dialed has failed
-    elif any(seed.point_codes - {NO_NETWORK} == {POINT_FAILED} for seed in seeds.values()):
-        advice = f". To get in, {POINT_ADVICE}"
+    elif any(seed.meeting_point_error_codes - {NO_NETWORK} == {POINT_FAILED} for seed in seeds.values()):
+        advice = f". To join, {POINT_ADVICE}"
     else:
         advice = advice_for([addresses for addresses, _ in ticket.seeds])
     details = "; ".join(dict.fromkeys(reasons)).replace("?; ", "? ")
@@ -186,7 +186,8 @@ def advice_for(seeds: Sequence[str]) -> str:
     if are_lan_only(seeds):
         return (
             f". This ticket works in one network only{ipv6_caveat(seeds)}. From the same network, check that its "
-            f"node still runs. From another, a router is in the way: start that node with {REACHABILITY_ADVICE}"
+            "node still runs. From another network, a router blocks the connection: "
+            f"start that node with {REACHABILITY_ADVICE}"
         )
     if any(map(parse_meeting_point, addresses)) or all(map(is_loopback, addresses)):
         return ADVICE

@@ -2,7 +2,7 @@
 
 The size of a message follows the framing of ZMTP 3.1 and CURVE as libzmq 4.3.5 does it; headers of TCP and IP packets
 are not counted. The live transport and the simulated one record the same numbers. Every constant was measured with a
-recording TCP proxy, and the sums against the kernel's interface counters (tests/net/test_ledger_namespace.py).
+recording TCP proxy. tests/net/test_ledger_namespace.py checks the totals against the kernel's interface counters.
 """
 
 from __future__ import annotations
@@ -20,11 +20,12 @@ CURVE_OVERHEAD_BYTES = 33
 SHORT_FRAME_BYTES_MAX = 255
 
 _GREETING_BYTES = 64
-HANDSHAKE_DIALER_BYTES = _GREETING_BYTES + (2 + 200) + (9 + 292)  # HELLO, INITIATE of a DEALER without a name
+# Each side sends the ZMTP greeting and two commands. Each pair of brackets below is one command's header + body.
+HANDSHAKE_DIALER_BYTES = _GREETING_BYTES + (2 + 200) + (9 + 292)  # HELLO, INITIATE of a DEALER without a routing id
 HANDSHAKE_LISTENER_BYTES = _GREETING_BYTES + (2 + 168) + (2 + 65)  # WELCOME, READY of a ROUTER
 
 HEARTBEAT_INTERVAL_S = 1.0
-# Each side sends a PING per interval, traffic or not, and answers the other's with a PONG.
+# Each side sends one PING (7 bytes) per interval, even on a busy link, and answers each PING with a PONG (5 bytes).
 HEARTBEAT_BYTES = (2 + CURVE_OVERHEAD_BYTES + 7) + (2 + CURVE_OVERHEAD_BYTES + 5)
 
 _HEARTBEATS: tuple[tuple[Direction, str], ...] = (("sent", "heartbeat"), ("received", "heartbeat"))
@@ -33,7 +34,7 @@ _HEARTBEATS: tuple[tuple[Direction, str], ...] = (("sent", "heartbeat"), ("recei
 # and the payload that one TCP acknowledgement covers.
 PACKET_HEADER_BYTES = 52
 PACKET_DATA_BYTES = 1448
-ACKNOWLEDGED_BYTES = 2 * PACKET_DATA_BYTES
+BYTES_PER_ACKNOWLEDGEMENT = 2 * PACKET_DATA_BYTES
 
 # Max. peers that are counted individually. A node that runs for months meets thousands of peers, and its final log
 # event lists every peer that is counted.
@@ -69,8 +70,8 @@ class CompressionSizes(NamedTuple):
 class Ledger:
     """Counts bytes and messages by direction and kind, bytes sent to each peer, and the savings of lz4.
 
-    Kinds: "exchange", "membership", "state" and "data" for messages (wire.py); "handshake" (with hello and welcome),
-    "heartbeat" and "dropped" (received, but not a message we read) for the rest.
+    The protocol's messages have the kinds "exchange", "membership", "state" and "data" (wire.py). Other traffic is
+    "handshake" (which includes each side's first message), "heartbeat", or "dropped" (received, but discarded).
 
     The per-peer and compression counters start at zero in each process. The other counters are restored from a
     checkpoint after a restart.
@@ -81,8 +82,8 @@ class Ledger:
         self._messages: Counter[tuple[Direction, str]] = Counter()
         self._restored_bytes: Counter[Direction] = Counter()  # bytes before this process began
         self._restored_messages: Counter[Direction] = Counter()
-        self._raw: Counter[str] = Counter()
-        self._stored: Counter[str] = Counter()
+        self._raw_bytes: Counter[str] = Counter()
+        self._compressed_bytes: Counter[str] = Counter()
         self._sent_to: defaultdict[bytes, Counter[str]] = defaultdict(Counter)
 
     def record(self, direction: Direction, kind: str, wire_bytes: int, messages: int = 1) -> None:
@@ -107,8 +108,8 @@ class Ledger:
 
     def record_compression(self, part: str, raw: int, stored: int) -> None:
         """Count a payload section of `raw` bytes that lz4 compressed to `stored` bytes (equal if it did not shrink)."""
-        self._raw[part] += raw
-        self._stored[part] += stored
+        self._raw_bytes[part] += raw
+        self._compressed_bytes[part] += stored
 
     def state_dict(self) -> dict[str, dict[str, list[int]]]:
         """Return the totals, as plain JSON for a checkpoint."""
@@ -148,7 +149,9 @@ class Ledger:
         messages = self._total_messages(direction) - self._restored_messages[direction]
         reverse_bytes = self.total_bytes(reverse) - self._restored_bytes[reverse]
         reverse_messages = self._total_messages(reverse) - self._restored_messages[reverse]
-        packets = messages + data_bytes // PACKET_DATA_BYTES + reverse_messages + reverse_bytes // ACKNOWLEDGED_BYTES
+        packets = (
+            messages + data_bytes // PACKET_DATA_BYTES + reverse_messages + reverse_bytes // BYTES_PER_ACKNOWLEDGEMENT
+        )
         return data_bytes + PACKET_HEADER_BYTES * packets
 
     def _total_messages(self, direction: Direction) -> int:
@@ -159,7 +162,10 @@ class Ledger:
         return {peer: dict(sorted(sent.items())) for peer, sent in sorted(self._sent_to.items())}
 
     def compression_sizes(self) -> dict[str, CompressionSizes]:
-        return {part: CompressionSizes(self._raw[part], self._stored[part]) for part in sorted(self._raw)}
+        return {
+            part: CompressionSizes(self._raw_bytes[part], self._compressed_bytes[part])
+            for part in sorted(self._raw_bytes)
+        }
 
 
 class LinkMeter:
@@ -168,7 +174,7 @@ class LinkMeter:
     def __init__(self, ledger: Ledger, *, dialed: bool, now: float) -> None:
         self._ledger = ledger
         self._opened_at = now
-        self._beats_recorded = 0
+        self._heartbeats_recorded = 0
         dialer_bytes = HANDSHAKE_DIALER_BYTES
         listener_bytes = HANDSHAKE_LISTENER_BYTES
         ledger.record("sent", "handshake", dialer_bytes if dialed else listener_bytes)
@@ -177,7 +183,7 @@ class LinkMeter:
     def count_heartbeats(self, now: float) -> None:
         """Count the heartbeats since the last call."""
         beats = int((now - self._opened_at) / HEARTBEAT_INTERVAL_S)
-        new_beats = beats - self._beats_recorded
+        new_beats = beats - self._heartbeats_recorded
         if new_beats > 0:
             self._ledger.record_heartbeats(new_beats)
-            self._beats_recorded = beats
+            self._heartbeats_recorded = beats

@@ -19,8 +19,8 @@ from gossip.spec.addresses import ENDPOINT_EXPECTED, is_endpoint
 
 _BIND_ADVICE: dict[int | None, str] = {
     zmq.EADDRINUSE: "the port is in use; stop the other program or choose another port (0 picks one)",
-    zmq.EADDRNOTAVAIL: "this machine has no such address; 0.0.0.0 listens on all it has",
-    errno.ENODEV: "there is no such host or interface here; 0.0.0.0 listens on all this machine has",
+    zmq.EADDRNOTAVAIL: "this machine has no such address; 0.0.0.0 listens on all of its addresses",
+    errno.ENODEV: "there is no such host or interface here; 0.0.0.0 listens on all of this machine's addresses",
     errno.EINVAL: "a link-local address needs its interface, like [fe80::1%eth0]",
     errno.EACCES: "ports below 1024 need privileges; choose a higher one",
 }
@@ -84,8 +84,9 @@ class Listener(Acceptor):
         if fd in self._by_fd:
             yield from self._remove(self._by_fd[fd], now)
         connection = tcp.connection_from_fd(fd)
+        # `local` and `remote` are (host, port) pairs.
         if connection is not None and connection.local[1] != self.port:
-            connection = None  # closed already, and its descriptor reused
+            connection = None  # the connection has already closed, and another socket has reused its descriptor
         if connection is not None and not self._context.guard.allows_link(connection.remote[0], now):
             tcp.close_connection(connection)
             yield FramesDropped(None, "TOO_MANY_LINKS", 1)

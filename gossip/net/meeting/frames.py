@@ -163,7 +163,7 @@ class Parser:
             length = unread[1]
             if not layout.size <= length <= BODY_BYTES_MAX:
                 code = "OVERSIZED" if length > BODY_BYTES_MAX else "MALFORMED"
-                raise PeerError(code, f"{length} bytes for a {frame_type.__name__}, which has {layout.size}")
+                raise PeerError(code, f"{length} bytes for a {frame_type.__name__} frame, expected {layout.size}")
             if len(unread) < 2 + length:
                 return
             fields = layout.unpack_from(unread, 2)

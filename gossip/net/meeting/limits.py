@@ -31,6 +31,7 @@ class Limits:
     introductions_max: int = 10_000  # introductions whose tokens are still valid
     relays_max: int = 1_000
 
+    # Rate limits. `X_by_Y` limits the rate of X for each Y separately.
     frames_by_connection: Rate = Rate(per_s=50, burst=200)
     # This limit is below `calls_by_callee`, so that one caller cannot lock out others.
     calls_by_connection: Rate = Rate(per_s=4, burst=32)
@@ -38,7 +39,9 @@ class Limits:
     calls_by_callee: Rate = Rate(per_s=10, burst=64)  # a whole classroom may join with the same ticket
 
     greeting_s: float = 5.0  # timeout for the first frame of a new connection
-    idle_s: float = 50.0  # idle timeout: three keep-alive intervals; a relayed link has a heartbeat every second
+    # The idle timeout, which spans three keep-alive intervals of a control connection. A healthy relayed link never
+    # reaches it, because it carries a heartbeat every second.
+    idle_s: float = 50.0
     token_s: float = 20.0  # lifetime of a relay token
 
     relay_bytes_per_s: float = 2_500_000.0  # limit for each relayed link, in each direction: 20 Mbit/s

@@ -46,6 +46,7 @@ class Verifier:
 def _mac(private_key: X25519PrivateKey, public_key: bytes, both_keys: bytes) -> bytes:
     try:
         shared_secret = private_key.exchange(X25519PublicKey.from_public_bytes(public_key))
-    except ValueError as error:  # with a point of small order, anybody knows the secret (RFC 7748, section 6.1)
+    except ValueError as error:
+        # The key is a curve point of small order, which makes the shared secret all zeros (RFC 7748, section 6.1).
         raise PeerError("MALFORMED", "a key of small order") from error
     return hmac.digest(shared_secret, _PURPOSE + both_keys, "sha256")

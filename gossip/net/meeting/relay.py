@@ -61,10 +61,12 @@ class Forwarder:
         sink.set_write_buffer_limits(READ_BYTES)
         with contextlib.suppress(OSError, AttributeError):  # not every system has this option
             sink.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, READ_BYTES)
-        window = max(2 * READ_BYTES, rate * _ROUND_TRIP_S)
-        if window <= _RECEIVE_BYTES_MAX:
+        receive_buffer_bytes = max(2 * READ_BYTES, rate * _ROUND_TRIP_S)
+        if receive_buffer_bytes <= _RECEIVE_BYTES_MAX:
             with contextlib.suppress(OSError):
-                source.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, int(window))
+                source.get_extra_info("socket").setsockopt(
+                    socket.SOL_SOCKET, socket.SO_RCVBUF, int(receive_buffer_bytes)
+                )
 
     def copy(self, data: bytes, now: float) -> None:
         if self._budget.is_used_up(now):
