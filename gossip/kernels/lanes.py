@@ -5,11 +5,11 @@ of 16 samples, so each layer can be written as if it processed a single sample. 
 normalisation too, with any number of channels. No layer needs padding, im2col, or a special case for few channels. LLVM
 keeps such a vector in one register of AVX-512, two of AVX or four of NEON.
 
-This has two costs. The values of a layer for 16 samples seldom fit into a core's second-level cache, while those of one
+This has two costs. A layer's activations for 16 samples seldom fit into a core's L2 cache, while those of one
 sample would; and a batch whose size is not a multiple of 16 leaves lanes idle. The gain in speed outweighs both costs:
 analysis/bench/trainer.py compares the time of a step with PyTorch's.
 
-Kernels address memory by pointers: at(array, number) is the address of array[number], and a `feature` argument is an
+Kernels address memory by pointers: at(array, index) is the address of array[index], and a `feature` argument is an
 offset from a pointer, in 16-float vectors. There are no bounds checks. There is no fast-math: a NaN or an infinity is
 passed on to the loss, where it is noticed.
 """
@@ -54,7 +54,7 @@ def address(context, builder, signature, args):
 
 @intrinsic
 def at(typing_context, array, number):
-    """Return the address of array[number] of a C-contiguous array."""
+    """Return the address of element `number` of a C-contiguous array."""
     return types.CPointer(array.dtype)(array, types.intp), address
 
 
@@ -109,7 +109,7 @@ def prefetch(typing_context, pointer, feature):
 
 
 @intrinsic
-def splat(typing_context, number):
+def splat(typing_context, scalar):
     """Broadcast a scalar to all 16 lanes."""
 
     def emit(context, builder, signature, args):
@@ -223,27 +223,27 @@ def sum_lanes(typing_context, value):
 
 
 @intrinsic
-def transpose(typing_context, source, source_row, target, target_row):
-    """Transpose a 16 by 16 matrix from `source` to `target`. `source_row` and `target_row` are the row strides."""
+def transpose(typing_context, source, source_stride, target, target_stride):
+    """Transpose a 16 by 16 matrix from `source` to `target`. The row strides are in floats."""
 
     def emit(context, builder, signature, args):
-        source, source_row, target, target_row = args
+        source, source_stride, target, target_stride = args
 
-        def row(pointer, stride, index):
+        def row_pointer(pointer, stride, index):
             offset = builder.mul(stride, ir.Constant(stride.type, index))
             return builder.bitcast(builder.gep(pointer, [offset]), VECTOR.as_pointer())
 
-        rows = [builder.load(row(source, source_row, index), align=4) for index in range(LANES)]
+        rows = [builder.load(row_pointer(source, source_stride, index), align=4) for index in range(LANES)]
         for distance in (8, 4, 2, 1):
-            rows = _exchange_blocks(builder, rows, distance)
+            rows = _swap_off_diagonal_blocks(builder, rows, distance)
         for index, value in enumerate(rows):
-            builder.store(value, row(target, target_row, index), align=4)
+            builder.store(value, row_pointer(target, target_stride, index), align=4)
         return context.get_dummy_value()
 
     return types.void(POINTER, types.intp, POINTER, types.intp), emit
 
 
-def _exchange_blocks(builder, rows, distance):
+def _swap_off_diagonal_blocks(builder, rows, distance):
     """One of the four steps of a transposition: swap the off-diagonal blocks of `distance` by `distance`."""
     result = list(rows)
     for index in range(LANES):
@@ -274,9 +274,9 @@ def call_llvm(builder, name, args):
     return builder.call(cgutils.get_or_insert_function(builder.module, function_type, f"{name}.v{LANES}f32"), args)
 
 
-def splat_number(builder, number):
+def splat_number(builder, scalar):
     """Emit a broadcast of a scalar to all lanes."""
-    vector = builder.insert_element(ir.Constant(VECTOR, ir.Undefined), number, ir.Constant(ir.IntType(32), 0))
+    vector = builder.insert_element(ir.Constant(VECTOR, ir.Undefined), scalar, ir.Constant(ir.IntType(32), 0))
     return builder.shuffle_vector(vector, vector, ir.Constant(ir.VectorType(ir.IntType(32), LANES), None))
 
 

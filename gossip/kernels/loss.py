@@ -16,8 +16,9 @@ from gossip.kernels.lanes import LANES, at
 def softmax_loss(last_layer, labels, indices, smoothing, grad_scale, values):
     """Return the summed cross-entropy of the samples, and write its gradients times `grad_scale` to `values`.
 
-    `values` holds the activations and their gradients, with one row per group. `last_layer` gives the offsets of the
-    logits and their gradients in a row. The result is NaN if a logit is not finite or a label is out of range.
+    `values` holds the activations and their gradients, with one row per group. Within a row, the logits start at the
+    offset `last_layer.output_at`, and their gradients at `last_layer.output_grads_at`. `indices` selects the samples'
+    entries of `labels`. The result is NaN if a logit is not finite or a label is out of range.
     """
     loss = 0.0
     for group in range(-(-indices.size // LANES)):

@@ -29,7 +29,7 @@ def _dot(a, b):
 
 
 @kernel(fastmath={"contract"})
-def _add(target, factor, source):
+def _add_scaled(target, factor, source):
     for c in range(target.size):
         target[c] += factor * source[c]
 
@@ -58,7 +58,7 @@ def add_product(shapes, x, directions, projections):
         for i in range(rows):
             row = x[start + i * columns : start + (i + 1) * columns]
             for k in range(rank):
-                _add(
+                _add_scaled(
                     row,
                     projections[p_offset + k * rows + i],
                     directions[q_offset + k * columns : q_offset + (k + 1) * columns],
@@ -68,7 +68,7 @@ def add_product(shapes, x, directions, projections):
 
 @kernel
 def power_step(shapes, x, directions):
-    """Returns Q X^T X, which is nearer to the leading right singular vectors of X than Q is."""
+    """Return Q X^T X (one power iteration), which is nearer to the leading right singular vectors of X than Q is."""
     q_offset = 0
     result = np.zeros_like(directions)
     for matrix_index in range(len(shapes)):
@@ -76,7 +76,7 @@ def power_step(shapes, x, directions):
         for i in range(rows):
             row = x[start + i * columns : start + (i + 1) * columns]
             for offset in range(q_offset, q_offset + rank * columns, columns):
-                _add(result[offset : offset + columns], _dot(row, directions[offset : offset + columns]), row)
+                _add_scaled(result[offset : offset + columns], _dot(row, directions[offset : offset + columns]), row)
         q_offset += rank * columns
     return result
 
@@ -92,7 +92,7 @@ def orthonormalise(shapes, directions):
             initial_norm = math.sqrt(_dot(direction, direction))
             for previous_offset in range(q_offset, offset, columns):
                 previous = directions[previous_offset : previous_offset + columns]
-                _add(direction, -_dot(direction, previous), previous)
+                _add_scaled(direction, -_dot(direction, previous), previous)
             norm = math.sqrt(_dot(direction, direction))
             is_independent = RESIDUAL_NORM_MIN * initial_norm < norm < math.inf
             for c in range(columns):

@@ -3,9 +3,9 @@
 Nodes send their optimizer's momentum to peers in blocks of 256 values, to average ("mix") it. The scale S is the
 block's largest magnitude, rounded up, and the levels are -S, -S/3, S/3 and S. Sender and receiver draw the same random
 number u for every coordinate. The sender adds it before it rounds, and the receiver subtracts it (subtractive dither,
-Roberts 1962; Schuchman 1964). The received value is then unbiased, and its error has a variance of step^2 / 12 whatever
-the momentum. Stochastic rounding is also unbiased, but near 0, where most coordinates are, its variance is
-three times as large, which costs accuracy.
+Roberts 1962; Schuchman 1964). The received value is then unbiased, and its error always has a variance of step^2 / 12,
+where step is the distance between two levels. Stochastic rounding is also unbiased, but near 0, where most coordinates
+are, its variance is three times as large, which costs accuracy.
 
 The byte that encodes the scale is called the code. A block without momentum has code 0, and is not averaged.
 Coordinates that are exactly 0 (padding, dead units) are not averaged either. None of the four levels is 0, so averaging
@@ -24,7 +24,7 @@ from gossip.kernels.compiling import kernel
 from gossip.kernels.ranges import CODE_OF_ONE, CODES_PER_OCTAVE, RANGE_CODE_MAX, RANGES
 
 BLOCK_BYTES = BLOCK // 8  # bytes in one bit plane of a block
-REFUSE_MULTIPLE = 8.0  # a peer's scale above this multiple of our largest magnitude is refused, see `mix`
+PEER_SCALE_RATIO_MAX = 8.0  # `mix` skips a block if the peer's scale exceeds this multiple of our largest magnitude
 
 # The constants of the splitmix64 random number generator.
 _GOLDEN = np.uint64(0x9E3779B97F4A7C15)
@@ -43,7 +43,8 @@ _OUTER = 2
 def quantise(momentum, blocks, key, codes, signs, outer):
     """Quantise blocks of momentum to 2 bits per coordinate.
 
-    With step = 2 S / 3, k = floor(m / step + u) lies in -2..1, and stands for (k + 1/2 - u) step.
+    With step = 2 S / 3, a value m is encoded as k = floor(m / step + u), which lies in -2..1. The receiver decodes k as
+    (k + 1/2 - u) * step.
 
     Args:
         momentum: float32[dim].
@@ -61,21 +62,21 @@ def quantise(momentum, blocks, key, codes, signs, outer):
     flag_words = flags.view(np.uint64)
     for n in range(blocks.size):
         block = blocks[n]
-        planes_at = n * BLOCK_BYTES
+        plane_offset = n * BLOCK_BYTES
         peak = largest_magnitude(momentum[block])
         codes[n] = scale_code(peak) if peak <= MAGNITUDE_MAX else 0
         if codes[n] == 0:
-            signs[planes_at : planes_at + BLOCK_BYTES] = 0
-            outer[planes_at : planes_at + BLOCK_BYTES] = 0
+            signs[plane_offset : plane_offset + BLOCK_BYTES] = 0
+            outer[plane_offset : plane_offset + BLOCK_BYTES] = 0
             continue
         inverse_step = 1.5 / RANGES[codes[n]]
-        draw_block(key, block, words)
+        fill_random_words(key, block, words)
         for c in range(BLOCK):
             position = momentum[block, c] * inverse_step + dither(draws[c])  # k = floor(position)
             flags[c] = _POSITIVE * (position >= 0.0) + _OUTER * ((position < -1.0) | (position >= 1.0))
         for byte in range(BLOCK_BYTES):
-            signs[planes_at + byte] = to_plane(flag_words[byte], 0)
-            outer[planes_at + byte] = to_plane(flag_words[byte], 1)
+            signs[plane_offset + byte] = to_plane(flag_words[byte], 0)
+            outer[plane_offset + byte] = to_plane(flag_words[byte], 1)
 
 
 @kernel
@@ -87,7 +88,8 @@ def mix(momentum, blocks, key, codes, signs, outer):
 
     The result is clipped to the block's previous largest magnitude. Otherwise a peer that always announces 8 times our
     scale would multiply our momentum by 4.5 or more with every exchange. Exchanges can thus rotate and shrink momentum,
-    but only our own gradients increase its largest coordinate. With unquantised momentum, clipping cost no accuracy.
+    but only our own gradients increase its largest coordinate. In experiments with unquantised momentum, this clipping
+    did not reduce accuracy.
 
     Args:
         momentum: float32[dim].
@@ -102,15 +104,15 @@ def mix(momentum, blocks, key, codes, signs, outer):
     flag_words = flags.view(np.uint64)
     for n in range(blocks.size):
         block = blocks[n]
-        planes_at = n * BLOCK_BYTES
+        plane_offset = n * BLOCK_BYTES
         peak = largest_magnitude(momentum[block])
         scale = RANGES[codes[n]]
-        if codes[n] == 0 or not peak <= MAGNITUDE_MAX or scale > REFUSE_MULTIPLE * peak:
+        if codes[n] == 0 or not peak <= MAGNITUDE_MAX or scale > PEER_SCALE_RATIO_MAX * peak:
             continue
         step = scale / 1.5
-        draw_block(key, block, words)
+        fill_random_words(key, block, words)
         for byte in range(BLOCK_BYTES):
-            flag_words[byte] = from_plane(signs[planes_at + byte], 0) | from_plane(outer[planes_at + byte], 1)
+            flag_words[byte] = from_plane(signs[plane_offset + byte], 0) | from_plane(outer[plane_offset + byte], 1)
         for c in range(BLOCK):
             local_value = momentum[block, c]
             level = 1.5 if flags[c] & _OUTER else 0.5
@@ -122,13 +124,13 @@ def mix(momentum, blocks, key, codes, signs, outer):
 
 
 @kernel
-def derive_dither_key(seed, draw):
-    """Derive a distinct uint64 key from a seed and a counter `draw`, both uint64."""
-    return splitmix64(splitmix64(seed) + draw * _GOLDEN)
+def derive_dither_key(seed, counter):
+    """Derive a distinct uint64 key from a seed and a counter, both uint64."""
+    return splitmix64(splitmix64(seed) + counter * _GOLDEN)
 
 
 @kernel
-def draw_block(key, block, words):
+def fill_random_words(key, block, words):
     """Overwrite words, uint64[BLOCK / 4], with the random bits of a block: a uint16 for each coordinate."""
     for word_index in range(BLOCK // 4):
         words[word_index] = random_word(key, block, word_index)

@@ -18,16 +18,17 @@ from gossip.kernels.compiling import kernel
 
 # The location of a row-major weight matrix in the flat parameter vector.
 MATRIX = np.dtype([("start", np.int64), ("rows", np.int64), ("columns", np.int64)])
-# Jordan's Newton-Schulz iteration. It maps singular values above 1/500 of the norm to between 0.68 and 1.21.
+# The iteration count and the polynomial's coefficients of Jordan's Newton-Schulz iteration. The iteration maps singular
+# values above 1/500 of the matrix's norm to between 0.68 and 1.21.
 ITERATIONS = 5
-LINEAR = 3.4445
-CUBIC = -4.775
-QUINTIC = 2.0315
-SUMS_IN_ANY_ORDER = {"reassoc", "contract"}
+LINEAR_COEFFICIENT = 3.4445
+CUBIC_COEFFICIENT = -4.775
+QUINTIC_COEFFICIENT = 2.0315
+FASTMATH_FLAGS = {"reassoc", "contract"}  # LLVM may reorder sums and use fused multiply-adds
 
 
 @kernel
-def step(matrices, x, gradient, momentum, rate, coefficient, decay):
+def step(matrices, x, gradient, momentum, rate, beta, decay):
     """Apply one Muon step to the given weight matrices, in place.
 
     Args:
@@ -36,32 +37,33 @@ def step(matrices, x, gradient, momentum, rate, coefficient, decay):
         gradient: float32[>= dim]. It is overwritten within the matrices.
         momentum: float32[>= dim], the momentum buffer.
         rate: The learning rate.
-        coefficient: The momentum coefficient, below 1.
+        beta: The momentum coefficient, below 1.
         decay: The weight decay, scaled to have the same effect as with Nesterov's momentum.
     """
-    shrink = np.float32(max(0.0, 1 - rate * decay / (1 - coefficient)))
-    rate, coefficient = np.float32(rate), np.float32(coefficient)
-    for row in range(matrices.size):
-        start = matrices[row].start
-        rows = matrices[row].rows
-        columns = matrices[row].columns
+    decay_factor = np.float32(max(0.0, 1 - rate * decay / (1 - beta)))
+    rate, beta = np.float32(rate), np.float32(beta)
+    for matrix_index in range(matrices.size):
+        start = matrices[matrix_index].start
+        rows = matrices[matrix_index].rows
+        columns = matrices[matrix_index].columns
         part = slice(start, start + rows * columns)
         weights = x[part]
         update = gradient[part]
         velocity = momentum[part]
         for i in range(update.size):
-            velocity[i] = coefficient * velocity[i] + update[i]
-            update[i] += coefficient * velocity[i]
+            velocity[i] = beta * velocity[i] + update[i]
+            update[i] += beta * velocity[i]
         orthogonalise(update, rows, columns)
         for i in range(update.size):
-            weights[i] = shrink * weights[i] - rate * update[i]
+            weights[i] = decay_factor * weights[i] - rate * update[i]
 
 
 @kernel
 def orthogonalise(values, rows, columns):
     """Make the singular values of a matrix about equal, in place, and keep its norm. values: float32[rows * columns].
 
-    The iteration X <- p(X X') X runs on the small matrix X X' alone, and its factors are applied to X once.
+    Each iteration is X <- p(X X') X, where p is `polynomial` and X' is the transpose. The loop updates only the small
+    Gram matrix X X' and the product of the factors p(X X'). X is multiplied by that product once, at the end.
     """
     norm = l2_norm(values)
     if not 1e-30 < norm < math.inf:
@@ -75,15 +77,17 @@ def orthogonalise(values, rows, columns):
     for i in range(short_side):
         for j in range(long_side):
             wide[i, j] = tall[j, i] = values[i * short_stride + j * long_stride] * scale
-    gram = product(wide, wide)
+    gram = matmul_transposed(wide, wide)
     total_factor = polynomial(gram)
     factor = total_factor
-    # `product` transposes its second argument. That has no effect here, as these matrices are symmetric and commute.
+    # Transposing the second argument has no effect in this loop, as these matrices are symmetric and commute.
     for _ in range(ITERATIONS - 1):
-        gram = product(product(factor, gram), factor)
+        gram = matmul_transposed(matmul_transposed(factor, gram), factor)
         factor = polynomial(gram)
-        total_factor = product(factor, total_factor)
-    result = (product(total_factor, tall) if rows <= columns else product(tall, total_factor)).ravel()
+        total_factor = matmul_transposed(factor, total_factor)
+    result = (
+        matmul_transposed(total_factor, tall) if rows <= columns else matmul_transposed(tall, total_factor)
+    ).ravel()
     scale = np.float32(norm / l2_norm(result))
     for i in range(values.size):
         values[i] = scale * result[i]
@@ -92,16 +96,16 @@ def orthogonalise(values, rows, columns):
 @kernel
 def polynomial(gram):
     """Return the Newton-Schulz polynomial p(gram), the factor of one iteration. `gram` is X X'."""
-    result = product(gram, gram)
+    result = matmul_transposed(gram, gram)
     for i in range(len(gram)):
         for j in range(len(gram)):
-            result[i, j] = np.float32(QUINTIC) * result[i, j] + np.float32(CUBIC) * gram[i, j]
-        result[i, i] += np.float32(LINEAR)
+            result[i, j] = np.float32(QUINTIC_COEFFICIENT) * result[i, j] + np.float32(CUBIC_COEFFICIENT) * gram[i, j]
+        result[i, i] += np.float32(LINEAR_COEFFICIENT)
     return result
 
 
-@kernel(fastmath=SUMS_IN_ANY_ORDER)
-def product(left, right):
+@kernel(fastmath=FASTMATH_FLAGS)
+def matmul_transposed(left, right):
     """Return left @ right.T, for `left` float32[m, k] and `right` float32[n, k]."""
     m, inner = left.shape
     n = len(right)
@@ -120,7 +124,7 @@ def product(left, right):
     return result
 
 
-@kernel(fastmath=SUMS_IN_ANY_ORDER)
+@kernel(fastmath=FASTMATH_FLAGS)
 def l2_norm(values):
     total = 0.0
     for i in range(values.size):

@@ -4,11 +4,12 @@ See Ioffe & Szegedy (arXiv 1502.03167) and Wu & He (arXiv 1803.08494). Images ar
 group of 16 samples, and groups are `group_stride` floats apart. `lane_mask`, float32[groups][16], is 1 for a sample and
 0 for an unused SIMD lane, which is excluded from the statistics and gets no gradient. `grads` are d loss / d value.
 
-Batch normalisation needs the whole batch. `cache`, float32[CACHE_ROWS][channels], holds the batch's mean, 1 /
-sqrt(variance + epsilon), three temporary factors, and r and d (see below). The running statistics are in the parameter
-vector. Their "gradient" is their difference from this batch's statistics, and the optimizer moves them by a fixed
-fraction of it. A forward and backward pass therefore writes only to the gradient, even with several threads, and
-nodes average the statistics with their peers like any other parameter.
+Batch normalisation needs the whole batch. In its `cache`, float32[CACHE_ROWS][channels], row 0 holds the batch's mean,
+row 1 holds 1 / sqrt(variance + epsilon), rows 2 to 4 hold temporary factors, and rows R and D hold r and d (see below).
+
+The running statistics are in the parameter vector. Their "gradient" is their difference from this batch's statistics,
+and the optimizer moves them by a fixed fraction of it. A forward and backward pass therefore writes only to the
+gradient, even with several threads, and nodes average the statistics with their peers like any other parameter.
 
 A normalised value is multiplied by r, and d is added. They are 1 and 0, except in batch renormalisation (Ioffe 2017,
 arXiv 1702.03275): there, r and d correct the value as if it had been normalised with the running statistics. No
@@ -16,9 +17,11 @@ gradient flows through r and d.
 
 Group normalisation is computed for each sample alone, so its `cache` has one value per lane.
 
-`row` points to a record with the layer's sizes (table.py). `start` selects what a result is added to: ZEROS, BIASES, or
-the existing contents of the output (ADD). `finish` selects how the result is stored: unchanged (PLAIN), after a ReLU
-(RELU), or zeroed where the forward activation is not positive (MASKED, the backward pass of a ReLU).
+`layer_row` points to a record with the layer's sizes (table.py). `start` selects what a result is added to: ZEROS,
+BIASES, or the existing contents of the output (ADD). `finish` selects how the result is stored: unchanged (PLAIN),
+after a ReLU (RELU), or zeroed where the forward activation is not positive (MASKED, the backward pass of a ReLU).
+
+`@shared` compiles a function that only other kernels call. Its arguments are the types of the function's parameters.
 """
 
 from __future__ import annotations
@@ -54,18 +57,18 @@ R = 5  # the row of `cache` that holds r
 D = 6  # the row of `cache` that holds d
 # The clipping limits of r and d, from the paper. Larger corrections suggest that the running statistics are stale.
 R_MAX, D_MAX = 3.0, 5.0
-SUMS = types.CPointer(types.float64)
+FLOAT64_POINTER = types.CPointer(types.float64)
 
 
-@shared(LAYER, SIZE, SIZE, POINTER, POINTER, SUMS)
-def batch_statistics(row, groups, group_stride, lane_mask, inputs, sums):
+@shared(LAYER, SIZE, SIZE, POINTER, POINTER, FLOAT64_POINTER)
+def batch_statistics(layer_row, groups, group_stride, lane_mask, inputs, sums):
     """Write to sums, float64[2][channels], the sum of every channel's values and that of their squares.
 
     Values are added in float32 along a row of the image, and in float64 from there on. A mean far from 0 reduces
     precision: the error of the gradients is 2e-6 if the mean is 10 standard deviations from 0, and 7e-6 at 30 standard
     deviations.
     """
-    layer = fields(row)
+    layer = fields(layer_row)
     channels, width = layer.channels, layer.width
     for i in range(2 * channels):
         sums[i] = 0
@@ -83,13 +86,13 @@ def batch_statistics(row, groups, group_stride, lane_mask, inputs, sums):
                 sums[channels + c] += sum_lanes(squares)
 
 
-@shared(LAYER, SIZE, SUMS, *(POINTER,) * 3)
-def batchnorm_begin(row, samples, sums, statistics, statistics_gradient, cache):
+@shared(LAYER, SIZE, FLOAT64_POINTER, *(POINTER,) * 3)
+def batchnorm_begin(layer_row, samples, sums, statistics, statistics_gradient, cache):
     """Compute the batch's statistics from `sums`, store them in `cache`, and set the running statistics' gradient.
 
     statistics: float32[2][channels], running mean and variance (the unbiased estimate, as is usual).
     """
-    layer = fields(row)
+    layer = fields(layer_row)
     channels = layer.channels
     count = samples * layer.height * layer.width
     for c in range(channels):
@@ -110,12 +113,12 @@ def batchnorm_begin(row, samples, sums, statistics, statistics_gradient, cache):
 
 
 @shared(LAYER, POINTER, POINTER)
-def batchnorm_use_running(row, statistics, cache):
+def batchnorm_use_running(layer_row, statistics, cache):
     """Copy the running statistics to `cache` for evaluation.
 
     Quantised averaging with peers can make a variance slightly negative, so variances are clamped to 0.
     """
-    layer = fields(row)
+    layer = fields(layer_row)
     for c in range(layer.channels):
         cache[c] = statistics[c]
         variance = max(np.float32(0), statistics[layer.channels + c])
@@ -124,12 +127,12 @@ def batchnorm_use_running(row, statistics, cache):
 
 
 @shared(LAYER, *(SIZE,) * 3, *(POINTER,) * 6)
-def batchnorm_forward(row, finish, groups, group_stride, scales, biases, cache, inputs, shortcut, outputs):
+def batchnorm_forward(layer_row, finish, groups, group_stride, scales, biases, cache, inputs, shortcut, outputs):
     """Compute the forward pass of a batch normalisation. `finish` is PLAIN or RELU.
 
     outputs = scales * (r * normalised inputs + d) + biases. If `layer.adds` is set, the residual `shortcut` is added.
     """
-    layer = fields(row)
+    layer = fields(layer_row)
     channels = layer.channels
     factors, constants = ptr_add(cache, 2 * channels), ptr_add(cache, 3 * channels)
     for c in range(channels):
@@ -147,10 +150,10 @@ def batchnorm_forward(row, finish, groups, group_stride, scales, biases, cache, 
                 store(ptr_add(outputs, pixel_offset), c, value)
 
 
-@shared(LAYER, *(SIZE,) * 2, *(POINTER,) * 3, SUMS)
-def batchnorm_grads(row, groups, group_stride, cache, inputs, output_grads, sums):
+@shared(LAYER, *(SIZE,) * 2, *(POINTER,) * 3, FLOAT64_POINTER)
+def batchnorm_grads(layer_row, groups, group_stride, cache, inputs, output_grads, sums):
     """Write the sums of output_grads and of output_grads * normalised inputs to `sums`, float64[2][channels]."""
-    layer = fields(row)
+    layer = fields(layer_row)
     channels, width = layer.channels, layer.width
     for i in range(2 * channels):
         sums[i] = 0
@@ -169,15 +172,27 @@ def batchnorm_grads(row, groups, group_stride, cache, inputs, output_grads, sums
                 sums[channels + c] += sum_lanes(products) * np.float64(cache[channels + c])
 
 
-@shared(LAYER, *(SIZE,) * 5, *(POINTER,) * 3, SUMS, *(POINTER,) * 3)
+@shared(LAYER, *(SIZE,) * 5, *(POINTER,) * 3, FLOAT64_POINTER, *(POINTER,) * 3)
 def batchnorm_backward(
-    row, start, finish, groups, group_stride, samples, lane_mask, scales, cache, sums, inputs, output_grads, input_grads
+    layer_row,
+    start,
+    finish,
+    groups,
+    group_stride,
+    samples,
+    lane_mask,
+    scales,
+    cache,
+    sums,
+    inputs,
+    output_grads,
+    input_grads,
 ):
     """Compute the input gradients of a batch normalisation.
 
     With g = output_grads and normalised inputs z: input_grads = r * scales / std * (g - mean(g) - z * mean(g * z)).
     """
-    layer = fields(row)
+    layer = fields(layer_row)
     channels = layer.channels
     count = samples * layer.height * layer.width
     grad_factors = ptr_add(cache, 2 * channels)
@@ -210,34 +225,34 @@ def batchnorm_backward(
 
 
 @shared(LAYER, SIZE, *(POINTER,) * 6)
-def groupnorm_forward(row, finish, scales, biases, cache, inputs, shortcut, outputs):
+def groupnorm_forward(layer_row, finish, scales, biases, cache, inputs, shortcut, outputs):
     """Apply group normalisation to 16 samples. `layer.parts` is the number of channel groups.
 
     `cache`, float32[2][layer.parts][16], receives the mean and 1 / std of each channel group and sample.
     """
-    layer = fields(row)
-    part_channels = layer.channels // layer.parts
+    layer = fields(layer_row)
+    channels_per_group = layer.channels // layer.parts
     pixels = layer.height * layer.width
-    mean_factor = splat(np.float32(1 / (part_channels * pixels)))
-    for part in range(layer.parts):
+    mean_factor = splat(np.float32(1 / (channels_per_group * pixels)))
+    for channel_group in range(layer.parts):
         total = zeros()
         for pixel in range(pixels):
-            for c in range(part * part_channels, (part + 1) * part_channels):
+            for c in range(channel_group * channels_per_group, (channel_group + 1) * channels_per_group):
                 total = add(total, load(inputs, pixel * layer.channels + c))
         mean = multiply(total, mean_factor)
         squares = zeros()
         for pixel in range(pixels):
-            for c in range(part * part_channels, (part + 1) * part_channels):
+            for c in range(channel_group * channels_per_group, (channel_group + 1) * channels_per_group):
                 deviation = subtract(load(inputs, pixel * layer.channels + c), mean)
                 squares = add_product(squares, deviation, deviation)
-        store(cache, part, mean)
-        inverse_stds = ptr_add(cache, (layer.parts + part) * LANES)
+        store(cache, channel_group, mean)
+        inverse_stds = ptr_add(cache, (layer.parts + channel_group) * LANES)
         store(inverse_stds, 0, multiply(squares, mean_factor))
         for lane in range(LANES):
             inverse_stds[lane] = 1 / math.sqrt(inverse_stds[lane] + EPSILON)
         inverse_std = load(inverse_stds, 0)
         for pixel in range(pixels):
-            for c in range(part * part_channels, (part + 1) * part_channels):
+            for c in range(channel_group * channels_per_group, (channel_group + 1) * channels_per_group):
                 i = pixel * layer.channels + c
                 normalised = multiply(subtract(load(inputs, i), mean), inverse_std)
                 value = add_product(splat(biases[c]), normalised, splat(scales[c]))
@@ -250,7 +265,7 @@ def groupnorm_forward(row, finish, scales, biases, cache, inputs, shortcut, outp
 
 @shared(LAYER, *(SIZE,) * 3, *(POINTER,) * 7)
 def groupnorm_backward(
-    row,
+    layer_row,
     start,
     finish,
     needs_input_grads,
@@ -263,14 +278,14 @@ def groupnorm_backward(
     bias_gradient,
 ):
     """Compute the input gradients for 16 samples, and add to the gradients of the scales and biases."""
-    layer = fields(row)
-    part_channels = layer.channels // layer.parts
+    layer = fields(layer_row)
+    channels_per_group = layer.channels // layer.parts
     pixels = layer.height * layer.width
-    mean_factor = splat(np.float32(-1 / (part_channels * pixels)))
-    for part in range(layer.parts):
-        mean, inverse_std = load(cache, part), load(cache, layer.parts + part)
+    mean_factor = splat(np.float32(-1 / (channels_per_group * pixels)))
+    for channel_group in range(layer.parts):
+        mean, inverse_std = load(cache, channel_group), load(cache, layer.parts + channel_group)
         grads = products = zeros()
-        for c in range(part * part_channels, (part + 1) * part_channels):
+        for c in range(channel_group * channels_per_group, (channel_group + 1) * channels_per_group):
             total = weighted_total = zeros()
             for pixel in range(pixels):
                 i = pixel * layer.channels + c
@@ -287,7 +302,7 @@ def groupnorm_backward(
             continue
         constant, normalised_factor = multiply(grads, mean_factor), multiply(products, mean_factor)
         for pixel in range(pixels):
-            for c in range(part * part_channels, (part + 1) * part_channels):
+            for c in range(channel_group * channels_per_group, (channel_group + 1) * channels_per_group):
                 i = pixel * layer.channels + c
                 value = load(inputs, i)
                 grad = add_product(constant, load(output_grads, i), splat(scales[c]))

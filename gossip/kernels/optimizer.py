@@ -14,7 +14,7 @@ import numpy as np
 
 from gossip.kernels.compiling import kernel
 
-TRAINED, STATISTIC = range(2)
+TRAINED, STATISTIC = range(2)  # the kinds of segment: trainable parameters, and batch-norm running statistics
 SEGMENT = np.dtype([("start", np.int64), ("end", np.int64), ("kind", np.int64)])
 STATISTIC_RATE = 0.1  # update rate of running statistics; the default momentum of PyTorch's BatchNorm
 
@@ -29,10 +29,10 @@ def sgd(segments, x, gradient, momentum, rate, coefficient, decay, is_nesterov):
     rate = np.float32(rate)
     coefficient = np.float32(coefficient)
     decay = np.float32(decay)
-    for row in range(segments.size):
-        part = slice(segments[row].start, segments[row].end)
-        if segments[row].kind == STATISTIC:
-            move_statistics(x[part], gradient[part])
+    for segment_index in range(segments.size):
+        part = slice(segments[segment_index].start, segments[segment_index].end)
+        if segments[segment_index].kind == STATISTIC:
+            update_running_statistics(x[part], gradient[part])
         elif is_nesterov:
             nesterov(x[part], gradient[part], momentum[part], rate, coefficient, decay)
         else:
@@ -58,33 +58,33 @@ def nesterov(x, gradient, momentum, rate, coefficient, decay):
 def adamw(segments, x, gradient, mean, square, step, rate, beta1, beta2, epsilon, decay):
     """Adam with decoupled weight decay (Loshchilov & Hutter, ICLR 2019, arXiv 1711.05101): x shrinks by rate * decay.
 
-    `mean` and `square` are the moving averages of the gradient and of its square. `step` is the step number for bias
-    correction, starting at 1.
+    `mean` and `square` are the moving averages of the gradient and of its square. `step` is the step number
+    for bias correction, starting at 1.
     """
-    shrink, step_size = np.float32(1 - rate * decay), np.float32(rate / (1 - beta1**step))
+    decay_factor, step_size = np.float32(1 - rate * decay), np.float32(rate / (1 - beta1**step))
     bias_correction2 = np.float32(1 / math.sqrt(1 - beta2**step))
-    for row in range(segments.size):
-        part = slice(segments[row].start, segments[row].end)
-        if segments[row].kind == STATISTIC:
-            move_statistics(x[part], gradient[part])
+    for segment_index in range(segments.size):
+        part = slice(segments[segment_index].start, segments[segment_index].end)
+        if segments[segment_index].kind == STATISTIC:
+            update_running_statistics(x[part], gradient[part])
         else:
             adam(
-                x[part], gradient[part], mean[part], square[part], shrink, step_size, bias_correction2,
+                x[part], gradient[part], mean[part], square[part], decay_factor, step_size, bias_correction2,
                 np.float32(beta1), np.float32(beta2), np.float32(epsilon),
             )  # fmt: skip
 
 
 @kernel
-def adam(x, gradient, mean, square, shrink, rate, bias_correction2, beta1, beta2, epsilon):
+def adam(x, gradient, mean, square, decay_factor, rate, bias_correction2, beta1, beta2, epsilon):
     one_minus_beta1, one_minus_beta2 = np.float32(1) - beta1, np.float32(1) - beta2
     for i in range(x.size):
         mean[i] = beta1 * mean[i] + one_minus_beta1 * gradient[i]
         square[i] = beta2 * square[i] + one_minus_beta2 * gradient[i] * gradient[i]
-        x[i] = shrink * x[i] - rate * mean[i] / (np.sqrt(square[i]) * bias_correction2 + epsilon)
+        x[i] = decay_factor * x[i] - rate * mean[i] / (np.sqrt(square[i]) * bias_correction2 + epsilon)
 
 
 @kernel
-def move_statistics(x, gradient):
+def update_running_statistics(x, gradient):
     """Update batch-norm running statistics. Here `gradient` holds the running value minus the batch's value."""
     for i in range(x.size):
         x[i] -= np.float32(STATISTIC_RATE) * gradient[i]
@@ -92,11 +92,11 @@ def move_statistics(x, gradient):
 
 @kernel
 def gradient_norm(segments, gradient):
-    """Return the Euclidean norm of the learnt parameters' gradient, summed in float64."""
+    """Return the Euclidean norm of the trainable parameters' gradient, summed in float64."""
     total = 0.0
-    for row in range(segments.size):
-        if segments[row].kind == TRAINED:
-            for grad in gradient[segments[row].start : segments[row].end]:
+    for segment_index in range(segments.size):
+        if segments[segment_index].kind == TRAINED:
+            for grad in gradient[segments[segment_index].start : segments[segment_index].end]:
                 total += np.float64(grad) * np.float64(grad)
     return math.sqrt(total)
 
@@ -110,8 +110,8 @@ def clip(segments, gradient, max_norm):
     norm = gradient_norm(segments, gradient)
     if norm > max_norm:
         factor = np.float32(max_norm / norm)
-        for row in range(segments.size):
-            if segments[row].kind == TRAINED:
-                for i in range(segments[row].start, segments[row].end):
+        for segment_index in range(segments.size):
+            if segments[segment_index].kind == TRAINED:
+                for i in range(segments[segment_index].start, segments[segment_index].end):
                     gradient[i] *= factor
     return norm

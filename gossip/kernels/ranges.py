@@ -34,7 +34,8 @@ LARGE_SHARE_TARGET = 0.001
 GROWTH_MAX = 1.1  # largest factor by which a range grows in one exchange
 FAILURE_GROWTH = 1.5  # after a decoding failure, the range becomes this multiple of the offer's range
 REFUSE_CODES = 12  # a range that exceeds the local range by more than this many codes (a factor of 8) is refused
-# A range up to 8 times this fraction of a block's rms, so twice the rms, is always accepted.
+# For that comparison, an offer's receiver treats its local range as at least this fraction of the block's rms. So an
+# offer with a range of up to twice the rms is always accepted.
 ACCEPTED_RMS_FRACTION = 0.25
 
 
@@ -45,7 +46,7 @@ def _ranges() -> np.ndarray:
 
 
 RANGES = _ranges()
-# The factor in step 2 of `next_range` if `large_share` is 0. It is precomputed, as that holds for 3 in 4 blocks.
+# The factor in step 2 of `next_range` if `large_share` is 0. It is precomputed, because 3 in 4 blocks are in that case.
 _SHRINK_FACTOR = (0.002 / (LARGE_SHARE_TARGET + 0.002)) ** 0.3
 
 
@@ -75,8 +76,8 @@ def next_range(local_range, peer_range, large_share, floor, ceiling):
        tau, more blocks fail on non-IID data, which costs accuracy (analysis/exchange_convergence.py). Ranges must not
        shrink faster: if they halved with each exchange, they would be close to 0 before a slow node's last exchanges,
        which would then fail to decode.
-    3. Limit growth to 1.1 times our range, *after* steps 1 and 2. Otherwise two nodes that adopt each other's
-       maximum in turn would diverge, and a single peer could inflate our range without bound.
+    3. Limit growth to 1.1 times our range, *after* steps 1 and 2. Otherwise two nodes could keep adopting and
+       enlarging each other's range, and a single peer could inflate our range without bound.
     4. Stop growth at the ceiling. A range above it may only shrink.
     5. Apply the floor last, because it follows from our own movement and not from a peer's claims.
 
@@ -115,7 +116,10 @@ def bounded_range(size):
 
 @kernel
 def range_floor(drift):
-    """Return the minimum range: 8 times the rms of our movement since the last mix. `drift` is |x - ref|^2."""
+    """Return the minimum range: 8 times the rms change of the block since it was last averaged.
+
+    `drift` is the squared norm of that change.
+    """
     return DRIFT_MULTIPLE * math.sqrt(drift / BLOCK)
 
 
@@ -123,8 +127,9 @@ def range_floor(drift):
 def range_ceiling(median, squared_norm):
     """Return the range at which growth stops: 16 times the larger of our median range and the block's rms.
 
-    It keeps a peer that fails on purpose from widening our ranges until nothing is mixed. The median alone would be too
-    low for layers with large weights. Nodes differ more in those layers, so every exchange of them would fail.
+    Without a ceiling, a peer could cause decoding failures on purpose, and so widen our ranges until the quantisation
+    is too coarse for averaging. The median alone would be too low for layers with large weights. Nodes differ more in
+    those layers, so every exchange of them would fail.
     """
     return CEILING_MULTIPLE * max(median, math.sqrt(squared_norm / BLOCK))
 

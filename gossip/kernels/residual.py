@@ -3,12 +3,14 @@
 He et al., "Deep Residual Learning for Image Recognition" (CVPR 2016, arXiv 1512.03385). If the shortcut tensor is
 larger than the output, only every `stride`-th row and column is added. If it has fewer channels, it is padded with
 zeros (the paper's option A, which has no parameters). Images are float32[row][column][channel][16], where the last axis
-holds 16 samples. `row` points to a record with the layer's sizes (table.py). Its `height`, `width` and `channels`
+holds 16 samples. `layer_row` points to a record with the layer's sizes (table.py). Its `height`, `width` and `channels`
 describe the shortcut tensor, and its `padding` is the first output channel to which the shortcut is added.
 
 `start` selects what a result is added to: ZEROS, BIASES, or the existing contents of the output (ADD). `finish` selects
 how the result is stored: unchanged (PLAIN), after a ReLU (RELU), or zeroed where the forward activation is not positive
 (MASKED, the backward pass of a ReLU).
+
+`@shared` compiles a function that only other kernels call. Its arguments are the types of the function's parameters.
 """
 
 from __future__ import annotations
@@ -20,9 +22,9 @@ from gossip.kernels.tile import ADD, MASKED, RELU, SIZE
 
 
 @shared(LAYER, SIZE, *(POINTER,) * 3)
-def sum_forward(row, finish, inputs, shortcut, outputs):
+def sum_forward(layer_row, finish, inputs, shortcut, outputs):
     """Compute outputs = inputs + shortcut. `finish` is PLAIN or RELU."""
-    layer = fields(row)
+    layer = fields(layer_row)
     for y in range(layer.out_height):
         for x in range(layer.out_width):
             out_index = (y * layer.out_width + x) * layer.out_channels
@@ -50,9 +52,9 @@ def pass_grads(count, start, finish, values, output_grads, input_grads):
 
 
 @shared(LAYER, *(SIZE,) * 2, *(POINTER,) * 3)
-def shortcut_backward(row, start, finish, shortcut, output_grads, shortcut_grads):
+def shortcut_backward(layer_row, start, finish, shortcut, output_grads, shortcut_grads):
     """Propagate the output gradients to the shortcut tensor, taking its stride and channel offset into account."""
-    layer = fields(row)
+    layer = fields(layer_row)
     if start != ADD:
         for i in range(layer.height * layer.width * layer.channels):
             store(shortcut_grads, i, zeros())

@@ -12,7 +12,8 @@ sample: they hold zeros, and their gradients are 0.
 
 table.py describes the fields of `layer`. In their names, `other` is the shortcut tensor of a residual connection.
 `layer.adds` says whether that tensor is added to the output. `layer.winograd` is the side m of Winograd's output tile,
-or 0 for a direct convolution.
+or 0 for a direct convolution. `start` and `finish` are constants of tile.py: `start` says whether a result overwrites
+its output or is added to it, and `finish` says whether a ReLU or its backward pass is applied to the result.
 """
 
 from __future__ import annotations
@@ -58,7 +59,7 @@ class Workspace(NamedTuple):
     prepared: np.ndarray  # float32: flipped and Winograd-transformed weights, and batch statistics
     scratch: np.ndarray  # float32
     sums: np.ndarray  # float64[2 * channels]
-    rank: int  # number of this thread in its team (team.py)
+    rank: int  # index of this thread in its team (team.py)
     size: int  # threads in the team
     flags: np.ndarray  # int64, the team's synchronisation counters
     partial_sums: np.ndarray  # float64[size, 2 * channels], through which the team's threads add up their `sums`
@@ -80,10 +81,10 @@ def loss_and_grad(table, x, gradient, samples, smoothing, workspace):
     clear(table, gradient)
     loss = 0.0
     batch = samples.indices.size
-    size = workspace.values.shape[0] * LANES
+    micro_batch_size = workspace.values.shape[0] * LANES
     first, end = team.sample_range(batch, workspace)
-    for start in range(first, end, size):
-        micro_batch = samples.indices[start : min(start + size, end)]
+    for start in range(first, end, micro_batch_size):
+        micro_batch = samples.indices[start : min(start + micro_batch_size, end)]
         gather(samples, micro_batch, workspace)
         forward(table, x, gradient, micro_batch.size, batch, workspace)
         loss += softmax_loss(table[-1], samples.labels, micro_batch, smoothing, 1.0 / batch, workspace.values)
@@ -114,11 +115,11 @@ def evaluate(table, x, samples, workspace, predictions):
     loss = 0.0
     last_layer = table[-1]
     values = workspace.values
-    size = values.shape[0] * LANES
-    for start in range(0, samples.indices.size, size):
-        micro_batch = samples.indices[start : start + size]
+    micro_batch_size = values.shape[0] * LANES
+    for start in range(0, samples.indices.size, micro_batch_size):
+        micro_batch = samples.indices[start : start + micro_batch_size]
         gather(samples, micro_batch, workspace)
-        forward(table, x, x, micro_batch.size, 0, workspace)
+        forward(table, x, x, micro_batch.size, 0, workspace)  # evaluation writes no gradient, so `x` is a placeholder
         loss += softmax_loss(last_layer, samples.labels, micro_batch, 0.0, 1.0, values)
         for sample in range(micro_batch.size):
             logits = at(values, sample // LANES * values.shape[1] + last_layer.output_at)
@@ -184,17 +185,19 @@ def prepare(table, x, prepared):
         row = row_address(table, index)
         layer = fields(row)
         if layer.kind == CONV:
-            weights, flipped = at(x, layer.weights_at), at(prepared, layer.prepared_at)
+            weights, flipped_weights = at(x, layer.weights_at), at(prepared, layer.prepared_at)
             if layer.needs_input_grads:
-                conv.flip_weights(row, weights, flipped)
+                conv.flip_weights(row, weights, flipped_weights)
             if layer.winograd:
                 m = layer.winograd
                 count = layer.out_channels * layer.channels
-                forward_weights = ptr_add(flipped, layer.kernel**2 * count)
+                forward_weights = ptr_add(flipped_weights, layer.kernel**2 * count)
                 transform_weights(m, layer.kernel, layer.out_channels, layer.channels, weights, forward_weights)
                 if layer.needs_input_grads:
                     backward_weights = ptr_add(forward_weights, (m + layer.kernel - 1) ** 2 * count)
-                    transform_weights(m, layer.kernel, layer.channels, layer.out_channels, flipped, backward_weights)
+                    transform_weights(
+                        m, layer.kernel, layer.channels, layer.out_channels, flipped_weights, backward_weights
+                    )
 
 
 # -- Forward pass --------------------------------------------------------------------------------------------
@@ -202,7 +205,7 @@ def prepare(table, x, prepared):
 
 @kernel
 def forward(table, x, gradient, count, batch, workspace):
-    """Run the forward pass on `count` samples. `batch` is the size of the whole batch, or 0 for evaluation."""
+    """Run the forward pass on `count` samples. `batch` is the size of the whole batch, or 0 in evaluation."""
     for index in range(table.size):
         row = row_address(table, index)
         layer = fields(row)
@@ -227,9 +230,11 @@ def forward_affine(row, x, groups, workspace):
     if layer.kind == DENSE:
         dense.dense_forward(row, finish, groups, group_stride, weights, biases, inputs, outputs)
     elif layer.winograd:
-        transformed = at(workspace.prepared, layer.prepared_at + layer.kernel**2 * layer.channels * layer.out_channels)
+        transformed_weights = at(
+            workspace.prepared, layer.prepared_at + layer.kernel**2 * layer.channels * layer.out_channels
+        )
         winograd_forward(
-            row, finish, groups, group_stride, transformed, biases, inputs, outputs, at(workspace.scratch, 0)
+            row, finish, groups, group_stride, transformed_weights, biases, inputs, outputs, at(workspace.scratch, 0)
         )
     else:
         conv.conv_forward(row, finish, groups, group_stride, weights, biases, inputs, outputs)
@@ -250,7 +255,7 @@ def forward_batchnorm(row, x, gradient, count, batch, workspace):
         team.all_reduce(workspace.sums, 2 * layer.channels, workspace)
         statistics_gradient = at(gradient, layer.statistics_at)
         norm.batchnorm_begin(row, batch, sums, statistics, statistics_gradient, cache)
-        if workspace.rank > 0:
+        if workspace.rank > 0:  # the threads' gradients are summed, so only thread 0 keeps this one
             gradient[layer.statistics_at : layer.statistics_at + 2 * layer.channels] = 0
     else:
         norm.batchnorm_use_running(row, statistics, cache)
@@ -348,7 +353,7 @@ def backward_conv(row, gradient, groups, workspace):
     inputs, input_grads = at(values, layer.input_at), at(values, layer.input_grads_at)
     output_grads = at(values, layer.output_grads_at)
     m = layer.winograd
-    flipped = at(workspace.prepared, layer.prepared_at)
+    flipped_weights = at(workspace.prepared, layer.prepared_at)
     if layer.needs_gradient:
         weight_gradient, bias_gradient = at(gradient, layer.weights_at), at(gradient, layer.biases_at)
         if m:
@@ -359,14 +364,14 @@ def backward_conv(row, gradient, groups, workspace):
         return
     if m:
         skipped_taps = layer.kernel**2 + (m + layer.kernel - 1) ** 2  # skip the flipped and the forward weights
-        transformed = ptr_add(flipped, skipped_taps * layer.channels * layer.out_channels)
+        transformed_weights = ptr_add(flipped_weights, skipped_taps * layer.channels * layer.out_channels)
         winograd_backward(
             row,
             layer.start,
             layer.finish,
             groups,
             group_stride,
-            transformed,
+            transformed_weights,
             output_grads,
             inputs,
             input_grads,
@@ -374,7 +379,7 @@ def backward_conv(row, gradient, groups, workspace):
         )
     else:
         conv.conv_backward(
-            row, layer.start, layer.finish, groups, group_stride, flipped, output_grads, inputs, input_grads
+            row, layer.start, layer.finish, groups, group_stride, flipped_weights, output_grads, inputs, input_grads
         )
 
 
@@ -393,6 +398,8 @@ def backward_batchnorm(row, x, gradient, count, batch, workspace):
     norm.batchnorm_grads(row, groups, group_stride, cache, inputs, output_grads, sums)
     team.all_reduce(workspace.sums, 2 * layer.channels, workspace)
     if layer.needs_gradient and workspace.rank == 0:
+        # `sums` holds each channel's sum of output_grads, and then each channel's sum of output_grads * normalised
+        # inputs. r and d are the corrections of batch renormalisation (norm.py).
         for c in range(layer.channels):
             r, d = cache[norm.R * layer.channels + c], cache[norm.D * layer.channels + c]
             gradient[layer.weights_at + c] += r * sums[layer.channels + c] + d * sums[c]

@@ -21,11 +21,11 @@ from gossip.kernels.exchange import CHECK_WEIGHTS, in_steps, low_bits
 from gossip.kernels.ranges import RANGES
 
 SYNDROME_BITS = 32  # parity bits that are sent
-# The columns of the parity-check matrix, 48 bits each. Any random words would work.
+# The columns of the parity-check matrix, 48 bits each. Any random bits would work, so CHECK_WEIGHTS is reused.
 COLUMNS = CHECK_WEIGHTS | CHECK_WEIGHTS[::-1] >> 16 << SYNDROME_BITS
 SYNDROME_MASK = 2**SYNDROME_BITS - 1
 # The number of values that may be corrected. It exceeds 32 because some parity-check columns are linearly dependent.
-SUSPECTS = 36
+SUSPECT_COUNT = 36
 # A margin is a value's distance from the decoding limit. Margins are sorted into this many buckets, a power of two.
 MARGIN_BUCKETS = 64
 
@@ -59,7 +59,8 @@ def restore(y, rows, bits, codes, syndromes, checks, symbols):
         bits: Bits per symbol, including the highest bit.
         codes: uint8[n], each block's range as an index into RANGES.
         syndromes: uint32[n], from `compute`.
-        checks: uint16[n], the checksums. The XOR of `compute` is undone for each block that is recovered correctly.
+        checks: uint16[n], the checksums. The 16 parity bits that `compute` XORed into a checksum cancel out if the
+            block is recovered correctly.
         symbols: uint8[n * BLOCK], below 2^(bits - 1) before the call, and below 2^bits after it.
     """
     y = in_blocks(y)
@@ -82,9 +83,9 @@ def restore(y, rows, bits, codes, syndromes, checks, symbols):
             mismatch ^= COLUMNS[c] & -bit
         if mismatch & SYNDROME_MASK:
             argsort_margins(margins, suspects)
-            errors = solve(suspects, mismatch & SYNDROME_MASK)
-            for rank in range(SUSPECTS):
-                if errors >> rank & 1:
+            error_mask = solve(suspects, mismatch & SYNDROME_MASK)
+            for rank in range(SUSPECT_COUNT):
+                if error_mask >> rank & 1:
                     symbols[n, suspects[rank]] ^= top_bit
                     mismatch ^= COLUMNS[suspects[rank]]
         checks[n] ^= mismatch >> SYNDROME_BITS
@@ -105,26 +106,28 @@ def argsort_margins(margins, order):
 
 @kernel
 def solve(suspects, mismatch):
-    """Find the earliest suspects whose columns add up to `mismatch`, by Gaussian elimination modulo 2.
+    """Find suspects whose parity-check columns XOR to `mismatch`, by Gaussian elimination modulo 2.
+
+    `suspects` is sorted by increasing margin, and the solution uses the shortest possible prefix of it.
 
     Returns a bit mask in which bit i is set if suspects[i] is wrong, or 0 if there is no solution.
     """
-    reduced = np.empty(SUSPECTS, np.int64)
-    combinations = np.empty(SUSPECTS, np.int64)
+    reduced_columns = np.empty(SUSPECT_COUNT, np.int64)
+    combinations = np.empty(SUSPECT_COUNT, np.int64)
     count = 0
-    errors = 0
-    for rank in range(SUSPECTS):
+    error_mask = 0
+    for rank in range(SUSPECT_COUNT):
         column, combination = COLUMNS[suspects[rank]] & SYNDROME_MASK, 1 << rank
         for pivot in range(count):
-            if column & reduced[pivot] & -reduced[pivot]:  # the pivot is a column's lowest bit
-                column ^= reduced[pivot]
+            if column & reduced_columns[pivot] & -reduced_columns[pivot]:  # the pivot is a column's lowest bit
+                column ^= reduced_columns[pivot]
                 combination ^= combinations[pivot]
         if column:
-            reduced[count], combinations[count] = column, combination
+            reduced_columns[count], combinations[count] = column, combination
             count += 1
             if mismatch & column & -column:
                 mismatch ^= column
-                errors ^= combination
+                error_mask ^= combination
                 if not mismatch:
-                    return errors
+                    return error_mask
     return 0

@@ -17,7 +17,7 @@ TABLE_ROW = np.dtype(
         (name, np.int64)
         for name in (
             *("kind", "layer_index"),  # the operation, and the zero-based index of its layer
-            *("has_relu", "adds"),  # whether a relu, or a sum with `other`, is applied when the outputs are stored
+            *("has_relu", "adds"),  # whether a ReLU is applied to the outputs, and whether `other` is added to them
             # Offsets in the flat parameter vector. biases_at is -1 if the layer has no biases.
             *("weights_at", "biases_at", "parameters_end", "statistics_at"),
             # Offsets of activations and their gradients, within the workspace memory of one group of 16 samples.
@@ -25,21 +25,21 @@ TABLE_ROW = np.dtype(
             *("input_grads_at", "output_grads_at", "other_grads_at"),
             # Whether to compute the gradients of the parameters, of the input, and of the shortcut.
             *("needs_gradient", "needs_input_grads", "needs_other_grads"),
-            "keeps_statistics",  # a frozen batch normalisation: uses its running statistics in training, too
+            "keeps_statistics",  # whether a batch normalisation is frozen, and so trains with its running statistics
             # The strength of batch renormalisation in this step, from 0 (plain batch normalisation) to 100.
             "renormalises",
             # Whether the gradients of the input and the shortcut overwrite or accumulate (start), and whether a ReLU
             # mask is applied to them (finish). The values are constants of tile.py.
             *("start", "finish", "other_start", "other_finish"),
             "prepared_at",  # the offset of transformed weights or batch statistics in `Workspace.prepared`
-            "winograd",  # the m of Winograd's F(m x m, kernel x kernel): 2 or 4, or 0 for direct convolution
+            "winograd",  # the side of the output tile in Winograd's convolution (2 or 4), or 0 for direct convolution
             *("height", "width", "channels", "kernel", "stride", "padding", "out_height", "out_width", "out_channels"),
             "parts",  # number of channel groups in a group normalisation
         )
     ]
 )
 _RECORD = from_dtype(TABLE_ROW)
-LAYER = types.CPointer(_RECORD)
+LAYER = types.CPointer(_RECORD)  # Numba's type for the address of a row
 
 
 @intrinsic

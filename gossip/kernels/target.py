@@ -32,13 +32,13 @@ def assembly(code: str, machine: llvm.TargetMachine | None = None) -> str:
 
 def registers(text: str) -> tuple[int, int, bool]:
     """Return (floats per register, number of registers, has FMA), parsed from the assembly of `_PROBE`."""
-    if "zmm" in text:
+    if "zmm" in text:  # AVX-512
         return 16, 32, True
-    if "ymm" in text:
+    if "ymm" in text:  # AVX or AVX2
         return 8, 16, "vfmadd" in text
-    if re.search(r"fmla[\s.]", text):  # "fmla v0.4s, ..." on Linux, "fmla.4s v0, ..." on macOS
+    if re.search(r"fmla[\s.]", text):  # NEON: "fmla v0.4s, ..." on Linux, "fmla.4s v0, ..." on macOS
         return 4, 32, True
-    return 4, 16, "vfmadd" in text
+    return 4, 16, "vfmadd" in text  # SSE, or an unknown CPU
 
 
 REGISTER_FLOATS, REGISTERS, HAS_FMA = registers(assembly(_PROBE))

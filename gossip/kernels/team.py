@@ -23,7 +23,7 @@ from gossip.platforms.limits import YIELD_FUNCTION
 # number of completed barriers, the number of started steps, and the flags that mark sleeping threads.
 ARRIVED, GENERATION, STARTED, PARKED = (8 * index for index in range(4))
 TEAM_MAX = 64  # maximum number of threads; each has a flag at PARKED + its rank
-SPINS_BEFORE_SLEEP = 20_000  # spins (about 100 us) in waiting for the next step before a thread sleeps
+SPINS_BEFORE_SLEEP = 20_000  # a thread spins this often (about 100 us) for the next step, and then sleeps
 SPINS_BEFORE_YIELD = 500  # spins at a barrier before a thread yields its core
 
 yield_core = types.ExternalFunction(YIELD_FUNCTION, types.int32())
@@ -86,7 +86,7 @@ def pause(typing_context):
             function_type = ir.FunctionType(void, [int32])
             builder.call(
                 cgutils.get_or_insert_function(module, function_type, "llvm.aarch64.hint"), (int32(1),)
-            )  # yield
+            )  # hint 1 is ARM's YIELD instruction
         return context.get_dummy_value()
 
     return types.void(), emit
@@ -161,7 +161,7 @@ def spin_until_started(flags, last_step):
 
 @kernel
 def has_started(flags, last_step):
-    """Return whether a step after number `last_step` has begun."""
+    """Return whether a step after `last_step` has begun."""
     return atomic_load(flags, STARTED) != last_step
 
 
@@ -173,7 +173,11 @@ def start(flags):
 
 @kernel
 def park(flags, rank, last_step):
-    """Mark this thread as about to sleep. Return False if a step has begun, so that nobody would wake it."""
+    """Set this thread's sleep flag, and return whether the thread should sleep.
+
+    The result is False if the next step has already begun and `wake` has not seen the flag. Nothing would wake the
+    thread in that case.
+    """
     atomic_exchange(flags, PARKED + rank, 1)
     return atomic_load(flags, STARTED) == last_step or atomic_exchange(flags, PARKED + rank, 0) == 0
 

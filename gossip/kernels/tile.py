@@ -2,7 +2,7 @@
 
     tile[r, v] += sum over runs and steps of left[r] * right[v]
 
-left[r] is one number, right[v] a vector of 16 samples (lanes.py), and the tile is `rows` by `vectors` of such
+left[r] is a scalar, right[v] a vector of 16 samples (lanes.py), and the tile is `rows` by `vectors` of such
 vectors. All heavy computations are this one loop with different strides: the forward and backward passes of dense
 layers and convolutions, their weight gradients, and the products in Winograd's convolution. `runs` is the outer loop
 (over the rows of a convolution's kernel, say), `steps` the inner one. The caller chooses all strides.
@@ -38,7 +38,7 @@ ZEROS, BIASES, ADD = range(3)
 # The values of `finish`, which says how a tile is stored: unchanged, after a ReLU, or zeroed unless the mask is > 0.
 PLAIN, RELU, MASKED = range(3)
 
-SIZE = types.intp
+SIZE = types.intp  # Numba's type for sizes, strides and other integer arguments
 # The types and names of the arguments of `multiply`, in order.
 _TYPES = (*(SIZE,) * 4, POINTER, *(SIZE,) * 2, *(POINTER,) * 2, *(POINTER, *(SIZE,) * 3) * 2, *(SIZE,) * 2)
 _PARAMETERS = (
@@ -66,14 +66,15 @@ def _multiply(
         end_block = builder.append_basic_block("tiles.done")
         default = builder.append_basic_block("tiles.none")
         int_type = arguments["rows"].type
-        code = builder.add(builder.mul(arguments["vectors"], ir.Constant(int_type, 64)), arguments["rows"])
-        switch = builder.switch(code, default)
-        for count in range(1, VECTORS + 1):
-            for height in range(1, ROWS + 1):
-                block = builder.append_basic_block(f"tile.{height}x{count}")
-                switch.add_case(ir.Constant(int_type, 64 * count + height), block)
+        # Encode the tile size as one integer, 64 * vectors + rows, for the switch.
+        size_code = builder.add(builder.mul(arguments["vectors"], ir.Constant(int_type, 64)), arguments["rows"])
+        switch = builder.switch(size_code, default)
+        for vector_count in range(1, VECTORS + 1):
+            for row_count in range(1, ROWS + 1):
+                block = builder.append_basic_block(f"tile.{row_count}x{vector_count}")
+                switch.add_case(ir.Constant(int_type, 64 * vector_count + row_count), block)
                 builder.position_at_end(block)
-                _Tile(builder, arguments, height, count).emit()
+                _Tile(builder, arguments, row_count, vector_count).emit()
                 builder.branch(end_block)
         builder.position_at_end(default)
         builder.unreachable()
@@ -86,7 +87,7 @@ def _multiply(
 class _Tile:
     """Emits the LLVM code for tiles of one size.
 
-    `self.cells` lists the tile's (row, vector) positions. A local `cells` holds the LLVM value of each position's sum.
+    `self.cells` lists the tile's (row, vector) positions. `sums` holds the LLVM value of each position's sum.
     """
 
     def __init__(self, builder, arguments, rows, vectors) -> None:
@@ -98,90 +99,91 @@ class _Tile:
         self.size = arguments["steps"].type
 
     def emit(self) -> None:
-        cells = self._begin()
-        cells = self._loop("runs", ("left", "right"), "_run", cells, self._run)
-        self._finish(cells)
+        sums = self._begin()
+        sums = self._loop("runs", ("left", "right"), "_run", sums, self._run)
+        self._finish(sums)
 
-    def _run(self, pointers, cells):
-        return self._loop("steps", pointers, "_step", cells, self._step)
+    def _run(self, pointers, sums):
+        return self._loop("steps", pointers, "_step", sums, self._step)
 
-    def _step(self, pointers, cells):
-        """Add the product of every row's number with every vector."""
+    def _step(self, pointers, sums):
+        """Add the product of every row's scalar with every vector."""
         builder = self.builder
         left, right = pointers
         vectors = [self._load(self._offset(right, "right_gap", vector)) for vector in self.vectors]
         result = []
         for row in self.rows:
-            number = splat_number(builder, builder.load(self._offset(left, "left_row", row)))
-            result += [multiply_add(builder, number, vectors[v], cells[row * len(vectors) + v]) for v in self.vectors]
+            scalar = splat_number(builder, builder.load(self._offset(left, "left_row", row)))
+            result += [multiply_add(builder, scalar, vectors[v], sums[row * len(vectors) + v]) for v in self.vectors]
         return result
 
-    def _loop(self, count, pointers, stride, cells, body):
-        """Emit a loop that repeats cells = body(pointers, cells), and advances each pointer by its stride.
+    def _loop(self, count_name, pointers, stride_suffix, sums, body):
+        """Emit a loop that repeats sums = body(pointers, sums), and advances each pointer by its stride.
 
-        `count` names the argument with the number of iterations. `stride` is the suffix of the stride arguments' names.
+        `count_name` names the argument with the number of iterations. The strides are the arguments whose names are
+        "left" and "right" followed by `stride_suffix`.
         """
         builder = self.builder
         names = ("left", "right")
-        first = [self.arguments[pointer] if isinstance(pointer, str) else pointer for pointer in pointers]
+        initial_pointers = [self.arguments[pointer] if isinstance(pointer, str) else pointer for pointer in pointers]
         entry_block = builder.block
-        block = builder.append_basic_block(count)
+        block = builder.append_basic_block(count_name)
         builder.branch(block)
         builder.position_at_end(block)
         index = builder.phi(self.size)
         index.add_incoming(ir.Constant(self.size, 0), entry_block)
-        pointer_phis = [builder.phi(pointer.type) for pointer in first]
-        sum_phis = [builder.phi(VECTOR) for _ in cells]
-        for phi, value in zip((*pointer_phis, *sum_phis), (*first, *cells), strict=True):
+        pointer_phis = [builder.phi(pointer.type) for pointer in initial_pointers]
+        sum_phis = [builder.phi(VECTOR) for _ in sums]
+        for phi, value in zip((*pointer_phis, *sum_phis), (*initial_pointers, *sums), strict=True):
             phi.add_incoming(value, entry_block)
-        cells = body(pointer_phis, sum_phis)
+        sums = body(pointer_phis, sum_phis)
         next_pointers = [
-            builder.gep(pointer, [self.arguments[name + stride]])
+            builder.gep(pointer, [self.arguments[name + stride_suffix]])
             for name, pointer in zip(names, pointer_phis, strict=True)
         ]
         next_index = builder.add(index, ir.Constant(self.size, 1))
-        for phi, value in zip((index, *pointer_phis, *sum_phis), (next_index, *next_pointers, *cells), strict=True):
+        for phi, value in zip((index, *pointer_phis, *sum_phis), (next_index, *next_pointers, *sums), strict=True):
             phi.add_incoming(value, builder.block)
-        exit_block = builder.append_basic_block(f"{count}.done")
-        builder.cbranch(builder.icmp_signed("<", next_index, self.arguments[count]), block, exit_block)
+        exit_block = builder.append_basic_block(f"{count_name}.done")
+        builder.cbranch(builder.icmp_signed("<", next_index, self.arguments[count_name]), block, exit_block)
         builder.position_at_end(exit_block)
-        return cells
+        return sums
 
     def _begin(self):
         """Emit the initial values of the tile's sums, for `start` equal to ZEROS, BIASES or ADD."""
         zero = ir.Constant(VECTOR, None)
 
         def biases():
-            numbers = [
+            bias_values = [
                 self.builder.load(self.builder.gep(self.arguments["bias"], [self._constant(r)])) for r in self.rows
             ]
-            return [splat_number(self.builder, numbers[row]) for row, _ in self.cells]
+            return [splat_number(self.builder, bias_values[row]) for row, _ in self.cells]
 
         def current_output():
-            return [self._load(self._cell("out", *cell)) for cell in self.cells]
+            return [self._load(self._cell_pointer("out", *cell)) for cell in self.cells]
 
-        return self._choose("start", [zero] * len(self.cells), {BIASES: biases, ADD: current_output})
+        return self._switch("start", [zero] * len(self.cells), {BIASES: biases, ADD: current_output})
 
-    def _finish(self, cells) -> None:
+    def _finish(self, sums) -> None:
         builder = self.builder
         zero = ir.Constant(VECTOR, None)
 
         def relu():
-            return [call_llvm(builder, "llvm.maximum", (cell, zero)) for cell in cells]
+            return [call_llvm(builder, "llvm.maximum", (cell, zero)) for cell in sums]
 
         def masked():
-            masks = [self._load(self._cell("mask", *cell)) for cell in self.cells]
+            masks = [self._load(self._cell_pointer("mask", *cell)) for cell in self.cells]
             return [
                 builder.select(builder.fcmp_ordered(">", mask, zero), cell, zero)
-                for mask, cell in zip(masks, cells, strict=True)
+                for mask, cell in zip(masks, sums, strict=True)
             ]
 
-        cells = self._choose("finish", cells, {RELU: relu, MASKED: masked})
-        for cell, value in zip(self.cells, cells, strict=True):
-            pointer = builder.bitcast(self._cell("out", *cell), VECTOR.as_pointer())
+        sums = self._switch("finish", sums, {RELU: relu, MASKED: masked})
+        for cell, value in zip(self.cells, sums, strict=True):
+            pointer = builder.bitcast(self._cell_pointer("out", *cell), VECTOR.as_pointer())
             builder.store(value, pointer, align=4)
 
-    def _choose(self, name, otherwise, cases):
+    def _switch(self, name, otherwise, cases):
         """Emit a switch on the argument `name`, and return the selected case's values, or `otherwise` by default."""
         builder = self.builder
         exit_block = builder.append_basic_block(f"{name}.done")
@@ -200,19 +202,19 @@ class _Tile:
                 phi.add_incoming(value, block)
         return phis
 
-    def _cell(self, base, row, vector):
+    def _cell_pointer(self, base, row, vector):
         return self._offset(self._offset(self.arguments[base], "out_row", row), "out_gap", vector)
 
-    def _offset(self, pointer, stride, times):
-        if times == 0:
+    def _offset(self, pointer, stride_name, index):
+        if index == 0:
             return pointer
-        return self.builder.gep(pointer, [self.builder.mul(self.arguments[stride], self._constant(times))])
+        return self.builder.gep(pointer, [self.builder.mul(self.arguments[stride_name], self._constant(index))])
 
     def _load(self, pointer):
         return self.builder.load(self.builder.bitcast(pointer, VECTOR.as_pointer()), align=4)
 
-    def _constant(self, number):
-        return ir.Constant(self.size, number)
+    def _constant(self, value):
+        return ir.Constant(self.size, value)
 
 
 @kernel

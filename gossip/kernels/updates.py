@@ -16,7 +16,10 @@ TRACKED_STRIDE = 8  # a peer's mean update is tracked on every eighth coordinate
 
 @kernel(fastmath={"reassoc"})
 def products(vector, blocks, levels, scales):
-    """Return (v . u, |v|^2 |u|^2) for an update u and the same blocks v of `vector`, float32[all blocks, BLOCK]."""
+    """Return (v . u, |v|^2 |u|^2), from which the cosine similarity of an update u and `vector` follows.
+
+    `vector` is float32[all blocks, BLOCK], and v consists of those of its blocks that the update changes.
+    """
     dot = vector_squares = update_squares = 0.0
     for n in range(blocks.size):
         block = blocks[n]
@@ -35,10 +38,10 @@ def products(vector, blocks, levels, scales):
 
 @kernel(fastmath={"reassoc"})
 def follow_direction(direction, stride, weight, blocks, levels, scales):
-    """Return `products` of an update with the peer's mean update `direction`, and then update that moving average.
+    """Return (v . u, |v|^2 |u|^2) for an update u and the peer's mean update v, and then move v towards u.
 
-    `direction` is float32[ceil(all blocks / stride), BLOCK / TRACKED_STRIDE], and covers every `stride`-th block. It
-    moves towards the update by the fraction `weight`, in place.
+    `direction` holds v, a moving average. It is float32[ceil(all blocks / stride), BLOCK / TRACKED_STRIDE], and covers
+    every `stride`-th block. It moves towards the update by the fraction `weight`, in place.
     """
     dot = vector_squares = update_squares = 0.0
     for n in range(blocks.size):

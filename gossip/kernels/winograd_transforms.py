@@ -15,6 +15,7 @@ from numba.extending import intrinsic
 
 from gossip.kernels.lanes import POINTER, VECTOR, multiply_add, splat_number
 
+# The paper's matrices B^T (for input patches), G (for weights) and A^T (for outputs).
 _B2 = ((1, 0, -1, 0), (0, 1, 1, 0), (0, -1, 1, 0), (0, 1, 0, -1))
 _G2 = ((1, 0, 0), (0.5, 0.5, 0.5), (0.5, -0.5, 0.5), (0, 0, 1))
 _A2 = ((1, 1, 1, 0), (0, 1, -1, -1))
@@ -50,57 +51,65 @@ _A5 = ((1, 1, 1, 1, 1, 0), (0, 1, -1, 2, -2, 1))
 def _make_transform(matrix):
     """Return an intrinsic that computes target = matrix @ source @ matrix^T on SIMD vectors.
 
-    The intrinsic's arguments `row` and `column` are the strides of `source`, and `target_row` and `target_column` are
-    the strides of `target`, in floats. Source elements outside range(row_first, row_end) and range(column_first,
+    The intrinsic's strides are in floats. Source elements outside range(row_first, row_end) and range(column_first,
     column_end) count as 0 and are not read.
     """
-    size = types.intp
+    int_type = types.intp
 
     @intrinsic
     def transform(
-        typing_context, source, row, column, row_first, row_end, column_first, column_end,
-        target, target_row, target_column,
+        typing_context, source, row_stride, column_stride, row_first, row_end, column_first, column_end,
+        target, target_row_stride, target_column_stride,
     ):  # fmt: skip
         def emit(context, builder, signature, args):
-            (source, row, column, row_first, row_end, column_first, column_end, target, target_row, target_column) = (
-                args
-            )
-            count = len(matrix[0])
+            (
+                source,
+                row_stride,
+                column_stride,
+                row_first,
+                row_end,
+                column_first,
+                column_end,
+                target,
+                target_row_stride,
+                target_column_stride,
+            ) = args
+            source_side = len(matrix[0])
             zero_vector = cgutils.global_constant(builder, "zeros", ir.Constant(VECTOR, None))
 
-            def constant(number):
-                return ir.Constant(row.type, number)
+            def constant(value):
+                return ir.Constant(row_stride.type, value)
 
-            def within(index, first, end):
+            def is_in_range(index, first, end):
                 index = constant(index)
                 return builder.and_(builder.icmp_signed(">=", index, first), builder.icmp_signed("<", index, end))
 
-            def address(pointer, i, j, row, column):
-                offset = builder.add(builder.mul(row, constant(i)), builder.mul(column, constant(j)))
+            def address(pointer, i, j, row_stride, column_stride):
+                offset = builder.add(builder.mul(row_stride, constant(i)), builder.mul(column_stride, constant(j)))
                 return builder.bitcast(builder.gep(pointer, [offset]), VECTOR.as_pointer())
 
-            rows = [within(index, row_first, row_end) for index in range(count)]
-            columns = [within(index, column_first, column_end) for index in range(count)]
+            is_row_inside = [is_in_range(index, row_first, row_end) for index in range(source_side)]
+            is_column_inside = [is_in_range(index, column_first, column_end) for index in range(source_side)]
             transformed_columns = []
-            for j in range(count):
+            for j in range(source_side):
                 vectors = []
-                for i in range(count):
-                    is_inside = builder.and_(rows[i], columns[j])
-                    pointer = builder.select(is_inside, address(source, i, j, row, column), zero_vector)
+                for i in range(source_side):
+                    is_inside = builder.and_(is_row_inside[i], is_column_inside[j])
+                    pointer = builder.select(is_inside, address(source, i, j, row_stride, column_stride), zero_vector)
                     vectors.append(builder.load(pointer, align=4))
-                transformed_columns.append(_apply(builder, matrix, vectors))
+                transformed_columns.append(_emit_matrix_product(builder, matrix, vectors))
             for i in range(len(matrix)):
-                result = _apply(builder, matrix, [vectors[i] for vectors in transformed_columns])
+                result = _emit_matrix_product(builder, matrix, [vectors[i] for vectors in transformed_columns])
                 for j, vector in enumerate(result):
-                    builder.store(vector, address(target, i, j, target_row, target_column), align=4)
+                    builder.store(vector, address(target, i, j, target_row_stride, target_column_stride), align=4)
             return context.get_dummy_value()
 
-        return types.void(POINTER, *(size,) * 6, POINTER, size, size), emit
+        return types.void(POINTER, *(int_type,) * 6, POINTER, int_type, int_type), emit
 
     return transform
 
 
-def _apply(builder, matrix, vectors):
+def _emit_matrix_product(builder, matrix, vectors):
     """Emit matrix @ vectors. Two rows that differ only in signs share their partial sums, to save operations."""
     result = {}
     for index, row in enumerate(matrix):
@@ -115,17 +124,17 @@ def _apply(builder, matrix, vectors):
             None,
         )
         if paired_row is None:
-            result[index] = _sum(builder, row, vectors)
+            result[index] = _emit_weighted_sum(builder, row, vectors)
             continue
         pairs = list(zip(row, matrix[paired_row], strict=True))
-        same_sign_sum = _sum(builder, [a if a == b else 0 for a, b in pairs], vectors)
-        opposite_sign_sum = _sum(builder, [a if a != b else 0 for a, b in pairs], vectors)
+        same_sign_sum = _emit_weighted_sum(builder, [a if a == b else 0 for a, b in pairs], vectors)
+        opposite_sign_sum = _emit_weighted_sum(builder, [a if a != b else 0 for a, b in pairs], vectors)
         result[index] = builder.fadd(same_sign_sum, opposite_sign_sum)
         result[paired_row] = builder.fsub(same_sign_sum, opposite_sign_sum)
     return [result[index] for index in range(len(matrix))]
 
 
-def _sum(builder, factors, vectors):
+def _emit_weighted_sum(builder, factors, vectors):
     total = None
     terms = sorted(((f, v) for f, v in zip(factors, vectors, strict=True) if f), key=lambda term: term[0] != 1)
     for factor, vector in terms:

@@ -33,7 +33,7 @@ from gossip.protocol.interface.messages import (
 from gossip.protocol.interface.wire_events import DIAL_TIMEOUT_S, PUNCH_S, LinkRefused, LinkUp, WireEvent
 
 LINK_TIMEOUT_S = 5.0  # timeout for opening a link to a member
-INTRODUCERS_MAX = 8  # max. members to ask for an introduction to a member that cannot be dialed
+INTRODUCERS_MAX = 8  # at most this many members are asked to introduce us to a member that cannot be dialed
 PUNCHES_MAX = 2  # hole punching attempts per member; more would fail at the same routers
 # Timeouts for the first part of the evidence, and for each later part. An honest member only has to finish its current
 # step and compute one gradient. A cheater would first have to compute the thousands of steps that it skipped, and
@@ -83,9 +83,9 @@ class Auditor(SwarmClient):
     """A swarm client that downloads audit evidence from members. Use it as a context manager."""
 
     def __init__(self, permit: Permit, endpoints: Iterable[Endpoint]) -> None:
-        self._unreachable: dict[bytes, str] = {}  # members that could not be dialed, and why
-        self._introducers: dict[bytes, str] = {}  # the observed IP:PORT of each member that can introduce us
-        self._answers: dict[bytes, Introduction | Neighbours] = {}  # each introducer's latest answer
+        self._link_errors: dict[bytes, str] = {}  # by member: the error message's suffix, which starts with ": "
+        self._introducer_addresses: dict[bytes, str] = {}  # the observed IP:PORT of each member that can introduce us
+        self._introducer_answers: dict[bytes, Introduction | Neighbours] = {}  # each introducer's latest answer
         super().__init__(permit, endpoints)
         self._fetcher = Fetcher(self._transport, self.experiment.hash, PayloadKind.WORK, self._on_event)
 
@@ -101,8 +101,8 @@ class Auditor(SwarmClient):
         """
         was_linked = member.update.key in self._linked
         response = self._fetch_work_once(member, dim)
-        # Retry once if an old link was lost: links are not polled while the caller computes, and a member closes a link
-        # whose queue stays full.
+        # Retry once if an existing link was lost. Links are not read while the caller verifies earlier evidence, so the
+        # member's send queue may have stayed full, and a member closes such a link.
         was_link_lost = was_linked and member.update.key not in self._linked
         return self._fetch_work_once(member, dim) if response.work is None and was_link_lost else response
 
@@ -111,6 +111,7 @@ class Auditor(SwarmClient):
         if reason := self._open_link(member):
             return AuditResponse(challenge, failure_reason=reason)
         status = self._request_status(member.update.key)
+        # The duration of one of the member's steps: its mean batch size divided by its throughput.
         step_s = status.samples / max(1, status.step) / status.samples_per_s if status.samples_per_s else 0.0
         start_time = time.perf_counter()
         first_part = self._fetch_first_part(
@@ -130,11 +131,11 @@ class Auditor(SwarmClient):
     def _open_link(self, member: MemberRecord) -> str:
         """Open a link to a member. Return "" on success, else the reason for the failure."""
         key = member.update.key
-        self._unreachable.pop(key, None)
+        self._link_errors.pop(key, None)
         self._dial(member)
         if key not in self._linked:
             self._connect_by_introduction(key)
-        return "" if key in self._linked else f"it cannot be reached from here{self._unreachable.get(key, '')}"
+        return "" if key in self._linked else f"it cannot be reached from here{self._link_errors.get(key, '')}"
 
     def _dial(self, member: MemberRecord) -> None:
         key = member.update.key
@@ -159,29 +160,29 @@ class Auditor(SwarmClient):
                 punches += 1
             if key in self._linked or punches == PUNCHES_MAX:
                 return
-        self._unreachable.setdefault(key, ": it has no address, and no member could introduce us to it")
+        self._link_errors.setdefault(key, ": it has no address, and no member could introduce us to it")
 
     def _request_introduction(self, introducer: bytes, key: bytes) -> Introduction | None:
         """Ask `introducer` for an introduction to the member `key`.
 
         Return None if it declines, or if its answer names another member or a forbidden address.
         """
-        if introducer not in self._introducers or introducer not in self._linked:
+        if introducer not in self._introducer_addresses or introducer not in self._linked:
             return None
-        self._answers.pop(introducer, None)
+        self._introducer_answers.pop(introducer, None)
         self._send((introducer,), IntroductionRequest(key))
-        self._wait(lambda: introducer in self._answers or introducer not in self._linked, ANSWER_TIMEOUT_S)
-        answer = self._answers.get(introducer)
+        self._wait(lambda: introducer in self._introducer_answers or introducer not in self._linked, ANSWER_TIMEOUT_S)
+        answer = self._introducer_answers.get(introducer)
         if not isinstance(answer, Introduction) or answer.peer != key or not is_numeric(answer.address):
             return None
-        return None if is_forbidden(answer.address, self._introducers[introducer]) else answer
+        return None if is_forbidden(answer.address, self._introducer_addresses[introducer]) else answer
 
     def _punch(self, introduction: Introduction) -> None:
         key = introduction.peer
-        self._unreachable.pop(key, None)
+        self._link_errors.pop(key, None)
         self._transport.punch(key, introduction.address, introduction.dials)
-        self._wait(lambda: key in self._linked or key in self._unreachable, PUNCH_S + DIAL_TIMEOUT_S)
-        self._unreachable[key] = ": the routers block a direct link; try from a machine with a public address"
+        self._wait(lambda: key in self._linked or key in self._link_errors, PUNCH_S + DIAL_TIMEOUT_S)
+        self._link_errors[key] = ": the routers block a direct link; try from a machine with a public address"
 
     def _request_status(self, key: bytes) -> Status:
         """Ask a linked member for its own status, since second-hand reports could be forged.
@@ -191,13 +192,13 @@ class Auditor(SwarmClient):
 
         asked_at = time.perf_counter()
 
-        def has_answered() -> bool:
+        def has_sent_status() -> bool:
             member = self.members.get(key)
             return member is not None and member.is_first_hand and member.received_at >= asked_at
 
         self._send((key,), MembersRequest())
-        self._wait(lambda: has_answered() or key not in self._linked, ANSWER_TIMEOUT_S)
-        return self.members[key].update.status if has_answered() else Status()
+        self._wait(lambda: has_sent_status() or key not in self._linked, ANSWER_TIMEOUT_S)
+        return self.members[key].update.status if has_sent_status() else Status()
 
     def _fetch_first_part(self, key: bytes, challenge: int, timeout_s: float) -> bytes | str:
         """Request the first part of the evidence. Return its bytes, or a refusal code or error message as a string."""
@@ -230,12 +231,12 @@ class Auditor(SwarmClient):
 
     def _on_event(self, event: WireEvent) -> None:
         if isinstance(event, LinkRefused):
-            self._unreachable[event.peer] = f": {event.code}, {event.reason}"
+            self._link_errors[event.peer] = f": {event.code}, {event.reason}"
         if isinstance(event, LinkUp) and event.observed_address and event.greeting.supports(Feature.INTRODUCES):
-            self._introducers[event.peer] = event.observed_address
+            self._introducer_addresses[event.peer] = event.observed_address
         super()._on_event(event)
 
     def _on_message(self, peer: bytes, message: Message) -> None:
         if isinstance(message, Introduction | Neighbours):
-            self._answers[peer] = message
+            self._introducer_answers[peer] = message
         super()._on_message(peer, message)

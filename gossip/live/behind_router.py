@@ -28,8 +28,8 @@ class BehindRouter:
     def __init__(self, transport: ZmqTransport, options: NodeOptions, machine: NodeSpec) -> None:
         """Store the node's settings. `transport` must already be listening, unless the node only dials out.
 
-        `machine` is the experiment's [node] section. Its `announced` is the address to advertise: "" for the listening
-        address, or NONE if peers cannot connect to this node.
+        `machine` is the experiment's [node] section. `machine.announced` is the address to advertise: "" for the
+        listening address, or NONE if peers cannot connect to this node.
         """
         self._transport = transport
         self._options = options
@@ -75,7 +75,7 @@ class BehindRouter:
             )
 
     def close(self) -> None:
-        """Have the router close the port. A second call does nothing."""
+        """Remove the port mapping from the router. A second call does nothing."""
         mapping = self._mapping
         self._mapping = None
         if mapping is not None:

@@ -42,18 +42,18 @@ class Checkpointing:
         run.sweep()  # removes the run folder's temporary files
         self._spec_hash = experiment.hash.hex()
         # One entry for each finished backup: its error message, or "" if it succeeded.
-        self._outcomes: queue.SimpleQueue[str] = queue.SimpleQueue()
+        self._backup_errors: queue.SimpleQueue[str] = queue.SimpleQueue()
         self._has_reported_failure = False
         self._backup: Backup | None = None
         if target := experiment.node.backup:
             folder_name = f"{run.name}-{name}-{live.transport.key.hex()[:8]}"
-            self._backup = Backup(target, run, experiment, model, folder_name, on_done=self._on_backup)
+            self._backup = Backup(target, run, experiment, model, folder_name, on_done=self._on_backup_done)
 
     def restore(self) -> Resumed:
         """Restore the trainer and the network traffic counters from the newest valid checkpoint.
 
-        Checkpoints that the owner has rolled back are skipped. If that leaves none, the model has to come from other
-        members. Without any checkpoint, the node begins at step 0.
+        The run's owner can roll the run back to an earlier time. Checkpoints from after that time are skipped. If that
+        leaves none, the model has to come from other members. Without any checkpoint, the node begins at step 0.
 
         Returns:
             The restored counters and protocol state.
@@ -63,18 +63,18 @@ class Checkpointing:
         """
         rolled_back_paths = []
 
-        def accept(checkpoint: Checkpoint) -> None:
+        def restore_or_reject(checkpoint: Checkpoint) -> None:
             metadata = checkpoint.notes
             saved_commands = metadata.get("node", {}).get("commands", {})
             if is_undone(saved_at(checkpoint.path, metadata), saved_commands, self._live.entry.keys.commands):
                 rolled_back_paths.append(checkpoint.path)
                 raise SpecError("saved after the time to which the owner has rolled the run back")
             if (metadata.get("spec"), metadata.get("shard")) != (self._spec_hash, self._shard):
-                raise SpecError("of another experiment, or another shard")
+                raise SpecError("saved by a run with a different experiment or shard")
             self._trainer.restore(TrainerState(checkpoint.arrays, metadata.get("trainer", {})))
 
         try:
-            checkpoint, load_errors = self._checkpoints.load(accept)
+            checkpoint, load_errors = self._checkpoints.load(restore_or_reject)
         except SpecError as error:
             if not rolled_back_paths:
                 raise
@@ -94,9 +94,9 @@ class Checkpointing:
         return Resumed(steps=trainer.steps, samples=trainer.samples, protocol_state=node_state)
 
     def roll_back_checkpoints(self, commands: Sequence[Command]) -> None:
-        """Set aside the checkpoints that these commands have rolled back.
+        """Set aside the checkpoints that were saved after the target time of a rollback in the owner's `commands`.
 
-        If all checkpoints were rolled back, do nothing: `restore` handles that case.
+        If that applies to all checkpoints, do nothing: `restore` handles that case.
         """
         for path in self._checkpoints.paths():
             with contextlib.suppress(SpecError, OSError):  # skip damaged checkpoints
@@ -126,7 +126,7 @@ class Checkpointing:
         return path.stat().st_size
 
     def save_last(self, node_state: dict[str, Any], skip_reason: str) -> None:
-        """Write a final checkpoint as the node exits, unless the model is not finite.
+        """Write a final checkpoint as the node exits, unless the model contains NaN or infinity.
 
         Args:
             node_state: The protocol's state, as JSON data.
@@ -161,15 +161,15 @@ class Checkpointing:
 
     def report_backups(self) -> None:
         """Log an event for each finished backup. Of consecutive failures, only the first is logged."""
-        while not self._outcomes.empty():
-            reason = self._outcomes.get()
-            if not reason:
+        while not self._backup_errors.empty():
+            error_message = self._backup_errors.get()
+            if not error_message:
                 self._observe("backup_made", {})
             elif not self._has_reported_failure:
-                self._observe("backup_failed", {"why": reason})
-            self._has_reported_failure = bool(reason)
+                self._observe("backup_failed", {"why": error_message})
+            self._has_reported_failure = bool(error_message)
 
-    def _on_backup(self, reason: str) -> None:
+    def _on_backup_done(self, error_message: str) -> None:
         """Queue a backup's outcome for the main loop. Called on the backup's thread."""
-        self._outcomes.put(reason)
+        self._backup_errors.put(error_message)
         self._live.transport.wake()  # the main loop then calls `report_backups`

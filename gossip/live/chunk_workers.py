@@ -29,14 +29,16 @@ class ChunkWorkers:
     def __init__(
         self, files: ChunkFiles, data: ArrivingData, sampler: ChunkSampler, deliver: Callable[[ev.Input], None]
     ) -> None:
-        self.failure: BaseException | None = None  # a bug, or unusable data; the main loop re-raises it
+        self.failure: BaseException | None = None  # the disk thread's exception; the main loop re-raises it
         self._files = files
         self._data = data
         self._sampler = sampler
         self._deliver = deliver
         self._jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
-        sampler.on_planned = lambda: self._jobs.put(self._load)  # the sampler has chosen the chunks to load next
-        self._jobs.put(self._load)
+        sampler.on_planned = lambda: self._jobs.put(
+            self._load_planned_chunks
+        )  # the sampler has chosen the chunks to load next
+        self._jobs.put(self._load_planned_chunks)
         threading.Thread(target=self._run, name="data", daemon=True).start()  # safe to abandon at exit
 
     def submit(self, effect: ev.Effect) -> None:
@@ -47,9 +49,9 @@ class ChunkWorkers:
             case chunks.DownloadChunk(chunk):
                 threading.Thread(target=self._download, args=(chunk,), name="download", daemon=True).start()
             case chunks.ReadPiece(peer, request_id, chunk, offset):
-                self._jobs.put(partial(self._read, peer, request_id, chunk, offset))
+                self._jobs.put(partial(self._read_piece, peer, request_id, chunk, offset))
             case chunks.StorePiece(chunk, offset, body):
-                self._jobs.put(partial(self._store, chunk, offset, body))
+                self._jobs.put(partial(self._store_piece, chunk, offset, body))
             case chunks.DeleteChunk(chunk):
                 self._jobs.put(partial(self._files.delete, chunk))
 
@@ -59,20 +61,20 @@ class ChunkWorkers:
                 self._jobs.get()()
         except BaseException as error:  # hand it to the main loop
             self.failure = error
-            self._deliver(ev.Tick())
+            self._deliver(ev.Tick())  # wakes the main loop
 
-    def _load(self) -> None:
-        for chunk in self._sampler.load():
+    def _load_planned_chunks(self) -> None:
+        for chunk in self._sampler.load():  # `load` returns the chunks that it could not read
             self._deliver(chunks.ChunkChecked(chunk, "its file was changed or deleted"))
 
-    def _read(self, peer: bytes, request_id: int, chunk: int, offset: int) -> None:
+    def _read_piece(self, peer: bytes, request_id: int, chunk: int, offset: int) -> None:
         if chunk == MANIFEST:
             body: bytes | None = self._files.manifest_content[offset : offset + PIECE_BYTES]
         else:
             body = self._files.read_range(chunk, offset, PIECE_BYTES)
         self._deliver(chunks.PieceRead(peer, request_id, chunk, body))
 
-    def _store(self, chunk: int, offset: int, body: bytes) -> None:
+    def _store_piece(self, chunk: int, offset: int, body: bytes) -> None:
         try:
             if self._files.receive(chunk, offset, body):
                 self._on_arrived(chunk)

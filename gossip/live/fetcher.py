@@ -65,23 +65,26 @@ class Fetcher:
         self._transport = transport
         self._spec_hash = spec_hash
         self._kind = kind
-        self._on_other = on_other
+        self._on_other_event = on_other
         self._seeds = seeds
         self._linked: set[bytes] = set()
         self._dials = MultiAddressDialer(transport)
-        self._dial_at = 0.0
+        self._next_dial_at = 0.0
 
     def dial(self, key: bytes, addresses: str) -> None:
-        """Dial a member at its comma-separated addresses in turn. `on_other` gets LinkUp, or the last LinkRefused."""
+        """Dial a member at its comma-separated addresses in turn.
+
+        The `on_other` callback receives a LinkUp event on success, or else the LinkRefused event of the last address.
+        """
         self._dials.dial(key, addresses)
 
     def send(self, peer: bytes, request: Message) -> None:
         self._transport.send(peer, (wire.encode_message(request),), wire.kind_of_message(request))
 
     def poll(self, timeout_s: float) -> list[Reply]:
-        """Return the replies that have arrived. Waits for the first event of any sort, `timeout_s` at most."""
-        if not self._linked and (now := time.perf_counter()) >= self._dial_at:
-            self._dial_at = now + DIAL_EVERY_S
+        """Return the replies that have arrived. Waits up to `timeout_s` for any transport event."""
+        if not self._linked and (now := time.perf_counter()) >= self._next_dial_at:
+            self._next_dial_at = now + DIAL_EVERY_S
             for address, key in self._seeds:
                 self.dial(key, address)
         replies = []
@@ -96,7 +99,7 @@ class Fetcher:
             if reply is not None:
                 replies.append(reply)
             else:
-                self._on_other(event)
+                self._on_other_event(event)
         return replies
 
     def wait(self, peer: bytes, seconds: float) -> None:
@@ -123,7 +126,7 @@ class Fetcher:
         self,
         peer: bytes,
         size: int,
-        request_at: Callable[[int], tuple[int, Message]],
+        request_for_offset: Callable[[int], tuple[int, Message]],
         timeouts: Timeouts,
         *,
         beginning: bytes = b"",
@@ -134,7 +137,7 @@ class Fetcher:
         Args:
             peer: The peer's public key.
             size: The total number of bytes.
-            request_at: Maps an offset to (the request id that the reply will carry, the request for that offset).
+            request_for_offset: Maps an offset to (the request id that the reply will carry, the request).
             timeouts: When to retry and when to give up.
             beginning: The leading bytes that the caller already has.
             prefix_bytes: The length of a prefix to strip from each payload.
@@ -147,7 +150,7 @@ class Fetcher:
         while len(content) < size and self._transport.is_up(peer):
             if time.perf_counter() > min(start_time + timeouts.total_s, last_progress_at + timeouts.stalled_s):
                 break
-            requests = dict(map(request_at, range(len(content), size, PIECE_BYTES)[:WINDOW]))
+            requests = dict(map(request_for_offset, range(len(content), size, PIECE_BYTES)[:WINDOW]))
             previous_size = len(content)
             for reply in self.ask(peer, requests, timeouts.window_s):
                 if reply is None or len(reply.body) - prefix_bytes != min(PIECE_BYTES, size - len(content)):

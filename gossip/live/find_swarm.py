@@ -27,7 +27,7 @@ PERMIT_S = 600.0  # validity of a permit made with a run folder's swarm key
 _LOCAL_HOSTS = ("localhost", "127.0.0.1", "[::1]")  # matched by port alone, since local nodes advertise other addresses
 # Matches 40 base32 characters, more than any ordinary word has. An email client may have inserted line breaks and ">"
 # between them.
-_LOOKS_LIKE_A_TICKET = re.compile(r"(?:[A-Za-z2-7][\s>=]*){40}")
+_TICKET_PATTERN = re.compile(r"(?:[A-Za-z2-7][\s>=]*){40}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +40,7 @@ class FoundSwarm:
     swarm_id: bytes = b""  # b"" if it can be derived from the swarm key
 
     def reloaded(self) -> FoundSwarm:
-        """Return a copy reloaded from the run folder, if there is one. A ban invalidates earlier permits."""
+        """Read the run folder again, if there is one, since a ban may have invalidated the permit."""
         return self if self.run is None else swarm_of_run(self.run)
 
 
@@ -59,7 +59,7 @@ def find_swarm(target: str) -> FoundSwarm:
     is_folder = any(map(os.path.isdir, (target, str(RUNS / target))))
     if is_address(address := normalise_addresses(target)) and not is_folder:
         return _find_by_address(address)
-    if _LOOKS_LIKE_A_TICKET.search(target) and not is_folder:
+    if _TICKET_PATTERN.search(target) and not is_folder:
         ticket = parse_ticket(target)
         return FoundSwarm(ticket.permit, ticket.seeds, None, ticket.swarm_id)
     return swarm_of_run(RunFolder.open(target))
@@ -107,11 +107,12 @@ def mint_run_ticket(run: RunFolder, endpoints: Sequence[tuple[str, bytes]], vali
 
 def latest_swarm_file(files: Iterable[SwarmFile]) -> SwarmFile:
     """Return the file with the newest swarm key. A node that stopped before a ban has only an earlier key."""
-    return max(files, key=lambda file: file.history.began)  # the sequence number of the ban that introduced the key
+    # `began` is the sequence number of the ban that introduced the key.
+    return max(files, key=lambda file: file.history.began)
 
 
 def with_known_members(ticket: Ticket, *roots: Path) -> Ticket:
-    """Add the members that local runs know of to a ticket, since the members that it lists may have left.
+    """Extend a ticket with the members that are recorded in local run folders, since its own members may have left.
 
     Args:
         ticket: The ticket to extend.
@@ -119,7 +120,7 @@ def with_known_members(ticket: Ticket, *roots: Path) -> Ticket:
     """
     endpoints = {key: address for address, key in ticket.seeds}
     for folder in dict.fromkeys(file.parent for root in roots for file in sorted(root.glob("*/swarm.json"))):
-        with contextlib.suppress(GossipError, OSError):  # damaged, or another user's
+        with contextlib.suppress(GossipError, OSError):  # the folder is damaged, or belongs to another user
             swarm_file = read_swarm_file(folder)
             if swarm_file is not None and swarm_file.swarm_id == ticket.swarm_id.hex():
                 local_node = (Endpoint(swarm_file.address, swarm_file.key),) if swarm_file.address else ()
@@ -164,6 +165,7 @@ def _find_by_address(address: str) -> FoundSwarm:
             local_addresses = [file.address for file in swarm_files(RunFolder(folder))] if host in _LOCAL_HOSTS else []
         except GossipError:
             continue  # a damaged run must not end the search
+        # endpoint[0] holds a member's comma-separated addresses.
         matches = [endpoint for endpoint in swarm.endpoints if address in endpoint[0].lower().split(",")]
         matches += [
             endpoint for endpoint in swarm.endpoints if endpoint[0] in local_addresses and _has_port(endpoint[0], port)

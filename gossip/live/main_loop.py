@@ -55,7 +55,8 @@ class MainLoop:
             trainer: Trains the model.
             stages: Splits each action that the engine requests into jobs for the worker threads.
             observe: Receives log events.
-            data: Creates the workers for data set chunks, if the data arrives during training.
+            data: A factory for the workers that handle data set chunks. It receives the callback for their results,
+                and returns None unless the data arrives during training.
             post_to_loop: Runs a job on the thread of the user's training loop.
             **node_settings: Fields of NodeSettings that only the caller knows.
         """
@@ -64,7 +65,7 @@ class MainLoop:
         self._live = live
         self._transport = transport
         self._trainer = trainer
-        self._outages = OutageLogger(observe)
+        self._outage_logger = OutageLogger(observe)
         self._inbox: queue.SimpleQueue[ev.Input] = queue.SimpleQueue()
         experiment = entry.experiment
         replica = trainer.replica
@@ -77,9 +78,9 @@ class MainLoop:
         settings = run_settings(experiment, replica.fragments).for_codec(replica.rule.codec.bits)
         if not replica.store.shares_momentum:
             settings = replace(settings, momentum=0.0)
-        if is_user_loop:  # the experiment does not know its members' optimizers
+        if is_user_loop:  # the optimizer is chosen in the user's code, so the experiment does not describe it
             settings = replace(settings, has_second_moments=replica.store.has_second_moments)
-        person = read_person()
+        person = read_person()  # the user's saved identity, if any
         settings_for_node = settings.for_node(
             key=transport.key,
             display_name=person.name if person else "",
@@ -89,6 +90,7 @@ class MainLoop:
             has_own_optimizer=is_user_loop,
             parameters=replica.store.exchanged,
             upload_bytes_per_s=experiment.node.upload_bytes_per_s,
+            # `unix_s` is the offset from the monotonic clock to Unix time.
             keys=replace(entry.keys, key=entry.swarm_key, unix_s=time.time() - time.perf_counter()),
             **node_settings,
         )
@@ -125,7 +127,7 @@ class MainLoop:
         while self.engine.finished is None:
             for event in self._transport.poll(self.engine.seconds_to_deadline()):
                 if isinstance(event, LinkRefused):
-                    self._check_rule(event)
+                    self._raise_if_rule_differs(event)
                 if not intercept(event):
                     self.engine.on_transport(event)
             while not self._inbox.empty():
@@ -136,12 +138,12 @@ class MainLoop:
             for job_if_due in (self._live.addresses.job_if_due, self._contributions_writer.job_if_due):
                 if job := job_if_due(self.engine.node, time.perf_counter()):
                     self.workers.run_on_saver_thread(job)
-            self._outages.report(self._transport.meeting_outages())
+            self._outage_logger.report(self._transport.meeting_outages())
             self._live.wake_lock.set_held(not self.engine.node.commands.is_paused)
             after_each_batch()
         self.workers.run_on_saver_thread(self._contributions_writer.job(self.engine.node))
 
-    def _check_rule(self, refusal: LinkRefused) -> None:
+    def _raise_if_rule_differs(self, refusal: LinkRefused) -> None:
         """Raise NetworkError if this node has restarted with a different update rule, since it would train alone."""
         node = self.engine.node
         # The refusal is fatal only if this node is not training with the swarm's model, and has no other link.
@@ -168,7 +170,8 @@ class MainLoop:
         )
 
     def _on_worker_result(self, event: ev.Input) -> None:
-        # The payload's size is no longer known, so charge the sender's flood limit with the largest possible size.
+        # An unreadable payload counts towards its sender's limit on discarded bytes. The event does not hold the
+        # payload's size, so the largest possible size is counted.
         if isinstance(event, ev.PayloadUnreadable):
             self._transport.on_discarded_message(event.peer, event.code, BODY_BYTES_MAX)
         self.engine.handle(event)

@@ -34,7 +34,7 @@ class MemberFiles:
     def __init__(self, transport: ZmqTransport, spec_hash: bytes, seeds: Sequence[tuple[str, bytes]]) -> None:
         """Create a downloader. `seeds` holds (address, key) of the members to dial while none is linked."""
         self._transport = transport
-        self._fetcher = Fetcher(transport, spec_hash, PayloadKind.PIECE, self._on_other, seeds)
+        self._fetcher = Fetcher(transport, spec_hash, PayloadKind.PIECE, self._on_other_event, seeds)
         # For each linked member, a bit mask of the chunks that it claims to have.
         self._chunks_by_peer: dict[bytes, int] = {}
         self._deferred_events: list[WireEvent] = []
@@ -53,7 +53,7 @@ class MemberFiles:
         Raises:
             NetworkError: If no member sends it in time.
         """
-        return self._download_first(lambda available_mask: (MANIFEST, file))[1]
+        return self._download_from_any_member(lambda available_mask: (MANIFEST, file))[1]
 
     def download_any_chunk(self, chunks: Mapping[int, RecipeFile]) -> tuple[int, bytes]:
         """Download any one of these chunks, and return (chunk index, content). Raises NetworkError on a timeout."""
@@ -65,9 +65,9 @@ class MemberFiles:
             )
             return None if chunk is None else (chunk, chunks[chunk])
 
-        return self._download_first(choose)
+        return self._download_from_any_member(choose)
 
-    def _download_first(self, choose: Callable[[int], tuple[int, RecipeFile] | None]) -> tuple[int, bytes]:
+    def _download_from_any_member(self, choose: Callable[[int], tuple[int, RecipeFile] | None]) -> tuple[int, bytes]:
         """Ask members in turn, and return (chunk index, content) of the first file with a correct checksum.
 
         `choose` maps a member's bit mask of chunks to the file to request from it, or to None.
@@ -79,7 +79,7 @@ class MemberFiles:
                 if choice is None:
                     continue
                 chunk, file = choice
-                content = self._fetcher.download(peer, file.bytes, partial(self._request, chunk), TIMEOUTS)
+                content = self._fetcher.download(peer, file.bytes, partial(self._make_piece_request, chunk), TIMEOUTS)
                 if len(content) < file.bytes:  # the member has left, or sent nothing for too long
                     continue
                 if hashlib.sha256(content).hexdigest() == file.sha256:
@@ -90,16 +90,17 @@ class MemberFiles:
             "no member could send this node the data set's first files; is a member that has the data running?"
         )
 
-    def _request(self, chunk: int, offset: int) -> tuple[int, PieceRequest]:
+    def _make_piece_request(self, chunk: int, offset: int) -> tuple[int, PieceRequest]:
         request_id = next(self._request_ids)
         return request_id, PieceRequest(request_id, chunk, offset)
 
-    def _on_other(self, event: WireEvent) -> None:
+    def _on_other_event(self, event: WireEvent) -> None:
         self._deferred_events.append(event)
         match event, message_from_event(event):
             case LinkUp(peer=peer), _:
                 self._chunks_by_peer.setdefault(peer, 0)
             case LinkDown(peer=peer), _:
                 self._chunks_by_peer.pop(peer, None)
+            # A Holdings message is a bit mask of the sender's chunks, starting at the chunk index `first`.
             case FramesReceived(peer=peer), Holdings(first=0, bits=bits):
                 self._chunks_by_peer[peer] = int.from_bytes(bits, "little")

@@ -67,7 +67,7 @@ from gossip.training.effect_stages import EffectStages
 from gossip.training.trainer import Trainer
 from gossip.training.warmup import warm_up
 
-LAST_EVALUATION_S = 0.5  # a node that was told to stop evaluates its model for this long at most
+FINAL_EVALUATION_TIMEOUT_S = 0.5  # time limit of the final evaluation after a stop request
 STEP_TIMEOUT_S = 1.0  # longest wait for the current step after a stop request, so that Ctrl-C is not delayed
 
 
@@ -109,7 +109,7 @@ def _run_once(experiment: Experiment | None, options: NodeOptions, console: Cons
     # `begins` says whether this node may found a swarm.
     secret, ticket = read_secret_and_ticket(options, begins=experiment is not None or options.own is not None)
     with contextlib.ExitStack() as stack:
-        stop = stack.enter_context(StopButton())
+        stop_button = stack.enter_context(StopButton())
         folder_claim = claim_run_folder(options, experiment, ticket, secret)
         stack.callback(folder_claim.release)
         previous_run = folder_claim.previous_run
@@ -140,13 +140,13 @@ def _run_once(experiment: Experiment | None, options: NodeOptions, console: Cons
         if previous_run is not None:
             check_port(machine.endpoint, live_node.transport.endpoint, previous_run, options, notify)
         if options.follow:  # the node is a launcher's child process, and stops when its standard input closes
-            live_node.transport.watch(standard_input().fileno(), lambda: on_standard_input(stop))
+            live_node.transport.watch(standard_input().fileno(), lambda: on_standard_input(stop_button))
             if options.run_dir is not None:
                 stack.enter_context(
                     EarlyTraffic(options.run_dir).reporting(lambda: _traffic_bytes(live_node.ledger).values())
                 )
-        elif guard_warning := flood_protection_warning():
-            console.say(guard_warning)
+        elif flood_warning := flood_protection_warning():
+            console.say(flood_warning)
         if previous_run is None and secret is not None and ticket is not None:
             console.say(f"waiting for the first node at {options.ticket}")
         live_node.start_or_join(experiment, ticket, secret, say=notify)
@@ -165,8 +165,8 @@ def _run_once(experiment: Experiment | None, options: NodeOptions, console: Cons
             if train.early_stop_after:
                 time_limit = f", and after {train.time} at the latest" if train.time else ""
                 console.say(
-                    f"others have at least {train.early_stop_after} of training to join; after that the run ends when "
-                    f"the common model stops improving{time_limit}"
+                    f"the run trains for at least {train.early_stop_after}, so that other members can join; after "
+                    f"that it ends when the common model stops improving{time_limit}"
                 )
         if isinstance(data, OwnData):
             if previous_run is not None and (note := unsupported_data_notice(options, data.prepared)):
@@ -190,7 +190,7 @@ def _run_once(experiment: Experiment | None, options: NodeOptions, console: Cons
         cores = stack.enter_context(Cores(machine.threads))
         live_node.open_log(options.name, console, shard=shard, pid=os.getpid())
 
-        node = _TrainingNode(live_node, options, data, console, stop, cores)
+        node = _TrainingNode(live_node, options, data, console, stop_button, cores)
         with contextlib.closing(live_node.transport):  # sends the last messages before the slow work on the result
             node.run(shard)
             if node.loop.engine.finished == ROLLED_BACK:
@@ -224,8 +224,9 @@ def _warn_of_second_swarm(active_folder: Path, console: Console, *, has_secret: 
     if has_secret:
         raise SpecError(f"{active_folder}: this secret's first node runs there; add others with --join")
     console.say(
-        f"{active_folder} trains this experiment already; this node begins a swarm of its own. To add it to that one "
-        f"instead: gossip node --join TICKET, which gossip ticket {shell.quote(active_folder)} prints"
+        f"{active_folder} trains this experiment already; this node begins a swarm of its own. To join the running "
+        f"swarm instead, get a ticket with `gossip ticket {shell.quote(active_folder)}`, and run "
+        "`gossip node --join TICKET`"
     )
 
 
@@ -251,7 +252,7 @@ class _TrainingNode:
             self.live,
             self.trainer,
             EffectStages(self.trainer, self.live.ledger.record_compression, self.checkpointing.save),
-            self._observe_health,
+            self._on_core_event,
             data=self.data.workers,
             chunks=self.data.chunks,
             shared=self.data.shared,
@@ -273,7 +274,7 @@ class _TrainingNode:
             self.loop.run(self._on_loop_iteration)
         finally:
             timeout_s = STEP_TIMEOUT_S if self.stop.reason is not None else None
-            self.has_stopped_stepping = self.loop.workers.close(timeout_s)
+            self.has_training_stopped = self.loop.workers.close(timeout_s)
 
     def _prepare(self, shard: int) -> tuple[Model, Trainer]:
         """Compile the kernels, and build the model and its trainer."""
@@ -298,9 +299,10 @@ class _TrainingNode:
         )
         return model, trainer
 
-    def _observe_health(self, name: str, fields: dict[str, Any]) -> None:
+    def _on_core_event(self, name: str, fields: dict[str, Any]) -> None:
         """Log an event of the core, and let the trainer's health checks see it."""
         self.trainer.health.on_event(name, fields)
+        # `counts` maps each label to (correct predictions, held-out samples) over the whole swarm.
         if name == "status" and (counts := self.loop.engine.node.scores.by_class()):
             self.trainer.batches.on_swarm_classes({label: samples for label, (_, samples) in counts.items()})
         if name == "classes_absent":
@@ -316,10 +318,10 @@ class _TrainingNode:
         if self.stop.reason is not None:
             self.loop.engine.handle(ev.StopRequested(self.stop.reason))
         self.checkpointing.report_backups()
-        self._report_findings()
+        self._report_health_findings()
         self.model.use_threads(self.cores.threads())
 
-    def _report_findings(self) -> None:
+    def _report_health_findings(self) -> None:
         while not self.trainer.health.findings.empty():
             self.live.observe("finding", self.trainer.health.findings.get().event_fields())
 
@@ -334,14 +336,14 @@ class _TrainingNode:
         """Save the last checkpoint and the model, evaluate on all held-out samples, and return the node's result."""
         engine = self.loop.engine
         trainer = self.trainer
-        has_state = engine.node.lifecycle.has_state
+        has_state = engine.node.lifecycle.has_state  # False while the swarm's model is still being downloaded
         has_trained_model = trainer.steps > 0 or engine.node.lifecycle.has_swarm_model
         if has_trained_model and not self.loop.workers.has_diverged:
             self.checkpointing.save_last(engine.state_dict(), self._checkpoint_skip_reason())
         # While a step is running, the parameters are partly updated: they can be saved, but not evaluated. The
         # result then has the accuracy that this node last reported to the swarm.
         reported_accuracy = engine.node.membership.status.accuracy
-        evaluation = _last_evaluation(trainer, self.stop) if self.has_stopped_stepping else None
+        evaluation = _last_evaluation(trainer, self.stop) if self.has_training_stopped else None
         accuracy = evaluation.accuracy if evaluation else max(0.0, reported_accuracy)
         evaluated_count = len(evaluation.predictions) if evaluation else 0
         result = self.loop.result(self.options.name, self._outcome(), accuracy, evaluated_count)
@@ -350,13 +352,13 @@ class _TrainingNode:
         if (recipe := self.live.entry.experiment.recipe).is_own:
             local_classes = set(self.data.dataset.test_labels.tolist()) if has_trained_model else set()
             result |= member_data_metrics(engine.node.scores, recipe.classes, accuracy, local_classes)
-        has_usable_model = has_trained_model and trainer.store.is_finite() and (self.has_stopped_stepping or has_state)
+        has_usable_model = has_trained_model and trainer.store.is_finite() and (self.has_training_stopped or has_state)
         computed_head = self._head_from_class_sums() if has_usable_model and evaluation else None
         parameters = trainer.x if computed_head is None else computed_head
         if isinstance(self.data, PrivateData):
             result |= self.data.guarantee.as_json()
         if has_usable_model and evaluation and (computed_head is not None or isinstance(self.data, PrivateData)):
-            result |= self._evaluate_on_real_samples(parameters, is_from_training=computed_head is None)
+            result |= self._evaluate_on_real_samples(parameters, are_parameters_trained=computed_head is None)
         result = self._save_result(result, parameters if has_usable_model else None)
         if result["outcome"] in COMPLETED:
             if has_trained_model and "epsilon" not in result and computed_head is None:
@@ -382,25 +384,28 @@ class _TrainingNode:
         )
         if parameters is not None and len(class_sums) <= len(peer_keys):
             self.console.say(
-                f"the trained model contradicts the class sums of {len(class_sums)} private members, so the saved one "
-                "is computed from those alone; a member may have sent harmful updates or wrong labels"
+                f"the trained model contradicts the class sums of {len(class_sums)} private members, so the saved "
+                "model is computed from those sums alone; a member may have sent harmful updates or wrong labels"
             )
         return parameters
 
-    def _evaluate_on_real_samples(self, parameters: NDArray[np.float32], *, is_from_training: bool) -> dict[str, Any]:
+    def _evaluate_on_real_samples(
+        self, parameters: NDArray[np.float32], *, are_parameters_trained: bool
+    ) -> dict[str, Any]:
         """Evaluate the final parameters on real held-out samples, after all links are closed.
 
-        `is_from_training` is False if `parameters` were computed from class sums. Otherwise the peers' evaluations
-        apply to these parameters too.
+        `are_parameters_trained` is False if `parameters` were computed from class sums. Otherwise the peers'
+        evaluations apply to these parameters too.
         """
         dataset = self.data.guarantee.held_out() if isinstance(self.data, PrivateData) else self.data.dataset
         evaluation = self.model.evaluate(parameters, dataset.test_images, dataset.test_labels)
         classes = self.live.entry.experiment.recipe.classes
         counts_by_name = counts_of(dataset.test_labels, evaluation.predictions, classes)
+        # Each count is (correct predictions, samples). Classes without samples are left out.
         counts = {label: counts_by_name[name] for label, name in enumerate(classes) if counts_by_name[name][1]}
         local_metrics = pooled_accuracy_fields(counts, classes, evaluation.accuracy)
         swarm_metrics = member_data_metrics(self.loop.engine.node.scores, classes, evaluation.accuracy, counts, counts)
-        if is_from_training:
+        if are_parameters_trained:
             return local_metrics | swarm_metrics
         return swarm_metrics | local_metrics | {"from_class_sums": True}
 
@@ -409,7 +414,8 @@ class _TrainingNode:
         recipe = self.live.entry.experiment.recipe
         labels = self.data.dataset.test_labels[: len(predictions)]
         counts = counts_of(labels, predictions, recipe.classes)
-        # A class without samples is listed only if the whole test set was evaluated.
+        # Each count is (correct predictions, samples). A class without samples is listed only if the whole test set was
+        # evaluated.
         is_full_test_set = not recipe.is_own and len(labels) >= recipe.test_samples
         return class_report({name: count for name, count in counts.items() if is_full_test_set or count[1]})
 
@@ -419,7 +425,7 @@ class _TrainingNode:
         steps = max([self.trainer.steps, *(member.status.step for member in members)])
         target = self.live.entry.experiment.train.target_accuracy
         self.trainer.health.on_end(steps, result["accuracy"], result["looked_at"], target)
-        self._report_findings()
+        self._report_health_findings()
 
     def _save_result(self, result: dict[str, Any], x: NDArray[np.float32] | None) -> dict[str, Any]:
         """Save the model and the result in the run's folder. Return the result, marked as failed if saving fails."""
@@ -435,7 +441,7 @@ class _TrainingNode:
         """Return the reason why the final checkpoint cannot be saved, or "" if it can."""
         if not self.loop.engine.node.lifecycle.has_state:
             return "the swarm's model has not fully arrived, and this node's model is already saved"
-        if not self.has_stopped_stepping:
+        if not self.has_training_stopped:
             return "a training step is still running"
         return "the previous checkpoint is still being written" if self.loop.workers.is_still_saving else ""
 
@@ -449,11 +455,11 @@ class _TrainingNode:
 
 
 def _last_evaluation(trainer: Trainer, stop: StopButton) -> Evaluation | None:
-    """Evaluate on all held-out samples. After a stop request, evaluate only for LAST_EVALUATION_S."""
+    """Evaluate on all held-out samples. After a stop request, evaluate only for FINAL_EVALUATION_TIMEOUT_S."""
     started_at = time.perf_counter()
     parts = []
     for part in trainer.evaluate_in_slices():
         parts.append(part)
-        if stop.reason is not None and time.perf_counter() > started_at + LAST_EVALUATION_S:
+        if stop.reason is not None and time.perf_counter() > started_at + FINAL_EVALUATION_TIMEOUT_S:
             break
     return Evaluation.combine_parts(parts) if parts else None

@@ -2,7 +2,7 @@
 
 A recipe describes a data set's source, shape and classes. A large data set consists of chunks (files of samples) and a
 manifest that lists them. If `recipe.is_own` is set, each member trains on its own local data instead. `Own` describes
-such data, and `in_form` converts them to the swarm's recipe.
+such data, and `in_form` converts them to the shape and classes of the swarm's recipe.
 """
 
 from __future__ import annotations
@@ -79,11 +79,11 @@ class ChunkedData:
         self._files = files
         self._batch_max = experiment.train.batch_max
         local_chunks = files.available_chunks()
-        for number in (number for number in local_chunks if not is_training_chunk[number]):
-            if (content := files.read(number)) is not None:
-                self.dataset.add_test_chunk(number, content)
+        for chunk_index in (chunk_index for chunk_index in local_chunks if not is_training_chunk[chunk_index]):
+            if (content := files.read(chunk_index)) is not None:
+                self.dataset.add_test_chunk(chunk_index, content)
         local_chunks = files.available_chunks()  # reading has dropped any damaged chunks
-        self._local_training_chunks = [number for number in local_chunks if is_training_chunk[number]]
+        self._local_training_chunks = [chunk_index for chunk_index in local_chunks if is_training_chunk[chunk_index]]
         self.chunks = ChunkSettings(
             sizes=tuple(chunk.bytes for chunk in manifest.chunks),
             train_chunk_count=sum(is_training_chunk),
@@ -111,7 +111,7 @@ class OwnData(InMemoryData):
 
     def __init__(self, experiment: Experiment, prepared: Prepared, share: float) -> None:
         super().__init__(experiment, load_dataset(experiment.recipe, str(prepared.folder)))
-        # `prepared` is trained on, and `real` is the user's actual data. They differ only in PrivateData.
+        # The node trains on `prepared`, and `real` is the user's actual data. They differ only in PrivateData.
         self.prepared = self.real = prepared
         content, self._shared_count = serialise_shared_samples(self.dataset, share)
         self.shared = (content,) if content else ()
@@ -123,23 +123,23 @@ class OwnData(InMemoryData):
             *load_file_summary(self.real.folder).lines(self.real.warning_lines),
             f"yours: {counts}; {self.real.recipe.test_samples:,} of them only test the model",
         ]
-        if is_founder and (words := _public_categories(self._experiment.recipe)):
-            lines.append(f"members see the names of your columns, and these words: {words}")
+        if is_founder and (categories := _public_categories(self._experiment.recipe)):
+            lines.append(f"members see the names of your columns, and these category values: {categories}")
         return lines + self._describe_sharing(is_founder=is_founder)
 
     def _describe_sharing(self, *, is_founder: bool) -> list[str]:
-        features = "the features of " if self._experiment.recipe.backbone else ""
+        prefix = "the features of " if self._experiment.recipe.backbone else ""
         if self.shared:
-            remark = "features can reveal what a photo shows" if features else "the others stay here"
+            remark = "features can reveal what a photo shows" if prefix else "the others stay here"
             return [
-                f"{features}{self._shared_count:,} of them go to all members ({_format_size(*self.shared)}); {remark}"
+                f"{prefix}{self._shared_count:,} of them go to all members ({_format_size(*self.shared)}); {remark}"
             ]
         lines = ["they stay on this machine"]
         if is_founder:
             example_payload, count = serialise_shared_samples(self.dataset, SUGGESTED_SHARE)
             lines.append(
-                "if members will have different classes, the model gets much better where each shares a little: "
-                f"--share {SUGGESTED_SHARE:.0%} would send {features}{count:,} of yours to all members, "
+                "if members will have different classes, the model gets much better when each shares a few samples: "
+                f"--share {SUGGESTED_SHARE:.0%} would send {prefix}{count:,} of your samples to all members, "
                 f"{_format_size(example_payload)}"
             )
         return lines
@@ -191,7 +191,7 @@ def _public_categories(recipe: Recipe) -> str:
     for name in names:
         if is_category_feature(name, names):
             values_by_title.setdefault(source_title(name, names), []).append(name.partition(" = ")[2])
-    return "; ".join(f"{title}: {', '.join(words)}" for title, words in values_by_title.items())
+    return "; ".join(f"{title}: {', '.join(values)}" for title, values in values_by_title.items())
 
 
 def _format_size(content: bytes) -> str:
@@ -242,18 +242,19 @@ def open_data(
     if own is not None:
         raise DataError(
             f"{own.name}: not used, since this swarm trains on data that all members share, {recipe.name}; to train on "
-            "those, leave it out; a swarm whose members bring their own begins with: gossip node FOLDER"
+            "that data set, leave out your data; to start a swarm whose members bring their own data, run: "
+            "gossip node FOLDER"
         )
     _warn_of_unused_pictures(recipe, data_dir)
     if not recipe.is_chunked:
         return InMemoryData(experiment, load_dataset(recipe, data_dir))
     try:
-        with MemberFiles(transport, experiment.hash, seeds) as members:
-            content, manifest_folder = _manifest(recipe, data_dir, members if seeds else None)
+        with MemberFiles(transport, experiment.hash, seeds) as member_files:
+            content, manifest_folder = _load_manifest(recipe, data_dir, member_files if seeds else None)
             manifest = parse_manifest(content, manifest_folder / MANIFEST)
             files = ChunkFiles(recipe, manifest, content, [recipe_cache_folder(recipe), manifest_folder])
             fetch = _fetch_first_chunks if experiment.trains_while_data_arrives else _fetch_all_chunks
-            fetch(files, recipe, manifest, members if seeds else None)
+            fetch(files, recipe, manifest, member_files if seeds else None)
     except OSError as error:
         raise DataError(
             f"{recipe_cache_folder(recipe)}: the data cannot be written there ({cause(error)}); "
@@ -286,42 +287,54 @@ def _folder_contains_file(folder: Path, recipe: Recipe, file: RecipeFile) -> boo
     return location is not None and location[1].is_relative_to(folder)
 
 
-def _manifest(recipe: Recipe, data_dir: str, members: MemberFiles | None) -> tuple[bytes, Path]:
+def _load_manifest(recipe: Recipe, data_dir: str, member_files: MemberFiles | None) -> tuple[bytes, Path]:
     """Return the manifest's content and folder. It comes from this machine, the web or a member."""
     (file,) = recipe.files
-    if members is None or file.urls or find_local_file(recipe, file, data_dir):
+    if member_files is None or file.urls or find_local_file(recipe, file, data_dir):
         content, path = obtain(recipe, file, data_dir)
         return content, path.parent
-    content = members.manifest(file)
+    content = member_files.manifest(file)
     write_atomically(recipe_cache_folder(recipe) / file.name, content, durable=False)
     return content, recipe_cache_folder(recipe)
 
 
-def _fetch_first_chunks(files: ChunkFiles, recipe: Recipe, manifest: Manifest, members: MemberFiles | None) -> None:
+def _fetch_first_chunks(
+    files: ChunkFiles, recipe: Recipe, manifest: Manifest, member_files: MemberFiles | None
+) -> None:
     """Download one training chunk and one test chunk, unless present. Raises DataError or NetworkError."""
-    files_by_number = dict(enumerate(chunk_files(recipe, manifest)))
+    files_by_index = dict(enumerate(chunk_files(recipe, manifest)))
     for part in PARTS:
-        candidates = {number: file for number, file in files_by_number.items() if manifest.chunks[number].part == part}
-        if any(files.read(number) is not None for number in files.available_chunks() if number in candidates):
+        candidates = {
+            chunk_index: file
+            for chunk_index, file in files_by_index.items()
+            if manifest.chunks[chunk_index].part == part
+        }
+        if any(
+            files.read(chunk_index) is not None for chunk_index in files.available_chunks() if chunk_index in candidates
+        ):
             continue
-        if members is not None and not files.have_urls:
-            number, content = members.download_any_chunk(candidates)
-            files.receive(number, 0, content)
+        if member_files is not None and not files.have_urls:
+            chunk_index, content = member_files.download_any_chunk(candidates)
+            files.receive(chunk_index, 0, content)
         elif files.have_urls:
             files.download(random.choice(list(candidates)))
         else:
             raise DataError(
-                f"{recipe.name}: its manifest is here, but none of its chunks, and its recipe names no url; give the "
-                "folder that gossip data prepare has written with --data-dir"
+                f"{recipe.name}: its manifest is here, but none of its chunks, and its recipe names no url; set "
+                "--data-dir to the folder that `gossip data prepare` has written"
             )
 
 
-def _fetch_all_chunks(files: ChunkFiles, recipe: Recipe, manifest: Manifest, members: MemberFiles | None) -> None:
+def _fetch_all_chunks(files: ChunkFiles, recipe: Recipe, manifest: Manifest, member_files: MemberFiles | None) -> None:
     """Download all missing chunks from members. Chunks that have a URL are left to `load_dataset`."""
-    files_by_number = dict(enumerate(chunk_files(recipe, manifest)))
-    while members is not None and not files.have_urls:
-        missing = {number: file for number, file in files_by_number.items() if number not in files.available_chunks()}
+    files_by_index = dict(enumerate(chunk_files(recipe, manifest)))
+    while member_files is not None and not files.have_urls:
+        missing = {
+            chunk_index: file
+            for chunk_index, file in files_by_index.items()
+            if chunk_index not in files.available_chunks()
+        }
         if not missing:
             return
-        number, content = members.download_any_chunk(missing)
-        files.receive(number, 0, content)
+        chunk_index, content = member_files.download_any_chunk(missing)
+        files.receive(chunk_index, 0, content)

@@ -67,8 +67,8 @@ class NodeOptions:
     name: str = ""  # "" keeps the previous start's name, or else means "node"
     fresh: bool = False  # start a new run, even if an unfinished run could be resumed
     follow: bool = False  # stop the node when standard input closes, that is, when its parent process exits
-    waits_for_others: bool = False  # trains only once a line comes through standard input
-    on_run_folder: Callable[[Path], object] = lambda run: None  # is called with the run folder once the node has it
+    waits_for_others: bool = False  # start training only after a line has arrived on standard input
+    on_run_folder: Callable[[Path], object] = lambda run: None  # called with the run folder once it is chosen
     # Called with each notice for the user, such as how peers can reach the node.
     on_notice: Callable[[str], object] = lambda line: None
     swarm_key: bytes = field(default=b"", repr=False)  # 32 bytes agreed in advance for a new swarm; b"" for random
@@ -84,7 +84,7 @@ class NodeOptions:
     time: str = ""
     label: str = ""
     read_options: ReadOptions = INFER
-    cleared: tuple[str, ...] = ()  # options given as "": a restart does not keep their earlier values
+    cleared: tuple[str, ...] = ()  # the names of options given as "", whose saved values a restart drops
     new_run_command: str = ""  # the command that starts a new run with these options; shown in error messages
 
     @property
@@ -170,7 +170,7 @@ class FolderClaim:
             (self.created_folder / RunLock.NAME).unlink()
         if self.lock is not None:
             self.lock.release()
-        if self.created_folder and is_unused:  # only now, since Windows keeps a deleted file until it is closed
+        if self.created_folder and is_unused:  # after unlocking, since Windows keeps a deleted file until it is closed
             with contextlib.suppress(OSError):  # another process has taken the folder
                 self.created_folder.rmdir()
 
@@ -188,7 +188,7 @@ def claim_run_folder(
         options: The node's command-line options.
         experiment: The experiment that a resumed run must match, if any.
         ticket: The ticket whose swarm a resumed run must belong to, if any.
-        secret: The swarm's shared secret, if any. A secret is good for only one run.
+        secret: The swarm's shared secret, if any. A secret can be used for only one run.
         under: Where to look for runs, unless the options name a folder.
 
     Returns:
@@ -249,8 +249,9 @@ def _explain_skipped_run(
     is_related = ticket.swarm_id.hex() == swarm.swarm_id if ticket else has_same_name
     if not is_related:
         return ""
-    resume = f"gossip node --run-dir {shell.quote(run.path)}"
-    return f"{str(error).rpartition('; ')[0] or error}; so a new run begins. To resume that one: {resume}"
+    resume_command = f"gossip node --run-dir {shell.quote(run.path)}"
+    # The text after the error's last "; " is advice, which is replaced here.
+    return f"{str(error).rpartition('; ')[0] or error}; so a new run begins. To resume the old run: {resume_command}"
 
 
 class NewKeys:
@@ -290,7 +291,7 @@ def save_node_keys(run: RunFolder, keys: KeyPair) -> None:
 
 
 class SwarmFileWriter:
-    """Keeps swarm.json up to date: our incarnation number, and the members we know."""
+    """Keeps swarm.json up to date with this node's incarnation number and the known members."""
 
     def __init__(self, run: RunFolder, content: SwarmFile) -> None:
         """Write `content` immediately. Raises SpecError if that fails.
@@ -326,7 +327,7 @@ class SwarmFileWriter:
         self._write(self._current_content(node))
 
     def _write(self, content: SwarmFile) -> None:
-        with contextlib.suppress(OSError):  # an older list will do; a full disk is reported by the next checkpoint
+        with contextlib.suppress(OSError):  # an outdated list is usable; the next checkpoint reports a full disk
             write_swarm_file(self._folder, content)
 
     def _current_content(self, node: Node) -> SwarmFile:
@@ -410,8 +411,8 @@ def _refuse_if_finished(secret: SharedSecret, under: Path) -> None:
             continue
         if is_done:
             raise RunIsFinishedError(
-                f"{run.path}: the run of this secret is finished (gossip eval shows it); for a new run take a new "
-                "secret"
+                f"{run.path}: the run of this secret is finished (`gossip eval` evaluates its model); for a new run "
+                "use a new secret"
             )
 
 
@@ -424,7 +425,9 @@ def _read_previous_run(
 ) -> PreviousRun:
     """Read a run's saved state. Raises GossipError unless it is unfinished and belongs to this node and swarm."""
     if run.is_finished:
-        raise RunIsFinishedError(f"{run.path}: this run is finished (gossip eval shows it); choose another --run-dir")
+        raise RunIsFinishedError(
+            f"{run.path}: this run is finished (`gossip eval` evaluates its model); choose another --run-dir"
+        )
     swarm = read_swarm_file(run.path)
     if swarm is None:
         raise SpecError(
@@ -455,12 +458,12 @@ def _load_run_keys(run: RunFolder, swarm: SwarmFile, options: NodeOptions) -> Ke
     path = options.key_file or run.node_key
     if not path.exists():
         raise NetworkError(
-            f"{path}: no key there, but this run's node has one; give it with --key FILE, or {options.remedy}"
+            f"{path}: no key there, but this run's node needs its key; give it with --key FILE, or {options.remedy}"
         )
     keys = load_keys(path)
     if keys.public.hex() != swarm.key:
         raise NetworkError(
-            f"{path}: not the key of this run's node {swarm.key[:8]}; give that one, or {options.remedy}"
+            f"{path}: not the key of this run's node {swarm.key[:8]}; give that key, or {options.remedy}"
         )
     return keys
 
@@ -476,12 +479,12 @@ def _load_run_experiment(run: RunFolder, from_file: Experiment | None, remedy: s
         description = "the experiment given" if from_file else "its spec.toml, which was changed,"
         raise SpecError(
             f"{run.path}: holds a run of experiment {saved_experiment.hash.hex()}, and {description} is "
-            f"{experiment.hash.hex()}, which differs in {_differences(saved_experiment, experiment)}; {remedy}"
+            f"{experiment.hash.hex()}, which differs in {_describe_differences(saved_experiment, experiment)}; {remedy}"
         )
     return experiment
 
 
-def _differences(first: Experiment, second: Experiment) -> str:
+def _describe_differences(first: Experiment, second: Experiment) -> str:
     first_settings, second_settings = (
         dict(by_dotted_key(msgspec.json.decode(experiment.canonical()))) for experiment in (first, second)
     )

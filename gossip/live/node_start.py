@@ -66,7 +66,7 @@ class Entry:
     owner_key: OwnerKey | None = None  # set if this node founded a swarm whose experiment names no owner
     incarnation: int = 0
     keys: SavedSwarmKeys = NO_KEYS  # the swarm keys that were saved before a restart
-    is_resuming: bool = False  # whether the node resumes, from its checkpoint or the initial model
+    is_resuming: bool = False  # whether the node restores its checkpoint (the initial model if it has none)
 
     @property
     def swarm(self) -> SwarmName:
@@ -213,13 +213,16 @@ class LiveNode:
             entry = rejoin_swarm(self.transport, previous_run, ticket, timeout_s, has_state)
         # The run's spec.toml must not record this start's options.
         self._original_experiment = entry.experiment
-        # A swarm sends no [node] section with its experiment.
+        # An experiment received from the swarm has no [node] section, so insert this machine's settings.
         self.entry = replace(entry, experiment=msgspec.structs.replace(entry.experiment, node=self._machine))
 
     def open_folder(self, on_created: Callable[[RunFolder], object] = lambda run: None) -> None:
-        """Use the folder of the earlier start, or create one with all that a restart needs. Raises GossipError.
+        """Use the folder of the earlier start, or create a folder with the files that a restart needs.
 
         `on_created` is called with a new folder before another process can find it and try to resume its run.
+
+        Raises:
+            GossipError: If the folder cannot be written.
         """
         if self._previous_run is not None:
             self.folder = self._previous_run.run
@@ -296,7 +299,7 @@ def start_or_join(
         experiment = _swarm_experiment(experiment, welcome)
         return Entry(experiment=experiment, swarm_key=welcome.swarm_key, swarm_id=ticket.swarm_id, seeds=ticket.seeds)
     if experiment is None:
-        raise SpecError("expected an experiment file, or --join TICKET to take the swarm's")
+        raise SpecError("expected an experiment file, or --join TICKET to use the swarm's experiment")
     if experiment.model.init_sha256 and not experiment.model.init:
         raise SpecError(
             "this experiment begins with a model file that is not here: put its path into model.init, or --join a "
@@ -413,8 +416,8 @@ def shard_for(experiment: Experiment, options: NodeOptions, key: bytes) -> int:
 
 def options_to_save(options: NodeOptions, machine: NodeSpec, endpoint: str) -> dict[str, Any]:
     """Return the options to save in run.json for a restart, with the listening `endpoint` that the peers know."""
-    is_endpoint_from_spec = not options.listen and not machine.endpoint.endswith(":0")
-    listen = "" if is_endpoint_from_spec else endpoint.replace("[::]", "*") or NONE  # "*" also works without IPv6
+    is_endpoint_from_experiment = not options.listen and not machine.endpoint.endswith(":0")
+    listen = "" if is_endpoint_from_experiment else endpoint.replace("[::]", "*") or NONE  # "*" also works without IPv6
     router = {"meet": list(options.meet), "open_port": options.open_port}
     # "listen_asked" is the configured endpoint, whose port may differ from the port that the node got.
     placement = {"listen": listen, "listen_asked": machine.endpoint, "shard": options.shard}
@@ -448,7 +451,7 @@ def listen(transport: ZmqTransport, endpoint: str, *, is_resuming: bool) -> None
         transport.listen(f"{endpoint.rpartition(':')[0]}:0")
 
 
-def _join(transport: ZmqTransport, ticket: Ticket, within_s: float, local_experiment: Experiment | None) -> Welcome:
+def _join(transport: ZmqTransport, ticket: Ticket, timeout_s: float, local_experiment: Experiment | None) -> Welcome:
     """Perform the join handshake.
 
     The handshake normally compares the hashes of the two experiments. If the local experiment still lacks the
@@ -459,7 +462,7 @@ def _join(transport: ZmqTransport, ticket: Ticket, within_s: float, local_experi
         return join_swarm(
             transport,
             ticket,
-            within_s,
+            timeout_s,
             local_experiment.canonical() if local_experiment and not local_experiment.lacks_features else b"",
         )
     except NetworkError as error:
@@ -484,7 +487,8 @@ def _swarm_experiment(local_experiment: Experiment | None, welcome: Welcome) -> 
     if local_experiment.model.backbone != swarm_experiment.model.backbone:
         raise NetworkError(
             f"could not join: BAD_SPEC, the swarm's backbone is {swarm_experiment.model.backbone or 'none'}, and your "
-            f"experiment's is {local_experiment.model.backbone or 'none'}; join without a spec to take the swarm's"
+            f"experiment's is {local_experiment.model.backbone or 'none'}; join without a spec to use the swarm's "
+            "experiment"
         )
     merged_experiment = local_experiment.with_features_of(swarm_experiment).owned_by(swarm_experiment.owner)
     if merged_experiment.hash != swarm_experiment.hash or local_experiment.owner not in ("", swarm_experiment.owner):

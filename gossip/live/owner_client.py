@@ -31,7 +31,7 @@ from gossip.util.text import join_first_names
 
 CONFIRM_TIMEOUT_S = 10.0  # timeout for all members to confirm; longer than it takes to detect a dead member
 KEY_DIGITS_MIN = 8  # shortest prefix that identifies a member's key, as `gossip status` shows it
-LISTED_MEMBERS_MAX = 20  # max. members that an error message lists
+LISTED_MEMBERS_MAX = 20  # an error message lists at most this many members
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +62,7 @@ def connect_client(swarm: FoundSwarm) -> SwarmClient:
 def is_over(run: RunFolder) -> bool:
     """Return whether the run has ended, according to its folder on this machine."""
     result = run.notes().get("result") or {}
+    # A single node saves its "outcome". A launcher of several nodes saves each node's outcome as "end".
     outcomes = [result.get("outcome"), *(node.get("end") for node in result.get("nodes") or ())]
     return any(outcome in COMPLETED for outcome in outcomes)
 
@@ -122,13 +123,14 @@ def send_owner_command(
     client.refresh()
     if name == "set samples":
         _check_sample_target(int(value), client)
+    # `status.command` is the sequence number of the latest command that a member has received.
     latest_sequence = max((member.update.status.command for member in client.alive_members()), default=0)
     # Base the sequence number on the wall clock, so that commands from different terminals get different numbers, and
     # no number is reused.
     command = key.command(client.swarm, max(latest_sequence + 1, int(time.time() * 1000)), name, value)
     if name == ROLLBACK:
-        members = len(client.alive_members())
-        return CommandResult(command.sequence, members, client.broadcast_command(command, within_s))
+        member_count = len(client.alive_members())
+        return CommandResult(command.sequence, member_count, client.broadcast_command(command, within_s))
     if name != BAN:
         missing = client.broadcast_command(command, within_s)
         return CommandResult(command.sequence, len(client.alive_members()), missing)
@@ -187,8 +189,10 @@ def key_to_ban(client: SwarmClient, swarm: FoundSwarm, query: str, names: dict[s
     client.refresh()
     if len(query) <= NAME_CHARS_MAX:
         client.collect_names()
-        if claimants := [key for key in client.members if client.names.has_similar_name(key, query)]:
-            client.collect_names(ANSWER_TIMEOUT_S, also=[*claimants[:LISTED_MEMBERS_MAX], bytes.fromhex(own_key)])
+        if keys_with_similar_name := [key for key in client.members if client.names.has_similar_name(key, query)]:
+            client.collect_names(
+                ANSWER_TIMEOUT_S, also=[*keys_with_similar_name[:LISTED_MEMBERS_MAX], bytes.fromhex(own_key)]
+            )
     alive_keys = [member.update.key.hex() for member in client.alive_members()]
     known_keys = [key.hex() for key in client.members]
     return member_to_ban(alive_keys, known_keys, query, names, own_key, client.names, client.banned)
@@ -213,7 +217,7 @@ def member_to_ban(
         SpecError: If `query` is unknown, ambiguous or unconfirmed, or refers to the owner's node or a banned member.
     """
     matches = _matching_keys(alive_keys, known_keys, query, names)
-    claimants = [
+    keys_with_similar_name = [
         key
         for key in known_keys
         if key not in banned
@@ -223,20 +227,20 @@ def member_to_ban(
     claims = {key: claim for key in known_keys if (claim := member_names.lookup(bytes.fromhex(key))) is not None}
     display_names = {key[:8]: claim.name for key, claim in claims.items() if claim.name} | names
     banned_matches = [key for key in banned if key in claims and claims[key].name == query]
-    if not claimants and not matches and banned_matches:
+    if not keys_with_similar_name and not matches and banned_matches:
         raise SpecError(f"{query}: {_format_members(banned_matches, display_names)} is banned already")
-    if set(claimants) <= set(matches):
-        return _single_match(matches, alive_keys, query, display_names, own_key)
-    candidates = list(dict.fromkeys([*matches, *claimants]))
+    if set(keys_with_similar_name) <= set(matches):
+        return _require_single_match(matches, alive_keys, query, display_names, own_key)
+    candidates = list(dict.fromkeys([*matches, *keys_with_similar_name]))
     if len(candidates) > 1:
         # Show whole keys, because the name may be a prefix of another member's key.
         keys = ", ".join(f"{display_names.get(key[:8], 'no name')} ({key})" for key in candidates[:LISTED_MEMBERS_MAX])
         raise SpecError(
             f"{query}: {len(candidates)} members have this name or one like it; give the key of one: {keys}"
         )
-    (key,) = claimants
+    (key,) = keys_with_similar_name
     if key == own_key:
-        return _single_match([key], alive_keys, query, display_names, own_key)
+        return _require_single_match([key], alive_keys, query, display_names, own_key)
     if key in claims and claims[key].name != query:
         problem = "no member has exactly this name"
     elif not member_names.is_confirmed(bytes.fromhex(key), query, trusted=bytes.fromhex(own_key)):
@@ -251,7 +255,7 @@ def member_to_ban(
 def resolve_rollback_time(run: RunFolder | None, time_text: str, now: float) -> tuple[int, float]:
     """Resolve the target time of a rollback.
 
-    The local checkpoints stand in for those of all members, which are saved at about the same times.
+    Only the local checkpoints are examined, because all members save their checkpoints at about the same times.
 
     Args:
         run: The run's folder on this machine.
@@ -272,7 +276,7 @@ def resolve_rollback_time(run: RunFolder | None, time_text: str, now: float) -> 
     if run.experiment().model.torch:
         raise SpecError(
             "the members of this swarm train in programs of their own, which keep the checkpoints; start these "
-            "programs again from earlier ones"
+            "programs again from earlier checkpoints"
         )
     target_time = int(parse_past_time(time_text, now))
     times = []
@@ -287,7 +291,9 @@ def resolve_rollback_time(run: RunFolder | None, time_text: str, now: float) -> 
             dict.fromkeys(format_local_time(math.ceil(saved_time), now) for saved_time in sorted(times))
         )
         advice = (
-            f"expected one of these times or later: {available_times}" if times else f"{run.path} has none at all yet"
+            f"expected one of these times or later: {available_times}"
+            if times
+            else f"{run.path} has no checkpoints yet"
         )
         raise SpecError(f"{time_text}: no checkpoint is from before {format_local_time(target_time, now)}; {advice}")
     return target_time, math.ceil(max(earlier_times))
@@ -309,7 +315,7 @@ def resolve_member(alive_keys: list[str], known_keys: list[str], query: str, nam
     matches = _matching_keys(alive_keys, known_keys, query, names)
     has_unnamed_member = not matches and any(key != own and key[:8] not in names for key in alive_keys)
     hint = ". For a name that gossip thanks shows, give the key beside it" if has_unnamed_member else ""
-    return _single_match(matches, alive_keys, query, names, own, hint)
+    return _require_single_match(matches, alive_keys, query, names, own, hint)
 
 
 def _matching_keys(alive_keys: list[str], known_keys: list[str], query: str, names: dict[str, str]) -> list[str]:
@@ -319,7 +325,7 @@ def _matching_keys(alive_keys: list[str], known_keys: list[str], query: str, nam
     return list(filter(is_match, alive_keys)) or list(filter(is_match, known_keys))
 
 
-def _single_match(
+def _require_single_match(
     matches: list[str], alive_keys: list[str], query: str, names: dict[str, str], own_key: str, hint: str = ""
 ) -> str:
     """Return the only key in `matches`. Raises SpecError if there are none or several, or it is the user's own."""
@@ -347,5 +353,5 @@ def _check_sample_target(samples: int, client: SwarmClient) -> None:
     if samples <= trained_samples:
         raise SpecError(
             f"samples={samples}: the swarm has trained on {trained_samples:,} already; "
-            "expected more; gossip stop --run ends a run"
+            "expected a larger number; to end the run, use `gossip stop --run`"
         )
