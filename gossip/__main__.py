@@ -48,7 +48,7 @@ def main() -> None:
         sys.exit(error.exit_status)
     except MemoryError:
         print(
-            "gossip: out of memory; gossip plan SPEC says what a node needs, gossip doctor what is free",
+            "gossip: out of memory; gossip plan SPEC estimates a node's memory, and gossip doctor reports free memory",
             file=sys.stderr,
         )
         sys.exit(1)

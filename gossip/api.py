@@ -185,10 +185,10 @@ def experiment(
     64
     """
     read_options = ReadOptions.from_user(schema, group)
-    is_file = isinstance(source, str | Path) and (is_known(source) or not is_own_data(Path(source)))
+    is_experiment_file = isinstance(source, str | Path) and (is_known(source) or not is_own_data(Path(source)))
     is_config_dict = isinstance(source, Mapping) and isinstance(changes, Mapping | None)
-    if read_options != INFER and (is_file or is_config_dict or isinstance(source, Experiment)):
-        raise SpecError("schema and group go with data of your own, not with an experiment")
+    if read_options != INFER and (is_experiment_file or is_config_dict or isinstance(source, Experiment)):
+        raise SpecError("schema and group apply only to data of your own, not to an experiment")
     if isinstance(source, Experiment):
         if changes or backbone:
             raise SpecError("changes cannot be combined with an Experiment; give them when you create it")
@@ -287,7 +287,7 @@ def begin(
         backbone: The frozen, pretrained network, as for `experiment`.
         schema: A schema file that says how to read your data, as for `--schema`.
         group: The column that identifies related samples, such as a patient's, as for `--group`.
-        share: The part of the data that is sent to all members, such as "1%". With a backbone, features are sent.
+        share: The fraction of your data to send to all members, such as "1%". With a backbone, features are sent.
         listen: The address on which to accept connections. Default: port 7700.
         meet: Meeting points through which others reach this node behind a router, as for `--meet`.
         open_port: Whether to ask the router to forward a port, as for `--open-port`.
@@ -308,7 +308,7 @@ def begin(
         _local_data(data, labels), backbone=backbone, read_options=ReadOptions.from_user(schema, group)
     )
     options = replace(options, read_options=local_data.read_options)
-    if folder is not None and read_swarm_file(Path(folder)) is not None:
+    if folder is not None and read_swarm_file(Path(folder)) is not None:  # resume the swarm in this folder
         return _run_member(None, replace(options, own=local_data), folder, on_progress, on_ticket)
     spec = begin_with(local_data, classes, time)
     options = replace(options, brought=local_data.path, label=local_data.label)  # `brought`: this member's data path
@@ -344,7 +344,7 @@ def join(
         backbone: A folder with the weights of the swarm's backbone.
         schema: A schema file that says how to read your data, as for `--schema`.
         group: The column that identifies related samples, such as a patient's, as for `--group`.
-        share: The part of the data that is sent to all members, such as "1%". With a backbone, features are sent.
+        share: The fraction of your data to send to all members, such as "1%". With a backbone, features are sent.
         listen: The address on which to accept connections. Default: any free port.
         meet: Meeting points through which others reach this node behind a router, as for `--meet`.
         open_port: Whether to ask the router to forward a port, as for `--open-port`.
@@ -359,7 +359,7 @@ def join(
     """
     local_data = replace(
         _local_data(data, labels),
-        answers=same_as or {},
+        answers=same_as or {},  # maps this member's class names to the swarm's
         backbone=backbone,
         read_options=ReadOptions.from_user(schema, group),
     )
@@ -445,7 +445,7 @@ def simulate(
 
 def run_simulation(
     build_workload: Callable[[PolicyConfig], tuple[Experiment, UserLoops | None]],
-    count: tuple[str, int],
+    node_count_argument: tuple[str, int],
     preset: str | Conditions,
     network_overrides: Mapping[str, Any],
     *,
@@ -460,11 +460,11 @@ def run_simulation(
 
     Args:
         build_workload: Returns the experiment, and the user's training loops if any. Called after validation.
-        count: The name of the argument with the number of nodes, and its value.
+        node_count_argument: The name of the caller's argument for the number of nodes (for errors), and its value.
         network_overrides: Fields of `Conditions` that override the preset.
         **plan_fields: Fields of `Plan`. All other arguments are those of `simulate`.
     """
-    argument_name, node_count = count
+    argument_name, node_count = node_count_argument
     plan = Plan(
         nodes=_checked_count(node_count, argument_name),
         conditions=_conditions(preset, network_overrides),
@@ -541,7 +541,7 @@ class Swarm:
         self._location = find_swarm(where)
         self._owner_key = owner_key
         if self._location.permit is None:
-            raise SpecError(f"{where}: no swarm.json there, so nobody can be reached; give a ticket")
+            raise SpecError(f"{where}: no swarm.json there, so no member can be reached; give a ticket")
         self._client: SwarmClient | None = connect_client(self._location)
 
     def __enter__(self) -> Swarm:
@@ -554,9 +554,9 @@ class Swarm:
             client.__exit__()
 
     @property
-    def _connected(self) -> SwarmClient:
+    def _connected_client(self) -> SwarmClient:
         if self._client is None:
-            raise NetworkError("this connection is closed; gossip.connect opens another")
+            raise NetworkError("this connection is closed; call gossip.connect to open a new one")
         self._client.listen(0.01)
         if not self._client.is_linked:  # a ban disconnects all clients that are not members
             new_client = connect_client(self._location.reloaded())
@@ -566,9 +566,9 @@ class Swarm:
 
     def status(self) -> dict[str, Any]:
         """Return the current state, as `gossip status --json` prints it: "swarm" as a whole, and "nodes"."""
-        self._connected.refresh()
-        self._connected.collect_names()
-        return live_status_report(self._connected, read_node_names(self._location.run))
+        self._connected_client.refresh()
+        self._connected_client.collect_names()
+        return live_status_report(self._connected_client, read_node_names(self._location.run))
 
     def members(self) -> list[dict[str, Any]]:
         """Return a record for each node: name, state, phase, step, samples, accuracy, bytes_sent ..."""
@@ -648,7 +648,7 @@ class Swarm:
             GossipError: If the argument is invalid, the owner's key is missing or no member answers.
         """
         return self._send_command(
-            "ban", key_to_ban(self._connected, self._location, member, read_node_names(self._location.run))
+            "ban", key_to_ban(self._connected_client, self._location, member, read_node_names(self._location.run))
         )
 
     def roll_back(self, to: str) -> CommandResult:
@@ -663,12 +663,12 @@ class Swarm:
         Raises:
             GossipError: If the argument is invalid, the owner's key is missing or no member answers.
         """
-        point, _ = resolve_rollback_time(self._location.run, to, clock.time())
-        return self._send_command("rollback", str(point))
+        rollback_point, _ = resolve_rollback_time(self._location.run, to, clock.time())
+        return self._send_command("rollback", str(rollback_point))
 
     def _send_command(self, name: str, value: str = "") -> CommandResult:
         return send_owner_command(
-            self._connected, find_owner_key(self._location, self._owner_key), name, value, run=self._location.run
+            self._connected_client, find_owner_key(self._location, self._owner_key), name, value, run=self._location.run
         )
 
 
@@ -685,7 +685,7 @@ def _local_data(data: Images | str | Path, labels: Images | None) -> Own:
             raise SpecError(f"labels: {data} contains its labels; expected none, or the label column's name")
         return Own(data=Path(data), label=labels or "")
     if labels is None and not has_named_columns(data):
-        raise SpecError("images without labels; expected both, or the path of a folder or a table")
+        raise SpecError("images without labels; expected images and labels, or the path of a folder or a table")
     return Own(data=(data, labels))
 
 

@@ -82,7 +82,7 @@ class RequireKeyMiddleware:
             return response
         cookie_key = request.cookies.get(self._cookie, "")
         if not hmac.compare_digest(cookie_key.encode(), self._key.encode()):
-            return PlainTextResponse("Open the address that gossip board has printed; the key is in it.", 401)
+            return PlainTextResponse("Open the address that gossip board has printed; it contains the access key.", 401)
         if request.method not in ("GET", "HEAD") and CSRF_HEADER not in request.headers:
             return PlainTextResponse("Only the board's own page may do that.", 403)
         return None

@@ -122,7 +122,11 @@ class Board:
         return self._evaluator.poll(run, is_run_active=shown_state(self._listing.row(params["id"])) in ACTIVE_STATES)
 
     def _annotate(self, params: dict[str, Any]) -> Any:
-        """Store a run's tags, note and `if_sick`, the action to take if its training becomes unhealthy."""
+        """Store a run's tags, note and `if_sick`.
+
+        `if_sick` is the action to take if training becomes unhealthy: "tell" only notifies the user, "halve" halves the
+        learning rate, and "stop" ends the run.
+        """
         run = self._folder(params)
         changes: dict[str, Any] = {}
         if "tags" in params:
@@ -170,7 +174,7 @@ class Board:
         try:
             run = self._folder(dict(request.query_params))
             name = request.query_params["id"]
-            # A browser that has lost the connection asks again with the same address, and the id of its last event.
+            # A browser reconnects with the original URL, so `since` is stale. Its last event's id is the newer time.
             since = float(request.headers.get("last-event-id") or request.query_params.get("since") or 0.0)
         except (GossipError, ValueError) as error:
             return PlainTextResponse(str(error), 400)

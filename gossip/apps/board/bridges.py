@@ -23,7 +23,8 @@ from gossip.runs.listing import Listing
 
 SETTING_CHARS_MAX = 500  # longer values are truncated
 MLFLOW_TAG = "gossip.run"
-# Any other final state is exported as KILLED.
+# Maps a run's final state to MLflow's status. Any other final state is exported as KILLED. "cut off" means that a node
+# trained to the end, but had lost its connections.
 MLFLOW_STATES = {"finished": "FINISHED", "cut off": "FINISHED", "failed": "FAILED"}
 
 
@@ -50,7 +51,10 @@ class Run(NamedTuple):
     log: RunHistory
 
     def new_points(self, last_exported: LastExported) -> list[Point]:
-        """Return the points that still need exporting. Points are sent in order, so only newer ones can be missing."""
+        """Return the points whose (time, step) is later than that of their metric's last exported point.
+
+        Points are exported in order, so no earlier point can be missing.
+        """
         return sorted(
             point for point in _points(self.log, last_exported) if point[:2] > last_exported.get(point.name, (-1, -1))
         )
@@ -92,6 +96,7 @@ def _load_run(run: Path) -> Run:
         raise SpecError(f"{run}: no events there; expected a run's folder")
     log = RunFolder(run).history()
     row = next(row for row in Listing(run.parent).rows() if run.name in (row["id"], row.get("job")))
+    # A simulated run's events carry virtual time, which is not a Unix time.
     started_at = log.first if log.first > REAL_TIME_MIN_S else row["began"]
     key = hashlib.sha256(f"{run.name} {started_at}".encode()).hexdigest()[:12]
     return Run(run.name, key, row["state"], started_at, row["settings"], log)
@@ -103,10 +108,10 @@ def _points(log: RunHistory, last_exported: LastExported) -> Iterator[Point]:
     If the run has several nodes, each metric name ends in the node's name. The exception is the first node: if an
     earlier export wrote its metrics without that suffix, the names stay the same so that its curves continue.
     """
-    for number, node in enumerate(log.nodes.values()):
+    for node_index, node in enumerate(log.nodes.values()):
         for curve in node_curves(node, 0.0, 2 * POINTS_MAX):
             metric = curve["figure"]
-            omit_node_name = len(log.nodes) == 1 or (number == 0 and metric in last_exported)
+            omit_node_name = len(log.nodes) == 1 or (node_index == 0 and metric in last_exported)
             for t, step, value in zip(curve["t"], curve["step"], curve["y"], strict=True):
                 yield Point(
                     round(1000 * t), int(step), metric if omit_node_name else f"{metric}/{node.name}", float(value)

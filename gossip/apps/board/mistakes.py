@@ -77,7 +77,7 @@ class BackgroundEvaluator:
             cached = self._reports.get(run)
             if cached is None or (cached.version != version and time.perf_counter() > cached.valid_until):
                 is_idle = not self._queued_runs
-                self._queued_runs.setdefault(run, version)  # a page asks every second until there is an answer
+                self._queued_runs.setdefault(run, version)  # repeated polls must queue the run only once
                 if is_idle:  # otherwise the running worker thread picks it up
                     threading.Thread(target=self._work, name="examiner", daemon=True).start()
             return (cached.report if cached else {}) | {"is_working": run in self._queued_runs}
@@ -133,7 +133,7 @@ def _evaluate_run(run: Path) -> dict[str, Any]:
         report: dict[str, Any] = msgspec.json.decode(output.splitlines()[-1], type=dict[str, Any])
         return report
     except (IndexError, msgspec.DecodeError):
-        error_lines = output.decode(errors="replace").strip().splitlines() or ["its process was ended"]
+        error_lines = output.decode(errors="replace").strip().splitlines() or ["the evaluation process was killed"]
         return {"said": f"The model's mistakes cannot be shown: {error_lines[-1][:300]}"}
 
 

@@ -92,6 +92,7 @@ def preprocess_picture(run: Path, picture: bytes, extractors: Extractors) -> dic
 
 def expects_light_digits(model: Any) -> bool:
     """Return whether the model is known to be trained on light digits on a dark background."""
+    # Probe with a dark stroke on white: the preprocessing inverts it only for such a model.
     dark_stroke = np.full((*model.shape[:2], model.shape[2]), 255, np.uint8)
     dark_stroke[model.shape[0] // 3 : -model.shape[0] // 3, model.shape[1] // 2] = 0
     return bool(model.sees_inverted(dark_stroke))

@@ -25,15 +25,16 @@ POINTS_MAX = 300  # maximum points per curve, which is roughly a chart's width i
 # Maximum points per metric over all nodes; full curves of fifty nodes would take seconds to draw.
 ALL_POINTS_MAX = 6_000
 AXES = ("t", "step", "samples", "bytes_sent")
+# The fields of an event that are not plotted as curves.
 NON_METRIC_FIELDS = {"t", "node", "event", "left_out", "looked_at", "swarm_samples", *AXES}
-STATUS_METRICS = ("loss", "samples_per_s")
+STATUS_METRICS = ("loss", "samples_per_s")  # the metrics that are plotted from a node's periodic status events
 NODE_METRICS = (
     "step", "loss", "samples", "bytes_sent", "bytes_received", "accuracy", "exchanges", "exchanges_failed",
     "samples_per_s", "distance",
 )  # fmt: skip
 # The logs of a queued job, of a background node, and of a node started by `gossip train`.
 LOGS = ("output.log", "node.log", "stderr.log")
-LOG_BYTES = 64 << 10
+LOG_TAIL_BYTES = 64 << 10
 ACTIVE_STATES = ("running", "paused", "preparing")
 STOPPED_NODE_FIELDS: dict[str, Any] = {"samples_per_s": None, "sent_per_s": 0.0, "links": [], "relayed": []}
 CACHED_RUNS_MAX = 50  # the maximum number of runs whose events are kept in memory
@@ -60,7 +61,7 @@ def _state(log: RunHistory, since: float, is_iid: bool) -> dict[str, Any]:
     nodes = sorted(log.nodes.values(), key=lambda node: (len(node.name), node.name))
     max_points = max(30, min(POINTS_MAX, ALL_POINTS_MAX // max(1, len(nodes))))
     return {
-        "first": log.first,
+        "first": log.first,  # the times of the first and the last event
         "last": log.last,
         "figures": log.metrics,
         "accuracy_note": log.accuracy_note,
@@ -105,7 +106,7 @@ def _node(node: NodeHistory, names: dict[str, str]) -> dict[str, Any]:
         "cut_off_from": node.metrics.get("cut_off_from", 0),  # the number of members that the node cannot reach
         "is_ignored": node.metrics.get("is_ignored", False),  # whether the other members reject the node's updates
         "sent_to": {names.get(peer, peer): sent for peer, sent in _bytes_sent_by_peer(result).items()},
-        "by_kind": result.get("bytes_by_kind") or {},
+        "by_kind": result.get("bytes_by_kind") or {},  # bytes sent and received, by kind of traffic
         **(dict(_metrics(node.metrics)) if node.metrics.get("event") == "metrics" else {}),
     }
 
@@ -159,6 +160,6 @@ def log_texts(run: Path) -> dict[str, str]:
             path = folder / name
             if path.is_file() and (size := path.stat().st_size):
                 with path.open("rb") as file:
-                    file.seek(max(0, size - LOG_BYTES))
+                    file.seek(max(0, size - LOG_TAIL_BYTES))
                     tails[path.relative_to(run).as_posix()] = file.read().decode(errors="replace")
     return tails

@@ -43,14 +43,14 @@ def apprise_notifier(urls: Sequence[str]) -> Notifier:
         kind = url.partition("://")[0]
         sender = apprise.Apprise()
         if not sender.add(url):
-            raise SpecError(f"--tell {kind}://...: no address that Apprise knows; expected one such as mailto://...")
+            raise SpecError(f"--tell {kind}://...: no address that Apprise knows; expected a URL such as mailto://...")
         senders.append((kind, sender))
 
     def notify(title: str, text: str) -> None:
         failed = [f"{kind}://..." for kind, sender in senders if not sender.notify(title=title, body=text)]
         if failed:
-            is_web = not all(kind.startswith("mailto") for kind in failed)
-            proxies = [proxy for scheme in ("http", "https") if is_web and (proxy := proxy_for(scheme))]
+            uses_http = not all(kind.startswith("mailto") for kind in failed)
+            proxies = [proxy for scheme in ("http", "https") if uses_http and (proxy := proxy_for(scheme))]
             possible_causes = ", and ".join(("the address", "the network", *proxies))
             raise GossipError(f"{', '.join(failed)} did not accept the message; check {possible_causes}")
 
@@ -72,11 +72,11 @@ class Watch:
         self._listing = Listing(folder)
         self._notify = notify
         self._unhealthy_action = if_sick
-        self._logs: dict[str, RunHistory] = {}  # by run
+        self._logs: dict[str, RunHistory] = {}  # the event log of each active run, by run name
         # (run, node) -> timestamp of the node's last status, and the monotonic time at which it was seen.
         self._last_status: dict[tuple[str, str], tuple[float, float]] = {}
         self._silent_nodes: set[tuple[str, str]] = set()
-        self._halvings: dict[str, int] = {}
+        self._halvings: dict[str, int] = {}  # run -> how often its learning rate has been halved
 
     def run(self) -> None:
         """Poll forever. Call this in a daemon thread."""
@@ -126,6 +126,7 @@ class Watch:
     def _on_event(self, name: str, event: Event) -> None:
         if event["event"] == "finding":
             action_note = self._intervene(name) if event.get("is_certain") else ""
+            # A finding has an observation ("saw"), its interpretation ("means") and a suggested remedy ("try").
             self._try_notify(
                 f"{name}: training may be going wrong",
                 f"{event['node']}: {event['saw']}\n{event['means']}\nTry: {event['try']}{action_note}",
@@ -149,19 +150,19 @@ class Watch:
                 self._halvings[name] = self._halvings.get(name, 0) + 1
                 return f"\nIts learning rate is {rate:g} now."
         except GossipError as error:
-            return f"\nNothing could be done: {error}"
+            return f"\nThe automatic intervention failed: {error}"
         return ""
 
     def _report_silent(self, name: str, log: RunHistory, now: float) -> None:
         for node in log.nodes.values():
             key = name, node.name
-            stamp = float(node.status.get("t") or 0.0)
-            if node.end or not stamp:
+            status_time = float(node.status.get("t") or 0.0)
+            if node.end or not status_time:
                 continue
             if key not in self._last_status:
-                self._last_status[key] = stamp, now - max(0.0, time.time() - stamp)
-            elif self._last_status[key][0] != stamp:
-                self._last_status[key] = stamp, now
+                self._last_status[key] = status_time, now - max(0.0, time.time() - status_time)
+            elif self._last_status[key][0] != status_time:
+                self._last_status[key] = status_time, now
             silent_s = now - self._last_status[key][1]
             if silent_s > SILENCE_TIMEOUT_S and key not in self._silent_nodes:
                 self._silent_nodes.add(key)

@@ -128,6 +128,7 @@ class Directory:
         return _json(entries[best_entry.id].text)
 
     async def _model(self, request: Request) -> Response:
+        """Return the entry of the run whose id is `model_id`."""
         return _json(self._entry_json(request.query_params.get("model_id", "")))
 
     async def _members(self, request: Request) -> Response:
@@ -193,7 +194,7 @@ async def _error_response(request: Request, error: Exception) -> Response:
 def application(store: EntryStore, key: str = "") -> Starlette:
     """Build the directory's ASGI application. If `key` is not empty, every request must pass it as ?key=."""
 
-    async def guard(request: Request, call_next: RequestResponseEndpoint) -> Response:
+    async def require_key(request: Request, call_next: RequestResponseEndpoint) -> Response:
         if hmac.compare_digest(request.query_params.get("key", "").encode(), key.encode()) or not key:
             response = await call_next(request)
         else:
@@ -203,6 +204,6 @@ def application(store: EntryStore, key: str = "") -> Starlette:
 
     return Starlette(
         routes=Directory(store).routes,
-        middleware=[Middleware(BaseHTTPMiddleware, dispatch=guard)],
+        middleware=[Middleware(BaseHTTPMiddleware, dispatch=require_key)],
         exception_handlers={HTTPException: _error_response, GossipError: _error_response},
     )

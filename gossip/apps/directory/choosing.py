@@ -32,7 +32,8 @@ def best_run_to_help(
     best_entry = None
     best_saving = 0.0
     for entry in sorted(entries, key=attrgetter("members")):
-        # A run saves at most hours / members, so no run with this many members or more can beat the best so far.
+        # Helping shortens a run by at most hours / members. The runs are sorted by members, so once this bound is below
+        # the best saving, no later run can beat it.
         if hours < best_saving * entry.members:
             break
         if (
@@ -58,6 +59,6 @@ def hours_saved(entry: Entry, now: float, hours: float) -> float:
     ends earlier by the new machine's contribution divided by n.
     """
     members = entry.members or 1
-    if entry.until is None:
+    if entry.until is None:  # the run's end time is unknown
         return hours / members
     return min(hours / members, max(0.0, entry.until - now) / 3600 / (members + 1))

@@ -146,6 +146,7 @@ def _client(address: str) -> Iterator[WebClient]:
     except NetworkError as error:
         without_key = address.partition("?")[0][:200]
         message = f"{without_key}: {error}{web.proxy_note}"
+        # The proxy note starts with "; the request". After a question mark, it must start a new sentence instead.
         raise NetworkError(message.replace("?; the request", "? The request")) from error
 
 

@@ -21,14 +21,14 @@ from gossip.identity.owner import OwnerKey, is_signed_entry
 
 ENTRY_BYTES_MAX = 128 << 10  # the embedded experiment settings alone can take 48 kB
 TITLE_MAX, DESCRIPTION_MAX = 120, 2_000  # characters
-VALID_MAX_S = 31 * 86_400.0
+VALID_MAX_S = 31 * 86_400.0  # the longest lifetime of an entry
 CLOCK_SKEW_MAX_S = 3_600.0  # the largest tolerated difference between two machines' clocks
 RATE_MAX = 1e12
 REMOVED = 0.0  # an entry with this `expires` withdraws the run's earlier entries
 POINTS_MAX = 60  # enough for a thumbnail of the accuracy curve
 
 # Maps the keys of the JSON object "needs", a member's requirements, to the fields of Entry.
-NEEDS = {
+NEEDS_KEY_TO_FIELD = {
     "memory": "memory_bytes",
     "disk": "disk_bytes",
     "speed": "samples_per_s",
@@ -100,7 +100,7 @@ def signed_entry_json(entry: Entry, experiment: dict[str, Any], key: OwnerKey) -
     """
     document = msgspec.to_builtins(entry) | {"id": directory_entry_id(key.public, entry.swarm), "owner": key.public}
     del document["experiment_sha256"]
-    document["needs"] = {name: document.pop(field) for name, field in NEEDS.items()}
+    document["needs"] = {name: document.pop(field) for name, field in NEEDS_KEY_TO_FIELD.items()}
     document |= {"configuration": f"configuration/{document['id']}.json", "experiment": experiment}
     return as_json(document | {"signature": key.sign_entry(as_json(document)).hex()})
 
@@ -119,7 +119,7 @@ def read_entry(document: dict[str, Any], now: float) -> Entry:
         content = as_json({name: value for name, value in document.items() if name != "signature"})
         if len(content) > ENTRY_BYTES_MAX:
             raise ValueError(f"{len(content):,} bytes, expected {ENTRY_BYTES_MAX:,} at most")
-        needs = {field: document["needs"][name] for name, field in NEEDS.items()}
+        needs = {field: document["needs"][name] for name, field in NEEDS_KEY_TO_FIELD.items()}
         sha256 = experiment_digest(document["experiment"]) if document["experiment"] else ""
         entry = msgspec.convert(document | needs | {"experiment_sha256": sha256}, Entry)
         signature = bytes.fromhex(document["signature"])
@@ -144,7 +144,7 @@ def experiment_digest(experiment: dict[str, Any]) -> str:
 def refuse_expired(entry: Entry, now: float) -> None:
     """Raise PeerError with the code "old" if the entry has expired."""
     if REMOVED < entry.expires <= now:
-        raise PeerError("old", "its owner has not refreshed it in time, with gossip publish")
+        raise PeerError("old", "its owner has not refreshed it in time by running gossip publish")
 
 
 def as_json(document: dict[str, Any]) -> bytes:

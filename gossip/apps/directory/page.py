@@ -23,7 +23,7 @@ HERE = Path(__file__).parent
 STYLES = HERE.parent / "board" / "page" / "board.css", HERE / "page.css"
 SCRIPT = HERE / "page.js"
 WIDTH, HEIGHT = 340, 96  # size of the accuracy chart
-LEFT, TOP, BOTTOM = 38, 8, 16  # margins for its labels
+LEFT, TOP, BOTTOM = 38, 8, 16  # the chart's margins, which hold its labels
 
 
 def page(entries: Iterable[Entry], now: float) -> str:
@@ -110,26 +110,26 @@ def _speed(entry: Entry) -> str:
 
 
 def _curve(points: Sequence[tuple[float, float]]) -> str:
-    """Return an SVG chart of accuracy over time, or "" if there are fewer than two points."""
+    """Return an SVG chart of the (seconds, accuracy) points, or "" if there are fewer than two points."""
     if len(points) < 2 or points[-1][0] <= points[0][0]:
         return ""
     right = WIDTH - 4
-    low = HEIGHT - BOTTOM
-    high = TOP
-    first = points[0][0]
-    last = points[-1][0]
+    bottom = HEIGHT - BOTTOM
+    top = TOP
+    start = points[0][0]
+    end = points[-1][0]
     coordinates = (
-        f"{LEFT + (seconds - first) / (last - first) * (right - LEFT):.1f} {low - accuracy * (low - high):.1f}"
+        f"{LEFT + (seconds - start) / (end - start) * (right - LEFT):.1f} {bottom - accuracy * (bottom - top):.1f}"
         for seconds, accuracy in points
     )
     grid_lines = "".join(
         f'<line x1="{LEFT}" x2="{right}" y1="{y}" y2="{y}"/>'
         f'<text x="{LEFT - 4}" y="{y + 3}" text-anchor="end">{label}</text>'
-        for y, label in ((high, "100 %"), ((low + high) / 2, "50 %"), (low, "0"))
+        for y, label in ((top, "100 %"), ((bottom + top) / 2, "50 %"), (bottom, "0"))
     )
-    description = f"accuracy from {100 * points[0][1]:.0f} % to {100 * points[-1][1]:.0f} % in {duration(last - first)}"
+    description = f"accuracy from {100 * points[0][1]:.0f} % to {100 * points[-1][1]:.0f} % in {duration(end - start)}"
     return (
         f'<svg class="curve" viewBox="0 0 {WIDTH} {HEIGHT}" role="img" aria-label="{description}">{grid_lines}'
         f'<path d="M{" L".join(coordinates)}"/>'
-        f'<text x="{right}" y="{HEIGHT - 3}" text-anchor="end">accuracy over {duration(last - first)}</text></svg>'
+        f'<text x="{right}" y="{HEIGHT - 3}" text-anchor="end">accuracy over {duration(end - start)}</text></svg>'
     )

@@ -60,7 +60,9 @@ class Publisher:
         self._experiment = run.experiment()
         self._key = find_owner_key(swarm_of_run(run), key_file)
         if self._experiment.owner != self._key.public:
-            raise SpecError(f"this key is not the owner's of that run, whose spec says {self._experiment.owner}")
+            raise SpecError(
+                f"this key is not the owner's key of that run; its spec names the owner {self._experiment.owner}"
+            )
         if self._experiment.model.torch:
             raise SpecError(f"{run.path}: its members train in programs of their own, so strangers could not join it")
         self._title = _checked_text("title", " ".join(title.split()), 1, TITLE_MAX)
@@ -124,7 +126,7 @@ class Publisher:
         if backbone := backbone_to_run(experiment):
             disk += backbone.bytes
         # With chunked data, a member loads only what fits, so the full training set need not fit in memory.
-        if recipe.is_chunked:
+        if recipe.is_chunked:  # a sample takes its image's bytes, plus 1 for its label
             memory -= recipe.train_samples * (recipe.image_bytes + 1)
         files = (
             DataFile(url=next(iter(file.urls), ""), file_name=file.name, dataset_name=recipe.name, size=file.bytes)
@@ -169,17 +171,17 @@ def _query_members(run: RunFolder) -> tuple[dict[str, Any], list[Update]]:
 
 def _try_all(destinations: Iterable[str], action: Callable[[str], object]) -> None:
     """Call `action` for every destination, then raise one NetworkError if any call failed."""
-    failed, done = [], []
+    failures, successes = [], []
     for destination in destinations:
         try:
             action(destination)
-            done.append(f"succeeded for {destination.partition('?')[0]}")
+            successes.append(f"succeeded for {destination.partition('?')[0]}")
         except GossipError as error:
-            failed.append(str(error))
+            failures.append(str(error))
         except OSError as error:
-            failed.append(f"{destination}: cannot be written ({cause(error)}); choose another folder")
-    if failed:
-        raise NetworkError("; ".join(failed + done))
+            failures.append(f"{destination}: cannot be written ({cause(error)}); choose another folder")
+    if failures:
+        raise NetworkError("; ".join(failures + successes))
 
 
 def median_speed_fields(members: Iterable[Status]) -> dict[str, Any]:
@@ -219,8 +221,8 @@ def published_accuracy_curve(run: RunFolder) -> tuple[tuple[float, float], ...]:
     except GossipError:  # the curve is optional
         return ()
     points = max(map(_points, nodes), key=len, default=[])
-    step = max(1, -(-len(points) // (POINTS_MAX - 1)))
-    return tuple(points[::step] + (points[-1:] if (len(points) - 1) % step else []))
+    stride = max(1, -(-len(points) // (POINTS_MAX - 1)))  # rounds up, and leaves room to append the last point
+    return tuple(points[::stride] + (points[-1:] if (len(points) - 1) % stride else []))
 
 
 def _points(node: NodeHistory) -> list[tuple[float, float]]:

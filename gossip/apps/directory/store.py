@@ -43,7 +43,7 @@ class EntryStore:
         """Open the store. Raises SpecError if the folder does not exist."""
         if not folder.is_dir():
             raise SpecError(
-                f"{folder}: no such folder; expected one with entries, which gossip publish writes, or an empty one"
+                f"{folder}: no such folder; expected an empty folder, or one with entries written by gossip publish"
             )
         self.folder = folder
         self.entries: Entries = {}  # includes expired entries; replaced as a whole, never mutated
@@ -77,9 +77,9 @@ class EntryStore:
     def _read(self, file: os.DirEntry[str], now: float, rejections: list[str]) -> tuple[FileVersion, Entries]:
         """Return a file's entries, from the cache if the file is unchanged."""
         stat = file.stat()
-        stamp = stat.st_mtime_ns, stat.st_size
+        version = stat.st_mtime_ns, stat.st_size
         cached = self._files.get(file.name)
-        if cached is not None and cached[0] == stamp:
+        if cached is not None and cached[0] == version:
             return cached
         max_bytes = LIST_BYTES_MAX if file.name == LIST else ENTRY_BYTES_MAX
         try:
@@ -88,8 +88,10 @@ class EntryStore:
             document = msgspec.json.decode(Path(file.path).read_bytes(), type=list[dict[str, Any]] | dict[str, Any])
         except (PermissionError, ValueError, RecursionError) as error:
             rejections.append(f"{file.name}: unreadable: {cause(error)}")
-            return stamp, {}
-        return stamp, verify_entries(document if isinstance(document, list) else [document], now, rejections, file.name)
+            return version, {}
+        return version, verify_entries(
+            document if isinstance(document, list) else [document], now, rejections, file.name
+        )
 
     def add(self, document: dict[str, Any], now: float) -> Entry:
         """Verify and store a submitted entry.

@@ -39,7 +39,7 @@ class LocalBackend:
     """Runs jobs on this machine. Also the base class of the other backends."""
 
     name = ""  # jobs whose backends have the same name share its capacity
-    slots = 0  # limit on concurrent jobs; unused locally, where cores and memory set the limit
+    slots = 0  # the maximum number of concurrent jobs; unused locally, where cores and memory set the limit
     is_local = True  # whether jobs use this machine's cores and memory
     shares_file_system = True  # whether jobs see this machine's file system
     # Whether the backend applies the time limit itself, counted from the job's actual start.
@@ -121,7 +121,7 @@ class SlurmBackend(LocalBackend):
         return [*argv, "--", *supervised_command(job.command)]
 
     def ask_to_end(self, job: Job, process: subprocess.Popen[bytes]) -> float:
-        _cancel(job, "--signal=TERM", "--state=RUNNING")  # srun itself would send its tasks SIGKILL
+        _cancel(job, "--signal=TERM", "--state=RUNNING")  # signalling srun instead would make it SIGKILL its tasks
         _cancel(job, "--state=PENDING")
         return REMOTE_EXIT_WAIT_S  # the remote shell kills the command before this timeout
 

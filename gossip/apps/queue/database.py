@@ -46,11 +46,11 @@ class Database:
         self._db = sqlite3.connect(file_uri, uri=True, timeout=BUSY_TIMEOUT_S, isolation_level=None)
         self._db.row_factory = sqlite3.Row
         with self._exclusive():
-            self._choose_journal()
+            self._switch_to_rollback_journal()
             self._db.execute("pragma synchronous = full")
             self._db.executescript(schema)
 
-    def _choose_journal(self) -> None:
+    def _switch_to_rollback_journal(self) -> None:
         """Switch to a rollback journal if possible.
 
         Earlier versions used a write-ahead log. While one of their processes has the file open, SQLite refuses to

@@ -54,10 +54,10 @@ _SPACED_PAIR = re.compile(
 )
 _WORDS_BEFORE = re.compile(r"(?<![\w.-])(?:[a-z][\w-]* ){1,4}$", re.IGNORECASE)
 _PYTHON_TO_JSON = {"'": '"', "nan": "NaN", "inf": "Infinity", "True": "true", "False": "false", "None": "null"}
-_PYTHON_ONLY = re.compile(r"'|\b(?:nan|inf|True|False|None)\b")  # in a printed dict
+_PYTHON_ONLY = re.compile(r"'|\b(?:nan|inf|True|False|None)\b")  # a printed dict's tokens that are not JSON
 _SUMMARY = re.compile(r"^\s*train_loss\s+=")  # Hugging Face's final summary, which is the mean over the whole run
-# Matches words that name the data split of the metrics that follow them.
-_SCOPE = re.compile(
+# Matches words that name the data split of the metrics that follow them. Group 1 is None for a held-out split.
+_SPLIT_WORD = re.compile(
     r"\b(?:(train(?:ing)?)|val(?:id(?:ation)?)?|test(?:ing)?|eval(?:uation)?|dev|held-out|holdout)\b(?!\.\w)",
     re.IGNORECASE,
 )
@@ -107,17 +107,17 @@ def _deduplicate(metrics: Iterable[tuple[str, float, bool]]) -> dict[str, float]
 
 def _parse_text(text: str, heading: str) -> Iterator[tuple[str, float, bool]]:
     # Find the positions at which the line switches between training and held-out metrics, as in "Test set: average
-    # loss: 0.16, accuracy: ..." or "Epoch 1 [val] loss 0.16".
+    # loss: 0.16, accuracy: ..." or "Epoch 1 [val] loss 0.16". Each scope is (start position, whether it is held out).
     scopes = [(0, is_heading(heading) and _is_about_held_out(heading))]
-    scopes += [(scope.end(), scope[1] is None) for scope in _SCOPE.finditer(text)]
+    scopes += [(scope.end(), scope[1] is None) for scope in _SPLIT_WORD.finditer(text)]
     for match in (*_PAIR.finditer(text), *_SPACED_PAIR.finditer(text)):
         name, value, total, percent = match.groups()
         words = _WORDS_BEFORE.search(text, max(0, match.start() - _CONTEXT_CHARS), match.start())
         preceding = words[0].lower().split() if words else []
-        is_test = scopes[bisect_right(scopes, match.start(), key=itemgetter(0)) - 1][1]
+        is_in_held_out_part = scopes[bisect_right(scopes, match.start(), key=itemgetter(0)) - 1][1]
         key = _canonical_name(name, preceding)
-        is_held_out = is_test or _is_held_out(name, preceding)
-        if key == "loss" and is_test:
+        is_held_out = is_in_held_out_part or _is_held_out(name, preceding)
+        if key == "loss" and is_in_held_out_part:
             key = "held_out_loss"
         if key in KNOWN_METRICS or key.endswith("_loss"):
             number = _parse_value(key, value, total, bool(percent))
@@ -126,7 +126,7 @@ def _parse_text(text: str, heading: str) -> Iterator[tuple[str, float, bool]]:
 
 
 def _is_about_held_out(heading: str) -> bool:
-    return any(scope[1] is None for scope in _SCOPE.finditer(heading))
+    return any(scope[1] is None for scope in _SPLIT_WORD.finditer(heading))
 
 
 def _is_held_out(name: str, preceding: Sequence[str] = ()) -> bool:
@@ -190,9 +190,9 @@ def _numbers(table: Mapping[str, Any]) -> Iterator[tuple[str, float, bool]]:
 
 def _canonical_name(name: str, preceding: Sequence[str] = ()) -> str:
     """Return our name for a metric, given its printed name and the lower-case words that precede it."""
-    *scopes, last = name.lower().replace("-", "_").split("/")
-    canonical = ALIASES.get(last, last)
-    words = [word for word in (*preceding, *scopes) if word not in NEUTRAL_WORDS]
+    *prefixes, base_name = name.lower().replace("-", "_").split("/")  # as in "val/loss"
+    canonical = ALIASES.get(base_name, base_name)
+    words = [word for word in (*preceding, *prefixes) if word not in NEUTRAL_WORDS]
     if not words or (canonical not in KNOWN_METRICS and not preceding):
         return canonical
     if all(word in HELD_OUT_WORDS for word in words):

@@ -40,8 +40,8 @@ class Output:
         self._output_bytes = 0
         self._partial_line = b""
         self._metric_lines = 0
-        # The last printed step, the epoch that this step belongs to, and the last printed epoch. -1 means none yet.
-        self._step = self._epoch = self._newest_epoch = -1.0
+        # The last printed step, its epoch, and the last printed epoch. Each is -1 until the command has printed it.
+        self._step = self._epoch_of_last_step = self._newest_epoch = -1.0
         self._step_offset = 0.0  # total steps of earlier epochs
         self._previous_line = ""
         self._events_written = 0
@@ -103,10 +103,10 @@ class Output:
         If the program prints no steps, the number of lines with metrics is used.
         """
         if (step := parsed.get("step")) is not None:
-            if step < self._step and self._newest_epoch > self._epoch:
+            if step < self._step and self._newest_epoch > self._epoch_of_last_step:
                 self._step_offset += self._step
             self._step = step
-            self._epoch = self._newest_epoch
+            self._epoch_of_last_step = self._newest_epoch
         return self._step_offset + self._step if self._step >= 0 else self._metric_lines
 
     def _log_findings(self, findings: list[Finding]) -> None:

@@ -19,8 +19,8 @@ BASELINE_LOSSES = 5  # the mean of this many initial losses is the baseline
 NON_FINITE_STREAK = 10  # report after this many consecutive non-finite losses; a few are normal in mixed precision
 HIGH_STREAK = 100  # report an explosion after the loss has stayed too high, without falling, for this many values
 # A loss has exploded if it rises from NORMAL_FACTOR to EXPLODED_FACTOR times the baseline within EXPLOSION_WINDOW
-# values. This excludes two harmless cases: a switch to harder data raises the loss only a few times, and a loss that is
-# printed as a running sum over an epoch takes longer to rise that far.
+# values. This excludes two harmless cases: a switch to harder data raises the loss only by a small factor, and a loss
+# that is printed as a running sum over an epoch takes longer to rise that far.
 NORMAL_FACTOR = 3.0
 EXPLODED_FACTOR = 30.0
 EXPLOSION_WINDOW = 60
@@ -37,7 +37,9 @@ class PrintedLosses:
         self._mean = 0.0
         self._baseline = 0.0
         self._high_means: deque[float] = deque(maxlen=HIGH_STREAK)  # averages since the loss has been too high
-        self._non_finite: list[tuple[float, float]] = []  # (step, loss) for the current streak of non-finite losses
+        self._non_finite_streak: list[
+            tuple[float, float]
+        ] = []  # (step, loss) for the current streak of non-finite losses
         self._last_normal_index = BASELINE_LOSSES  # index of the last loss that was near the baseline
         self._loss_may_rise = False
         self._reported_kinds: set[str] = set()
@@ -55,21 +57,21 @@ class PrintedLosses:
             return []
         loss = metrics["loss"]
         if not math.isfinite(loss):
-            self._non_finite.append((step, loss))
-            return self._report_non_finite() if len(self._non_finite) == NON_FINITE_STREAK else []
-        self._non_finite.clear()
+            self._non_finite_streak.append((step, loss))
+            return self._report_non_finite() if len(self._non_finite_streak) == NON_FINITE_STREAK else []
+        self._non_finite_streak.clear()
         return self._on_loss(int(step), loss)
 
     def on_end(self) -> list[Finding]:
         """Return a finding if the program's final loss was non-finite, even if it was the only one."""
-        return self._report_non_finite() if self._non_finite else []
+        return self._report_non_finite() if self._non_finite_streak else []
 
     def _report_non_finite(self) -> list[Finding]:
-        step, loss = self._non_finite[0]
+        step, loss = self._non_finite_streak[0]
         return self._report_once(not_finite(int(step), loss))
 
     def _on_loss(self, step: int, loss: float) -> list[Finding]:
-        self._loss_may_rise |= loss < 0
+        self._loss_may_rise |= loss < 0  # a ratio to the baseline is meaningless for a loss that can be negative
         self._count += 1
         if self._count <= BASELINE_LOSSES:
             self._mean += (loss - self._mean) / self._count
@@ -82,7 +84,7 @@ class PrintedLosses:
             self._high_means.clear()
             return []
         if not self._high_means and self._count > self._last_normal_index + EXPLOSION_WINDOW:
-            return []
+            return []  # the loss rose too slowly to count as an explosion
         self._high_means.append(self._mean)
         if len(self._high_means) < HIGH_STREAK or self._mean < RECOVERY_RATIO * max(self._high_means):
             return []

@@ -178,13 +178,13 @@ class Scheduler:
     def _has_ended(self, job: Job) -> bool:
         """Return whether an orphaned job's command has ended. A remote command may still be saving its state."""
         now = time.perf_counter()
-        since, poll_at = self._orphans.setdefault(job.id, (now, now))
+        orphaned_at, poll_at = self._orphans.setdefault(job.id, (now, now))
         if now < poll_at:
             return False
-        if since == now:
+        if orphaned_at == now:  # the first poll of this job
             get_backend(job.place).ensure_terminated(job)
-        self._orphans[job.id] = since, time.perf_counter() + ORPHAN_POLL_EVERY_S
-        if not get_backend(job.place).has_ended(job, now - since):
+        self._orphans[job.id] = orphaned_at, time.perf_counter() + ORPHAN_POLL_EVERY_S
+        if not get_backend(job.place).has_ended(job, now - orphaned_at):
             return False
         del self._orphans[job.id]
         return True
@@ -241,8 +241,8 @@ def _holds_resources(job: Job) -> bool:
 
     A cancelled job keeps its resources until its command has ended. A remote command can outlive its supervisor.
     """
-    is_ending = job.pid != 0 and not get_backend(job.place).is_local
-    return job.state in (CLAIMED, RUNNING) or is_ending or is_alive(job.pid, job.process)
+    remote_may_be_running = job.pid != 0 and not get_backend(job.place).is_local
+    return job.state in (CLAIMED, RUNNING) or remote_may_be_running or is_alive(job.pid, job.process)
 
 
 def _is_open(job: Job) -> bool:
@@ -265,17 +265,18 @@ def unmet_requirement(job: Job, machine: Capacity) -> str:
     if job.cores > machine.cores:
         return f"wants {job.cores} cores, this machine has {machine.cores}"
     if job.memory > machine.memory:
-        return f"wants {job.memory / 1e9:.1f} GB of memory, this machine has {machine.memory / 1e9:.1f}"
+        return f"wants {job.memory / 1e9:.1f} GB of memory, this machine has {machine.memory / 1e9:.1f} GB"
     if job.gpus > machine.gpus:
         return f"wants {job.gpus} graphics cards, this machine has {machine.gpus}"
     if job.disk > (total := _job_disk_bytes(job, "total")):
-        return f"wants {job.disk / 1e9:.1f} GB of disk, its disk has {total / 1e9:.1f}"
+        return f"wants {job.disk / 1e9:.1f} GB of disk, its disk has {total / 1e9:.1f} GB"
     return ""
 
 
 # -- The queue's own processes ---------------------------------------------------------------------------
 
-# Used with -P instead of -m, so that a file such as random.py in the user's folder cannot shadow the standard library.
+# Runs a module like `python -m`, but under `python -P -c`, which keeps the current folder off sys.path. Otherwise a
+# file such as random.py in the user's folder could shadow the standard library.
 BOOTSTRAP_CODE = (
     "import runpy, sys; sys.path.append(sys.argv.pop(1)); "
     "runpy.run_module(sys.argv.pop(1), run_name='__main__', alter_sys=True)"
@@ -336,7 +337,7 @@ def run_scheduler(stays: bool = False) -> bool:
                 Scheduler(store, Capacity.this()).run(stays)
             finally:
                 lock.release()
-            # Check again: a job that was added while we held the lock did not start another scheduler.
+            # Check for work again, because adding a job while we held the lock did not start another scheduler.
             if store.is_deleted():
                 ensure_scheduler()  # a new queue may have been created at the same path
                 return True

@@ -162,7 +162,7 @@ class Store:
         after = list(fields.pop("after", ()))
         existing_ids = {job.id for job in self.jobs()} if after else set()
         if missing := [job_id for job_id in after if job_id not in existing_ids]:
-            raise SpecError(f"--after {missing[0]}: no such job; gossip queue lists them")
+            raise SpecError(f"--after {missing[0]}: no such job; run gossip queue to list the jobs")
         values = {
             "name": name or Path(command[0]).name,
             "command": json.dumps(list(command)),
@@ -221,25 +221,29 @@ class Store:
         """Return the job with this id, or raise SpecError."""
         rows = self._db.execute(f"select {COLUMNS} from jobs where id = ?", [job_id]).rows
         if not rows:
-            raise SpecError(f"job {job_id}: no such job; gossip queue lists them")
+            raise SpecError(f"job {job_id}: no such job; run gossip queue to list the jobs")
         return _job(rows[0])
 
     def cancel(self, job_id: int) -> str:
         """Cancel a job and return its previous state. If the job is running, its supervisor terminates it."""
         previous_state = self.job(job_id).state
-        self._change(job_id, (WAITING, CLAIMED, RUNNING), state=CANCELLED, ended=time.time(), why=CANCELLED_REASON)
+        self._update_if_in_state(
+            job_id, (WAITING, CLAIMED, RUNNING), state=CANCELLED, ended=time.time(), why=CANCELLED_REASON
+        )
         return previous_state
 
     def requeue(self, job_id: int) -> None:
         """Requeue a job. Raises SpecError if it has not ended."""
         state = self.job(job_id).state
-        if not self._change(job_id, FINAL_STATES, state=WAITING, why="", status=None, began=0, ended=0, tries=0):
+        if not self._update_if_in_state(
+            job_id, FINAL_STATES, state=WAITING, why="", status=None, began=0, ended=0, tries=0
+        ):
             raise SpecError(f"job {job_id} is {state}; expected a job that has ended")
 
     def set_priority(self, job_id: int, priority: int) -> None:
         """Change a job's priority. Raises SpecError if it is not waiting."""
         state = self.job(job_id).state
-        if not self._change(job_id, (WAITING,), priority=priority):
+        if not self._update_if_in_state(job_id, (WAITING,), priority=priority):
             raise SpecError(f"job {job_id} is {state}; expected a job that is waiting")
 
     # -- Scheduler and supervisor actions ------------------------------------------------------------
@@ -250,13 +254,13 @@ class Store:
         Returns False if it is no longer waiting.
         """
         columns = {"cards": json.dumps(list(gpu_indices)), "pid": 0, "process": "", "run": ""}
-        return self._change(job_id, (WAITING,), state=CLAIMED, **columns)
+        return self._update_if_in_state(job_id, (WAITING,), state=CLAIMED, **columns)
 
     def begin(self, job_id: int, pid: int, process: str, run: str) -> bool:
         """Mark a claimed job as running. Returns False if it must not start, for example because it was cancelled."""
         job = self.job(job_id)
         columns: dict[str, Any] = {"pid": pid, "process": process, "run": run, "tries": job.tries + 1}
-        return self._change(job_id, (CLAIMED,), state=RUNNING, began=time.time(), **columns)
+        return self._update_if_in_state(job_id, (CLAIMED,), state=RUNNING, began=time.time(), **columns)
 
     def end(self, job_id: int, state: str, status: int | None = None, why: str = "") -> None:
         """Record that a job's command has ended. A failed job with retries left is requeued."""
@@ -265,23 +269,25 @@ class Store:
         result: dict[str, Any] = {"state": state, "why": why, "ended": time.time()}
         if state in (FAILED, INTERRUPTED) and job.tries <= job.retries:
             result = {"state": WAITING, "why": f"{why}; tried again", "began": 0}
-        if not self._change(job_id, (RUNNING,), status=status, pid=0, **result):
-            self._change(job_id, (CANCELLED, WAITING), pid=0)  # cancelled, and perhaps queued again, while it ran
+        if not self._update_if_in_state(job_id, (RUNNING,), status=status, pid=0, **result):
+            self._update_if_in_state(
+                job_id, (CANCELLED, WAITING), pid=0
+            )  # cancelled, and perhaps queued again, while it ran
 
     def release(self, job_id: int) -> None:
         """Requeue a claimed job whose supervisor never started it."""
-        self._change(job_id, (CLAIMED,), state=WAITING)
+        self._update_if_in_state(job_id, (CLAIMED,), state=WAITING)
 
     def refuse(self, job_id: int, why: str) -> None:
         """Mark a waiting job as impossible to run."""
-        self._change(job_id, (WAITING,), state=IMPOSSIBLE, why=why, ended=time.time())
+        self._update_if_in_state(job_id, (WAITING,), state=IMPOSSIBLE, why=why, ended=time.time())
 
     def explain(self, job_id: int, why: str) -> None:
         """Record why a job is still waiting."""
         if self.job(job_id).why != why:
-            self._change(job_id, (WAITING,), why=why)
+            self._update_if_in_state(job_id, (WAITING,), why=why)
 
-    def _change(self, job_id: int, states: Sequence[str], **values: Any) -> bool:
+    def _update_if_in_state(self, job_id: int, states: Sequence[str], **values: Any) -> bool:
         """Update the job atomically if it is in one of `states`, and return whether it was updated."""
         assignments = ", ".join(f"{name} = ?" for name in values)
         placeholders = ", ".join("?" * len(states))

@@ -42,12 +42,13 @@ from gossip.process.processes import process_identity, wait_until
 POLL_EVERY_S = 1.0
 LEFTOVER_GRACE_S = 2.0  # time for the command's leftover child processes to print their last output
 
-# The signals received; at shutdown, the system sends SIGTERM to all processes and then waits briefly.
-_signals: list[int] = []
+# SIGTERM is recorded instead of ending this process. At shutdown, the system sends it to all processes and then waits
+# briefly, which leaves time to record the job as interrupted.
+_received_signals: list[int] = []
 
 
 def main() -> None:
-    signal.signal(signal.SIGTERM, lambda number, _: _signals.append(number))
+    signal.signal(signal.SIGTERM, lambda number, _: _received_signals.append(number))
     with Store() as store:
         job = store.job(int(sys.argv[1]))
         run = new_folder(job, store.path.parent)
@@ -111,10 +112,10 @@ def _run(store: Store, job: Job, run: Path) -> tuple[str, int | None, str]:
     folder = job.folder if backend.shares_file_system and job.folder else None
     with ChildGuard() as guard, contextlib.closing(Output(run, job.name)) as output:
         process = guard.start(backend.command_line(job), keeps_output=True, cwd=folder, env=_environment(store, job))
-        reason = _follow(store, job, guard, process, output)
+        reason = _read_output_until_exit(store, job, guard, process, output)
     status = process.returncode
     # At shutdown the command receives SIGTERM too, so its exit status is meaningless.
-    reason = reason or (INTERRUPTED_REASON if _signals else "")
+    reason = reason or (INTERRUPTED_REASON if _received_signals else "")
     if reason:
         backend.ensure_terminated(job, after_grace=True)
         return {INTERRUPTED_REASON: INTERRUPTED, CANCELLED_REASON: CANCELLED}.get(reason, FAILED), None, reason
@@ -123,7 +124,9 @@ def _run(store: Store, job: Job, run: Path) -> tuple[str, int | None, str]:
     return (DONE, status, "") if status == 0 else (FAILED, status, f"exit status {status}: {output.last}".rstrip(": "))
 
 
-def _follow(store: Store, job: Job, guard: ChildGuard, process: subprocess.Popen[bytes], output: Output) -> str:
+def _read_output_until_exit(
+    store: Store, job: Job, guard: ChildGuard, process: subprocess.Popen[bytes], output: Output
+) -> str:
     """Read the command's output until all its processes have ended. Returns why we terminated it, or ""."""
     started_at = time.perf_counter()
     deadline = math.inf
@@ -187,7 +190,7 @@ def _termination_reason(store: Store, job: Job, seconds: float) -> str:
     with contextlib.suppress(sqlite3.OperationalError):  # if the database is locked, the next poll tries again
         if store.job(job.id).state != RUNNING:
             return CANCELLED_REASON
-    if _signals:
+    if _received_signals:
         return INTERRUPTED_REASON
     if job.limit_s and seconds > job.limit_s and not get_backend(job.place).enforces_time_limit:
         return f"it took longer than {job.limit_s:g} s"

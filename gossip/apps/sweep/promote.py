@@ -17,7 +17,7 @@ from gossip.apps.sweep.trials import BaseConfig
 from gossip.spec import parse, toml_value
 from gossip.spec.experiment import CONFLICTING_KEYS
 
-PATHS = (("data", "recipe"), ("model", "init"))  # keys whose values are paths relative to the experiment file
+PATH_KEYS = (("data", "recipe"), ("model", "init"))  # keys whose values are paths relative to the experiment file
 
 
 def promoted_spec(base: BaseConfig, point: Point, out: Path, *, adds_scaling: bool = False) -> tuple[str, bool]:
@@ -40,7 +40,7 @@ def promoted_spec(base: BaseConfig, point: Point, out: Path, *, adds_scaling: bo
     table = tomllib.loads(base.text)
     if adds_scaling and "scaling" not in table.get("train", {}):
         changes.setdefault("train.scaling", "members")
-    for section, name in PATHS:
+    for section, name in PATH_KEYS:
         path = changes.get(f"{section}.{name}") or table.get(section, {}).get(name, "")
         is_path = name == "init" or path.endswith(".toml")  # otherwise it names a built-in data set
         if path and is_path and not Path(path).is_absolute():

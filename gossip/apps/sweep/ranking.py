@@ -15,8 +15,8 @@ import msgspec
 from gossip.apps.sweep.space import Point
 
 # States in the order of the table's rows.
-ORDER = ("finished", "stopped", "running", "waiting", "diverged", "failed")
-_WORST_FIRST = tuple(reversed(ORDER))
+STATE_ORDER = ("finished", "stopped", "running", "waiting", "diverged", "failed")
+_WORST_FIRST = tuple(reversed(STATE_ORDER))
 
 
 class TrialProgress(msgspec.Struct, rename={"number": "trial", "state": "end", "accuracies": "looks"}):
@@ -28,7 +28,7 @@ class TrialProgress(msgspec.Struct, rename={"number": "trial", "state": "end", "
     number: int
     point: Point
     seed: int
-    state: str = "running"  # one of ORDER
+    state: str = "running"  # one of STATE_ORDER
     why: str = ""  # the reason, if the trial was stopped, diverged or failed
     accuracies: list[float] = msgspec.field(default_factory=list)  # one per evaluation
     loss: float | None = None
@@ -55,7 +55,7 @@ class Row:
 
     number: int
     point: Point
-    state: str  # the worst state among the row's trials, according to ORDER
+    state: str  # the worst state among the row's trials, according to STATE_ORDER
     accuracy: float | None
     spread: float  # standard deviation over seeds; 0 for one seed
     loss: float | None
@@ -66,12 +66,14 @@ class Row:
 
 
 def ranking(rows: Iterable[tuple[int, Point]], trials: Iterable[TrialProgress]) -> list[Row]:
-    """Return the rows, best first: sorted by state as in ORDER, then by accuracy."""
+    """Return the rows, best first: sorted by state as in STATE_ORDER, then by accuracy."""
     by_number: dict[int, list[TrialProgress]] = {}
     for trial in trials:
         by_number.setdefault(trial.number, []).append(trial)
     table = [_row(number, point, by_number.get(number, [])) for number, point in rows]
-    return sorted(table, key=lambda row: (ORDER.index(row.state), -(row.accuracy or 0.0), row.loss or 0.0, row.number))
+    return sorted(
+        table, key=lambda row: (STATE_ORDER.index(row.state), -(row.accuracy or 0.0), row.loss or 0.0, row.number)
+    )
 
 
 def _row(number: int, point: Point, trials: list[TrialProgress]) -> Row:

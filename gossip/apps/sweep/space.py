@@ -32,17 +32,17 @@ UNSWEEPABLE_KEYS = {
     "seed": "give --seeds N to train every trial with N seeds",
     "name": _NO_EFFECT,
     "owner": _NO_EFFECT,
-    "data.recipe": "trials are compared by the same validation samples",
+    "data.recipe": "all trials must be compared on the same validation samples",
     "data.partition": f"a trial trains one node on all shards: it {_NO_EFFECT}",
     "data.shards": f"a trial trains one node on all shards: it {_NO_EFFECT}",
-    "model.backbone": "all trials train on the same features; give each backbone a sweep, with --backbone",
+    "model.backbone": "all trials train on the same features; run a separate sweep for each --backbone",
     "model.backbone_sha256": "it follows from model.backbone",
     "model.init_sha256": "it follows from model.init",
     "train.time": "a trial ends after a set number of samples, so that the machine's load does not affect the result",
     "train.steps_per_s": _NO_EFFECT,
-    "train.target_accuracy": "a trial ends after its samples",
-    "train.early_stop_after": "a trial ends after its samples, or early with --stop-early",
-    "train.plateau": "a trial ends after its samples, or early with --stop-early",
+    "train.target_accuracy": "a trial ends after a set number of samples",
+    "train.early_stop_after": "a trial ends after a set number of samples, or early with --stop-early",
+    "train.plateau": "a trial ends after a set number of samples, or early with --stop-early",
 }
 UNSWEEPABLE_SECTIONS = ("exchange", "node")
 

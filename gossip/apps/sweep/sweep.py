@@ -107,7 +107,7 @@ class Sweep:
         progress.accuracies.append(message["accuracy"])
         progress.loss = message["loss"]
         progress.samples = message["samples"]
-        if self.stop_early and not progress.why:
+        if self.stop_early and not progress.why:  # a trial with a stop reason has already been asked to stop
             progress.why = early_stop_reason(progress.accuracies, self._other_curves(trial))
             if progress.why:
                 self.pool.stop_trial(trial)
@@ -136,5 +136,5 @@ class Sweep:
             self.folder.add(progress)
         self.on_change(self, progress)
 
-    def _on_signal(self, number: int, frame: object) -> None:
-        self.stopped_by = number
+    def _on_signal(self, signum: int, frame: object) -> None:
+        self.stopped_by = signum

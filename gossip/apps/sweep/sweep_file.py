@@ -39,7 +39,7 @@ _POSITIVE_INTEGER = "a whole number from 1"
 KEYS: dict[str, Any] = {
     "spec": Annotated[str, Meta(min_length=1, description="the path of an experiment file")],
     "sample": Annotated[str | int, Meta(description=SAMPLE_EXPECTED)],
-    "samples": Annotated[int, Meta(ge=1, le=10**15, description=f"{_POSITIVE_INTEGER}: what a trial trains on")],
+    "samples": Annotated[int, Meta(ge=1, le=10**15, description=f"{_POSITIVE_INTEGER}: the samples per trial")],
     "seeds": Annotated[int, Meta(ge=1, le=SEEDS_MAX, description=f"{_POSITIVE_INTEGER} to {SEEDS_MAX}")],
     "random": Annotated[int, Meta(ge=1, le=RANDOM_MAX, description=f"{_POSITIVE_INTEGER} to {RANDOM_MAX}")],
     "stop_early": Annotated[bool, Meta(description="true or false")],
@@ -94,12 +94,11 @@ def read_sweep(
     seed = table.get("seed", 1)
     points = draw(choices, settings["random"], seed) if settings.get("random") else grid(choices)
     note = ""
-    # Edit the experiment's text, so that the file that `gossip sweep promote` writes from this text includes the
-    # backbone.
+    # `gossip sweep promote` writes its file from the experiment's text, so the backbone must be set in that text.
     if backbone:
         model_changes = {key: value for key, value in points[0].items() if key.startswith("model.")}
         experiment = parse(text, path, model_changes | {"model.backbone": backbone})
-        note = experiment.note
+        note = experiment.note  # not empty if the backbone required further changes, so the whole text is rewritten
         text = experiment.to_toml() if note else edit_toml(text, {"model.backbone": experiment.model.backbone})
     base = BaseConfig(text, path, changes, settings.get("samples", 0), points[0])
     check_points(base, points)

@@ -81,8 +81,8 @@ def split(experiment: Experiment, dataset: Dataset) -> Split:
     The choice depends on the experiment's seed only, so it is the same for all trials of a sweep.
     """
     labels = dataset.train_labels
-    part = Sample(count=validation_size(experiment))
-    held_out = part.take(labels, len(experiment.recipe.classes), experiment.seed)
+    validation_subset = Sample(count=validation_size(experiment))
+    held_out = validation_subset.take(labels, len(experiment.recipe.classes), experiment.seed)
     train_indices = np.setdiff1d(np.arange(len(labels), dtype=np.int64), held_out, assume_unique=True)
     images = np.ascontiguousarray(dataset.train_images[held_out])
     return Split(Dataset(dataset.train_images, labels, images, labels[held_out], dataset.mean), train_indices)
@@ -150,7 +150,7 @@ def run_trial(
         trainer.progress = trainer.samples / samples
         if not math.isfinite(trainer.step()):
             return outcome("diverged")
-        if trainer.samples * EVALUATIONS >= (evaluations + 1) * samples:
+        if trainer.samples * EVALUATIONS >= (evaluations + 1) * samples:  # the next evenly spaced evaluation is due
             evaluations = min(EVALUATIONS, trainer.samples * EVALUATIONS // samples)
             evaluation = _evaluate(trainer, evaluations == EVALUATIONS, is_balanced)
             if not math.isfinite(evaluation.loss):

@@ -73,9 +73,13 @@ class BaseConfig:
 
         It covers the experiment, its data and the options, but neither the points nor the file's comments.
         """
-        shared = self.shared()
-        files = [msgspec.to_builtins(shared.recipe), "model.init" not in self.first and shared.model.init_sha256]
-        content = [parse_toml(self.text), dict(self.changes), self.samples, files]
+        experiment = self.shared()
+        # The description of the data, and the hash of the initial weights unless the sweep varies them.
+        inputs = [
+            msgspec.to_builtins(experiment.recipe),
+            "model.init" not in self.first and experiment.model.init_sha256,
+        ]
+        content = [parse_toml(self.text), dict(self.changes), self.samples, inputs]
         return hashlib.sha256(json.dumps(content, sort_keys=True, default=str).encode()).hexdigest()[:16]
 
     def to_json(self) -> dict[str, Any]:

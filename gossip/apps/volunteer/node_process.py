@@ -105,12 +105,12 @@ class NodeProcess:
         self._traffic_log.add(self.meter.on_event(event), date.today())
         match event["event"]:
             case "status":
-                self.is_training = event["phase"] in ("training", "settling", "paused")
+                self.is_training = event["phase"] in ("training", "settling", "paused")  # settling: final averaging
                 self.is_paused = event["phase"] == "paused"
                 self.queue_delays_s.append(event.get("queue_s", 0.0))
                 if event["members"] > 1:
                     self._alone_timeout_s = ALONE_TIMEOUT_S
-                if event["members"] > 1 or not self.members:
+                if event["members"] > 1 or not self.members:  # the first status starts the timeout
                     self._peer_seen_at = time.perf_counter()
                 self.samples = event["samples"]
                 self.members = event["members"]

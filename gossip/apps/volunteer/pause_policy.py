@@ -19,7 +19,7 @@ from gossip.platforms.dbus import Call
 
 
 class Pause(NamedTuple):
-    """The reason for a pause and when it ends, as text for the user."""
+    """The reason for a pause and when it ends, as text for the user. `until` is shown after the word "until"."""
 
     why: str
     until: str

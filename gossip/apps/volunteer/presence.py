@@ -19,7 +19,7 @@ from gossip.platforms.desktop import seconds_since_user_input
 IDLE_AFTER_S = 300.0  # about as long as desktops wait before they turn off the screen
 LOGIND = "org.freedesktop.login1"
 MUTTER = "org.gnome.Mutter.IdleMonitor"
-IN_USE = 0.0  # the idle time of a session that is in use
+IDLE_S_IN_USE = 0.0  # the idle time of a session that is in use
 TERMINALS = ("pts/[0-9]*", "tty[1-9]*", "ttys[0-9][0-9][0-9]")  # patterns in /dev; the last one is for macOS
 
 
@@ -35,21 +35,21 @@ class Terminals:
         """Watch the terminals in `root`/dev."""
         self._folder = root / "dev"
         # Terminal -> (access time, age of that access when first seen, monotonic time when first seen).
-        self._seen: dict[Path, tuple[float, float, float]] = {}
+        self._accesses: dict[Path, tuple[float, float, float]] = {}
 
     def idle_seconds(self, now: float) -> float | None:
         """Return the seconds since the last terminal input, or None without terminals. `now` is the Unix time."""
-        previous = self._seen
-        self._seen = {}
+        previous = self._accesses
+        self._accesses = {}
         monotonic_now = time.perf_counter()
         for terminal in (path for pattern in TERMINALS for path in self._folder.glob(pattern)):
             with contextlib.suppress(OSError):  # closed meanwhile
                 read_at = terminal.stat().st_atime
                 record = previous.get(terminal)
-                self._seen[terminal] = (
+                self._accesses[terminal] = (
                     record if record and record[0] == read_at else (read_at, max(0.0, now - read_at), monotonic_now)
                 )
-        return min((age_s + (monotonic_now - seen_at) for _, age_s, seen_at in self._seen.values()), default=None)
+        return min((age_s + (monotonic_now - seen_at) for _, age_s, seen_at in self._accesses.values()), default=None)
 
 
 def gnome_idle_seconds(call: Call) -> float | None:
@@ -77,8 +77,8 @@ def logind_idle_seconds(call: Call, now: float) -> float | None:
                     get(call, LOGIND, path, f"{LOGIND}.Session", name) for name in ("Type", "IdleHint", "IdleSinceHint")
                 )
                 if kind in ("x11", "wayland", "mir") and since_us:
-                    # A desktop sets the hint only after several minutes without input.
-                    idle_times.append(max(0.0, now - since_us / 1e6) + IDLE_AFTER_S if is_idle else IN_USE)
+                    # A desktop sets the hint only after several minutes without input, so add that delay.
+                    idle_times.append(max(0.0, now - since_us / 1e6) + IDLE_AFTER_S if is_idle else IDLE_S_IN_USE)
     return min(idle_times, default=None)
 
 

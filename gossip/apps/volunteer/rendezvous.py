@@ -23,7 +23,10 @@ from gossip.util.text import parse_json
 
 
 def report(address: str, key: str, run: OpenRun, run_dir: Path) -> None:
-    """Report the address of the node in `run_dir`, if the node is reachable. May block on the network."""
+    """Report the address of the node in `run_dir` to the directory at `address`, if the node is reachable.
+
+    `key` is the directory's access key. This call may block on the network.
+    """
     # Ignore failures: a directory hosted as a static site accepts no reports, and the run works without them.
     with contextlib.suppress(GossipError, ValueError):
         swarm = read_swarm_file(run_dir)

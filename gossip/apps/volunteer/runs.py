@@ -139,7 +139,8 @@ class RunStore:
         folder = RunFolder(self.run_path(run))
         with contextlib.suppress(SpecError):  # the node reports a damaged folder itself
             if self.has_joined(run) and (node_options := folder.notes().get("node")):
-                listen = node_options.get("listen", "")  # keep the port, because peers know it
+                # Keep an address on all interfaces, because peers know its port. Port 0 selects any free port.
+                listen = node_options.get("listen", "")
                 listen = listen if listen.startswith("tcp://*:") else "tcp://*:0"
                 folder.note(node=node_options | {"meet": [], "open_port": None, "listen": listen})
 
