@@ -22,28 +22,29 @@ class RunSettings:
 
     samples_total: int  # the run ends after this many samples, counted over all nodes
     time_s: float = math.inf  # the run ends after this time
-    target_accuracy: float = 0.0  # the run ends at this accuracy; 0 for none
-    plateau: int = 0  # the run ends after this many evaluations without progress; 0 for never
+    target_accuracy: float = 0.0  # the run ends at this accuracy; 0 disables this limit
+    plateau: int = 0  # the run ends after this many evaluations without improvement; 0 disables this limit
     early_stop_after_s: float = math.inf  # after this run time, the run ends early if the model stops improving
     every_steps: int  # local steps between two exchanges
     blocks: float  # fraction of the model's parameter blocks that one exchange sends
     bits: int = 4  # bits per parameter in an exchange
     last_bits: int = 4  # bits per parameter in the final averaging
-    average_momentum: str = "off"  # exchange.momentum: auto | on | off
+    average_momentum: str = "off"  # whether exchanges also average the optimizer's momentum: auto | on | off
     momentum: float = 0.0  # the optimizer's momentum coefficient
     has_second_moments: bool = False  # the optimizer is Adam, so exchanges average second moments instead of momentum
-    is_interval_auto: bool = False  # "auto": every_steps is only the initial value
-    are_blocks_auto: bool = False  # "auto": blocks is only the initial value
-    is_batch_auto: bool = False  # "auto": batch is only the initial value
+    is_interval_auto: bool = False  # whether `every_steps` is only an initial value, which is tuned during the run
+    are_blocks_auto: bool = False  # the same for `blocks`
+    is_batch_auto: bool = False  # the same for `batch`
     batch: int = 32
     scales_rate: bool = False  # whether the learning rate, given for one node, is scaled up with the swarm's size
     warmup: float = 0.0  # the fraction of the run in which the learning rate rises to its peak
-    # With batch normalisation, learning rate scaling allows the members' models to be further apart.
+    # Whether the model uses batch normalisation. If so, learning rate scaling tolerates a larger distance between the
+    # members' models.
     has_batch_norm: bool = False
     fragments: int  # number of messages in which a joining node downloads the model
     checkpoint_every_s: float = 60.0
     has_local_holdout: bool = False  # each node tests the model on samples that only it has
-    thresholds: ExchangeConfig = DEFAULTS  # only simulations override the defaults
+    thresholds: ExchangeConfig = DEFAULTS  # tuning constants of exchanges; only simulations override them
 
     def for_codec(self, bits: float) -> RunSettings:
         """Returns these settings for a custom codec that uses `bits` per parameter. If `bits` is 0, nothing changes.
@@ -73,8 +74,8 @@ class NodeSettings(RunSettings):
     # Whether the node runs inside a user's PyTorch loop, with the user's optimizer. Optimizer state is then averaged
     # only with peers that use the same kind of optimizer.
     has_own_optimizer: bool = False
-    # A digest of our initial weights for each message of a model download. A peer with the same initial weights sends
-    # only the differences.
+    # Digests of our initial weights, one for each of the `fragments` of a model download. If a peer started from the
+    # same weights, it sends only the differences from them.
     start_digests: tuple[bytes, ...] = ()
     # Whether the model is a PyTorch model too large to copy in memory. Its trainer then does the final averaging itself
     # (loop/means.py).

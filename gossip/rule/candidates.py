@@ -32,7 +32,7 @@ SAME_PEER_WEIGHT = 0.3
 # forever for a slow partner.
 OUT_OF_TURN_WEIGHT_MIN = 0.03
 STATISTICS_WEIGHT = 0.01  # weight of blocks with running statistics
-WEIGHT_MIN = 0.03  # lowest gradient weight, relative to the mean, so that every block is offered eventually
+WEIGHT_MIN = 0.03  # lower bound on sqrt(v) / mean(sqrt(v)), so that every block is offered eventually
 
 
 def peer_tag(peer: bytes) -> int:
@@ -72,14 +72,14 @@ class Candidates(NamedTuple):
         is_same_peer = last_partners == peer_tag(peer)
         if turn is None:
             return cls(squares, is_same_peer, np.ones(last_partners.size, np.bool_))
-        pair, side = np.divmod(np.arange(span.start, span.stop, dtype=np.int32), 2)
-        next_positions = pair % len(turn.cycle)  # for blocks whose last partner is not in the cycle
+        pair_index, parity = np.divmod(np.arange(span.start, span.stop, dtype=np.int32), 2)
+        next_positions = pair_index % len(turn.cycle)  # for blocks whose last partner is not in the cycle
         for position, key in enumerate(turn.cycle):
             next_positions[last_partners == peer_tag(key)] = (position + 1) % len(turn.cycle)
         # Each side offers every second block. Otherwise both would often send the same block at the same time.
-        is_turn = (next_positions == turn.peer_index) & (side == turn.is_first)
-        # If the offer needs most of the blocks that are due for this peer, drift can hardly affect which blocks are
-        # chosen. In that case, raise the weight of the other blocks.
+        is_turn = (next_positions == turn.peer_index) & (parity == turn.is_first)
+        # A large offer would take nearly all blocks for which `is_turn` is true, whatever their drift. So the larger
+        # the offer, the higher the weight of the other blocks, which lets those with a large drift be chosen instead.
         share_of_due_blocks = share * 2 * len(turn.cycle)
         return cls(squares, is_same_peer, is_turn, min(1.0, max(OUT_OF_TURN_WEIGHT_MIN, share_of_due_blocks**2 / 2)))
 

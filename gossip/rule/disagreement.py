@@ -35,7 +35,7 @@ class Disagreement:
 
     Attributes:
         persistence: A moving average from -1 to 1. It is 0 until three windows have ended.
-        spread: None until the first window has ended.
+        spread: The value q of the last window. It is None until the first window has ended.
     """
 
     def __init__(self, layout: Layout, window_steps: int, memory: float) -> None:
@@ -45,14 +45,17 @@ class Disagreement:
         self._exchanged_blocks = layout.exchanged  # number of blocks that exchanges may send
         self._window_steps = window_steps
         self._smoothing_factor = 1 / memory
-        # An odd stride: with a power of two, all samples could belong to a few units of a layer.
-        self._columns = slice(0, None, min(BLOCK - 1, layout.exchanged * BLOCK // TRACKED_VALUES) | 1)
-        self._trained_mask = layout.trained(slice(None), self._columns)
+        # Only every n-th value of a block is tracked. The stride n is odd, because with a power of two all tracked
+        # values could belong to a few units of a layer.
+        self._sampled_columns = slice(0, None, min(BLOCK - 1, layout.exchanged * BLOCK // TRACKED_VALUES) | 1)
+        self._trained_mask = layout.trained(slice(None), self._sampled_columns)
         # The sampled updates u_k and u_(k-1), and the moving average of all earlier updates.
-        self._current, self._previous, self._older = np.zeros((3, *self._trained_mask.shape), np.float32)
+        self._update_sum, self._previous_update_sum, self._older_updates_mean = np.zeros(
+            (3, *self._trained_mask.shape), np.float32
+        )
         self._initial_values: Floats | None = None
         self._steps = self._mixed_blocks = 0  # numbers of steps and of mixed blocks in the current window
-        self._total_weight = 0.0  # the weight of the cosines in `persistence`
+        self._total_weight = 0.0  # the total weight of the cosines that `persistence` averages
         self._period = math.inf
         self._idle_steps = 0  # number of steps since the last update
 
@@ -67,15 +70,15 @@ class Disagreement:
 
         It is infinite before the first update, and after updates have stopped arriving.
         """
-        is_first = self._period == math.inf
-        expected_period = self._steps - self._idle_steps if is_first else self._period
-        if self._idle_steps > expected_period + self._window_steps or (is_first and not self._mixed_blocks):
+        is_first_window = self._period == math.inf
+        expected_period = self._steps - self._idle_steps if is_first_window else self._period
+        if self._idle_steps > expected_period + self._window_steps or (is_first_window and not self._mixed_blocks):
             return math.inf
-        return self._steps if is_first else self.period
+        return self._steps if is_first_window else self.period
 
     def on_update(self, blocks: Blocks, update: Floats) -> None:
         """Record that an exchange has added `update`, float32[n, BLOCK], to `blocks`, int32[n]."""
-        self._current[blocks] += update[:, self._columns]
+        self._update_sum[blocks] += update[:, self._sampled_columns]
         self._mixed_blocks += blocks.size
         if blocks.size:
             self._idle_steps = 0
@@ -83,34 +86,39 @@ class Disagreement:
     @contextmanager
     def recording_changes(self, x: Floats) -> Iterator[None]:
         """Record any change of the flat vector x within this context as an update."""
-        sample = x.reshape(-1, BLOCK)[:, self._columns]
+        sample = x.reshape(-1, BLOCK)[:, self._sampled_columns]
         before = sample.copy()
         yield
-        self._current += (sample - before) * self._trained_mask
+        self._update_sum += (sample - before) * self._trained_mask
 
     def on_steps(self, x: Floats, steps: int) -> None:
         """Record `steps` more optimizer steps on x, float32[blocks, BLOCK], and end the window if it is complete."""
         if self._initial_values is None:
-            self._initial_values = x[:, self._columns].copy()
+            self._initial_values = x[:, self._sampled_columns].copy()
         self._steps += steps
         self._idle_steps += steps
         if self._steps >= self._window_steps and self._mixed_blocks >= self._exchanged_blocks:
-            self._end_window(_norm((x[:, self._columns] - self._initial_values) * self._trained_mask))
+            self._end_window(_norm((x[:, self._sampled_columns] - self._initial_values) * self._trained_mask))
 
     def _end_window(self, distance_from_start: float) -> None:
-        norm = _norm(self._current)
-        older_norm = _norm(self._older)
+        norm = _norm(self._update_sum)
+        older_norm = _norm(self._older_updates_mean)
         self._period = self._steps * self._exchanged_blocks / self._mixed_blocks
         if distance_from_start > 0.0:
             self.spread = norm / math.sqrt(self._steps) / distance_from_start
         if 0.0 < norm * older_norm < math.inf:
-            # Weighted by norm: as the learning rate falls to 0, updates say less and less about the data.
+            # Each cosine is weighted by the squared norm of its update, because the small updates at a low learning
+            # rate carry little information about the data.
             self._total_weight = (1 - self._smoothing_factor) * self._total_weight + norm * norm
-            cosine = float(np.multiply(self._current, self._older, dtype=np.float64).sum()) / (norm * older_norm)
+            cosine = float(np.multiply(self._update_sum, self._older_updates_mean, dtype=np.float64).sum()) / (
+                norm * older_norm
+            )
             self.persistence += norm * norm / self._total_weight * (cosine - self.persistence)
-        self._older += np.float32(self._smoothing_factor) * (self._previous - self._older)
-        self._previous = self._current
-        self._current = np.zeros_like(self._current)
+        self._older_updates_mean += np.float32(self._smoothing_factor) * (
+            self._previous_update_sum - self._older_updates_mean
+        )
+        self._previous_update_sum = self._update_sum
+        self._update_sum = np.zeros_like(self._update_sum)
         self._steps = self._mixed_blocks = 0
 
 

@@ -38,7 +38,8 @@ class Layout:
         self.blocks = blocks
         self.exchanged = exchanged or blocks
         self.is_adam = is_adam
-        self.direction_bytes = sum(tensor.offer_bytes(1) for tensor in tensors)  # size of rank-1 projections
+        # Bytes that low-rank averaging (low_rank.py) sends if every tensor is projected on one direction.
+        self.direction_bytes = sum(tensor.offer_bytes(1) for tensor in tensors)
         # Blocks share mask 0 (all trained) or mask 1 (all untrained). Only a block at a span's edge needs its own mask.
         masks = [np.ones(BLOCK, np.bool_), np.zeros(BLOCK, np.bool_)]
         self._mask_index = np.zeros(blocks, np.int32)

@@ -64,10 +64,10 @@ class Projections(NamedTuple):
     """A decoded offer, with P, N, w and w_m; or an answer, with D and E."""
 
     subspace: Subspace
-    x_part: Floats
-    momentum_part: Floats | None
-    factors: bytes  # for factored_moments.py; may be empty
-    weights: tuple[float, float] = (0.0, 0.0)
+    x_part: Floats  # the model's projections P, or their update D
+    momentum_part: Floats | None  # the momentum's projections N, or their update E
+    factors: bytes  # row and column means of Adam's second moments (factored_moments.py); may be empty
+    weights: tuple[float, float] = (0.0, 0.0)  # the mixing weights w and w_m of an offer
 
 
 class LowRank:
@@ -83,7 +83,7 @@ class LowRank:
         self._group = functools.lru_cache(maxsize=64)(functools.partial(Group, tensors))
         self._directions: dict[int, Floats] = {}  # Q, by tensor
         self._next_tensor = 0  # index of the next tensor; tensors take turns if one offer cannot hold them all
-        self._peak_momentum_squares = 0.0  # the largest squared norm that the momentum has had
+        self._peak_squared_norm = 0.0  # the largest squared norm that the momentum has had
 
     def offer(
         self,
@@ -98,7 +98,7 @@ class LowRank:
 
         Args:
             x: The model.
-            movement: A in the module's formulas, within `group.span`.
+            movement: The momentum, or the recent change in x (A in the module's formulas), within `group.span`.
             momentum: The momentum, if it is to be projected too.
             group: The tensors to project.
             weights: The mixing weights w and w_m.
@@ -107,9 +107,9 @@ class LowRank:
         Returns:
             The encoded offer, which is empty if x is not finite, and the subspace that `decode_answer` needs.
         """
-        first = group.key[0]
-        sizes = (group.shapes[:, 2] * group.shapes[:, 3]).tolist()
-        stored_directions = [self._tensor_directions(number, size) for number, size in enumerate(sizes, first)]
+        first_tensor = group.key[0]  # the key is (index of the first tensor, number of tensors, rank)
+        sizes = (group.shapes[:, 2] * group.shapes[:, 3]).tolist()  # each tensor's Q has columns * rank values
+        stored_directions = [self._tensor_directions(index, size) for index, size in enumerate(sizes, first_tensor)]
         directions = kernels.power_step(group.shapes, movement, np.concatenate(stored_directions))
         kernels.orthonormalise(group.shapes, directions)
         # Without noise, the directions of a tensor that did not move would stay 0 forever.
@@ -189,11 +189,11 @@ class LowRank:
         first = self._next_tensor
         count = 0
         bytes_left = min(budget, BYTES_MAX)
-        parameters = PARAMETERS_MAX
+        parameters_left = PARAMETERS_MAX
         for tensor in self._tensors[first:]:
             bytes_left = bytes_left - tensor.offer_bytes(rank)
-            parameters = parameters - tensor.rows * tensor.columns
-            if min(bytes_left, parameters) < 0:
+            parameters_left = parameters_left - tensor.rows * tensor.columns
+            if min(bytes_left, parameters_left) < 0:
                 break
             count += 1
         self._next_tensor = (first + max(1, count)) % max(1, len(self._tensors))
@@ -237,13 +237,13 @@ class LowRank:
 
     def _limit_momentum_update(self, momentum: Floats, own_projections: Floats, update: Floats) -> Floats:
         """Scale an update down so that the momentum's norm does not exceed its previous maximum."""
-        squares = float(np.einsum("i,i", momentum, momentum))
-        self._peak_momentum_squares = max(self._peak_momentum_squares, squares)
-        # Solve for the largest scale t with |momentum + t update|^2 = squares + 2 t b + t^2 a <= the peak.
+        squared_norm = float(np.einsum("i,i", momentum, momentum))
+        self._peak_squared_norm = max(self._peak_squared_norm, squared_norm)
+        # Solve for the largest scale t with |momentum + t update|^2 = squared_norm + 2 t b + t^2 a <= the peak.
         a = float(update @ update)
         b = float(update @ own_projections)
-        share = (math.sqrt(b * b + a * (self._peak_momentum_squares - squares)) - b) / a if a > 0.0 else 0.0
-        return update * np.float32(min(1.0, share))
+        scale = (math.sqrt(b * b + a * (self._peak_squared_norm - squared_norm)) - b) / a if a > 0.0 else 0.0
+        return update * np.float32(min(1.0, scale))
 
 
 def _decode_moments(data: bytes, subspace: Subspace) -> tuple[Floats | None, bytes]:
@@ -266,4 +266,4 @@ def warm_up() -> None:
     member = LowRank([Tensor(0, 1, 1)], 0)
     group = member.next_group(1, BYTES_MAX)
     assert group is not None
-    member.offer(x, x, None, group, (0.0, 0.0))[1].add(x, x)
+    member.offer(x, x, None, group, (0.0, 0.0))[1].add(x, x)  # `Subspace.add` runs the kernel that `offer` does not

@@ -36,7 +36,7 @@ from gossip.rule.layout import Blocks, Floats
 # which therefore moves the block further in the direction of d. This counteracts the steady drift between the models of
 # members with non-IID data. With a larger r, the models of members with IID data would move past each other.
 REPEATED_SHARE = 0.3
-LEVEL_MAX = np.iinfo(np.int16).max
+LEVEL_MAX = np.iinfo(np.int16).max  # the largest quantised value of an anchor
 
 
 class OuterMomentum:

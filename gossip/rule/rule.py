@@ -48,10 +48,10 @@ from gossip.rule.outer_momentum import REPEATED_SHARE
 EXCHANGE_BITS = 7  # bits per value in an offer and its answer together
 # (low, high) run lengths, in periods. Outer momentum needs a few periods to build up before it compensates for a lower
 # learning rate. So the separation g is 0 in a run of at most `low` periods, and has its full value from `high` periods.
-PERIODS_FOR_MOMENTUM = 1, 4
+RUN_LENGTH_RAMP_PERIODS = 1, 4
 # (low, high) periods, in steps. Outer momentum ramps up as the period grows from `low` to `high`, even if the members
 # are close.
-RARE_PERIODS = 20, 60
+PERIOD_RAMP_STEPS = 20, 60
 # Nesterov's schedule k / (k + 3). A model moves most in the first periods of a run, and a high momentum would then
 # overshoot.
 NESTEROV_OFFSET = 3
@@ -69,7 +69,7 @@ class State:
     layout: Layout
     measured: Disagreement  # the measured period, spread and persistence
     _: KW_ONLY
-    scale: float = 1.0  # s, the factor of `train.scaling` on the learning rate
+    scale: float = 1.0  # the factor by which the setting `train.scaling` multiplies the learning rate
     # Moving average of |peer's model - our model| / |our model|, measured from peers' offers. It rises fast and falls
     # slowly.
     distance: float = 0.0
@@ -111,7 +111,7 @@ class Rule:
     codec: Codec = LATTICE
 
     # Settings of disagreement.py. A measurement window is as long as the time constant of the optimizer's momentum. The
-    # persistence of members with IID data stays below `persistence_iid`.
+    # persistence of members with IID data stays below `persistence_iid`. At `persistence_full`, h reaches 1.
     window_steps: int = 10
     memory_windows: float = 4.0
     persistence_iid: float = 0.1
@@ -137,7 +137,7 @@ class Rule:
     # cancel between members, so the averaged model moves too slowly. Adam's learning rate is therefore raised by up to
     # this factor (1: not at all). The factor is smaller if the period is long.
     adam_rate: float = 4.0
-    adam_period: float = 160.0  # the mixing period, in steps, from which that factor is 1
+    adam_period: float = 160.0  # if the period is at least this many steps, Adam's learning rate is not raised
 
     # The largest outer momentum. Members that average rarely or are far apart lower their learning rate, and outer
     # momentum compensates (0 disables both). The effect starts at a third of the relative distance `distance_full`.
@@ -163,7 +163,7 @@ class Rule:
         period = state.measured.recent_period
         periods = state.run_steps / period if 0 < period < math.inf else 0.0
         distance = state.distance * (FIRST_WINDOW_DISTANCE_FACTOR if state.measured.spread is None else 1)
-        return _ramp(distance, self.distance_full / 3, self.distance_full) * _ramp(periods, *PERIODS_FOR_MOMENTUM)
+        return _ramp(distance, self.distance_full / 3, self.distance_full) * _ramp(periods, *RUN_LENGTH_RAMP_PERIODS)
 
     def momentum(self, state: State, progress: float) -> float:
         """Return the outer momentum mu at the run's `progress`, 0 to 1.
@@ -173,8 +173,9 @@ class Rule:
         period = state.measured.recent_period
         if not 0 < period < math.inf or state.run_steps == math.inf:
             return 0.0
-        periods = max(0.0, progress * state.run_steps / period - 0.5)  # since an average block's first exchange
-        strength = max(self.separation(state), _ramp(period, *RARE_PERIODS))
+        # Count the periods since a typical block's first exchange, which is half a period into the run.
+        periods = max(0.0, progress * state.run_steps / period - 0.5)
+        strength = max(self.separation(state), _ramp(period, *PERIOD_RAMP_STEPS))
         return min(self.outer_momentum * strength, periods / (periods + NESTEROV_OFFSET))
 
     def affordable_share(self, state: State) -> float:
@@ -214,7 +215,7 @@ class Rule:
         state.measured.on_update(blocks, update)
 
     def is_delayed(self, round_trip: int) -> bool:
-        """Return whether a round trip of this many steps hides heterogeneity and makes projections stale."""
+        """Return whether a round trip of this many steps is so long that h is too low and projections are stale."""
         return round_trip > self.window_steps
 
     def weights(self, awaited: int, round_trip: int) -> tuple[float, float]:
@@ -277,7 +278,7 @@ class Rule:
         """
         if state.layout.is_adam:
             return REPEATED_SHARE
-        return REPEATED_SHARE * max(heterogeneity, _ramp(state.measured.period, *RARE_PERIODS))
+        return REPEATED_SHARE * max(heterogeneity, _ramp(state.measured.period, *PERIOD_RAMP_STEPS))
 
     def reset(self, state: State) -> None:
         """Override this to discard state that depends on x. It is called after x was replaced or updates reverted."""
@@ -302,7 +303,7 @@ class Rule:
                 raise SpecError(f"Rule({name}={value!r}): expected {expected}")
         if self.persistence_iid >= self.persistence_full:
             settings = f"persistence_iid={self.persistence_iid}, persistence_full={self.persistence_full}"
-            raise SpecError(f"Rule({settings}): expected the first below the second")
+            raise SpecError(f"Rule({settings}): expected persistence_iid to be less than persistence_full")
 
 
 def _ramp(value: float, low: float, high: float) -> float:

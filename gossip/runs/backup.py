@@ -1,4 +1,4 @@
-"""Backs up a run, to a folder or through a command of the user's.
+"""Backs up a run, either to a folder or by running a user-supplied command.
 
 The setting `[node] backup` names either a folder or a command that contains {file}. A target folder receives the run's
 settings, model and newest checkpoint, in the layout that `gossip eval` reads. A command is run without a shell; {file}
@@ -122,7 +122,7 @@ class Backup:
             self._is_busy.clear()
 
     def _back_up(self, checkpoint: Checkpoint) -> None:
-        x = checkpoint.arrays["x"]
+        x = checkpoint.arrays["x"]  # the model's flat parameter vector
         if "{file}" in self._target:
             copy = RunFolder(self._run.path / FOLDER)  # not the run's own model file, which may be newer
             copy.save_model(self._model, x, self._experiment)
@@ -155,7 +155,7 @@ class Backup:
             except subprocess.TimeoutExpired as error:
                 guard.close()
                 process.communicate()
-                raise SpecError(f"{argv[0]}: not done within {COMMAND_TIMEOUT_S:g} s") from error
+                raise SpecError(f"{argv[0]}: timed out after {COMMAND_TIMEOUT_S:g} s") from error
         if process.returncode:
             error_lines = errors.decode(errors="replace").strip().splitlines() or [f"exit status {process.returncode}"]
             raise SpecError(f"{argv[0]}: {error_lines[-1][:ERROR_CHARS_MAX]}")

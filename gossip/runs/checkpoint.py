@@ -37,7 +37,7 @@ KEPT = 2
 # hours, and each checkpoint is at most three times as old as the next newer checkpoint.
 OLDER_MAX = 12
 OLDER_GAP_S = 30.0  # minimum time between two older checkpoints
-OLDER_GAP_SHARE = 0.5  # the gap must also be this fraction of the later checkpoint's age
+OLDER_GAP_SHARE = 0.5  # that time must also be at least this fraction of the newer checkpoint's age
 OLDER_DISK_SHARE = 0.05  # fraction of the free disk space that older checkpoints may use
 PIECE_BYTES = 4 * 2**20  # tensors are copied, hashed and written in parts of this size
 HEADER_BYTES_MAX = 16 * 2**20  # the metadata takes less than 1 MiB even with 4,096 nodes
@@ -84,12 +84,12 @@ class Checkpoints:
         """
         path = self.folder / f"checkpoint-{step}.safetensors"
         buffers = {name: memoryview(array) for name, array in sorted(arrays.items())}
-        text = json.dumps(notes, separators=(",", ":"), allow_nan=False)
-        digest = _compute_digest(text)
+        notes_json = json.dumps(notes, separators=(",", ":"), allow_nan=False)
+        digest = _compute_digest(notes_json)
         # The digest is known only after all parts are written. So write a header of equal length, and replace it later.
-        header = _header(buffers, text, digest.hexdigest())
+        header = _header(buffers, notes_json, digest.hexdigest())
         parts = itertools.chain((header,), _pieces(buffers, digest))
-        write_parts_atomically(path, parts, lambda: _header(buffers, text, digest.hexdigest()))
+        write_parts_atomically(path, parts, lambda: _header(buffers, notes_json, digest.hexdigest()))
         self._prune([old for old in self.paths() if old != path][KEPT - 1 :])
         return path
 
@@ -132,7 +132,7 @@ class Checkpoints:
                 errors.append(str(error) if str(path) in str(error) else f"{path}: {error}")
         if errors:
             raise SpecError(
-                f"{'; '.join(errors)}. Put a copy of one of them back (a backup has the newest), "
+                f"{'; '.join(errors)}. Restore one of these checkpoints from a copy (a backup holds the newest one), "
                 "or start a new run with --fresh"
             )
         return None, []
@@ -234,12 +234,12 @@ def _pieces(buffers: Mapping[str, memoryview], digest: hashlib.blake2b) -> Itera
             yield piece
 
 
-def _header(buffers: Mapping[str, memoryview], text: str, digest: str) -> bytes:
+def _header(buffers: Mapping[str, memoryview], notes_json: str, digest: str) -> bytes:
     """Return the header of a safetensors file: its length, and JSON with the type, shape and offsets of each tensor.
 
     The safetensors library is not used for this, because it would copy whole tensors.
     """
-    table: dict[str, Any] = {"__metadata__": {"format": FORMAT, "digest": digest, "notes": text}}
+    table: dict[str, Any] = {"__metadata__": {"format": FORMAT, "digest": digest, "notes": notes_json}}
     end = 0
     for name, buffer in buffers.items():
         first = end

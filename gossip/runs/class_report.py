@@ -18,7 +18,7 @@ from gossip.util.text import join_first_names
 # A class is reported as never predicted only if it has this many samples. With fewer, 0 correct may be chance.
 CLASS_SAMPLES_MIN = 3
 # A model must beat the majority baseline by this many standard errors.
-SIGMAS = 2.0
+STANDARD_ERRORS_MIN = 2.0
 SIGNIFICANCE_LEVEL = 0.05  # false-positive rate of the test for class imbalance
 # A warning lists at most this many classes.
 NAMES_SHOWN = 5
@@ -39,7 +39,7 @@ def class_report(counts: Counts) -> dict[str, Any]:
 
     Classes with 0 samples are named as untested. The report's `notes` are warnings for the user, if any.
     """
-    tested = {name: count for name, count in counts.items() if count[1]}
+    tested = {name: count for name, count in counts.items() if count[1]}  # each count is (correct, samples)
     if not tested:
         return {}
     majority = max(tested, key=lambda name: tested[name][1])
@@ -98,10 +98,10 @@ def _beats_majority(counts: Sequence[tuple[int, int]]) -> bool:
     variances = [correct / samples * (1 - correct / samples) for correct, samples in counts]
     sizes = [samples for _, samples in counts]
     standard_error = math.sqrt(sum(variance * size for variance, size in zip(variances, sizes, strict=True)))
-    if sum(correct for correct, _ in counts) > max(sizes) + SIGMAS * standard_error:
+    if sum(correct for correct, _ in counts) > max(sizes) + STANDARD_ERRORS_MIN * standard_error:
         return True
     standard_error = math.sqrt(sum(variance / size for variance, size in zip(variances, sizes, strict=True)))
-    return sum(correct / samples for correct, samples in counts) > 1 + SIGMAS * standard_error
+    return sum(correct / samples for correct, samples in counts) > 1 + STANDARD_ERRORS_MIN * standard_error
 
 
 def _build_warnings(tested: Counts, balanced: float, report: Mapping[str, Any]) -> list[str]:

@@ -109,7 +109,7 @@ class RunFolder:
     def history(self, only_present: bool = False) -> RunHistory:
         """Read the event log into a `RunHistory`. Raises GossipError.
 
-        With `only_present`, only as much of a long log is read as each node's current state needs.
+        If `only_present` is true, a long log is read only in part: enough to find each node's current state.
         """
         history = RunHistory(self.events, only_present)
         try:
@@ -165,8 +165,12 @@ class RunFolder:
             canonical = json.dumps(self.notes()["spec"], sort_keys=True, separators=(",", ":")).encode()
         except (KeyError, TypeError) as error:
             if "job" in self.notes():
-                raise SpecError(f"{self.path}: a job of the queue, which has no gossip experiment or model") from error
-            raise SpecError(f"{self.path}/run.json: no spec in it; was it written by gossip?") from error
+                raise SpecError(
+                    f"{self.path}: belongs to a queue job, which has no gossip experiment or model"
+                ) from error
+            raise SpecError(
+                f"{self.path}/run.json: contains no experiment settings; was it written by gossip?"
+            ) from error
         return from_canonical(canonical)
 
     def notes(self) -> dict[str, Any]:
@@ -237,7 +241,7 @@ class RunFolder:
         self._write("spec.toml", _encode_utf8(experiment.to_toml(name if is_built_in else "recipe.toml", init)))
 
     def _copy_initial_model(self, experiment: Experiment) -> str:
-        """Copy the model that the run starts from into the folder, once, so that the run can be resumed without it.
+        """Copy the initial model into the folder, once, so that the run can be resumed without the original file.
 
         Returns the copy's name.
         """
@@ -246,7 +250,9 @@ class RunFolder:
             try:
                 data = Path(experiment.model.init).read_bytes()
             except OSError as error:
-                raise SpecError(f"{experiment.model.init}: cannot be read ({cause(error)}); put it back") from error
+                raise SpecError(
+                    f"{experiment.model.init}: cannot be read ({cause(error)}); restore this file"
+                ) from error
             self._write(name, data)
         return name
 

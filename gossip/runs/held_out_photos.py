@@ -38,7 +38,8 @@ Previews = Callable[[int, Shape], NDArray[np.uint8] | None]
 def previews_of(recipe: Recipe, data_dir: str, dataset: Dataset) -> Previews:
     """Return a reader for the thumbnails of `dataset`, which was loaded with this `recipe` and `data_dir`."""
     manifest_file = find_local_file(recipe, recipe.files[0], data_dir) if recipe.files else None
-    # Sample names are absent if chunks are missing or held-out.json is outdated. The indices would then not match.
+    # `test_names` is empty if some of the data set's chunks are missing, or if held-out.json is outdated. The samples'
+    # indices would then not match the thumbnails' indices, so no thumbnails are read.
     read_jpeg = (
         open_previews(manifest_file[1].parent if manifest_file else Path(data_dir).expanduser())
         if dataset.test_names
@@ -78,12 +79,14 @@ def held_out_photos(path: Path, trained: TrainedModel, report: Report) -> tuple[
         raise DataError(f"{path}: a table, but the model was trained on photos; expected a folder for each class")
     test_indices = [index for index, item in enumerate(source.items) if item.is_held_out]
     candidates = test_indices or range(len(source.items))
-    names = {label: same_class(label, trained.classes) for label in source.classes}
-    indices = [index for index in candidates if names[source.items[index].label]]
+    model_class_of = {label: same_class(label, trained.classes) for label in source.classes}
+    indices = [index for index in candidates if model_class_of[source.items[index].label]]
     if not indices:
         actual, expected = (", ".join(value[:CLASSES_SHOWN]) for value in (source.classes, trained.classes))
         raise DataError(f"{path}: has the classes {actual}; expected some of {expected}")
-    unknown_labels = (source.items[index].label for index in candidates if not names[source.items[index].label])
+    unknown_labels = (
+        source.items[index].label for index in candidates if not model_class_of[source.items[index].label]
+    )
     source.diagnostics.leave_out("photos of classes that the model does not know", *unknown_labels)
     features = cached_features(source.reader, trained.extractor)
     results = dict(
@@ -95,10 +98,10 @@ def held_out_photos(path: Path, trained: TrainedModel, report: Report) -> tuple[
     source.diagnostics.leave_out(UNREADABLE, *(source.items[n].name for n in indices if n not in samples))
     items = [source.items[index] for index in samples]
     images = np.stack([*samples.values()])
-    labels = np.array([trained.classes.index(names[item.label]) for item in items], np.uint16)
+    labels = np.array([trained.classes.index(model_class_of[item.label]) for item in items], np.uint16)
     dataset = Dataset(images[:0], labels[:0], images, labels, test_names=tuple(item.name for item in items))
     scope = f"the photos in the test part of {path}" if test_indices else f"all photos in {path}"
-    lines = [f"{scope} count, also any that the model was trained on", *source.diagnostics.lines()]
+    lines = [f"{scope} are evaluated, including any that the model was trained on", *source.diagnostics.lines()]
     return dataset, _previews_from(source.reader, [*samples]), lines
 
 

@@ -29,24 +29,27 @@ def held_out_table(path: Path, trained: TrainedModel, recipe: Recipe) -> tuple[D
         DataError: If the table's columns or classes do not match the model.
     """
     options = ReadOptions(group=NO_GROUP, known_columns=tuple(source_titles(trained.columns)))
+    # `local_table_columns(...)[1]` is the name of the label column.
     source = open_source(path, local_table_columns(recipe, trained.data_dir)[1], recipe.classes, options)
     if not source.columns or not trained.columns:
         raise DataError(f"{path}: only a model trained on tabular features can be evaluated on a table; give a folder")
-    names = {label: same_class(label, recipe.classes) for label in source.classes}
-    row_indices = [number for number, item in enumerate(source.items) if names[item.label]]
+    model_class_of = {label: same_class(label, recipe.classes) for label in source.classes}
+    row_indices = [number for number, item in enumerate(source.items) if model_class_of[item.label]]
     if not row_indices:
         raise DataError(
             f"{path}: has the classes {', '.join(source.classes[:20])}; expected {', '.join(recipe.classes[:20])}"
         )
-    unknown_labels = (item.label for item in source.items if not names[item.label])
+    unknown_labels = (item.label for item in source.items if not model_class_of[item.label])
     source.diagnostics.add("rows of classes that the model does not know, left out", *unknown_labels)
-    # Describe the model's inputs as a data set without files (the "own" formats), so that the table can be encoded in
-    # the same way as the table of a node that joins a run. `trained.found` is the content of the model file.
-    kind = "float-own" if recipe.dtype == "float32" else "own"
-    target_recipe = replace(recipe, format=kind, files=(), columns=trained.columns, formats=trained.found.formats)
+    # Encode the table in the same way as the table of a node that joins a run with its own data. That requires a recipe
+    # without files, whose format is "own" (uint8 features) or "float-own". `trained.found` is the model file's content.
+    recipe_format = "float-own" if recipe.dtype == "float32" else "own"
+    target_recipe = replace(
+        recipe, format=recipe_format, files=(), columns=trained.columns, formats=trained.found.formats
+    )
     rows = encode_rows_for_swarm(source, row_indices, target_recipe, path.name, options)
     items = [source.items[index] for index in row_indices]
     class_indices = {name: index for index, name in enumerate(recipe.classes)}
-    labels = np.array([class_indices[names[item.label]] for item in items], np.uint16)
+    labels = np.array([class_indices[model_class_of[item.label]] for item in items], np.uint16)
     dataset = Dataset(rows[:0], labels[:0], rows, labels, test_names=tuple(item.name for item in items))
     return dataset, source.diagnostics.lines()

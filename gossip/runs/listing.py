@@ -22,9 +22,9 @@ from gossip.util.atomic_files import write_atomically
 DEPTH_MAX = 3
 # A run counts as stopped if it has logged no event for this long.
 SILENT_S = 15.0
-PREPARING_S = 900.0  # how long a run may prepare its data before it must log an event
-MARKS = "board.json"  # the user's tags and note for a run
-EVENTS = [path.name for path in (*older_files(Path("events.jsonl")), Path("events.jsonl"))]
+PREPARATION_MAX_S = 900.0  # how long a run may prepare its data before it must log an event
+ANNOTATIONS_FILE = "board.json"  # the user's tags and note for a run
+EVENT_LOG_NAMES = [path.name for path in (*older_files(Path("events.jsonl")), Path("events.jsonl"))]
 FINDING = b'"event":"finding"'  # marks a health warning in the event log
 
 
@@ -36,7 +36,7 @@ class Listing:
         self._cache: dict[str, tuple[tuple[int, ...], Row]] = {}  # by id: the files' times, and the row
         self._run_by_job: dict[str, str] = {}  # {job's id: id of the run that it trains}
         # Counts of "finding" events (health warnings) by device and inode, so that a rotated log is not read again.
-        self._findings: dict[tuple[int, int], tuple[int, int]] = {}  # (bytes read, findings in them)
+        self._finding_counts: dict[tuple[int, int], tuple[int, int]] = {}  # (bytes read, findings in them)
 
     def rows(self) -> list[Row]:
         """Return a row for each run, newest first. A queue job is merged with the run that it trains."""
@@ -56,7 +56,7 @@ class Listing:
         return _merge_job(row, self._current_row(job)) if job else row
 
     def job_of(self, name: str) -> str:
-        """Return the id of the queue's job that trains a run, as of the last `rows`, or "" if there is no such job."""
+        """Return the id of the queue job that started a run, or "". It is as recent as the last call of `rows`."""
         return next((job for job, run in self._run_by_job.items() if run == name), "")
 
     def shown_as(self, name: str) -> str:
@@ -69,11 +69,11 @@ class Listing:
 
     def _read(self, name: str, path: Path) -> tuple[tuple[int, ...], Row]:
         """Return a run's (modification times, row), from the cache unless its files have changed."""
-        mtimes = tuple(file_mtime_ns(f"{path}/{file}") for file in ("run.json", "events.jsonl", MARKS))
+        mtimes = tuple(file_mtime_ns(f"{path}/{file}") for file in ("run.json", "events.jsonl", ANNOTATIONS_FILE))
         cached = self._cache.get(name)
         if cached is not None and cached[0] == mtimes:
             return cached
-        findings = sum(self._findings_in(f"{path}/{file}") for file in EVENTS)
+        findings = sum(self._findings_in(f"{path}/{file}") for file in EVENT_LOG_NAMES)
         return mtimes, read_row(path, name) | marks(path) | {"findings": findings}
 
     def _findings_in(self, file: str) -> int:
@@ -81,14 +81,14 @@ class Listing:
         try:
             stat = os.stat(file)  # noqa: PTH116 - creating a Path for each of thousands of logs is slow
             key = stat.st_dev, stat.st_ino
-            offset, count = self._findings.get(key, (0, 0))
+            offset, count = self._finding_counts.get(key, (0, 0))
             if stat.st_size < offset:  # the inode was reused by a new file
                 offset = count = 0
             if stat.st_size > offset:
-                self._findings[key] = stat.st_size, count + _count(FINDING, file, offset, stat.st_size)
+                self._finding_counts[key] = stat.st_size, count + _count(FINDING, file, offset, stat.st_size)
         except (OSError, ValueError):  # ValueError: the log was just replaced by a shorter file
             return 0
-        return self._findings.get(key, (0, 0))[1]
+        return self._finding_counts.get(key, (0, 0))[1]
 
     def _map_jobs_to_runs(self, rows: Mapping[str, Row]) -> dict[str, str]:
         """Map the id of each queue job to the id of the run that it trains."""
@@ -141,7 +141,7 @@ def shown_state(row: Row) -> str:
 
 def marks(run: Path) -> dict[str, Any]:
     """Return the user's dashboard annotations for a run, including "tags" and "note"."""
-    return {"tags": [], "note": ""} | read_object(run / MARKS)
+    return {"tags": [], "note": ""} | read_object(run / ANNOTATIONS_FILE)
 
 
 def has_iid_shards(run: Path) -> bool:
@@ -154,7 +154,7 @@ def has_iid_shards(run: Path) -> bool:
 
 def mark(run: Path, **changes: Any) -> None:
     """Update the user's annotations for a run. Raises OSError."""
-    write_atomically(run / MARKS, strict_json(marks(run) | changes).encode())
+    write_atomically(run / ANNOTATIONS_FILE, strict_json(marks(run) | changes).encode())
 
 
 def _merge_job(run: Row, job: Row) -> Row:
@@ -175,5 +175,5 @@ def _with_current_state(row: Row) -> Row:
     now = time.time()
     # "last" is the modification time of the event log, and "noted" is the modification time of run.json.
     if not row["last"] and not row["command"]:
-        return row | {"state": "preparing" if now - row["noted"] < PREPARING_S else "stopped"}
+        return row | {"state": "preparing" if now - row["noted"] < PREPARATION_MAX_S else "stopped"}
     return row | {"state": "running" if now - row["last"] < SILENT_S else "stopped"}

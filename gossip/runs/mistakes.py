@@ -23,10 +23,10 @@ from gossip.runs.trained_model import TrainedModel
 MISTAKES_MAX = 100  # number of mistakes that are described in full
 # For each misclassified table row, at most this many misleading cells are reported.
 VALUES_REPORTED = 3
-EFFECT_RATIO_MAX = 5  # a cell is reported if its effect is at least a fifth of the largest
+EFFECT_RATIO_MAX = 5  # a cell is reported if its effect on the prediction is over a fifth of the largest effect
 # Decoded values are clamped to this multiple of their column's range, because larger values cannot be decoded
 # accurately.
-SCALED_MAX = 100
+RANGE_MULTIPLE_MAX = 100
 # To measure a cell's effect, it is replaced with the values from this many other rows.
 REFERENCE_ROWS = 16
 # At most this many modified rows are evaluated per mistake. Without a limit, a wide table would take seconds.
@@ -43,7 +43,7 @@ class Mistake:
         label: The index of the true class.
         answer: The index of the predicted class.
         probability: The probability of the predicted class.
-        values: For a table's row, the cells that mislead the model most, by column.
+        values: For a table's row, the cells that contribute most to the wrong prediction, by column name.
     """
 
     sample: int
@@ -145,8 +145,11 @@ def _decode_cell(title: str, columns: Sequence[Column], row: Inputs, indices: Se
     if any(columns[index][0] == f"{title} is missing" and row[index] for index in indices):
         return "missing"
     name, low, high = columns[indices[0]]
+    # A feature is named after its column (`title`) only if the column is numeric. Dates get derived feature names.
     if name != title and full_scale == 1 and (date_match := DATE_FEATURE_NAME.fullmatch(name)):
-        scaled = min(max(position_in_range(float(row[indices[0]]) / full_scale), -SCALED_MAX), SCALED_MAX)
+        scaled = min(
+            max(position_in_range(float(row[indices[0]]) / full_scale), -RANGE_MULTIPLE_MAX), RANGE_MULTIPLE_MAX
+        )
         value = low + scaled * (high - low)
         return (
             f"about {np.datetime64(round(value), 'D')}" if date_match[1] == "days" else f"{date_match[1]} {value:.3g}"
@@ -154,9 +157,9 @@ def _decode_cell(title: str, columns: Sequence[Column], row: Inputs, indices: Se
     if name != title:  # a categorical column is one-hot encoded
         categories = [columns[index][0].removeprefix(f"{title} = ") for index in indices if row[index] > full_scale / 2]
         if not categories:
-            return "another word"
+            return "another word"  # a category that has no feature of its own
         return "missing" if categories[0] == "nothing" else categories[0]
-    lower, upper = (0, 1) if full_scale == 255 else (-SCALED_MAX, SCALED_MAX)
+    lower, upper = (0, 1) if full_scale == 255 else (-RANGE_MULTIPLE_MAX, RANGE_MULTIPLE_MAX)
     scaled = min(max(position_in_range(float(row[indices[0]]) / full_scale), lower), upper)
     # Round to the precision of the stored feature, so that the text shows no meaningless digits.
     step = 1 / 255 / 2 if full_scale == 255 else 1e-5 * max(1, abs(scaled)) ** 2

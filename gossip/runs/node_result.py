@@ -112,7 +112,7 @@ def member_data_metrics(
     classes: Sequence[str],
     own_accuracy: float,
     local_classes: Collection[int],
-    unsent: Counts | None = None,
+    withheld_counts: Counts | None = None,
 ) -> dict[str, Any]:
     """Return the accuracy fields for a swarm whose members have their own data.
 
@@ -121,7 +121,7 @@ def member_data_metrics(
         classes: The class names.
         own_accuracy: The accuracy on this member's held-out samples.
         local_classes: The classes that occur in this member's held-out samples.
-        unsent: This member's counts, if it withheld them for privacy.
+        withheld_counts: This member's counts, if it withheld them for privacy.
 
     Returns:
         The fields of `pooled_accuracy_fields` if the averaged model was evaluated, and always these:
@@ -132,7 +132,7 @@ def member_data_metrics(
           other samples of the class were evaluated ("in_part").
         - "worse_on_own": The classes with far lower accuracy on this member's samples than on the others'.
     """
-    counts = scores.final(unsent)
+    counts = scores.final(withheld_counts)
     missing = scores.missing()
     tested = counts or local_classes
     untested = {}
@@ -141,11 +141,11 @@ def member_data_metrics(
         if samples or label not in tested:
             untested[name] = {"samples": samples, "last_right": correct, "in_part": label in tested}
     fields = pooled_accuracy_fields(counts, classes, own_accuracy) if counts else {}
-    worse = worse_on_own(unsent or scores.own_counts(), counts, classes) if counts else {}
-    if worse:
-        fields["class_report"]["notes"] += worse_notes(worse)
+    worse_classes = worse_on_own(withheld_counts or scores.own_counts(), counts, classes) if counts else {}
+    if worse_classes:
+        fields["class_report"]["notes"] += worse_notes(worse_classes)
     return fields | {
         "accuracy_of": "common_model" if counts else "own_copy",
         "untested": untested,
-        "worse_on_own": worse,
+        "worse_on_own": worse_classes,
     }

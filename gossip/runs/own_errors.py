@@ -26,13 +26,13 @@ def worse_on_own(local: Counts, pooled: Counts, classes: Sequence[str]) -> Worse
     `local` holds this member's counts, and `pooled` holds the counts of all members, including this member. Both map a
     class index to (correct, total). Classes that no other member has evaluated are skipped.
     """
-    shared = [label for label in local if label < len(classes) and pooled[label][1] > local[label][1]]
+    shared_labels = [label for label in local if label < len(classes) and pooled[label][1] > local[label][1]]
     worse_classes = {}
-    for label in shared:
+    for label in shared_labels:
         correct, samples = local[label]
         others_correct, others_samples = pooled[label][0] - correct, pooled[label][1] - samples
         has_large_gap = others_correct / others_samples - correct / samples >= ACCURACY_GAP_MIN
-        if has_large_gap and _p_value(correct, samples, *pooled[label]) < FALSE_POSITIVE_RATE / len(shared):
+        if has_large_gap and _p_value(correct, samples, *pooled[label]) < FALSE_POSITIVE_RATE / len(shared_labels):
             counts = {
                 "right": correct,
                 "samples": samples,
@@ -43,14 +43,14 @@ def worse_on_own(local: Counts, pooled: Counts, classes: Sequence[str]) -> Worse
     return worse_classes
 
 
-def worse_notes(worse: WorseClasses) -> list[str]:
-    """Return warnings for the user about the classes in `worse`."""
-    if not worse:
+def worse_notes(worse_classes: WorseClasses) -> list[str]:
+    """Return warnings for the user about the classes in `worse_classes`."""
+    if not worse_classes:
         return []
     descriptions = [
         f"{name} ({counts['right']:,} of {counts['samples']:,} right, against {counts['others_right']:,} of "
         f"{counts['others_samples']:,})"
-        for name, counts in worse.items()
+        for name, counts in worse_classes.items()
     ]
     return [
         "the model does far worse on your samples than on the other members': "

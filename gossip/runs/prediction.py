@@ -20,13 +20,13 @@ CELL_MESSAGES: dict[Kind, tuple[str, str]] = {
     "missing": ("missing", "this column was rarely or never missing in training"),
     "another unit": ("in another unit?", "the model's usual range is {}"),
     "far out of range": ("far out of range", "the model's usual range is {}"),
-    "was constant": ("far from its constant", "it was always {} in the table that set the model's scales"),
+    "was constant": ("far from its constant", "it was always {} in the table used to fit the feature scaling"),
 }
 # Templates for problems that concern a whole column instead of particular rows.
 COLUMN_MESSAGES: dict[Kind, str] = {
-    "was constant": "it was always {} in the table that set the model's scales, so the model may make little use of "
-    "it; if it matters, train again, beginning with a table in which it varies",
-    "other date order": "these dates cannot be {} like the training data's, so all are read in the other order",
+    "was constant": "it was always {} in the table used to fit the feature scaling, so the model may make little use "
+    "of it; if this column matters, train again, beginning with a table in which it varies",
+    "other date order": "these dates cannot be {} as in the training data, so all are read with day and month swapped",
 }
 
 
@@ -78,7 +78,9 @@ class Prediction(tuple[list[str], NDArray[np.float32]]):
         if self.is_of_members and any(
             difference.kind in ("another unit", "far out of range") for difference in self.differences
         ):
-            lines.append("  the ranges are the first member's; ignore this if other members had such values")
+            lines.append(
+                "  the ranges come from the first member's table; ignore this if other members had such values"
+            )
         return lines + notices
 
     def counts(self) -> list[dict[str, Any]]:

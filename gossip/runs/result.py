@@ -59,10 +59,10 @@ def aggregate_results(
     nodes = [_node_result(history, started_at) for history in histories]
     run.note(nodes=nodes)
     if not survivors:
-        ends = "; ".join(
+        node_outcomes = "; ".join(
             f"{history.name} {history.end}{f': {history.why}' if history.why else ''}" for history in histories
         )
-        raise GossipError(f"no node finished the run ({ends}); more in {run.path}")
+        raise GossipError(f"no node finished the run ({node_outcomes}); more in {run.path}")
     accuracies = [history.metrics["accuracy"] for history in survivors if "accuracy" in history.metrics]
     return {
         "name": experiment.name,
@@ -73,7 +73,8 @@ def aggregate_results(
         "seconds": round(max(history.ended_at or 0.0 for history in survivors) - started_at, 2),
         "samples": sum(node["samples"] for node in nodes),
         "survivors": [history.name for history in survivors],
-        "failed": [history.name for history in histories if history.end == "failed"],  # not those killed on purpose
+        # Nodes that were killed on purpose do not count as failed.
+        "failed": [history.name for history in histories if history.end == "failed"],
         # The survivors that had lost all connections by the end.
         "cut_off": [history.name for history in survivors if history.metrics.get("cut_off_from")],
         "nodes": nodes,
@@ -206,10 +207,10 @@ def accuracy_alone(
     steps = {shard: min(count, steps_max) for shard, count in node_steps.items()} if steps_max else {}
     with ThreadPoolExecutor(available_cores()) as pool:  # kernels release the GIL
         futures = {shard: pool.submit(train_alone, experiment, dataset, shard, n) for shard, n in steps.items()}
-        alone = {shard: future.result() for shard, future in futures.items()}
+        accuracy_by_shard = {shard: future.result() for shard, future in futures.items()}
     return {
-        "accuracy_alone_max": max(alone.values(), default=None),
-        "accuracy_alone": {str(shard): accuracy for shard, accuracy in sorted(alone.items())},
+        "accuracy_alone_max": max(accuracy_by_shard.values(), default=None),
+        "accuracy_alone": {str(shard): accuracy for shard, accuracy in sorted(accuracy_by_shard.items())},
         "alone_steps": max(steps.values(), default=0),
     }
 
@@ -220,6 +221,6 @@ def train_alone(experiment: Experiment, dataset: Dataset, shard: int, steps: int
     model = build_experiment_model(experiment)
     trainer = Trainer(experiment.train, experiment.seed, model, dataset, indices, order_seed=shard)
     for step in range(steps):
-        trainer.progress = step / steps
+        trainer.progress = step / steps  # the position in the learning rate schedule
         trainer.step()
     return model.evaluate(trainer.x, dataset.test_images, dataset.test_labels).accuracy

@@ -19,16 +19,16 @@ from gossip.platforms.files import read_file
 
 RESULT_DELAY_MAX_S = 3.0  # maximum time between a node's last event and the result in run.json
 HIDDEN_SETTINGS = {"recipe", "layers", "owner", "seed"}  # settings that are long, or different in every run
-# This many bytes per node are read from the end of the event log, up to a total of TAIL_BYTES.
-NODE_BYTES = 6 << 10
-TAIL_BYTES = 24 << 10
+# This many bytes per node are read from the end of the event log, up to a total of TAIL_BYTES_MAX.
+TAIL_BYTES_PER_NODE = 6 << 10
+TAIL_BYTES_MAX = 24 << 10
 # If that tail contains no loss, this many bytes are read instead. Versions before 0.3.0 logged no loss while paused.
-LOSS_BYTES = 4 << 20
+LOSS_SEARCH_BYTES = 4 << 20
 # This many bytes at the start of a job's output are searched for the run folder that gossip prints.
-OUTPUT_BYTES = 64 << 10
+OUTPUT_SEARCH_BYTES = 64 << 10
 # The reasons that the job queue records for a cancelled job and for an interrupted job.
-CANCELLED = "cancelled"
-CUT_OFF = "the machine or its supervisor was stopped while it ran"
+CANCELLED_REASON = "cancelled"
+INTERRUPTED_REASON = "the machine or its supervisor was stopped while it ran"
 
 _decode = msgspec.json.Decoder(dict[str, Any]).decode
 Row = dict[str, Any]
@@ -39,8 +39,9 @@ def read_row(path: Path, name: str) -> Row:
     metadata = read_object(path / "run.json")
     result, spec, job = (_as_dict(metadata.get(part)) for part in ("result", "spec", "job"))
     nodes = len(result.get("nodes") or list(path.glob("nodes/*/events.jsonl")))
-    log = _read_log_tail(path / "events.jsonl", min(TAIL_BYTES, NODE_BYTES * (nodes or 1)))
+    log = _read_log_tail(path / "events.jsonl", min(TAIL_BYTES_MAX, TAIL_BYTES_PER_NODE * (nodes or 1)))
     metadata_mtime = file_mtime_ns(f"{path}/run.json") / 1e9
+    # `log.last` is the time of the newest event.
     outcome = _outcome(metadata, result, log if log.last > metadata_mtime + RESULT_DELAY_MAX_S else None)
     result = result if outcome else {}
     by_kind = _as_dict(result["bytes_by_kind"]) if "bytes_by_kind" in result else None
@@ -74,7 +75,7 @@ def read_row(path: Path, name: str) -> Row:
     logged_metrics = {name: metrics.get(name) for name in ("progress", "accuracy", "loss")}
     logged_metrics["samples"] = metrics.get("swarm_samples")
     row |= {key: value for key, value in logged_metrics.items() if value is not None and row.get(key) is None}
-    if result and row["samples"]:  # the last status may be a second older than the end
+    if result and row["samples"]:  # recompute the progress, since the last logged value may be a second old
         row["progress"] = log.progress(row["samples"], _as_dict(spec.get("train")).get("samples"))
     if row["seconds"] is None and row["last"]:
         if job and result:
@@ -92,21 +93,21 @@ def _outcome(metadata: Mapping[str, Any], result: Mapping[str, Any], newer_log: 
     `newer_log` is the event log if it is newer than run.json. The stored result may then predate a restart.
     """
     stored_outcome = str(result.get("outcome") or "")
-    if stored_outcome == "failed" and result.get("why") in (CANCELLED, CUT_OFF):
-        return "cancelled" if result["why"] == CANCELLED else "interrupted"
+    if stored_outcome == "failed" and result.get("why") in (CANCELLED_REASON, INTERRUPTED_REASON):
+        return "cancelled" if result["why"] == CANCELLED_REASON else "interrupted"
     restarted_node = next(iter(newer_log.nodes.values()), None) if newer_log and "job" not in metadata else None
     if stored_outcome and restarted_node and not restarted_node.result:
         return restarted_node.end
     if stored_outcome:
         return stored_outcome
-    ends = {str(_as_dict(node).get("end")) for node in metadata.get("nodes") or ()}
-    if result and (not ends or "finished" in ends):
+    node_outcomes = {str(_as_dict(node).get("end")) for node in metadata.get("nodes") or ()}
+    if result and (not node_outcomes or "finished" in node_outcomes):
         return "finished"
-    if "cut off" in ends:
+    if "cut off" in node_outcomes:
         return "cut off"
-    if "failed" in ends:
+    if "failed" in node_outcomes:
         return "failed"
-    return "stopped" if ends else ""
+    return "stopped" if node_outcomes else ""
 
 
 def _is_paused(log: RunHistory) -> bool:
@@ -129,7 +130,7 @@ def _run_folder_of_job(path: Path, job: Mapping[str, Any]) -> str:
         if not any(Path(word).name == "gossip" for word in words[:3]):  # also matches `python -m gossip`
             return ""
         with (path / "output.log").open("rb") as file:
-            printed = file.read(OUTPUT_BYTES)
+            printed = file.read(OUTPUT_SEARCH_BYTES)
     except (OSError, ValueError):
         return ""
     matches = set(re.findall(rb"^(?:run folder (.+)|picture  (.+)/accuracy\.svg)$", printed, re.MULTILINE))
@@ -143,7 +144,7 @@ def _read_log_tail(events: Path, max_bytes: int) -> RunHistory:
     history.read_end(max_bytes)
     nodes = [node.metrics for node in history.nodes.values()]
     if any(node.get("step") for node in nodes) and not any("loss" in node for node in nodes):
-        history.read_end(LOSS_BYTES)
+        history.read_end(LOSS_SEARCH_BYTES)
     return history
 
 

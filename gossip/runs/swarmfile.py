@@ -44,9 +44,9 @@ Door = Endpoint  # a backward-compatible alias: the class had this name up to ve
 class KeyHistory(msgspec.Struct, frozen=True, kw_only=True):
     """The swarm's past keys and the owner's commands, as known to this node. Each ban rotates the key."""
 
-    began: int = 0  # sequence number of the ban that `swarm_key` came with; 0 for the swarm's first key
+    began: int = 0  # sequence number of the ban that introduced `SwarmFile.swarm_key`; 0 for the swarm's first key
     signature: str = ""  # the owner's signature of `swarm_key`
-    earlier: tuple[tuple[str, int], ...] = ()  # previous keys as (key, its `began`), newest first
+    earlier: tuple[tuple[str, int], ...] = ()  # (former key, sequence number of its ban), newest first
     commands: tuple[tuple[int, str, str, str], ...] = ()  # sequence number, name, value, signature in hex
     met: dict[str, float] = {}  # a member's public key -> when this node first met it, as Unix time
 
@@ -133,9 +133,9 @@ def read_swarm_file(folder: Path) -> SwarmFile | None:
         key_lengths = [len(endpoint.key_bytes) for endpoint in (*content.seeds, *content.members)]
         content.decode_saved_keys()
     except (ValueError, RecursionError) as error:
-        raise SpecError(f"{path}: damaged ({error}); remove it, and the node joins with a ticket again") from error
+        raise SpecError(f"{path}: damaged ({error}); remove it, then join the swarm again with a ticket") from error
     if content.format != FORMAT or lengths != [8, 32, 8, 32] or any(length != 32 for length in key_lengths):
-        raise SpecError(f"{path}: not of this version of gossip; remove it, and the node joins with a ticket again")
+        raise SpecError(f"{path}: not of this version of gossip; remove it, then join the swarm again with a ticket")
     return content
 
 

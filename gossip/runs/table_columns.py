@@ -27,7 +27,8 @@ def local_table_columns(recipe: Recipe, data_dir: str = "") -> tuple[tuple[Colum
     if recipe.columns:  # if each node has its own table, the recipe itself lists the columns
         return recipe.columns, recipe.label or ""
     manifest = find_local_manifest(recipe, data_dir)
-    if manifest is None or recipe.shape != (*table_image_size(len(manifest.columns)), 1):  # the samples were resized
+    # If the shapes differ, the samples were resized, so the features do not correspond to the columns.
+    if manifest is None or recipe.shape != (*table_image_size(len(manifest.columns)), 1):
         return (), ""
     for folder in (Path(data_dir).expanduser(), recipe_cache_folder(recipe)):
         with suppress(GossipError):

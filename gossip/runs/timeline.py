@@ -37,8 +37,8 @@ def moments_of(events: Iterable[Event], metric: str = "accuracy") -> list[Moment
     bytes_sent: dict[str, int] = {}
     accuracy: dict[str, float] = {}  # the latest accuracy of each running node
     evaluated: set[str] = set()  # the nodes that were evaluated since the last point
-    finished: dict[str, float] = {}
-    left: dict[str, float] = {}  # accuracies of the nodes that have left since the latest evaluation
+    finished_accuracy: dict[str, float] = {}  # of the nodes that completed the run
+    departed_accuracy: dict[str, float] = {}  # of the nodes that have left since the latest evaluation
 
     def moment(accuracies: dict[str, float]) -> Moment:
         values = accuracies.values()
@@ -57,20 +57,20 @@ def moments_of(events: Iterable[Event], metric: str = "accuracy") -> list[Moment
             # "looked_at" is the number of held-out samples that were evaluated.
             if event.get("looked_at") and metric in drop_unmeasured(event):
                 now = seconds
-                left[node] = event[metric]
+                departed_accuracy[node] = event[metric]
         elif name == "finished" and metric in drop_unmeasured(event):
             now = seconds
-            finished[node] = event[metric]
+            finished_accuracy[node] = event[metric]
         elif name == "evaluated" and metric in drop_unmeasured(event):
             now = seconds
             accuracy[node] = event[metric]
             evaluated.add(node)
-            left.clear()
+            departed_accuracy.clear()
             if evaluated >= accuracy.keys():
                 moments.append(moment(accuracy))
                 evaluated.clear()
-    last = finished or left
-    return [*moments, moment(last)] if last else moments
+    final_accuracy = finished_accuracy or departed_accuracy
+    return [*moments, moment(final_accuracy)] if final_accuracy else moments
 
 
 class _TrainingClock:
@@ -80,15 +80,15 @@ class _TrainingClock:
         self._started_at: float | None = None
         self._running: set[str] = set()
         self._ended_at = 0.0  # when a node last stopped running; 0 for never
-        self._latest_at = 0.0
+        self._last_event_at = 0.0
 
     def seconds_at(self, event: Event) -> float | None:
         """Process the next event, and return the training time at that event. Return None before training starts."""
         node, name, at = event["node"], event["event"], event["t"]
         if name == "started" and node in self._running:  # its last process died without reporting it
             self._running.discard(node)
-            self._ended_at = self._latest_at
-        self._latest_at = at
+            self._ended_at = self._last_event_at
+        self._last_event_at = at
         if name == "training":
             if self._started_at is None:
                 self._started_at = at

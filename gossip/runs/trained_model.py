@@ -66,7 +66,7 @@ class TrainedModel:
 
     @property
     def backbone(self) -> str:
-        """The name of the frozen, pretrained network before the layers; "" for none."""
+        """The name of the frozen, pretrained network whose features are the model's input; "" if there is none."""
         return self.found.backbone
 
     @property
@@ -174,7 +174,7 @@ class TrainedModel:
         return 255 - pixels if self.sees_inverted(pixels) else pixels
 
     def sees_inverted(self, pixels: NDArray[np.uint8]) -> bool:
-        """Return whether a dark-on-light image must be inverted, because the model learnt `glyphs` or `mnist`."""
+        """Return whether an image must be inverted: it is dark on light, but the training digits were light on dark."""
         return is_dark_on_light(pixels) and _trained_on_light_digits(self.recipe)
 
     def evaluate(self, images: Images, labels: Sequence[int] | NDArray[np.integer]) -> Evaluation:
@@ -240,7 +240,7 @@ class TrainedModel:
         if isinstance(images, np.ndarray):
             if (has_floats or self.columns) and images.dtype.kind == "f" and images.shape[1:] == self.shape:
                 if not len(images) or not np.isfinite(images).all():
-                    raise DataError("features: expected one sample at least, and only finite numbers")
+                    raise DataError("features: expected at least one sample, and only finite numbers")
                 return images if has_floats else quantise_features(images), []
             if images.dtype == np.uint8 and not (has_floats and images.ndim <= 2):
                 return self._as_pixels(images), []
@@ -288,8 +288,10 @@ def open_checkpoint(path: Path, checkpoint: Path) -> TrainedModel:
     run = RunFolder(path)
     experiment = run.experiment()
     x = read_checkpoint(checkpoint).arrays["x"]
-    recipe, size = experiment.recipe, [*parameter_layout(experiment.layers).values()][-1].end
-    model = PortableModel(experiment.layers, recipe.classes, recipe.mean, recipe.std, x[:size], experiment.canonical())
+    recipe, parameter_count = experiment.recipe, [*parameter_layout(experiment.layers).values()][-1].end
+    model = PortableModel(
+        experiment.layers, recipe.classes, recipe.mean, recipe.std, x[:parameter_count], experiment.canonical()
+    )
     model = replace(
         model, dtype=recipe.dtype, backbone=recipe.backbone or "", backbone_sha256=recipe.backbone_sha256 or ""
     )

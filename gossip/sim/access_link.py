@@ -16,7 +16,8 @@ from typing import Any
 from gossip.sim.world import World
 
 # A message is split into eight segments, and each is forwarded as soon as it has been sent. If only whole messages were
-# forwarded, passing the sender's uplink and an equally fast downlink would take twice as long as it does in reality.
+# forwarded, the receiver's downlink would be idle until the sender's uplink had finished. With equal bandwidths, a
+# message would then take twice as long as it does in reality.
 SEGMENTS_PER_MESSAGE = 8
 SEGMENT_BYTES_MIN = 1_500
 SEGMENT_BYTES_MAX = 16_384

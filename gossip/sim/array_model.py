@@ -43,6 +43,7 @@ class ArrayModel:
         return np.column_stack([sketches, self._squares[first:end].sum(1)]) if with_squares else sketches
 
     def read(self, values: Sequence[Blocks], squares: Sequence[Blocks] = ()) -> list[Vector]:
+        """Return the parameters for each index array in `values`, then the second moments for those in `squares`."""
         return [*(self._x[blocks] for blocks in values), *(self._squares[blocks] for blocks in squares)]
 
     def add(self, blocks: Blocks, change: Vector) -> None:
@@ -80,8 +81,9 @@ class ArrayTensors:
         return True
 
     def end(self, bucket: int, exact: Vector, rounded: Vector) -> None:
-        """Copy the parameters into both outputs. They are equal, because float32 parameters need no rounding."""
+        """Copy the parameters into `exact` and `rounded`, which are equal because float32 values need no rounding."""
         exact[:] = rounded[:] = self._x
 
     def write(self, bucket: int, exact: Vector, rounded: Vector) -> None:
+        """Set the parameters to `exact`, and copy the stored values into `rounded`."""
         self._x[:] = rounded[:] = exact

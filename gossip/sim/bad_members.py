@@ -164,7 +164,7 @@ class _FloodingWorkers(InlineWorkers):
         offer = replica.offer(self._next_id, 1.0, skip_in_flight=False, with_projections=False)
         if offer is None:
             return
-        replica.forget(self._next_id)  # the answers are dropped
+        replica.forget(self._next_id)  # so that the peers' answers to this offer are ignored
         body = replica.encode_offer(offer).body
         incarnation = node.node.settings.incarnation
         for peer in list(node.node.links.up):
@@ -183,8 +183,8 @@ ATTACKS: dict[str, type[Replica]] = {
     "pull": Pull,
     "flood": Replica,
     "fail": Fail,
-    "alie": Alie,
-    "ipm": Ipm,
+    "alie": Alie,  # "A Little Is Enough"
+    "ipm": Ipm,  # inner product manipulation
     "dissensus": Dissensus,
     "backdoor": Replica,
     "projections": Replica,
@@ -207,7 +207,7 @@ def check_attack(attack: str, codec: Codec) -> None:
     ]
     if attack not in supported_attacks:
         raise SpecError(
-            f"the attack {attack!r} needs the lattice codec; with another, expected {', '.join(supported_attacks)}"
+            f"the attack {attack!r} needs the lattice codec; other codecs support only {', '.join(supported_attacks)}"
         )
 
 

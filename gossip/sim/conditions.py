@@ -18,7 +18,7 @@ MBIT = 125_000.0  # bytes per megabit
 
 
 # The allowed (minimum, maximum) of the fields of `Conditions`. Other fields must not be negative.
-LIMITS = {
+FIELD_RANGES = {
     "upload_bytes_per_s": (1.0, math.inf), "download_bytes_per_s": (1.0, math.inf), "link_life_s": (1.0, math.inf),
     "distance_spread": (1.0, math.inf), "speed_spread": (1.0, math.inf),
     "regions": (1, math.inf), "region_bytes_per_s": (1.0, math.inf),
@@ -43,13 +43,13 @@ class Conditions:
     download_bytes_per_s: float = math.inf
     delay_s: float = 0.0002
     jitter_s: float = 0.0001
-    distance_spread: float = 1.0  # per-host delays are log-uniform within this factor
+    distance_spread: float = 1.0  # ratio of the largest to the smallest per-host delay; delays are log-uniform
     loss: float = 0.0  # fraction of payload messages that are lost, as when a connection breaks
     link_life_s: float = math.inf  # mean time until a connection breaks by itself
     strays: float = 0.0  # fraction of a broken connection's in-flight messages that still arrive, some twice
     unreachable: float = 0.0  # fraction of hosts that are behind a NAT router, and accept no incoming connections
     random_ports: float = 0.0  # fraction of routers that choose random ports, which defeats hole punching
-    speed_spread: float = 1.0  # the nodes' step times differ by this factor, log-uniform
+    speed_spread: float = 1.0  # ratio of the longest to the shortest step time; step times are log-uniform
     churn_per_min: float = 0.0  # share of nodes killed each minute; half of them restart from their disk
     partitions: tuple[Partition, ...] = ()
     regions: int = 1  # number of geographic regions; nodes are assigned to them round-robin
@@ -64,7 +64,7 @@ class Conditions:
                 if not all(isinstance(partition, Partition) for partition in value):
                     raise SpecError(f"partitions={value!r}: expected a tuple of gossip.sim.conditions.Partition")
                 continue
-            minimum, maximum = LIMITS.get(field.name, (0.0, math.inf))
+            minimum, maximum = FIELD_RANGES.get(field.name, (0.0, math.inf))
             is_integer = field.name == "regions"
             if not isinstance(value, int if is_integer else int | float) or not minimum <= value <= maximum:
                 number = "a whole number" if is_integer else "a number"

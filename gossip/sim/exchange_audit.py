@@ -31,9 +31,9 @@ from gossip.training.interface import NodeTrainer, WorkerThread
 
 RELATIVE_TOLERANCE = 1e-5  # allows for two float32 roundings, relative to the largest coordinate
 # Allowed fraction of blocks that move the wrong way, since a 16-bit checksum misses one undecodable block in 65,536.
-# After such an exchange, the two nodes' copies of the block differ by an amount that the checksum cannot detect. They,
-# and nodes with similar models, then keep decoding that block wrongly, so each block is counted only once.
-MISREAD_FRACTION_MAX = 1e-4
+# After such an exchange, the two nodes' copies of the block differ by an amount that the checksum cannot detect. Both
+# nodes, and nodes with similar models, then keep decoding that block wrongly, so each block is counted only once.
+MISDECODED_FRACTION_MAX = 1e-4
 Exchange = tuple[str, int]  # the name of the offerer, and the exchange id
 
 
@@ -51,7 +51,7 @@ class ExchangeAudit:
         # The offerer's parameters at the time of the offer.
         self._offered_models: dict[Exchange, NDArray[np.float32]] = {}
         self._answered_blocks = 0  # number of blocks answered so far
-        self._misread_blocks: set[int] = set()  # blocks that moved away from the offered values
+        self._misdecoded_blocks: set[int] = set()  # blocks that moved away from the offered values
         # Updates that the offerer has not yet applied, by (exchange, responder's name).
         self._responder_updates: dict[tuple[Exchange, str], NDArray[np.float32]] = {}
 
@@ -68,24 +68,27 @@ class ExchangeAudit:
         return float(np.sqrt(np.mean((total / nodes) ** 2)))
 
     def on_offer(self, exchange: Exchange, x: NDArray[np.float32]) -> None:
-        require(exchange not in self._offered_models, f"exchange {exchange} is started once")
+        require(exchange not in self._offered_models, f"exchange {exchange} must be started only once")
         self._offered_models[exchange] = x
 
     def on_answer(
         self, exchange: Exchange, responder: str, before: NDArray[np.float32], after: NDArray[np.float32]
     ) -> None:
-        require((exchange, responder) not in self._responder_updates, f"{responder} answers exchange {exchange} once")
+        require(
+            (exchange, responder) not in self._responder_updates,
+            f"{responder} must answer exchange {exchange} only once",
+        )
         offered_model = self._offered_models[exchange]
         update = after - before
         movement_towards_offer = (update * np.sign(offered_model - before)).reshape(-1, BLOCK)
         self._answered_blocks += len(movement_towards_offer)
-        self._misread_blocks.update(np.flatnonzero((movement_towards_offer < -_tolerance(before)).any(1)).tolist())
-        misread_count = len(self._misread_blocks)
-        are_misreads_rare = misread_count <= 1 + self._answered_blocks * MISREAD_FRACTION_MAX
+        self._misdecoded_blocks.update(np.flatnonzero((movement_towards_offer < -_tolerance(before)).any(1)).tolist())
+        misdecoded_count = len(self._misdecoded_blocks)
+        are_decoding_errors_rare = misdecoded_count <= 1 + self._answered_blocks * MISDECODED_FRACTION_MAX
         require(
-            are_misreads_rare,
-            f"{responder} moves towards what {exchange} offered "
-            f"({misread_count} blocks of {self._answered_blocks} did not)",
+            are_decoding_errors_rare,
+            f"{responder} always moves towards the values offered in exchange {exchange} "
+            f"({misdecoded_count} blocks of {self._answered_blocks} did not)",
         )
         self._responder_updates[exchange, responder] = update
 
@@ -95,7 +98,7 @@ class ExchangeAudit:
         peer: str,
         before: NDArray[np.float32],
         after: NDArray[np.float32],
-        unreadable_blocks: NDArray[np.int64],
+        undecodable_blocks: NDArray[np.int64],
         is_partial: bool,
     ) -> None:
         """Check that the offerer's update cancels the responder's.
@@ -105,7 +108,7 @@ class ExchangeAudit:
             peer: The name of the responder.
             before: The offerer's parameters before it applied the answer.
             after: Its parameters afterwards.
-            unreadable_blocks: Blocks that are exempt, because they may have been copied from the peer.
+            undecodable_blocks: Blocks that are exempt, because they may have been copied from the peer.
             is_partial: Whether the replica reports that it dropped part of the update.
         """
         peer_update = self._responder_updates.pop((exchange, peer), None)
@@ -114,19 +117,22 @@ class ExchangeAudit:
         if peer in self.liars:
             return
         if peer_update is None:
-            raise InvariantError(f"broken: exchange {exchange} is mixed once, by an answer that {peer} gave")
+            raise InvariantError(f"broken: exchange {exchange} must be applied only once, with an answer from {peer}")
         residual = np.abs(after - before + peer_update)
         if is_partial:
             residual = np.minimum(residual, np.abs(after - before))
         if exchange in self.one_sided:
             residual = np.minimum(residual, np.abs(peer_update))
         residual = residual.reshape(-1, BLOCK)
-        coarse_blocks = self.coarse_blocks_by_exchange.pop(exchange, unreadable_blocks[:0])
+        coarse_blocks = self.coarse_blocks_by_exchange.pop(exchange, undecodable_blocks[:0])
         residual[coarse_blocks] = np.minimum(
             residual[coarse_blocks], np.abs(after - before).reshape(-1, BLOCK)[coarse_blocks]
         )
-        residual = np.delete(residual, unreadable_blocks, 0)
-        require(residual.max(initial=0) <= _tolerance(before), f"the sum of both sides of {exchange} is kept")
+        residual = np.delete(residual, undecodable_blocks, 0)
+        require(
+            residual.max(initial=0) <= _tolerance(before),
+            f"exchange {exchange} must preserve the sum of the two models",
+        )
 
 
 def _tolerance(x: NDArray[np.float32]) -> float:
@@ -164,8 +170,8 @@ class AuditedStages(EffectStages):
         replica = self._replica
         before = self._x.copy()
         counts = replace(replica.counts)
-        partial_before = replica.answers_not_fully_applied
-        unreadable_blocks = replica.coder.lost_blocks()
+        partial_answers_before = replica.answers_not_fully_applied
+        undecodable_blocks = replica.coder.lost_blocks()
         if isinstance(effect, ev.PickBlocks):
             value = stage.work(value)
             offered_model = self._after_outer_step(before)
@@ -181,8 +187,8 @@ class AuditedStages(EffectStages):
                 peer,
                 before,
                 self._x,
-                unreadable_blocks,
-                replica.answers_not_fully_applied > partial_before,
+                undecodable_blocks,
+                replica.answers_not_fully_applied > partial_answers_before,
             )
             return value
         if replica.policy.gives_full_update(effect.peer):

@@ -16,7 +16,7 @@ from gossip.training.trainer import Trainer
 
 LOSS_RELATIVE_STD = 0.3  # standard deviation of fake losses over their mean, as in real batches of 32 samples
 STEPS_AFTER_AUDIT = 20  # real steps that a member computes after an audit, in case another follows
-IDLE_EVERY, IDLE_STEPS = 1_000, 500  # a pausing member skips the last 500 of every 1,000 steps
+CYCLE_STEPS, IDLE_STEPS = 1_000, 500  # a pausing member skips the last 500 of every 1,000 steps
 
 
 class LazyTrainer(Trainer):
@@ -57,11 +57,11 @@ class PausingTrainer(LazyTrainer):
     """Makes half of the steps that it claims: it alternates between working and idling."""
 
     def _computes_step(self) -> bool:
-        return self.steps % IDLE_EVERY < IDLE_EVERY - IDLE_STEPS
+        return self.steps % CYCLE_STEPS < CYCLE_STEPS - IDLE_STEPS
 
 
 class CopyingTrainer(LazyTrainer):
-    """Answers an audit with another member's work, under its own step and sample counts."""
+    """Answers an audit with another member's losses and gradient, but reports its own step and sample counts."""
 
     other: Callable[[], Trainer]  # returns the trainer whose work is copied
 
@@ -91,7 +91,7 @@ class RandomTrainer(LazyTrainer):
         return replace(work, gradient=(scale * noise).astype(np.float32))
 
 
-# The trainer class for each kind of free rider. "watched" works only for a while after it has been audited.
+# The trainer class for each kind of free rider. The kind "watched" trains only for a few steps after each audit.
 LAZY: dict[str, type[LazyTrainer]] = {
     "lazy": LazyTrainer,
     "watched": AfterAuditTrainer,

@@ -93,6 +93,7 @@ def is_undone(saved_at: float, saved_commands: Mapping[str, Sequence[Any]], comm
         saved_commands: The commands in the checkpoint. A checkpoint written after a rollback contains that rollback.
         commands: The owner's current commands.
     """
+    # A saved command is a list that starts with its sequence number (see `Commands.state_dict`).
     return any(
         saved_at > checked_value(ROLLBACK, command.value)
         for command in commands
@@ -175,8 +176,8 @@ class Commands:
             "value": command.value,
             "from": peer.hex()[:8],
         }
-        if why := self._ignore_reason(command):
-            return [Emit("command_ignored", fields | {"why": why})]
+        if reason := self._ignore_reason(command):
+            return [Emit("command_ignored", fields | {"why": reason})]
         others = [other for other in linked if other != peer]
         effects: list[Effect] = [Emit("command", fields), *(Send(other, command) for other in others)]
         return effects + self._store(command, now)
@@ -189,7 +190,7 @@ class Commands:
         self._resends.pop(peer, None)
 
     def on_contact(self, peer: bytes, now: float) -> list[Effect]:
-        """After a message from `peer`, resend any commands that the peer's status shows it has missed."""
+        """After a message from `peer`, resend the commands with a higher sequence number than the peer reports."""
         member = self._membership.members.get(peer)
         if member is None or member.status.command >= self.sequence:
             return []
@@ -269,9 +270,9 @@ def _sort_key(command: Command) -> tuple[int, str, str]:
 
 @dataclass(slots=True)
 class _ResendState:
-    """When a connected peer was last sent commands that it lacked."""
+    """The backoff state for resending commands to one connected peer."""
 
-    at: float
+    at: float  # when we last sent the peer commands that it lacked
     gap: tuple[int, int] = (0, 0)  # the peer's and our highest sequence numbers at that time
     wait_s: float = RESEND_S  # delay before the same commands are sent again
 

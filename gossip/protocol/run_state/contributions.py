@@ -28,7 +28,7 @@ RECOUNTS_PER_UPDATE = 8
 EXTRAPOLATE_MAX_S = 120.0
 # The age of a relayed status is inferred from its run time, but only if the member's run time is known to agree with
 # our run time within this tolerance.
-CLOCK_TOLERANCE_S = 3.0
+RUN_TIME_TOLERANCE_S = 3.0
 RELAY_MAX_S = 60.0  # a relayed status is assumed to have taken at most this long to reach us
 PLAUSIBLE_SPEED_FACTOR = 32.0  # a member may claim up to this many times the samples of a node of median speed
 # A member may additionally claim the samples that a median node trains on in this time, since its first status may have
@@ -43,7 +43,7 @@ class _Entry:
 
     base: float  # the member's sample count when we started to count it
     median_samples_at_start: float  # the value of `Contributions._median_samples` at that time
-    credited: float = 0.0  # accepted samples beyond `base`; never decreases
+    credited: float = 0.0  # reported samples beyond `base` that we have accepted; never decreases
     is_run_time_in_sync: bool = True  # whether the member's first-hand run time agrees with our run time
     # The contribution at time `at`: `credited` plus the samples extrapolated since the last status.
     counted: float = 0.0
@@ -72,11 +72,12 @@ class Contributions:
         self._entries: dict[bytes, _Entry] = {}
         self._dropped_samples = 0.0  # samples of members that were dropped from the member table
         self._rotation: deque[bytes] = deque()  # queue of members to recount in a large swarm
-        # In a large swarm, this grows to the time after which a silent member is suspected of a crash.
-        self._extrapolate_s = EXTRAPOLATE_MAX_S
+        # In a large swarm, this limit grows to the time after which a silent member is suspected of a crash.
+        self._extrapolation_limit_s = EXTRAPOLATE_MAX_S
         self._median_samples = 0.0  # samples that a node of median speed would have trained on
         self._median_samples_before = 0.0  # `_median_samples` before the last call of `set_median_speed`
-        # Time during which the median speed was unknown. It is added to `_median_samples` once the speed is known.
+        # Time during which the median speed was unknown. Once the speed is known, the samples for this time are added
+        # to `_median_samples`.
         self._unknown_speed_s = 0.0
         self._begun_at = 0.0
 
@@ -116,7 +117,7 @@ class Contributions:
         """
         self.median_per_s = median_per_s
         self._median_samples_before = self._median_samples
-        self._extrapolate_s = max(EXTRAPOLATE_MAX_S, self._membership.silence_s)
+        self._extrapolation_limit_s = max(EXTRAPOLATE_MAX_S, self._membership.silence_s)
         if median_per_s > 0:
             self._median_samples += (self._unknown_speed_s + elapsed_s) * median_per_s
             self._unknown_speed_s = 0.0
@@ -173,12 +174,12 @@ class Contributions:
         For a first-hand status, this is the time since it arrived. For a relayed status, it is how far the run time in
         the status is behind our run time.
         """
-        heard_s = max(0.0, now - member.heard_at)
+        since_arrival_s = max(0.0, now - member.heard_at)
         entry = self._entries.get(member.key)
         if member.is_first_hand or (entry is not None and not entry.is_run_time_in_sync):
-            return min(self._extrapolate_s, heard_s)
-        lag_s = min(self.run_s - member.status.run_s, heard_s + RELAY_MAX_S)
-        return min(self._extrapolate_s, max(heard_s, lag_s))
+            return min(self._extrapolation_limit_s, since_arrival_s)
+        lag_s = min(self.run_s - member.status.run_s, since_arrival_s + RELAY_MAX_S)
+        return min(self._extrapolation_limit_s, max(since_arrival_s, lag_s))
 
     def _is_stepping(self, member: Member) -> bool:
         """Returns whether the member is assumed to be training. Always False while we have no link to the swarm."""
@@ -213,7 +214,7 @@ class Contributions:
             entry = self._entries[key] = _Entry(base, self._median_samples_before, at=now)
         if member.is_first_hand:
             entry.is_run_time_in_sync = (
-                abs(member.status.run_s + now - member.heard_at - self.run_s) < CLOCK_TOLERANCE_S
+                abs(member.status.run_s + now - member.heard_at - self.run_s) < RUN_TIME_TOLERANCE_S
             )
         self._credit(entry, member, now)
 
@@ -230,7 +231,7 @@ class Contributions:
             age_s = self.age_s(member, now)
             extrapolated = claimed + age_s * per_s
             entry.counted = max(entry.credited, min(extrapolated, limit))
-            entry.per_s = per_s if age_s < self._extrapolate_s and extrapolated < limit else 0.0
+            entry.per_s = per_s if age_s < self._extrapolation_limit_s and extrapolated < limit else 0.0
         else:
             entry.per_s = self.median_per_s if self._is_stepping(member) else 0.0
             entry.credited += (now - entry.at) * entry.per_s

@@ -7,7 +7,7 @@ long an evaluation takes. Simulated evaluations report a duration of 0, so they 
 
 from __future__ import annotations
 
-SHARE_MAX = 0.1  # largest fraction of the time since this node's first steps to spend on evaluations
+EVALUATION_TIME_SHARE_MAX = 0.1  # the limit, as a fraction of the time since this node's first steps
 
 
 class EvaluationBudget:
@@ -18,7 +18,7 @@ class EvaluationBudget:
         self._is_due = False
         self._pending = 0  # evaluations that have started and not finished
         self._spent_s = 0.0
-        self._last_s: float | None = None
+        self._last_duration_s: float | None = None
 
     def try_start_evaluation(self, is_due: bool, now: float) -> bool:
         """Return whether to start an evaluation now. Call it after each report of the trainer.
@@ -30,7 +30,7 @@ class EvaluationBudget:
         if self._started_at is None:
             self._started_at = now
         self._is_due |= is_due
-        if not self._is_due or not self._can_afford(SHARE_MAX * (now - self._started_at)):
+        if not self._is_due or not self._can_afford(EVALUATION_TIME_SHARE_MAX * (now - self._started_at)):
             return False
         self._is_due = False
         self._pending += 1
@@ -39,9 +39,9 @@ class EvaluationBudget:
     def on_evaluated(self, seconds: float) -> None:
         self._pending = max(0, self._pending - 1)  # the final evaluation bypasses the budget
         self._spent_s += seconds
-        self._last_s = seconds
+        self._last_duration_s = seconds
 
     def _can_afford(self, budget_s: float) -> bool:
-        if self._last_s is None:
+        if self._last_duration_s is None:
             return not self._pending
-        return self._spent_s + (self._pending + 1) * self._last_s <= budget_s
+        return self._spent_s + (self._pending + 1) * self._last_duration_s <= budget_s

@@ -41,10 +41,10 @@ class RunProgress:
         self._limit_description = "steps have been made" if counts_steps else "samples have been trained on"
         self.samples_total = samples_total  # the swarm's owner may change it
         self._time_s = time_s
-        self.clock = ProgressEstimator(membership)
+        self.clock = ProgressEstimator(membership)  # estimates the swarm's sample total and the run time
         self._stopping = Stopping(membership, target_accuracy, plateau)
         self.early = EarlyStopping(membership, early_stop_after_s)
-        self._evaluations = 0
+        self._evaluations = 0  # number of evaluations that have become due so far
         self._end_reason = ""
         self._has_stopped = False
         self._ends_with_peers = False
@@ -77,11 +77,11 @@ class RunProgress:
         return 1 if self._membership.cut_off_from else 1 + sum(map(is_stepping, self._membership.alive()))
 
     def fraction_for_samples(self, samples: int) -> float:
-        """Returns by how much `fraction` grows while we and every member that trains process `samples` each."""
+        """Returns by how much `fraction` grows if each training member, including us, processes `samples` samples."""
         return self.early.speed_up * self.training_members * samples / self.samples_total
 
     def fraction_for_seconds(self, seconds: float, now: float) -> float:
-        """Returns by how much `fraction` grows in `seconds`, a short time."""
+        """Returns by how much `fraction` grows in `seconds`, assuming that the current speed stays constant."""
         per_s = max(self.clock.samples_per_s(now) / self.samples_total, 1 / self._time_s)
         return seconds * per_s * self.early.speed_up
 
@@ -92,7 +92,7 @@ class RunProgress:
 
     def share(self, estimated_progress: tuple[float, float]) -> float:
         """Returns the progress that corresponds to (samples, run time in seconds), under the run's current limits."""
-        return self.early.progress_at(self._share_of_limit(estimated_progress))
+        return self.early.progress_at(self._fraction_of_limit(estimated_progress))
 
     @property
     def is_cooling_down(self) -> bool:
@@ -196,7 +196,7 @@ class RunProgress:
 
     # -- Internals --------------------------------------------------------------------------------------
 
-    def _share_of_limit(self, estimated_progress: tuple[float, float]) -> float:
+    def _fraction_of_limit(self, estimated_progress: tuple[float, float]) -> float:
         samples, run_s = estimated_progress
         return max(samples / self.samples_total, run_s / self._time_s)
 
@@ -211,7 +211,7 @@ class RunProgress:
 
     def _check_end(self, now: float) -> None:
         if self.clock.has_begun and not self._has_stopped:
-            self.early.count(self._share_of_limit(self.estimated_progress), self.run_s, now)
+            self.early.count(self._fraction_of_limit(self.estimated_progress), self.run_s, now)
         # Once training has started, an end reason is final. Before that, it is recomputed at every call, because a
         # joining node's information may still change.
         if self._ends_with_peers:

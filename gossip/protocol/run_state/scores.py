@@ -34,7 +34,7 @@ class Scores:
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
         self._own_scores: Sequence[Score] = ()
-        self._next_row = 0  # index of the next of our rows to publish
+        self._next_row = 0  # index of our next row to publish; a row is (class, correct predictions, samples)
         self._unsent_rows = 0  # rows of the latest evaluation that `send_remaining` has not sent
         self._is_final = False  # whether `_own_scores` are results of the common model
         self._restored: dict[bytes, list[Score]] = {}  # other members' results, from our checkpoint
@@ -83,13 +83,15 @@ class Scores:
         samples = sum(count for _, count in counts)
         return sum(correct for correct, _ in counts) / samples if samples else None
 
-    def final(self, unsent: Counts | None = None) -> Counts:
+    def final(self, withheld_counts: Counts | None = None) -> Counts:
         """Return the counts for the common model, or {} until this node has evaluated it too.
 
         Args:
-            unsent: Counts to use for this node instead of the counts that it has published.
+            withheld_counts: This node's counts, if it withheld them for privacy. They replace its published counts.
         """
-        own_rows = [(label, *counts) for label, counts in unsent.items()] if unsent else self._own_scores
+        own_rows = (
+            [(label, *counts) for label, counts in withheld_counts.items()] if withheld_counts else self._own_scores
+        )
         if not self._is_final:
             return {}
         return _sum_by_class([own_rows, *(scores.final_rows.values() for _, scores in self.others())])
@@ -147,9 +149,9 @@ class Scores:
         return {key: rows for key, rows in self._restored.items() if key not in scores_by_member and key not in banned}
 
 
-def _sum_by_class(members: Iterable[Iterable[Score]]) -> Counts:
+def _sum_by_class(rows_per_member: Iterable[Iterable[Score]]) -> Counts:
     total: Counts = {}
-    for rows in members:
+    for rows in rows_per_member:
         for label, correct, samples in rows:
             if samples:
                 before = total.get(label, (0, 0))

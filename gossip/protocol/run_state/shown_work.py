@@ -74,7 +74,7 @@ class AuditResponder:
 
     def _begin(self, peer: bytes, request: WorkRequest, step_s: float, now: float) -> list[Effect]:
         if request.offset:
-            return [_refusal(peer, request.offset, "GONE")]
+            return [_refusal(peer, request.offset, "GONE")]  # the peer continues an audit whose evidence we dropped
         self._last_audit_at = {key: at for key, at in self._last_audit_at.items() if now < at + SAME_AUDITOR_INTERVAL_S}
         is_occupied = self._audit is not None and now < self._audit.asked_at + AUDITOR_TIMEOUT_S
         if is_occupied or now < self._next_audit_at or peer in self._last_audit_at:

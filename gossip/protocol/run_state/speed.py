@@ -13,7 +13,7 @@ class Speed:
 
     def __init__(self) -> None:
         self.initial_per_s = 0.0  # samples per second, used until there is a measurement
-        self.samples = 0
+        self.samples = 0  # the trainer's total sample count at its last report
         self._last_report_at = 0.0
         self._report_interval_s = 0.0  # time between the last two reports
         self._step_samples = 0.0  # samples per step; 0 if unknown

@@ -51,14 +51,14 @@ class SavedSwarmKeys:
 
     key: bytes = field(default=b"", repr=False)  # the current key
     announcement: SwarmKey | None = None  # the owner's signed announcement of that key, once received
-    earlier: tuple[EarlierKey, ...] = ()  # latest first
+    earlier: tuple[EarlierKey, ...] = ()  # the swarm's former keys, newest first
     met: Mapping[bytes, float] = field(default_factory=dict)  # member -> Unix time of our first contact
     commands: tuple[Command, ...] = ()  # all of the owner's commands, including the bans that replaced keys
     unix_s: float = 0.0  # the Unix time at which this node's monotonic clock was 0
 
     @property
     def began(self) -> int:
-        """Sequence number of the ban that the latest key came with; 0 for the first key."""
+        """Sequence number of the ban that introduced the current key; 0 for the first key."""
         return self.announcement.sequence if self.announcement is not None else 0
 
 
@@ -76,12 +76,12 @@ class SwarmKeys:
         self.announcement = saved.announcement
         self.earlier = saved.earlier
         self.met = dict(saved.met)
-        self._authorised: dict[bytes, None] = {}  # connected peers that are allowed to have the latest key
-        self._key_proof_deadline = math.inf  # when to disconnect the peers that are not in `_authorised`
+        self._authorised_peers: dict[bytes, None] = {}  # connected peers that are allowed to have the latest key
+        self._key_proof_deadline = math.inf  # when to disconnect the peers that are not in `_authorised_peers`
 
     @property
     def began(self) -> int:
-        """Sequence number of the ban that the latest key came with; 0 for the first key."""
+        """Sequence number of the ban that introduced the current key; 0 for the first key."""
         return self.announcement.sequence if self.announcement is not None else 0
 
     def saved_keys(self) -> SavedSwarmKeys:
@@ -104,16 +104,16 @@ class SwarmKeys:
 
         A banned member is admitted too: it is notified of its ban, and disconnected before it gets anything else.
         """
-        is_known = self._was_met_before(peer, self._commands.first_ban_after(earlier.began))
-        return is_known or peer in self._membership.banned
+        was_member = self._was_met_before(peer, self._commands.first_ban_after(earlier.began))
+        return was_member or peer in self._membership.banned
 
     def keys_for(self, peer: bytes) -> list[bytes]:
         """Return the keys to try in turn when dialing `peer`, which may have missed the latest key change."""
         return [self.key, *(earlier.key for earlier in self.earlier if self.may_use(peer, earlier))]
 
-    def _was_met_before(self, peer: bytes, ban: float) -> bool:
-        """Return whether we met `peer` before a ban, whose sequence number `ban` is a Unix time in milliseconds."""
-        return self.met.get(peer, math.inf) <= ban / 1000 + CLOCK_SKEW_S
+    def _was_met_before(self, peer: bytes, ban_sequence: float) -> bool:
+        """Return whether we met `peer` before a ban. A ban's sequence number is its Unix time in milliseconds."""
+        return self.met.get(peer, math.inf) <= ban_sequence / 1000 + CLOCK_SKEW_S
 
     # -- Inputs ----------------------------------------------------------------------------------------
 
@@ -129,15 +129,17 @@ class SwarmKeys:
         new key only if it was a member before the ban.
         """
         if self._key_proof_deadline == math.inf or self.may_use(peer, self.earlier[0]):
-            self._authorised[peer] = None
+            self._authorised_peers[peer] = None
         return self.send_key(peer)
 
     def on_link_down(self, peer: bytes) -> None:
-        self._authorised.pop(peer, None)
+        self._authorised_peers.pop(peer, None)
 
     def send_key(self, peer: bytes) -> list[Effect]:
         """Send the latest key to `peer` if the peer is authorised. The caller must send the bans first."""
-        return [Send(peer, self.announcement)] if self.announcement is not None and peer in self._authorised else []
+        return (
+            [Send(peer, self.announcement)] if self.announcement is not None and peer in self._authorised_peers else []
+        )
 
     def is_new(self, message: SwarmKey) -> bool:
         """Return whether this key is newer than our current key. If not, its signature need not be checked."""
@@ -146,7 +148,7 @@ class SwarmKeys:
     def on_key(self, peer: bytes, message: SwarmKey, now: float, linked: Iterable[bytes]) -> list[Effect]:
         """Adopt a verified key, and forward it to the members that we had met before the ban."""
         if message == self.announcement:
-            self._authorised[peer] = None
+            self._authorised_peers[peer] = None
         if not self.is_new(message):
             return []
         fields = {"sequence": message.sequence, "from": peer.hex()[:8]}
@@ -162,7 +164,7 @@ class SwarmKeys:
         first_ban = self._commands.first_ban_after(previous_key.began)
         others = [other for other in linked if other != peer and other not in self._membership.banned]
         trusted_peers = [other for other in others if self._was_met_before(other, first_ban)]
-        self._authorised = dict.fromkeys([peer, *trusted_peers])
+        self._authorised_peers = dict.fromkeys([peer, *trusted_peers])
         self._key_proof_deadline = now + KEY_PROOF_TIMEOUT_S
         return [Emit("key_changed", fields), *(Send(other, message) for other in trusted_peers)]
 
@@ -171,4 +173,4 @@ class SwarmKeys:
         if now < self._key_proof_deadline:
             return []
         self._key_proof_deadline = math.inf
-        return [peer for peer in linked if peer not in self._authorised]
+        return [peer for peer in linked if peer not in self._authorised_peers]

@@ -29,7 +29,7 @@ REQUEST_GROWTH_FACTOR = 1.25
 # error each time.
 UNANSWERED_MAX = 2
 ANSWER_EVERY_S = 5.0  # minimum time between answers to the same peer: an answer can take 50 kB
-ASK_EVERY_S = 2 * ANSWER_EVERY_S  # minimum time between our requests, safely above the peer's ANSWER_EVERY_S
+ASK_EVERY_S = 2 * ANSWER_EVERY_S  # long enough that the peer does not ignore our next request
 CREDITED_GAP_MAX_S = 600.0  # a longer gap between two exchanges is not credited as contributed time
 
 
@@ -75,7 +75,7 @@ class Vouching:
             claimed: The total number of samples that it reports.
             max_plausible_per_s: The highest plausible samples per second of a node, or 0 if not known yet.
             now: The current time in seconds.
-            is_last: Whether training has ended, so that this is one of the last exchanges of the run.
+            is_last: Whether training has ended. If so, the peer's records are due whatever the exchange count.
         """
         record = self._peers.get(peer) or self._add_peer(peer)
         record.exchanges += 1
@@ -104,7 +104,7 @@ class Vouching:
         if peer in self._answered_at:
             return []
         self._answered_at[peer] = now
-        return [Vouch(peer, self.thanks())]
+        return [Vouch(peer, self.thanks())]  # the engine signs our records and sends them to the peer
 
     def on_thanks(self, peer: bytes, thanks: Thanks) -> None:
         """Store the records of `peer`, unless we did not request them."""
