@@ -66,8 +66,8 @@ class Dataset:
     Attributes:
         mean: The mean colour, 0 to 1 by channel, used to pad shifted images; () for black.
         test_names: The original name of each held-out sample; () if unknown.
-        is_own: Whether only this member has these samples, including the held-out ones.
-        is_given: Whether the samples are synthetic or shared by peers, and so excluded from the swarm's accuracy.
+        is_own: Whether the training and held-out samples are this member's own data, which no other member has.
+        is_given: Whether the samples are synthetic or donated by peers. The swarm's accuracy excludes such samples.
     """
 
     train_images: Inputs
@@ -143,8 +143,8 @@ def _load_member_data(recipe: Recipe, data_dir: str, parts: Collection[str]) -> 
     if not (folder / RECIPE).is_file():
         raise DataError(
             f"{recipe.name}: each member of this swarm trains on data of its own, and "
-            + (f"{data_dir} holds none that are prepared for it" if data_dir else "none are on this machine")
-            + "; name yours with --data-dir"
+            + (f"{data_dir} holds no prepared data" if data_dir else "no such data are on this machine")
+            + "; pass the folder of your data with --data-dir"
         )
     local = read_recipe(folder / RECIPE)
     if any(getattr(local, key) != getattr(recipe, key) for key in ("shape", "classes", "dtype", "backbone_sha256")):
@@ -230,8 +230,8 @@ def obtain(recipe: Recipe, file: RecipeFile, data_dir: str, progress: Progress |
     if data_dir and not _expand_home(data_dir).exists():
         _warn_once(f"{data_dir}: no such folder, so data files are looked for elsewhere")
     local_file = find_local_file(recipe, file, data_dir)
-    is_from_elsewhere = not local_file[1].is_relative_to(_expand_home(data_dir)) if local_file else bool(file.urls)
-    if data_dir and is_from_elsewhere and any(_rejection_reasons(_expand_home(data_dir), recipe, file)):
+    is_outside_data_dir = not local_file[1].is_relative_to(_expand_home(data_dir)) if local_file else bool(file.urls)
+    if data_dir and is_outside_data_dir and any(_rejection_reasons(_expand_home(data_dir), recipe, file)):
         _warn_once(
             f"{recipe.name}: ignored the files in {data_dir} that have the right names, but the wrong "
             "content: they are damaged, or another data set; for images of your own write a recipe: "
@@ -281,7 +281,7 @@ def _standard_paths(folder: Path, recipe: Recipe, file: RecipeFile) -> tuple[Pat
 
 def _rejection_reasons(folder: Path, recipe: Recipe, file: RecipeFile) -> Iterator[str]:
     """Yield, for an error message, the reason why each file with the expected name was not used."""
-    *_, unzipped_bytes = file.contents
+    *_, unzipped_bytes = file.contents  # the keys are the accepted sizes; the uncompressed size comes last
     for path in _standard_paths(folder, recipe, file):
         for candidate, expected in {path.with_suffix(""): unzipped_bytes, path: file.bytes}.items():
             try:
@@ -308,7 +308,7 @@ def _save_download(content: bytes, recipe: Recipe, file: RecipeFile) -> Path:
         reason = f"{cache_folder()} cannot be written ({error.strerror})"
     try:
         write_atomically(fallback, content, durable=False)
-        consequence = f"so downloads are kept in {fallback_cache_folder()}, until that is emptied"
+        consequence = f"so downloads are kept in {fallback_cache_folder()}, until that folder is emptied"
     except OSError:
         consequence = "so the next start downloads again"
     _warn_once(f"{recipe.name}: {reason}, {consequence}; to keep them elsewhere: {SET_CACHE_COMMAND}")
@@ -326,15 +326,15 @@ def _warn_once(text: str) -> None:
 def _load_cached(recipe: Recipe, data_dir: str, progress: Progress | None) -> Dataset:
     """Load generated or unzipped images through a cache file, which holds pixels, labels and their SHA-256."""
     samples = recipe.train_samples + recipe.test_samples
-    train = recipe.train_samples
-    size = samples * (math.prod(recipe.shape) + 1)
+    train_count = recipe.train_samples
+    size = samples * (math.prod(recipe.shape) + 1)  # one extra byte per sample for its label
     path = cache_folder() / f"{recipe.name}-{_cache_key(recipe)}.bin"
     content = _read_verified(path, size)
     if content is None:
         if recipe.format == "glyphs":
             images, labels = draw_glyphs(recipe)
         else:
-            images, labels, train = _unzip(recipe, data_dir, progress)
+            images, labels, train_count = _unzip(recipe, data_dir, progress)
         content = images.tobytes() + labels.astype(np.uint8).tobytes()
         samples = len(labels)
         # If the recipe's sample counts are wrong, skip the cache, so that the warning is repeated at every start.
@@ -344,20 +344,22 @@ def _load_cached(recipe: Recipe, data_dir: str, progress: Progress | None) -> Da
     values = np.frombuffer(content, dtype=np.uint8)
     images = values[:-samples].reshape(-1, *recipe.shape)
     classes = values[-samples:].astype(np.uint16)
-    return Dataset(images[:train], classes[:train], images[train:], classes[train:], recipe.mean)
+    return Dataset(
+        images[:train_count], classes[:train_count], images[train_count:], classes[train_count:], recipe.mean
+    )
 
 
 def _unzip(recipe: Recipe, data_dir: str, progress: Progress | None) -> tuple[Inputs, NDArray[Any], int]:
-    """Return (images, labels, how many of them are for training) of all zip files. Raises DataError.
+    """Decode all zip files into (images, labels, number of training samples). Raises DataError.
 
     Training and test samples are shuffled separately, because zip files hold one class after the other.
     """
     images = []
     labels = []
     for role, expected in (("train_images", recipe.train_samples), ("test_images", recipe.test_samples)):
-        parts = []
+        parts = []  # (images, labels) of each zip file
         image_count = 0
-        entries = 0
+        zip_entry_count = 0
         for file in (file for file in recipe.files if file.role == role):
             content, path = obtain(recipe, file, data_dir, progress)
             try:
@@ -366,16 +368,16 @@ def _unzip(recipe: Recipe, data_dir: str, progress: Progress | None) -> tuple[In
                 raise DataError(f"{recipe.name}: {path} {error}") from error
             image_count += len(parts[-1][1])
             with zipfile.ZipFile(io.BytesIO(content)) as archive:
-                entries += len(archive.infolist())
+                zip_entry_count += len(archive.infolist())
         if image_count < expected:
             missing = f"{recipe.name}: {expected - image_count:,} of {expected:,} {role.replace('_', ' ')} are missing"
-            if not image_count or expected > entries:
+            if not image_count or expected > zip_entry_count:
                 raise DataError(f"{missing} in its zip files; does the recipe name them all?")
             # The hashes match, so the recipe's author must have counted folders, .DS_Store and the like as samples.
             corrected_setting = f"{role.replace('images', 'samples')} = {image_count}"
             _warn_once(
-                f"{missing}: the recipe seems to count other files, too; continuing with {corrected_setting}: correct "
-                "the recipe to that"
+                f"{missing}: the recipe seems to count other files, too; continuing with {corrected_setting}: write "
+                "this setting into the recipe"
             )
         # RandomState's stream is frozen (NEP 19): the order is the same on every machine.
         order = np.random.RandomState(recipe.seed).permutation(image_count)

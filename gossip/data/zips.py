@@ -45,9 +45,9 @@ METADATA_SUFFIXES = {
 }  # fmt: skip
 CLASSES_SHOWN = 10  # the number of class names that an error message lists
 
-UTF_8, ENCRYPTED = 0x800, 0x1  # in ZipInfo.flag_bits
+UTF_8_FLAG, ENCRYPTED = 0x800, 0x1  # in ZipInfo.flag_bits
 FOLDER = 0x10  # in ZipInfo.external_attr
-# Encodings to try for names without the flag UTF_8. Macs write UTF-8 without setting the flag. Windows and old tools
+# Encodings to try for names without UTF_8_FLAG. Macs write UTF-8 without setting the flag. Windows and old tools
 # write a regional code page.
 ENCODINGS = (
     "utf-8", "cp437", "cp850", "cp1252", "cp852", "cp1250", "cp866", "cp1251", "cp737", "cp1253", "mac_roman",
@@ -68,7 +68,7 @@ def read_zip(
     """
     try:
         with zipfile.ZipFile(io.BytesIO(content)) as archive:
-            entries = _pictures(archive, classes)
+            entries = _picture_entries(archive, classes)
             if len(entries) > max_count:
                 raise DataError(
                     f"holds {len(entries)} pictures, expected {max_count} at most by the recipe's number of samples"
@@ -83,15 +83,15 @@ def read_zip(
     return images, np.array([label for label, _, _ in entries], np.uint16)
 
 
-def _pictures(archive: zipfile.ZipFile, classes: tuple[str, ...]) -> list[tuple[int, str, zipfile.ZipInfo]]:
-    """Return (label, name, member) of each picture, sorted by label and by the name in the file. Raises DataError."""
-    labels = _labels(classes)
+def _picture_entries(archive: zipfile.ZipFile, classes: tuple[str, ...]) -> list[tuple[int, str, zipfile.ZipInfo]]:
+    """Return (label, name, member) of each picture, sorted by label and by stored name. Raises DataError."""
+    labels = _labels_by_folder_name(classes)
     members = [member for member in archive.infolist() if member.file_size or not member.external_attr & FOLDER]
     encodings = ENCODINGS if any(map(has_unknown_encoding, members)) else ENCODINGS[:1]
     decodings = [_label_entries(members, encoding, labels) for encoding in encodings]
     unknown_names = [next((name for label, name, _ in entries if label is None), "") for entries in decodings]
     if all(unknown_names):
-        name = min(unknown_names, key=lambda name: "\ufffd" in name)  # preferably one that could be decoded
+        name = min(unknown_names, key=lambda name: "\ufffd" in name)  # prefer a name without decoding errors
         class_list = ", ".join(classes[:CLASSES_SHOWN]) + (", ..." if len(classes) > CLASSES_SHOWN else "")
         raise DataError(f"holds {name!r}, expected a folder for each of {class_list}")
     # The same byte is a different letter in different encodings, so keep only the encodings under which every folder
@@ -120,7 +120,7 @@ def _read(archive: zipfile.ZipFile, member: zipfile.ZipInfo, name: str) -> bytes
 
 def has_unknown_encoding(member: zipfile.ZipInfo) -> bool:
     """Return whether an entry's name has no declared encoding. zipfile then decodes the name as cp437."""
-    return not (member.flag_bits & UTF_8 or member.filename.isascii()) and member.filename == member.orig_filename
+    return not (member.flag_bits & UTF_8_FLAG or member.filename.isascii()) and member.filename == member.orig_filename
 
 
 def _label_entries(members: list[zipfile.ZipInfo], encoding: str, labels: dict[str, int]) -> LabelledEntries:
@@ -148,7 +148,7 @@ def is_hidden(name: str) -> bool:
     return (name.startswith(".") and name != "..") or name.lower() in IGNORED_NAMES
 
 
-def _labels(classes: tuple[str, ...]) -> dict[str, int]:
+def _labels_by_folder_name(classes: tuple[str, ...]) -> dict[str, int]:
     """Map folder names to labels. Lower-case forms are included unless they are ambiguous."""
     names = [normalised("NFC", name) for name in classes]
     lowercase = [name.casefold() for name in names]

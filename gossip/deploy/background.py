@@ -35,8 +35,8 @@ from gossip.runs.pidfile import running_pid
 from gossip.ui.console import JOIN_LINE, NodeConsole
 
 LOG_NAME, OLDER_LOG_NAME = "node.log", "node.1.log"
-# The log is rotated at this size. A quiet node reaches it after some months, but ten unauthorized connection attempts
-# per second fill the log in two hours.
+# The log is rotated at this size. Normal output takes months to reach it, but ten unauthorized connection attempts per
+# second fill the log in two hours.
 LOG_BYTES_MAX = 8 * 2**20
 LOG_LINE_EVERY_S = 60.0  # interval between progress lines in the log
 # Any of these events shows that the node has started. "settling" is the model averaging after the last step.
@@ -57,7 +57,7 @@ class DetachedConsole(NodeConsole):
     def __init__(self, report_fd: int) -> None:
         """Report the start to the pipe `report_fd` (-1 for none).
 
-        Standard output must be a file until `redirect_to_run_log`.
+        Standard output must be a regular file, because `redirect_to_run_log` reads the early output back from it.
         """
         super().__init__()
         self._report_fd = report_fd
@@ -119,7 +119,7 @@ class DetachedConsole(NodeConsole):
             try:
                 os.write(self._report_fd, strict_json(reports).encode() + b"\n")
             except OSError:
-                self._stop_reporting()  # the process that started this node no longer waits
+                self._stop_reporting()  # the parent process has closed the pipe
 
     def _stop_reporting(self) -> None:
         if self._report_fd >= 0:
@@ -132,12 +132,12 @@ class DetachedConsole(NodeConsole):
 
 @dataclass(frozen=True, slots=True)
 class DetachedNode:
-    """A node in the background. `began` is its first event from `START_EVENTS`, or "" if it is still starting."""
+    """A node that runs in the background."""
 
     run: Path
     pid: int
     ticket: str
-    began: str
+    began: str  # the node's first event from `START_EVENTS`, or "" if the node is still starting
     notices: tuple[str, ...] = ()  # the node's messages about how peers can reach it
 
 
@@ -199,9 +199,9 @@ def _read_reports(pipe: PipeReader) -> tuple[dict[str, Any], bool]:
     reports: dict[str, Any] = {}
     unread = b""
     deadline = time.perf_counter() + START_TIMEOUT_S
-    while "began" not in reports and (left_s := deadline - time.perf_counter()) > 0:
+    while "began" not in reports and (remaining_s := deadline - time.perf_counter()) > 0:
         # Wait in short intervals, because Ctrl-C does not interrupt select() on Windows.
-        if not select.select([pipe], [], [], min(left_s, 0.25))[0]:
+        if not select.select([pipe], [], [], min(remaining_s, 0.25))[0]:
             continue
         data = pipe.read()
         if not data:
@@ -269,10 +269,10 @@ def stop_node(run: RunFolder, timeout_s: float, kill: bool, on_signal: Callable[
     # trained writes the same result every time.
     previous_mtime = run_file.stat().st_mtime_ns
     try:
-        still_runs = end_processes([pid], timeout_s, kills=kill, on_signal=lambda: on_signal(pid))
+        surviving_pids = end_processes([pid], timeout_s, kills=kill, on_signal=lambda: on_signal(pid))
     except PermissionError as error:
         raise GossipError(f"{run.path}: process {pid} belongs to another user, who has to stop it") from error
-    if still_runs and not kill:
+    if surviving_pids and not kill:
         raise GossipError(
             f"{run.path}: process {pid} still runs after {timeout_s:g} s; keep waiting, or: gossip "
             f"stop {shell.quote(run.path)} --kill"
@@ -280,6 +280,6 @@ def stop_node(run: RunFolder, timeout_s: float, kill: bool, on_signal: Callable[
     return {
         "run": str(run.path),
         "pid": pid,
-        "killed": bool(still_runs),
+        "killed": bool(surviving_pids),
         "result": run.notes().get("result") if run_file.stat().st_mtime_ns != previous_mtime else None,
     }

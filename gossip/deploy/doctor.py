@@ -51,22 +51,22 @@ def check_machine(experiment: Experiment | None, run_parent: Path) -> Iterator[F
         experiment: What the node would train, or None if that is unknown.
         run_parent: The folder that will hold the runs.
     """
-    yield _python()
-    yield _libzmq()
-    yield _processor()
-    yield _cores()
-    yield _memory(experiment)
-    yield _disk(run_parent)
-    yield _disk_speed(run_parent)
-    yield _kernel_cache()
+    yield _check_python()
+    yield _check_libzmq()
+    yield _check_processor()
+    yield _check_cores()
+    yield _check_memory(experiment)
+    yield _check_disk_space(run_parent)
+    yield _check_disk_speed(run_parent)
+    yield _check_kernel_cache()
     yield _data(experiment)
     if experiment is not None and (
         experiment.lacks_features or (experiment.recipe.is_own and experiment.model.backbone)
     ):
         yield _backbone(experiment)
     yield _open_files()
-    yield _clock()
-    yield _ipv6()
+    yield _check_clock()
+    yield _check_ipv6()
     if warning := flood_protection_warning():
         yield Finding("system", WARN, warning, "join only swarms that you trust, or use gossip node --listen none")
 
@@ -84,14 +84,14 @@ def check_firewall(endpoint: str) -> Iterator[Finding]:
         yield Finding("firewall", UNKNOWN, detail, shell.allow_port(int(port) or 7700))
 
 
-def _python() -> Finding:
+def _check_python() -> Finding:
     detail = f"{platform.python_version()} at {sys.executable}"
     if sys.version_info[:2] < PYTHON_MIN:
         return Finding("python", BAD, detail, "sudo apt install python3.12 (3.11 or later)")
     return Finding("python", OK, detail)
 
 
-def _libzmq() -> Finding:
+def _check_libzmq() -> Finding:
     detail = f"libzmq {zmq.zmq_version()}, pyzmq {zmq.pyzmq_version()}"
     fix = "pip install --upgrade --force-reinstall --only-binary :all: pyzmq"
     if not zmq.has("curve"):
@@ -101,18 +101,18 @@ def _libzmq() -> Finding:
     return Finding("libzmq", OK, f"{detail}, with CURVE")
 
 
-def _processor() -> Finding:
+def _check_processor() -> Finding:
     from llvmlite import binding
 
     features = binding.get_host_cpu_features()
     extensions = [name for name in ("avx512f", "avx2", "neon") if features.get(name)]
     detail = f"{binding.get_host_cpu_name()}, {platform.machine()}, {', '.join(extensions) or 'no wide vectors'}"
     if not extensions and platform.machine() not in ("aarch64", "arm64"):  # 64-bit ARM always has NEON
-        return Finding("processor", WARN, detail, "in a virtual machine: choose CPU type host")
+        return Finding("processor", WARN, detail, "in a virtual machine: set its CPU type to 'host'")
     return Finding("processor", OK, detail)
 
 
-def _cores() -> Finding:
+def _check_cores() -> Finding:
     cores = available_cores()
     all_cores = os.cpu_count() or 1
     load = load_average()  # covers the whole machine, including cores that this process may not use
@@ -122,7 +122,7 @@ def _cores() -> Finding:
     return Finding("cores", OK, detail)
 
 
-def _memory(experiment: Experiment | None) -> Finding:
+def _check_memory(experiment: Experiment | None) -> Finding:
     free = available_memory()
     needed = memory_needed(experiment)
     detail = f"{free / 1e9:.1f} GB free, a node takes about {needed / 1e9:.2f} GB"
@@ -131,7 +131,7 @@ def _memory(experiment: Experiment | None) -> Finding:
     if IS_WINDOWS:
         fix = "close other programs; taskmgr shows which use the most"
     elif free < psutil.virtual_memory().available:  # a container's or service's limit: more swap would not help
-        fix = "docker run --memory 4g, or MemoryMax=4G in the unit: the limit is this container's or service's"
+        fix = "docker run --memory 4g, or MemoryMax=4G in the systemd unit: this container or service has a limit"
     elif free < needed:
         fix = "sudo fallocate -l 2G /swap && sudo mkswap /swap && sudo swapon /swap"
     else:
@@ -146,15 +146,15 @@ def memory_needed(experiment: Experiment | None) -> float:
     from gossip.training.building import build_experiment_model
 
     recipe = experiment.recipe
-    data = (recipe.train_samples + recipe.test_samples) * (recipe.image_bytes + 1)
+    data_bytes = (recipe.train_samples + recipe.test_samples) * (recipe.image_bytes + 1)  # + 1 for the label
     if backbone := backbone_to_run(experiment):
-        data += BACKBONE_MEMORY_FACTOR * backbone.bytes
+        data_bytes += BACKBONE_MEMORY_FACTOR * backbone.bytes
     if experiment.lacks_features:
-        data += experiment.recipe_trained_on.pixel_bytes
+        data_bytes += experiment.recipe_trained_on.pixel_bytes
         experiment = experiment.on_features(experiment.recipe_trained_on, "")
     # AdamW keeps one more float32 vector than SGD, and checkpointing copies that vector: 8 more bytes per parameter.
     bytes_per_parameter = 36.2 if experiment.train.optimizer == "adamw" else 28.2
-    return BASE_MEMORY_BYTES + data + bytes_per_parameter * build_experiment_model(experiment).dim
+    return BASE_MEMORY_BYTES + data_bytes + bytes_per_parameter * build_experiment_model(experiment).dim
 
 
 def backbone_to_run(experiment: Experiment) -> Backbone | None:
@@ -178,7 +178,7 @@ def _backbone(experiment: Experiment) -> Finding:
     )
 
 
-def _disk(parent: Path) -> Finding:
+def _check_disk_space(parent: Path) -> Finding:
     try:
         free = shutil.disk_usage(parent).free
     except OSError as error:
@@ -190,7 +190,7 @@ def _disk(parent: Path) -> Finding:
     return Finding("disk", OK, detail)
 
 
-def _disk_speed(parent: Path) -> Finding:
+def _check_disk_speed(parent: Path) -> Finding:
     """Measure the disk's speed in the way a checkpoint is saved: a write, followed by fsync."""
     try:
         with tempfile.NamedTemporaryFile(dir=parent) as file:
@@ -198,25 +198,27 @@ def _disk_speed(parent: Path) -> Finding:
             started_at = time.perf_counter()
             file.write(data)
             file.flush()
-            written_s = time.perf_counter() - started_at
+            write_s = time.perf_counter() - started_at
             sync(file.fileno())
-            synced_s = time.perf_counter() - started_at - written_s
+            fsync_s = time.perf_counter() - started_at - write_s
     except OSError as error:
         fix = "change to a folder of your own" if IS_WINDOWS else f"chmod u+w {parent}"
         return Finding("disk speed", BAD, f"{parent}: {error.strerror}", f"{fix}, or --run-dir elsewhere")
-    rate = TEST_BYTES / (written_s + synced_s)
-    detail = f"{rate / 1e6:,.0f} MB/s, 16 MB on the disk after {written_s + synced_s:.2f} s"
-    slow = synced_s > SLOW_FSYNC_S
-    return Finding("disk speed", WARN if slow else OK, detail, "checkpoint_every_s = 600 under [node]" if slow else "")
+    rate = TEST_BYTES / (write_s + fsync_s)
+    detail = f"{rate / 1e6:,.0f} MB/s, 16 MB on the disk after {write_s + fsync_s:.2f} s"
+    is_slow = fsync_s > SLOW_FSYNC_S
+    return Finding(
+        "disk speed", WARN if is_slow else OK, detail, "checkpoint_every_s = 600 under [node]" if is_slow else ""
+    )
 
 
-def _kernel_cache() -> Finding:
+def _check_kernel_cache() -> Finding:
     folder = find_folder()
     if is_temporary():
         return Finding(
             "kernel cache",
             WARN,
-            f"{folder.parent} is temporary; whenever it has been emptied, a start takes half a minute",
+            f"{folder.parent} is temporary; whenever it is emptied, the next start compiles for half a minute",
             f"{shell.set_variable('NUMBA_CACHE_DIR', 'FOLDER')}, a permanent folder that you can write to",
         )
     return Finding("kernel cache", OK, str(folder))
@@ -257,12 +259,12 @@ def _open_files() -> Finding:
     return Finding("open files", OK, detail)
 
 
-def _clock() -> Finding:
+def _check_clock() -> Finding:
     """Check the wall clock, which matters only for the expiry of tickets."""
-    newest = max(path.stat().st_mtime for path in Path(__file__).parents[1].rglob("*.py"))
+    installed_at = max(path.stat().st_mtime for path in Path(__file__).parents[1].rglob("*.py"))
     now = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime())
     fix = shell.SET_CLOCK
-    if time.time() < newest - 86_400:
+    if time.time() < installed_at - 86_400:
         return Finding("clock", BAD, f"{now}: before this program was installed", fix)
     synchronized = output_or_empty("timedatectl", "show", "-p", "NTPSynchronized", "--value", within_s=3).strip()
     if synchronized == "no":
@@ -270,6 +272,6 @@ def _clock() -> Finding:
     return Finding("clock", OK, f"{now}, {'synchronized' if synchronized == 'yes' else 'NTP synchronization unknown'}")
 
 
-def _ipv6() -> Finding:
-    address = source_address(socket.AF_INET6, "2001:db8::1")
+def _check_ipv6() -> Finding:
+    address = source_address(socket.AF_INET6, "2001:db8::1")  # a reserved example address, only for the route lookup
     return Finding("ipv6", OK, address or "no IPv6 route; IPv4 is enough")

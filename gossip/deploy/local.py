@@ -41,9 +41,9 @@ STOP_TIMEOUT_S = 13.0
 BACKUP_STOP_TIMEOUT_S = 5.0
 # How long to wait for all nodes to become ready. Kernel compilation or a slow disk can take this long.
 READY_TIMEOUT_S = 120.0
-# At most max(STARTING_MIN, STARTING_PER_CORE * cores) nodes start concurrently. A starting node computes for a second
-# or two, and then downloads the model from a peer. If forty nodes started together, they would slow each other down,
-# and would all download from the first node, because no other node would have the model yet.
+# At most max(STARTING_MIN, STARTING_PER_CORE * cores) nodes start concurrently. A starting node
+# computes for a second or two, and then downloads the model from a peer. If forty nodes started together, they would
+# slow each other down, and would all download from the first node, because no other node would have the model yet.
 STARTING_PER_CORE = 2
 STARTING_MIN = 4
 # Grace period after a second signal. Nodes then exit immediately, unless they are inside a library call.
@@ -75,8 +75,8 @@ class Launcher:
         run_dir: Path | None = None,
         console: SwarmConsole | None = None,
     ) -> None:
-        self._owner = None if experiment.owner else OwnerKey.new()
-        self.experiment = experiment.owned_by(self._owner.public) if self._owner else experiment
+        self._owner_key = None if experiment.owner else OwnerKey.new()
+        self.experiment = experiment.owned_by(self._owner_key.public) if self._owner_key else experiment
         self.nodes = nodes
         self.host = host
         self._run_dir = run_dir
@@ -103,8 +103,8 @@ class Launcher:
     def run_folder(self) -> RunFolder:
         """The run's folder, created on first use, so that a run without data leaves no folder. Raises SpecError."""
         folder = RunFolder.create(self.experiment, self._run_dir)
-        if self._owner is not None:
-            self._owner.save(folder.owner_key)
+        if self._owner_key is not None:
+            self._owner_key.save(folder.owner_key)
         return folder
 
     @functools.cached_property
@@ -219,7 +219,7 @@ class Launcher:
             self.add_node(is_late=True)
         deadline = time.perf_counter() + READY_TIMEOUT_S
         while not self.was_stopped and time.perf_counter() < deadline:
-            if all(child.is_ready or child.end for child in initial_nodes):
+            if all(child.is_ready or child.end for child in initial_nodes):  # `end` is "" until a node has ended
                 break
             self._read(1.0)
         self._has_training_begun = True
@@ -234,8 +234,8 @@ class Launcher:
         """Read events and carry out `schedule`, until every node has ended."""
         while any(child.name not in self._unadmitted_names for child in self._running()):
             self._read(0.25)
-            while not self.was_stopped and self.schedule and self.schedule[0][0]():
-                self.schedule.pop(0)[1]()
+            while not self.was_stopped and self.schedule and self.schedule[0][0]():  # the next entry's condition
+                self.schedule.pop(0)[1]()  # that entry's action
             if self._stop_deadline is not None and time.perf_counter() > self._stop_deadline:
                 self.end_all()
 
@@ -287,7 +287,7 @@ class Launcher:
         return name
 
     def admit(self) -> list[str]:
-        """Give the latecomers a ticket, and return their names."""
+        """Send the ticket to the nodes that were started with `is_late`, so that they join. Return their names."""
         names, self._unadmitted_names = self._unadmitted_names, []
         for name in names:
             send_line(self.children[name].process, self.ticket.encode())
@@ -308,7 +308,7 @@ class Launcher:
         self._announce_stop()
         running = self._running()
         for child in running:
-            if child.process.stdin is not None:
+            if child.process.stdin is not None:  # a node leaves the swarm when its standard input closes
                 with contextlib.suppress(OSError):  # the node has exited without reading its last input line
                     child.process.stdin.close()
         deadline = time.perf_counter() + (0.0 if self.was_stopped else self.stop_timeout_s)
@@ -371,7 +371,7 @@ class Launcher:
         self.console.note(f"{child.name} failed: {reason}")
 
     def _record(self, event: Event) -> None:
-        """Write an event to the run's events.jsonl, and show it. A full disk stops neither nodes nor launcher."""
+        """Write an event to the run's events.jsonl, and show it. A write error does not stop the run."""
         try:
             self._log.write(strict_json(event) + "\n")
         except (OSError, ValueError) as error:

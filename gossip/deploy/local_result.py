@@ -49,22 +49,23 @@ def combine_results(
     models = {node.name: RunFolder(run.path / "nodes" / node.name).load_model(model) for node in survivors}
     # In a differentially private run, the nodes could evaluate only on synthetic samples. Evaluate their models again
     # on the real held-out samples.
-    if guarantee := read_guarantee(recipe, experiment.node.data_dir):
-        dataset = guarantee.held_out()
+    if privacy_guarantee := read_guarantee(recipe, experiment.node.data_dir):
+        dataset = privacy_guarantee.held_out()
         alone_steps = 0
         real_accuracies = {
-            name: model.evaluate(x, dataset.test_images, dataset.test_labels).accuracy for name, x in models.items()
+            name: model.evaluate(weights, dataset.test_images, dataset.test_labels).accuracy
+            for name, weights in models.items()
         }
         for node in result["nodes"]:
             node["accuracy"] = real_accuracies.get(node["id"])
         result |= {
             "accuracy_mean": fmean(real_accuracies.values()),
             "accuracy_min": min(real_accuracies.values()),
-            **guarantee.as_json(),
+            **privacy_guarantee.as_json(),
         }
     result |= results.mean_model(experiment, run, list(models.values()), model, dataset)
     # Skipped in a private run: selecting a model by its accuracy on real samples would leak information about them.
-    if not guarantee:
+    if not privacy_guarantee:
         result |= results.save_best_if_diverged(result, experiment, run, models, model, dataset)
     result |= results.accuracy_alone(experiment, dataset, survivors, alone_steps)
     save(run, experiment, nodes, result, results.format_start_time(nodes))

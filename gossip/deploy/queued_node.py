@@ -40,8 +40,8 @@ from gossip.spec import Experiment
 # How long a job waits before it creates the swarm. By then the queue lists every job that started in the same second,
 # so all jobs agree on which job is the oldest.
 QUEUE_LISTING_DELAY_S = 2.0
-JOIN_WITHIN_S = 30.0  # timeout of one join attempt; the next attempt uses a fresh list of running jobs
-GIVE_UP_S = 900.0  # stop trying to join after this long, to save cluster hours
+JOIN_ATTEMPT_TIMEOUT_S = 30.0  # timeout of one join attempt; the next attempt uses a fresh list of running jobs
+JOIN_TOTAL_TIMEOUT_S = 900.0  # stop trying to join after this long, to save cluster hours
 # Join errors that retrying cannot fix.
 FATAL_JOIN_ERRORS = ("BAD_VERSION", "BAD_TICKET", "TICKET_REVOKED", "BAD_SPEC", "BAD_RULE", "TICKET_EXPIRED")
 POLL_EVERY_S = 5.0  # interval for polling the queue while there is no member to join
@@ -71,7 +71,7 @@ class QueuedNode:
     def __init__(self, swarm: QueuedSwarm, number: int) -> None:
         self.swarm = swarm
         self.number = number
-        self.planned_node = swarm.nodes[number]
+        self.node_config = swarm.nodes[number]
         self.run_folder = swarm.run_folder(number)
         self.folder = NodeFolder(self.run_folder.parent)
         self._started_at = time.perf_counter()
@@ -103,7 +103,7 @@ class QueuedNode:
         is_first_attempt = True
         has_tried_joining = False
         while True:
-            jobs = self._jobs()
+            jobs = self._list_jobs()
             ticket = ticket_for_job(self.swarm, self.number, jobs)
             has_state = self.folder.has_state()
             may_create_swarm = not has_state and not self.swarm.ticket and is_oldest_job(self.swarm, self.number, jobs)
@@ -123,10 +123,10 @@ class QueuedNode:
                 try:
                     return self._run_with_ticket(experiment, ticket.text() if ticket else "")
                 except NetworkError as error:
-                    gives_up = time.perf_counter() > self._started_at + GIVE_UP_S or any(
+                    should_give_up = time.perf_counter() > self._started_at + JOIN_TOTAL_TIMEOUT_S or any(
                         code in str(error) for code in FATAL_JOIN_ERRORS
                     )
-                    if gives_up or not str(error).startswith("could not join"):
+                    if should_give_up or not str(error).startswith("could not join"):
                         raise
                     print(f"{error}; looking for other members again", flush=True)
                     is_first_attempt = False
@@ -137,36 +137,36 @@ class QueuedNode:
         console = DetachedConsole(-1)  # -1: there is no pipe to a parent process
         options = NodeOptions(
             listen=f"tcp://0.0.0.0:{self._free_port()}",
-            advertise=self.planned_node.advertise,
+            advertise=self.node_config.advertise,
             ticket=ticket,
-            shard=self.planned_node.shard,
+            shard=self.node_config.shard,
             data_dir=self.swarm.data_dir,
             run_dir=self.run_folder,
             name=self.folder.name,
             on_run_folder=console.redirect_to_run_log,
             swarm_key=self.swarm.swarm_key,
-            join_within_s=JOIN_WITHIN_S,
+            join_within_s=JOIN_ATTEMPT_TIMEOUT_S,
             detour=self.detour,
         )
         with console:
             return run_node(experiment, options, console)["outcome"]
 
     def _free_port(self) -> int:
-        """Return the planned port, which peers try first, or 0 (any port) if it is already in use."""
+        """Return the configured port, which peers try first, or 0 (any port) if it is already in use."""
         with socket.socket() as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as ZeroMQ does
             try:
-                probe.bind(("0.0.0.0", self.planned_node.port))
+                probe.bind(("0.0.0.0", self.node_config.port))
             except OSError:
                 return 0
-        return self.planned_node.port
+        return self.node_config.port
 
-    def _jobs(self) -> Mapping[int, BatchJob]:
+    def _list_jobs(self) -> Mapping[int, BatchJob]:
         """Return the swarm's jobs, or {} if this machine cannot query the batch system."""
         try:
             return list_batch_jobs(self.swarm.queue.system, self.swarm.name)
         except MachineError as error:
-            print(f"the queue does not say which other jobs run: {error}", flush=True)
+            print(f"cannot list the other jobs in the queue: {error}", flush=True)
             return {}
 
     def _remove_stale_run(self) -> None:
@@ -218,11 +218,11 @@ class QueuedNode:
         """
         # The node replaces this handler as soon as it has state to save.
         signal.signal(signal.SIGTERM, _exit_on_signal)
-        signal.signal(signal.SIGURG, self._on_leave)
+        signal.signal(signal.SIGURG, self._leave_swarm)  # on PBS, SIGURG asks the node to leave
         for signal_number in (signal.SIGUSR1, signal.SIGALRM):
             signal.signal(signal_number, self._on_time_limit)
         if self.swarm.queue.system != "slurm":
-            job = self._jobs().get(self.number)
+            job = self._list_jobs().get(self.number)
             limit_s = 3600 * self.swarm.queue.hours or (job.limit_s if job else 0.0)
             if limit_s:
                 signal.setitimer(signal.ITIMER_REAL, limit_s - stop_margin_s(limit_s / 3600))
@@ -233,10 +233,10 @@ class QueuedNode:
 
     def _on_time_limit(self, signal_number: int, frame: FrameType | None) -> None:
         self._is_out_of_time = True
-        self._on_leave(signal_number, frame)
+        self._leave_swarm(signal_number, frame)
 
-    def _on_leave(self, signal_number: int, frame: FrameType | None) -> None:
-        """Raise SIGTERM on the first call only, because a second one would end the node without saving."""
+    def _leave_swarm(self, signal_number: int, frame: FrameType | None) -> None:
+        """Raise SIGTERM on the first call only, because a second SIGTERM would end the node without saving."""
         if not self._is_leaving:
             self._is_leaving = True
             signal.raise_signal(signal.SIGTERM)

@@ -94,8 +94,8 @@ def ticket_for_job(swarm: QueuedSwarm, node_number: int, jobs: Mapping[int, Batc
     files = dict(_swarm_files(swarm))
     external_ticket = parse_ticket(swarm.ticket) if swarm.ticket else None
     if external_ticket and not files:
-        return external_ticket  # no job has joined yet, so the swarm's key, needed to issue a ticket, is unknown
-    addresses: dict[bytes, str] = {}
+        return external_ticket  # issuing a ticket needs the swarm's key, which is unknown until a job has joined
+    addresses: dict[bytes, str] = {}  # a member's public key -> its addresses
     others = [job for number, job in jobs.items() if number != node_number and number in swarm.nodes and job.host]
     for job in sorted(others, key=lambda job: job.began)[:SEEDS_MAX]:
         advertised = files[job.number].address.split(",") if job.number in files else []
@@ -121,8 +121,8 @@ def ticket_for_job(swarm: QueuedSwarm, node_number: int, jobs: Mapping[int, Batc
 def find_proxy_detour(swarm: QueuedSwarm) -> Detour | None:
     """Return a route through the login node's proxy, or None if there is no proxy that this machine can reach."""
     proxy = read_json(Path(swarm.folder, FORWARDER_FILE))
-    login = os.environ.get("SLURM_SUBMIT_HOST") or os.environ.get("PBS_O_HOST")
-    for host in filter(None, [*proxy["hosts"], login] if proxy else []):
+    login_host = os.environ.get("SLURM_SUBMIT_HOST") or os.environ.get("PBS_O_HOST")
+    for host in filter(None, [*proxy["hosts"], login_host] if proxy else []):
         with (
             contextlib.suppress(OSError),
             socket.create_connection((host, proxy["port"]), PROXY_TIMEOUT_S) as connection,
@@ -138,8 +138,10 @@ def is_oldest_job(swarm: QueuedSwarm, node_number: int, jobs: Mapping[int, Batch
 
     If `jobs` does not list this job as running, the swarm's lowest node number counts as the oldest.
     """
-    running = {number: job.began for number, job in jobs.items() if not job.is_waiting}
-    return node_number == (min(running, key=lambda n: (running[n], n)) if node_number in running else min(swarm.nodes))
+    start_times = {number: job.began for number, job in jobs.items() if not job.is_waiting}
+    return node_number == (
+        min(start_times, key=lambda n: (start_times[n], n)) if node_number in start_times else min(swarm.nodes)
+    )
 
 
 def swarm_has_started(swarm: QueuedSwarm) -> bool:

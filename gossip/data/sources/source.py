@@ -34,7 +34,7 @@ from gossip.util.column_format import ColumnFormat
 
 HELD_OUT_SHARE = 0.2  # the default fraction of the samples that is held out for testing
 HELD_OUT_CLASS_SIZE_MIN = 5  # smaller classes are used entirely for training
-CELL_CHARS_SHOWN = 40
+CELL_CHARS_SHOWN = 40  # example cells in a warning are truncated to this length
 DIGITS_MAX = 100  # longest digit string that is parsed; Python's own limit is 4,300
 
 # A table with at most this many rows is stored as uint8, if each column keeps this fraction of its distinct values.
@@ -54,17 +54,18 @@ class Item(NamedTuple):
 class DataDiagnostics:
     """Collects non-fatal warnings about the data, grouped by kind, with the affected files, rows or columns.
 
-    For picture files it also collects the file summary. See `FileSummary` for `file_count` and `classes_from`.
+    For picture files it also collects the fields of the `FileSummary`: `file_count` is the number of files found, and
+    `classes_from` tells the user where the labels came from.
     """
 
     def __init__(self) -> None:
         self.file_count = 0
         self.classes_from = ""
         self.table_schema: Schema | None = None  # the schema of the table that gave the pictures their classes
-        self.left_out: dict[str, list[str]] = {}
-        self._names: dict[str, list[str]] = {}
+        self.left_out: dict[str, list[str]] = {}  # reason -> the files that are skipped for it
+        self._names: dict[str, list[str]] = {}  # kind of warning -> the affected files, rows or columns
         self._feature_warning_kinds: set[str] = set()
-        self._row_counts: dict[str, int] = {}  # for kinds that are reported with their share of the rows
+        self._row_counts: dict[str, int] = {}  # kind of warning -> total rows, for kinds shown with a percentage
 
     def add(self, kind: str, *names: str) -> None:
         """Record `names` under the heading `kind`, such as "pictures that cannot be read"."""
@@ -162,7 +163,7 @@ class DataDiagnostics:
 
 
 class Reader(Protocol):
-    """Loads samples by index. Implementations must be thread-safe."""
+    """Loads samples by their index, `number`. Implementations must be thread-safe."""
 
     def shape(self, number: int) -> Shape:
         """Return an item's original shape, decoding only its header. Raises DataError."""
@@ -225,7 +226,7 @@ class Source:
 
     @property
     def fields(self) -> Mapping[str, Field]:
-        """How each of `cells` is read. An array's columns have no schema, and are plain numbers."""
+        """How each column of `cells` is read. An array's columns have no schema, and are plain numbers."""
         if self.schema:
             return self.schema.columns
         return {name: Field(type="number") for name, _, _ in self.columns}
@@ -235,7 +236,7 @@ class Source:
         return range(0, len(self.items), max(1, len(self.items) // count))
 
     def shapes(self, count: int) -> list[Shape]:
-        """Return the shapes of about `count` items. Unreadable ones are skipped here and reported by `prepare`."""
+        """Return the shapes of about `count` items. Unreadable items are skipped; `prepare` reports them."""
         shapes = []
         for number in self.sampled(count):
             with suppress(DataError):

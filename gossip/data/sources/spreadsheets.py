@@ -1,4 +1,4 @@
-"""Reads the tables of Excel and LibreOffice (.xlsx, .xls, .ods), with the package python-calamine."""
+"""Reads Excel and LibreOffice spreadsheets (.xlsx, .xls, .ods) with the package python-calamine."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from gossip.platforms.shell import install_extra
 
 SUFFIXES = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
 # The maximum uncompressed size in bytes, enough for a million rows of ten numbers.
-UNPACKED_MAX = 1 << 29
+UNCOMPRESSED_BYTES_MAX = 1 << 29
 SPREADSHEET_MAGIC = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")  # zip-based formats and legacy .xls
 HEADER_SEARCH_ROWS = 20  # rows searched for the header, which may follow a title
 # Every cell in a sheet's bounding box becomes a Python object, so one stray distant cell could exhaust the memory. A
 # sheet is rejected if it exceeds both limits. Real tables pass, because a filled cell takes several bytes on disk.
-CELLS_ALWAYS_READ = 2_000_000
-CELLS_PER_BYTE = 10
+CELL_COUNT_ALWAYS_ALLOWED = 2_000_000
+CELLS_PER_BYTE_MAX = 10
 UNREAD_SHEETS_HEADING = "sheets of {} that are not read"
 
 
@@ -50,14 +50,16 @@ def read_spreadsheet(
             f"{name}: spreadsheets need python-calamine: {install_extra('excel')}; or save it as CSV"
         ) from error
     size = _unpacked_bytes(data)
-    if size > UNPACKED_MAX:
-        raise DataError(f"{name}: more than {UNPACKED_MAX >> 20} MB of cells; save it as CSV")
+    if size > UNCOMPRESSED_BYTES_MAX:
+        raise DataError(f"{name}: more than {UNCOMPRESSED_BYTES_MAX >> 20} MB of cells; save it as CSV")
     try:
         book = CalamineWorkbook.from_filelike(io.BytesIO(data))
         hidden = [sheet.name for sheet in book.sheets_metadata if sheet.visible != SheetVisibleEnum.Visible]
         visible = [sheet for sheet in book.sheet_names if sheet not in hidden]
         if sheet_name and sheet_name not in book.sheet_names:
-            raise DataError(f"{name}: the schema names the sheet {sheet_name!r}; it has {', '.join(book.sheet_names)}")
+            raise DataError(
+                f"{name}: the schema names the sheet {sheet_name!r}; the file has {', '.join(book.sheet_names)}"
+            )
         if sheet_name:
             visible = [sheet_name]
             hidden = []
@@ -76,7 +78,7 @@ def read_spreadsheet(
     diagnostics.add(
         f"hidden {UNREAD_SHEETS_HEADING.format(name)}", *(sheet for sheet in hidden if sheet not in rows_by_sheet)
     )
-    return chosen_sheet, ([_text(cell) for cell in row] for row in rows_by_sheet[chosen_sheet])
+    return chosen_sheet, ([_format_cell(cell) for cell in row] for row in rows_by_sheet[chosen_sheet])
 
 
 def sheet_choice_hint(name: str, diagnostics: DataDiagnostics) -> str:
@@ -90,7 +92,7 @@ def _read_sheets(book: Any, sheets: Sequence[str], size: int) -> dict[str, list[
     rows_by_sheet = {}
     for title in sheets:
         sheet = book.get_sheet_by_name(title)
-        if sheet.height * sheet.width > max(CELLS_ALWAYS_READ, CELLS_PER_BYTE * size):
+        if sheet.height * sheet.width > max(CELL_COUNT_ALWAYS_ALLOWED, CELLS_PER_BYTE_MAX * size):
             raise ValueError(f"a cell of sheet {title!r} lies far outside the table: delete it")
         if rows := [row for row in sheet.to_python() if row.count("") < len(row)]:
             rows_by_sheet[title] = rows
@@ -100,7 +102,7 @@ def _read_sheets(book: Any, sheets: Sequence[str], size: int) -> dict[str, list[
 def _has_column(rows: Sequence[Sequence[object]], column: str) -> bool:
     title = column.strip().casefold()
     return bool(title) and any(
-        _text(cell).strip().casefold() == title for row in rows[:HEADER_SEARCH_ROWS] for cell in row
+        _format_cell(cell).strip().casefold() == title for row in rows[:HEADER_SEARCH_ROWS] for cell in row
     )
 
 
@@ -111,7 +113,7 @@ def _unpacked_bytes(data: bytes) -> int:
         return len(data)
 
 
-def _text(cell: object) -> str:
+def _format_cell(cell: object) -> str:
     """Format a cell as in a CSV export: 3 for 3.0, and dates as 2024-05-01."""
     if isinstance(cell, float) and cell.is_integer() and abs(cell) < 1e15:
         return str(int(cell))

@@ -2,7 +2,7 @@
 
 Settings such as a column's type are guessed from the data and published without noise. A guess that depends on one
 sample would therefore reveal that sample. Repeating the guesses without each sample in turn would take quadratic time.
-Instead, the search removes half of the samples, and bisects a half whose removal changes a guess.
+Instead, the search removes each half of the samples in turn, and recurses into a half whose removal changes a guess.
 
 This finds a sample that differs from all the rest. It can miss a guess that lies exactly on a threshold, such as "90 %
 of the cells are numbers". To rule that out, the user must give the settings in a schema file.
@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from gossip.errors import DataError
 
 Guess = Callable[[NDArray[np.intp]], Mapping[str, object]]
-"""Makes all guesses from the samples at these indices. The keys describe the guesses to the user."""
+"""Guesses all settings from the samples at the given indices. Returns each setting's value by its user-facing name."""
 
 
 class UnstableGuessError(DataError):
@@ -28,8 +28,8 @@ class UnstableGuessError(DataError):
     def __str__(self) -> str:
         sample, guess = self.args
         return (
-            f"{sample} alone decides {guess}, which --epsilon treats as public; correct or remove it, or check the "
-            "schema that gossip data look writes and add --schema FILE"
+            f"{sample} alone decides {guess}, which --epsilon treats as public; correct or remove that sample, or "
+            "run gossip data look, check the schema that it writes, and pass that file with --schema FILE"
         )
 
 
@@ -37,7 +37,7 @@ def refuse_unstable(guess: Guess, count: int, describe: Callable[[int], str]) ->
     """Search for a sample whose removal changes a guess.
 
     Args:
-        guess: Makes the guesses.
+        guess: Guesses the settings from a subset of the samples.
         count: The number of samples.
         describe: Names the sample at an index.
 

@@ -27,12 +27,12 @@ DATE_FEATURE_NAME = re.compile(
     rf"(days|month|weekday|hour)\((.+?)(?: as ({'|'.join(ORDERS)}))?(?: - {EPOCH})?\)( is missing)?", re.DOTALL
 )
 LIST_SEPARATOR = re.compile(r"[][,()\s]+|np\.float\d\d")  # between numbers, as Python or NumPy prints a list
-_PART = r"(\d+(?:\.\d+)?)"
+_PART = r"(\d+(?:\.\d+)?)"  # one number of a compound cell
 # A blood pressure, a range or a size: 120/80 mmHg, 10-15, 30 x 20 x 5.
 COMPOUND = re.compile(rf"{_PART} ?[/x×–-] ?{_PART}(?: ?[x×] ?{_PART})? ?[^\W\d]*")
 # A compound column with at most this many distinct values, such as the age groups 10-19 and 20-29, stays categorical.
 CATEGORY_VALUES_MAX = 30
-SAMPLED_CELLS = 1_000
+SAMPLED_CELLS = 1_000  # at most this many cells are inspected to detect a compound column
 
 
 class Table(NamedTuple):
@@ -41,7 +41,7 @@ class Table(NamedTuple):
     headers: Sequence[str]  # the header's cells; all "" if there is none
     columns: Sequence[Cells]
     dialect: Dialect = Dialect()
-    decimal: DecimalMark = "."  # the file's decimal mark, for columns that are already parsed
+    decimal: DecimalMark = "."  # the decimal mark that the file used in the columns that are already parsed as numbers
 
     def with_rows(self, rows: np.ndarray) -> Table:
         """Return the table with only the rows at these ascending indices."""
@@ -101,16 +101,16 @@ def split_named_compounds(columns: Mapping[str, Cells], wanted: Collection[str])
     lengths: dict[str, int] = {}
     for name in wanted:
         base_title, _, position = name.rpartition(" ")
-        is_part = position.isdecimal() and len(position) <= 4 and name not in columns
-        if is_part and (title := find_title(base_title, columns)) and not find_title(name, columns):
+        is_component_name = position.isdecimal() and len(position) <= 4 and name not in columns
+        if is_component_name and (title := find_title(base_title, columns)) and not find_title(name, columns):
             lengths[title] = max(lengths.get(title, 0), int(position))
     return _split(columns, lengths)
 
 
-def split_compounds(columns: Mapping[str, Cells], keep: Collection[str]) -> dict[str, Cells]:
-    """Split each column whose cells hold several numbers, such as [0.1, 0.2] or 120/80, except those in `keep`."""
+def split_compounds(columns: Mapping[str, Cells], unsplit_titles: Collection[str]) -> dict[str, Cells]:
+    """Split each column whose cells hold several numbers, such as [0.1, 0.2] or 120/80, except `unsplit_titles`."""
     lengths = {title: _guess_numbers_per_cell(cells) for title, cells in columns.items()}
-    return _split(columns, {title: n for title, n in lengths.items() if n and not find_title(title, keep)})
+    return _split(columns, {title: n for title, n in lengths.items() if n and not find_title(title, unsplit_titles)})
 
 
 def _guess_numbers_per_cell(cells: Cells) -> int:

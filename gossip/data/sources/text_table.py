@@ -42,9 +42,9 @@ MALFORMED_LINES_HEADING = "malformed lines of {}, such as with an unclosed quote
 CELL_PADDING = " \t\u00a0\ufeff"  # characters stripped from both ends of a cell
 # A first row of 0, 1, 2 ... counts as a header only if it has at least this many columns.
 NUMBERED_COLUMNS_MIN = 8
-INTERNED_CELLS_MAX = 50_000  # distinct cell strings that are interned
+INTERNED_CELLS_MAX = 50_000  # interning stops after this many distinct cell strings
 WIDTH_RATIO_MAX = 1_000  # reject a row this many times wider than all others, since padding them would be slow
-UNPACKED_MAX = 1 << 30  # the maximum size of a table after decompression, in bytes
+DECOMPRESSED_BYTES_MAX = 1 << 30  # the maximum size of a table after decompression, in bytes
 RECURRING_SHARE = 0.8  # the first row is data if this share of its cells recurs in their columns
 
 Rows = list[list[str]]
@@ -71,6 +71,7 @@ def read_table(
     malformed: list[str] = []
     records: Iterable[Sequence[str]]
     if dialect.format == "spreadsheet":
+        # The result is (sheet name, rows).
         records = read_spreadsheet(data, name, diagnostics, schema.column_with("label"), dialect.sheet)[1]
     elif dialect.format in ("json", "jsonl"):
         text = decode_table(data, dialect.encoding)
@@ -79,7 +80,7 @@ def read_table(
             records = chain([titles], rows_from_records(objects, titles, malformed))
         elif is_private:
             raise DataError(
-                f"{name}: with --epsilon and --schema, JSON must be a list of objects; save it so, or as CSV"
+                f"{name}: with --epsilon and --schema, JSON must be a list of objects; save it in that form, or as CSV"
             )
         else:
             records = rows_from_json(text, name)
@@ -88,16 +89,18 @@ def read_table(
     rows = _strip_rows(records, name)
     if dialect.header and rows:
         header_index = _header_index(rows, schema)
+        # In a space-separated file, the header may be a comment line whose first cell is "#".
         titles = (
             rows[header_index][1:] if dialect.delimiter == " " and rows[header_index][0] == "#" else rows[header_index]
         )
+        # Restore the empty titles of trailing columns, which the schema calls "column N".
         titles += [""] * sum(f"column {n + 1}" in schema.columns for n in range(len(titles), len(schema.columns)))
         rows = rows[header_index + 1 :]
     width = len(titles)
     row_count = len(rows) + len(malformed)
     diagnostics.add_row_warning(MALFORMED_LINES_HEADING.format(name), malformed, row_count)
-    too_long = [", ".join(row) for row in rows if _trimmed_length(row) > width]
-    diagnostics.add_row_warning(f"rows of {name} with more than {width} cells, left out", too_long, row_count)
+    overlong_rows = [", ".join(row) for row in rows if _trimmed_length(row) > width]
+    diagnostics.add_row_warning(f"rows of {name} with more than {width} cells, left out", overlong_rows, row_count)
     body = (_with_width(row, width) for row in rows if _trimmed_length(row) <= width)
     return Table(titles, list(zip(*body, strict=True)) or [()] * width, dialect)
 
@@ -121,7 +124,7 @@ def guess_header(rows: Rows, dialect: Dialect = Dialect(), label: str = "") -> T
     width = len(rows[0])
     headers = [""] * width
     for index, row in enumerate(rows[:HEADER_SEARCH_ROWS]):
-        if sum(map(bool, row)) > max(1, width // 2):
+        if sum(map(bool, row)) > max(1, width // 2):  # a row with fewer filled cells is a caption
             if (label and not is_number(label) and label in row) or is_header_row(
                 row, rows[index + 1 : index + SNIFFED_ROWS]
             ):
@@ -144,12 +147,12 @@ def guess_rows(
     Args:
         data: The file's content, which may be compressed.
         name: Its name.
-        diagnostics: Receives what is left out or guessed.
+        diagnostics: Receives warnings about skipped rows and sheets, and about a guessed encoding.
         column: A title by which to choose among a spreadsheet's sheets.
-        is_private: Whether to refuse a dialect or a number of columns that one row decides.
+        is_private: Whether to raise an error if a single row determines the dialect or the number of columns.
 
     Returns:
-        The rows that are not empty, with the header, all of one length and with stripped cells; and the dialect.
+        The non-empty rows and the dialect. The rows include the header, have equal lengths, and have stripped cells.
 
     Raises:
         DataError: If the file is not a table.
@@ -189,8 +192,8 @@ def _guess_dialect_and_split(
     encoding = guess_encoding(data)
     text = decode_table(data, encoding)
     if name.lower().endswith((".jsonl", ".ndjson", ".json")) or text.lstrip()[:1] in ("{", "["):
-        has_records = re.match(r"\s*\{.*\}\s*\n\s*\{", text)
-        return Dialect(format="jsonl" if has_records else "json", encoding=encoding), rows_from_json(text, name)
+        is_json_lines = re.match(r"\s*\{.*\}\s*\n\s*\{", text)
+        return Dialect(format="jsonl" if is_json_lines else "json", encoding=encoding), rows_from_json(text, name)
     try:
         dialect, text = guess_dialect(text)
     except csv.Error as error:
@@ -226,11 +229,11 @@ def decompress_table(data: bytes, name: str) -> bytes:
     if unpacker is None:
         return data
     try:
-        content = read_at_most(unpacker(io.BytesIO(data)), UNPACKED_MAX + 1)
+        content = read_at_most(unpacker(io.BytesIO(data)), DECOMPRESSED_BYTES_MAX + 1)
     except ARCHIVE_READ_ERRORS as error:
         raise DataError(f"{name}: a damaged compressed file ({cause(error)}); copy or download it again") from error
-    if len(content) > UNPACKED_MAX:
-        raise DataError(f"{name}: more than {UNPACKED_MAX >> 20} MB when unpacked; unpack it first")
+    if len(content) > DECOMPRESSED_BYTES_MAX:
+        raise DataError(f"{name}: more than {DECOMPRESSED_BYTES_MAX >> 20} MB when unpacked; unpack it first")
     return content
 
 

@@ -36,7 +36,7 @@ READ_BYTES = 1 << 20  # the size of each read call
 FILES_MAX = 5_000_000
 # The maximum length and folder depth of a path in an archive.
 NAME_CHARS_MAX = 1_024
-LEVELS_MAX = 64
+FOLDER_DEPTH_MAX = 64
 RATIO_MAX = 100  # guards against decompression bombs; pictures compress by a few percent, text tenfold
 # Maps the magic bytes of a compressed file to the function that opens it.
 UNPACKERS: dict[bytes, Callable[[BinaryIO], Any]] = {b"\x1f\x8b": gzip.open, b"BZh": bz2.open, b"\xfd7zXZ": lzma.open}
@@ -94,8 +94,8 @@ class Tree(ABC):
         """Register a file and return its name, or "" if it is skipped. `size` is None for a broken link or a pipe."""
         parts = [part for part in _normalise_name(path).split("/") if part not in ("", ".")]
         name = "/".join(parts)
-        if len(path) > NAME_CHARS_MAX or len(parts) > LEVELS_MAX:
-            reason = f"files of more than {NAME_CHARS_MAX:,} letters or {LEVELS_MAX} folders in their path"
+        if len(path) > NAME_CHARS_MAX or len(parts) > FOLDER_DEPTH_MAX:
+            reason = f"files of more than {NAME_CHARS_MAX:,} letters or {FOLDER_DEPTH_MAX} folders in their path"
         elif ".." in parts:
             reason = "files whose path leads out of the archive"
         elif any(map(is_hidden, parts)):
@@ -104,7 +104,7 @@ class Tree(ABC):
             reason = CANNOT_OPEN
         else:
             if name in self.sizes:
-                self.skipped.append((name, "files that a later one of the same name replaces"))
+                self.skipped.append((name, "files that are replaced by a later file of the same name"))
             self.sizes[name] = size
             return name
         self.skipped.append((name[:NAME_CHARS_MAX], reason))
@@ -139,11 +139,11 @@ def open_tree(path: Path, *, with_archives: bool = False) -> Tree:
     inner = {}
     for name in archives:
         try:
-            file = cast("BinaryIO", tempfile.TemporaryFile())  # noqa: SIM115 - its tree keeps it open
+            file = cast("BinaryIO", tempfile.TemporaryFile())  # noqa: SIM115 - the nested tree reads it later
             file.write(tree.read(name))
             inner[name] = _open_archive(path / name, file)
         except (DataError, OSError) as error:
-            raise DataError(f"{path}: {name} in it cannot be opened; unpack it first") from error
+            raise DataError(f"{path}: the nested archive {name} cannot be opened; unpack it first") from error
     return JoinedTree(tree, inner)
 
 
@@ -151,7 +151,7 @@ def _open_archive(path: Path, file: BinaryIO | None = None) -> Tree:
     """Open a zip or tar file. If `file` is given, it is read instead, and `path` is only used in messages."""
     try:
         file = file or path.open("rb")
-        file.seek(257)
+        file.seek(257)  # the offset of the magic bytes in a tar header
         # Check for tar first: given a tar file that contains zip files, zipfile would open the last of those.
         is_tar = file.read(5) == b"ustar"
         if not is_tar and zipfile.is_zipfile(file):
@@ -258,7 +258,7 @@ class ZipTree(Tree):
 
 
 class TarTree(Tree):
-    """A tar file. A compressed one is unpacked into a nameless temporary file first, since it has no index."""
+    """A tar file. A compressed one has no index, so it is first unpacked into an anonymous temporary file."""
 
     def __init__(self, path: Path, file: BinaryIO) -> None:
         super().__init__()
@@ -300,12 +300,13 @@ class JoinedTree(Tree):
     """
 
     def __init__(self, outer: Tree, parts: Mapping[str, Tree]) -> None:
-        """Merge `outer` with `parts`, which maps the name of each archive in it to that archive's tree."""
+        """Merge `outer` with its nested archives. `parts` maps each archive's name to that archive's tree."""
         super().__init__()
         self._locations: dict[str, tuple[Tree, str, str]] = {}  # name -> its tree, its name there, and its archive
         self._outer = outer
         self.diagnostics = outer.diagnostics
-        if outer.pictures or any(tree.pictures for tree in parts.values()):  # labels.csv beside images.zip
+        # For a picture data set, keep the outer files too, such as a labels.csv beside images.zip.
+        if outer.pictures or any(tree.pictures for tree in parts.values()):
             self._locations = {self._add(n, outer.sizes[n]): (outer, n, "") for n in outer.names if n not in parts}
         for archive, tree in parts.items():
             self.skipped += [(f"{archive}/{name}", reason) for name, reason in tree.skipped]
@@ -315,7 +316,7 @@ class JoinedTree(Tree):
             inner_names = {str(folder / name): name for name in tree.names}
             for prefix in (stem, path.name):
                 if not inner_names.keys().isdisjoint(self._locations):
-                    inner_names = {str(folder / _with_stem(name, prefix)): name for name in tree.names}
+                    inner_names = {str(folder / _prefix_file_name(name, prefix)): name for name in tree.names}
             self._locations |= {
                 self._add(new, tree.sizes[name]): (tree, name, archive) for new, name in inner_names.items()
             }
@@ -333,9 +334,9 @@ class JoinedTree(Tree):
         return posixpath.join(archive, inner)
 
 
-def _with_stem(name: str, stem: str) -> PurePosixPath:
+def _prefix_file_name(name: str, prefix: str) -> PurePosixPath:
     path = PurePosixPath(name)
-    return path.with_name(f"{stem} {path.name}")
+    return path.with_name(f"{prefix} {path.name}")
 
 
 # -- Names and limits --------------------------------------------------------------------------------------------

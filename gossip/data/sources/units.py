@@ -9,9 +9,15 @@ _DAY_S = 86_400.0
 
 
 def _with_prefixes(*symbols: str) -> dict[str, float]:
+    """Return the relative size of each unit symbol with each SI prefix, such as {"mg": 1e-3, "g": 1.0, ...}."""
     # These units get no mega or giga prefix, because users write ML and Mg when they mean ml and mg.
-    largest = 1e3 if symbols[0] in ("g", "l", "m", "s", "mol") else 1e9
-    return {prefix + symbol: size for symbol in symbols for prefix, size in _PREFIXES.items() if size <= largest}
+    largest_prefix_factor = 1e3 if symbols[0] in ("g", "l", "m", "s", "mol") else 1e9
+    return {
+        prefix + symbol: size
+        for symbol in symbols
+        for prefix, size in _PREFIXES.items()
+        if size <= largest_prefix_factor
+    }
 
 
 def _with_synonyms(sizes: dict[str, float]) -> dict[str, float]:
@@ -22,6 +28,7 @@ def _with_synonyms(sizes: dict[str, float]) -> dict[str, float]:
 # One table per physical quantity, with the relative size of each unit. "m" is both metre and minute, so a conversion
 # uses the table that contains both of its units.
 _QUANTITIES = (
+    # Plain counts, such as 12k or 3 million.
     {"": 1.0, "k": 1e3, "K": 1e3, "M": 1e6, "B": 1e9, "bn": 1e9, "thousand": 1e3, "million": 1e6, "billion": 1e9},
     _with_prefixes("g")
     | _with_synonyms(

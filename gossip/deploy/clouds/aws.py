@@ -26,7 +26,7 @@ def parse_price(response: Any) -> float:
     )
 
 
-OPEN_PORT = (
+OPEN_PORT_COMMAND = (
     "ec2 authorize-security-group-ingress --region {place} --group-name {swarm} --protocol tcp --cidr 0.0.0.0/0 "
 )
 AWS = Cloud(
@@ -45,8 +45,8 @@ AWS = Cloud(
     arm_types=r"(a1|[a-z]+[0-9]+g[a-z]*)\.",
     setup=(
         "ec2 create-security-group --region {place} --group-name {swarm} --description gossip",
-        OPEN_PORT + "--port 22",
-        OPEN_PORT + "--port {ports}",
+        OPEN_PORT_COMMAND + "--port 22",
+        OPEN_PORT_COMMAND + "--port {ports}",
     ),
     create="ec2 run-instances --region {place} --instance-type {type} --image-id {image} --security-groups {swarm} "
     "--user-data file://{boot} --instance-initiated-shutdown-behavior terminate "
@@ -74,16 +74,16 @@ AWS = Cloud(
     errors=(
         (r"Expired|SSO|credentials|AuthFailure", "login", "you are not logged in: aws sso login, or aws configure"),
         (r"InsufficientInstanceCapacity|MaxPriceTooLow", "sold out", "{type} is sold out in {place} now"),
-        (r"LimitExceeded|CountExceeded", "quota", "your quota is used up ({detail}); ask for more, or rent less"),
+        (r"LimitExceeded|CountExceeded", "quota", "your quota is used up ({detail}); raise it, or rent fewer machines"),
         (r"InstanceType|Unsupported", "no such type", "{place} has no {type}: aws ec2 describe-instance-types"),
         (r"UnauthorizedOperation|AccessDenied", "no rights", "your account is not allowed to do that ({detail})"),
-        (r"VPCIdNotSpecified|default VPC", "no network", "it lacks a default network: aws ec2 create-default-vpc"),
+        (r"VPCIdNotSpecified|default VPC", "no network", "this region has no default VPC: aws ec2 create-default-vpc"),
     ),
     preemption_notice=Notice(
         "http://169.254.169.254/latest/meta-data/spot/instance-action",
-        ".",
+        ".",  # matches any response body, because this URL exists only once a preemption is scheduled
         token_url="http://169.254.169.254/latest/api/token",
     ),
     powers_off=True,
-    expiry_note="each is deleted when its hours= expire, or once no node has run there for an hour",
+    expiry_note="each machine is deleted when its hours= limit expires, or once no node has run on it for an hour",
 )

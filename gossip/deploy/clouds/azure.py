@@ -1,8 +1,8 @@
 """Commands for Microsoft Azure, through `az` (learn.microsoft.com/cli/azure: vm, network nsg, group).
 
 All resources are in one resource group, which is deleted as a whole. A machine that powers itself off is still billed,
-whereas after auto-shutdown only its disk and address are. Auto-shutdown is set as a time of day, so a machine can be
-rented for at most 23 hours.
+whereas Azure's auto-shutdown stops all charges except those for the disk and address. Auto-shutdown is set as a time of
+day, so a machine can be rented for at most 23 hours.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ AZURE = Cloud(
     errors=(
         (r"az login|AADSTS", "login", "you are not logged in: az login"),
         (r"SkuNotAvailable|AllocationFailed", "sold out", "{type} is not available in {place} now"),
-        (r"[Qq]uota", "quota", "your quota is used up ({detail}); ask for more, or rent less"),
+        (r"[Qq]uota", "quota", "your quota is used up ({detail}); raise it, or rent fewer machines"),
         (r"vmSize|VM size", "no such type", "{place} has no {type}: az vm list-sizes --location {place}"),
         (r"AuthorizationFailed", "no rights", "your account is not allowed to do that ({detail})"),
     ),
@@ -72,5 +72,6 @@ AZURE = Cloud(
         ("Metadata", "true"),
     ),
     powers_off=False,
-    expiry_note="each is switched off when its hours= expire, but its disk and address are billed until you run `down`",
+    expiry_note="each machine is switched off when its hours= limit expires, but its disk and address are billed "
+    "until you run `down`",
 )

@@ -74,7 +74,8 @@ class Cloud:
     # Deletes {name} if `create` or `schedule_shutdown` has failed; needed only with `schedule_shutdown`.
     delete_by_name: str = ""
     list: str  # command that lists the deployment's machines as JSON
-    partial_listing_warning: str = r"(?!)"  # pattern of the warning that the output of `list` is incomplete
+    # Pattern of the warning that the output of `list` is incomplete. The default never matches.
+    partial_listing_warning: str = r"(?!)"
     parse_machines: Callable[[Any], Iterable[RentedMachine]]  # parses the JSON output of the `list` command
     delete: str  # command that deletes the machines {ids}
     teardown: tuple[str, ...]  # commands that undo `setup` once no machine is left in a zone or region
@@ -86,7 +87,8 @@ class Cloud:
     not_found_error: str
     errors: tuple[tuple[str, str, str], ...]  # (pattern, code, message); {detail} is the provider's error text
     preemption_notice: Notice
-    powers_off: bool  # whether a machine that powers itself off is deleted, and costs nothing more
+    # Whether machines should power themselves off. True only if the cloud then deletes them and stops billing.
+    powers_off: bool
     expiry_note: str  # tells the user what happens to a machine that is never deleted with `gossip deploy down`
 
 

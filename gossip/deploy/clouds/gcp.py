@@ -63,7 +63,7 @@ GCP = Cloud(
     errors=(
         (r"gcloud auth login|Reauthentication|invalid_grant", "login", "you are not logged in: gcloud auth login"),
         (r"RESOURCE_POOL_EXHAUSTED|not have enough resources", "sold out", "{type} is sold out in {place} now"),
-        (r"[Qq]uota", "quota", "your quota is used up ({detail}); ask for more, or rent less"),
+        (r"[Qq]uota", "quota", "your quota is used up ({detail}); raise it, or rent fewer machines"),
         (r"[Mm]achine.?[Tt]ype", "no such type", "{place} has no {type}: gcloud compute machine-types list"),
         (r"\[project\]|core/project", "no project", "no project is chosen: gcloud config set project ID"),
         (
@@ -76,5 +76,5 @@ GCP = Cloud(
         "http://metadata.google.internal/computeMetadata/v1/instance/preempted", "TRUE", ("Metadata-Flavor", "Google")
     ),
     powers_off=False,
-    expiry_note="each is deleted when its hours= expire",
+    expiry_note="each machine is deleted when its hours= limit expires",
 )

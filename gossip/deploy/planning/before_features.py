@@ -27,7 +27,7 @@ def data_to_measure_on(experiment: Experiment) -> tuple[Experiment, Dataset, dic
 
     Returns:
         The experiment as it will train, its data set, and a description of the features that must be computed first ({}
-        if there are none). Its "photos" is the number of images, and its "seconds" is the estimated computing time.
+        if there are none). In that dict, "photos" is the number of images, and "seconds" is the estimated compute time.
 
     Raises:
         GossipError: If the data cannot be loaded.
@@ -55,7 +55,7 @@ def feature_lines(estimate: dict[str, Any]) -> list[str]:
         return []
     return [
         f"features {duration(max(1, features['seconds']))} on this machine, once, before the run:",
-        f"         {features['photos']:,} images through {features['backbone']}; random features were measured",
+        f"         {features['photos']:,} images through {features['backbone']}; training was timed on random features",
     ]
 
 

@@ -39,9 +39,9 @@ MEASURE_S = 5.0
 ROUND_TRIP_S = 0.04  # default round-trip time, typical of two home connections on one continent
 HEADER = bytes(26)  # placeholder for a message header; only its length matters
 EVENT_BYTES = 220  # typical size of one line of events.jsonl
-# Memory of a node beyond what this process holds: sockets, threads and evaluations. Nodes of both MNIST experiments
-# took 24 to 28 MB.
-NODE_BYTES = 25e6
+# Memory that a real node needs in addition to what this process uses, for sockets, threads and evaluations. It was 24
+# to 28 MB in both MNIST experiments.
+NODE_OVERHEAD_BYTES = 25e6
 WARM_UP_EXCHANGES = 4  # the first exchanges are left out of the mean message sizes
 
 
@@ -73,8 +73,10 @@ def plan(
     experiment, dataset, features = data_to_measure_on(experiment)
     threads = trainer_threads(experiment, slots)
     model = build_experiment_model(experiment, threads)
-    trainers = [_trainer(experiment, model, dataset, index) for index in range(2)]
+    trainers = [_build_trainer(experiment, model, dataset, index) for index in range(2)]
     upload_cap = experiment.node.upload_bytes_per_s
+    # Costs depend on the pace (how often and how much nodes exchange), and the pace depends on the costs. So measure at
+    # an initial pace, predict the real pace, and measure again at that pace.
     costs = _measure(
         trainers, experiment, seconds / 2, experiment.exchange.initial_blocks, every_steps=8, with_momentum=False
     )
@@ -86,19 +88,19 @@ def plan(
     data_bytes = dataset.nbytes
     traffic = predict_traffic(costs, pace, nodes, upload_cap, round_trip_s)
     memory = {
-        "bare": baseline_bytes + int(NODE_BYTES),  # Python and the kernels, without data or model
+        "bare": baseline_bytes + int(NODE_OVERHEAD_BYTES),  # Python and the kernels, without data or model
         "data": data_bytes,
         "working": training_state_bytes,  # the trainer's arrays, including the gradient
         "checkpoint": state_bytes,
-        "exchanges": int(OPEN_MAX * 2 * (costs.offer_bytes + costs.answer_bytes)),
+        "exchanges": int(OPEN_MAX * 2 * (costs.offer_bytes + costs.answer_bytes)),  # buffers of in-flight exchanges
     }
     model_bytes = 4 * model.dim
     disk = {
         "data": 0 if experiment.recipe.is_chunked else sum(file.bytes for file in experiment.recipe.files),
-        "checkpoints": (KEPT + 1) * state_bytes,
+        "checkpoints": (KEPT + 1) * state_bytes,  # the retained checkpoints, plus the one being written
         "model": model_bytes,
         "events_per_day": int(86_400 * EVENT_BYTES * min(3 * EVENTS_PER_S_MAX, 3 * traffic["exchanges_per_s"] + 2)),
-        "events_max": (OLDER_KEPT + 1) * FILE_BYTES_MAX,
+        "events_max": (OLDER_KEPT + 1) * FILE_BYTES_MAX,  # the rotated event logs, plus the current log
     }
     disk["data"] = disk["data"] or data_bytes  # chunks take as much space on disk as in memory
     # On IID data, nodes exchange less often once the loss and the learning rate fall (see rule/rule.py).
@@ -129,7 +131,7 @@ def advice(experiment: Experiment) -> list[str]:
         return []
     return [
         "The nodes hold different classes. If 1% of the data may be shared, set",
-        'share = "1%" under [data]: all then train on it too, for 1 to 10 points more.',
+        'share = "1%" under [data]: all nodes train on it, for +1 to 10 points accuracy.',
     ]
 
 
@@ -141,7 +143,7 @@ def trainer_threads(experiment: Experiment, slots: int) -> int:
     return max(1, training_cores() // slots) if wanted == "auto" else wanted
 
 
-def _trainer(experiment: Experiment, model: Model, dataset: Dataset, index: int) -> Trainer:
+def _build_trainer(experiment: Experiment, model: Model, dataset: Dataset, index: int) -> Trainer:
     shards = experiment.data.shards
     indices = experiment.indices_of(index % shards, dataset.train_labels)
     return Trainer(experiment.train, experiment.seed, model, dataset, indices, order_seed=index)
@@ -162,9 +164,11 @@ def _measure(
 
     `blocks` is the fraction of the model that each exchange averages.
     """
+    # Total seconds: wall time of the steps, CPU time of the steps, CPU time of the exchanges, and the part of the
+    # exchanges' CPU time that blocks the training thread.
     timers = {"wall": 0.0, "step": 0.0, "exchange": 0.0, "trainer": 0.0}
-    offers: list[int] = []
-    answers: list[int] = []
+    offers: list[int] = []  # the size of each offer in bytes
+    answers: list[int] = []  # the size of each answer in bytes
     initiator, partner = trainers
     steps = 0
     index = sum(trainer.replica.counts.offers for trainer in trainers)
@@ -244,8 +248,8 @@ def samples_per_s(experiment: Experiment, traffic: dict[str, float]) -> float:
 
 def estimate_duration(experiment: Experiment, rate: float, nodes: int) -> dict[str, Any]:
     """Estimate how long the run takes and which limit ends it. `rate` is a node's mean samples per second."""
-    by_samples_s = experiment.train.samples / (nodes * rate)
-    limits_s = {"train.samples": by_samples_s, "train.time": experiment.train.time_s}
+    sample_limit_s = experiment.train.samples / (nodes * rate)
+    limits_s = {"train.samples": sample_limit_s, "train.time": experiment.train.time_s}
     return {
         "samples_per_s": rate,
         "batch": experiment.train.initial_batch,

@@ -54,17 +54,17 @@ def estimate_for_machines(
         )
     upload_cap = experiment.node.upload_bytes_per_s
     machines = []
-    traffics = []
+    traffic_by_node = []
     for host in swarm.timed_hosts:
         traffic, machine = _estimate_host(host, experiment, swarm, upload_cap)
         machines.append(machine)
-        traffics += [traffic] * host.slots
-    rate = statistics.mean(samples_per_s(experiment, traffic) for traffic in traffics)
+        traffic_by_node += [traffic] * host.slots
+    rate = statistics.mean(samples_per_s(experiment, traffic) for traffic in traffic_by_node)
     return estimate | {
         "nodes": swarm.nodes,
         "machines": machines,
         "speedup": None,  # the speed-up can be estimated only for identical machines
-        "traffic": {name: statistics.mean(traffic[name] for traffic in traffics) for name in traffics[0]},
+        "traffic": {name: statistics.mean(traffic[name] for traffic in traffic_by_node) for name in traffic_by_node[0]},
         "time": estimate_duration(experiment, rate, swarm.nodes),
     }
 
@@ -74,8 +74,10 @@ def _estimate_host(
 ) -> tuple[dict[str, float], dict[str, Any]]:
     """Return the traffic of one node on this host, and the host's entry in the estimate."""
     assert host.costs is not None, "expected a host whose steps were timed"
+    # `host.slots` is the number of nodes on the host, and `host.steps_per_s` is the sum of their step rates.
     costs = msgspec.structs.replace(host.costs, step_s=host.slots / host.steps_per_s)
     round_trip_s = statistics.median(swarm.round_trips_s(host.host) or [ROUND_TRIP_S])
+    # The host's nodes share its bandwidth. Exchanges send as much as they receive, so the slower direction limits them.
     upload_cap = min(
         [upload_cap, *(rates[host.host] / host.slots for rates in swarm.bandwidths() if host.host in rates)]
     )
@@ -103,7 +105,7 @@ def lines_with_machines(estimate: dict[str, Any]) -> list[str]:
         "",
         *feature_lines(estimate),
         f"time     {duration(timing['seconds'])}, ended by {timing['ended_by']}",
-        f"         {timing['samples']:,} samples / {total_samples_per_s:,.0f} samples/s, which are",
+        f"         {timing['samples']:,} samples / {total_samples_per_s:,.0f} samples/s, the sum of:",
         *(
             f"         {machine['host']:<{width}}  {machine['slots']} x {machine['samples_per_s']:,.0f}, "
             f"an exchange every {machine['every_steps']} steps, {8e-3 * machine['up_per_s']:,.0f} kbit/s"

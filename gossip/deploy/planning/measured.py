@@ -30,8 +30,10 @@ class Measured(msgspec.Struct, frozen=True, kw_only=True):
     with_momentum: bool  # whether the exchanges also averaged the optimizer's momentum
     steps: int
     exchanges: int
-    # How far two nodes' models drift apart, relative to the models' norm; 0 if not measured. The value is normalized to
-    # nodes that average the whole model after every step and use a single node's peak learning rate.
+    # How far two nodes' models drift apart, relative to the models' norm; 0 if not measured. It is measured at about a
+    # single node's peak learning rate. Drift falls with the square root of the fraction of the model that is averaged
+    # per step, so the measurement is multiplied by that square root. The result is the drift of two nodes that average
+    # the whole model after every step.
     distance: float = 0.0
 
 
@@ -41,7 +43,7 @@ class HostFigures(msgspec.Struct, frozen=True, kw_only=True):
     host: str
     slots: int = 1  # number of nodes on the host
     error: str = ""
-    training: list[str] = []  # nodes that were training on the host during the measurement
+    training: list[str] = []  # names of the nodes that were training on the host during the measurement
     threads: int = 0  # threads per node
     steps_per_s: float = 0.0  # summed over all nodes on the host
     wanted_bytes_per_s: float = 0.0  # a node's upload rate, and equally its download rate, with unlimited bandwidth
@@ -108,7 +110,7 @@ def read_measured(path: Path) -> MeasuredSwarm:
     try:
         swarm = msgspec.json.decode(path.read_bytes(), type=MeasuredSwarm)
     except OSError as error:
-        raise SpecError(f"{path}: cannot be read ({error.strerror}); gossip deploy measure writes it") from error
+        raise SpecError(f"{path}: cannot be read ({error.strerror}); run gossip deploy measure to create it") from error
     except msgspec.DecodeError as error:
         raise SpecError(f"{path}: {error}; expected a file that gossip deploy measure has written") from error
     if swarm.version != VERSION:

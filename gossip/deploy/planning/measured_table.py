@@ -15,14 +15,14 @@ from gossip.deploy.planning.measured import BUSY_SLOWDOWN, HostFigures, LinkFigu
 from gossip.deploy.planning.verdict import mbits
 from gossip.ui.console import Text, format_count, printable, table_that_fits
 
-MATRIX_MAX = 20  # the most hosts for which the matrix is shown; a larger matrix would not fit in a terminal
+MATRIX_HOSTS_MAX = 20  # the most hosts for which the matrix is shown; a larger matrix would not fit in a terminal
 OPTIONAL_COLUMNS = ("threads\neach", "nodes", "price\n/h", "mbit/s\ndown", "mbit/s\nup")
 
 
 def measured_table(swarm: MeasuredSwarm, console: Console) -> Group:
     """Return the whole report. On a narrow terminal, OPTIONAL_COLUMNS are dropped from the table of hosts."""
     up, down = swarm.bandwidths()
-    rows = [_row(host, up.get(host.host), down.get(host.host)) for host in swarm.hosts]
+    rows = [_host_row(host, up.get(host.host), down.get(host.host)) for host in swarm.hosts]
     has_price = any(host.price_per_hour for host in swarm.hosts)
     columns = [name for name in rows[0] if has_price or name not in ("price\n/h", "steps\nfor 1.00")]
     cells = [[row[name] for name in columns] for row in rows]
@@ -30,22 +30,24 @@ def measured_table(swarm: MeasuredSwarm, console: Console) -> Group:
         table_that_fits(swarm.name, columns, cells, OPTIONAL_COLUMNS, console, console.width)
     ]
     parts += [Text(f"  {printable(f'{host.host}: {host.error}')}", style="red") for host in swarm.hosts if host.error]
-    parts += [Text(f"  {printable(note)}", style="yellow") for note in _notes(swarm)]
+    parts += [Text(f"  {printable(note)}", style="yellow") for note in _interference_notes(swarm)]
     if swarm.links:
-        parts += [Text(), *(_matrix(swarm, console) or map(Text, _summary(swarm.links)))]
+        parts += [Text(), *(_link_matrix(swarm, console) or map(Text, _link_summary(swarm.links)))]
     return Group(*parts, Text(), *(Text(printable(sentence)) for sentence in swarm.verdict))
 
 
-def _notes(swarm: MeasuredSwarm) -> Iterator[str]:
+def _interference_notes(swarm: MeasuredSwarm) -> Iterator[str]:
     """Yield notes about other work that ran on the hosts while their steps were timed."""
-    if training := [host.host for host in swarm.timed_hosts if host.training]:
-        yield f"nodes were training during the measurement on {', '.join(training)}"
-    busy = {host.host: host.costs.slowdown for host in swarm.timed_hosts if host.costs and not host.training}
-    if slowed := [f"{name} ({slowdown:.1f} times)" for name, slowdown in busy.items() if slowdown >= BUSY_SLOWDOWN]:
-        yield f"busy with something else, so that steps take longer: {', '.join(slowed)}"
+    if training_hosts := [host.host for host in swarm.timed_hosts if host.training]:
+        yield f"nodes were training during the measurement on {', '.join(training_hosts)}"
+    slowdowns = {host.host: host.costs.slowdown for host in swarm.timed_hosts if host.costs and not host.training}
+    if busy_hosts := [
+        f"{name} ({slowdown:.1f} times)" for name, slowdown in slowdowns.items() if slowdown >= BUSY_SLOWDOWN
+    ]:
+        yield f"busy with something else, so that steps take longer: {', '.join(busy_hosts)}"
 
 
-def _row(host: HostFigures, up: float | None, down: float | None) -> dict[str, str]:
+def _host_row(host: HostFigures, up: float | None, down: float | None) -> dict[str, str]:
     """Return a host's cells by column title. "steps for 1.00" is the number of steps that one unit of currency buys."""
     return {
         "host": host.host,
@@ -67,18 +69,18 @@ def _format_with_si_prefix(count: float) -> str:
     return f"{count:.3g}"
 
 
-def _matrix(swarm: MeasuredSwarm, console: Console) -> list[RenderableType]:
+def _link_matrix(swarm: MeasuredSwarm, console: Console) -> list[RenderableType]:
     """Return a table of links from the row's host to the column's, or [] if it is too wide.
 
     Columns are labelled with host numbers, because names may be long.
     """
-    if len(swarm.hosts) > MATRIX_MAX:
+    if len(swarm.hosts) > MATRIX_HOSTS_MAX:
         return []
     links = {(link.sender, link.receiver): link for link in swarm.links}
     names = [host.host for host in swarm.hosts]
     columns = ["host", *(f"to {number}" for number in range(1, len(names) + 1))]
     rows = [
-        [f"{number} {name}", *("" if name == other else _cell(links.get((name, other))) for other in names)]
+        [f"{number} {name}", *("" if name == other else _link_cell(links.get((name, other))) for other in names)]
         for number, name in enumerate(names, 1)
     ]
     table = table_that_fits("mbit/s, round trip in ms", columns, rows, (), console, console.width)
@@ -86,18 +88,18 @@ def _matrix(swarm: MeasuredSwarm, console: Console) -> list[RenderableType]:
     return [table] if width <= console.width else []
 
 
-def _cell(link: LinkFigures | None) -> str:
+def _link_cell(link: LinkFigures | None) -> str:
     if link is None:
         return "-"
     rate = "-" if link.bytes_per_s is None else mbits(link.bytes_per_s)
-    return f"{rate}, {'closed' if link.round_trip_s is None else _ms(link.round_trip_s)}"
+    return f"{rate}, {'closed' if link.round_trip_s is None else _format_ms(link.round_trip_s)}"
 
 
-def _ms(seconds: float) -> str:
+def _format_ms(seconds: float) -> str:
     return f"{1e3 * seconds:.3g}"
 
 
-def _summary(links: list[LinkFigures]) -> list[str]:
+def _link_summary(links: list[LinkFigures]) -> list[str]:
     """Describe the median and the worst link, and count the connections that could not be opened."""
     links_by_name = {f"{link.sender} to {link.receiver}": link for link in links}
     round_trips = {name: link.round_trip_s for name, link in links_by_name.items() if link.round_trip_s is not None}
@@ -106,7 +108,7 @@ def _summary(links: list[LinkFigures]) -> list[str]:
     if round_trips:
         median = statistics.median(round_trips.values())
         worst = max(reversed(round_trips), key=lambda name: round_trips[name])
-        lines.append(f"round trip  median {_ms(median)} ms, worst {_ms(round_trips[worst])}: {worst}")
+        lines.append(f"round trip  median {_format_ms(median)} ms, worst {_format_ms(round_trips[worst])}: {worst}")
     if rates:
         median = statistics.median(rates.values())
         worst = min(rates, key=lambda name: rates[name])

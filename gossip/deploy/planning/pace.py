@@ -19,7 +19,7 @@ from gossip.protocol.interface.messages import UPDATES_MAX
 from gossip.protocol.members.membership import PROBE_INTERVAL_S
 from gossip.spec import Experiment
 
-LINKS = 8  # number of peer connections that a node tries to keep open
+LINKS_WANTED = 8  # number of peer connections that a node tries to keep open
 PROBE_BYTES = 45  # measured size of a membership ping, or of its reply
 UPDATE_BYTES = 105  # measured size of each member's status record that a ping carries
 EVALUATION_SHARE = 0.02  # share of a node's time that goes into evaluation on held-out samples
@@ -39,7 +39,7 @@ def share_wanted(costs: Measured, rate: float) -> float:
 
 
 def predict_pace(
-    experiment: Experiment, costs: Measured, round_trip_s: float, cap: float, target_share: float = math.inf
+    experiment: Experiment, costs: Measured, round_trip_s: float, upload_cap: float, target_share: float = math.inf
 ) -> Decision:
     """Predict how often a node exchanges, and what fraction of the model it offers.
 
@@ -47,26 +47,27 @@ def predict_pace(
         experiment: The experiment being trained.
         costs: The measured costs of steps and exchanges.
         round_trip_s: The round-trip time to peers.
-        cap: The upload limit in bytes per second.
+        upload_cap: The upload limit in bytes per second.
         target_share: The result of `share_wanted`. Used only with `train.scaling = "members"`.
     """
+    # Extrapolate the CPU time to an exchange of the whole model. `fixed_share` is the overhead of any exchange.
     full_model_factor = (1 + DEFAULTS.pace.fixed_share) / (costs.blocks + DEFAULTS.pace.fixed_share)
     momentum_cost = MOMENTUM_COST if costs.with_momentum else 1.0
-    is_scaled = experiment.train.scaling == "members"
+    scales_learning_rate = experiment.train.scaling == "members"
     measurements = Measurements(
         step_s=costs.step_s,
         step_cpu_s=costs.step_s,
         exchange_cpu_s=costs.exchange_s / 2 * full_model_factor / momentum_cost,
         round_trip_s=_latency_s(costs, round_trip_s),
         full_exchange_bytes=(costs.offer_bytes + costs.answer_bytes) / costs.blocks / momentum_cost,
-        cap_bytes_per_s=cap,
+        cap_bytes_per_s=upload_cap,
         momentum_steps_max=momentum_steps_max(
-            experiment.exchange.momentum, experiment.train.shared_momentum, is_scaled
+            experiment.exchange.momentum, experiment.train.shared_momentum, scales_learning_rate
         ),
     )
     config = DEFAULTS.pace
     scaling = DEFAULTS.scaling
-    if is_scaled:
+    if scales_learning_rate:
         config = scaling.pace(config)
         measurements = replace(measurements, share_wanted=target_share, cpu_share=config.cpu_share)
     every = experiment.exchange.every_steps
@@ -83,7 +84,9 @@ def _latency_s(costs: Measured, round_trip_s: float) -> float:
     return round_trip_s + costs.exchange_s + costs.step_s
 
 
-def predict_traffic(costs: Measured, pace: Decision, nodes: int, cap: float, round_trip_s: float) -> dict[str, float]:
+def predict_traffic(
+    costs: Measured, pace: Decision, nodes: int, upload_cap: float, round_trip_s: float
+) -> dict[str, float]:
     """Predict one node's traffic in bytes per second.
 
     A node starts as many exchanges as it answers, so upload and download are equal. It starts an exchange once per
@@ -94,33 +97,34 @@ def predict_traffic(costs: Measured, pace: Decision, nodes: int, cap: float, rou
         costs: The measured costs of steps and exchanges.
         pace: The result of `predict_pace`.
         nodes: The number of nodes that train together.
-        cap: The upload limit in bytes per second.
+        upload_cap: The upload limit in bytes per second.
         round_trip_s: The round-trip time to peers.
 
     Returns:
         The traffic by purpose and in total, with the timings from which it was computed.
     """
-    links = min(LINKS, nodes - 1)
+    links = min(LINKS_WANTED, nodes - 1)
     latency_s = _latency_s(costs, round_trip_s)
     step_s = costs.step_s
     if nodes > 1:
         step_s += costs.on_trainer_s / pace.every_steps
     period_s = pace.every_steps * step_s
     periods = max(1.0, math.ceil(latency_s / period_s) / pace.slots)
-    rate = 1 / (periods * period_s) if nodes > 1 else 0.0
-    scale = pace.blocks / costs.blocks
-    exchange = rate * scale * (costs.offer_bytes + costs.answer_bytes)
+    exchanges_per_s = 1 / (periods * period_s) if nodes > 1 else 0.0
+    size_ratio = pace.blocks / costs.blocks  # predicted message size / measured message size
+    # `exchange`, `membership` and `heartbeat` are the bytes per second for each purpose.
+    exchange = exchanges_per_s * size_ratio * (costs.offer_bytes + costs.answer_bytes)
     membership = 2 / PROBE_INTERVAL_S * (PROBE_BYTES + UPDATE_BYTES * min(UPDATES_MAX, nodes)) if nodes > 1 else 0.0
     heartbeat = links * HEARTBEAT_BYTES / HEARTBEAT_INTERVAL_S
-    if exchange + membership + heartbeat > cap:
-        allowed = max(0.0, cap - membership - heartbeat)
-        rate, exchange = rate * allowed / exchange, allowed
+    if exchange + membership + heartbeat > upload_cap:
+        allowed = max(0.0, upload_cap - membership - heartbeat)
+        exchanges_per_s, exchange = exchanges_per_s * allowed / exchange, allowed
     total = exchange + membership + heartbeat
     return {
         "step_s": step_s,
         "latency_s": latency_s,
-        "exchanges_per_s": rate,
-        "exchange_bytes": scale * (costs.offer_bytes + costs.answer_bytes),
+        "exchanges_per_s": exchanges_per_s,
+        "exchange_bytes": size_ratio * (costs.offer_bytes + costs.answer_bytes),
         "exchange": exchange,
         "membership": membership,
         "heartbeat": heartbeat,

@@ -29,7 +29,7 @@ GAIN_POWER = 0.5
 EFFICIENCY_MAX = 0.9
 # If a round trip lasts this many steps, exchanges average stale models, and only half of the increase in the learning
 # rate counts towards the gain.
-STALE_STEPS = 2.0
+STALE_ROUND_TRIP_STEPS = 2.0
 # Extra CPU time of an exchange between live nodes, summed over both nodes, that the measurement does not include: the
 # network loop, thread switches, and cache misses after a training step (analysis/bench/exchange_cost.py).
 EXCHANGE_OVERHEAD_S = 0.0035
@@ -45,9 +45,9 @@ class Speedup:
 
     Attributes:
         nodes: The size of the swarm.
-        times: The speed-up over a single node.
+        times: The speed-up factor: how many times faster the swarm is than a single node.
         seconds: The duration of the run.
-        samples: The samples of all nodes together.
+        samples: The number of samples that all nodes together train on.
         bytes_sent: The bytes that one node sends.
         rate_scale: The mean factor on the learning rate.
     """
@@ -72,20 +72,20 @@ def estimate_speedup(experiment: Experiment, costs: Measured, nodes: int, round_
         return Speedup(1, 1.0, single_node_s, train.samples, 0, 1.0)
     rates = [learning_rate_at((point + 0.5) / SCHEDULE_POINTS, 1.0, train.warmup) for point in range(SCHEDULE_POINTS)]
     # During warm-up, nodes exchange as often as the peak learning rate requires.
-    pacing_rate = [1.0 if point + 0.5 < train.warmup * SCHEDULE_POINTS else rate for point, rate in enumerate(rates)]
+    pacing_rates = [1.0 if point + 0.5 < train.warmup * SCHEDULE_POINTS else rate for point, rate in enumerate(rates)]
     points = [
         _at_schedule_point(experiment, costs, nodes, round_trip_s, cap, *pair)
-        for pair in zip(rates, pacing_rate, strict=True)
+        for pair in zip(rates, pacing_rates, strict=True)
     ]
-    scales, steps_s, step_bytes, averaged_fractions = zip(*points, strict=True)
-    scale = statistics.fmean(scales, rates)
-    effective_scale = 1 + (scale - 1) / (1 + (round_trip_s / costs.step_s / STALE_STEPS) ** 2)
+    scales, step_durations_s, step_bytes, averaged_fractions = zip(*points, strict=True)
+    scale = statistics.fmean(scales, rates)  # weighted by the learning rate
+    effective_scale = 1 + (scale - 1) / (1 + (round_trip_s / costs.step_s / STALE_ROUND_TRIP_STEPS) ** 2)
     gain = min(EFFICIENCY_MAX * nodes, GAIN_UNSCALED * effective_scale**GAIN_POWER)
     # How many times the whole model is averaged during the run. The gain vanishes as this number approaches 0.
     full_averagings = single_node_steps * statistics.fmean(averaged_fractions)
     steps = single_node_steps / (1 + (gain - 1) * full_averagings / (full_averagings + math.log2(nodes)))
-    seconds = steps * statistics.fmean(steps_s) / (1 - EVALUATION_SHARE) + FINAL_AVERAGING_S
-    samples = int(float(f"{steps * nodes * train.initial_batch:.2g}"))
+    seconds = steps * statistics.fmean(step_durations_s) / (1 - EVALUATION_SHARE) + FINAL_AVERAGING_S
+    samples = int(float(f"{steps * nodes * train.initial_batch:.2g}"))  # rounded to two significant digits
     return Speedup(nodes, single_node_s / seconds, seconds, samples, round(steps * statistics.fmean(step_bytes)), scale)
 
 
@@ -109,6 +109,7 @@ def _at_schedule_point(
     # the time between an offer and its answer.
     exchanges_per_s = min(traffic["exchanges_per_s"], 1 / traffic["latency_s"] / pace.blocks)
     exchanges = exchanges_per_s * traffic["step_s"]  # exchanges that a node starts per step; it answers as many
+    # The distance between two nodes' models if the learning rate were not scaled up.
     unscaled_distance = rate * costs.distance / math.sqrt(2 * exchanges * pace.blocks) if exchanges else math.inf
     config = DEFAULTS.scaling.for_model(experiment.has_batch_norm)
     scale = _solve_rate_scale(unscaled_distance, nodes, config) if experiment.train.scaling == "members" else 1.0
@@ -175,7 +176,7 @@ def speedup_lines(speedup: dict[str, Any], sent_text: str) -> list[str]:
         f"speed-up {speedup['times']:.1f} times: {swarm_duration} instead of {single_duration}",
         "         to the accuracy that one node reaches with the experiment's samples,",
         f"         with samples = {speedup['samples']:_}; each node sends {sent_text}",
-        f"         by nodes, {by_nodes}",
-        f"         {limit} adds less than {MARGINAL_GAIN_MIN:g} to it",
+        f"         by number of nodes, {by_nodes}",
+        f"         {limit} adds less than {MARGINAL_GAIN_MIN:g} to the speed-up",
         *([] if speedup["is_scaled"] else ['         it is higher with scaling = "members" under [train]']),
     ]

@@ -11,7 +11,7 @@ from gossip.deploy.planning.measured import MeasuredSwarm
 SLOW_HOST_RATIO = 0.5  # a host is slow if its nodes reach less than this fraction of the median step rate
 # A host is expensive if its cost per step exceeds the cheapest host's by more than this factor.
 EXPENSIVE_HOST_RATIO = 1.5
-SHOWN_MAX = 3  # the most unconnected pairs that are listed by name
+PAIRS_SHOWN_MAX = 3  # the most unconnected pairs that are listed by name
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +47,7 @@ def mbits(bytes_per_s: float) -> str:
 
 
 def _machine_verdict(swarm: MeasuredSwarm) -> str:
+    # Steps per second of one node, by host name. `slots` is the number of nodes on a host.
     speed = {host.host: host.steps_per_s / host.slots for host in swarm.timed_hosts}
     if len(speed) < 2:
         return ""
@@ -77,13 +78,13 @@ def _machine_verdict(swarm: MeasuredSwarm) -> str:
 
 
 def _bandwidth_verdict(swarm: MeasuredSwarm) -> str:
-    links = list(_host_bandwidths(swarm))
+    host_connections = list(_host_bandwidths(swarm))
     paths = list(_path_bandwidths(swarm))
     if not paths:
         return ""
     # Blame a host's own connection first, because it slows down every path to or from that host.
-    slow_links = [link for link in links if link.supply_ratio < 1]
-    bottleneck = min(slow_links or paths, key=lambda path: path.supply_ratio)
+    slow_connections = [link for link in host_connections if link.supply_ratio < 1]
+    bottleneck = min(slow_connections or paths, key=lambda path: path.supply_ratio)
     description = f"{bottleneck.name} {bottleneck.verb} {mbits(bottleneck.measured)} mbit/s"
     if bottleneck.supply_ratio < 1:
         return (
@@ -98,7 +99,7 @@ def _host_bandwidths(swarm: MeasuredSwarm) -> Iterator[_Bandwidth]:
 
     Yields nothing for fewer than three hosts: if the only path is slow, either host could be the cause.
     """
-    if len(swarm.bandwidths()[0]) < 3:
+    if len(swarm.bandwidths()[0]) < 3:  # the number of hosts whose upload was measured
         return
     for rates, verb in zip(swarm.bandwidths(), ("sends", "receives"), strict=True):
         for host in swarm.timed_hosts:
@@ -124,6 +125,7 @@ def _connectivity_verdict(swarm: MeasuredSwarm) -> str:
     Such hosts can communicate only if a third node introduces them to each other for NAT hole punching.
     """
     can_connect = {(link.sender, link.receiver): link.round_trip_s is not None for link in swarm.links}
+    # A path is (sender, receiver). Comparing the two names counts each pair of hosts only once.
     unconnected_pairs = [
         path
         for path in can_connect
@@ -131,6 +133,10 @@ def _connectivity_verdict(swarm: MeasuredSwarm) -> str:
     ]
     if not unconnected_pairs:
         return ""
-    names = ", ".join(" and ".join(path) for path in unconnected_pairs[:SHOWN_MAX])
-    more = f" and {len(unconnected_pairs) - SHOWN_MAX} more pairs" if len(unconnected_pairs) > SHOWN_MAX else ""
+    names = ", ".join(" and ".join(path) for path in unconnected_pairs[:PAIRS_SHOWN_MAX])
+    more = (
+        f" and {len(unconnected_pairs) - PAIRS_SHOWN_MAX} more pairs"
+        if len(unconnected_pairs) > PAIRS_SHOWN_MAX
+        else ""
+    )
     return f"These hosts cannot connect to each other without NAT hole punching: {names}{more}."

@@ -2,6 +2,9 @@
 
 The source of truth is what the clouds list under the deployment's label, never a local file. This finds machines that
 were ordered by a command that was later killed, and reveals machines that were preempted.
+
+A place is a cloud together with one of its zones or regions. `deployment.rented_at` is the list of all places in which
+machines were ordered.
 """
 
 from __future__ import annotations
@@ -94,6 +97,7 @@ class Fleet:
                 reason = "is not rented now"
                 if host_place(host) in self.deployment.rented_at:
                     reason = "no longer exists: it was preempted, or its rental has expired"
+                # "up" is the command `gossip deploy up`.
                 absent[host.label] = HostError("gone", f"{reason}; up rents one")
                 self.deployment.hosts[position] = msgspec.structs.replace(host, ssh_options=())
             else:
@@ -107,7 +111,7 @@ class Fleet:
 
         def schedule(machine: RentedMachine) -> None:
             now = time.time()
-            # A machine that belongs to none of our hosts gets 0 hours.
+            # A machine that belongs to none of the deployment's hosts is shut down as soon as possible.
             expires_at = (machine.created_at or now) + hours.get(machine.name, 0.0) * 3600
             values = self.template_values(machine.place) | {"name": machine.name, "end": time_of_day(expires_at, now)}
             try:
@@ -148,7 +152,7 @@ class Fleet:
         def list_place(place: Place) -> list[RentedMachine] | HostError:
             try:
                 instances = machines_at(CLOUDS[place[0]], self.template_values(place[1]))
-                if not instances:
+                if not instances:  # an empty listing may only mean that the user has switched accounts
                     self.accounts.check(*place)
                 return instances
             except HostError as error:
@@ -185,8 +189,8 @@ class Fleet:
                     run_checked("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", self.swarm, "-f", str(path))
                 except OSError as error:
                     raise GossipError(f"{path}: ssh-keygen cannot make this key ({error})") from error
-        kind, text, *_ = self.host_key.with_suffix(".pub").read_text(encoding="utf-8").split()
-        (self.state.path / "known_hosts").write_text(f"* {kind} {text}\n", encoding="utf-8")
+        key_type, public_key, *_ = self.host_key.with_suffix(".pub").read_text(encoding="utf-8").split()
+        (self.state.path / "known_hosts").write_text(f"* {key_type} {public_key}\n", encoding="utf-8")
 
     # -- Deleting machines ---------------------------------------------------------------------------
 
@@ -227,7 +231,7 @@ class Fleet:
                 reason = "; ".join(sorted({str(error) for error in errors.values()})) or "they are still being deleted"
                 raise GossipError(
                     f"cannot confirm that all rented machines are deleted; still there: {remaining} ({reason}); run "
-                    "down again, or check your cloud's console"
+                    "`gossip deploy down` again, or check your cloud's console"
                 )
             time.sleep(POLL_EVERY_S)
 

@@ -92,7 +92,7 @@ def _run_to_completion(cloud: Cloud, argv: Sequence[str]) -> subprocess.Complete
                 stderr=errors,
                 env=os.environ | NON_INTERACTIVE_ENV | COMPLETE_LISTING_ENV,
                 timeout=CLOUD_COMMAND_TIMEOUT_S,
-                start_new_session=True,  # the request completes despite Ctrl-C, and a later listing shows it
+                start_new_session=True,  # so that Ctrl-C does not abort a request halfway
                 check=False,
             )
             output.seek(0)
@@ -109,14 +109,14 @@ def _run_to_completion(cloud: Cloud, argv: Sequence[str]) -> subprocess.Complete
 
 def _explain_error(cloud: Cloud, text: str, values: Mapping[str, str]) -> HostError:
     lines = [line.strip(" -") for line in text.splitlines() if line.strip(" -")]
-    for pattern, code, sentence in cloud.errors:
-        if "{type}" in sentence and "type" not in values:  # this message names a machine type, but the command had none
+    for pattern, code, message_template in cloud.errors:
+        if "{type}" in message_template and "type" not in values:  # the command had no machine type to fill in
             continue
         if match := next(filter(None, (re.search(pattern, line) for line in lines)), None):
             detail = match.string
             if len(detail) > ERROR_CHARS_MAX:
                 detail = detail[match.start() :][:ERROR_CHARS_MAX] + "..."
-            return HostError(code, f"{cloud.title}: {sentence.format(detail=detail, **values)}")
+            return HostError(code, f"{cloud.title}: {message_template.format(detail=detail, **values)}")
     error_index = next(
         (index for index, line in enumerate(lines) if re.search(f"error|{cloud.partial_listing_warning}", line, re.I)),
         -1,

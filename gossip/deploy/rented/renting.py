@@ -42,9 +42,8 @@ class Order:
         now = time.time()
         self.cloud = cloud = CLOUDS[rental.cloud]
         self.ends_at = now + rental.hours * 3600
-        self.stopped_machine_ids = fleet.stopped_machine_ids(
-            host
-        )  # ids of stopped machines with this name; they are deleted first
+        # Stopped machines with the same name are deleted before the new machine is created.
+        self.stopped_machine_ids = fleet.stopped_machine_ids(host)
         # These commands run before the first machine of a zone or region is created. With `rental.closed`, nodes make
         # only outgoing connections, so their ports are not opened.
         self.firewall_commands = [command for command in cloud.setup if not (rental.closed and "{ports}" in command)]
@@ -99,8 +98,8 @@ class Order:
             run(cloud, cloud.delete, values, self.stopped_machine_ids, ignored_error=cloud.not_found_error)
         host_key = fleet.host_key.read_text(encoding="utf-8")
         public_key = fleet.key.with_suffix(".pub").read_text(encoding="utf-8")
-        boot = Path(values["boot"])
-        write_atomically(boot, boot_script(cloud, self.ends_at, host_key, public_key).encode(), mode=0o600)
+        boot_script_path = Path(values["boot"])
+        write_atomically(boot_script_path, boot_script(cloud, self.ends_at, host_key, public_key).encode(), mode=0o600)
         fleet.shutdown_timers.forget(values["name"])
         try:
             run(
@@ -115,7 +114,7 @@ class Order:
                 raise HostError(error.code, f"{error}; {self._delete_after_failed_order()}") from error
             raise
         finally:
-            boot.unlink(missing_ok=True)
+            boot_script_path.unlink(missing_ok=True)
 
     def _delete_after_failed_order(self) -> str:
         """Delete the machine that a failed order may have left without a shutdown time. Return a status message."""
@@ -133,18 +132,22 @@ def missing(fleet: Fleet, absent: dict[str, HostError]) -> list[Host]:
 
 def announce(fleet: Fleet, hosts: list[Host], console: Console) -> None:
     """Print the machines to be rented and their maximum cost. A price in the hostfile overrides the cloud's price."""
-    kinds: dict[tuple[object, ...], list[Host]] = {}
+    hosts_by_rental_terms: dict[tuple[object, ...], list[Host]] = {}
     for host in hosts:
         rental = host_rental(host)
-        kinds.setdefault((host_place(host), rental.type, rental.hours, rental.spot, host.price), []).append(host)
+        hosts_by_rental_terms.setdefault(
+            (host_place(host), rental.type, rental.hours, rental.spot, host.price), []
+        ).append(host)
     with ThreadPoolExecutor(PARALLEL_COMMANDS_MAX) as pool:
-        prices = list(pool.map(lambda group: group[0].price or Order(fleet, group[0]).price(), kinds.values()))
+        prices = list(
+            pool.map(lambda group: group[0].price or Order(fleet, group[0]).price(), hosts_by_rental_terms.values())
+        )
     table = Table(box=None, pad_edge=False, header_style="dim")
     for name in ("machines", "where", "kind", "hours", "an hour", "at most"):
         table.add_column(name, justify="left" if name in ("where", "kind") else "right", no_wrap=True)
     total = 0.0
     unpriced_types = set()
-    for group, price in zip(kinds.values(), prices, strict=True):
+    for group, price in zip(hosts_by_rental_terms.values(), prices, strict=True):
         rental = host_rental(group[0])
         max_cost = len(group) * price * rental.hours
         total += max_cost
@@ -183,6 +186,7 @@ def rent(fleet: Fleet, hosts: list[Host], calls: Calls) -> dict[str, HostError]:
     fleet.make_keys()
     # One host sets up the firewall of each zone or region. Prefer a host that needs the nodes' ports open.
     firewall_hosts = {host_place(host): host for host in sorted(hosts, key=lambda host: not host_rental(host).closed)}
+    # `rented_at` lists the (cloud, zone or region) pairs in which machines were ordered.
     fleet.deployment.rented_at = list({*fleet.deployment.rented_at, *firewall_hosts})
     # Save before ordering, so that `gossip deploy down` searches these zones even if this process is killed.
     fleet.state.save(fleet.deployment)

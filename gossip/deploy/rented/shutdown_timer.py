@@ -25,7 +25,7 @@ class ShutdownTimers:
     """Records which machines have a shutdown time, with one empty file each so that commands can run concurrently."""
 
     def __init__(self, folder: Path) -> None:
-        self._folder = folder / "ends"
+        self._folder = folder / "ends"  # holds the marker files, which are named after the machines
 
     def has(self, name: str) -> bool:
         return (self._folder / name).exists()

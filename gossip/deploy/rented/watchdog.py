@@ -26,7 +26,7 @@ from pathlib import Path
 
 POLL_EVERY_S = 5.0
 STOP_TIMEOUT_S = 15.0  # time for nodes to save; Google and Azure give 30 s of notice
-EARLY_S = 60.0  # nodes are stopped this long before the rental expires
+STOP_BEFORE_EXPIRY_S = 60.0  # nodes are stopped this long before the rental expires
 
 
 def nodes(folder: str) -> list[int]:
@@ -52,13 +52,13 @@ def stop_nodes(folder: str) -> None:
 
 def is_preempted(notice: dict) -> bool:
     """Return whether the cloud has announced the preemption of this machine."""
-    headers = dict([notice["header"]]) if notice["header"][0] else {}
+    headers = dict([notice["header"]]) if notice["header"][0] else {}  # "header" is (name, value), or two empty strings
     # Bypass HTTP proxies: through a proxy, the metadata service would describe the proxy's machine.
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     try:
         if notice["token_url"]:
-            lifetime = {"X-aws-ec2-metadata-token-ttl-seconds": "60"}
-            request = urllib.request.Request(notice["token_url"], method="PUT", headers=lifetime)
+            token_lifetime_header = {"X-aws-ec2-metadata-token-ttl-seconds": "60"}
+            request = urllib.request.Request(notice["token_url"], method="PUT", headers=token_lifetime_header)
             with opener.open(request, timeout=2) as response:
                 headers["X-aws-ec2-metadata-token"] = response.read().decode()
         with opener.open(urllib.request.Request(notice["url"], headers=headers), timeout=2) as response:
@@ -69,15 +69,15 @@ def is_preempted(notice: dict) -> bool:
 
 def watch(settings: dict, power_off: Callable[[], object]) -> None:
     """Poll for preemption, expiry and idleness. Return after calling `power_off`."""
-    busy_at = time.perf_counter()
+    last_busy_at = time.perf_counter()
     while True:
         running = nodes(settings["folder"])
         if running:
-            busy_at = time.perf_counter()
-        is_expired = time.time() > settings["ends_at"] - EARLY_S
+            last_busy_at = time.perf_counter()
+        is_expired = time.time() > settings["ends_at"] - STOP_BEFORE_EXPIRY_S
         if running and (is_expired or is_preempted(settings["notice"])):
             stop_nodes(settings["folder"])
-        is_idle = 0 < settings["idle_s"] < time.perf_counter() - busy_at
+        is_idle = 0 < settings["idle_s"] < time.perf_counter() - last_busy_at
         if settings["powers_off"] and (is_expired or is_idle):
             power_off()
             return

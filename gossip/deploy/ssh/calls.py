@@ -85,7 +85,7 @@ class Calls:
             HostError: If the host cannot be reached, or the action fails.
         """
         root = self.deployment.root_on(host)
-        is_local = host.label in self.absent
+        is_local = host.label in self.absent  # the machine is unavailable, so use the local copy of its folders
         if is_local:
             local_copy = self.state.backups / host.label
             if action not in READ_ONLY_ACTIONS or not local_copy.is_dir():
@@ -150,7 +150,7 @@ class Calls:
 
     def _check_cancelled(self) -> None:
         if self._is_cancellable and self.state.is_going_down():
-            raise GossipError(f"{self.deployment.name}: down was called meanwhile, so this command stops")
+            raise GossipError(f"{self.deployment.name}: gossip deploy down was called meanwhile, so this command stops")
 
     def raise_failures(self, outcome: Outcome, done: str, advice: str = "", with_reasons: bool = False) -> None:
         """Raise a GossipError that names the failed hosts, if there are any.

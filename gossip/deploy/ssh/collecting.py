@@ -70,6 +70,7 @@ class Collection:
         path.parent.mkdir(parents=True, exist_ok=True)
         part = path.with_name(path.name + ".part")
         source = part if part.exists() else path
+        # The host skips the first "offset" bytes, because an earlier download has already fetched them.
         prefix = source.read_bytes()[: message["offset"]] if message["offset"] else b""
         with part.open("wb") as file, contextlib.suppress(TimeoutError):
             file.write(prefix)
@@ -77,10 +78,10 @@ class Collection:
                 self.bytes += file.write(data)
                 self.on_progress(f"fetching, {self.bytes / 1e6:.1f} MB")
         if file_size(part) < len(prefix) + message["bytes"]:
-            raise HostError("cut off", f"{message['file']} was cut off; run collect again to continue from there")
+            raise HostError("cut off", f"{message['file']} was cut off; run `gossip deploy collect` again to resume")
         if file_hash(part) != message["sha256"]:
             part.unlink()
-            raise HostError("damaged", f"{message['file']} is not what was sent; collect again")
+            raise HostError("damaged", f"{message['file']} is not what was sent; run `gossip deploy collect` again")
         part.replace(path)
         self.files += 1
 
@@ -130,8 +131,8 @@ def back_up_runs(calls: Calls, host: Host) -> None:
     folder = calls.state.backups / host.label / "nodes"
     fetch(calls, host, folder, checkpoints=True, keys=True)
     for checkpoints in folder.glob("*/run/checkpoints"):
-        for old in sorted(checkpoints.iterdir(), key=lambda path: path.stat().st_mtime)[:-1]:
-            old.unlink()
+        for old_checkpoint in sorted(checkpoints.iterdir(), key=lambda path: path.stat().st_mtime)[:-1]:
+            old_checkpoint.unlink()
 
 
 def restore(calls: Calls, host: Host) -> bool:

@@ -33,7 +33,7 @@ from gossip.deploy.ssh.remote.replies import MARK
 from gossip.errors import GossipError, SpecError
 
 CONNECT_TIMEOUT_S = 10
-KEPT_OPEN_S = 60  # an unused connection is closed after this time
+IDLE_CONNECTION_TIMEOUT_S = 60  # an unused connection is closed after this time
 ANSWER_TIMEOUT_S = 60.0  # a call fails after this long without a message; long actions send heartbeats
 
 # The most logins in progress at one time. By default, sshd starts refusing connections when 10 are unauthenticated
@@ -64,7 +64,7 @@ DEFAULTS = (
     "ServerAliveInterval=10",
     "ServerAliveCountMax=3",
     "ControlMaster=auto",
-    f"ControlPersist={KEPT_OPEN_S}",
+    f"ControlPersist={IDLE_CONNECTION_TIMEOUT_S}",
     "ClearAllForwardings=yes",
     "ForwardAgent=no",
     "ForwardX11=no",
@@ -114,11 +114,11 @@ class Ssh:
                 raise SpecError(f"--ssh-option {option!r}: expected Name=value, as after ssh -o")
         self._options = tuple(options)
         self._command = command
-        self._running: set[subprocess.Popen[bytes]] = set()
+        self._running_processes: set[subprocess.Popen[bytes]] = set()
         self._lock = threading.Lock()
         self._login_slots = threading.BoundedSemaphore(CONNECTING_MAX)
         self._is_closed = threading.Event()
-        self._sockets = _socket_folder(options)
+        self._control_socket_folder = _socket_folder(options)
         self._program = program()
 
     def command_args(self, host: Host, keep_open: bool = True) -> list[str]:
@@ -126,8 +126,8 @@ class Ssh:
         argv = [self._command, "-T"]
         for option in (*host.ssh_options, *self._options, *(() if keep_open else NO_CONNECTION_REUSE), *DEFAULTS):
             argv += ["-o", option]
-        if self._sockets:
-            argv += ["-o", f"ControlPath={self._sockets}/%C"]
+        if self._control_socket_folder:
+            argv += ["-o", f"ControlPath={self._control_socket_folder}/%C"]
         if host.port:
             argv += ["-p", str(host.port)]
         return [*argv, "--", host.target]
@@ -145,8 +145,8 @@ class Ssh:
     ) -> dict[str, Any]:
         """Send a request to a host and return the program's answer.
 
-        If an sshd refuses the connection because too many clients log in at once, the call is retried. Every second
-        try, and the last one, does not keep its connection open: only then does ssh print the errors of a jump host.
+        If an sshd refuses the connection because too many clients log in at once, the call is retried. Alternate
+        attempts and the last attempt disable connection reuse, because only then does ssh print a jump host's errors.
 
         Args:
             host: The host.
@@ -190,14 +190,15 @@ class Ssh:
             tempfile.TemporaryFile() as error_output,
             self._ssh_process(command, error_output) as (process, stdin, stdout),
         ):
-            stays_open = request.get("follow", False)  # closing standard input tells the host's program to stop
-            with contextlib.suppress(ConnectionError):  # the exit status tells more about the cause
+            # With "follow", the host's program streams a log until its standard input closes.
+            keeps_stdin_open = request.get("follow", False)
+            with contextlib.suppress(ConnectionError):  # ssh's exit status, checked below, explains the failure better
                 stdin.sendall(head)
-            if not uploads and not stays_open:
+            if not uploads and not keeps_stdin_open:
                 stdin.close()  # if a shell such as fish runs instead of Python, it may wait for end of input
             is_ready = False
             other_output = deque[str](maxlen=1)
-            for message in _messages(stdout, other_output):
+            for message in _read_messages(stdout, other_output):
                 if "ready" in message:
                     is_ready = True
                     login_slot.close()
@@ -210,14 +211,15 @@ class Ssh:
                     raise HostError(message["error"], message["text"])
                 elif "news" in message:  # a progress message
                     on_progress(message["news"])
-                elif "alive" not in message:
+                elif "alive" not in message:  # "alive" marks a heartbeat
                     on_data(message, stdout.read)
             status = process.wait(ANSWER_TIMEOUT_S)
             error_output.seek(0)
             text = error_output.read().decode(errors="replace")
         if self._is_closed.is_set():
             raise HostError("interrupted", "interrupted")
-        if status != 255 and not text.strip():  # a shell that refuses logins may say so on standard output
+        # Status 255 is an error of ssh itself. Otherwise, a shell that refuses logins may say so on standard output.
+        if status != 255 and not text.strip():
             text = "".join(other_output)
         failure = explain_ssh_failure(host, python, status, text, (*host.ssh_options, *self._options))
         if is_ready and failure.code == "unreachable":
@@ -228,13 +230,13 @@ class Ssh:
         """End every call in progress, and refuse new ones. Called from another thread."""
         with self._lock:
             self._is_closed.set()
-            for process in self._running:
+            for process in self._running_processes:
                 process.kill()
 
     def hang_up(self, hosts: Sequence[Host]) -> None:
         """Close the connections that were kept open to these hosts."""
         for host in hosts:
-            argv = self.command_args(host)
+            argv = self.command_args(host)  # the last two arguments are "--" and the host name
             with contextlib.suppress(OSError, subprocess.SubprocessError):
                 subprocess.run([*argv[:-2], "-O", "exit", *argv[-2:]], capture_output=True, timeout=5, check=False)
 
@@ -274,7 +276,7 @@ class Ssh:
                     raise GossipError(
                         f"cannot run {self._command} ({error.strerror}); install the OpenSSH client"
                     ) from error
-                self._running.add(process)
+                self._running_processes.add(process)
             try:
                 yield process, stdin, output
             except (TimeoutError, subprocess.TimeoutExpired) as error:
@@ -290,7 +292,7 @@ class Ssh:
                 with contextlib.suppress(subprocess.TimeoutExpired):
                     process.wait(2.0)
                 with self._lock:
-                    self._running.remove(process)
+                    self._running_processes.remove(process)
                 process.kill()
                 process.wait()
 
@@ -306,7 +308,7 @@ def _send(stdin: socket.socket, uploads: Sequence[Upload], on_progress: Progress
                 on_progress(f"copying, {sent / 1e6:.1f} of {total / 1e6:.1f} MB")
 
 
-def _messages(stream: IO[bytes], other_output: deque[str]) -> Iterator[dict[str, Any]]:
+def _read_messages(stream: IO[bytes], other_output: deque[str]) -> Iterator[dict[str, Any]]:
     """Yield the messages of the host's program. Other output, such as a login's greeting, goes to `other_output`."""
     while line := stream.readline(1 << 20):
         if line.startswith(MARK.encode()):
