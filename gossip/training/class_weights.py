@@ -81,6 +81,7 @@ def weighted_resample(
     rows = random.permutation(rows)
     # Group the rows by class, so that each class is drawn its expected number of times, up to rounding.
     rows = rows[np.argsort(labels[rows], kind="stable")]
+    # Mode "clip" maps labels beyond `weights` to the appended weight 1.
     cumulative_weights = np.cumsum(np.append(weights, 1.0).take(labels[rows], mode="clip"))
     points = (np.arange(len(rows)) + random.random_sample()) * (cumulative_weights[-1] / len(rows))
     resampled_rows: NDArray[np.int64] = random.permutation(

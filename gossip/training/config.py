@@ -125,8 +125,8 @@ class HealthConfig:
     # After an evaluation, their loss must also be above this fraction of the entropy of this node's labels. A higher
     # value misses partly wrong labels. A lower value reports data from which the model does learn.
     strange_data_entropy_share: float = 0.8
-    # Fewest steps whose mean loss is compared with held-out losses. A higher value never judges short runs. A lower
-    # value lets a few hard batches decide.
+    # Minimum number of steps whose mean loss is compared with held-out losses. With a higher value, short runs are
+    # never checked. A lower value lets a few hard batches decide.
     compared_steps_min: int = 10
     # Data are non-IID above this total variation distance between this node's labels and the held-out ones. Then the
     # loss may rise with each exchange. A higher value reports such rises. A lower value turns off the checks for
@@ -141,8 +141,8 @@ class HealthConfig:
     # Largest healthy fraction of failed exchanges between two status reports. A higher value misses a saturated
     # connection. A lower value reports ordinary churn.
     failed_exchanges_share_max: float = 0.5
-    # Exchanges in that interval below which the fraction is not judged. A higher value never judges slow nodes. A lower
-    # value reports the loss of a single peer.
+    # Minimum number of exchanges in that interval for the fraction to be checked. With a higher value, slow nodes are
+    # never checked. A lower value reports the departure of a single peer.
     judged_exchanges_min: int = 20
 
 
@@ -238,8 +238,8 @@ class AuditConfig:
     # -- Work that could have been done on demand --------------------------------------------------------
 
     # Longest time to answer, as a fraction of the time that the judged steps took. A forward pass takes a third of a
-    # step, so 1/12 is enough to compute a quarter of the losses. A higher value lets a cheater compute them when asked.
-    # A lower value leaves members on slow connections "unclear".
+    # step, so in that time a cheater can compute at most a quarter of these steps' losses. A higher value lets it
+    # compute more of them when asked. A lower value leaves members on slow connections "unclear".
     answer_time_share_max: float = 1 / 12
     # The evidence may be ahead of the member's last status report by `ahead_s_max` seconds plus `ahead_steps_max`
     # steps. A higher value lets a member understate its speed, to gain time for the answer. A lower value gives the
@@ -262,12 +262,12 @@ class RangeTestConfig:
     # died, its loss stays at a level that may never reach `diverged_loss_ratio`. The trade-off is the same as for
     # that ratio.
     gain_lost_share_max: float = 0.75
-    # Smallest decrease of the loss that counts as learning, as a fraction of the first loss. `gain_lost_share_max`
-    # applies only after twice this decrease. A higher value gives no suggestion for models that learn slowly. A lower
-    # value suggests rates based on noise.
+    # Smallest decrease of the loss that counts as learning, as a fraction of the first loss.
+    # `gain_lost_share_max` applies only once the loss has fallen twice as far. A higher value gives no
+    # suggestion for models that learn slowly. A lower value suggests rates based on noise.
     gain_share_min: float = 0.05
-    # Standard deviation of the Gaussian that smooths the loss curve, in decades of the rate. A higher value blurs the
-    # steepest point. A lower value mistakes noise for the steepest point.
+    # Standard deviation of the Gaussian that smooths the loss curve, in units of log10(learning rate). A higher value
+    # blurs the steepest point. A lower value mistakes noise for the steepest point.
     smoothing_decades: float = 0.1
 
 
@@ -287,8 +287,8 @@ class RetentionConfig:
     # other classes. A lower value loses the absent class after an early departure, when the features still change much.
     pull: float = 0.05
     # Bounds on the target mean probability of an absent class on our own samples, and on the sum over all absent
-    # classes. After an early departure the target is near chance. A higher value misclassifies more of our samples as
-    # the absent class. A lower value recognises fewer true samples of it.
+    # classes. If a member leaves early in the run, the target is near chance. A higher value misclassifies more of our
+    # samples as the absent class. A lower value recognises fewer true samples of that class.
     probability_min: float = 0.002
     probability_max: float = 0.2
     probability_sum_max: float = 0.4

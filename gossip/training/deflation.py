@@ -33,7 +33,7 @@ RANK = 8
 REMOVED_FRACTION = 0.9
 # Steps between two subspace iterations. An iteration costs as much as deflating, and the directions change slowly.
 TRACK_EVERY_STEPS = 4
-TRACK_FIRST_STEPS = 8  # number of initial steps that each run an iteration, since the directions start at random
+INITIAL_TRACKING_STEPS = 8  # each of these first steps runs an iteration, since the directions start at random
 AVERAGE_DECAY = 0.8  # decay of the moving average per iteration
 # Number of parameters processed between two calls of `serve_exchanges`. Processing them takes a few milliseconds.
 BAND_PARAMETERS_MAX = 1 << 20
@@ -54,9 +54,12 @@ class Deflation:
         """Each matrix has one row per output. Matrices with a single row or column are skipped."""
         dimensions = [(matrix.start, matrix.shape[0], math.prod(matrix.shape[1:])) for matrix in matrices]
         shapes = [(start, rows, columns, min(RANK, rows // 2, columns // 2)) for start, rows, columns in dimensions]
+        # Each row is (start, rows, columns, rank). Matrices whose rank would be 0 are left out.
         self._shapes = np.array([shape for shape in shapes if shape[3]], np.int64).reshape(-1, 4)
         self._bands = list(_split_into_bands(self._shapes))
+        # The dot product of rows and columns is the number of parameters in all matrices.
         self._is_large = int(self._shapes[:, 1] @ self._shapes[:, 2]) > BAND_PARAMETERS_MAX
+        # The dot product of columns and ranks is the number of values in all matrices' Q.
         self._random_directions = np.random.default_rng(0).standard_normal(
             self._shapes[:, 2] @ self._shapes[:, 3], np.float32
         )
@@ -76,7 +79,7 @@ class Deflation:
             serve_exchanges: Called periodically if the matrices are large, so that the caller can answer its peers.
         """
         directions = state["directions"]
-        if step <= TRACK_FIRST_STEPS or step % TRACK_EVERY_STEPS == 0:
+        if step <= INITIAL_TRACKING_STEPS or step % TRACK_EVERY_STEPS == 0:
             self._update_directions(gradient, directions, state["direction_sums"], serve_exchanges)
         for shape, span, projections in self._iter_bands(serve_exchanges):
             kernels.project(shape, gradient, directions[span], projections)
@@ -86,7 +89,7 @@ class Deflation:
     def _update_directions(
         self, gradient: Vector, directions: Vector, sums: Vector, serve_exchanges: Callable[[], None]
     ) -> None:
-        # A gradient of low rank leaves some directions at 0, and no iteration would move them from there.
+        # A gradient of low rank leaves some directions at 0. An iteration maps 0 to 0, so replace them by random ones.
         probes = np.where(directions == 0, self._random_directions, directions)
         new_sums = np.float32(AVERAGE_DECAY) * sums
         with np.errstate(over="ignore", invalid="ignore"):

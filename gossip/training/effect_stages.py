@@ -81,8 +81,8 @@ class EffectStages:
         self._replica = replica = trainer.replica
         self.fingerprint = b""  # the encoded fingerprint of a user's model
         # Allocated and written now, so that training does not wait for the memory at the first checkpoint.
-        is_copied = save is not skip_save and trainer.state_in_place().nbytes <= COPIED_BYTES_MAX
-        self._state_copy = trainer.state() if is_copied else None
+        needs_state_copy = save is not skip_save and trainer.state_in_place().nbytes <= COPIED_BYTES_MAX
+        self._state_copy = trainer.state() if needs_state_copy else None
         # Cleared while a checkpoint is being written without a copy. A download must not replace the model during that
         # time.
         self._no_write_in_progress = threading.Event()
@@ -178,6 +178,7 @@ class EffectStages:
             # applied twice.
             if has_started:
                 self._replica.forget(exchange_id)
+                # Report all of the answer's blocks as failed.
                 return ev.Mixed(exchange_id, answer.part.failed.size, answer.part.failed.size)
             has_started = True
             self._record_peer_steps(effect)
@@ -216,7 +217,8 @@ class EffectStages:
         index = effect.header.number
 
         def keep(_: object) -> ev.FragmentLoaded:
-            # With `effect.keep`, other donors' copies of this fragment are kept too, so that donors can be compared.
+            # Donors are the peers that serve the download. With `effect.keep`, other donors' copies of this fragment
+            # are kept too, so that the donors can be compared.
             transfer.keep(effect.peer, index, effect.body, effect.keep)
             return ev.FragmentLoaded(effect.peer, index)
 
@@ -280,7 +282,7 @@ class EffectStages:
 
     def _prepare_audit_evidence(self, effect: ev.PrepareAuditEvidence) -> list[Stage]:
         def encode(work: Work | str) -> ev.AuditEvidenceReady:
-            if isinstance(work, str):
+            if isinstance(work, str):  # a refusal code instead of evidence
                 return ev.AuditEvidenceReady(effect.peer, effect.number, None, work)
             return ev.AuditEvidenceReady(effect.peer, effect.number, encode_work(work))
 

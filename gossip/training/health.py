@@ -22,12 +22,12 @@ from gossip.training.config import HEALTH_DEFAULTS, HealthConfig
 from gossip.training.loss_watch import Finding, LossWatch, far_above_best
 
 # The minimum and maximum number of earlier checks over which a layer's median gradient is computed.
-GRADIENTS_KEPT_MIN, GRADIENTS_KEPT_MAX = 5, 21
+GRADIENT_HISTORY_MIN, GRADIENT_HISTORY_MAX = 5, 21
 
 
 @dataclass(slots=True)
 class Layer:
-    """The part of the flat vector that is one layer's weights."""
+    """The sampled weights of one layer in the flat parameter vector, and the history of their gradient."""
 
     name: str
     part: slice  # an evenly spaced sample of the weights
@@ -71,19 +71,18 @@ class Health:
         self._can_augment = can_augment
         self._learned_loss_max = config.near_chance_share * chance_loss  # below it the model has learned something
         self._layers = [Layer(name, _strided_slice(part, config.sampled_weights)) for name, part in layers.items()]
-        self._consecutive_detections: dict[
-            tuple[str, str], int
-        ] = {}  # by kind and layer: consecutive checks that found it
+        # For each (kind of finding, layer name), the number of consecutive checks that have detected the problem.
+        self._consecutive_detections: dict[tuple[str, str], int] = {}
         self._reported: set[str] = set()  # kinds of findings, and names of harmful members
         self._held_out_covers_swarm = True
         self._chance_accuracy = 0.0  # the accuracy of always predicting the most frequent class
         self._label_entropy = math.inf  # the loss of a model that knows only this node's label frequencies
         self._step = 0
-        self._has_high_loss = False
+        self._has_reported_high_loss = False
         self._best_held_out_loss = math.inf  # the lowest held-out loss
         self._best_accuracy = 0.0
         self._interval: _Interval | None = None
-        self._exchanges = (0, 0)  # numbers of completed and failed exchanges with peers, at the last status event
+        self._exchange_totals = (0, 0)  # completed and failed exchanges with peers, as of the last status event
 
     def on_labels(
         self, own_labels: NDArray[Any], held_out: NDArray[Any], *, held_out_covers_swarm: bool = True
@@ -122,7 +121,7 @@ class Health:
                 True, "", _inconsistent_data_finding(finding.saw, evaluation.loss), is_certain=True
             )
         elif finding.kind != "no progress" or self._is_at_chance(evaluation):
-            self._has_high_loss = True
+            self._has_reported_high_loss = True
             self.findings.put(finding)
 
     def _is_at_chance(self, evaluation: Evaluation) -> bool:
@@ -153,8 +152,10 @@ class Health:
             self._on_evaluation(math.inf if loss is None else loss, fields["accuracy"], fields["looked_at"])
         elif name == "status":
             totals = fields["exchanges"], fields["exchanges_failed"]
-            self._on_exchanges(totals[0] - self._exchanges[0], totals[1] - self._exchanges[1], fields["distance"])
-            self._exchanges = totals
+            self._on_exchanges(
+                totals[0] - self._exchange_totals[0], totals[1] - self._exchange_totals[1], fields["distance"]
+            )
+            self._exchange_totals = totals
 
     def on_dead_relu_fractions(self, shares: Mapping[str, float]) -> None:
         """Check for dead ReLUs, given each layer's share of outputs that were 0 for a whole batch."""
@@ -206,7 +207,7 @@ class Health:
             self._interval = _Interval(totals, held_out)
             return None
         interval.held_out = max(interval.held_out, held_out)
-        steps = totals[0] - interval.totals[0]
+        steps = totals[0] - interval.totals[0]  # `totals` holds the number and the sum of the training losses
         if steps < self._config.compared_steps_min:
             return None
         self._interval = _Interval(totals, held_out)
@@ -260,7 +261,7 @@ class Health:
             "exchanges fail",
             f"{failed} of the last {total} exchanges failed",
             "the connection is saturated, or peers keep joining and leaving",
-            "gossip doctor, or a cap on the node's upload: --upload",
+            "run gossip doctor, or limit the node's upload rate with --upload",
         ))  # fmt: skip
         self._report_if_confirmed(distance > config.relative_distance_max, "", Finding(
             "apart from the swarm",
@@ -290,23 +291,25 @@ class Health:
             "a third of the learning rate",
         ))  # fmt: skip
         # Advise a higher learning rate only if no other problem was found, since it would not help a broken model.
-        is_first_finding = not self._reported and not self._has_high_loss
+        is_first_finding = not self._reported and not self._has_reported_high_loss
         is_too_small = 0 < update_ratio < config.update_ratio_min
         self._report_if_confirmed(is_too_small and is_near_chance and is_first_finding, name, Finding(
             "updates too small",
             f"one step changes {name} by {update_ratio:.1g} of its weights",
             "the learning rate is far too low",
-            "ten times the learning rate: gossip lr-find",
+            "ten times the learning rate, or the rate that gossip lr-find suggests",
         ))  # fmt: skip
         has_vanished = 0 < gradient < config.vanishing_gradient_ratio * largest_gradient
         self._report_if_confirmed(has_vanished and is_near_chance, name, Finding(
             "vanishing gradients",
             f"the gradient of {name} is {gradient / max(largest_gradient, 1e-30):.1g} times the largest layer gradient",
-            "the gradient of the last layers does not reach this one",
-            "a normalisation layer or a residual connection between them",
+            "the gradient of the last layers does not reach this layer",
+            "a normalisation layer or a residual connection between this layer and the last layers",
         ))  # fmt: skip
         history_size = len(layer.gradients)
-        median_gradient = sorted(layer.gradients)[history_size // 2] if history_size >= GRADIENTS_KEPT_MIN else math.inf
+        median_gradient = (
+            sorted(layer.gradients)[history_size // 2] if history_size >= GRADIENT_HISTORY_MIN else math.inf
+        )
         has_exploded = gradient > config.exploding_gradient_ratio * median_gradient
         self._report_if_confirmed(has_exploded and is_near_chance, name, Finding(
             "exploding gradients",
@@ -314,7 +317,7 @@ class Health:
             "a step has taken the model to a steep region of the loss",
             "train.clip = 1.0, or half the learning rate",
         ))  # fmt: skip
-        layer.gradients = [*layer.gradients, gradient][-GRADIENTS_KEPT_MAX:]
+        layer.gradients = [*layer.gradients, gradient][-GRADIENT_HISTORY_MAX:]
 
     def on_harmful(self, members: Iterable[bytes]) -> None:
         """Report, once each, members whose updates make the model worse."""

@@ -52,7 +52,7 @@ class Helpers:
         self._state_changed = threading.Condition()
         count = min(count, self.total)
         self._processes = [(start or start_helper)() for _ in range(count)]
-        self._active_feeders = count  # threads that still give a helper work
+        self._active_feeders = count  # the number of threads that still send steps to a helper
         self._threads = [threading.Thread(target=self._feed, args=(process,)) for process in self._processes]
 
     def __enter__(self) -> Helpers:
@@ -67,7 +67,7 @@ class Helpers:
         for process, thread in zip(self._processes, self._threads, strict=True):
             process.kill()
             thread.join()
-            with suppress(OSError), process:
+            with suppress(OSError), process:  # leaving the block closes the pipes, and waits for the process
                 pass
 
     def wait(self, on_step: OnStep) -> None:

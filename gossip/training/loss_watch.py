@@ -51,7 +51,7 @@ class _HighLoss:
     since_step: int
     since: float  # when the loss rose above the limit, in full steps
     checked_at: float  # when the loss was last checked for a recovery, in full steps
-    checked_loss: float  # the average loss at that check
+    loss_at_last_check: float  # the average loss at that check
 
 
 class LossWatch:
@@ -69,7 +69,7 @@ class LossWatch:
         # instead if that is lower.
         self._start_loss = chance_loss
         self._first_loss = math.inf  # the only loss that no step has influenced
-        self._spread = 0.0  # moving average of the losses' absolute deviation from `mean`
+        self._mean_deviation = 0.0  # moving average of the losses' absolute deviation from `mean`
         self._full_steps = 0.0
         self._high_loss: _HighLoss | None = None
         self._best_loss = math.inf  # the lowest average
@@ -86,7 +86,7 @@ class LossWatch:
         self._full_steps += min(1.0, rate_share)
         if count <= config.settling_steps:
             self.mean += (loss - self.mean) / count
-            self._spread += (abs(loss - self.mean) - self._spread) / count
+            self._mean_deviation += (abs(loss - self.mean) - self._mean_deviation) / count
             self._best_loss = self.mean
             if count == 1:
                 self._first_loss = loss
@@ -95,7 +95,7 @@ class LossWatch:
             if count == config.settling_steps and self._is_untrained:
                 self._start_loss = min(self._chance_loss, self.mean)
             return []
-        self._spread += config.loss_spread_weight * (abs(loss - self.mean) - self._spread)
+        self._mean_deviation += config.loss_spread_weight * (abs(loss - self.mean) - self._mean_deviation)
         self.mean += config.loss_average_weight * (loss - self.mean)
         self._best_loss = min(self._best_loss, self.mean)
         if self.mean > self._loss_limit():
@@ -116,15 +116,17 @@ class LossWatch:
         config = self._config
         best = self._best_loss
         start = self._start_loss
-        above_chance = config.above_chance_ratio * self._chance_loss + self._spread
+        chance_limit = config.above_chance_ratio * self._chance_loss + self._mean_deviation
         if self.is_non_iid or self._has_learned_nothing():
-            return above_chance
-        relapse = best + config.relapse_share * (start - best) + config.relapse_margin_share * start + self._spread
-        return min(above_chance, relapse)
+            return chance_limit
+        relapse_limit = (
+            best + config.relapse_share * (start - best) + config.relapse_margin_share * start + self._mean_deviation
+        )
+        return min(chance_limit, relapse_limit)
 
     def _has_risen(self) -> bool:
-        """Whether the loss, which is above the limit, has earlier been clearly lower or below the chance loss."""
-        limit = self._config.above_chance_ratio * min(self._first_loss, self._best_loss) + self._spread
+        """Whether the loss was once below the chance loss, or clearly below its current high value."""
+        limit = self._config.above_chance_ratio * min(self._first_loss, self._best_loss) + self._mean_deviation
         return self._best_loss < self._chance_loss or self.mean > limit
 
     def _on_high_loss(self, step: int) -> list[Finding]:
@@ -133,25 +135,25 @@ class LossWatch:
         high = self._high_loss = self._high_loss or _HighLoss(step, now, now, self.mean)
         if now - high.checked_at < config.high_loss_steps:
             return []
-        if self.mean < config.recovering_ratio * high.checked_loss:
+        if self.mean < config.recovering_ratio * high.loss_at_last_check:
             self._high_loss = None
             return []
         high.checked_at = now
-        high.checked_loss = self.mean
+        high.loss_at_last_check = self.mean
         if not self._has_risen():
             self.is_stuck = True
             self._high_loss = None
             return self._check_progress(step)
         if now - high.since >= config.certain_after_steps:
-            return self._report_once(_stays_high(step, step - high.since_step, self.mean, self._best_loss))
+            return self._report_once(_stays_high_finding(step, step - high.since_step, self.mean, self._best_loss))
         if self.mean > config.above_chance_ratio * self._chance_loss:
-            return self._report_once(_above_chance(step, self.mean, self._chance_loss))
+            return self._report_once(_above_chance_finding(step, self.mean, self._chance_loss))
         return self._report_once(far_above_best(step, self.mean, self._best_loss))
 
     def _check_progress(self, step: int) -> list[Finding]:
         steps = min(self.totals[0], self._full_steps / MEAN_RATE_SHARE)
         if steps > self._config.no_progress_steps and self._has_learned_nothing():
-            return self._report_once(_no_progress(step, self.mean, self._chance_loss))
+            return self._report_once(_no_progress_finding(step, self.mean, self._chance_loss))
         return []
 
     def _report_once(self, finding: Finding) -> list[Finding]:
@@ -189,7 +191,7 @@ def far_above_best(step: int, mean: float, best: float) -> Finding:
     )
 
 
-def _above_chance(step: int, mean: float, chance_loss: float) -> Finding:
+def _above_chance_finding(step: int, mean: float, chance_loss: float) -> Finding:
     return Finding(
         "loss above its start",
         f"the loss is {mean:.3g} at step {step:,}, and guessing would give {chance_loss:.3g}",
@@ -198,7 +200,7 @@ def _above_chance(step: int, mean: float, chance_loss: float) -> Finding:
     )
 
 
-def _stays_high(step: int, steps: int, mean: float, best: float) -> Finding:
+def _stays_high_finding(step: int, steps: int, mean: float, best: float) -> Finding:
     return Finding(
         "loss stays high",
         f"for {steps:,} steps the loss has not come down: it is {mean:.3g} at step {step:,}, and was {best:.3g}",
@@ -208,7 +210,7 @@ def _stays_high(step: int, steps: int, mean: float, best: float) -> Finding:
     )
 
 
-def _no_progress(step: int, mean: float, chance_loss: float) -> Finding:
+def _no_progress_finding(step: int, mean: float, chance_loss: float) -> Finding:
     return Finding(
         "no progress",
         f"the loss is {mean:.3g} at step {step:,}, and guessing would give {chance_loss:.3g}",

@@ -51,7 +51,7 @@ class Step(NamedTuple):
     rate: float
     number: int  # the step number, counted from 1 since the state was last reset
 
-    def by_parts(self) -> Iterator[NDArray[np.void]]:
+    def iter_parts(self) -> Iterator[NDArray[np.void]]:
         """Yield the parts in turn, for element-wise transforms. Calls `serve_exchanges` if there are several."""
         for part in self.parts:
             if len(self.parts) > 1:
@@ -100,7 +100,7 @@ def sgd(momentum: float, decay: float, is_nesterov: bool = False) -> Transform:
     """Gradient descent with momentum, heavy ball or Nesterov's. Its state is `momentum`."""
 
     def update(step: Step, state: State) -> None:
-        for part in step.by_parts():
+        for part in step.iter_parts():
             kernels.sgd(
                 part,
                 step.x,
@@ -121,7 +121,8 @@ def muon(momentum: float, decay: float, matrices: Sequence[Slot]) -> Transform:
     It uses the `momentum` array of the `sgd` transform, which updates all other parameters.
     """
     rows = np.array([(slot.start, *_matrix_shape(slot)) for slot in matrices], muon_kernels.MATRIX)
-    muon_kernels.step(rows[:0], *np.zeros((3, 0), np.float32), 0.0, 0.0, 0.0)  # compiles now, not in the first step
+    # Call the kernel with empty arrays, so that it is compiled here and not in the first step.
+    muon_kernels.step(rows[:0], *np.zeros((3, 0), np.float32), 0.0, 0.0, 0.0)
 
     def update(step: Step, state: State) -> None:
         muon_kernels.step(
@@ -139,7 +140,7 @@ def adamw(decay: float) -> Transform:
     """Adam with decoupled weight decay. Its state is `mean` and `square`: the gradient's first two moments."""
 
     def update(step: Step, state: State) -> None:
-        for part in step.by_parts():
+        for part in step.iter_parts():
             kernels.adamw(
                 part,
                 step.x,
@@ -231,7 +232,7 @@ class Optimizer:
         loss: float = 0.0,
         damping_factor_min: float = 1.0,
     ) -> None:
-        """Update x in place. Damping and clipping limit the step, so they see the gradient after deflation.
+        """Update x in place. Deflation comes first, because damping and clipping must limit the actual step.
 
         Args:
             x: The parameters.
@@ -249,14 +250,14 @@ class Optimizer:
         self._chain.update(step, self.arrays)
 
     def damp(self, gradient: Vector, loss: float, rate: float, damping_factor_min: float) -> None:
-        """Scale the gradient down in place, so that a step's predicted gain does not far exceed the loss.
+        """Scale the gradient down in place, so that the predicted decrease of the loss does not far exceed the loss.
 
         The factor is 1 / (1 + rate |gradient|^2 / (2 loss)), but at least `damping_factor_min`. This is the step size
         of Orvieto & Xiao 2024 (NGN, arXiv 2407.04358). Adam is not damped, since its steps are bounded anyway.
         """
         if self.has_second_moments or loss <= 0.0:
             return
-        norm = float(kernels.clip(self._segments, gradient, math.inf))
+        norm = float(kernels.clip(self._segments, gradient, math.inf))  # clipping at infinity only measures the norm
         factor = max(damping_factor_min, 1 / (1 + rate * norm * norm / (2 * loss)))
         kernels.clip(self._segments, gradient, factor * norm)
 

@@ -79,6 +79,7 @@ def range_test(
 
 
 def _losses(trainer: Trainer, rates: Sequence[float]) -> Iterator[float]:
+    # Move the trainer to the peak of its schedule, where each step uses `learning_rate` unscaled by warm-up or decay.
     trainer.progress = trainer.peak_at
     for rate in rates:
         trainer.learning_rate = rate
@@ -90,9 +91,9 @@ class _LossMonitor:
 
     def __init__(self, config: RangeTestConfig) -> None:
         self._config = config
-        self._sum = self._weight = 0.0
-        self._first = math.nan
-        self._best = math.inf
+        self._sum = self._weight = 0.0  # their ratio is the bias-corrected moving average of the loss
+        self._first_loss = math.nan
+        self._best_loss = math.inf
 
     def has_diverged(self, loss: float) -> bool:
         if not math.isfinite(loss):
@@ -102,13 +103,13 @@ class _LossMonitor:
         self._sum = decay * self._sum + (1 - decay) * loss
         self._weight = decay * self._weight + (1 - decay)
         mean = self._sum / self._weight
-        if math.isnan(self._first):
-            self._first = mean
-        self._best = min(self._best, mean)
-        gain = self._first - self._best
-        has_learned = gain > 2 * config.gain_share_min * self._first
-        has_relapsed = has_learned and mean > self._best + config.gain_lost_share_max * gain
-        return mean > config.diverged_loss_ratio * self._best or has_relapsed
+        if math.isnan(self._first_loss):
+            self._first_loss = mean
+        self._best_loss = min(self._best_loss, mean)
+        improvement = self._first_loss - self._best_loss
+        has_learned = improvement > 2 * config.gain_share_min * self._first_loss
+        has_relapsed = has_learned and mean > self._best_loss + config.gain_lost_share_max * improvement
+        return mean > config.diverged_loss_ratio * self._best_loss or has_relapsed
 
 
 def smooth(
@@ -128,8 +129,8 @@ def smooth(
 def suggest(curve: Curve, config: RangeTestConfig = RANGE_TEST_DEFAULTS) -> Suggestion:
     """Return a rate to train with, and the reason for it."""
     best_index = int(curve.smoothed.argmin())
-    gain = float(curve.smoothed[0] - curve.smoothed[best_index])
-    if best_index < 2 or gain < config.gain_share_min * curve.smoothed[0]:
+    improvement = float(curve.smoothed[0] - curve.smoothed[best_index])
+    if best_index < 2 or improvement < config.gain_share_min * curve.smoothed[0]:
         return Suggestion(None, None, "the loss never fell: try more steps, a lower first rate, or another model")
     slopes = np.gradient(curve.smoothed, np.log10(curve.rates))[: best_index + 1]
     steepest = float(curve.rates[int(slopes.argmin())])

@@ -62,8 +62,8 @@ class Retention:
     def take_snapshot(self, x: Vector) -> None:
         """Take a snapshot of the moving average of x, and mark the previous snapshot as confirmed.
 
-        A departure is noticed with a delay, so the latest snapshot may already have forgotten a class. The next call
-        to this method confirms that every class was still being trained on when that snapshot was taken.
+        A departure is noticed with a delay, so the model may already have forgotten a class when the latest snapshot
+        was taken. The next call to this method confirms that every class was still being trained on at that time.
         """
         if self._average is None:
             self._average = Snapshot(x.copy(), np.zeros(len(self._biases), np.float32))
@@ -83,7 +83,8 @@ class Retention:
         mean, probabilities = self._average
         mean += weight * (x - mean)
         if self._biases.size and isinstance(self._model, Classifying):
-            # The gradient of a class's bias is its mean probability less its mean target.
+            # The gradient of a class's bias is its mean probability minus its mean target. For a class that this node
+            # lacks, that target comes only from label smoothing, so adding it back gives the probability.
             batch_probabilities = gradient[self._biases] + np.float32(self._model.smoothing / len(self._biases))
             batch_probabilities[self.labels] = probabilities[self.labels]
             probabilities += weight * (batch_probabilities - probabilities)
@@ -140,6 +141,7 @@ class Retention:
             rows, anchor_rows = (
                 vector[self._output_weights].reshape(len(self._biases), -1) for vector in (gradient, self._anchor.x)
             )
+            # The optimizer adds decay * x. Subtracting decay * anchor makes these weights decay towards the anchor.
             rows[self.labels] -= self._decay * anchor_rows[self.labels]
         if bias_indices.size:
             if self._steps % self.config.check_every_steps == 0:

@@ -66,10 +66,10 @@ from gossip.transfer.transfer import Fragments, ModelTransfer, assemble_into, ro
 
 # Size of the probe, the held-out subset that is evaluated during training: about 20 ms for the MNIST MLP.
 PROBE_SAMPLES = 1_000
-PROBE_ROWS_WEIGHTED = 10_000  # probe size for a table with class weights: 1,000 rows may lack the rare class
+WEIGHTED_TABLE_PROBE_SAMPLES = 10_000  # for a table with class weights, where 1,000 rows may lack the rare class
 # Probe samples that are used to compare donors. Held-out samples contain every class, while a newcomer's own shard may
 # hold only a few. The comparison only has to detect a broken model.
-COMPARE_SAMPLES = 250
+DONOR_COMPARISON_SAMPLES = 250
 # Minimum number of held-out samples for measuring a download's accuracy. On fewer, sampling noise can make a good model
 # look poor.
 ACCURACY_SAMPLES_MIN = 100
@@ -152,12 +152,12 @@ class Trainer:
         self._steps_reported = 0
         self._times = _StepTimes()
         self.non_finite_layer = ""  # after a non-finite loss, a description of the layer that caused it
-        self._ramp_from = self._ramp_steps = 0
+        self._ramp_start_step = self._ramp_steps = 0
         self._order_seed = order_seed
         self._shard_number = shard_number
         self._log = WorkLog()
         self.retention = Retention(model, decay=0.0 if spec.optimizer == "adamw" else spec.weight_decay)
-        self._absent: tuple[int, ...] = ()  # labels of the classes whose members have left
+        self._absent_labels: tuple[int, ...] = ()  # labels of the classes whose members have left
         self.learning_rate = spec.learning_rate  # the schedule's peak rate; the swarm's owner may change it
         self.rate_scale = 1.0  # factor on the learning rate, with `train.scaling = "members"`
         self._spec = spec
@@ -168,8 +168,9 @@ class Trainer:
         self._own_labels: NDArray[np.uint16] | None = None
         if isinstance(shard, np.ndarray):
             self._own_labels = dataset.train_labels[shard[:: len(shard) // SAMPLED_LABELS_MAX + 1]]
+        # The rows of a table are stored as images of height 1.
         is_weighted_table = self.batches.weights is not None and dataset.train_images.shape[1] == 1
-        self._probe_size = PROBE_ROWS_WEIGHTED if is_weighted_table else PROBE_SAMPLES
+        self._probe_size = WEIGHTED_TABLE_PROBE_SAMPLES if is_weighted_table else PROBE_SAMPLES
         self._choose_probe()
         self.evaluated_max = self._probe_size  # upper limit on the number of samples in `evaluate_probe`
         self.common: CommonSamples | None = None
@@ -211,7 +212,7 @@ class Trainer:
             self.retention.start_over(self.x)
         self.policy.on_new_state()
         if ramp_steps:
-            self._ramp_from = self.steps
+            self._ramp_start_step = self.steps
             self._ramp_steps = ramp_steps
         self._times.restart()
 
@@ -268,6 +269,7 @@ class Trainer:
         self._update_common_gradient()
         images, labels = self.batches.next(self.batch, self.steps)
         loss = self._loss_and_grad(images, labels)
+        # If the loss has jumped, the policy may revert peers' recent updates. The gradient is then computed again.
         if self.policy.on_own_loss(loss, self.x, self.store.ref):
             loss = self._loss_and_grad(images, labels)
         rate = self._learning_rate()
@@ -308,7 +310,7 @@ class Trainer:
 
     def retain(self, labels: tuple[int, ...]) -> None:
         """Protect these classes from being forgotten, except those for which we have own or shared samples."""
-        self._absent = labels
+        self._absent_labels = labels
         classes = self.model.classes if isinstance(self.model, Layered) else 0
         absent = np.setdiff1d([label for label in labels if label < classes], self._dataset.train_labels)
         if self.retention.retain(absent.tolist(), self.x):
@@ -317,7 +319,7 @@ class Trainer:
             self.policy.on_new_state()
 
     def _update_common_gradient(self) -> None:
-        """Give the policy a gradient on the common samples, if it wants one."""
+        """Compute a gradient on the common samples, if the policy needs a new one to test peers' updates."""
         if self.common is None or not self.policy.wants_gradient(self.steps, self.common.batches):
             return
         loss = self.common.next_batch(self.x, self.batch, self.gradient)
@@ -349,7 +351,7 @@ class Trainer:
         """Return the rate at the swarm's progress. After joining, it ramps up while the momentum builds up."""
         rate = learning_rate_at(self.progress, self.learning_rate, self._spec.warmup)
         rate *= self.policy.rate_factor(self.rate_scale) * batch_rate_factor(self.batch, self._spec.initial_batch)
-        ramp_steps_done = self.steps - self._ramp_from
+        ramp_steps_done = self.steps - self._ramp_start_step
         return rate * min(1.0, (ramp_steps_done + 1) / self._ramp_steps) if self._ramp_steps else rate
 
     def _choose_probe(self) -> None:
@@ -384,16 +386,20 @@ class Trainer:
             evaluation = Evaluation.combine_parts(list(self.evaluate_in_slices()))
             evaluated_labels = self._dataset.test_labels[: len(evaluation.predictions)]
             return replace(_with_class_scores(evaluation, evaluated_labels), scores=())
-        evaluation = common = self.evaluate_probe()  # early stopping uses the accuracy and loss of `common`
+        evaluation = stopping_evaluation = self.evaluate_probe()  # early stopping uses `stopping_evaluation`
         if not self._spec.early_stop_after:
             return evaluation
         # Evaluate the parameters as of their last exchange, because our steps since then favour our own classes.
         if self._dataset.is_own or self.policy.is_non_iid:
             images = self._probe_images[: self.evaluated_max]
             labels = self._probe_labels[: self.evaluated_max]
-            common = _with_class_scores(self.model.evaluate(self.store.ref, images, labels), labels)
+            stopping_evaluation = _with_class_scores(self.model.evaluate(self.store.ref, images, labels), labels)
         return replace(
-            evaluation, common=(common.accuracy if common.balanced is None else common.balanced, common.loss)
+            evaluation,
+            common=(
+                stopping_evaluation.accuracy if stopping_evaluation.balanced is None else stopping_evaluation.balanced,
+                stopping_evaluation.loss,
+            ),
         )
 
     def compare_donors(self, donors: tuple[bytes, ...]) -> ev.DonorsCompared:
@@ -416,14 +422,17 @@ class Trainer:
         self.transfer.accept()
 
     def _evaluate_download(self, x: NDArray[np.float32]) -> Evaluation:
-        stride = max(1, len(self._probe_labels) // COMPARE_SAMPLES)
+        stride = max(1, len(self._probe_labels) // DONOR_COMPARISON_SAMPLES)
         # Pass contiguous arrays. For strided arrays Numba would compile the kernel again, which takes seconds.
         images = self._probe_images[::stride]
         labels = self._probe_labels[::stride]
         return self.model.evaluate(x, np.ascontiguousarray(images), np.ascontiguousarray(labels))
 
     def add_shared_samples(self, parcel: bytes) -> None:
-        """Use samples that a peer shares, for training and for judging peers. `parcel` is encoded like a chunk."""
+        """Use a peer's shared samples for training and for testing peers' updates.
+
+        `parcel` is encoded like a chunk of a data set.
+        """
         own_images = self._dataset.train_images
         images, labels = decode_chunk_samples(parcel, own_images.shape[1:], dtype_of(own_images))
         classes = self.model.classes if isinstance(self.model, Layered) else 0
@@ -435,7 +444,8 @@ class Trainer:
             self._shared.add(
                 images, labels, rows if self._spec.class_weights == "none" else balance_if_skewed(rows, labels)
             )
-            self.retain(self._absent)
+            self.retain(self._absent_labels)
+            # `is_own` marks this node's private data, and `is_given` samples that are synthetic or came from peers.
             if (
                 self._dataset.is_own
                 and not self._dataset.is_given
@@ -502,7 +512,7 @@ class Trainer:
             self.samples = counters["samples"]
             self._steps_reported = self.steps
             self.progress = counters["progress"]
-            self._ramp_from, self._ramp_steps = counters["ramp"]
+            self._ramp_start_step, self._ramp_steps = counters["ramp"]
             self.optimizer.updates = int(counters.get("updates", counters["steps"]))
             if self._spec.batch == "auto":
                 self.batch = min(self._spec.batch_max, max(1, int(counters.get("batch", self.batch))))
@@ -521,7 +531,7 @@ class Trainer:
             "samples": self.samples,
             "progress": self.progress,
             "order_seed": self._order_seed,
-            "ramp": [self._ramp_from, self._ramp_steps],
+            "ramp": [self._ramp_start_step, self._ramp_steps],
             "batch": self.batch,
             "sampler": self.batches.sampler.state(),
             "mixer": self.replica.counters(),

@@ -30,7 +30,7 @@ from gossip.training.helper_pool import Helpers, OnStep, helper_count, missing
 # Warm-up steps that call `shared` kernels, which must be compiled first.
 STEPS_USING_SHARED_KERNELS = ("a step", "a shared step", "an evaluation")
 # `shared` kernels that other `shared` kernels call. LLVM aborts the process if they are missing.
-CALLED_BY_SHARED = ("prefetch_pixel",)
+KERNELS_CALLED_BY_SHARED_KERNELS = ("prefetch_pixel",)
 
 
 def warm_up(on_step: OnStep = lambda done, total, name: None) -> None:
@@ -62,7 +62,7 @@ def compile_kernels(on_step: OnStep, while_compiling: Callable[[], object] = lam
 def run_compile_helper() -> None:
     """Run as a helper process: compile the steps named on standard input, and print each name when it is done."""
     steps = dict(_steps())
-    for name in CALLED_BY_SHARED:
+    for name in KERNELS_CALLED_BY_SHARED_KERNELS:
         steps[name]()
     for line in sys.stdin:
         name = line.rstrip("\n")

@@ -23,14 +23,14 @@ from gossip.protocol.interface.messages import FragmentRequest, Purpose
 from gossip.transfer.files import ModelStorageFormat, Read, Snapshot
 
 # The largest rounding error of a download, as a share of the weights' rms. The loss grows with the error's square.
-NOISE_SHARE = 0.004
+RELATIVE_ERROR_MAX = 0.004
 # Extra bits per value in two cases: for models that are downloaded to compute a mean, because nothing corrects their
 # rounding error later, and for absolute values, which need many bits anyway.
 FINE_BITS = 2
 # On a slow link, the models for the mean at the end of a run may have a rounding error of this fraction of the measured
 # distance between members. That distance is measured in the blocks that members choose to exchange, and is about twice
 # the distance between their whole models. The error adds a sixteenth to the variance of the models around their mean.
-DISTANCE_SHARE = 0.09
+FINAL_ERROR_PER_DISTANCE = 0.09
 
 
 def starting_weights(form: ModelStorageFormat, read: Read, folder: Path, layout: int) -> Snapshot:
@@ -72,8 +72,9 @@ class Differences:
         """Encode the requested fragment, given its finite values x, float32[n, BLOCK]."""
         blocks = blocks_in(self.start.form.blocks, request.index)
         has_same_starting_weights = request.start == self.digests[request.index]
-        if request.purpose == Purpose.FINAL:
-            encoded = self._encode(blocks, x, True, FINE_BITS, DISTANCE_SHARE * self.final_distance)
+        # In the calls of `_encode`, True sends the difference from the starting weights, and False absolute values.
+        if request.purpose == Purpose.FINAL:  # the models are downloaded for the mean at the end of the run
+            encoded = self._encode(blocks, x, True, FINE_BITS, FINAL_ERROR_PER_DISTANCE * self.final_distance)
             if has_same_starting_weights:
                 return encoded
             # Send the rounded values, so that this requester computes the same mean as the members that receive the
@@ -102,7 +103,7 @@ class Differences:
             return encode_difference(x, EXACT, False)
         values = x - self.start.read(blocks) if is_from_start else x
         weight_rms = float(np.sqrt(np.median(np.einsum("ij,ij->i", x, x)) / BLOCK))
-        bits = bits_for(values, NOISE_SHARE * weight_rms) + extra_bits
+        bits = bits_for(values, RELATIVE_ERROR_MAX * weight_rms) + extra_bits
         if allowed_error:
             bits = min(bits, max(1 + extra_bits, bits_for(values, allowed_error * weight_rms)))
         return encode_difference(values, min(BITS_MAX, bits), is_from_start)

@@ -57,11 +57,12 @@ class Snapshot:
         free = shutil.disk_usage(path.parent).free
         if size > free:
             raise SpecError(
-                f"{path.parent} has {free / 1e9:.2f} GB free, and a copy of the model takes {size / 1e9:.2f}: "
+                f"{path.parent} has {free / 1e9:.2f} GB free, and a copy of the model takes {size / 1e9:.2f} GB: "
                 f"{DISK_FULL_ADVICE}"
             )
         with _writing(path), path.open("wb") as file:
             for blocks in form.fragments():
+                # A bfloat16 value is the upper half of a float32 value.
                 words = read(blocks).view(np.uint32)
                 file.write((words >> 32 - 8 * self._item_bytes).astype(f"<u{self._item_bytes}").data)
 

@@ -62,7 +62,7 @@ class ModelTransfer:
         self.is_final = False  # true once the model has stopped changing, so that it may be sent for the final mean
         self.served = 0  # number of fragments served
         self._expects_download = True  # every member starts as a newcomer
-        self._arrived: FragmentBuffer | None = None  # downloaded fragments, until they are accepted or dropped
+        self._arrived: FragmentBuffer | None = None  # fragments, until they are accepted or dropped
         self._donors: tuple[bytes, ...] = ()  # the donors of those fragments, best first; set by `compare_donors`
 
     @property
@@ -76,9 +76,9 @@ class ModelTransfer:
         return [FragmentRequest(index, digest, purpose) for index, digest in enumerate(digests)]
 
     def on_final_model(self) -> None:
-        """Mark the model as final, and fix its rounding so that all members get the same values."""
+        """Mark the model as final, and freeze its precision so that all members download the same values."""
         state = self.replica.policy.rule_state
-        if self.differences and self.replica.rule.affordable_share(state) < 1:
+        if self.differences and self.replica.rule.affordable_share(state) < 1:  # the link is slow, so send fewer bits
             self.differences.final_distance = state.distance
         self.is_final = True
 
@@ -95,6 +95,7 @@ class ModelTransfer:
         blocks = self._blocks_in(request.index)
         if self.is_loading:
             return None
+        # `request.start` is the digest of the requester's starting weights, or empty if it cannot use differences.
         if differences is None or not (request.start or differences.is_coarse):
             fragment = self.replica.fragment(request.index)
             return None if fragment is None else encode_fragment(fragment)
@@ -122,6 +123,7 @@ class ModelTransfer:
             values, noise = self.differences.decode(self._blocks_in(index), body)
             return Received(values, noise, np.zeros(noise.size, np.uint8), None)
         fragment = decode_fragment(body, self.replica.store.blocks, index)
+        # The 8-bit levels are peak / 127 apart, and the rms error of rounding is that spacing / sqrt(12).
         noise = fragment.x_peaks / np.float32(127 * math.sqrt(12))
         return Received(fragment.values, noise, fragment.range_codes, fragment.momentum)
 

@@ -94,9 +94,8 @@ def accuracy_picture(
         for series in curves:
             body += series.line(x, y, column)
         body += _reference_line(x, y, target, "target", "7 4", x.stop - 4)
-        body += _reference_line(
-            x, y, alone, "alone", "2 4", x.stop - 110
-        )  # further left, in case the two lines are close
+        # Put this label further left, so that the labels do not overlap if the two lines are close.
+        body += _reference_line(x, y, alone, "alone", "2 4", x.stop - 110)
         for series in curves:  # after all lines, so that marks lie on top
             body += series.marks(x, y, column)
         if not points:
@@ -113,6 +112,7 @@ def summary_curves(curves: Sequence[Curve]) -> list[Curve]:
 
     Every curve must have points.
     """
+    # A point is (samples, bytes sent, accuracy). All three curves use the nodes' median number of bytes sent.
     last = max(curve.points[-1][0] for curve in curves)
     levels: dict[str, list[tuple[int, int, float]]] = {"the best": [], "the median": [], "the worst": []}
     sent = 0
@@ -127,7 +127,10 @@ def summary_curves(curves: Sequence[Curve]) -> list[Curve]:
 
 
 class _Series:
-    """A curve with its colour and dash pattern. It draws itself onto the scales it is given."""
+    """A curve with its colour and dash pattern.
+
+    A point is (samples, bytes sent, accuracy). `column` selects the x value: 0 for samples, and 1 for bytes sent.
+    """
 
     def __init__(self, curve: Curve, number: int) -> None:
         cycle, colour = divmod(number, len(draw.COLOURS))

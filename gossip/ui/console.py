@@ -125,11 +125,11 @@ class SwarmView:
     def line(self) -> str:
         """Format the state of the whole swarm as one line."""
         training_nodes = self.training
-        per_s = sum(row.metrics.get("samples_per_s", 0.0) for row in training_nodes)
+        samples_per_s = sum(row.metrics.get("samples_per_s", 0.0) for row in training_nodes)
         upload_rate = sum(row.per_s("bytes_sent") for row in training_nodes)
         return (
             f"{self.progress:4.0%}  {format_count(len(training_nodes), 'node')} training  {self.worst_text()}  "
-            f"{format_rate(per_s)} {self.unit}/s  {upload_rate / 1000:,.0f} kB/s sent"
+            f"{format_rate(samples_per_s)} {self.unit}/s  {upload_rate / 1000:,.0f} kB/s sent"
         )
 
 
@@ -411,7 +411,7 @@ PROBLEM_NOTES: dict[str, Callable[[Event], str]] = {
         e, f"nobody can join through the meeting point {e.get('point', '-')} until it is reached again"
     ),
     "meeting_point_back": lambda e: f"waiting at the meeting point {e.get('point', '-')} again",
-    "checkpoint_refused": lambda e: _with_reason(e, "a checkpoint cannot be used, going back to the one before"),
+    "checkpoint_refused": lambda e: _with_reason(e, "a checkpoint cannot be used, so the previous one is tried"),
     "checkpoint_failed": lambda e: _with_reason(
         e, "no checkpoint could be written, training continues and the previous checkpoint is kept"
     ),
@@ -446,7 +446,9 @@ NODE_NOTES: dict[str, Callable[[Event], str]] = {
     ),
     "no_donor": lambda e: f"no live member has had a model to send for {e.get('seconds', 0.0):.0f} s; waiting",
     "donor_distrusted": lambda e: f"{_peer(e)} sent a model that is unusable: discarded, asking other members",
-    "donor_doubted": lambda e: f"the model is less accurate than members say: asking members other than {_peer(e)}",
+    "donor_doubted": lambda e: (
+        f"the downloaded model is less accurate than members report: asking members other than {_peer(e)}"
+    ),
     "state_received": lambda e: f"model received from {', '.join(e.get('donors') or ['the swarm'])}",
     "member_alive": lambda e: f"{_peer(e)} is here",
     "member_dead": lambda e: _with_reason(e, f"{_peer(e)} is dead"),
@@ -467,7 +469,7 @@ NODE_NOTES: dict[str, Callable[[Event], str]] = {
         else f"the lost members are back after {e.get('after_s', 0.0):.0f} s"
     ),
     "views_differ": lambda e: (
-        f"{_peer(e)} sees {format_count(e.get('theirs', 0), 'member')} and this node {e.get('mine', 0)}: "
+        f"{_peer(e)} sees {format_count(e.get('theirs', 0), 'member')}, but this node sees {e.get('mine', 0)}: "
         "requesting its member list"
     ),
     "reachability": lambda e: e.get("advice", "checking whether others can reach this node"),

@@ -11,7 +11,7 @@ from PIL import Image, ImageDraw
 from gossip.ui.fonts import Writer
 
 COLUMNS = 12
-TILE = 64  # images are enlarged until their longer side has at least this many pixels
+TILE_PIXELS_MIN = 64  # images are enlarged until their longer side has at least this many pixels
 GAP = 4
 MARGIN = 12
 BACKGROUND = "white"
@@ -75,7 +75,7 @@ def contact_sheet(
         counts: The class sizes to print. Defaults to the counts in `labels`.
     """
     counts = counts or np.bincount(labels, minlength=len(classes)).tolist()
-    scale = max(1, -(-TILE // max(images.shape[1:3])))
+    scale = max(1, -(-TILE_PIXELS_MIN // max(images.shape[1:3])))
     height, width = images.shape[1] * scale, images.shape[2] * scale
     writer = Writer(NAME_SIZE)
     names = [f"{name[:40]} ({count:,})" for name, count in zip(classes[:ROWS_MAX], counts, strict=False)]

@@ -20,7 +20,7 @@ Font = ImageFont.FreeTypeFont | ImageFont.ImageFont
 # Tried first, because each covers many scripts.
 PREFERRED_FONTS = ("dejavusans.", "notosans-regular", "arial unicode", "notosanscjk-regular", "segoeui.")
 # Fonts with one of these words in their file name are tried last.
-STYLES = ("bold", "italic", "oblique", "light", "thin", "black", "condensed", "mono", "serif")
+STYLE_WORDS = ("bold", "italic", "oblique", "light", "thin", "black", "condensed", "mono", "serif")
 EXCLUDED_FONT = "lastresort"  # macOS's fallback font, which draws only boxes
 MISSING_CHARACTER = "\U0010ffff"  # no font has this character, so it shows a font's missing-glyph box
 UNKNOWN = "?"
@@ -39,7 +39,7 @@ class Writer:
         self._folders = folders
         self._default_font = ImageFont.load_default(size=size)
         self._font_file_for = cache(self._find_file)
-        self._covers = cache(self._has_letter)
+        self._font_has_letter = cache(self._has_letter)
         self._font = cache(self._load_font)
 
     def can_write(self, text: str) -> bool:
@@ -52,7 +52,7 @@ class Writer:
 
     def write(self, pen: ImageDraw.ImageDraw, left: float, baseline: float, text: str, colour: str) -> None:
         for segment, font in self._segments(text):
-            pen.text((left, baseline), segment, fill=colour, font=font, anchor="ls")
+            pen.text((left, baseline), segment, fill=colour, font=font, anchor="ls")  # "ls": left end of the baseline
             left += font.getlength(segment)
 
     def _segments(self, text: str) -> Iterator[tuple[str, Font]]:
@@ -61,7 +61,7 @@ class Writer:
         file = next((self._font_file_for(letter) for letter in text if not letter.isascii()), None)
         segment = ""
         for letter in text:
-            if not (self._covers(file, letter) if file else letter.isascii()):
+            if not (self._font_has_letter(file, letter) if file else letter.isascii()):
                 yield segment, (file and self._font(file)) or self._default_font
                 file = None if letter.isascii() else self._font_file_for(letter)
                 segment = ""
@@ -71,7 +71,7 @@ class Writer:
     def _find_file(self, letter: str) -> Path | None:
         if unicodedata.bidirectional(letter) in ("R", "AL") and not features.check("raqm"):
             return None  # without libraqm, Pillow would write Arabic and Hebrew from left to right
-        return next((file for file in self._files if self._covers(file, letter)), None)
+        return next((file for file in self._files if self._font_has_letter(file, letter)), None)
 
     def _has_letter(self, file: Path, letter: str) -> bool:
         font = self._font(file)
@@ -90,7 +90,7 @@ class Writer:
     def _files(self) -> list[Path]:
         def rank(file: Path) -> tuple[bool, bool, str]:
             name = file.name.lower()
-            return not name.startswith(PREFERRED_FONTS), any(style in name for style in STYLES), name
+            return not name.startswith(PREFERRED_FONTS), any(style in name for style in STYLE_WORDS), name
 
         # Path.expanduser would raise an error if the user has no home folder.
         font_files = (

@@ -38,7 +38,7 @@ class SimulationView(SwarmView):
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[RenderableType]:
         if len(self.rows) <= ROWS_MAX:
-            yield from list(super().__rich_console__(console, options))[:1]
+            yield from list(super().__rich_console__(console, options))[:1]  # only the table of nodes
         else:
             yield Text(self.line().strip())
         text = self.progress_text()
@@ -83,4 +83,5 @@ class SimulationConsole(SwarmConsole):
     view_class = SimulationView
 
     def line(self) -> str:
+        # Drop the percentage at the start of the view's line, because `progress_text` includes it.
         return f"{self.view.progress_text()}; {self.view.line().strip().partition('  ')[2]}"

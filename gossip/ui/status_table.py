@@ -64,7 +64,7 @@ def headlines(report: Report) -> list[str]:
     """Return the summary lines about the whole swarm. The first is the table's title."""
     swarm = report["swarm"]
     if report["when"] == "past":
-        return _past_lines(report)
+        return _headlines_from_run_folder(report)
     time_s = swarm.get("time_s")
     unit = swarm.get("unit", "samples")
     is_limited_by_time = time_s is not None and swarm["run_s"] / time_s >= swarm["samples"] / swarm["samples_total"]
@@ -75,7 +75,7 @@ def headlines(report: Report) -> list[str]:
         f"running for {duration(swarm['run_s'])}",
         f"{swarm['progress']:.1%} {length_text}, {format_rate(swarm['samples_per_s'])} {unit}/s{remaining_text}",
         *_swarm_notes(swarm),
-        *_ignored_notes(report["nodes"]),
+        *_ignored_node_notes(report["nodes"]),
         *_link_notes(report["nodes"]),
         *_version_notes(report["nodes"]),
     ]
@@ -92,7 +92,7 @@ def _swarm_notes(swarm: Report) -> Iterator[str]:
         yield f"no current member has held-out samples of {abbreviate_names(absent)}"
 
 
-def _ignored_notes(nodes: list[Report]) -> Iterator[str]:
+def _ignored_node_notes(nodes: list[Report]) -> Iterator[str]:
     """Yield a line for each node whose updates its peers reject."""
     live_nodes = [node for node in nodes if node["state"] in ("alive", "suspect")]
     ignoring_nodes = [node for node in live_nodes if node.get("ignores")]
@@ -135,7 +135,7 @@ def _is_shown(column: str, nodes: list[Report]) -> bool:
     return key is None or any(node.get(key) for node in nodes)
 
 
-def _past_lines(report: Report) -> list[str]:
+def _headlines_from_run_folder(report: Report) -> list[str]:
     """Return the summary lines for an unreachable swarm, from the run's folder."""
     swarm = report["swarm"]
     states = {node["state"] for node in report["nodes"]}

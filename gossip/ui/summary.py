@@ -19,7 +19,7 @@ COLUMNS = (
     "node", "end", "joined", "steps", "accu-\nracy", "MB up", "MB down", "ex-\nchanges", "failed", "longest\ngap",
 )  # fmt: skip
 # On a narrow terminal, columns are dropped in this order.
-DROP_ORDER = ("longest\ngap", "joined", "MB down", "failed", "ex-\nchanges", "MB up", "steps")
+COLUMN_DROP_ORDER = ("longest\ngap", "joined", "MB down", "failed", "ex-\nchanges", "MB up", "steps")
 # With more than ROWS_MAX nodes, the table lists only the LEAST_ACCURATE_ROWS least accurate nodes.
 ROWS_MAX = 24
 LEAST_ACCURATE_ROWS = 8
@@ -32,12 +32,14 @@ def save(
 ) -> None:
     """Write the plot and the result to the run's folder. `when` is the run's start time, for the plot's subtitle."""
     curves = [curve for curve in map(_curve, histories) if curve.points]
-    is_loop = bool(experiment.model.torch)  # a user's PyTorch loop counts steps, and partitions its own data
-    parts = [f"{len(histories)} nodes", *([] if is_loop else [experiment.data.partition]), when]
+    is_user_loop = bool(experiment.model.torch)  # a user's PyTorch loop counts steps, and partitions its own data
+    parts = [f"{len(histories)} nodes", *([] if is_user_loop else [experiment.data.partition]), when]
     subtitle = ", ".join(parts) + (", on synthetic samples" if "epsilon" in result else "")
-    shown = curves if len(curves) <= CURVES_MAX else summary_curves(curves)
+    shown_curves = curves if len(curves) <= CURVES_MAX else summary_curves(curves)
     baseline = result.get("accuracy_alone_max")
-    run.save_picture(accuracy_picture(shown, experiment.name, subtitle, alone=baseline, counts_steps=is_loop))
+    run.save_picture(
+        accuracy_picture(shown_curves, experiment.name, subtitle, alone=baseline, counts_steps=is_user_loop)
+    )
     result["picture"] = str(run.picture)
     run.note(result=result)
 
@@ -46,17 +48,19 @@ def print_summary(result: dict[str, Any], console: SwarmConsole) -> None:
     """Print the table and the result."""
     terminal = console.console
     nodes = result["nodes"]
-    shown = (
+    shown_nodes = (
         nodes
         if len(nodes) <= ROWS_MAX
         else sorted(nodes, key=lambda node: node["accuracy"] or 0.0)[:LEAST_ACCURATE_ROWS]
     )
     title = (
         result["name"]
-        if shown is nodes
+        if shown_nodes is nodes
         else f"{result['name']}: the {LEAST_ACCURATE_ROWS} least accurate of {len(nodes)}"
     )
-    terminal.print(table_that_fits(title, COLUMNS, map(_cells, shown), DROP_ORDER, terminal, terminal.width))
+    terminal.print(
+        table_that_fits(title, COLUMNS, map(_cells, shown_nodes), COLUMN_DROP_ORDER, terminal, terminal.width)
+    )
     console.say(_format_outcomes(nodes))
     for node in nodes:
         if node["why"]:  # the error that ended the node
@@ -76,7 +80,7 @@ def print_summary(result: dict[str, Any], console: SwarmConsole) -> None:
         console.say(f"privacy  epsilon {result['epsilon']:g}, delta {result['delta']:g}, for each {unit}")
     if note := cut_off_note(result):
         console.say(f"cut off  {note}")
-    if best := result.get("saved_instead"):
+    if best := result.get("saved_instead"):  # the node whose model was saved instead of the mean
         console.say(f"apart    the nodes' models still differ, so {best['node']}'s is saved, not the mean")
     for line in class_lines(result):
         console.say(line)

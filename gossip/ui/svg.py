@@ -104,4 +104,5 @@ def polyline(pixels: Iterable[tuple[float, float]], colour: str, width: float, d
 
 
 def dashed(dash: str) -> str:
+    """Return the SVG attribute for a dash pattern, or "" for a solid line."""
     return f' stroke-dasharray="{dash}"' if dash else ""

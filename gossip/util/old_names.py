@@ -329,7 +329,7 @@ RENAMED = {
     "gossip.apps.volunteer.traffic": {"Book": "TrafficLog"},
 }
 # Names that moved out of a renamed module: its new name -> {name: the module that defines it now}.
-SPLIT_OFF = {"gossip.mixing.replica": {"warm_up": "gossip.mixing.warmup"}}
+NAMES_MOVED_TO_OTHER_MODULES = {"gossip.mixing.replica": {"warm_up": "gossip.mixing.warmup"}}
 
 
 def _new_name(name: str) -> str:
@@ -364,7 +364,7 @@ class _OldNames:
         new = importlib.import_module(_new_name(module.__name__))
         for old_name, name in RENAMED.get(new.__name__, {}).items():
             setattr(new, old_name, getattr(new, name))
-        for name, module_name in SPLIT_OFF.get(new.__name__, {}).items():
+        for name, module_name in NAMES_MOVED_TO_OTHER_MODULES.get(new.__name__, {}).items():
             setattr(new, name, getattr(importlib.import_module(module_name), name))
         sys.modules[module.__name__] = new
 

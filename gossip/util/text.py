@@ -27,7 +27,7 @@ BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF16_BE, "utf-16-be"),
 )
 # ASCII replacements for what web pages and word processors insert: special spaces, zero-width characters, hyphens and
-# minus signs. _TOML handles quotation marks.
+# minus signs. _TOML_TOKEN handles quotation marks.
 _ASCII_REPLACEMENTS = (
     dict.fromkeys("\u00a0\u2002\u2003\u2007\u2009\u202f\u3000", " ")
     | dict.fromkeys("\u00ad\u200b\u200c\u200d\u200e\u200f\u2060\ufeff", "")
@@ -35,20 +35,23 @@ _ASCII_REPLACEMENTS = (
 )
 # Matches implausibly long sequences of combining marks or symbols. Halfwidth katakana marks are listed separately,
 # because they count as letters but normalise to combining marks.
-_ACCENTS = re.compile(r"(?:[^\w\s\x00-\x7f]|[\uff9e\uff9f]){31,}")
+_LONG_ACCENT_SEQUENCE = re.compile(r"(?:[^\w\s\x00-\x7f]|[\uff9e\uff9f]){31,}")
 # Matches strings and comments. Unclosed strings match too; otherwise every unmatched quote would scan to the end of the
 # text, which takes quadratic time.
-_QUOTED = r"""\"\"\"(?:\\.|[^\\])*?(?:\"\"\"|\\?\Z) | \'\'\'.*?(?:\'\'\'|\Z) | "(?:\\.|[^"\\\n])*"? | \#[^\n]*"""
-_TOML = re.compile(
+_STRING_OR_COMMENT = (
+    r"""\"\"\"(?:\\.|[^\\])*?(?:\"\"\"|\\?\Z) | \'\'\'.*?(?:\'\'\'|\Z) | "(?:\\.|[^"\\\n])*"? | \#[^\n]*"""
+)
+# Matches strings and comments, which are kept, and typographic quotes and other non-ASCII characters.
+_TOML_TOKEN = re.compile(
     rf"""
-    {_QUOTED} | '[^'\n]*'
+    {_STRING_OR_COMMENT} | '[^'\n]*'
     | [“”„‟«»](?P<double>[^“”„‟«»"\n]*)[“”„‟«»"]                                            # typographic quotes
     | [‘’‚‛](?P<single>[^‘’‚‛'\n]*)[‘’‚‛']
     | [^\x00-\x7f]
     """,
     re.DOTALL | re.VERBOSE,
 )
-_STRUCTURE = re.compile(rf"{_QUOTED} | '[^'\n]*'? | [][{{}}.=,\n]", re.DOTALL | re.VERBOSE)
+_NESTING_TOKEN = re.compile(rf"{_STRING_OR_COMMENT} | '[^'\n]*'? | [][{{}}.=,\n]", re.DOTALL | re.VERBOSE)
 # Common mistakes in a line that TOML refuses: its pattern, and the hint for the user.
 _MISTAKES = (
     (re.compile(r"[^=]*=[\s\[]*[+-]?\d+,\d"), "numbers have no commas, as in 0.05 and 1000"),
@@ -86,7 +89,7 @@ def normalised(form: Literal["NFC", "NFKC", "NFKD"], text: str) -> str:
     """Normalise Unicode text. Very long sequences of accents are dropped, since they take quadratic time."""
     if text.isascii():
         return text
-    return unicodedata.normalize(form, _ACCENTS.sub(_without_accents, text))
+    return unicodedata.normalize(form, _LONG_ACCENT_SEQUENCE.sub(_without_accents, text))
 
 
 def _without_accents(match: re.Match[str]) -> str:
@@ -121,7 +124,7 @@ def plain_toml(text: str) -> str:
         _loads(text)
         return text
     except tomllib.TOMLDecodeError:
-        plain = _TOML.sub(_replace_match, text)
+        plain = _TOML_TOKEN.sub(_replace_match, text)
     try:
         _loads(plain)
         return plain
@@ -137,7 +140,7 @@ def _check_nesting(text: str) -> None:
     """
     depth = 0
     parts = 1
-    for match in _STRUCTURE.finditer(text):
+    for match in _NESTING_TOKEN.finditer(text):
         token = match[0]
         if token in "[{":
             depth += 1
@@ -163,7 +166,7 @@ def _loads(text: str) -> dict[str, Any]:
 
 
 def _replace_match(match: re.Match[str]) -> str:
-    """Return the replacement for a match of _TOML: a string, a comment or a non-ASCII character."""
+    """Return the replacement for a match of _TOML_TOKEN: a string, a comment or a non-ASCII character."""
     if match["double"] is not None:
         return f'"{match["double"]}"'
     if match["single"] is not None:

@@ -24,9 +24,9 @@ class WebClient:
     """A urllib opener that bypasses the proxy for localhost, and repeats a POST after a 307 or 308 redirect."""
 
     def __init__(self) -> None:
-        self._proxies = _Proxies(_proxies())
+        self._proxies = _ProxyHandler(_proxies())
         https = urllib.request.HTTPSHandler(context=_fallback_tls_context())
-        self._opener = urllib.request.build_opener(self._proxies, _Redirects(), https)
+        self._opener = urllib.request.build_opener(self._proxies, _RedirectHandler(), https)
 
     def open(self, request: urllib.request.Request, timeout_s: float) -> HTTPResponse:
         """Send a request like `urlopen`, with the same errors. The timeout applies to each connect or read."""
@@ -47,7 +47,7 @@ def proxy_for(scheme: str) -> str:
         return ""
     names = [name for name in os.environ if name.lower() in (f"{scheme}_proxy", "all_proxy")]
     source = max((name for name in names if os.environ[name] == proxy), default="the system's settings")
-    host = _split_proxy_url(proxy)[2]
+    host = _split_proxy_url(proxy)[2]  # HOST:PORT, without the credentials
     return f"the proxy {host} (from {source})" if host else f"the proxy in {source}"
 
 
@@ -102,7 +102,7 @@ def _is_this_machine(host: str) -> bool:
     return address.is_loopback or address.is_unspecified
 
 
-class _Proxies(urllib.request.ProxyHandler):
+class _ProxyHandler(urllib.request.ProxyHandler):
     last_proxy = ""  # a description of the last request's proxy
 
     def proxy_open(self, req: urllib.request.Request, proxy: str, type: str) -> Any:
@@ -126,7 +126,7 @@ class _Proxies(urllib.request.ProxyHandler):
     https_request = http_request
 
 
-class _Redirects(urllib.request.HTTPRedirectHandler):
+class _RedirectHandler(urllib.request.HTTPRedirectHandler):
     def redirect_request(
         self, req: urllib.request.Request, fp: IO[bytes], code: int, msg: str, headers: HTTPMessage, newurl: str
     ) -> urllib.request.Request | None:
