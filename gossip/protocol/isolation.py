@@ -56,16 +56,16 @@ class Isolation:
 
         If the node reaches none of these members after a restart, it counts as cut off.
         """
-        others = _count_if_any_trained(self._membership.alive())
+        others = _count_if_any_has_model(self._membership.alive())
         return {"company": self._membership.cut_off_from or others or self._members_before_restart}
 
-    def check(self, linked: Iterable[bytes], takes_part: bool, now: float) -> list[Effect]:
+    def check(self, linked: Iterable[bytes], is_training_or_paused: bool, now: float) -> list[Effect]:
         """Update whether this node is cut off. Call this at every tick, and when a link has ended.
 
         Args:
             linked: The connected peers. Only live members among them count.
-            takes_part: Whether this node is training or paused. A joining node reports connection problems separately,
-                and at the end of a run peers are expected to leave.
+            is_training_or_paused: Only such a node can become cut off. A joining node reports connection problems
+                separately, and at the end of a run peers are expected to leave.
             now: The current time in seconds.
         """
         was_linked = self._is_linked
@@ -76,7 +76,7 @@ class Isolation:
             self._end_run_at = now + END_WITH_PEERS_AFTER_S
         if self._end_run_at < math.inf:
             return []
-        if self._membership.cut_off_from or (self._unlinked_since == math.inf and not takes_part):
+        if self._membership.cut_off_from or (self._unlinked_since == math.inf and not is_training_or_paused):
             return []
         unreachable_count = self._unreachable_count(now)
         self._unlinked_since = min(self._unlinked_since, now) if unreachable_count else math.inf
@@ -102,6 +102,7 @@ class Isolation:
         single peer must not be able to end its run.
         """
         members = self._membership.members.values()
+        # `report` is the last status that a member sent us directly.
         statuses = [m.report for m in members if m.report and m.has_trained and m.report_at > now - DEATH_WINDOW_S]
         ended_count = sum(
             status.phase == Phase.SETTLING or (status.phase == Phase.DONE and status.wants_end) for status in statuses
@@ -116,10 +117,10 @@ class Isolation:
         if any(has_ended(members[key]) and members[key].heard_at > window_start for key in members.ending_members):
             return 0
         lost = (member for member in members.gone() if member.state == State.DEAD and member.since > window_start)
-        return _count_if_any_trained([*members.alive(), *lost]) or self._members_before_restart
+        return _count_if_any_has_model([*members.alive(), *lost]) or self._members_before_restart
 
 
-def _count_if_any_trained(members: list[Member]) -> int:
+def _count_if_any_has_model(members: list[Member]) -> int:
     """Return the number of `members`, or 0 if none of them has a model, since they then cannot train without us.
 
     If any member has a model, the members that were still joining count too: they may have downloaded it by now.

@@ -33,7 +33,7 @@ from gossip.protocol.run_state.evaluation_budget import EvaluationBudget
 from gossip.protocol.run_state.progress import RunProgress
 from gossip.protocol.settings import NodeSettings
 
-ADVICE = "a smaller learning rate may help"
+NON_FINITE_LOSS_ADVICE = "a smaller learning rate may help"
 THE_RUN_IS_OVER = "the run is over"  # followed by the reason
 OLD_TICKET = "the owner has banned a member since this node's ticket was made; join again with a new ticket"
 ROLLED_BACK = "the owner has taken the swarm back to an earlier state"
@@ -70,8 +70,9 @@ class Lifecycle:
         exchanges = exchanges_for(settings.parameters, settings.last_bits)
         self.final_averaging = FinalAveraging(membership, exchanges, settings.is_streamed)
         self.final_evaluation = FinalEvaluation(membership)
+        # Tracks the members that are ignored because their models are outliers. This node may be one of them.
         self.ignored = IgnoredMembers(membership, is_restarted=settings.resumed is not None)
-        self.alone = SoloTrainingGuard(settings, membership)
+        self.alone = SoloTrainingGuard(settings, membership)  # keeps a node without peers from overfitting to its data
         saved_state = settings.resumed.protocol_state if settings.resumed else None
         self.isolation = Isolation(membership, saved_state or {}, is_founder=not settings.seeds)
         self._waiting_for_peers_since: float | None = None  # when we paused because our last peer had gone
@@ -161,16 +162,24 @@ class Lifecycle:
         return self._download_state(now) if self.source == Source.SWARM else []
 
     def _download_state(self, now: float, event: str = "far_behind") -> list[ev.Effect]:
-        """Download the swarm's state, as a joining node does. The local state is kept until the download completes."""
+        """Download the swarm's state, as a joining node does, and log an event with the name `event`.
+
+        The local state is kept until the download completes.
+        """
         self.source = Source.SWARM
         self.joiner = self._new_joiner()
         progress_estimate = self.progress.clock.median_peer_estimate() or self.progress.estimated_progress
         log_event = ev.Emit(
             event, {"step": self.last_report.steps, "progress": round(self.progress.share(progress_estimate), 4)}
         )
-        return [log_event, *self._leave_training(now), ev.TakeFragments(), *self.joiner.on_tick(now, self.links.up)]
+        return [
+            log_event,
+            *self._stop_training_for_download(now),
+            ev.TakeFragments(),
+            *self.joiner.on_tick(now, self.links.up),
+        ]
 
-    def _leave_training(self, now: float) -> list[ev.Effect]:
+    def _stop_training_for_download(self, now: float) -> list[ev.Effect]:
         """Stop training, averaging, serving and checkpointing until the downloaded state has arrived."""
         if not self.can_share_model:
             return []
@@ -217,8 +226,8 @@ class Lifecycle:
 
     def check_links(self, now: float) -> list[ev.Effect]:
         """Update whether this node has lost its connections to all other members."""
-        takes_part = self.phase in (Phase.TRAINING, Phase.PAUSED) and not self._waits_for_launched_nodes
-        return self.isolation.check(self.links.up, takes_part, now)
+        is_training_or_paused = self.phase in (Phase.TRAINING, Phase.PAUSED) and not self._waits_for_launched_nodes
+        return self.isolation.check(self.links.up, is_training_or_paused, now)
 
     def on_all_ready(self, now: float) -> list[ev.Effect]:
         """Start training, now that all nodes that were launched together with this one have a state."""
@@ -273,7 +282,7 @@ class Lifecycle:
             self.progress.end_with_peers(now)
             return self._begin_final_averaging(now)
         if self.alone.must_wait:
-            return self._wait_alone(now) if self.phase == Phase.TRAINING else []
+            return self._pause_until_peer_returns(now) if self.phase == Phase.TRAINING else []
         has_to_wait = self.commands.is_paused or self._waits_for_launched_nodes or self._is_out_of_steps
         if has_to_wait or (self.settings.has_own_optimizer and self.progress.may_be_over):
             return self._pause(now) if self.phase == Phase.TRAINING else []
@@ -291,7 +300,7 @@ class Lifecycle:
         is_finished = [member.status.is_spent or has_ended(member) for member in self.membership.alive()]
         return bool(is_finished) and all(is_finished)
 
-    def _wait_alone(self, now: float) -> list[ev.Effect]:
+    def _pause_until_peer_returns(self, now: float) -> list[ev.Effect]:
         self._waiting_for_peers_since = now
         return self._pause(now) + self.alone.revert_to_common_model()
 
@@ -362,7 +371,7 @@ class Lifecycle:
 
     def on_training_failed(self, event: ev.TrainingFailed, now: float) -> list[ev.Effect]:
         where = f", first in {event.where}" if event.where else ""
-        return self.finish(f"the loss became {event.loss} at step {event.step}{where}; {ADVICE}", now)
+        return self.finish(f"the loss became {event.loss} at step {event.step}{where}; {NON_FINITE_LOSS_ADVICE}", now)
 
     def finish(self, reason: str, now: float) -> list[ev.Effect]:
         """Leave the swarm, in whatever phase."""

@@ -80,7 +80,7 @@ class Node:
         self.exchanges = Exchanges(
             settings.incarnation, rng.getrandbits(31), settings.bits, settings.key, thresholds.deadlines
         )
-        self.credit = OfferCredit(self.membership, thresholds.credit)
+        self.credit = OfferCredit(self.membership, thresholds.credit)  # rate-limits each peer's offers
         scaling = thresholds.scaling.for_model(settings.has_batch_norm)
         self.rate_scale = RateScale(
             lambda: self.progress.training_members, settings.scales_rate, settings.warmup, scaling
@@ -107,7 +107,7 @@ class Node:
         self.commands = Commands(self.membership)
         self.checkpoint_timing = CheckpointTiming(settings.checkpoint_every_s)
         self.scores = Scores(self.membership)
-        self.absent = AbsentClasses(self.membership, self.scores)
+        self.absent = AbsentClasses(self.membership, self.scores)  # classes whose last member has gone
         # Cleared when our first evaluation is requested. Its per-class results tell the peers which classes we have.
         self._must_announce_classes = settings.has_local_holdout
         self.work = AuditResponder(settings.incarnation)  # answers requests for evidence that this node really trains
@@ -478,6 +478,8 @@ class Node:
         peer = self._choose_partner(now, only=averaging.partner)
         if peer is None:
             return []
+        # On a slow connection, the model is averaged in *pieces*, which are small offers. Otherwise each offer holds
+        # the fraction 1.0 of the model. In both cases, `begin` gets 0.0 as the time between two exchanges.
         if not averaging.is_in_pieces:
             return exchanges.begin(
                 peer, 1.0, 0.0, now, slots=min(OPEN_MAX, averaging.exchanges), bits=self._final_averaging_bits
@@ -534,6 +536,7 @@ class Node:
 
     def _on_mixed(self, event: ev.Mixed, now: float) -> list[ev.Effect]:
         if share := self.exchanges.offered_fraction(event.exchange_id):
+            # The offer may have been shrunk for a slow peer, so scale its block count to our usual offer size.
             self.credit.on_own_offer(event.blocks / share * self.pacing.decision.blocks)
         if event.distance > 0.0:  # a distance of 0 means that the peer rejected the update
             self.rate_scale.on_mixed()
@@ -554,25 +557,25 @@ class Node:
         member = self.membership.members.get(peer) if peer is not None else None
         if member is None:
             return []
-        is_last = self.phase == Phase.SETTLING
+        is_final_averaging = self.phase == Phase.SETTLING
         max_samples_per_s = self.progress.clock.max_plausible_per_s
-        return self.vouching.on_exchanged(member.key, member.status.samples, max_samples_per_s, now, is_last)
+        return self.vouching.on_exchanged(member.key, member.status.samples, max_samples_per_s, now, is_final_averaging)
 
     def _on_evaluated(self, event: ev.Evaluated, now: float) -> list[ev.Effect]:
         self.lifecycle.evaluation_budget.on_evaluated(event.seconds)
-        is_last = self.lifecycle.final_evaluation.has_begun
-        is_first = not self.membership.status.scores
-        if event.scores or is_last:
-            self.scores.on_evaluated(event.scores, is_last=is_last)
+        is_final_evaluation = self.lifecycle.final_evaluation.has_begun
+        is_first_evaluation = not self.membership.status.scores
+        if event.scores or is_final_evaluation:
+            self.scores.on_evaluated(event.scores, is_last=is_final_evaluation)
         accuracy = self.scores.accuracy()
         if event.common is not None:
             self.progress.early.on_evaluation(CommonEvaluation(*event.common, self.lifecycle.last_report.steps))
         balanced = event.balanced if accuracy is None else balanced_if_skewed(self.scores.by_class().values())
         self.progress.on_evaluation(event.accuracy if accuracy is None else accuracy, now, balanced)
         effects = self.reports.on_evaluated(event)
-        if event.scores and (is_first or is_last):
+        if event.scores and (is_first_evaluation or is_final_evaluation):
             return effects + self.scores.send_remaining(self.links.up)
-        return effects + (self.membership.broadcast_updates(self.links.up) if is_last else [])
+        return effects + (self.membership.broadcast_updates(self.links.up) if is_final_evaluation else [])
 
     # -- Time ----------------------------------------------------------------------------------------
 

@@ -51,8 +51,8 @@ class Partners:
         """
         eligible = self._eligible_peers(linked)
         busy_peers = list(busy)
-        free = [peer for peer in eligible if peer not in busy_peers]
-        candidates = free or eligible
+        idle_peers = [peer for peer in eligible if peer not in busy_peers]
+        candidates = idle_peers or eligible
         return self._rng.choices(candidates, [weight(peer) for peer in candidates])[0] if candidates else None
 
     def turn_of(self, peer: bytes, linked: Iterable[bytes]) -> Turn:

@@ -26,7 +26,7 @@ from gossip.protocol.interface.bookkeeping import put_newest
 
 STAMPS_PER_S = 10_000  # timestamps count ticks of 0.1 ms
 STAMPS = 2**32  # timestamps wrap around at this value, every five days; only differences are used
-ROUNDING_S = 2 / STAMPS_PER_S  # largest rounding error of two timestamps, in seconds
+ROUNDING_ERROR_MAX_S = 2 / STAMPS_PER_S  # largest rounding error of two timestamps, in seconds
 
 PEERS_MAX = 64
 
@@ -68,10 +68,11 @@ class _PeerDelays:
     """One-way delays to one peer and back."""
 
     def __init__(self, first: tuple[int, int], config: CongestionConfig) -> None:
-        self.first = first  # raw delays of the first round trip; later delays are measured relative to these
+        self.first = first  # raw (outbound, inbound) delays of the first round trip, the baseline for later delays
         self.min_round_trip_s = math.inf  # smallest sum of both one-way delays since the peer connected
         self.outbound = _RecentMinimum(config.base_delay_s)
         self.inbound = _RecentMinimum(config.base_delay_s)
+        # The latest queueing delays in seconds: (in our connection, in the peer's connection).
         self.recent: deque[tuple[float, float]] = deque(maxlen=config.recent_trips)
         self.heard_at = -math.inf
 
@@ -110,12 +111,12 @@ class QueueingDelay:
         Returns:
             False if the time stamps are impossible. The peer's measurements are then discarded.
         """
-        if not -ROUNDING_S <= signed_s(outbound + inbound) <= round_trip_s + ROUNDING_S:
+        if not -ROUNDING_ERROR_MAX_S <= signed_s(outbound + inbound) <= round_trip_s + ROUNDING_ERROR_MAX_S:
             self.forget(peer)
             return False
         delays = self._peers.get(peer) or _PeerDelays((outbound, inbound), self._config)
         own_delay_s, remote_delay_s = delays.update(outbound, inbound, now)
-        if max(own_delay_s, remote_delay_s) > round_trip_s + ROUNDING_S:
+        if max(own_delay_s, remote_delay_s) > round_trip_s + ROUNDING_ERROR_MAX_S:
             # The peer's clock has jumped or its process has restarted, so discard its earlier measurements.
             delays = _PeerDelays((outbound, inbound), self._config)
             own_delay_s, remote_delay_s = delays.update(outbound, inbound, now)

@@ -63,8 +63,8 @@ class RateScale:
         self._progress = 0.0
         self.is_applied = is_applied
         self._config = config
-        self.value = 1.0
-        self.members = 1
+        self.value = 1.0  # the current factor
+        self.members = 1  # number of training members, including this node
         self._count_members = count_members
         self._next_count_at = -math.inf
         self._steps: int | None = None  # the trainer's step count at its last report
@@ -74,7 +74,7 @@ class RateScale:
         self._steps_per_measurement = 0.0  # moving average of the steps between two measurements
         self._share = 0.0  # moving average of the model fraction per measurement
         self._weight = 0.0  # decaying sum of model fractions
-        self._weighted_squares = 0.0  # decaying sum of fraction * distance**2
+        self._weighted_squared_distances = 0.0  # decaying sum of fraction * distance**2
 
     @property
     def distance(self) -> float:
@@ -83,7 +83,7 @@ class RateScale:
         During the warm-up, the distance is extrapolated to the peak learning rate. The low learning rate of the warm-up
         keeps models close, so the raw distance would raise the factor early and make the warm-up too steep.
         """
-        measured = math.sqrt(self._weighted_squares / self._weight) if self._weight else 0.0
+        measured = math.sqrt(self._weighted_squared_distances / self._weight) if self._weight else 0.0
         return measured * max(1.0, self._warmup / max(self._progress, 1e-6))
 
     def on_answered(self, share: float, distance: float) -> None:
@@ -97,7 +97,7 @@ class RateScale:
         distance = min(distance, 1.0)  # even unrelated models have a relative distance of only about 1
         decay = math.exp(-share / config.memory_models)
         self._weight = decay * self._weight + share
-        self._weighted_squares = decay * self._weighted_squares + share * distance**2
+        self._weighted_squared_distances = decay * self._weighted_squared_distances + share * distance**2
         self._measurement_count += 1
         step_size = 1 / min(self._measurement_count, config.memory_offers)
         self._steps_per_measurement += step_size * (self._steps_since_measurement - self._steps_per_measurement)

@@ -11,14 +11,14 @@ import math
 
 from gossip.protocol.interface.events import Effect, Emit
 
-KIND = "link too slow"
+FINDING_KIND = "link too slow"
 BITS_PER_PARAMETER = 3.5  # bits that a node uploads per averaged parameter: the mean over a request and its reply
 AVERAGINGS_MIN = 2  # warn if the whole model can be averaged fewer times in a run
 AVERAGINGS_RECOMMENDED = 8  # the number of averagings that the advice aims at
 # The link must be slow for this long before a warning, because the speed estimate is briefly too low after congestion
 # first occurs.
 SLOW_DURATION_S = 5.0
-PROGRESS_MAX = 0.5  # no warning is given after this fraction of the run, since it would come too late to help
+WARNING_PROGRESS_MAX = 0.5  # after this fraction of the run, a warning would come too late to help
 
 
 class SlowLinkWatch:
@@ -40,7 +40,7 @@ class SlowLinkWatch:
         """
         is_slow = bytes_per_s * run_s < AVERAGINGS_MIN * self._model_bytes
         self._slow_since = min(self._slow_since, now) if is_slow else math.inf
-        if self._has_reported or now < self._slow_since + SLOW_DURATION_S or progress >= PROGRESS_MAX:
+        if self._has_reported or now < self._slow_since + SLOW_DURATION_S or progress >= WARNING_PROGRESS_MAX:
             return []
         averagings = bytes_per_s * run_s / self._model_bytes
         factor = math.ceil(AVERAGINGS_RECOMMENDED / averagings)
@@ -52,7 +52,7 @@ class SlowLinkWatch:
             f"or 1/{factor} of the trained parameters, as with frozen layers or LoRA"
         )
         self._has_reported = True
-        return [Emit.finding(KIND, observation, consequence, advice)]
+        return [Emit.finding(FINDING_KIND, observation, consequence, advice)]
 
 
 def _format_speed(bytes_per_s: float) -> str:

@@ -40,6 +40,7 @@ class TokenBucket:
         """
         config = self._config
         self.depth_s = max(config.bucket_s, min(config.bucket_max_s, every_s))
+        # In `memory_s` seconds, the node may send the refill, a full bucket and an equal debt. Keep that sum constant.
         share = (config.memory_s + 2 * config.bucket_s) / (config.memory_s + 2 * self.depth_s)
         self._refill_bytes_per_s = share * self.bytes_per_s
 

@@ -81,16 +81,15 @@ class StepsDone:
     steps: int  # this node's steps so far, including those before a restart
     samples: int  # this node's samples so far, including those before a restart
     loss: float  # mean over the steps since the last report
-    step_s: float  # median duration of these steps, with the work between them
+    step_s: float  # median duration of these steps, including the work between them
     longest_gap_s: float  # longest time between two steps so far
     step_cpu_s: float = 0.0  # mean CPU time of a step, without the work between steps
     exchange_cpu_s: float = 0.0  # total CPU time that the worker threads have spent on exchanges
     distance: float = 0.0  # |peer - own| / |own|, recent average over the peers that made us offers
-    # Outputs of the averaging algorithm (see `gossip.rule.Controls`): the fraction of the model to offer per step, how
-    # non-IID the data are, and the fraction of offers that should carry Adam's second moments.
-    share: float = DEFAULT_EXCHANGE_SHARE
-    heterogeneity: float = 0.0
-    second_moments: float = 0.0
+    # Three outputs of the averaging algorithm (see `gossip.rule.Controls`):
+    share: float = DEFAULT_EXCHANGE_SHARE  # fraction of the model to offer per step
+    heterogeneity: float = 0.0  # how non-IID the data are, from 0 to 1
+    second_moments: float = 0.0  # fraction of the offers that should carry Adam's second moments
     # Keys of peers whose models are outliers (`mixing.outliers.Outliers`). We reject updates from `ignored` peers. A
     # `disputed` peer is our only peer, so no majority can decide which of the two models is wrong.
     ignored: tuple[bytes, ...] = ()
@@ -437,7 +436,7 @@ class DropFragments:
 
 @dataclass(frozen=True, slots=True)
 class RevertToCommon:
-    """Set each block of our model back to what it was after its last exchange."""
+    """Reset each block of our model to its values after its last exchange."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -459,10 +458,10 @@ class TakeShared:
 
 @dataclass(frozen=True, slots=True)
 class TakeSnapshot:
-    """Copy our model as a reference for RetainClasses.
+    """Copy our model, so that RetainClasses can use a model from before a class lost its last member.
 
-    This also confirms that the previous copy is a valid reference: every class still had a member with samples of it
-    when that copy was taken.
+    This effect also confirms that the previous copy is such a model: when that copy was taken, every class still had a
+    member with samples of it.
     """
 
 
@@ -508,7 +507,7 @@ class Emit:
 
     @classmethod
     def finding(cls, kind: str, saw: str, means: str, advice: str) -> Emit:
-        """Create an event that the user should act on, from an observation, its interpretation and advice."""
+        """Create a warning for the user. `saw` is the observation, and `means` is its consequence."""
         return cls("finding", {"kind": kind, "saw": saw, "means": means, "try": advice})
 
 

@@ -83,7 +83,7 @@ def fingerprint_index(fragments: int) -> int:
     return max(fragments, 2**16 - 1)
 
 
-def with_plain_members(kind: type[E]) -> type[E]:
+def with_fast_member_access(kind: type[E]) -> type[E]:
     """Speeds up access to enum members such as `State.ALIVE` by making them plain attributes, as Python 3.12 does.
 
     Python 3.11 looks up each member through a descriptor, which takes 0.2 microseconds, and nodes do so very often.
@@ -93,7 +93,7 @@ def with_plain_members(kind: type[E]) -> type[E]:
     return kind
 
 
-@with_plain_members
+@with_fast_member_access
 class State(enum.IntEnum):
     """A member's liveness, as seen by other nodes. If two reports have the same incarnation, the higher value wins."""
 
@@ -103,7 +103,7 @@ class State(enum.IntEnum):
     LEFT = 3
 
 
-@with_plain_members
+@with_fast_member_access
 class Phase(enum.IntEnum):
     """The stage of a member's life cycle."""
 
@@ -191,7 +191,7 @@ class Status:
     command: int = 0  # sequence number of the latest command of the owner that this member knows
     speed: int = 0  # log2 of its samples per second if members divide the data by speed (readers.py); otherwise 0
     scores: tuple[Score, ...] = ()  # per-class results on the member's own held-out samples, if any (scores.py)
-    has_last_scores: bool = False  # `scores` were measured after the final averaging
+    has_last_scores: bool = False  # whether `scores` were measured on the final model, after the final averaging
     # The member's PyTorch loop uses Adam, so exchanges average second moments instead of momentum.
     has_second_moments: bool = False
     is_clearly_non_iid: bool = False  # only nodes of version 0.4.0 set and read this field
@@ -210,7 +210,7 @@ class Status:
     # The member keeps its initial weights, so it can decode models sent as differences from these weights, and can do
     # the final averaging by downloading models.
     reads_differences: bool = False
-    final_mean: bytes = b""  # a digest of the members whose models it has downloaded (loop/means.py)
+    final_mean: bytes = b""  # digest of the members whose models it downloaded for the final mean (loop/means.py)
     is_spent: bool = False  # the member's loop has used up its step budget, and waits for the final model
     # The member's connection is too slow for whole-model offers (ending/final_averaging.py).
     has_slow_link: bool = False
@@ -634,7 +634,7 @@ Message = (
 )
 
 
-@with_plain_members
+@with_fast_member_access
 class PayloadKind(enum.IntEnum):
     UNKNOWN = 0  # stands for any kind that only later versions know; never sent
     OFFER = 1

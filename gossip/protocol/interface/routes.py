@@ -1,17 +1,17 @@
 """Kinds of links, and the address format for nodes that are reached through a meeting point (a rendezvous server).
 
-A node that is registered at a meeting point advertises a special address: the meeting point's HOST:PORT, with SUFFIX
-appended to the host. This looks like an ordinary address, so it can be stored, gossiped and dialed like any other
-address. An older version without meeting points fails to resolve the ".invalid" host (RFC 6761, section 6.4), and tries
-the node's next address.
+A node that is registered at a meeting point advertises a special address: the meeting point's HOST:PORT, with
+MEETING_POINT_SUFFIX appended to the host. This looks like an ordinary address, so it can be stored, gossiped and dialed
+like any other address. An older version without meeting points fails to resolve the ".invalid" host (RFC 6761, section
+6.4), and tries the node's next address.
 """
 
 from __future__ import annotations
 
 import enum
 
-SUFFIX = ".meet.invalid"
-_IPV6 = ".ipv6"  # marks an IPv6 host; its colons are written as hyphens, since host names cannot contain colons
+MEETING_POINT_SUFFIX = ".meet.invalid"
+_IPV6_SUFFIX = ".ipv6"  # marks an IPv6 host, written with hyphens because host names cannot contain colons
 
 
 class Route(enum.StrEnum):
@@ -27,18 +27,18 @@ def meeting_point_address(point: str) -> str:
     host, _, port = point.rpartition(":")
     if host.startswith("["):
         # Pad with "x", because a DNS label must not start or end with a hyphen.
-        host = f"x{host.strip('[]').replace(':', '-')}x{_IPV6}"
-    return f"{host}{SUFFIX}:{port}"
+        host = f"x{host.strip('[]').replace(':', '-')}x{_IPV6_SUFFIX}"
+    return f"{host}{MEETING_POINT_SUFFIX}:{port}"
 
 
 def parse_meeting_point(address: str) -> str:
     """Return HOST:PORT of the meeting point in `address`, or "" for an ordinary address."""
     name, _, port = address.rpartition(":")
-    if not name.endswith(SUFFIX):
+    if not name.endswith(MEETING_POINT_SUFFIX):
         return ""
-    host = name.removesuffix(SUFFIX)
-    if host.endswith(f"x{_IPV6}") and host.startswith("x"):
-        host = f"[{host.removesuffix(_IPV6)[1:-1].replace('-', ':')}]"
+    host = name.removesuffix(MEETING_POINT_SUFFIX)
+    if host.endswith(f"x{_IPV6_SUFFIX}") and host.startswith("x"):
+        host = f"[{host.removesuffix(_IPV6_SUFFIX)[1:-1].replace('-', ':')}]"
     return f"{host}:{port}"
 
 

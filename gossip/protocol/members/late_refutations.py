@@ -20,7 +20,7 @@ from gossip.protocol.members.member import LINKS_FEW, Member
 from gossip.protocol.members.member_table import MemberTable
 from gossip.protocol.members.probes import INDIRECT_PROBES, PROBE_INTERVAL_S
 
-REDIAL_S = 3.0  # time that a leaf has to reconnect before it is suspected
+LEAF_RECONNECT_S = 3.0  # time that a leaf has to reconnect before it is suspected
 
 
 class LateRefutations:
@@ -36,7 +36,7 @@ class LateRefutations:
         self._reconnecting_leaves: dict[bytes, tuple[float, str]] = {}  # leaf -> (when to suspect it, the reason)
 
     def on_leaf_lost(self, peer: bytes, now: float, why: str) -> None:
-        self._reconnecting_leaves[peer] = now + REDIAL_S, why
+        self._reconnecting_leaves[peer] = now + LEAF_RECONNECT_S, why
 
     def on_heard(self, peer: bytes) -> None:
         self._reconnecting_leaves.pop(peer, None)

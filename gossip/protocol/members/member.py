@@ -105,9 +105,9 @@ class ReportedScores:
 
     def record_status(self, status: Status) -> None:
         """Merge the scores in `status`."""
-        scores = {row[0]: row for row in status.scores}
-        # The status lists all of the member's classes. Drop any other classes, since the member's data may have
-        # changed.
+        scores = {row[0]: row for row in status.scores}  # a row is (class label, correct predictions, samples)
+        # A status with fewer than SCORES_MAX scores lists all of the member's classes. Drop any other classes, since
+        # the member's data may have changed.
         if len(scores) < SCORES_MAX:
             self.rows.clear()
         self.rows |= scores

@@ -45,7 +45,7 @@ __all__ = ["Member", "Membership", "is_alive_with_model"]
 # 1,000 such freezes, no node was wrongly declared dead. With a value of 2.0, two nodes were wrongly declared dead.
 SUSPICION_S = 2.2
 # If a tick is late by more than this, our process was suspended, and the peers' deadlines are extended by the delay.
-LATE_S = 0.3
+TICK_DELAY_MAX_S = 0.3
 # A member that has no links is never probed. To detect its death, any member is suspected after SILENT_S +
 # SILENT_S_PER_MEMBER x members seconds without a new status. Normally, each member's status arrives about every
 # members/6 seconds, with a long tail (with 64 nodes: 10 s on average, 44 s at worst).
@@ -180,7 +180,7 @@ class Membership:
     def next_deadline(self) -> float:
         suspects = self.members.suspects.values()
         first_suspect_expires_at = (
-            min(map(self._answer_due_at, suspects)) + self._suspicion_s() if suspects else math.inf
+            min(map(self._suspicion_timeout_start, suspects)) + self._suspicion_s() if suspects else math.inf
         )
         return min(first_suspect_expires_at, self._next_probe_at, self._probes.next_deadline())
 
@@ -188,12 +188,12 @@ class Membership:
 
     def on_tick(self, now: float, linked: Iterable[bytes]) -> list[Effect]:
         effects: list[Effect] = []
-        if now - self._next_probe_at > LATE_S:
+        if now - self._next_probe_at > TICK_DELAY_MAX_S:
             self._extend_deadlines(now - self._next_probe_at)
         for number, probe in self._probes.overdue(now):
             effects += self._on_probe_timeout(number, probe, now, linked)
         for member in list(self.members.suspects.values()):
-            if self._answer_due_at(member) + self._suspicion_s() <= now:
+            if self._suspicion_timeout_start(member) + self._suspicion_s() <= now:
                 effects += self._change_state(
                     member, State.DEAD, now, "no answer, and no other member has heard from it"
                 )
@@ -457,16 +457,18 @@ class Membership:
         targets = heapq.nsmallest(2, last_contact_at, key=last_contact_at.__getitem__)
         if len(targets) == 2 and now - last_contact_at[targets[1]] < PROBE_INTERVAL_S:
             del targets[1]
-        return [effect for index, peer in enumerate(targets) for effect in self._ping(peer, now, is_brief=index > 0)]
+        return [
+            effect for index, peer in enumerate(targets) for effect in self._ping(peer, now, omits_records=index > 0)
+        ]
 
     def _ping(
-        self, target: bytes, now: float, *, on_behalf_of: ProbeRequester = None, is_brief: bool = False
+        self, target: bytes, now: float, *, on_behalf_of: ProbeRequester = None, omits_records: bool = False
     ) -> list[Effect]:
         if len(self._probes) >= PROBES_MAX:
             return [Emit("probe_skipped", {"peer": target.hex()[:8], "under_way": len(self._probes)})]
         self._contact_at[target] = now
         number = self._probes.begin(target, now, on_behalf_of, target in self.members)
-        updates = () if is_brief else self._updates_for(target)
+        updates = () if omits_records else self._updates_for(target)
         return [Send(target, msg.Ping(number, updates))]
 
     def _on_probe_timeout(self, number: int, probe: Probe, now: float, linked: Iterable[bytes]) -> list[Effect]:
@@ -500,7 +502,8 @@ class Membership:
                 members.pending.set_remaining(member, member.sends_left - 1)
         return (self.own_update(), *[member.update() for member in selected])
 
-    def _answer_due_at(self, suspect: Member) -> float:
+    def _suspicion_timeout_start(self, suspect: Member) -> float:
+        """Return when the suspicion timeout starts: later than the suspicion itself if probes of `suspect` are slow."""
         return suspect.since + self._probes.timeout_s(suspect.key) - PROBE_TIMEOUT_S
 
     def _suspicion_s(self) -> float:

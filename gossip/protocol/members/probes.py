@@ -24,7 +24,7 @@ ROUND_TRIP_MAX_S = 5.0  # round-trip times are clipped to this; a longer time me
 # starting up.
 ROUND_TRIPS_KEPT = 3
 PROBES_MAX = 64  # maximum number of probes in flight, including probes on behalf of peers
-REMEMBERED_MAX = 1_024  # size limit of the tables of sent probes and of round-trip times
+TABLE_ENTRIES_MAX = 1_024  # size limit of the tables of sent probes and of round-trip times
 
 # The peer that asked us to probe, and that peer's probe number. It is None for our own probes.
 ProbeRequester = tuple[bytes, int] | None
@@ -61,7 +61,7 @@ class Probes(dict[int, Probe]):
         self._number = (self._number + 1) % 2**32
         self[self._number] = Probe(target, now + self.timeout_s(target), on_behalf_of)
         if is_member:
-            put_newest(self._sent_probes, self._number, (target, now), REMEMBERED_MAX)
+            put_newest(self._sent_probes, self._number, (target, now), TABLE_ENTRIES_MAX)
         return self._number
 
     def timeout_s(self, target: bytes) -> float:
@@ -81,7 +81,7 @@ class Probes(dict[int, Probe]):
             return
         del self._sent_probes[number]
         earlier_s = self._round_trips_s.get(peer, ())[1 - ROUND_TRIPS_KEPT :]
-        put_newest(self._round_trips_s, peer, (*earlier_s, min(now - sent_at, ROUND_TRIP_MAX_S)), REMEMBERED_MAX)
+        put_newest(self._round_trips_s, peer, (*earlier_s, min(now - sent_at, ROUND_TRIP_MAX_S)), TABLE_ENTRIES_MAX)
         self._shortest_round_trip_s = min(map(min, self._round_trips_s.values()))
 
     def forget(self, target: bytes) -> None:

@@ -67,7 +67,7 @@ class Donor:
         start = request.start  # if not empty, the newcomer accepts a difference from its initial weights
         if not is_ready or (index >= self._fragments and index != fingerprint_index(self._fragments)):
             return [self._refuse(peer, index, "NO_SUCH_FRAGMENT" if is_ready else "NOT_READY")]
-        self._free_slots(now)
+        self._release_idle_slots(now)
         has_slot = peer in self._asked_at or len(self._asked_at) < JOINERS_MAX
         per_peer_limit = DIFFERENCES_MAX if start else SERVING_PER_JOINER_MAX
         total_limit = SERVING_DIFFERENCES_MAX if start else SERVING_MAX
@@ -129,7 +129,7 @@ class Donor:
     def _pending_by_peer(self) -> Counter[bytes]:
         return Counter(peer for peer, _ in self.serving)
 
-    def _free_slots(self, now: float) -> None:
+    def _release_idle_slots(self, now: float) -> None:
         members = self._membership.members
         pending = self._pending_by_peer()
         for peer, asked_at in list(self._asked_at.items()):

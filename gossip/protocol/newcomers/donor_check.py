@@ -17,7 +17,7 @@ from gossip.protocol.run_state.contributions import lower_median
 # losses are small. Honest nodes of a non-IID swarm differ a lot: with three classes each, one node's model had a
 # loss of 4.28 and another's 0.54, where an untrained model had 2.4.
 #
-# The values were measured with analysis/donor_comparison.py on 380 joins, half of them in the first fifth of a run.
+# The values were tested with analysis/donor_comparison.py on 380 joins, half of them in the first fifth of a run.
 # They rejected no honest donor. Stricter (factor, offset) pairs rejected honest donors: (8, 0.5) in 2 joins, (4, 1) in
 # 5 joins, and (2, 0.2) in 60 joins. A model scaled by 10 or 1000 was caught in 380 of 380 cases. Noise, zeros or
 # flipped signs were caught in 450 of 760 cases, and in 236 of 248 cases in the second half of a run. A small model is

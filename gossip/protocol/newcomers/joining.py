@@ -33,11 +33,11 @@ from gossip.protocol.newcomers.donating import DIFFERENCES_MAX
 from gossip.protocol.newcomers.donor_check import distrusted_donors, find_suspicious_donor
 from gossip.protocol.run_state.progress import RunProgress
 
-DONORS = 2  # number of donors that are used in parallel
+PARALLEL_DONORS = 2  # number of donors that are used in parallel
 WINDOW = 3  # maximum number of pending requests per donor: enough to hide the latency without a long queue at the donor
 # Fragments that are sent as differences from the initial weights are small, so more requests may be pending, up to this
 # many bytes.
-WINDOW_BYTES = 250_000
+PENDING_BYTES_MAX = 250_000
 SLOW_S = 0.3  # a donor that takes longer per fragment gets one request at a time
 AUDITED = 2  # number of fragments that are requested from COPIES donors each, to compare the donors
 COPIES = 2
@@ -55,10 +55,10 @@ TIMEOUT_MAX_S = 60.0
 BACKOFF_FIRST_S = 0.5
 BACKOFF_MAX_S = 10.0
 CHECK_EVERY_S = 1.0  # interval at which the availability of donors is checked
-LATE_MAX = 64  # number of timed-out requests that are remembered, so that a late fragment is still accepted
+LATE_REQUESTS_MAX = 64  # this many timed-out requests are remembered, so that a late fragment is still accepted
 # Initial and maximum time between requests for a member list, while we know too few donors.
-ASK_MEMBERS_FIRST_S = 1.0
-ASK_MEMBERS_MAX_S = 10.0
+MEMBER_LIST_INTERVAL_FIRST_S = 1.0
+MEMBER_LIST_INTERVAL_MAX_S = 10.0
 # The download is abandoned after this long without any live member that has a state. One minute is enough for a crashed
 # member to restart from its checkpoint. If some fragments have already arrived, the wait is longer, since the cause may
 # be a network partition.
@@ -121,7 +121,7 @@ class Joiner:
         self._rng = rng
         self._audited_fragments = sorted(rng.sample(range(fragments), min(AUDITED, fragments)))
         self._unrequested_fragments = deque(index for index in range(fragments) if index not in self._audited_fragments)
-        # For each fragment, the donors that have sent it.
+        # For each fragment, the donors from which a copy of it has arrived.
         self._copies: list[list[bytes]] = [[] for _ in range(fragments)]
         self._missing_count = fragments  # number of fragments that have not arrived from any donor
         self._fragments_being_loaded: dict[tuple[bytes, int], bool] = {}
@@ -136,8 +136,8 @@ class Joiner:
         self._complete_since = math.inf  # since when we have had at least one copy of every fragment
         self._no_donor_since = math.inf
         self._report_at = math.inf
-        self._ask_members_at = -math.inf
-        self._ask_members_s = ASK_MEMBERS_FIRST_S
+        self._member_list_requested_at = -math.inf
+        self._member_list_interval_s = MEMBER_LIST_INTERVAL_FIRST_S
         self._ticked_at = -math.inf
         self.is_done = fragments == 0
 
@@ -171,7 +171,10 @@ class Joiner:
             return (
                 f"no member gave a state better than an untrained one ({distrusted} tried, {no_donor_s:.0f} s waited)"
             )
-        return f"for {no_donor_s:.0f} s no live member of this swarm has had a model to send: join again once one has"
+        return (
+            f"for {no_donor_s:.0f} s no live member of this swarm has had a model to send: "
+            "join again when a member has a model"
+        )
 
     def next_deadline(self) -> float:
         if self.is_done:
@@ -197,8 +200,8 @@ class Joiner:
                 effects += self._on_timeout(peer, record, now)
         return (
             effects
-            + self._ask_members(now, linked)
-            + self._check_donors(now)
+            + self._request_member_list(now, linked)
+            + self._track_time_without_donor(now)
             + self._compare_donors_or_request_fragments(now, linked)
         )
 
@@ -224,7 +227,7 @@ class Joiner:
             effects += self._give_up(peer, older, "a later fragment arrived first")
             record.on_fragment(record.requests.pop(index), now)
             if self._digests:
-                window_limit = min(WINDOW_BYTES / max(1, len(body)), SLOW_S / max(1e-6, record.interval.mean_s))
+                window_limit = min(PENDING_BYTES_MAX / max(1, len(body)), SLOW_S / max(1e-6, record.interval.mean_s))
                 record.window = max(WINDOW, min(DIFFERENCES_MAX, int(window_limit)))
         if not (was_asked or is_late) or not self._needs_fragment(peer, index):
             return [*effects, Emit("fragment_dropped", {"peer": peer.hex()[:8], "index": index})]
@@ -308,22 +311,24 @@ class Joiner:
             if entry.peer in distrusted:
                 losses = {"loss": _rounded(entry.loss), "loss_without": _rounded(entry.loss_without)}
                 effects += self._distrust(entry.peer, losses | {"loss_untrained": _rounded(comparison.untrained)})
-        return effects + self._check_donors(now) + self._compare_donors_or_request_fragments(now, linked)
+        return effects + self._track_time_without_donor(now) + self._compare_donors_or_request_fragments(now, linked)
 
     # -- Choice of donors ----------------------------------------------------------------------------
 
     def peers_to_dial(self, now: float, linked: Iterable[bytes]) -> list[bytes]:
-        """Return members to dial if fewer than DONORS are connected. Members suggested in a refusal come first."""
+        """Return members to dial if too few donors are connected. Members suggested in a refusal come first."""
         if self.is_done or self._is_comparing:
             return []
         linked = dict.fromkeys(linked)
-        donors_needed = DONORS - len(
+        donors_needed = PARALLEL_DONORS - len(
             [peer for peer in linked if self._is_available(peer, now) and self._has_pending_or_new_request(peer)]
         )
         if donors_needed <= 0:
             return []
         unlinked = (peer for peer in self._membership.members if peer not in linked)
-        candidates = [peer for peer in unlinked if self._is_available(peer, now) and self._has_request_for(peer)]
+        candidates = [
+            peer for peer in unlinked if self._is_available(peer, now) and self._has_fragment_to_request_from(peer)
+        ]
         self._rng.shuffle(candidates)
         return sorted(candidates, key=lambda peer: peer not in self._suggested_donors)[:donors_needed]
 
@@ -339,14 +344,17 @@ class Joiner:
         return is_alive_with_model(member) and (record is None or not record.is_distrusted)
 
     def _knows_enough_donors(self) -> bool:
-        """Return whether at least DONORS members can serve the state. Stops counting once it has found them."""
-        return sum(1 for _ in islice(filter(self._can_donate, self._membership.members), DONORS)) == DONORS
+        """Return whether at least PARALLEL_DONORS members can serve the state. Counting stops at that number."""
+        return (
+            sum(1 for _ in islice(filter(self._can_donate, self._membership.members), PARALLEL_DONORS))
+            == PARALLEL_DONORS
+        )
 
     def _has_pending_or_new_request(self, peer: bytes) -> bool:
         record = self._donor_records.get(peer)
-        return self._has_request_for(peer) or (record is not None and bool(record.requests))
+        return self._has_fragment_to_request_from(peer) or (record is not None and bool(record.requests))
 
-    def _has_request_for(self, peer: bytes) -> bool:
+    def _has_fragment_to_request_from(self, peer: bytes) -> bool:
         return bool(self._unrequested_fragments) or any(
             self._wants_copy(peer, index) for index in self._audited_fragments
         )
@@ -369,14 +377,14 @@ class Joiner:
         return len(self._copies[index]) + sum(loading == index for _, loading in self._fragments_being_loaded)
 
     def _request_fragments(self, now: float, linked: Iterable[bytes]) -> list[Effect]:
-        """Request fragments from up to DONORS members, until their windows are full."""
+        """Request fragments from up to PARALLEL_DONORS members, until their windows are full."""
         candidates = [
             peer for peer in linked if self._is_available(peer, now) and self._has_pending_or_new_request(peer)
         ]
         active_donors = self.active_donors()
         others = [peer for peer in candidates if peer not in active_donors]
         self._rng.shuffle(others)
-        donors = ([peer for peer in candidates if peer in active_donors] + others)[:DONORS]
+        donors = ([peer for peer in candidates if peer in active_donors] + others)[:PARALLEL_DONORS]
         effects: list[Effect] = []
         for turn in range(DIFFERENCES_MAX * len(donors)):
             donor = donors[turn % len(donors)]
@@ -384,7 +392,7 @@ class Joiner:
             # Send a new donor a single request, to see whether it serves us. A slow donor also gets one request at a
             # time, because a queue of fragments would delay its liveness probes.
             window = record.window if 0 < record.interval.mean_s < SLOW_S else 1
-            if len(record.requests) < window and self._has_request_for(donor):
+            if len(record.requests) < window and self._has_fragment_to_request_from(donor):
                 copies = [index for index in self._audited_fragments if self._wants_copy(donor, index)]
                 index = copies[0] if copies else self._unrequested_fragments.popleft()
                 record.progress_at = record.progress_at if record.requests else now
@@ -392,14 +400,14 @@ class Joiner:
                 effects.append(Send(donor, FragmentRequest(index, self._digests[index] if self._digests else b"")))
         return effects
 
-    def _ask_members(self, now: float, linked: list[bytes]) -> list[Effect]:
+    def _request_member_list(self, now: float, linked: list[bytes]) -> list[Effect]:
         """Request a peer's member list if we know too few donors. The list is large, so requests back off."""
-        if now < self._ask_members_at + self._ask_members_s:
+        if now < self._member_list_requested_at + self._member_list_interval_s:
             return []
-        self._ask_members_at = now
+        self._member_list_requested_at = now
         if not linked or self._knows_enough_donors():
             return []
-        self._ask_members_s = min(ASK_MEMBERS_MAX_S, 1.5 * self._ask_members_s)
+        self._member_list_interval_s = min(MEMBER_LIST_INTERVAL_MAX_S, 1.5 * self._member_list_interval_s)
         return [Send(self._rng.choice(linked), MembersRequest())]
 
     # -- Progress ------------------------------------------------------------------------------------
@@ -412,10 +420,10 @@ class Joiner:
             self._complete_since = math.inf
             return self._request_fragments(now, linked)
         self._complete_since = min(self._complete_since, now)
-        lacking_copies = [index for index in self._audited_fragments if len(self._copies[index]) < COPIES]
-        members = self._membership.members if lacking_copies else ()
+        fragments_lacking_copy = [index for index in self._audited_fragments if len(self._copies[index]) < COPIES]
+        members = self._membership.members if fragments_lacking_copy else ()
         others = (peer for peer in members if self._can_donate(peer) and not self._is_out_of_reach(peer, now))
-        has_second_donor = any(peer not in self._copies[index] for peer in others for index in lacking_copies)
+        has_second_donor = any(peer not in self._copies[index] for peer in others for index in fragments_lacking_copy)
         if has_second_donor and now < self._complete_since + SECOND_COPY_TIMEOUT_S:
             return self._request_fragments(now, linked)
         self._is_comparing = True
@@ -423,7 +431,7 @@ class Joiner:
             record.requests.clear()
         return [CompareDonors(tuple(self.donors))]
 
-    def _check_donors(self, now: float) -> list[Effect]:
+    def _track_time_without_donor(self, now: float) -> list[Effect]:
         """Track how long no live member has been able to serve a state, and log this periodically."""
         if any(map(self._can_donate, self._membership.members)):
             self._no_donor_since = self._report_at = math.inf
@@ -457,7 +465,7 @@ class Joiner:
         for index in indices:
             del self._donor_records[peer].requests[index]
             self._late_requests[peer, index] = True
-            if len(self._late_requests) > LATE_MAX:
+            if len(self._late_requests) > LATE_REQUESTS_MAX:
                 del self._late_requests[next(iter(self._late_requests))]
         return [effect for index in indices for effect in self._on_fragment_lost(peer, index, why)]
 

@@ -24,7 +24,7 @@ from gossip.protocol.run_state.progress import RunProgress
 
 FIRST_REPORT_S = 2.0  # longest wait for a message from a member that trains
 FAR_AHEAD = 0.02  # download the swarm's state if it is ahead by more than this fraction of the run
-ALONE_AFTER_S = 10.0  # after this long without any connection, the node abandons the download and uses its checkpoint
+NO_LINK_TIMEOUT_S = 10.0  # after this long without a link, the node abandons the download and uses its checkpoint
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -106,9 +106,9 @@ class Resuming:
         return swarm_estimate is not None and self._is_far_ahead(swarm_estimate, estimated_progress)
 
     def is_left_alone(self, has_links: bool, now: float) -> bool:
-        """Return whether a node that waits for the swarm's state has had no link for ALONE_AFTER_S."""
+        """Return whether a node that waits for the swarm's state has had no link for NO_LINK_TIMEOUT_S."""
         self._unlinked_since = math.inf if has_links else min(self._unlinked_since, now)
-        return now - self._unlinked_since > ALONE_AFTER_S
+        return now - self._unlinked_since > NO_LINK_TIMEOUT_S
 
     def on_download_failed(self) -> None:
         """Rule out another download after a failed download, unless the first peer estimate is still awaited."""

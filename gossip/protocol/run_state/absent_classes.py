@@ -29,14 +29,14 @@ class AbsentClasses:
         self._absent_labels: tuple[int, ...] = ()
         self._logged_absent_labels: tuple[int, ...] = ()
         self._snapshot_at = self._checked_at = -math.inf
-        self._counts = 0, 0  # numbers of live members and of suspects at the last check
+        self._alive_and_suspect_counts = 0, 0  # at the last check
 
     def on_steps(self, now: float) -> list[Effect]:
         """Update the absent classes and take a snapshot if due. Called after each report of the trainer."""
         counts = self._members.alive_count, len(self._members.suspects)
-        if counts == self._counts and now < self._checked_at + CHECK_EVERY_S:
+        if counts == self._alive_and_suspect_counts and now < self._checked_at + CHECK_EVERY_S:
             return []
-        self._counts = counts
+        self._alive_and_suspect_counts = counts
         self._checked_at = now
         own_labels = self._scores.own_classes()
         heard_at: dict[int, float] = {}  # class -> time of the latest status of an unsuspected member that has it

@@ -69,12 +69,12 @@ class ProgressEstimator:
         self._own_samples_at_update = 0  # this node's sample count when `_confirmed_samples` was computed
         self.run_s = 0.0  # elapsed run time, excluding pauses
         self.queued_s = 0.0  # how long peers' reports may have been delayed by congestion; widens the tolerances
-        self._offset = 0.0  # the swarm's samples from before we started counting
+        self._samples_before_start = 0.0  # the swarm's samples from before we started counting
         self._correction = 0.0  # accumulated correction towards the median
         self._own_samples_at_start = 0  # this node's sample count when we started counting
         self._every_s = ADVANCE_EVERY_S
         self._swarm_per_s = 0.0
-        self._min_estimate = (0.0, 0.0)  # lower bounds for (samples, run time): the estimate from before a restart
+        self._min_samples_and_run_s = (0.0, 0.0)  # lower bounds: the estimate from before a restart
         self._saved_peer_samples: float | None = None  # the sample total in the checkpoint, minus this node's samples
         self.has_begun = False
         self._begun_at = 0.0
@@ -85,7 +85,7 @@ class ProgressEstimator:
         self._paused_at: float | None = None
         self._resumed_at = -math.inf
         # How long peers may have trained while our estimate was frozen. The run time may jump forward by this much.
-        self._missed_s = 0.0
+        self._frozen_s = 0.0
         self._updated_at = 0.0
 
     def total_given_own_samples(self, own_samples: int) -> float:
@@ -154,20 +154,20 @@ class ProgressEstimator:
         estimate.
         """
         if self.has_begun:
-            self._min_estimate = self.samples, self.run_s
+            self._min_samples_and_run_s = self.samples, self.run_s
         # The saved total included an estimate of this node's samples. Replace the estimate with the exact count from
         # the checkpoint.
         elif self._saved_peer_samples is not None:
-            saved = self._min_estimate[0]
+            saved = self._min_samples_and_run_s[0]
             exact = self._saved_peer_samples + own_samples
-            self._min_estimate = exact, self._min_estimate[1]
+            self._min_samples_and_run_s = exact, self._min_samples_and_run_s[1]
             self.samples = self.samples if self.samples > saved else exact
         self.speed.restart(own_samples, now)
         self._sync_with_swarm(now)
         self.has_begun = self._is_stepping = True
         # An estimate from our own checkpoint is trusted, so it is not provisional. It must be published immediately, so
         # that peers with older checkpoints learn that they are behind.
-        is_from_checkpoint = 0 < self._min_estimate[0] == self.samples
+        is_from_checkpoint = 0 < self._min_samples_and_run_s[0] == self.samples
         self.is_provisional = 0 < self._initial_report_count < REPORTS_FOR_MEDIAN_MIN and not is_from_checkpoint
         self._updated_at = self._begun_at = now
 
@@ -175,24 +175,28 @@ class ProgressEstimator:
         """Initialises the sample total, the run time and the speed estimates from the peers' statuses."""
         peers = self._members_with_estimate()
         self._initial_report_count = len(peers)
-        rates = self._rates(self._membership.random_members(MEMBER_SAMPLE_SIZE), now, include_own=self.has_begun)
+        rates = self._member_speeds(
+            self._membership.random_members(MEMBER_SAMPLE_SIZE), now, include_own=self.has_begun
+        )
         known_rates = [rate for rate in rates if rate > 0]
         # A speed that only one peer reports is not used, since it may be false.
         self.speed.initial_per_s = lower_median(known_rates) if len(known_rates) > 1 else 0.0
         self._contributions.median_per_s = lower_median(rates) if len(rates) > 1 else 0.0
         if peers:
-            self.run_s = self._contributions.run_s = max(self._min_estimate[1], self._estimate_run_s(peers, now))
+            self.run_s = self._contributions.run_s = max(
+                self._min_samples_and_run_s[1], self._estimate_run_s(peers, now)
+            )
             swarm_per_s = sum(map(self._contributions.plausible_rate, peers))
             self.samples = max(
-                self._min_estimate[0], lower_median(self._extrapolated_peer_totals(peers, swarm_per_s, now))
+                self._min_samples_and_run_s[0], lower_median(self._extrapolated_peer_totals(peers, swarm_per_s, now))
             )
             self._contributions.reset_baselines(now)
         else:  # no live peer has an estimate, so keep the last values that we received
-            self.samples = max(self._min_estimate[0], self.samples)
-            self.run_s = max(self._min_estimate[1], self.run_s)
+            self.samples = max(self._min_samples_and_run_s[0], self.samples)
+            self.run_s = max(self._min_samples_and_run_s[1], self.run_s)
             self._contributions.run_s = self.run_s
             self._contributions.begin(now)
-        self._offset = self.samples - self._contributions.samples
+        self._samples_before_start = self.samples - self._contributions.samples
         self._confirmed_samples = self.samples
         self._correction = 0.0
         self._own_samples_at_start = self._own_samples_at_update = self.speed.samples
@@ -245,7 +249,7 @@ class ProgressEstimator:
 
     def on_missed(self, seconds: float) -> None:
         """Records that peers may have trained for `seconds` while our estimate was frozen."""
-        self._missed_s += seconds
+        self._frozen_s += seconds
 
     def advance(self, now: float, force: bool = False) -> bool:
         """Updates the estimate if an update is due or `force` is set. Returns whether it was updated."""
@@ -262,7 +266,7 @@ class ProgressEstimator:
         peers = [member for member in sampled_members if has_estimate(member)]
         self._advance_run_time(peers, elapsed_s, now)
         self._contributions.run_s = self.run_s
-        median_rate = lower_median(self._rates(sampled_members, now, include_own=True))
+        median_rate = lower_median(self._member_speeds(sampled_members, now, include_own=True))
         self._contributions.set_median_speed(median_rate, elapsed_s, self._is_stepping)
         if self.is_provisional:
             self._recheck_provisional_estimate(now)
@@ -279,7 +283,7 @@ class ProgressEstimator:
         self._contributions.count(elapsed_s, now)
         total = own_samples + self._contributions.samples  # includes members known only from our checkpoint
         swarm_per_s += self._contributions.per_s
-        local_value = max(self.samples, self._offset + self._correction + total + unreported_samples)
+        local_value = max(self.samples, self._samples_before_start + self._correction + total + unreported_samples)
         median = lower_median((local_value, *self._extrapolated_peer_totals(peers, swarm_per_s, now)))
         self._swarm_per_s = swarm_per_s
         new_samples = swarm_per_s * elapsed_s
@@ -290,7 +294,7 @@ class ProgressEstimator:
         else:
             decay = min(abs(self._correction), CORRECTION_DECAY * new_samples)
             self._correction -= math.copysign(decay, self._correction)
-        reported = self._offset + self._correction + total
+        reported = self._samples_before_start + self._correction + total
         self._own_samples_at_update = self.speed.samples
         self._confirmed_samples = max(self._confirmed_samples, reported)
         self.samples = max(self.samples, reported + unreported_samples)
@@ -309,7 +313,7 @@ class ProgressEstimator:
         batch_sizes = [m.status.samples / m.status.step for m in peers if m.status.step > 0]
         return (self._membership.members.alive_count + 1) * lower_median(batch_sizes)
 
-    def _rates(self, sampled_members: list[Member], now: float, include_own: bool) -> list[float]:
+    def _member_speeds(self, sampled_members: list[Member], now: float, include_own: bool) -> list[float]:
         """Returns the reported speeds of the training members, plus this node's speed if `include_own` is set.
 
         If this node trains but has not measured its speed yet, as during a long first step, a single peer's speed is
@@ -336,8 +340,10 @@ class ProgressEstimator:
             if member.status.phase != Phase.JOINING
         ]
         peers = self._members_with_estimate()
-        self.samples = max(self._min_estimate[0], lower_median(m.status.swarm_samples for m in peers or joined_members))
-        self.run_s = max(self._min_estimate[1], lower_median(m.status.run_s for m in peers or joined_members))
+        self.samples = max(
+            self._min_samples_and_run_s[0], lower_median(m.status.swarm_samples for m in peers or joined_members)
+        )
+        self.run_s = max(self._min_samples_and_run_s[1], lower_median(m.status.run_s for m in peers or joined_members))
 
     # -- Time ------------------------------------------------------------------------------------------
 
@@ -360,11 +366,11 @@ class ProgressEstimator:
             return
         local_value = self.run_s + elapsed_s
         peer_run_times = [_run_s_now(m, now) for m in peers if m.is_first_hand and m.heard_at > self._resumed_at]
-        behind_s = lower_median(peer_run_times) - local_value if self._missed_s else 0.0
+        behind_s = lower_median(peer_run_times) - local_value if self._frozen_s else 0.0
         if behind_s > RUN_DEAD_BAND_S:
-            jump_s = min(behind_s, self._missed_s)
+            jump_s = min(behind_s, self._frozen_s)
             local_value += jump_s
-            self._missed_s -= jump_s
+            self._frozen_s -= jump_s
         correction = _correction_to(
             local_value, lower_median((local_value, *peer_run_times)), RUN_DEAD_BAND_S + self.queued_s, elapsed_s
         )
@@ -382,7 +388,7 @@ class ProgressEstimator:
         """Restores `state`, before `begin`. Raises KeyError, TypeError or ValueError if it is malformed."""
         self._contributions.restore(state)
         self.samples, self.run_s = float(state["samples"]), float(state["run_s"])
-        self._min_estimate = self.samples, self.run_s
+        self._min_samples_and_run_s = self.samples, self.run_s
         self._saved_peer_samples = float(state["without_own"]) if "without_own" in state else None
 
 
