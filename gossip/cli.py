@@ -27,7 +27,7 @@ from gossip.platforms import shell
 
 DATA_DIR_CONFLICT = "--data-dir goes with SPEC; DATA names the data already. To train on that folder: gossip {} FOLDER"
 SHARED_DATA_DESCRIPTION = "an experiment, whose data all members get"
-NEEDS_DATA = "--schema and --group go with DATA: gossip {} patients.csv --group patient_id"
+SCHEMA_OR_GROUP_WITHOUT_DATA = "--schema and --group go with DATA: gossip {} patients.csv --group patient_id"
 NODE_NAME = re.compile(r"[A-Za-z0-9._-]{1,32}")
 
 
@@ -149,7 +149,7 @@ def node(
         # With --follow only one line is read: the launcher keeps the pipe open, and closes it to end this node.
         ticket = (sys.stdin.readline(8192) if follow else sys.stdin.read(8192)).strip()
     if not ticket and is_given("ticket"):
-        raise click.UsageError("--join: the ticket is empty; gossip ticket RUN prints one, on a machine of the swarm")
+        raise click.UsageError("--join: the ticket is empty; to get one, run gossip ticket RUN on a member's machine")
     if other_options["secret_file"] and other_options["key_file"] and not ticket:
         raise click.UsageError("--key: the first node takes its key from the --secret file; leave out --key")
     wants_inbound_links = other_options["open_port"] or other_options["meet"] not in ((), ("none",))
@@ -168,7 +168,7 @@ def node(
     if (label or share) and not data_path:
         raise click.UsageError("--label and --share go with DATA: gossip node DATA --share 1%")
     if (schema or group) and not data_path:
-        raise click.UsageError(NEEDS_DATA.format("node"))
+        raise click.UsageError(SCHEMA_OR_GROUP_WITHOUT_DATA.format("node"))
     read_options = data.parse_read_options(schema, group)
     if spec and not (spec.exists() or spec.suffix or is_known(spec)) and len(spec.parts) > 1:
         raise SpecError(f"{spec}: no such file or folder; expected an experiment file, or your own pictures or table")
@@ -208,7 +208,7 @@ def node(
         on_run_folder=getattr(console, "redirect_to_run_log", lambda run: None),
         on_notice=getattr(console, "on_notice", lambda line: None),
         own=member_data,
-        brought=str(data_path.expanduser().resolve()) if data_path else "",
+        brought=str(data_path.expanduser().resolve()) if data_path else "",  # the path of this member's own data
         share=share,
         budget=budget,
         classes=own.parse_class_names(classes),
@@ -305,7 +305,7 @@ def train(
         else:
             experiment = data.suggest_experiment(spec, nodes, label, init, changes, backbone, read_options)
     elif schema or group:
-        raise click.UsageError(NEEDS_DATA.format("train"))
+        raise click.UsageError(SCHEMA_OR_GROUP_WITHOUT_DATA.format("train"))
     elif label or init:
         raise click.UsageError("--label and --init work only with DATA; in an experiment file, set model.init instead")
     else:

@@ -17,7 +17,7 @@ from gossip.data.store import cache_folder
 from gossip.util.atomic_files import write_atomically
 
 CACHE_VERSION = 1  # the cache's version: increase it when pixels or features are computed differently
-NORM_TOLERANCE = 1e-3
+NORM_TOLERANCE = 1e-3  # features have unit norm, so a file whose squared norm is further from 1 than this is damaged
 
 
 class FeatureCache:

@@ -29,7 +29,7 @@ class Backbone:
     module: str  # the module that implements the forward pass, in a class `Network`
     side: int  # width and height of the input, in pixels
     features: int  # size of the feature vector
-    # The cost of one forward pass, in GFLOP. For a network that is limited by memory bandwidth, this is the size of a
+    # The cost of one forward pass, in GFLOP. For a network that is limited by memory bandwidth, this is the GFLOP of a
     # matrix product that takes the same time.
     gflop: float
 
@@ -93,7 +93,7 @@ def find_backbone(name: str, sha256: str = "") -> Backbone:
         )
     if sha256 and sha256 != match.sha256:
         raise SpecError(
-            f"the backbone {name} with the checksum {sha256[:12]}, but this version of gossip has {match.sha256[:12]}; "
-            "use the version that the model was trained with"
+            f"the backbone {name} with the checksum {sha256[:12]} is required, but this version of gossip has "
+            f"{match.sha256[:12]}; use the version that the model was trained with"
         )
     return match

@@ -19,7 +19,7 @@ def add_network(graph: Graph, tensors: Tensors) -> None:
     weights = prepare(tensors)
     tokens, width = weights.positions.shape
     graph.add("Conv", *map(graph.constant, weights.patches), kernel_shape=[PATCH] * 2, strides=[PATCH] * 2)
-    graph.add("Reshape", graph.integers(0, width, tokens - 1))
+    graph.add("Reshape", graph.integers(0, width, tokens - 1))  # in a Reshape, 0 keeps the batch size
     graph.add("Transpose", perm=[0, 2, 1])
     # Prepend a row of zeros, and then add the class token to it along with the position embeddings. Prepending the
     # token with Concat would require knowing the batch size.
@@ -38,13 +38,14 @@ def _attention(graph: Graph, block: Block, tokens: int, width: int) -> None:
     residual = graph.last_output
     normalised = _norm(graph, block.norm1)
 
-    def heads(layer: Layer, order: list[int]) -> str:
+    def project_to_heads(layer: Layer, order: list[int]) -> str:
         _dense(graph, layer, normalised)
         graph.add("Reshape", graph.integers(0, tokens, HEADS, width // HEADS))
         return graph.add("Transpose", perm=order)
 
-    query = heads(block.query.scaled(np.full(width, (width // HEADS) ** -0.5, np.float32)), [0, 2, 1, 3])
-    key, value = heads(block.key, [0, 2, 3, 1]), heads(block.value, [0, 2, 1, 3])
+    # The attention's factor 1 / sqrt(head size) is folded into the query's weights. The key is transposed for MatMul.
+    query = project_to_heads(block.query.scaled(np.full(width, (width // HEADS) ** -0.5, np.float32)), [0, 2, 1, 3])
+    key, value = project_to_heads(block.key, [0, 2, 3, 1]), project_to_heads(block.value, [0, 2, 1, 3])
     graph.add("MatMul", key, read=query)
     graph.add("Softmax", axis=-1)
     graph.add("MatMul", value)

@@ -177,12 +177,12 @@ def _temporary_settings() -> Iterator[None]:
     """Apply SETTINGS temporarily, because the user's program may use huggingface_hub too."""
     from huggingface_hub import constants
 
-    before = {name: getattr(constants, name, None) for name in SETTINGS}
+    original_values = {name: getattr(constants, name, None) for name in SETTINGS}
     vars(constants).update(SETTINGS)
     try:
         yield
     finally:
-        vars(constants).update(before)
+        vars(constants).update(original_values)
 
 
 def _head_status(url: str, token: str | bool) -> int:

@@ -97,6 +97,7 @@ def fetch(backbone: Backbone) -> Path:
 def tensors(backbone: Backbone) -> dict[str, NDArray[np.float32]]:
     """Return the float32 weights, read-only and aligned, by their names in the file. Raises WeightsError."""
     content = _find_or_download(backbone).content
+    # A safetensors file holds an 8-byte header length, a JSON header, and then the tensors' data.
     start = 8 + int.from_bytes(content[:8], "little")
     arrays = {}
     for name, entry in json.loads(content[8:start]).items():

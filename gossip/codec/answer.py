@@ -58,7 +58,7 @@ def encode_answer(answer: Answer) -> Encoded:
         Part("failed_bitmap", pack_bits(answer.failed)),
         Part("ranges", answer.range_codes.tobytes()),
         *(_huffman_parts(levels) if answer.is_compact else _plane_parts(levels, answer.bits)),
-        *_copied_parts(answer.copies),
+        *_copy_parts(answer.copies),
         *momentum_parts(answer.momentum),
     )
 
@@ -101,7 +101,7 @@ def _take_huffman(reader: Reader, count: int, bits: int) -> np.ndarray:
     return levels
 
 
-def _copied_parts(copies: Copies | None) -> tuple[Part, ...]:
+def _copy_parts(copies: Copies | None) -> tuple[Part, ...]:
     if copies is None:
         return ()
     return Part("copied_peaks", copies.peaks.astype("<f4").tobytes()), Part("copied_levels", copies.levels.tobytes())
@@ -117,7 +117,7 @@ def decode_answer(body: bytes, offered: OfferRecord) -> Answer:
     failed = take_bits(reader, "failed_bitmap", blocks_offered)
     range_codes = take_range_codes(reader, blocks_offered, code_min=1)
     copy_count = offered.requested_copies
-    if copy_count and not failed[offered.range_codes == 0].all():
+    if copy_count and not failed[offered.range_codes == 0].all():  # range code 0 requests a copy of the block
         raise malformed("failed_bitmap: a block whose copy was requested must be marked as failed")
     coordinates = (blocks_offered - int(np.count_nonzero(failed))) * BLOCK
     take_levels = _take_huffman if offered.is_compact else _take_planes

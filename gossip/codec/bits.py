@@ -21,13 +21,13 @@ def pack_bits(bits: np.ndarray) -> bytes:
 
 
 def take_bits(reader: Reader, kind: str, count: int) -> np.ndarray:
-    """Read the next part as bool[count]. Raises PeerError, also for a set bit beyond count."""
+    """Read the next part as bool[count]. Raises PeerError if it is malformed or a padding bit is set."""
     packed = np.frombuffer(take_packed_bits(reader, kind, count), np.uint8)
     return np.unpackbits(packed, count=count, bitorder="little").view(np.bool_)
 
 
 def take_packed_bits(reader: Reader, kind: str, count: int) -> bytearray:
-    """Read the next part, still packed: ceil(count / 8) bytes. Raises PeerError, also for a set bit beyond count."""
+    """Read the next part, still packed: ceil(count / 8) bytes. Raises PeerError like `take_bits`."""
     packed = reader.take(kind, bytes_for_bits(count))
     if count % 8 and packed[-1] >> (count % 8):
         raise malformed(f"{kind}: a bit beyond the {count} expected is set")
@@ -51,7 +51,7 @@ def pack_symbols(symbols: np.ndarray, bits: int) -> bytes:
 
 
 def take_symbols(reader: Reader, kind: str, count: int, bits: int) -> np.ndarray:
-    """Read the next part as uint8[count], below 2^bits; count a multiple of 8. Raises PeerError."""
+    """Read the next part as uint8[count] values below 2^bits. `count` must be a multiple of 8. Raises PeerError."""
     packed = take_array(reader, kind, count * bits // 8, "u1")
     if bits == 8:
         return packed

@@ -89,12 +89,12 @@ class Compressor(Codec):
             )
         x = np.random.default_rng(0).standard_normal(8 * BLOCK, np.float32)
         x[-BLOCK:] = 0.0
-        trial = _Coder(self, x.copy(), 0)
-        offer = trial.offer(x * np.float32(1.01), np.arange(8, dtype=np.int32), 0, None)
+        trial_coder = _Coder(self, x.copy(), 0)
+        offer = trial_coder.offer(x * np.float32(1.01), np.arange(8, dtype=np.int32), 0, None)
         try:
-            applied = trial.respond(x, offer, np.zeros(8, np.bool_))
-            decoded = trial.decode_answer(
-                trial.encode_answer(trial.answer(x, offer, applied, None, b"")).body, offer.offered
+            applied = trial_coder.respond(x, offer, np.zeros(8, np.bool_))
+            decoded = trial_coder.decode_answer(
+                trial_coder.encode_answer(trial_coder.answer(x, offer, applied, None, b"")).body, offer.offered
             )
         except PeerError as error:
             message = (
@@ -178,8 +178,8 @@ class _Coder(Coder):
 
     def answer(self, x: Vector, offer: _Offer, applied: Applied, momentum: BlockMoments | None, peer: bytes) -> _Answer:
         payload, update = applied.context
-        dropped = applied.levels != update
-        dropped[~applied.levels.any(1)] = True  # whole blocks compress better
+        dropped = applied.levels != update  # `applied.levels` is the update, with 0 for each discarded value
+        dropped[~applied.levels.any(1)] = True  # mark all of an unchanged block, so that the bitmap compresses better
         return _Answer(applied.failed, dropped, payload, momentum, applied.levels)
 
     def apply(self, x: Vector, offered: _OfferRecord, answer: _Answer) -> Applied:
@@ -198,8 +198,9 @@ class _Coder(Coder):
         values = values[~failed]
         gap_squares = 4 * _sum_of_squares(update[~failed])  # |peer - x|^2, since the update is half the difference
         update[failed | unmoved] = 0.0
-        mixed = blocks[~failed]
-        x.reshape(-1, BLOCK)[mixed] = self._ref.reshape(-1, BLOCK)[mixed] = values + update[~failed]
+        mixed_blocks = blocks[~failed]
+        x.reshape(-1, BLOCK)[mixed_blocks] = self._ref.reshape(-1, BLOCK)[mixed_blocks] = values + update[~failed]
+        # The statistics fields of `Applied`: failed blocks, refused blocks, |peer - x|^2, |x|^2 and |update|^2.
         sums = int(failed.sum()), int(refused.sum()), gap_squares, _sum_of_squares(values), _sum_of_squares(update)
         return Applied(update, np.ones(blocks.size, np.float32), failed, None, *sums)
 

@@ -34,22 +34,25 @@ class Difference(NamedTuple):
 
 def bits_for(values: Vector, noise: float) -> int:
     """Return the fewest bits that keep the rms rounding error of finite `values`, [n, BLOCK], below about `noise`."""
+    # Levels that span +-peak are 2 * peak / 2^bits apart, which gives an rms error of peak / (sqrt(3) * 2^bits).
     peak = math.sqrt(np.square(np.abs(values).max(1)).mean())
     return min(BITS_MAX, math.ceil(math.log2(max(2.0, peak / math.sqrt(3) / max(noise, 1e-30)))))
 
 
 def encode_difference(values: Vector, bits: int, is_from_start: bool) -> Encoded:
     """Encode finite values, float32[n, BLOCK]. A block takes 4 + 32 * bits bytes, or almost none if it is all 0."""
+    # The part "form" holds the bit width, and whether the values are relative to the initial weights.
     header = *name_parts(NAME), Part("form", bytes([bits, is_from_start]), is_uniform=True)
     if bits == EXACT:
         return join(*header, Part("difference", values.astype("<f4").tobytes()))
-    half = 2 ** (bits - 1)
+    half_level_count = 2 ** (bits - 1)
     peaks = np.abs(values).max(1)
-    scaled = values * (half / np.maximum(peaks, np.float32(1e-30)))[:, None]
-    levels = np.floor(scaled).clip(-half, half - 1) + np.float32(0.5)
+    scaled = values * (half_level_count / np.maximum(peaks, np.float32(1e-30)))[:, None]
+    levels = np.floor(scaled).clip(-half_level_count, half_level_count - 1) + np.float32(0.5)
+    # Multiplying the spacing by <scaled, scaled> / <scaled, levels> makes the error orthogonal to the values.
     squares, products = (np.einsum("ij,ij->i", scaled, other) for other in (scaled, levels))
-    spacing = peaks / half * squares / np.maximum(products, np.float32(1e-30))
-    symbols = (levels + half).astype(np.uint16).ravel()
+    spacing = peaks / half_level_count * squares / np.maximum(products, np.float32(1e-30))
+    symbols = (levels + half_level_count).astype(np.uint16).ravel()
     return join(
         *header,
         Part("spacing", spacing.astype("<f4").tobytes()),

@@ -20,7 +20,7 @@ from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
 # liveness probe has to queue behind them. With a fixed size of 134 kB, three nodes that download over one 256 kbit/s
 # uplink are repeatedly declared dead before their first fragment arrives.
 FRAGMENTS = 64
-BLOCKS_MIN = 32
+BLOCKS_MIN = 32  # the limits on the number of blocks per fragment
 BLOCKS_MAX = 256
 
 
@@ -90,21 +90,21 @@ def quantised(x: NDArray[np.float32]) -> tuple[NDArray[np.float32], NDArray[np.i
     return peaks, levels
 
 
-def fragment_blocks(n_blocks: int) -> int:
+def blocks_per_fragment(n_blocks: int) -> int:
     """Return how many blocks a fragment has; the last one may have fewer."""
     return min(BLOCKS_MAX, max(BLOCKS_MIN, -(-n_blocks // FRAGMENTS)))
 
 
 def fragment_count(n_blocks: int) -> int:
     """Return how many fragments the state of a model has."""
-    return -(-n_blocks // fragment_blocks(n_blocks))
+    return -(-n_blocks // blocks_per_fragment(n_blocks))
 
 
 def fragment_span(n_blocks: int, index: int) -> tuple[int, int]:
     """Return (first block, number of blocks) of fragment `index`. Raises IndexError beyond the last."""
     if not 0 <= index < fragment_count(n_blocks):
         raise IndexError(f"fragment {index} of {fragment_count(n_blocks)}")
-    size = fragment_blocks(n_blocks)
+    size = blocks_per_fragment(n_blocks)
     return index * size, min(size, n_blocks - index * size)
 
 

@@ -32,7 +32,7 @@ class Codec(ABC):
     """A wire format for the values of an exchange. Members train together only if their codecs' names match."""
 
     name: str
-    bits: float = 0.0  # most bits per parameter in a message; 0 if each exchange chooses its own
+    bits: float = 0.0  # the maximum bits per parameter in a message; 0 if each exchange chooses its own bit width
 
     @abstractmethod
     def coder(self, ref: Vector, seed: int) -> Coder:

@@ -29,10 +29,11 @@ from gossip.kernels.blocks import BLOCK
 from gossip.kernels.ranges import DRIFT_MULTIPLE, INITIAL_RANGE, RANGE_MAX, RANGES, range_codes
 from gossip.protocol.interface.messages import COMPACT_BITS, DEFAULT_CODEC
 
-# A compact offer (offer.py) of 3 bits can be decoded only within about 0.7 of its ranges, so this factor widens them.
+# A compact offer (offer.py) that sends 3 bits per value is decodable only if the nodes' values differ by less than
+# about 0.7 times the range. Its ranges are multiplied by this factor to compensate.
 COMPACT_RANGE_FACTOR = np.float32(2**0.5)
 # The rms difference, as a share of the range, at which a block's largest difference exceeds the range.
-FAILED_DISTANCE = 0.25
+FAILURE_RANGE_FRACTION = 0.25
 
 
 @dataclass(frozen=True)
@@ -84,6 +85,7 @@ class LatticeCoder(Coder):
 
     def on_surveyed(self) -> None:
         """Update the median range, after `measure` has covered every block."""
+        # In a huge model, use evenly spaced blocks, at most MODEL_BLOCKS_MAX of them.
         sampled_ranges = self.ranges[:: -(-self.ranges.size // MODEL_BLOCKS_MAX)]
         nonzero_ranges = sampled_ranges[sampled_ranges > 0.0]
         middle = nonzero_ranges.size // 2
@@ -100,6 +102,7 @@ class LatticeCoder(Coder):
     def compact_offer(self, x: Vector, blocks: Blocks, bits: int, momentum: BlockMoments | None) -> Offer:
         if bits not in COMPACT_BITS:
             return self.offer(x, blocks, bits, momentum)
+        # COMPACT_BITS[0] is the lowest width, 4 bits, of which a compact offer sends 3.
         ranges = self.ranges[blocks] * COMPACT_RANGE_FACTOR if bits == COMPACT_BITS[0] else self.ranges[blocks]
         return replace(self._offer(x, blocks, ranges, bits, momentum), is_compact=True)
 
@@ -132,7 +135,7 @@ class LatticeCoder(Coder):
         )  # fmt: skip
         scales = displacement(offer.range_codes, offer.bits, 1)
         return Applied(levels.reshape(n, BLOCK), scales, failed, (ranges_before, codes), *sums)._replace(
-            failure_levels=FAILED_DISTANCE * 2**offer.bits
+            failure_levels=FAILURE_RANGE_FRACTION * 2**offer.bits
         )
 
     def answer(self, x: Vector, offer: Offer, applied: Applied, momentum: BlockMoments | None, peer: bytes) -> Answer:
@@ -150,13 +153,13 @@ class LatticeCoder(Coder):
         )  # fmt: skip
         scales = displacement(offered.range_codes, offered.bits, -1)
         return Applied(levels.reshape(-1, BLOCK), scales, answer.failed, (ranges_before, None), *sums)._replace(
-            failure_levels=FAILED_DISTANCE * 2**offered.bits
+            failure_levels=FAILURE_RANGE_FRACTION * 2**offered.bits
         )
 
     def on_followed(self, blocks: Blocks, applied: Applied, share: float) -> None:
         """Record that the caller has accepted the fraction `share` of an update."""
         ranges_before, _ = applied.context
-        if share < 1.0:  # undo the ranges' growth too, or the peer's next update could be that much larger
+        if share < 1.0:  # scale back the ranges' growth too, since wider ranges let the peer send larger updates
             self.ranges[blocks] = ranges_before + np.float32(share) * (self.ranges[blocks] - ranges_before)
 
     def finish(self, x: Vector, offered: OfferRecord, answer: Answer, peer: bytes, is_trusted: bool) -> tuple[int, ...]:

@@ -51,6 +51,7 @@ BITS = (3, 4, 8)  # the supported numbers of bits per parameter
 
 def offer_blocks_max(bits: int, with_momentum: bool) -> int:
     """Return how many blocks fit into one offer and its answer: 7,003 at 4 bits, or 4,680 with momentum."""
+    # Besides its symbols, each block takes 3 bytes: a range code and a checksum.
     return BYTES_FOR_BLOCKS // (BLOCK * bits // 8 + 3 + (MOMENTUM_BLOCK_BYTES if with_momentum else 0))
 
 
@@ -67,7 +68,7 @@ class OfferRecord:
     @property
     def requested_copies(self) -> int:
         """The number of blocks for which the offer requests the peer's values."""
-        return self.range_codes.tobytes().count(0)
+        return self.range_codes.tobytes().count(0)  # range code 0 marks a request
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +79,7 @@ class Offer:
     range_codes: np.ndarray  # uint8[n], 0..RANGE_CODE_MAX; 0 requests the responder's values, see `Copies`
     checks: np.ndarray  # uint16[n], a checksum for each block
     symbols: np.ndarray  # uint8[n * BLOCK], below 2^bits
-    momentum: BlockMoments | None = None  # the offerer's optimizer moments; they also request the responder's
+    momentum: BlockMoments | None = None  # the offerer's optimizer moments; sending them asks for the responder's
     bits: int = 4  # per parameter, one of BITS or of COMPACT_BITS
     is_compact: bool = False
     # uint32[n]. Only a decoded compact offer has syndromes, and its symbols lack their highest bit.
@@ -102,7 +103,7 @@ def blocks_part(blocks: np.ndarray, n_blocks: int) -> Part:
 def take_blocks(reader: Reader, n_blocks: int, blocks_max: int, frozen: np.ndarray | None) -> np.ndarray:
     """Read the indices of 1 to `blocks_max` offered blocks. Raises PeerError, also if one is `frozen`."""
     if n_blocks > MODEL_BLOCKS_MAX:
-        bits = take_bits(reader, "block_bitmap", 32 + SLICE_BLOCKS)
+        bits = take_bits(reader, "block_bitmap", 32 + SLICE_BLOCKS)  # the first 32 bits are the first block's index
         blocks = bits[32:].nonzero()[0] + int.from_bytes(pack_bits(bits[:32]), "little")
         if blocks.max(initial=0) >= n_blocks:
             raise malformed(f"block {blocks[-1]} offered, of {n_blocks}")

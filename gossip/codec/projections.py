@@ -34,7 +34,7 @@ MARK = b"\xff\xff\xff\xff"
 HEADER = struct.Struct("<IHBee?")
 BYTES_MAX = 1 << 17
 RANK_MAX = 16
-PARAMETERS_MAX = 1 << 22  # most parameters in the tensors of one offer: projecting them takes about 10 ms
+PARAMETERS_MAX = 1 << 22  # the limit on the parameters in one offer's tensors; projecting them takes about 10 ms
 BLOCKS_SHARE = 0.75  # share of a body that blocks may fill, to leave BYTES_MAX for projections
 
 
@@ -51,7 +51,10 @@ class Tensor(NamedTuple):
         return cls(start, math.prod(shape[:1]), math.prod(shape[1:]))
 
     def offer_bytes(self, rank: int) -> int:
-        """Return an upper bound on this tensor's bytes in an offer or in its answer."""
+        """Return an upper bound on this tensor's bytes in an offer or in its answer.
+
+        Each direction takes half a byte per column, and its projections of x and of the momentum 4 + 1 bytes per row.
+        """
         return min(rank, self.rows, self.columns) * (self.columns // 2 + 5 * self.rows + 9) + self.columns
 
 
@@ -76,6 +79,7 @@ class Group:
         self.shapes = np.array(
             [(start - self.span.start, *shape, min(rank, *shape)) for start, *shape in group_tensors], np.int64
         )
+        # For each direction, the row count and the column count of its tensor. A tensor has `rank` directions.
         self._rows, self._columns = (np.repeat(self.shapes[:, axis], self.shapes[:, 3]) for axis in (1, 2))
         self.projections = int(self._rows.sum())  # number of values in all projections
         self.directions = int(self._columns.sum())  # number of values in all directions
@@ -85,6 +89,7 @@ class Group:
 
     def encode_directions(self, directions: Vector) -> bytes:
         nibbles = np.zeros(2 * self.direction_bytes, np.uint8)
+        # Drop the scales, and shift the levels from -7..7 to 1..15.
         nibbles[: self.directions] = _quantise(directions, self._columns, 7)[1] + 8
         return (nibbles[::2] | nibbles[1::2] << 4).tobytes()
 

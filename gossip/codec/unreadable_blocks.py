@@ -59,8 +59,8 @@ class UnreadableBlocks:
 
     def on_failed(self, blocks: NDArray[np.int32], peer: bytes) -> None:
         """Record that `peer` could not read these blocks, in an exchange that we started."""
-        number = self._peers.setdefault(peer, len(self._peers))
-        self._failed_by[blocks] |= np.uint16(1 << number % _PEER_BITS)
+        peer_index = self._peers.setdefault(peer, len(self._peers))
+        self._failed_by[blocks] |= np.uint16(1 << peer_index % _PEER_BITS)
 
     def _is_lost(self, blocks: NDArray[np.int32] | slice) -> NDArray[np.bool_]:
         return np.bitwise_count(self._failed_by[blocks]) >= LOST_AFTER_FAILURES
@@ -74,7 +74,7 @@ class UnreadableBlocks:
     def copies(self, x: NDArray[np.float32], rows: NDArray[np.int32], offer: Offer) -> Copies | None:
         """Return our values of the blocks that a peer's offer asks for; None if it asks for none.
 
-        A peak of 0 means that we have nothing to give: the block is lost here too, or not finite.
+        A block's peak (largest magnitude) is 0 if our values are unusable: the block is lost here too, or not finite.
         `rows` holds the row indices in x of the offer's blocks.
         """
         if COPY_REQUEST_CODE not in offer.range_codes.tobytes():

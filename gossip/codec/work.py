@@ -16,8 +16,8 @@ from numpy.typing import NDArray
 
 from gossip.codec.body import Part, Reader, join, malformed
 
-STEPS_MAX = 1 << 15  # most steps whose losses are sent: 131 kB
-GRADIENT_MAX = 1 << 14  # most gradient values that are sent: 66 kB
+STEPS_MAX = 1 << 15  # the maximum number of steps whose losses are sent: 131 kB
+GRADIENT_MAX = 1 << 14  # the maximum number of gradient values that are sent: 66 kB
 PARAMETERS_MAX = 1 << 24  # size of the largest model that can be audited: 50 MB
 WORK_BYTES_MAX = 3 * PARAMETERS_MAX + (1 << 20)
 _COUNTS = struct.Struct("<IQQI")

@@ -59,7 +59,7 @@ def audit(where: str, member: str, data_dir: str) -> None:
 
     swarm = find_swarm(where)
     if swarm.permit is None:
-        raise SpecError(f"{where}: no swarm.json there, so nobody can be reached; give a ticket")
+        raise SpecError(f"{where}: no swarm.json there, so no member can be reached; give a ticket")
     names = read_node_names(swarm.run)
     data_dir = data_dir or (swarm.run.notes().get("data_dir", "") if swarm.run is not None else "")
     results = []

@@ -32,7 +32,7 @@ def rebuild_arguments(context: click.Context, without: tuple[str, ...] = ()) -> 
         # Compared with `is`, because 0 == False and --shard 0 is valid.
         is_given = value not in (None, "") and value is not False
         is_given |= parameter.name in cleared_parameters(context)
-        if value is False and parameter.secondary_opts:
+        if value is False and parameter.secondary_opts:  # an on/off flag that is off, such as --no-open-port
             argv.append(parameter.secondary_opts[0])
         if parameter.name in (*UNFORWARDED_PARAMETERS, *without) or not is_given:
             continue

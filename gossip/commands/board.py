@@ -53,7 +53,9 @@ def board(folder: Path, port: int, host: str, urls: tuple[str, ...], if_sick: st
     if click.get_current_context().get_parameter_source("folder") == click.core.ParameterSource.DEFAULT:
         folder = next(filter(Path.is_dir, (folder, state_folder() / "runs")), folder)
     if not folder.is_dir():
-        raise SpecError(f"{folder}: no such folder; expected one with runs in it, such as runs/ after gossip demo")
+        raise SpecError(
+            f"{folder}: no such folder; expected a folder of runs, such as the runs/ that gossip demo creates"
+        )
     key = board_key(folder)
     watch = Watch(folder, apprise_notifier(urls) if urls else lambda title, text: None, if_sick)
     ensure_scheduler()

@@ -113,6 +113,7 @@ def look(source: Path, sheet: Path | None, label: str, schema: Path | None, grou
     data_set = open_or_prepare(source, label, read_options=parse_read_options(schema, group))
     recipe = data_set.recipe
     manifest = parse_manifest((data_set.folder / MANIFEST).read_bytes(), data_set.folder)
+    # The number of training samples and of held-out samples in each class.
     counts, held_out = (dict(zip(recipe.classes, manifest.counts[part], strict=True)) for part in ("train", "test"))
     rows = [(name, f"{count:,}", f"{held_out[name]:,}") for name, count in counts.items()]
     _print_table(("class", "to train on", "held out"), rows, CLASSES_SHOWN, "classes")

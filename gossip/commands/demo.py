@@ -42,7 +42,7 @@ BASELINE_STEPS = 500  # as a baseline, a separate model is trained on each shard
 def run_demo(run_dir: Path | None) -> dict[str, Any]:
     """Run the demo. Returns the same result as `gossip train`."""
     launcher = Launcher(parse(SPEC, Path("demo.toml")), nodes=4, run_dir=run_dir)
-    launcher.latecomers = 2
+    launcher.latecomers = 2  # the number of extra nodes, which join when `launcher.admit` is called
     note = launcher.console.note
 
     newcomers: list[str] = []

@@ -189,7 +189,7 @@ def add(host: tuple[str, ...], name: str, yes: bool) -> None:
             _bring_up(state, yes, labels)
         finally:
             deployment = state.load()
-            if set(labels) & set(deployment.unreached):
+            if set(labels) & set(deployment.unreached):  # do not keep a new host that could not be reached
                 deployment.forget_unreached(except_for=set(deployment.unreached) - set(labels))
                 state.save(deployment)
 
@@ -358,7 +358,7 @@ def collect(folder: Path, name: str, checkpoints: bool) -> None:
         default=None,
     )
     if best is None:
-        click.echo("no node has saved a model yet: each does when it finishes or is told to leave (down)")
+        click.echo("no node has saved a model yet: a node saves when it finishes, or on gossip deploy down")
     else:
         count_note = f", of {len(accuracies)} models" if len(accuracies) > 1 else ""
         click.echo(f"best     {best}: {accuracies[best]:.2%}{count_note}")
@@ -369,7 +369,7 @@ def collect(folder: Path, name: str, checkpoints: bool) -> None:
         if outdated_nodes := [node for node in accuracies if has_restarted(folder / node)]:
             click.echo(
                 f"older    {', '.join(outdated_nodes)}: has trained further since this model was saved; it saves "
-                "the next one when it finishes, or on down"
+                "the next model when it finishes, or on gossip deploy down"
             )
         click.echo(f"look at it with\n  gossip eval {shlex.quote(str(folder / best))}")
     failed = {operations.deployment.host(label).target: str(error) for label, error in outcome.failures.items()}
@@ -395,12 +395,15 @@ def down(name: str, purge: bool) -> None:
     with state.going_down(), state.exclusive_lock(LOCK_TIMEOUT_S):
         operations = _open_operations(state)
         advice = (
-            f"; when they are back, run down --purge again; to give up on them: rm -r {state.path}" if purge else ""
+            f"; when they are back, run gossip deploy down --purge again; to give up on them: rm -r {state.path}"
+            if purge
+            else ""
         )
         outcome = operations.take_down(purge)
         if operations.deployment.rented_at and outcome.failures and not (outcome.answers or purge):
             retry_advice = (
-                "; the rented machines are kept: run down again, or down --purge, which deletes them and the run"
+                "; the rented machines are kept: run gossip deploy down again, or add --purge to delete them and the "
+                "run"
             )
             operations.raise_failures(outcome, "saved", retry_advice, with_reasons=True)
         release_machines(operations)
@@ -492,6 +495,7 @@ def _open_operations(state: StateFolder) -> Operations:
 
     operations = Operations(state)
     fleet = Fleet(state, operations.deployment)
+    # `absent` maps each host whose rented machine is unavailable to the reason.
     operations.absent = fleet.refresh() if fleet.hosts() else {}
     return operations
 

@@ -94,7 +94,7 @@ def directory(
     config = uvicorn.Config(application(store, key), log_level="error", timeout_graceful_shutdown=1)
     stop_event = threading.Event()
 
-    def watch() -> None:
+    def rescan_periodically() -> None:
         while not stop_event.wait(RESCAN_EVERY_S):
             try:
                 rescan()
@@ -105,7 +105,7 @@ def directory(
         point = None
         if meet_port is not None:
             point = stack.enter_context(meet.meeting_point(meet_port, meet_host, relay_rate, relay_per_day))
-        threading.Thread(target=watch, name="rescan", daemon=True).start()
+        threading.Thread(target=rescan_periodically, name="rescan", daemon=True).start()
         click.echo(page_url(host, port, key))
         if point is not None:
             click.echo(meet.startup_message(point))

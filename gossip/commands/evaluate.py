@@ -33,9 +33,8 @@ from gossip.ui.contact_sheet import CAPTIONED_TILE, captioned_sheet, drawable_cl
 # on a dark background. Above BRIGHT_MEAN_MIN, they are probably dark on a light background.
 DARK_MEAN_MAX, BRIGHT_MEAN_MIN = 0.4, 0.6
 MODEL_WRITE_DELAY_MAX_S = 5.0  # maximum time between a node's final checkpoint and its model file
-CONFUSIONS_SHOWN_PER_CLASS = (
-    3  # the number of confusions listed per class if the confusion matrix does not fit the terminal
-)
+# The number of confusions listed per class if the confusion matrix does not fit the terminal.
+CONFUSIONS_SHOWN_PER_CLASS = 3
 TOP_MISTAKES_SHOWN = 10  # the number of misclassified samples printed; --mistakes and --json give more
 PICTURES_SHOWN = 60
 MISSING_GREY = 224  # the grey level of the placeholder for a missing photo
@@ -133,12 +132,13 @@ def _should_invert(pixels: np.ndarray, trained: TrainedModel) -> tuple[bool, str
             True,
             "the picture was inverted: the model learnt light digits on dark (--no-invert leaves it as it is)",
         )
-    is_dark = is_dark_on_light(pixels)
+    has_light_background = is_dark_on_light(pixels)
+    # The mean brightness of the training images, from the model file (`found`). It is used only for grey images.
     mean = trained.found.mean[0] if trained.found.shape[2] == 1 else 0
     # A mean of exactly 0 or 1 is a placeholder rather than a measurement.
-    differs_from_training = (0 < mean < DARK_MEAN_MAX) if is_dark else (BRIGHT_MEAN_MIN < mean < 1)
+    differs_from_training = (0 < mean < DARK_MEAN_MAX) if has_light_background else (BRIGHT_MEAN_MIN < mean < 1)
     if differs_from_training:
-        polarity = "dark on light" if is_dark else "light on dark"
+        polarity = "dark on light" if has_light_background else "light on dark"
         return False, f"the picture is {polarity}, the training images were probably not: if so, try --invert"
     return False, ""
 
@@ -149,7 +149,7 @@ def _warn_if_model_is_stale(run: Path) -> None:
     if checkpoints and _latest_mtime(*checkpoints) > _latest_mtime(RunFolder(run).model) + MODEL_WRITE_DELAY_MAX_S:
         print(
             "this model is older than the run's last checkpoint: start the node again "
-            f"(gossip node --run-dir {shell.quote(run)}), and stop it for a newer one",
+            f"(gossip node --run-dir {shell.quote(run)}), and stop it to save a newer model",
             file=sys.stderr,
         )
 
@@ -198,7 +198,7 @@ def _print_mistakes(mistakes: Sequence[Mistake], classes: tuple[str, ...]) -> No
     table = Table(
         *text_columns, confidence_column, title="most confident mistakes", title_justify="left", pad_edge=False
     )
-    if any(mistake.values for mistake in mistakes):
+    if any(mistake.values for mistake in mistakes):  # for a table: the cells that contributed most to the mistake
         table.add_column("misled by", overflow="fold")
     for mistake in mistakes[:TOP_MISTAKES_SHOWN]:
         row_cells = (mistake.title, classes[mistake.label], classes[mistake.answer], f"{mistake.probability:.1%}")

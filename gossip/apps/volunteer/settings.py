@@ -57,7 +57,7 @@ class Settings:
     def limits(self) -> Limits:
         """Validate the options and convert them to limits. Raises SpecError, which names the invalid option."""
         try:
-            name = "--cpu"
+            name = "--cpu"  # the option being validated, which prefixes the error message
             share = parse_percentage(self.cpu) if self.cpu else 1.0
             if not share:
                 raise SpecError(f"{self.cpu!r}: expected {SHARE_EXPECTED}, and more than 0")
@@ -91,7 +91,7 @@ def load_volunteer_settings(folder: Path) -> Settings:
         raise SpecError("expected the address of a directory of runs, https://..., or a ticket") from error
     except (OSError, ValueError, TypeError) as error:
         raise SpecError(
-            f"{folder / SETTINGS_FILE}: cannot be read; repeat gossip volunteer ADDRESS --install"
+            f"{folder / SETTINGS_FILE}: cannot be read; run gossip volunteer ADDRESS --install again"
         ) from error
 
 

@@ -47,10 +47,12 @@ NO_PEERS_REASON = "there are no other members"
 BACKOFF_S, BACKOFF_MAX_S = 60.0, 3600.0
 # The number of attempts to rejoin a run that the directory no longer lists. They span hours, so the run has probably
 # ended if all fail.
-UNLISTED_TRIES = 12
+UNLISTED_RETRIES_MAX = 12
 WRONG_EXPERIMENT = "a member has sent an experiment other than the published one"
 REPORT_AFTER_S = 20.0  # delay before the first address report; by then the node knows whether it is reachable
-REPORT_BYTES = ByteCounts(3_000, 12_000)  # a generous estimate for one directory request with its TLS handshake
+DIRECTORY_REQUEST_BYTES = ByteCounts(
+    3_000, 12_000
+)  # a generous estimate for one directory request with its TLS handshake
 # Packet headers add this fraction to a download's size, and the acknowledgements sent back are at most the same
 # fraction.
 HEADERS_SHARE = 0.05
@@ -143,7 +145,7 @@ class Supervisor:
             and time.perf_counter() >= self._next_report_at
         ):
             self._next_report_at = time.perf_counter() + REFRESH_S
-            self.traffic_log.add(REPORT_BYTES, date.today())
+            self.traffic_log.add(DIRECTORY_REQUEST_BYTES, date.today())
             args = self.address, self.key, node.run, self.store.run_path(node.run)
             threading.Thread(target=report, args=args, name="report", daemon=True).start()
 
@@ -158,6 +160,7 @@ class Supervisor:
         return Pause(self._wait_reason, time.strftime("%H:%M", time.localtime(time.time() + left_s)))
 
     def _start_backoff(self, reason: str, seconds: float = RETRY_S) -> None:
+        """Pause for `seconds`, and show `reason` to the user meanwhile."""
         self._wait_reason = reason
         self._wait_until = time.perf_counter() + seconds
 
@@ -209,14 +212,14 @@ class Supervisor:
         now = time.perf_counter()
         finished_ids = {candidate.id for candidate in joined_runs if candidate.is_over}
         unfinished_runs = [candidate for candidate in listed_runs if candidate.id not in finished_ids]
-        ready_runs = [
+        ready_runs = [  # the runs whose next attempt is due
             candidate for candidate in unfinished_runs if self._failures.get(candidate.id, (0, 0.0))[1] <= now
         ]
         free_bytes = available_memory(), shutil.disk_usage(self.store.path).free
         if run := choose(ready_runs, joined_runs, *free_bytes):
             # Alternate between the peer addresses in the ticket and the addresses that members have reported to the
             # directory, so that joining works even if one of the two lists is bad.
-            use_reported_contacts = self._failures.get(run.id, (0, 0.0))[0] % 2 == 1
+            use_reported_contacts = self._failures.get(run.id, (0, 0.0))[0] % 2 == 1  # after an odd number of failures
             return with_reported_contacts(self.address, self.key, run) if use_reported_contacts else run
         listed_ids = {candidate.id for candidate in listed_runs}
         if run := self._retry_unlisted([candidate for candidate in joined_runs if candidate.id not in listed_ids]):
@@ -228,7 +231,7 @@ class Supervisor:
             self._start_backoff("no open run can be joined now", min(RETRY_S, next_s))
         elif is_directory(self.address):
             self._start_backoff("the directory has no run that this machine can join now")
-        else:
+        else:  # the ticket's only run is over
             if self._previous_node is None:
                 self.console.show(VolunteerStatus(state="over", title=listed_runs[0].title))
             self.end()
@@ -237,13 +240,13 @@ class Supervisor:
     def _count_download(self, size: int) -> None:
         if size:
             headers = round(size * HEADERS_SHARE)
-            self.traffic_log.add(REPORT_BYTES.plus(ByteCounts(headers, size + headers)), date.today())
+            self.traffic_log.add(DIRECTORY_REQUEST_BYTES.plus(ByteCounts(headers, size + headers)), date.today())
 
     def _retry_unlisted(self, joined_runs: list[OpenRun]) -> OpenRun | None:
         """Return a joined run that is due for a retry. It may still be running although no directory lists it."""
         for run in joined_runs:
             count, due_at = self._failures.get(run.id, (0, 0.0))
-            if not run.is_over and count < UNLISTED_TRIES and due_at <= time.perf_counter():
+            if not run.is_over and count < UNLISTED_RETRIES_MAX and due_at <= time.perf_counter():
                 return run
         return None
 

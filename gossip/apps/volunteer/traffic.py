@@ -25,7 +25,7 @@ START_MARGIN = 0.02  # share of a cap that must be left to start a node; with le
 CAP_MIN = 5e6  # bytes
 RETENTION_DAYS = 62
 WRITE_EVERY_S = 10.0
-UNWRITTEN_MAX = 10_000_000  # at most this many counted bytes are lost in a power cut
+UNWRITTEN_BYTES_MAX = 10_000_000  # at most this many counted bytes are lost in a power cut
 
 
 class Cap(NamedTuple):
@@ -36,8 +36,8 @@ class Cap(NamedTuple):
 
     def next_period_start(self, today: date) -> datetime:
         """Return the start of the next period."""
-        last = today if self.period == "day" else today.replace(day=calendar.monthrange(today.year, today.month)[1])
-        return datetime.combine(last + timedelta(days=1), datetime.min.time())
+        last_day = today if self.period == "day" else today.replace(day=calendar.monthrange(today.year, today.month)[1])
+        return datetime.combine(last_day + timedelta(days=1), datetime.min.time())
 
 
 def parse_traffic_cap(text: str) -> Cap:
@@ -69,7 +69,7 @@ class TrafficLog:
     def __init__(self, path: Path) -> None:
         """Load the log. A damaged file is renamed, and an unreadable one raises SpecError."""
         self._path = path
-        self._write_at = 0.0
+        self._next_write_at = 0.0
         self._unwritten_bytes = 0
         self._days: dict[str, ByteCounts] = {}
         try:
@@ -81,7 +81,9 @@ class TrafficLog:
         except FileNotFoundError:
             pass
         except OSError as error:
-            raise SpecError(f"{path}: cannot be read ({error.strerror}); it counts your traffic") from error
+            raise SpecError(
+                f"{path}: cannot be read ({error.strerror}); it is the record of the traffic used so far"
+            ) from error
         except (ValueError, TypeError, AttributeError):
             path.replace(path.with_suffix(".damaged"))
 
@@ -90,18 +92,18 @@ class TrafficLog:
             return
         self._days[str(today)] = self._days.get(str(today), ByteCounts()).plus(traffic)
         self._unwritten_bytes += traffic.total
-        if time.perf_counter() >= self._write_at or self._unwritten_bytes >= UNWRITTEN_MAX:
+        if time.perf_counter() >= self._next_write_at or self._unwritten_bytes >= UNWRITTEN_BYTES_MAX:
             self.write()
 
     def usage(self, period: Literal["month", "day"], today: date) -> ByteCounts:
         """Return the traffic of the current month or day."""
-        date_prefix = str(today)[: 7 if period == "month" else 10]
+        date_prefix = str(today)[: 7 if period == "month" else 10]  # YYYY-MM or YYYY-MM-DD
         days = [traffic for day, traffic in self._days.items() if day.startswith(date_prefix)]
         return ByteCounts(sum(traffic.sent for traffic in days), sum(traffic.received for traffic in days))
 
     def write(self) -> None:
         """Save the log. If that fails, for example on a full disk, counting continues in memory."""
-        self._write_at = time.perf_counter() + WRITE_EVERY_S
+        self._next_write_at = time.perf_counter() + WRITE_EVERY_S
         self._unwritten_bytes = 0
         self._days = dict(sorted(self._days.items())[-RETENTION_DAYS:])
         with contextlib.suppress(OSError):
@@ -137,9 +139,9 @@ class Meter:
 
     def close(self) -> ByteCounts:
         """Return the uncounted traffic of a node that has exited."""
-        last = self.poll()
+        uncounted_traffic = self.poll()
         self._early_traffic.end()
-        return last
+        return uncounted_traffic
 
     def _count(self, total: ByteCounts, logged_at: float) -> ByteCounts:
         delta = ByteCounts(max(0, total.sent - self._counted.sent), max(0, total.received - self._counted.received))

@@ -134,11 +134,11 @@ class WaylandIdleMonitor:
             raise EOFError("the compositor has ended")
         self._unread += data
         while len(self._unread) >= 8:
-            sender, word = struct.unpack_from("=II", self._unread)
-            size = max(8, word >> 16)
+            sender, size_and_opcode = struct.unpack_from("=II", self._unread)
+            size = max(8, size_and_opcode >> 16)
             if len(self._unread) < size:
                 return
-            self._on_message(sender, word & 0xFFFF, self._unread[8:size])
+            self._on_message(sender, size_and_opcode & 0xFFFF, self._unread[8:size])
             self._unread = self._unread[size:]
 
     def _on_message(self, sender: int, opcode: int, body: bytes) -> None:

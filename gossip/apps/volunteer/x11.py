@@ -13,8 +13,8 @@ from pathlib import Path
 from gossip.platforms.network import unix_socket
 
 ANSWER_WITHIN_S = 0.3
-REPLY = 1
-COOKIE = b"MIT-MAGIC-COOKIE-1"
+REPLY = 1  # the first byte of a reply; 0 marks an error, and higher values mark events
+COOKIE = b"MIT-MAGIC-COOKIE-1"  # the name of the authentication protocol
 
 
 def x11_idle_seconds(folder: Path) -> float | None:

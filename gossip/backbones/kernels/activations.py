@@ -89,10 +89,10 @@ def _hard_swish(builder, x):
 
 
 def _gelu(builder, x):
-    """Compute GELU as relu(x) - |x| * tail(|x|)."""
+    """Compute GELU as relu(x) - |x| * tail(|x|), where tail(x) is the probability that N(0, 1) exceeds x."""
     magnitude = _minimum(builder, _maximum(builder, x, builder.fneg(x)), _splat(_TAIL_END))
     power = _polynomial(builder, _TAIL_COEFFICIENTS, magnitude)
-    for _ in range(4):
+    for _ in range(4):  # four squarings give the 16th power
         power = builder.fmul(power, power)
     return multiply_add(builder, builder.fdiv(magnitude, power), _splat(-0.5), _relu(builder, x))
 

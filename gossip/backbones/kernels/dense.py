@@ -65,13 +65,13 @@ def _dense(x, panels, bias, activation, start, out):
         for first in range(0, outputs, PANEL):
             vectors = min(VECTORS, (outputs - first) // LANES)
             panel, biases = at(panels, first * inputs), at(bias, first)
-            fetched = 0 if band == 0 else lines
+            prefetched_lines = 0 if band == 0 else lines
             for row in range(band, min(band + BAND, rows), ROWS):
                 # Prefetch a part of the next panel. Otherwise its first tile would wait for main memory.
-                count = min(PREFETCHES_MAX, lines - fetched)
+                count = min(PREFETCHES_MAX, lines - prefetched_lines)
                 for line in range(count):
-                    prefetch(panel, lines + fetched + line)
-                fetched += count
+                    prefetch(panel, lines + prefetched_lines + line)
+                prefetched_lines += count
                 height = min(ROWS, rows - row)
                 tile = at(out, row * outputs + first)
                 # The argument lines are: tile size and mode, output, left operand, right operand, and loop counts.
@@ -83,7 +83,7 @@ def _dense(x, panels, bias, activation, start, out):
                     np.intp(1), inputs,
                 )  # fmt: skip
                 for vector in range(vectors):
-                    shift = load(biases, vector)
+                    bias_vector = load(biases, vector)
                     for r in range(height):
                         cells = ptr_add(tile, r * outputs)
-                        store(cells, vector, activate(activation, add(load(cells, vector), shift)))
+                        store(cells, vector, activate(activation, add(load(cells, vector), bias_vector)))

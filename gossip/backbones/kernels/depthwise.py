@@ -84,12 +84,12 @@ def depthwise(x, side, weight, bias, shape, activation, out):
     out_side = side // stride
     for row in range(out_side):
         top = row * stride - size // 2
-        skipped = max(0, -top)
-        rows = min(size, side - top) - skipped
+        rows_above_image = max(0, -top)
+        rows = min(size, side - top) - rows_above_image
         for column in range(0, out_side, COLUMNS):
             for channel in range(0, channels, LANES):
-                taps = at(weight, skipped * size * channels + channel)
-                source = at(x, (top + skipped) * side * channels + channel)
+                taps = at(weight, rows_above_image * size * channels + channel)
+                source = at(x, (top + rows_above_image) * side * channels + channel)
                 target = at(out, (row * out_side + column) * channels + channel)
                 sums = _sum_taps(shape, load(at(bias, channel), 0), taps, source, rows, column * stride, side, channels)
                 for index in range(COLUMNS):

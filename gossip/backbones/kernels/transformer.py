@@ -51,21 +51,22 @@ def attend(queries, keys, values, heads, scratch, out):
     tokens, channels = keys.shape
     size = channels // heads
     scale = np.float32(LOG2_E / math.sqrt(size))
+    # `panel` holds the transposed queries, and then the unnormalised outputs. `totals` are the softmax's denominators.
     panel, totals, scores = at(scratch, 0), at(scratch, size * PANEL), at(scratch, (size + 1) * PANEL)
-    for head in range(0, channels, size):
+    for head_start in range(0, channels, size):
         for first in range(0, len(queries), PANEL):
             count = min(PANEL, len(queries) - first)
             vectors = (count + LANES - 1) // LANES
             for query in range(vectors * LANES):
-                source = at(queries, (first + min(query, count - 1)) * channels + head)
+                source = at(queries, (first + min(query, count - 1)) * channels + head_start)
                 for channel in range(size):
                     panel[channel * PANEL + query] = source[channel] * scale
-            _product(at(keys, head), channels, np.intp(1), tokens, size, panel, vectors, scores)
+            _product(at(keys, head_start), channels, np.intp(1), tokens, size, panel, vectors, scores)
             for vector in range(vectors):
                 store(totals, vector, _exponentiate(ptr_add(scores, vector * LANES), tokens))
-            _product(at(values, head), np.intp(1), channels, size, tokens, scores, vectors, panel)
+            _product(at(values, head_start), np.intp(1), channels, size, tokens, scores, vectors, panel)
             for query in range(count):
-                target = at(out, (first + query) * channels + head)
+                target = at(out, (first + query) * channels + head_start)
                 factor = np.float32(1) / totals[query]
                 for channel in range(size):
                     target[channel] = panel[channel * PANEL + query] * factor
