@@ -45,7 +45,7 @@ def test_metered_bytes_includes_packet_overhead() -> None:
     assert (ledger.metered_bytes("sent"), ledger.metered_bytes("received")) == (0, 0)
     ledger.record("sent", "exchange", 10 * PACKET_DATA_BYTES)
     ledger.record("received", "membership", 300, messages=3)
-    # Packets sent: 1 for the message, 10 for its size, and 3 acknowledgements of the received messages.
+    # Packets sent: 1 per message, 10 full data packets, and 3 acknowledgements of the received messages.
     assert ledger.metered_bytes("sent") == 10 * PACKET_DATA_BYTES + (1 + 10 + 3) * PACKET_HEADER_BYTES
     # Packets received: 3 messages, 1 acknowledgement for the sent message, and 5 for its 10 full packets.
     assert ledger.metered_bytes("received") == 300 + (3 + 1 + 5) * PACKET_HEADER_BYTES

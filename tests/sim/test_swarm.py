@@ -4,7 +4,8 @@ A *swarm* is the group of nodes, or *members*, that train one model together. Th
 run. In an *exchange*, two nodes average a part of their models. A *newcomer* is a node that downloads the current model
 before it trains, and a *donor* is a peer that serves the download. A *fragment* is the part of a model download that
 fits into one message. A node first *suspects* a silent peer, and declares it dead unless the peer *refutes* the
-suspicion (as in SWIM). A node's *view* is its list of members, and its *ledger* counts its traffic.
+suspicion (as in SWIM). A node's *view* is its list of members, and its *ledger* counts its traffic. `Phase.SETTLING`
+is the final averaging after the last step.
 """
 
 from __future__ import annotations
@@ -339,11 +340,11 @@ class _UnresponsiveWorkers:
 class _CountingWorkers(IdleWorkers):
     """Workers that count the exchanges that their node starts."""
 
-    offers_started = 0
+    offer_count = 0
 
     def submit(self, effect: ev.Effect) -> None:
         if isinstance(effect, ev.PickBlocks):
-            self.offers_started += 1
+            self.offer_count += 1
         super().submit(effect)
 
 
@@ -364,12 +365,14 @@ def test_lost_payloads_fail_exchanges_but_do_not_stall_training() -> None:
     swarm.run(40)
     for node in swarm.alive():
         exchanges = node.node.exchanges
-        late = sum(fields["late"] for fields in node.events_named("exchange_mixed"))
+        # An exchange whose answer arrives after its timeout counts as both failed and completed.
+        counted_twice = sum(fields["late"] for fields in node.events_named("exchange_mixed"))
         assert (
-            workers[node.name].offers_started == exchanges.completed - late + exchanges.failed + exchanges.counts().open
+            workers[node.name].offer_count
+            == exchanges.completed - counted_twice + exchanges.failed + exchanges.counts().open
         )
         # Both messages of an exchange must arrive, which has a probability of 0.8 * 0.8.
-        assert 0.55 < exchanges.completed / workers[node.name].offers_started < 0.72
+        assert 0.55 < exchanges.completed / workers[node.name].offer_count < 0.72
         # A lost message must block further exchanges only for a few round trips, not for the maximum timeout. Then
         # about 140 of the 500 opportunities in these 40 s lead to a completed exchange.
         assert exchanges.completed - before[node.name] > 120

@@ -92,7 +92,7 @@ class GossipProcess:
             *args: The arguments after `gossip`.
             cwd: The working directory, which also gets the files NAME.out and NAME.err.
             name: Names the output files and the expected run folder.
-            prefix: A wrapper command, such as PACED.
+            prefix: A command to put in front of `gossip`, such as one that slows down training steps.
             forks: A fork server to use if possible, instead of a new interpreter.
             program: The command to run instead of `gossip`.
             **env: Additional environment variables.
