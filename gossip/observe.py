@@ -109,13 +109,13 @@ class EventFile:
 
     def _rotate(self) -> None:
         self._file.close()
-        full = self._path.with_suffix(".full")
+        full = self._path.with_suffix(".full")  # the temporary name of the file that has reached the size limit
         try:
             self._path.replace(full)  # rename the current file first, so that no older file is lost on failure
             older = older_files(self._path)
-            for old, new in zip(older, [*older[1:], full], strict=True):  # the oldest is replaced first
-                if new.exists():
-                    new.replace(old)
+            for target, source in zip(older, [*older[1:], full], strict=True):  # the oldest is replaced first
+                if source.exists():
+                    source.replace(target)
         # Windows cannot rename a file that another program has open. The next write tries the rotation again.
         except PermissionError:
             if full.exists():
@@ -144,7 +144,7 @@ class EventLog:
         self._wall_clock = wall_clock
         self._console = console
         self.dropped = 0
-        self._second = 0
+        self._current_second = 0
         self._counts_this_second: Counter[str] = Counter()  # by event name
         self._omitted_counts: Counter[str] = Counter()
 
@@ -166,8 +166,8 @@ class EventLog:
     def _exceeds_rate(self, event: Event) -> bool:
         name = event["event"]
         second = int(event["t"])
-        if second != self._second:
-            self._second = second
+        if second != self._current_second:
+            self._current_second = second
             self._counts_this_second.clear()
         self._counts_this_second[name] += 1
         if self._counts_this_second[name] > EVENTS_PER_S_MAX:

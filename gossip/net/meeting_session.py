@@ -42,11 +42,11 @@ RETRY_FIRST_S = 0.5
 RETRY_MAX_S = 15.0
 _EVENTS_MAX = 1_024  # max. events that are queued for `events`
 # Connection failures that are caused by this machine.
-_NO_ROUTE = "this machine has no route to it (it is offline, or lacks that IP version)"
-_FORBIDDEN = "this machine's firewall forbids the connection"
+_NO_ROUTE_REASON = "this machine has no route to it (it is offline, or lacks that IP version)"
+_FIREWALL_REASON = "this machine's firewall forbids the connection"
 _LOCAL_ERRORS: dict[int | None, str] = {
-    **dict.fromkeys((errno.ENETUNREACH, errno.ENETDOWN, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT), _NO_ROUTE),
-    **dict.fromkeys((errno.EPERM, errno.EACCES), _FORBIDDEN),
+    **dict.fromkeys((errno.ENETUNREACH, errno.ENETDOWN, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT), _NO_ROUTE_REASON),
+    **dict.fromkeys((errno.EPERM, errno.EACCES), _FIREWALL_REASON),
 }
 
 _REFUSALS = {
@@ -143,16 +143,16 @@ class MeetingSession:
         self._is_closed = self._has_reported_outage = False
         self._request_ids = itertools.count(1)
         self._pending_requests: dict[int, _Request] = {}
-        self._tokens: dict[str, bytes] = {}  # the peer of each introduction for which no relay is offered yet
+        self._peer_by_token: dict[str, bytes] = {}  # the peer of each introduction for which no relay is offered yet
         self._incoming_call_limit = RateLimiter(DEFAULTS.calls_by_callee, time.perf_counter())
         self._last_request_at = 0.0
         self._writer: asyncio.StreamWriter | None = None  # set once the point has answered our hello
         # Our proof of key ownership for the latest connection; empty until the point has answered our hello on it.
         self._proof = b""
-        self._observed_address = self._proxy = ""
+        self._observed_address = self._point_address = ""  # our IP:PORT as the point observes it, and the point's own
         self._connection_needed = asyncio.Event()
         self._lookup_finished = asyncio.Event()
-        self._resolver = NameLookup(lambda: self._post(self._lookup_finished.set))
+        self._resolver = NameLookup(lambda: self._run_on_session_thread(self._lookup_finished.set))
         self._loop = asyncio.SelectorEventLoop()
         self._task = self._loop.create_task(self._stay_connected())
         self._thread = threading.Thread(target=self._run, name="meeting", daemon=True)
@@ -160,18 +160,20 @@ class MeetingSession:
 
     def register(self) -> None:
         """Register to receive calls. A Registered event follows, and again after each reconnection."""
-        self._post(self._register)
+        self._run_on_session_thread(self._register)
 
     def call(self, peer: bytes) -> None:
         """Ask to be introduced to `peer`. Introduced or CallFailed follows within CALL_TIMEOUT_S."""
-        self._post(lambda: self._send_request(peer, frames.Call(next(self._request_ids), self._keys.public, peer)))
+        self._run_on_session_thread(
+            lambda: self._send_request(peer, frames.Call(next(self._request_ids), self._keys.public, peer))
+        )
 
     def ask_for_relay(self, token: str) -> None:
         """Request a relay for a call that this node has made.
 
         RelayOffered follows at both ends, or CallFailed. The request is ignored if the token is used or expired.
         """
-        self._post(lambda: self._ask_for_relay(token))
+        self._run_on_session_thread(lambda: self._ask_for_relay(token))
 
     def events(self) -> list[MeetingEvent]:
         """Remove and return the queued events, oldest first."""
@@ -183,11 +185,11 @@ class MeetingSession:
     def close(self) -> None:
         """End the connection and the thread. `wake` is not called afterwards."""
         with self._lock:
-            self._post(self._task.cancel)
+            self._run_on_session_thread(self._task.cancel)
             self._is_closed = True
         self._thread.join(1.0)
 
-    def _post(self, action: Callable[[], object]) -> None:
+    def _run_on_session_thread(self, action: Callable[[], object]) -> None:
         with self._lock:
             if not self._is_closed:
                 self._loop.call_soon_threadsafe(action)
@@ -218,7 +220,7 @@ class MeetingSession:
                 self._send(frames.Register(self._keys.public, self._proof))
 
     def _ask_for_relay(self, token: str) -> None:
-        if peer := self._tokens.get(token):
+        if peer := self._peer_by_token.get(token):
             self._send_request(peer, frames.RelayRequest(next(self._request_ids), bytes.fromhex(token)))
 
     def _send_request(self, peer: bytes, frame: frames.Call | frames.RelayRequest) -> None:
@@ -293,12 +295,12 @@ class MeetingSession:
             await self._lookup_finished.wait()
             self._lookup_finished.clear()
         if lookup.exception() and not outgoing_address():
-            raise NetworkError(_NO_ROUTE)
-        failure: Exception = NetworkError("its name has no address")
-        for self._proxy in lookup.result():
-            for port in dict.fromkeys((self._source_port, 0)):
+            raise NetworkError(_NO_ROUTE_REASON)
+        failure: Exception = NetworkError("its host name resolves to no IP address")
+        for self._point_address in lookup.result():
+            for port in dict.fromkeys((self._source_port, 0)):  # the hole-punching port first, then any free port
                 try:
-                    return await _open_connection(self._proxy, port)
+                    return await _open_connection(self._point_address, port)
                 except OSError as error:
                     failure = error
                     if error.errno not in (errno.EADDRINUSE, errno.EADDRNOTAVAIL, errno.EACCES):
@@ -337,9 +339,9 @@ class MeetingSession:
                 if self._writer:
                     self._on_frame(frame, writer.get_extra_info("sockname")[1])
                 else:
-                    self._on_greeting(frame, writer)
+                    self._on_challenge(frame, writer)
 
-    def _on_greeting(self, frame: frames.Frame, writer: asyncio.StreamWriter) -> None:
+    def _on_challenge(self, frame: frames.Frame, writer: asyncio.StreamWriter) -> None:
         if not isinstance(frame, frames.Challenge) or frame.magic != frames.MAGIC:
             raise PeerError("MALFORMED", "expected a challenge of this protocol version")
         self._proof = prove(self._keys.secret, frame.key)
@@ -360,18 +362,19 @@ class MeetingSession:
                 self._report(Registered(self._observed_address))
             case frames.Introduction():
                 self._on_introduction(frame, source_port)
-            case frames.RelayOffer(token) if self._tokens.pop(token.hex(), None):
+            case frames.RelayOffer(token) if self._peer_by_token.pop(token.hex(), None):
                 self._pending_requests = {
                     request_id: request
                     for request_id, request in self._pending_requests.items()
                     if request.frame != frames.RelayRequest(request_id, token)
                 }
-                self._report(RelayOffered(token.hex(), self._proxy))
+                self._report(RelayOffered(token.hex(), self._point_address))
             case frames.Refusal(request_id, code):
                 name, reason = _REFUSALS.get(code, _REFUSALS[frames.BUSY])
                 self._fail(request_id, name, reason.format(self.point))
 
     def _on_introduction(self, frame: frames.Introduction, source_port: int) -> None:
+        """Report an introduction. `frame.number` is the id of our request, or 0 if another node has called us."""
         if request := self._pending_requests.pop(frame.number, None):
             peer = request.peer
         elif not frame.number and self.is_registered and self._incoming_call_limit.take(time.perf_counter()):
@@ -379,8 +382,8 @@ class MeetingSession:
         else:
             return
         token = frame.token.hex()
-        self._tokens[token] = peer
-        self._loop.call_later(DEFAULTS.token_s, self._tokens.pop, token, None)
+        self._peer_by_token[token] = peer
+        self._loop.call_later(DEFAULTS.token_s, self._peer_by_token.pop, token, None)
         self._report(
             Introduced(token, peer, frames.unpack_address(frame.peer_address), bool(frame.number), source_port)
         )

@@ -66,7 +66,7 @@ class MemberNames:
         peer_claims = [claims[key] for claims in self._peer_claims.values() if key in claims]
         if direct_claim is None:
             return peer_claims
-        # An older member sends no greeting, but its peers may know its name.
+        # A claim without a version is from an old release, which sends no greeting. Its peers may still know its name.
         return (
             [direct_claim]
             if direct_claim.version
@@ -76,5 +76,6 @@ class MemberNames:
 
 def _normalise(name: str) -> str:
     """Normalise a name so that most lookalikes, which differ in case, spaces, accents or alphabet, compare equal."""
+    # The Unicode categories M and Z are combining marks (accents) and spaces.
     letters = (char for char in unicodedata.normalize("NFKD", name) if unicodedata.category(char)[0] not in "MZ")
     return "".join(letters).casefold().translate(_LOOKALIKES)

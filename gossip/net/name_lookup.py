@@ -70,6 +70,7 @@ def _resolve(address: str) -> list[str]:
     host, _, port = address.rpartition(":")
     address_infos = socket.getaddrinfo(host, int(port), type=socket.SOCK_STREAM)
     choices = dict.fromkeys((family, _with_scope(sockaddr)) for family, _, _, _, sockaddr in address_infos)
+    # Each choice is (address family, IP address). `source_address` returns "" if there is no route to it.
     ranked = sorted(choices, key=lambda choice: (not tcp.source_address(*choice), choice[0]))
     addresses = [f"[{ip}]:{port}" if family == socket.AF_INET6 else f"{ip}:{port}" for family, ip in ranked]
     return addresses[:RESOLVED_ADDRESSES_MAX]

@@ -42,14 +42,14 @@ TCP_TIMEOUT_S = 3.0
 LINK_TIMEOUT_S = 4.0
 PING_TIMEOUT_S = 2.0
 DIAL_BACK_TIMEOUT_S = 7.0
-PINGS = 7
-FRAGMENTS = 6  # number of model fragments that the speed test downloads; up to 800 kB in total
+PING_COUNT = 7
+FRAGMENT_COUNT = 6  # number of model fragments that the speed test downloads; up to 800 kB in total
 FRAGMENT_TIMEOUT_S = 10.0  # timeout for one fragment of the model
 DOWNLOAD_S = 5.0  # no more fragments are requested after this long
 # Beyond these thresholds the finding is a warning.
 SLOW_ROUND_TRIP_S = 0.5
 SLOW_BYTES_PER_S = 20_000.0
-SLOW_LINK_ADVICE = 'leave every_steps and blocks to the nodes ("auto"): they adapt'
+SLOW_LINK_ADVICE = 'keep the settings every_steps and blocks at "auto", so that the nodes adapt them to the link'
 
 
 @dataclass(slots=True)
@@ -82,7 +82,7 @@ def check_network(machine: NodeSpec, ticket: Ticket | None, meet: Sequence[str] 
         if ticket is None:
             if transport.endpoint and (note := ticket_note([with_meeting_points(transport.address, points)])):
                 add_finding(Finding("address", OK, note))
-            add_finding(Finding("members", UNKNOWN, "no ticket: nobody to dial", "gossip doctor --join TICKET"))
+            add_finding(Finding("members", UNKNOWN, "not checked: no ticket was given", "gossip doctor --join TICKET"))
         else:
             add_finding(_check_expiry(ticket))
             points += [] if NONE in meet else meeting_points_in(",".join(address for address, _ in ticket.seeds))
@@ -121,9 +121,9 @@ def _check_expiry(ticket: Ticket) -> Finding:
     """Check that the ticket is still valid. Its expiry is the only wall-clock time that we get from a swarm."""
     remaining_s = ticket.expiry - time.time()
     if remaining_s < -CLOCK_SKEW_S:
-        fix = f"ask for a new one (gossip ticket RUN, there); or: {shell.SET_CLOCK}"
+        fix = f"ask a member for a new ticket (gossip ticket RUN); or correct this machine's clock: {shell.SET_CLOCK}"
         return Finding("ticket", BAD, f"expired {-remaining_s / 3600:.1f} h ago, by this machine's clock", fix)
-    return Finding("ticket", OK, f"lets others in for another {remaining_s / 3600:.1f} h, by this machine's clock")
+    return Finding("ticket", OK, f"valid for another {remaining_s / 3600:.1f} h, by this machine's clock")
 
 
 def _check_members(transport: ZmqTransport, ticket: Ticket, points: Sequence[str], report: NetworkReport) -> None:
@@ -148,7 +148,7 @@ def _check_members(transport: ZmqTransport, ticket: Ticket, points: Sequence[str
             add_finding(Finding("experiment", BAD, str(error), "pip install --upgrade gossip-sgd"))
     add_finding(member_check.round_trip())
     add_finding(member_check.download())
-    reason = "before it joins, a node may only send messages that are too small for that"
+    reason = "until it has joined, a node may send only small messages, which cannot measure the upload speed"
     add_finding(Finding("upload", UNKNOWN, f"not measured: {reason}"))
     if transport.endpoint:
         add_finding(_pass_if_meeting_point_works(member_check.dial_back(transport.address), points))
@@ -170,7 +170,7 @@ def _try_member(transport: ZmqTransport, key: bytes, addresses: str, report: Net
     """
     failures: list[Finding] = []
     for address in addresses.split(","):
-        findings = list(_attempt(transport, key, address))
+        findings = list(_check_address(transport, key, address))
         if transport.is_up(key):
             report.findings += findings if parse_meeting_point(address) else failures + findings
             return True
@@ -179,7 +179,7 @@ def _try_member(transport: ZmqTransport, key: bytes, addresses: str, report: Net
     return False
 
 
-def _attempt(transport: ZmqTransport, key: bytes, address: str) -> Iterator[Finding]:
+def _check_address(transport: ZmqTransport, key: bytes, address: str) -> Iterator[Finding]:
     point = parse_meeting_point(address)
     if not point:
         tcp_finding = _check_tcp(address)
@@ -196,7 +196,7 @@ def _attempt(transport: ZmqTransport, key: bytes, address: str) -> Iterator[Find
             route = "; the link is relayed"
         elif point:
             route = "; the link is direct"
-        yield Finding(name, OK, f"handshake done, welcome{route}")
+        yield Finding(name, OK, f"the member has admitted this machine{route}")
         return
     code, reason = (verdict.code, verdict.reason) if verdict else ("NO_WELCOME", "no answer")
     has_failed_via_meeting_point = point and code in TRANSIENT_CODES - {NO_NETWORK}
@@ -209,12 +209,12 @@ def _attempt(transport: ZmqTransport, key: bytes, address: str) -> Iterator[Find
 
 
 def _no_member_finding(ticket: Ticket) -> Finding:
-    description = f"none of the {len(ticket.seeds)} members that this ticket names lets us in"
+    description = f"none of the {len(ticket.seeds)} members that this ticket names has admitted this machine"
     addresses = ",".join(address for address, _ in ticket.seeds)
     if are_lan_only(address for address, _ in ticket.seeds):
         description += f"; its addresses cannot be reached from another network{ipv6_caveat([addresses])}"
         return Finding("members", BAD, description, f"start its node with {REACHABILITY_ADVICE}")
-    fix = "a new ticket, from a member that runs: gossip ticket RUN"
+    fix = "get a new ticket from a member that is still running: gossip ticket RUN"
     if meeting_points_in(addresses):
         fix = f"if a line above says {POINT_FAILED}, {POINT_ADVICE}; else {fix}"
     elif not all(map(is_loopback, addresses.split(","))):
@@ -232,7 +232,7 @@ def _check_tcp(address: str) -> Finding:
     except OSError as error:
         reason = "no answer" if isinstance(error, TimeoutError) else error.strerror or str(error)
         fix = f"on that machine: gossip status; then, here: nc -vz {host} {port}"
-        cause = "it is in another network" if are_lan_only([address]) else "its router or firewall"
+        cause = "it is in another network" if are_lan_only([address]) else "its router or firewall blocks the port"
         return Finding(f"dial {address}", WARN, f"{reason}; {cause}, or it is not running", fix)
 
 
@@ -246,8 +246,8 @@ def _fix_for(code: str) -> str:
     if code in TRANSIENT_CODES:
         return NETWORK_ADVICE if code == NO_NETWORK else "on the member's machine: gossip status; gossip ticket RUN"
     if code in OTHER_KEY_CODES:
-        return "a new ticket, made by a member: gossip ticket RUN"
-    return "the same version of gossip on both: gossip --version"
+        return "ask a member for a new ticket: gossip ticket RUN"
+    return "install the same version of gossip on both machines; compare them with: gossip --version"
 
 
 class _MemberCheck:
@@ -259,7 +259,7 @@ class _MemberCheck:
 
     def round_trip(self) -> Finding:
         times = []
-        for number in range(PINGS):
+        for number in range(PING_COUNT):
             start_time = time.perf_counter()
             if self._ask(Ping(number), functools.partial(operator.eq, Ack(number)), PING_TIMEOUT_S) is None:
                 break
@@ -278,7 +278,7 @@ class _MemberCheck:
         received_bytes = 0
         seconds = 0.0
         has_timed_out = False
-        for index in range(FRAGMENTS):
+        for index in range(FRAGMENT_COUNT):
             start_time = time.perf_counter()
             answer = self._ask(FragmentRequest(index), lambda m: isinstance(m, int | Refusal), FRAGMENT_TIMEOUT_S)
             if not isinstance(answer, int):
@@ -294,7 +294,7 @@ class _MemberCheck:
         if not received_bytes:
             return Finding("download", UNKNOWN, "not measured: the member is busy serving others", "")
         rate = received_bytes / seconds
-        description = f"{8e-6 * rate:,.1f} Mbit/s ({received_bytes / 1e3:,.0f} kB of its state in {seconds:.2f} s)"
+        description = f"{8e-6 * rate:,.1f} Mbit/s ({received_bytes / 1e3:,.0f} kB of its model in {seconds:.2f} s)"
         fix = "" if rate > SLOW_BYTES_PER_S else SLOW_LINK_ADVICE
         return Finding("download", WARN if fix else OK, description, fix)
 
@@ -309,7 +309,7 @@ class _MemberCheck:
 
     def _dial_back(self, address: str) -> Finding:
         if not address:
-            return Finding("dial back", UNKNOWN, "not measured: this machine has no address to tell others", "")
+            return Finding("dial back", UNKNOWN, "not measured: this machine has no address to advertise", "")
         request = DialBackRequest(address)
         answer = self._ask(request, lambda m: isinstance(m, DialBack) and m.address == address, DIAL_BACK_TIMEOUT_S)
         if not isinstance(answer, DialBack):
@@ -320,12 +320,15 @@ class _MemberCheck:
             return Finding("dial back", UNKNOWN, f"not measured: the member says {answer.code}", "")
         port = address.rpartition(":")[2]
         fix = f"{shell.allow_port(port)}; behind a router, start the node with {REACHABILITY_ADVICE}"
-        return Finding("dial back", WARN, f"{answer.code}: nobody can dial {address}; links we dial still work", fix)
+        return Finding(
+            "dial back", WARN, f"{answer.code}: nobody can dial {address}; outgoing connections still work", fix
+        )
 
     def _ask(self, request: Message, is_answer: Callable[[Any], bool], timeout_s: float) -> Message | int | None:
         """Send `request`, and return the first reply that `is_answer` accepts, or None on a timeout.
 
-        A payload is represented by its size in bytes.
+        A reply with two frames is a payload, such as a fragment of the model. It is represented by an int, its size in
+        bytes.
         """
         self._transport.send(self._member, (wire.encode_message(request),), wire.kind_of_message(request))
         for event in _events(self._transport, timeout_s):

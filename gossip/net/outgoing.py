@@ -210,7 +210,7 @@ class Outgoing:
     ) -> list[WireEvent]:
         """Open a link as `plan` describes, or by a direct dial of `address` if it is None."""
         if plan is not None and self._incoming.is_punching(plan.address):
-            plan = plan._replace(is_idle=True)
+            plan = plan._replace(is_idle=True)  # do not connect; wait for the result of the incoming punch
         try:
             self._check_may_dial(peer, now)
             hello = self._hello_for(peer)
@@ -244,7 +244,7 @@ class Outgoing:
     def _check_may_dial(self, peer: bytes, now: float) -> None:
         """Raise NetworkError if `peer` is this node or is blocked, or if too many links are open."""
         if peer == self._context.keys.public:
-            raise NetworkError("this key is our own")
+            raise NetworkError("that public key is this node's own")
         if blocked_s := self._context.guard.blocked_seconds_left(peer, now):
             raise NetworkError(f"it flooded this node, and is refused for another {blocked_s:.0f} s")
         if len(self.links) + self.calls.count(is_probe=False) >= LINKS_DIALED_MAX:

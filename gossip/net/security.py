@@ -58,11 +58,11 @@ _MAGIC = b"gsip"
 _PREFIX = struct.Struct("!4sB")
 _OUR_PREFIX = _PREFIX.pack(_MAGIC, PROTOCOL_VERSION)
 _HELLO = struct.Struct("!8sI32s8sB")  # permit id, expiry, mac, spec hash, length of the address
-# The kinds of reply to a hello. _WELCOMED_WITH_GREETING is a welcome that begins with a greeting.
-_REFUSED = b"\x00"
-_WELCOMED = b"\x01"
-_WELCOMED_WITH_GREETING = b"\x02"
-_UNIQUE_BYTES = 8  # random bytes in a routing id, since a listener ignores a second connection with the same id
+# The kinds of reply to a hello. _KIND_WELCOME_WITH_GREETING is a welcome that begins with a greeting.
+_KIND_REFUSAL = b"\x00"
+_KIND_WELCOME = b"\x01"
+_KIND_WELCOME_WITH_GREETING = b"\x02"
+_RANDOM_ID_BYTES = 8  # random bytes in a routing id, since a listener ignores a second connection with the same id
 
 # Refusal codes for a permit made with a different key. The swarm key may have changed on either side.
 OTHER_KEY_CODES = ("BAD_TICKET", "TICKET_REVOKED")
@@ -112,7 +112,7 @@ def load_keys(path: Path) -> KeyPair:
     Raises:
         NetworkError: If the file is unreadable, invalid or not private.
     """
-    expected = "a gossip key file; delete it and a new identity is made"
+    expected = "a gossip key file; delete it, and the node will create a new key pair"
     return KeyPair.from_secret(read_secret(path, KEY_FILE_HEAD, expected))
 
 
@@ -140,7 +140,7 @@ class Keyring(Protocol):
         """The sequence number of the ban that introduced the current key; 0 for the swarm's first key."""
 
     @property
-    def earlier(self) -> tuple[EarlierKey, ...]: ...
+    def earlier(self) -> tuple[EarlierKey, ...]: ...  # the swarm keys that bans have replaced
     def may_use(self, peer: bytes, earlier: EarlierKey) -> bool:
         """Return whether this earlier key still admits `peer`."""
 
@@ -228,14 +228,14 @@ def parse_hello(frame: bytes) -> Hello:
 
 def make_routing_id(greeting: Greeting) -> bytes:
     """Return a unique routing id that carries `greeting`, for a dialing socket. ZeroMQ allows 255 bytes."""
-    return _MAGIC + secrets.token_bytes(_UNIQUE_BYTES) + encode_greeting(greeting)
+    return _MAGIC + secrets.token_bytes(_RANDOM_ID_BYTES) + encode_greeting(greeting)
 
 
 def parse_routing_id(routing_id: bytes) -> Greeting:
     """Return the greeting in a dialer's routing id; NO_GREETING if there is none that can be read."""
     if routing_id.startswith(_MAGIC):
         with contextlib.suppress(PeerError):
-            return decode_greeting(routing_id[len(_MAGIC) + _UNIQUE_BYTES :])
+            return decode_greeting(routing_id[len(_MAGIC) + _RANDOM_ID_BYTES :])
     return NO_GREETING
 
 
@@ -258,7 +258,7 @@ class Welcome:
 
     Attributes:
         seed: The public key of the member that admitted us.
-        spec: The swarm's canonical spec if the hello had none or named no owner, else empty.
+        spec: The swarm's canonical spec, if the dialer had no spec or a spec without an owner. Otherwise it is empty.
     """
 
     seed: bytes
@@ -290,8 +290,8 @@ def rule_refusal(dialer: Greeting, listener: Greeting) -> HelloRefusal | None:
     )
 
 
-REVOKED = (
-    "the swarm's owner has banned a member since this ticket was made, which ended all earlier tickets; "
+REVOKED_REASON = (
+    "the swarm's owner has banned a member since this ticket was made, which revoked all earlier tickets; "
     "ask a member for a new one"
 )
 
@@ -354,8 +354,10 @@ class HelloVerifier:
             return self.keys.key
         for earlier in self.keys.earlier:
             if is_made_with(earlier.key):
-                return earlier.key if self.keys.may_use(peer, earlier) else HelloRefusal("TICKET_REVOKED", REVOKED)
-        # A member that has joined since a ban does not know the keys before it.
+                return (
+                    earlier.key if self.keys.may_use(peer, earlier) else HelloRefusal("TICKET_REVOKED", REVOKED_REASON)
+                )
+        # If this node joined after a ban, it lacks the earlier keys, and cannot tell a revoked ticket from a wrong one.
         ban_note = ", or from before its owner banned a member" if self.keys.began else ""
         return HelloRefusal(
             "BAD_TICKET", f"this ticket is not one of this swarm's{ban_note}; ask a member for a new one"
@@ -364,15 +366,15 @@ class HelloVerifier:
 
 def encode_welcome(swarm_key: bytes, spec: bytes, greeting: Greeting | None = None) -> bytes:
     """Encode a welcome. Omit `greeting` if the peer sent no greeting, since it is then too old to parse one."""
-    head = _WELCOMED
+    head = _KIND_WELCOME
     if greeting is not None:
         encoded = encode_greeting(greeting)
-        head = _WELCOMED_WITH_GREETING + bytes([len(encoded)]) + encoded
+        head = _KIND_WELCOME_WITH_GREETING + bytes([len(encoded)]) + encoded
     return _OUR_PREFIX + head + swarm_key + spec
 
 
 def encode_refusal(refusal: HelloRefusal) -> bytes:
-    return _OUR_PREFIX + _REFUSED + f"{refusal.code} {refusal.reason}".encode()
+    return _OUR_PREFIX + _KIND_REFUSAL + f"{refusal.code} {refusal.reason}".encode()
 
 
 def parse_reply(frame: bytes, peer: bytes) -> Welcome | HelloRefusal:
@@ -380,14 +382,14 @@ def parse_reply(frame: bytes, peer: bytes) -> Welcome | HelloRefusal:
 
     Refusals have the same format in every protocol version.
     """
-    is_refusal = frame[:4] == _MAGIC and frame[5:6] == _REFUSED and len(frame) <= REPLY_BYTES_MAX
+    is_refusal = frame[:4] == _MAGIC and frame[5:6] == _KIND_REFUSAL and len(frame) <= REPLY_BYTES_MAX
     if is_refusal:
         return _parse_refusal(frame[6:])
     _check_prefix(frame, REPLY_BYTES_MAX, "BAD_WELCOME")
     kind = frame[_PREFIX.size : _PREFIX.size + 1]
     body = frame[_PREFIX.size + 1 :]
-    start = 1 + body[0] if kind == _WELCOMED_WITH_GREETING and body else 0  # offset of the swarm key
-    if kind not in (_WELCOMED, _WELCOMED_WITH_GREETING) or len(body) < start + KEY_BYTES:
+    start = 1 + body[0] if kind == _KIND_WELCOME_WITH_GREETING and body else 0  # offset of the swarm key
+    if kind not in (_KIND_WELCOME, _KIND_WELCOME_WITH_GREETING) or len(body) < start + KEY_BYTES:
         raise PeerError("BAD_WELCOME", "neither a welcome nor a refusal")
     try:
         greeting = decode_greeting(body[1:start]) if start else NO_GREETING

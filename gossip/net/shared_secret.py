@@ -22,7 +22,7 @@ from gossip.net.tickets import Ticket, mint, swarm_id
 from gossip.spec.addresses import normalise_addresses
 from gossip.util.text import decode
 
-CHARS_MIN = 32  # minimum length of the secret, since anyone who can reach a node can try to guess it
+SECRET_CHARS_MIN = 32  # minimum length of the secret, since anyone who can reach a node can try to guess it
 # How long a node keeps dialing the first node. It is long because all nodes start at the same time, and the first node
 # may have to download its data.
 FIRST_NODE_TIMEOUT_S = 300.0
@@ -77,6 +77,8 @@ def read_shared_secret(path: Path, *, may_create: bool) -> SharedSecret:
         raise NetworkError(f"{path}: cannot read the secret ({error.strerror}); all nodes need this file") from error
     except ValueError:
         text = ""
-    if len(text) < CHARS_MIN:
-        raise NetworkError(f"{path}: expected {CHARS_MIN} characters of text or more, as `openssl rand -hex 32` prints")
+    if len(text) < SECRET_CHARS_MIN:
+        raise NetworkError(
+            f"{path}: expected {SECRET_CHARS_MIN} characters of text or more, as `openssl rand -hex 32` prints"
+        )
     return SharedSecret(text)

@@ -31,8 +31,8 @@ OPEN_FILES_WANTED = 2_048
 
 # Converted to int because arithmetic on pyzmq's enums is slower than the socket calls that use them.
 _POLLIN = int(zmq.POLLIN)
-_LAST_FRAME = int(zmq.NOBLOCK)
-_MORE_FRAMES = int(zmq.NOBLOCK | zmq.SNDMORE)
+_LAST_FRAME_FLAGS = int(zmq.NOBLOCK)
+_MORE_FRAMES_FLAGS = int(zmq.NOBLOCK | zmq.SNDMORE)
 
 _OPTIONS = {
     # Close a link after 3 s without traffic, so that a network partition is detected within 4 s.
@@ -44,8 +44,8 @@ _OPTIONS = {
     # An encrypted frame is 33 bytes longer than its content. libzmq closes a link that sends a larger one.
     zmq.MAXMSGSIZE: BODY_BYTES_MAX + 64,
     zmq.SNDHWM: QUEUE_MESSAGES,
-    # No limit: libzmq 4.3.5 aborts the process if a link with a full receive queue is reset and a heartbeat is due
-    # (its issue 4364). `tcp.BacklogGuard` limits the bytes instead.
+    # The receive queue has no limit, because libzmq 4.3.5 aborts the process if a link with a full receive queue is
+    # reset and a heartbeat is due (its issue 4364). `tcp.BacklogGuard` limits the bytes instead.
     zmq.RCVHWM: 0,
     zmq.IPV6: 1,
     zmq.LINGER: 0,
@@ -64,8 +64,8 @@ def queue(socket: zmq.Socket, frames: Sequence[bytes]) -> bool:
     for _ in range(2):
         try:
             for frame in frames[:-1]:
-                socket.send(frame, _MORE_FRAMES)
-            socket.send(frames[-1], _LAST_FRAME)
+                socket.send(frame, _MORE_FRAMES_FLAGS)
+            socket.send(frames[-1], _LAST_FRAME_FLAGS)
             return True
         except zmq.Again:
             # Make libzmq refresh its count of queued messages, which `send` does only occasionally.

@@ -116,7 +116,7 @@ def borrow_socket(fd: int) -> Iterator[socket.socket]:
 
 
 def connection_from_fd(fd: int) -> Connection | None:
-    """Return the connection that has the descriptor `fd` now; None if it is closed or no connected socket."""
+    """Return the connection that has the descriptor `fd` now; None if `fd` is closed or not connected."""
     try:
         with borrow_socket(fd) as sock:
             return Connection(fd, sock.getsockname(), sock.getpeername())
@@ -174,7 +174,7 @@ class BacklogGuard:
         self.connection = connection
         self._unread = 0.0  # the unread bytes at the last check, minus the bytes read since then
         self._last_check_at = now
-        self._received = 0
+        self._received_bytes_at_last_check = 0
         self._next_check_at = now
         close_in_forks(self)
 
@@ -197,10 +197,11 @@ class BacklogGuard:
             return False
         self._next_check_at = now + CHECK_EVERY_S
         received = received_bytes(self.connection)
+        # libzmq consumes heartbeats itself, so they never reach `on_message`. Subtract twice their expected size.
         heartbeat_bytes = 2 * HEARTBEAT_BYTES * (now - self._last_check_at)
-        self._unread = max(0.0, self._unread + received - self._received - heartbeat_bytes)
+        self._unread = max(0.0, self._unread + received - self._received_bytes_at_last_check - heartbeat_bytes)
         self._last_check_at = now
-        self._received = received
+        self._received_bytes_at_last_check = received
         if self._unread <= (BACKLOG_BYTES_MAX if has_hello else CONTROL_BYTES_MAX):
             return False
         close_connection(self.connection)

@@ -42,8 +42,8 @@ class Ticket:
     ticket_id: bytes
     ticket_key: bytes = field(repr=False)
     expiry: int
-    seeds: tuple[tuple[str, bytes], ...]  # (HOST:PORT or several, public key)
-    has_later_key: bool = False  # the swarm's key has changed since the swarm began
+    seeds: tuple[tuple[str, bytes], ...]  # (comma-separated HOST:PORT addresses, public key) of each member to dial
+    has_later_key: bool = False  # whether a ban had replaced the swarm's first key when this ticket was made
 
     @property
     def permit(self) -> Permit:
@@ -99,7 +99,7 @@ def parse_ticket(text: str) -> Ticket:
     """
     if len(text) > TEXT_CHARS_MAX:
         raise NetworkError(f"this ticket is {len(text)} characters long, expected at most {TEXT_CHARS_MAX}")
-    stripped_text = _SURROUNDING_TEXT.sub("", text.replace("\0", ""))  # NULs: UTF-16 text from standard input
+    stripped_text = _SURROUNDING_TEXT.sub("", text.replace("\0", ""))  # piped UTF-16 text contains NULs
     letters = re.sub("[^A-Za-z0-9]", "", stripped_text).upper()  # without line breaks, quotation marks and `> `
     try:
         raw = base64.b32decode(letters + "=" * (-len(letters) % 8))

@@ -106,7 +106,7 @@ class ZmqTransport:
         self._advertises_listener = not advertise
         self._next_address_check_at = math.inf  # when to check this machine's addresses again
         self.endpoint = ""  # tcp://HOST:PORT as bound, once we listen
-        self.dropped: Counter[str] = Counter()  # everything ever dropped, by code
+        self.dropped: Counter[str] = Counter()  # the number of dropped messages since the start, by error code
         self._clock = clock
         self._wall_clock = wall_clock
         self._credentials = Credentials(wall_clock)
@@ -125,9 +125,9 @@ class ZmqTransport:
             wake=self.wake,
         )
         self._links_up: Counter[bytes] = Counter()  # the number of open links to each peer
-        self._inputs: list[WireEvent] = []
+        self._pending_events: list[WireEvent] = []
         self._drops_since_poll: Counter[tuple[bytes | None, str]] = Counter()
-        self._watched: dict[int, Callable[[], object]] = {}
+        self._callback_by_fd: dict[int, Callable[[], object]] = {}
         self._callbacks: deque[Callable[[], object]] = deque()
         self._wake_reader, self._wake_writer = socket.socketpair()
         self._wake_reader.setblocking(False)
@@ -258,10 +258,10 @@ class ZmqTransport:
 
     def poll(self, timeout_s: float) -> list[WireEvent]:
         """Return the events since the last call, in order. Waits up to `timeout_s` for the first one."""
-        self._cut_off_floods()
+        self._disconnect_flooding_peers()
         ready = dict(self._context.poller.poll(self._wait_ms(timeout_s)))
-        for fd in [fd for fd in self._watched if fd in ready]:
-            self._watched[fd]()
+        for fd in [fd for fd in self._callback_by_fd if fd in ready]:
+            self._callback_by_fd[fd]()
         while self._callbacks:
             self._callbacks.popleft()()
         now = self._clock()
@@ -270,10 +270,10 @@ class ZmqTransport:
         if now >= self._next_address_check_at:
             self._check_addresses(now)
         dropped = [FramesDropped(*source, count) for source, count in self._drops_since_poll.items()]
-        inputs = self._inputs + dropped
-        self._inputs = []
+        events = self._pending_events + dropped
+        self._pending_events = []
         self._drops_since_poll.clear()
-        return inputs
+        return events
 
     def wake(self) -> None:
         """Make `poll` return now. Any thread may call this, even after `close`."""
@@ -287,12 +287,12 @@ class ZmqTransport:
 
     def watch(self, fd: int, on_readable: Callable[[], object]) -> None:
         """Have `poll` call `on_readable` whenever `fd` is readable or at end of file."""
-        self._watched[fd] = on_readable
+        self._callback_by_fd[fd] = on_readable
         self._context.poller.register(fd, zmq.POLLIN)
 
     def put_back(self, inputs: Sequence[WireEvent]) -> None:
         """Requeue events for the next `poll`. Code that polls before the engine starts uses this to hand them over."""
-        self._inputs[:0] = inputs
+        self._pending_events[:0] = inputs
 
     def on_discarded_message(self, peer: bytes, code: str, wire_bytes: int) -> None:
         """Charge `peer` for a message that was discarded for the reason `code`. Too many of these close its link."""
@@ -314,34 +314,34 @@ class ZmqTransport:
         return make_hello(self._credentials.permit_for(peer), self.key, peer, self._spec, self.address)
 
     def _queue_events(self, events: Iterable[WireEvent]) -> None:
-        """Pass on only a peer's first LinkUp and last LinkDown, and add up what was dropped."""
+        """Queue events for `poll`. Keep only a peer's first LinkUp and last LinkDown, and sum FramesDropped events."""
         for event in events:
             match event:
                 case LinkUp(peer=peer):
                     self._links_up[peer] += 1
                     if self._links_up[peer] == 1:
-                        self._inputs.append(event)
+                        self._pending_events.append(event)
                 case LinkDown(peer=peer):
                     self._links_up[peer] -= 1
                     if not self._links_up[peer]:
                         del self._links_up[peer]
-                        self._inputs.append(event)
+                        self._pending_events.append(event)
                 case FramesDropped(peer=source, code=code, count=count):
                     self._drops_since_poll[source, code] += count
                     self.dropped[code] += count
                 case _:
-                    self._inputs.append(event)
+                    self._pending_events.append(event)
 
-    def _cut_off_floods(self) -> None:
+    def _disconnect_flooding_peers(self) -> None:
         for verdict in self._context.guard.peers_to_cut_off(self._clock()):
             self._end_links(verdict.peer, 0, verdict.why)
-            self._inputs.append(verdict)
+            self._pending_events.append(verdict)
 
     def _end_links(self, peer: bytes, linger_s: float, reason: str) -> None:
         self._outgoing.hang_up(peer, self._clock(), linger_s)
         self._incoming.hang_up(peer, self._clock(), linger_s)
         if self._links_up.pop(peer, 0):
-            self._inputs.append(LinkDown(peer, reason))
+            self._pending_events.append(LinkDown(peer, reason))
 
     def _check_addresses(self, now: float) -> None:
         self._next_address_check_at = now + ADDRESSES_EVERY_S
@@ -352,7 +352,7 @@ class ZmqTransport:
                 self._local_address = local_address
         if (address := self._advertised_address()) != self.address:
             self.address = address
-            self._inputs.append(AddressChanged(address))
+            self._pending_events.append(AddressChanged(address))
 
     def _advertised_address(self) -> str:
         return with_meeting_points(",".join(filter(None, (self._mapped_address, self._local_address))), self._points)
@@ -362,7 +362,7 @@ class ZmqTransport:
         return join_addresses(f"{host}:{listener.port}" for host in reachable_hosts(listener.host))
 
     def _wait_ms(self, timeout_s: float) -> int:
-        if self._inputs:
+        if self._pending_events:
             return 0
         until_deadline_s = min(self._incoming.next_deadline(), self._outgoing.next_deadline()) - self._clock()
         return math.ceil(1000 * max(0.0, min(timeout_s, until_deadline_s, WAIT_S_MAX)))

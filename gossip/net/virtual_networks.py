@@ -10,7 +10,7 @@ from gossip.net.interfaces import outgoing_address
 
 CONTAINER_MARKER_FILES = (Path("/.dockerenv"), Path("/run/.containerenv"))
 # The default addresses of slirp4netns (rootless containers) and of Docker Desktop's virtual machine.
-_CONTAINER_HOSTS = ("10.0.2.100", "192.168.65.")
+_CONTAINER_IP_PREFIXES = ("10.0.2.100", "192.168.65.")
 
 
 def virtual_network() -> str:
@@ -19,12 +19,13 @@ def virtual_network() -> str:
     The text is a clause for use inside a longer message.
     """
     if any(mark.exists() for mark in CONTAINER_MARKER_FILES):
-        if outgoing_address().startswith(_CONTAINER_HOSTS):
+        if outgoing_address().startswith(_CONTAINER_IP_PREFIXES):
             return (
                 "this container is in the private network of rootless Docker, Podman or Docker Desktop, which other "
                 "computers reach only through forwarded ports (run gossip outside it)"
             )
-    elif "microsoft-standard" in platform.release() and _wsl_mode() == "nat":  # WSL 1 has the network of Windows
+    # Only WSL 2 has this kernel name. WSL 1 uses the network of Windows directly, so it has no virtual NAT.
+    elif "microsoft-standard" in platform.release() and _wsl_mode() == "nat":
         return (
             "WSL is behind a NAT inside Windows, so not even the local network reaches it (set networkingMode=mirrored "
             "under [wsl2] in .wslconfig, and allow the port in the Hyper-V firewall)"

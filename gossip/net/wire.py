@@ -62,11 +62,11 @@ _KINDS: tuple[type[Message], ...] = (
     messages.IntroductionRequest,
     messages.Introduction,
 )
-_TRAFFIC_BY_MESSAGE: dict[type, str] = {
+_TRAFFIC_KIND_BY_MESSAGE: dict[type, str] = {
     **dict.fromkeys((messages.FragmentRequest, messages.WorkRequest), "state"),
     **dict.fromkeys((messages.Holdings, messages.PieceRequest, messages.SharedList, messages.SharedRequest), "data"),
 }
-_TRAFFIC_BY_PAYLOAD: dict[int, str] = {
+_TRAFFIC_KIND_BY_PAYLOAD: dict[int, str] = {
     PayloadKind.FRAGMENT: "state",
     PayloadKind.WORK: "state",
     PayloadKind.PIECE: "data",
@@ -85,10 +85,10 @@ _REQUIRED_FIELD_COUNTS = {
 } | {messages.Status: 15, Greeting: 3}
 _DEFAULTS = {kind: tuple(defaults.values()) for kind, defaults in _FIELDS.items()}
 _PAYLOAD_KINDS = frozenset(PayloadKind) - {PayloadKind.UNKNOWN}
-_UNKNOWN_HEADER = Header(PayloadKind.UNKNOWN, 0, 2**32 - 1, 0)  # 2**32 - 1 is a number that no request has
+_UNKNOWN_HEADER = Header(PayloadKind.UNKNOWN, 0, 2**32 - 1, 0)  # no request has the id 2**32 - 1
 _DECODE_ERRORS = (ValueError, TypeError, LookupError, RecursionError, msgspec.ValidationError, msgpack.UnpackException)
 _PACKER = msgpack.Packer()
-_HEADER = struct.Struct("<BB8sIIQII")
+_HEADER = struct.Struct("<BB8sIIQII")  # version, kind, spec hash, incarnation, number, step, sent_at, lag
 
 
 def encode_message(message: Message) -> bytes:
@@ -184,17 +184,18 @@ def kind_of_message(message: Message) -> str:
     """Return the kind of traffic under which the ledger counts `message`."""
     if isinstance(message, messages.Refusal):
         return kind_of_payload(message.kind)
-    return _TRAFFIC_BY_MESSAGE.get(type(message), "membership")
+    return _TRAFFIC_KIND_BY_MESSAGE.get(type(message), "membership")
 
 
 def kind_of_payload(kind: int) -> str:
-    return _TRAFFIC_BY_PAYLOAD.get(kind, "exchange")
+    return _TRAFFIC_KIND_BY_PAYLOAD.get(kind, "exchange")
 
 
 def _pack_update(update: messages.Update) -> bytes:
     """Encode a member update as msgpack, and cache the bytes in it, since most updates are sent many times."""
     status = _values(update.status)
-    if len(status) == 17:  # version 0.3.0 never sends `scores` (17th) without `has_last_scores` (18th)
+    # Match the encoding of version 0.3.0, which never sends `scores` (17th field) without `has_last_scores` (18th).
+    if len(status) == 17:
         status.append(False)
     data: bytes = msgpack.packb([status if value is update.status else value for value in _values(update)])
     object.__setattr__(update, "packed", data)  # the dataclass is frozen; its value does not change
@@ -245,10 +246,12 @@ def kind_of_frames(frames: Sequence[bytes]) -> str:
 
     Unknown kinds count as membership, since their bytes have to be counted too.
     """
+    # A payload's header begins with (version, kind). A control frame begins with (msgpack array header, version, kind),
+    # one byte each. In a Refusal, the next byte is the kind of the refused payload.
     first = frames[0]
     if len(frames) == 2:
         return kind_of_payload(first[1]) if len(first) > 1 else "exchange"
     kind = _KINDS[first[2]] if len(first) > 2 and first[2] < len(_KINDS) else messages.Unknown
     if kind is messages.Refusal and len(first) > 3:
         return kind_of_payload(first[3])
-    return _TRAFFIC_BY_MESSAGE.get(kind, "membership")
+    return _TRAFFIC_KIND_BY_MESSAGE.get(kind, "membership")

@@ -67,7 +67,7 @@ class WakeLock:
 
 @contextlib.contextmanager
 def inhibit_macos_sleep() -> Iterator[None]:
-    """Run caffeinate, in its own session because a user's training loop may continue after Ctrl-C."""
+    """Run caffeinate. It gets its own session so that Ctrl-C does not end it, since training may continue."""
     command = [CAFFEINATE, "-i", "-w", str(os.getpid())]  # prevents idle sleep until this process ends
     null = subprocess.DEVNULL
     with subprocess.Popen(command, stdin=null, stdout=null, stderr=null, start_new_session=True) as process:
@@ -86,7 +86,7 @@ def inhibit_desktop_sleep() -> Iterator[None]:
         try:
             bus(*GNOME_INHIBIT, APPLICATION, GNOME_NO_WINDOW, REASON, GNOME_SUSPEND_FLAG)
         except OSError:
-            # Xfce has the same interface as KDE, but would also stop locking the screen.
+            # Fall back to KDE's interface, except on Xfce. There the same call would also stop the screen from locking.
             if bus(*NAME_HAS_OWNER, "org.xfce.PowerManager"):
                 raise
             bus(*KDE_INHIBIT, APPLICATION, REASON)

@@ -113,7 +113,7 @@ def _signal_pipe() -> int:
 def _kill_group_on_eof_or_signal(signals: int, pass_through: bool) -> None:
     """Kill the process group when standard input closes, or when a signal would end the guard."""
     assert sys.platform != "win32"
-    while 0 not in select.select([0, signals], [], [])[0]:
+    while 0 not in select.select([0, signals], [], [])[0]:  # descriptor 0 becomes readable when its pipe closes
         # With `pass_through` the whole group has received SIGTERM, and the command may shut down by itself.
         if os.read(signals, 1)[0] != signal.SIGTERM or not pass_through:
             break
@@ -145,6 +145,7 @@ def _guard(argv: list[str]) -> int:
     _, errors = process.communicate()
     with contextlib.suppress(OSError):
         os.write(2, (errors or b"")[-4096:])
+    # Popen's return code is -N if signal N ended the command.
     return process.returncode if process.returncode >= 0 else KILLED - process.returncode
 
 

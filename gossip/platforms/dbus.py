@@ -75,7 +75,8 @@ class Bus:
         except DBusErrorResponse as error:
             raise OSError(str(error)) from error
         except (TimeoutError, RuntimeError, ValueError, LookupError, struct.error) as error:
-            # RuntimeError: an unsupported transport. The others: a malformed address or message, or a refused login.
+            # RuntimeError means an unsupported transport. The last three mean a malformed address or message, or a
+            # refused login.
             self.close()
             self._retry_at = time.perf_counter() + RETRY_AFTER_S
             raise OSError(f"no reply over D-Bus: {error!r}") from error

@@ -16,7 +16,8 @@ if sys.platform == "win32":
     from gossip.platforms import windows
 
 IOREG = ("/usr/sbin/ioreg", "-r", "-c", "IOHIDSystem", "-d", "1")
-RUN_KEY = r"Software\Microsoft\Windows\CurrentVersion\Run"  # of the current user; Task Manager lists it as startup apps
+# The current user's registry key for programs that start at login. Task Manager lists them as "startup apps".
+RUN_KEY = r"Software\Microsoft\Windows\CurrentVersion\Run"
 
 
 def seconds_since_user_input() -> float | None:

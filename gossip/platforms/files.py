@@ -21,7 +21,7 @@ NOWHERE = Path("\\|nowhere" if sys.platform == "win32" else "/dev/null/nowhere")
 # Pauses between attempts to replace an open file. Readers and virus scanners keep a file open for milliseconds.
 RETRY_PAUSES_S = (0.001, 0.004, 0.015, 0.03, 0.05, 0.1, 0.1, 0.2, 0.5, 1.0)
 PATH_MAX = 247  # longest folder path that Windows accepts by default; file paths may be 12 characters longer
-_DEVICE = re.compile(r"^(con|prn|aux|nul|com[0-9]|lpt[0-9])(?=\.|$)", re.IGNORECASE)
+_RESERVED_DEVICE_NAME = re.compile(r"^(con|prn|aux|nul|com[0-9]|lpt[0-9])(?=\.|$)", re.IGNORECASE)
 _seek_lock = threading.Lock()
 
 
@@ -105,7 +105,7 @@ def portable_name(name: str) -> str:
     The name must consist of letters, digits and "._-".
     """
     suffix = "_" if name.endswith(".") else ""
-    return _DEVICE.sub(r"\1_", name) + suffix
+    return _RESERVED_DEVICE_NAME.sub(r"\1_", name) + suffix
 
 
 def local_name(name: str) -> str:
@@ -117,7 +117,7 @@ def path_advice(path: str) -> str:
     """Explain why this system rejects a path, or return "" if its form is not the problem."""
     if sys.platform == "win32":
         for part in Path(os.path.splitdrive(path)[1]).parts:
-            if _DEVICE.match(part) or re.search(r'[<>:"|?*]', part):
+            if _RESERVED_DEVICE_NAME.match(part) or re.search(r'[<>:"|?*]', part):
                 return f"Windows does not allow the name {part}"
         if len(str(Path(path).absolute())) > PATH_MAX:
             return "Windows limits paths to 260 characters unless LongPathsEnabled is set"

@@ -65,6 +65,6 @@ def is_own_temporary(path: Path) -> bool:
 
 
 def _user_id() -> int:
-    if sys.platform == "win32":  # each user has a temporary folder of their own
+    if sys.platform == "win32":  # no id is needed, because Windows gives each user a separate temporary folder
         return 0
     return os.geteuid()

@@ -61,7 +61,7 @@ def load_average() -> float:
 def open_files_limits() -> tuple[int, int]:
     """Return this process's soft and hard limits on open files."""
     if sys.platform == "win32":
-        return 8192, 8192  # descriptors of the C library
+        return 8192, 8192  # the C runtime's fixed limit on file descriptors
     soft, hard = (sys.maxsize if n == resource.RLIM_INFINITY else n for n in resource.getrlimit(resource.RLIMIT_NOFILE))
     return soft, hard
 
@@ -84,7 +84,7 @@ def available_cores(root: Path = ROOT) -> int:
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     # Round a fractional CPU quota to the nearest integer. Rounding up gets the threads throttled, and rounding down
     # leaves part of the quota unused.
-    return max(1, min([cores, *(int(quota + 0.5) for quota in _quotas(root))]))
+    return max(1, min([cores, *(int(quota + 0.5) for quota in _cpu_quotas(root))]))
 
 
 def training_cores() -> int:
@@ -205,10 +205,11 @@ def _count_other_node_processes() -> int:
 
 def _is_alive(process: Path) -> bool:
     """Return whether the process with this /proc folder is running. A zombie counts as ended."""
+    # The state is the letter after the bracketed name: Z for a zombie, and X for a dead process.
     return _read_text(process / "stat").rpartition(") ")[2][:1] not in ("", "Z", "X")
 
 
-def _quotas(root: Path) -> Iterator[float]:
+def _cpu_quotas(root: Path) -> Iterator[float]:
     """Yield the CPU time that each group grants, in cores."""
     for folder, version in _groups(root, "cpu"):
         if version == 2:
@@ -243,7 +244,7 @@ def _groups(root: Path, controller: str) -> Iterator[Group]:
         name = {"cgroup": controller, "cgroup2": ""}.get(kind)
         if name not in cgroup_paths or (name and name not in options.split(",")):
             continue
-        # A path outside the mounted part is a path of the host, which is not visible here.
+        # A path outside the mounted subtree belongs to the container's host and is not visible. Use the root instead.
         relative = (
             cgroup_paths[name].relative_to(mount_root)
             if cgroup_paths[name].is_relative_to(mount_root)

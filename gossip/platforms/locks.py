@@ -24,7 +24,7 @@ if sys.platform == "win32":
 else:
     import fcntl
 
-NO_LOCKS = (errno.ENOLCK, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS)
+LOCKS_UNSUPPORTED_ERRNOS = (errno.ENOLCK, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS)
 
 
 class Lock:
@@ -35,8 +35,8 @@ class Lock:
 
         Args:
             fd: A descriptor open for reading and writing. The lock takes ownership and closes it.
-            wait: Block until the lock is free. This is useful because another process that calls `is_locked` briefly
-                takes the lock.
+            wait: Block until the lock is free. Without it, acquiring can fail merely because another process is in
+                `is_locked`, which takes the lock briefly.
 
         Raises:
             BlockingIOError: If another process holds the lock.
@@ -104,7 +104,7 @@ def lock_file(fd: int, *, is_shared: bool = False, wait: bool = False) -> bool:
         else:
             fcntl.flock(fd, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | (0 if wait else fcntl.LOCK_NB))
     except OSError as error:
-        if error.errno not in NO_LOCKS:
+        if error.errno not in LOCKS_UNSUPPORTED_ERRNOS:
             raise
         return False
     return True
@@ -118,7 +118,7 @@ def has_record_locks(folder: Path) -> bool:
         try:
             fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
-            if error.errno not in NO_LOCKS:
+            if error.errno not in LOCKS_UNSUPPORTED_ERRNOS:
                 raise
             return False
     return True

@@ -69,6 +69,7 @@ def socket_error_text(number: int) -> str:
     """Return the message for an error number, like `os.strerror`, but also for Windows socket errors."""
     if number in _SOCKET_ERRORS:
         return _SOCKET_ERRORS[number]
+    # Windows socket errors are numbered from 10,000, and `os.strerror` has no text for them.
     return errno.errorcode.get(number, "Unknown error") if number >= 10_000 else os.strerror(number)
 
 
@@ -84,6 +85,7 @@ def ipv6_flags() -> dict[ipaddress.IPv4Address | ipaddress.IPv6Address, int]:
     """Return the IFA_F_* flags of each IPv6 address. The result is empty except on Linux."""
     with contextlib.suppress(OSError):
         rows = map(str.split, IPV6_TABLE.read_text(errors="replace").splitlines())
+        # Each row holds the address, interface index, prefix length, scope and flags, in hexadecimal.
         return {ipaddress.IPv6Address(int(row[0], 16)): int(row[4], 16) for row in rows}
     return {}
 

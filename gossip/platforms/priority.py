@@ -10,7 +10,7 @@ from pathlib import Path
 
 import psutil
 
-LOWEST = 19  # the nice value of the lowest priority
+LOWEST_PRIORITY_NICE = 19  # the nice value of the lowest priority
 POLL_INTERVAL_MIN_S = 0.001  # shortest time between two polls, in case a timer fires slightly early
 
 
@@ -30,8 +30,8 @@ def set_lowest_priority(process: psutil.Process) -> None:
         setters = [lambda: process.nice(psutil.IDLE_PRIORITY_CLASS), lambda: process.ionice(psutil.IOPRIO_VERYLOW)]
     else:
         setters = [
-            lambda: process.nice(LOWEST),
-            lambda: _nice_session(process.pid, LOWEST),
+            lambda: process.nice(LOWEST_PRIORITY_NICE),
+            lambda: _set_session_nice(process.pid, LOWEST_PRIORITY_NICE),
             lambda: process.ionice(psutil.IOPRIO_CLASS_IDLE),
             lambda: os.sched_setscheduler(process.pid, os.SCHED_IDLE, os.sched_param(0)),
         ]
@@ -55,10 +55,10 @@ def restore_session_priority(pid: int) -> None:
     with contextlib.suppress(psutil.Error, OSError):  # the process has exited
         if sys.platform == "win32":
             psutil.Process(pid).nice(psutil.NORMAL_PRIORITY_CLASS)
-        _nice_session(pid, 0)
+        _set_session_nice(pid, 0)
 
 
-def _nice_session(pid: int, nice: int) -> None:
+def _set_session_nice(pid: int, nice: int) -> None:
     # Change only a session that this process leads. Any other session also contains the user's other programs.
     if sys.platform == "linux" and os.getsid(pid) == pid:
         Path(f"/proc/{pid}/autogroup").write_text(f"{nice}", encoding="ascii")

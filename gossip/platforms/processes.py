@@ -86,7 +86,7 @@ def kill_process(pid: int) -> None:
     """Kill a process, unless it has ended. Raises PermissionError if it belongs to another user."""
     if sys.platform == "win32":
         try:
-            os.kill(pid, 128 + signal.SIGTERM)  # the number becomes its exit status
+            os.kill(pid, 128 + signal.SIGTERM)  # on Windows, the second argument becomes the process's exit status
         except OSError:
             with contextlib.suppress(psutil.Error):  # access is also denied while a process is ending
                 psutil.Process(pid).wait(1)
@@ -105,7 +105,7 @@ def process_start_time(pid: int) -> str:
         return ""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-        return "" if fields[0] == "Z" else fields[19]
+        return "" if fields[0] == "Z" else fields[19]  # field 0 is the state (Z for a zombie), and 19 the start time
     except OSError:
         if Path("/proc/self/stat").exists():
             return ""

@@ -85,6 +85,8 @@ if sys.platform == "win32":
         if event < windows.CTRL_BREAK_EVENT or not callable(signal.getsignal(signal.SIGTERM)):
             return False
         signal.raise_signal(signal.SIGTERM)
-        if event >= windows.CTRL_CLOSE_EVENT:  # Windows ends the process when this returns, or after 5 s
+        # When the console closes, Windows ends the process as soon as this handler returns, or after 5 s. So block, to
+        # give the main thread time to shut down.
+        if event >= windows.CTRL_CLOSE_EVENT:
             threading.Event().wait()
         return True

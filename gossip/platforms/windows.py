@@ -93,6 +93,7 @@ def is_owner_only(path: Path) -> bool:
     arguments = (DACL_SECURITY_INFORMATION, descriptor, sizeof(descriptor), byref(DWORD()))
     _check_result(_security.GetFileSecurityW(str(path), *arguments), path)
     accounts = _allowed_accounts(descriptor)
+    # In the Security Descriptor Definition Language (SDDL), SY is the system, BA the administrators, and OW the owner.
     return bool(accounts) and accounts <= {*_allowed_accounts(_owner_only_descriptor()), "SY", "BA", "OW"}
 
 
@@ -120,6 +121,7 @@ def _owner_only_descriptor() -> LPVOID:
 
 @contextlib.contextmanager
 def _system_string() -> Iterator[LPWSTR]:
+    """Yield a pointer for a string that Windows allocates, and free that string on exit."""
     text = LPWSTR()
     try:
         yield text
@@ -204,10 +206,10 @@ def is_metered() -> bool | None:
 
 def seconds_since_input() -> float | None:
     """Return the seconds since the last key press or mouse movement in this session."""
-    last = (DWORD * 2)(8)  # LASTINPUTINFO: its size, and a count of milliseconds that wraps around
-    if not _library("user32").GetLastInputInfo(last):
+    last_input = (DWORD * 2)(8)  # LASTINPUTINFO: its size, and the input's time in milliseconds, modulo 2**32
+    if not _library("user32").GetLastInputInfo(last_input):
         return None
-    return (_kernel.GetTickCount() - last[1]) % 2**32 / 1000
+    return (_kernel.GetTickCount() - last_input[1]) % 2**32 / 1000
 
 
 ES_CONTINUOUS, ES_SYSTEM_REQUIRED = 0x80000000, 1

@@ -61,6 +61,7 @@ def synthetic_features(real: Samples, classes: int, mechanism: Mechanism) -> Sam
 
 def sample_around(samples: Samples, count: int, random: np.random.Generator) -> Samples:
     """Draw at least `count` Gaussian points around the samples, with the typical spread of photos within a class."""
+    # `samples` is (features, labels).
     repeats = math.ceil(count / len(samples[1]))
     means = np.repeat(samples[0], repeats, axis=0)
     labels = np.repeat(samples[1], repeats)
@@ -86,14 +87,15 @@ def pool_class_means(releases: Sequence[Samples], classes: int) -> Samples:
     total_norms = [float(np.linalg.norm(member_sums, axis=1).sum()) or 1.0 for member_sums in sums]
     median_norm = median_high(total_norms)
     # All sums have about the same noise, so a sum over few photos is less reliable. It gets a lower weight if it covers
-    # far fewer photos than other members have for that class.
+    # far fewer photos than other members have for that class. The number of synthetic samples stands in for the number
+    # of photos.
     sample_counts = np.minimum([np.bincount(labels, minlength=classes) for _, labels in releases], 2 * PAIRS_MAX)
     typical_counts = [median_high(np.repeat(counts, counts).tolist() or [1]) for counts in sample_counts.T]
     weights = (
         np.minimum(1.0, 1.5 * sample_counts / typical_counts)
         * np.minimum(1.0, median_norm / np.array(total_norms))[:, None]
     )
-    total = np.einsum("mc,mcd->cd", weights, sums)
+    total = np.einsum("mc,mcd->cd", weights, sums)  # the axes are members, classes and feature dimensions
     present_classes = np.flatnonzero(total.any(axis=1))
     return total[present_classes] / np.linalg.norm(total[present_classes], axis=1, keepdims=True), present_classes
 

@@ -28,12 +28,12 @@ from gossip.data.sources.scaling import Column
 from gossip.data.sources.source import Source
 from gossip.privacy.gaussian import Floats, Mechanism
 
-POWERS = 4.0 ** np.arange(-15, 23)
-EDGES = np.concatenate([-POWERS[::-1], POWERS])  # bins of the magnitude histogram; the middle bin holds the zeros
+POWERS_OF_FOUR = 4.0 ** np.arange(-15, 23)
+MAGNITUDE_EDGES = np.concatenate([-POWERS_OF_FOUR[::-1], POWERS_OF_FOUR])  # the middle bin holds the zeros
 MAGNITUDE_SHARE = 0.6  # share of a column's budget spent on the magnitude histogram
 # The number of histograms that follow the magnitude histogram. Each one narrows the range.
-NARROWINGS = 2
-BINS = 8  # bins in each of those histograms
+NARROWING_ROUNDS = 2
+NARROWING_BINS = 8  # bins in each of those histograms
 FILLED_SHARE = 0.01  # a bin belongs to the range only if it holds more than this share of the rows
 COVERAGE_MIN = 0.85  # a narrower range must still cover this share of the rows
 UNKNOWN_RANGE = 0.0, 1.0  # used if the noise hides all values
@@ -60,7 +60,7 @@ def private_columns(source: Source, mechanism: Mechanism, delta: float) -> tuple
         elif field.type == "date":
             days, month, weekday, hour = date_names(title, field.order)
             day_features = _numeric_features(days, column.dates(field).days, column_mechanism)
-            if day_features and day_features[0][1:] != UNKNOWN_RANGE:
+            if day_features and day_features[0][1:] != UNKNOWN_RANGE:  # [1:] is the feature's (low, high)
                 features += [day_features[0], (month, 1.0, 12.0), (weekday, 1.0, 7.0), (hour, 0.0, 24.0)]
         else:
             features += _categorical_features(title, column.words(field), column_mechanism, delta / len(cells))
@@ -70,7 +70,8 @@ def private_columns(source: Source, mechanism: Mechanism, delta: float) -> tuple
 def _categorical_features(title: str, cells: Sequence[str], mechanism: Mechanism, delta: float) -> list[Column]:
     """Return one-hot features for the frequent categories.
 
-    Their names are in lower case, because an unusual spelling could identify a row.
+    Their names are in lower case, because an unusual spelling could identify a row. Empty cells form the category
+    "nothing".
     """
     counts = mechanism.frequent_counts(Counter(normalise_category(cell) or "nothing" for cell in cells), delta)
     categories = sorted(sorted(counts, key=lambda category: (-counts[category], category))[:CATEGORIES_MAX])
@@ -82,10 +83,10 @@ def _numeric_features(title: str, values: Floats, mechanism: Mechanism) -> list[
 
     A first histogram finds the orders of magnitude, and further histograms narrow the range.
     """
-    bins = np.where(np.isnan(values), len(EDGES) - 1, np.searchsorted(EDGES[1:-1], values))
-    counts = mechanism.noised(np.bincount(bins, minlength=len(EDGES)), 1.0, MAGNITUDE_SHARE)
+    bins = np.where(np.isnan(values), len(MAGNITUDE_EDGES) - 1, np.searchsorted(MAGNITUDE_EDGES[1:-1], values))
+    counts = mechanism.noised(np.bincount(bins, minlength=len(MAGNITUDE_EDGES)), 1.0, MAGNITUDE_SHARE)
     deviation = mechanism.deviation(1.0, MAGNITUDE_SHARE)
-    zero_bin = len(POWERS) - 1
+    zero_bin = len(POWERS_OF_FOUR) - 1
     # Noise alone almost never lifts an empty bin above 4.5 standard deviations.
     is_filled = counts > 4.5 * deviation
     row_count = counts[is_filled].sum()
@@ -95,38 +96,38 @@ def _numeric_features(title: str, values: Floats, mechanism: Mechanism) -> list[
     is_filled[[zero_bin, -1]] = False  # the last bin counts the missing values
     filled_bins = _find_filled_bins(counts[:-1], is_filled[:-1], deviation, row_count)
     if not len(filled_bins):
-        if has_missing and not has_zeros:  # the column is nearly empty
+        if has_missing and not has_zeros:  # nearly all of the column's values are missing
             return []
         return [(title, *UNKNOWN_RANGE), *missing_indicator]
-    low, high = float(EDGES[filled_bins[0]]), float(EDGES[filled_bins[-1] + 1])
-    for _ in range(NARROWINGS):
+    low, high = float(MAGNITUDE_EDGES[filled_bins[0]]), float(MAGNITUDE_EDGES[filled_bins[-1] + 1])
+    for _ in range(NARROWING_ROUNDS):
         low, high = _narrow_range(
-            values[values != 0], low, high, mechanism.split_off((1 - MAGNITUDE_SHARE) / NARROWINGS)
+            values[values != 0], low, high, mechanism.split_off((1 - MAGNITUDE_SHARE) / NARROWING_ROUNDS)
         )
     if has_zeros:
         low, high = min(low, 0.0), max(high, 0.0)
     features = [(title, low, high)]
     if np.ptp(np.abs(filled_bins - zero_bin)) + 1 >= LONG_TAIL_BINS_MIN:
-        unit = float(f"{np.abs(EDGES[filled_bins]).min():.1g}")
+        unit = float(f"{np.abs(MAGNITUDE_EDGES[filled_bins]).min():.1g}")
         features.append((f"asinh({title} / {unit:g})", math.asinh(low / unit), math.asinh(high / unit)))
     return features + missing_indicator
 
 
 def _find_filled_bins(
-    counts: Floats, is_certain: NDArray[np.bool_], deviation: float, row_count: float
+    counts: Floats, is_clearly_filled: NDArray[np.bool_], deviation: float, row_count: float
 ) -> NDArray[np.intp]:
-    """Return the indices of the bins that hold data. Bins next to a certainly filled bin have a lower threshold."""
-    is_near = np.convolve(is_certain, [1, 1, 1], "same") > 0
-    return np.flatnonzero(is_near & (counts > max(1.5 * deviation, FILLED_SHARE * row_count)))
+    """Return the indices of the bins that hold data. Bins next to a clearly filled bin have a lower threshold."""
+    is_near_filled_bin = np.convolve(is_clearly_filled, [1, 1, 1], "same") > 0
+    return np.flatnonzero(is_near_filled_bin & (counts > max(1.5 * deviation, FILLED_SHARE * row_count)))
 
 
 def _narrow_range(values: Floats, low: float, high: float, mechanism: Mechanism) -> tuple[float, float]:
     """Shrink the range to the filled bins of a noised histogram, if those cover enough rows."""
-    exact_counts, edges = np.histogram(np.clip(values[~np.isnan(values)], low, high), BINS, (low, high))
+    exact_counts, edges = np.histogram(np.clip(values[~np.isnan(values)], low, high), NARROWING_BINS, (low, high))
     counts = mechanism.noised(exact_counts)
     filled_bins = _find_filled_bins(counts, counts > 3 * mechanism.deviation(), mechanism.deviation(), counts.sum())
     if not len(filled_bins) or counts[filled_bins].sum() < max(
-        COVERAGE_MIN * counts.sum(), BINS * mechanism.deviation()
+        COVERAGE_MIN * counts.sum(), NARROWING_BINS * mechanism.deviation()
     ):
         return low, high
     return float(edges[filled_bins[0]]), float(edges[filled_bins[-1] + 1])

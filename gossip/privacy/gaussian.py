@@ -26,7 +26,9 @@ EPSILON_MAX = 500.0
 DELTA_MIN = 1e-20
 DELTA_MAX = 0.01
 CATEGORY_DELTA_SHARE = 0.1  # share of delta reserved for `Budget.category_delta`
-GRID = 1024  # results are rounded to 1 / GRID of the deviation: low bits can reveal the input (Mironov 2012)
+# Noised results are rounded to a multiple of deviation / ROUNDING_STEPS, because the low bits of floating-point noise
+# can reveal the exact input (Mironov 2012).
+ROUNDING_STEPS = 1024
 
 Floats = NDArray[np.float64]
 
@@ -61,7 +63,7 @@ class Budget:
 
     @property
     def category_delta(self) -> float:
-        """The allowed probability that a category value of a single row passes `Mechanism.threshold`."""
+        """The allowed probability of revealing a category that only one row has. See `Mechanism.threshold`."""
         return CATEGORY_DELTA_SHARE * self.delta
 
     @property
@@ -127,7 +129,9 @@ class Mechanism:
         """
         deviation = self.split_off(share).deviation(sensitivity)
         exact_values = np.asarray(values, np.float64)
-        return np.rint((exact_values / deviation + standard_normal(exact_values.shape)) * GRID) * (deviation / GRID)
+        return np.rint((exact_values / deviation + standard_normal(exact_values.shape)) * ROUNDING_STEPS) * (
+            deviation / ROUNDING_STEPS
+        )
 
     def frequent_counts(self, counts: Mapping[str, int], delta: float) -> dict[str, float]:
         """Return the noised counts that pass `threshold`. A sample adds 1 to one count. Spends the whole budget."""
@@ -137,7 +141,7 @@ class Mechanism:
 
     def threshold(self, delta: float) -> float:
         """Return the value that a count of 1, noised with the whole budget, exceeds with probability `delta`."""
-        return 1 + self.deviation() * (1 / GRID - NormalDist().inv_cdf(delta))
+        return 1 + self.deviation() * (1 / ROUNDING_STEPS - NormalDist().inv_cdf(delta))
 
 
 def clip_rows(rows: Floats, radius: float) -> Floats:

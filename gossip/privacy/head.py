@@ -27,7 +27,7 @@ LOGIT_SCALE = 16.0  # a logit is the cosine similarity times this factor
 ABSENT_CLASS_BIAS = -100.0  # the bias of a class of which no member has samples
 # The trained head is kept if its mean margin is at least this fraction of the computed head's. The fraction is about
 # 0.9 if all members are honest, and about 0.5 if one member has wrong labels.
-MARGIN_MIN = 0.7
+MARGIN_RATIO_MIN = 0.7
 
 
 def head_from_sums(
@@ -48,8 +48,8 @@ def head_from_sums(
     Returns:
         The parameters to save, or None to keep the trained head.
     """
-    decoded_parcels = (_decode_samples(parcel, recipe) for parcel in parcels)
-    releases = [samples for samples in decoded_parcels if samples]
+    decoded_samples = (_decode_samples(parcel, recipe) for parcel in parcels)
+    releases = [samples for samples in decoded_samples if samples]
     if not recipe.backbone or len(model.layers) != 1 or 2 * len(releases) <= member_count:
         return None
     directions, present_classes = pool_class_means(releases, len(recipe.classes))
@@ -61,14 +61,16 @@ def head_from_sums(
     biases[present_classes] = 0.0
     parameters = np.zeros_like(trained_parameters)
     weight_slot, bias_slot = parameter_slots(model)
+    # The directions apply to raw features. So the weights and biases undo the model's input normalisation.
     parameters[weight_slot.start : weight_slot.end] = (weights * recipe.std[0]).ravel()
     parameters[bias_slot.start : bias_slot.end] = biases + recipe.mean[0] * weights.sum(axis=1)
     if len(releases) >= member_count:
         return parameters
+    # Compare both heads on the estimated class means, whose norm is about CLASS_SPREAD.
     inputs = (CLASS_SPREAD * directions - recipe.mean[0]) / recipe.std[0]
     computed_margins = _margins(model, parameters, (inputs, present_classes))
     trained_margins = _margins(model, trained_parameters, (inputs, present_classes))
-    return None if trained_margins.mean() >= MARGIN_MIN * computed_margins.mean() else parameters
+    return None if trained_margins.mean() >= MARGIN_RATIO_MIN * computed_margins.mean() else parameters
 
 
 def _margins(model: Model, parameters: NDArray[np.float32], samples: Samples) -> Floats:

@@ -39,9 +39,9 @@ from gossip.util.atomic_files import write_atomically
 DISTINCT_VALUES_MIN = 20
 # A key is a pair of columns that identifies rows. Pairs are formed among this many columns with the most distinct
 # values.
-KEY_COLUMNS = 5
+KEY_CANDIDATE_COLUMNS = 5
 # A pair of columns is a key if its number of distinct values is at least this fraction of the number of rows.
-UNIQUE_SHARE = 0.9
+KEY_DISTINCT_SHARE_MIN = 0.9
 # Unrelated tables may have this many equal rows by coincidence. The tolerance grows by the same number for each row
 # that is repeated within a table, because repeats show that coincidences are common.
 CHANCE_MATCHES = 4
@@ -104,7 +104,7 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
     features: bytes
     labels: list[str]  # empty if the release failed after it had drawn noise
     # The following fields are absent from the records of version 0.5.0.
-    origin: bytes = b""  # hash of the data with all their classes, and of how they were read
+    origin: bytes = b""  # hash of the source data with all their classes, and of the options that they were read with
     same_as: dict[str, str] = {}  # maps each label in the data to the swarm's class
     group: str = ""  # if set, the guarantee covers all rows that share a value in this column, such as a patient ID
 
@@ -129,12 +129,15 @@ def compute_fingerprint(source: Source, path: str) -> Fingerprint:
         titles = [normalise_category(title) for title in (*cells, source.label)]
         named_rows = [_hash(sorted(zip(titles, row, strict=True))) for row in zip(*cells.values(), labels, strict=True)]
         varied_columns = sorted(
-            (column for column in cells.values() if _count_distinct(column) >= DISTINCT_VALUES_MIN), key=_count_distinct
+            (column for column in cells.values() if _count_distinct_if_varied(column) >= DISTINCT_VALUES_MIN),
+            key=_count_distinct_if_varied,
         )
         identifying_hashes |= {_hash(sorted(zip(column, labels, strict=True))) for column in varied_columns}
-        pairs = (zip(*column_pair, strict=True) for column_pair in combinations(varied_columns[-KEY_COLUMNS:], 2))
+        pairs = (
+            zip(*column_pair, strict=True) for column_pair in combinations(varied_columns[-KEY_CANDIDATE_COLUMNS:], 2)
+        )
         keys = [frozenset(_hash(sorted(values)) for values in pair) for pair in pairs]
-        keys = [key for key in keys if len(key) >= UNIQUE_SHARE * len(labels)]
+        keys = [key for key in keys if len(key) >= KEY_DISTINCT_SHARE_MIN * len(labels)]
         chance_matches = CHANCE_MATCHES * (1 + sum(count > 1 for count in Counter(samples).values()))
     labelled_hashes = sorted(
         (digest, item.label, bool(item.is_held_out)) for digest, item in zip(content_hashes, source.items, strict=True)
@@ -161,7 +164,7 @@ def _identifiers(source: Source) -> set[str]:
     return identifiers - {""}
 
 
-def _count_distinct(cells: Sequence[str]) -> int:
+def _count_distinct_if_varied(cells: Sequence[str]) -> int:
     """Return the number of distinct values, or 0 if one of them fills a quarter of the column."""
     counts = Counter(cells)
     return len(counts) if 4 * max(counts.values()) < len(cells) else 0
@@ -236,7 +239,7 @@ def releases() -> Iterator[Release]:
     except msgspec.DecodeError as error:
         raise DataError(
             f"{path}: damaged or of a later version, so the spent privacy budget is unknown; restore it, or "
-            "delete it and count its epsilon yourself"
+            "delete it and keep your own record of the epsilon that it spent"
         ) from error
     except OSError as error:
         raise DataError(

@@ -25,7 +25,7 @@ RADIUS_SHARE = 0.1  # share of a round's budget spent on the clipping radius
 COUNTS_SHARE = 0.1  # share of a round's budget spent on the cluster sizes
 # This ratio limits the number of clusters: a cluster's row count should be this many times the norm of the noise in
 # the sum of its rows.
-ROWS_PER_NOISE = 15
+ROWS_PER_NOISE_NORM = 15
 CLUSTERS_MAX = 12  # per class
 CLIP_QUANTILE = 0.75  # the clipping radius is this quantile of the rows' distances from their centres
 VARIANCE_INFLATION = 1.2  # compensates for the variance that clipping removes
@@ -50,7 +50,7 @@ def sample_private_mixture(
     for share in MEAN_SHARES:
         centres, sizes = _update_centres(centres, rows, labels, mechanism.split_off(share))
     clusters_per_class = np.clip(
-        counts / (ROWS_PER_NOISE * mechanism.deviation() * math.sqrt(feature_count)), 1, CLUSTERS_MAX
+        counts / (ROWS_PER_NOISE_NORM * mechanism.deviation() * math.sqrt(feature_count)), 1, CLUSTERS_MAX
     ).astype(int)
     cluster_labels = np.repeat(np.arange(len(counts)), clusters_per_class)
     centres = centres[cluster_labels] + random.normal(0, 1e-4, (len(cluster_labels), feature_count))
@@ -65,8 +65,10 @@ def sample_private_mixture(
     products = [cluster_offsets.T @ cluster_offsets for cluster_offsets in offsets_by_cluster]
     deviation = mechanism.deviation(radius**2, mechanism.remaining_share)
     noised_products = mechanism.noised(products, radius**2, mechanism.remaining_share)
-    shares = sizes / np.bincount(cluster_labels, sizes)[cluster_labels] * (counts / counts.sum())[cluster_labels]
-    draw_counts = np.ceil(row_count * shares).astype(int)
+    cluster_row_fractions = (
+        sizes / np.bincount(cluster_labels, sizes)[cluster_labels] * (counts / counts.sum())[cluster_labels]
+    )
+    draw_counts = np.ceil(row_count * cluster_row_fractions).astype(int)
     cluster_rows = [
         centre
         + random.normal(size=(draw_count, feature_count)) @ _covariance_sqrt(product / size, deviation / size, radius)
@@ -115,7 +117,8 @@ def _clip_adaptively(offsets: Floats, mechanism: Mechanism) -> tuple[Floats, flo
 def _covariance_sqrt(covariance: Floats, deviation: float, radius: float) -> Floats:
     """Return a square root of a noised covariance matrix.
 
-    Eigenvalues that noise alone would reach (Wigner's semicircle law) are replaced by a common value.
+    Eigenvalues that noise alone would reach (Wigner's semicircle law) are set to 0, and the larger ones are shrunk. The
+    removed variance is then spread equally over all eigenvalues.
     """
     eigenvalues, eigenvectors = np.linalg.eigh((covariance + covariance.T) / 2)
     trace = np.clip(eigenvalues.sum(), radius**2 / 50, radius**2)

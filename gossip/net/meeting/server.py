@@ -21,7 +21,7 @@ from gossip.platforms.network import socket_error_text
 _BACKLOG = 128
 # File descriptors to reserve beyond the connection limit. asyncio accepts up to _BACKLOG connections at a time, and the
 # connections that we refuse are closed only later.
-_SPARE_FILES = 4 * _BACKLOG
+_SPARE_DESCRIPTORS = 4 * _BACKLOG
 
 
 class MeetingPoint:
@@ -37,8 +37,8 @@ class MeetingPoint:
     """
 
     def __init__(self, port: int, host: str = "", limits: Limits = DEFAULTS) -> None:
-        open_files_max = allow_open_files(limits.connections_max + _SPARE_FILES)
-        connections_max = min(limits.connections_max, max(open_files_max - _SPARE_FILES, open_files_max // 2))
+        open_files_max = allow_open_files(limits.connections_max + _SPARE_DESCRIPTORS)
+        connections_max = min(limits.connections_max, max(open_files_max - _SPARE_DESCRIPTORS, open_files_max // 2))
         self.limits = dataclasses.replace(limits, connections_max=connections_max)
         self._listener = _listen(host, port)
         self.port: int = self._listener.getsockname()[1]
@@ -74,7 +74,8 @@ class MeetingPoint:
                 await asyncio.wait_for(self._stop_event.wait(), sweep_every_s)
             state.sweep(time.perf_counter())
         self._loop.remove_reader(self._listener)
-        await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})  # connections that are being accepted
+        # Wait for the tasks that are still accepting connections.
+        await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
         server.close()
         for client in list(state.clients):
             client.transport.abort()

@@ -28,7 +28,7 @@ _UNSENT_BYTES_MAX = 8_192  # a control connection with more unsent bytes, beyond
 
 
 @dataclass(slots=True)
-class _Origin:
+class _AddressUsage:
     """The call rate limit and the connection count of one source address."""
 
     call_limit: RateLimiter
@@ -53,31 +53,31 @@ class MeetingState:
         self.limits = limits
         self.counters = Counters()
         self.buffer = memoryview(bytearray(READ_BYTES))  # shared by all reads, which copy its content at once
-        self.clients: dict[ClientConnection, _Origin] = {}
-        self._origins: dict[bytes, _Origin] = {}
+        self.clients: dict[ClientConnection, _AddressUsage] = {}
+        self._usage_by_address: dict[bytes, _AddressUsage] = {}
         self._registered: dict[bytes, ClientConnection] = {}
         self._by_token: dict[bytes, _Introduction] = {}
         self._budget = DailyBudget(limits.relay_bytes_per_day, time.perf_counter())
 
     def admit(self, client: ClientConnection, now: float) -> bool:
         limits = self.limits
-        address = client.ip.packed[:8]
-        origin = self._origins.get(address) or _Origin(RateLimiter(limits.calls_by_address, now))
+        address = client.ip.packed[:8]  # an IPv6 /64, or a whole IPv4 address
+        usage = self._usage_by_address.get(address) or _AddressUsage(RateLimiter(limits.calls_by_address, now))
         if (
             len(self.clients) >= limits.connections_max
-            or origin.connections >= limits.connections_by_address_max
-            or (address not in self._origins and len(self._origins) >= 2 * limits.connections_max)
+            or usage.connections >= limits.connections_by_address_max
+            or (address not in self._usage_by_address and len(self._usage_by_address) >= 2 * limits.connections_max)
         ):
             self.counters.over_limit += 1
             return False
-        origin.connections += 1
-        self._origins[address] = self.clients[client] = origin
+        usage.connections += 1
+        self._usage_by_address[address] = self.clients[client] = usage
         self.counters.connections = len(self.clients)
         return True
 
     def remove(self, client: ClientConnection) -> None:
-        if origin := self.clients.pop(client, None):
-            origin.connections -= 1
+        if usage := self.clients.pop(client, None):
+            usage.connections -= 1
         if self._registered.get(client.key) is client:
             del self._registered[client.key]
         if relay_peer := client.relay_peer:
@@ -94,17 +94,17 @@ class MeetingState:
             client.transport.abort()
         self._by_token = {token: call for token, call in self._by_token.items() if now < call.expires_at}
         self.counters.is_day_used_up = self.limits.relay_bytes_per_day > 0 and self._budget.is_used_up(now)
-        # An address is remembered until its token bucket is full again, so that reconnecting gains nothing.
-        self._origins = {
-            address: origin
-            for address, origin in self._origins.items()
-            if origin.connections or not origin.call_limit.is_full(now)
+        # An address is remembered until its rate limiter has refilled, so that reconnecting does not reset its limit.
+        self._usage_by_address = {
+            address: usage
+            for address, usage in self._usage_by_address.items()
+            if usage.connections or not usage.call_limit.is_full(now)
         }
 
     def register(self, client: ClientConnection) -> None:
-        """Route the calls for the client's key to it.
+        """Route the calls for the client's key to this client.
 
-        An older connection with that key predates a restart, and is closed.
+        An older connection with that key is closed, because it is left over from before the node restarted.
         """
         if previous := self._registered.get(client.key):
             previous.transport.abort()
@@ -118,6 +118,7 @@ class MeetingState:
         if callee is None or callee is caller:
             self.counters.not_there += 1
             return caller.send(frames.Refusal(call.number, frames.NOT_THERE))
+        # Each introduction has two tokens.
         if len(self._by_token) + 2 > 2 * self.limits.introductions_max or not callee.incoming_call_limit.take(now):
             return self._refuse(caller, call.number, frames.BUSY)
         can_punch = caller.ip.version == callee.ip.version
@@ -130,6 +131,7 @@ class MeetingState:
         addresses = (
             (caller.packed_address, callee.packed_address) if can_punch else (frames.NO_ADDRESS, frames.NO_ADDRESS)
         )
+        # The callee has made no request, so its introduction has the request id 0.
         callee.send(frames.Introduction(0, tokens[1], call.caller, addresses[0]))
         caller.send(frames.Introduction(call.number, tokens[0], call.callee, addresses[1]))
         if not can_punch:
@@ -169,7 +171,7 @@ class MeetingState:
             for source, sink in ((first, client), (client, first)):
                 source.relay_peer = sink
                 source.expires_at = now + self.limits.idle_s
-                source.start_copying(
+                source.start_relaying(
                     Forwarder(source.transport, sink.transport, self.limits, self._budget, self.counters)
                 )
 
@@ -247,7 +249,7 @@ class ClientConnection(asyncio.BufferedProtocol):
         if self.relay_peer and self.relay_peer.forwarder:
             self.relay_peer.forwarder.set_sink_full(False)
 
-    def start_copying(self, forwarder: Forwarder) -> None:
+    def start_relaying(self, forwarder: Forwarder) -> None:
         self.forwarder = forwarder
         forwarder.copy(cast(PreambleReader, self._reader).buffered, time.perf_counter())
 

@@ -25,6 +25,7 @@ def default_gateway() -> Gateway:
     except (OSError, subprocess.TimeoutExpired) as error:
         raise MappingError(f"this machine's routing table cannot be read ({error})") from error
     vpn = vpn_interface()
+    # With a VPN, the gateway may be asked only if it is reached through the VPN too.
     if vpn and not (host and source_address(socket.AF_INET, host) == outgoing_address()):
         raise WrongRouterError(f"this machine uses a VPN ({vpn}), and a port at the router would reveal its address")
     if not host:

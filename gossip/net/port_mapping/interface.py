@@ -65,7 +65,7 @@ class WrongRouterError(MappingError):
 
 
 class NoPublicAddressError(MappingError):
-    """The router's outside address cannot be reached from the internet, so that no protocol can help."""
+    """The router's outside address cannot be reached from the internet, so no port mapping protocol can help."""
 
     def __init__(self, host: IPv4Address | None = None) -> None:
         super().__init__(

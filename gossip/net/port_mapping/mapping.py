@@ -53,8 +53,8 @@ class PortMapping:
     Args:
         port: The local port.
         on_change: Called on the mapping's thread with the new IP:PORT, or with "" when the mapping is lost.
-        secret: At least 12 bytes that stay the same across restarts, for PCP's nonce. A router refuses any other nonce
-            while the lease lasts (RFC 6887, 11.3).
+        secret: At least 12 bytes that are used as PCP's nonce. They should stay the same across restarts, because a
+            router refuses any other nonce while the earlier lease lasts (RFC 6887, 11.3).
         find_gateway: Returns the router to ask.
         timing: Overrides the default durations.
 
@@ -132,7 +132,7 @@ class PortMapping:
             else:
                 address = lease.address
                 expires_at = time.perf_counter() + min(lease.lifetime_s, timing.lease_s)
-                with contextlib.suppress(InvalidStateError):  # `open` has ended
+                with contextlib.suppress(InvalidStateError):  # `open` already has its result, or has timed out
                     self._first_result.set_result(address)
                     reported_address = address
             if address != reported_address and not self._closed.is_set():
@@ -186,5 +186,5 @@ class PortMapping:
 
 
 def _remove(client: Client) -> None:
-    with contextlib.suppress(MappingError):  # the lease runs out instead
+    with contextlib.suppress(MappingError):  # if the removal fails, the mapping ends when its lease expires
         client.remove()

@@ -12,14 +12,14 @@ from gossip.net.port_mapping.datagrams import ask
 from gossip.net.port_mapping.interface import Client, Lease, MappingError, require_public
 
 _VERSION = 0
-_ADDRESS = 0  # the opcode that asks for the router's outside address
+_GET_ADDRESS = 0  # the opcode that asks for the router's outside address
 _MAP_TCP = 2  # the opcode that maps a TCP port
-_RESPONSE = 0x80
+_RESPONSE_BIT = 0x80
 _MAP_REQUEST = struct.Struct("!BB2xHHI")  # version, opcode, inside port, outside port, lifetime (section 3.3)
 _HEADER = struct.Struct("!BBH4x")  # the start of every response: version, opcode, result
-_HOST = struct.Struct("!I")  # section 3.2
-_MAPPING = struct.Struct("!HHI")  # inside port, outside port, lifetime
-_RESULTS = {  # section 3.5
+_ADDRESS_BODY = struct.Struct("!I")  # the router's outside IPv4 address (section 3.2)
+_MAPPING_BODY = struct.Struct("!HHI")  # inside port, outside port, lifetime
+_ERROR_TEXT_BY_RESULT = {  # section 3.5
     1: "unsupported version",
     2: "not authorized",
     3: "network failure, as when it is offline or behind another router",
@@ -33,7 +33,7 @@ class NatPmpClient(Client):
     protocol = "NAT-PMP"
 
     def request(self, outside_port: int, lifetime_s: int) -> Lease:
-        (packed_ip,) = self._ask(bytes([_VERSION, _ADDRESS]), _HOST)
+        (packed_ip,) = self._ask(bytes([_VERSION, _GET_ADDRESS]), _ADDRESS_BODY)
         host = require_public(IPv4Address(packed_ip))
         _, port, granted_s = self._map(outside_port, lifetime_s)
         if not (port and granted_s):
@@ -45,7 +45,7 @@ class NatPmpClient(Client):
 
     def _map(self, outside_port: int, lifetime_s: int) -> tuple[int, ...]:
         request = _MAP_REQUEST.pack(_VERSION, _MAP_TCP, self.port, outside_port, lifetime_s)
-        return self._ask(request, _MAPPING, body_prefix=self.port.to_bytes(2))
+        return self._ask(request, _MAPPING_BODY, body_prefix=self.port.to_bytes(2))
 
     def _ask(self, request: bytes, body: struct.Struct, body_prefix: bytes = b"") -> tuple[int, ...]:
         """Send `request`, and return the answer's fields, unpacked with `body`.
@@ -58,10 +58,10 @@ class NatPmpClient(Client):
                 return False
             version, opcode, result = _HEADER.unpack_from(answer)
             has_body = len(answer) >= _HEADER.size + body.size and answer.startswith(body_prefix, _HEADER.size)
-            return (version, opcode) == (_VERSION, _RESPONSE | request[1]) and (result != 0 or has_body)
+            return (version, opcode) == (_VERSION, _RESPONSE_BIT | request[1]) and (result != 0 or has_body)
 
         answer = ask(self.gateway, request, is_answer, self.timeout_s)
         _, _, result = _HEADER.unpack_from(answer)
         if result:
-            raise MappingError(f"NAT-PMP: {_RESULTS.get(result, f'error {result}')}")
+            raise MappingError(f"NAT-PMP: {_ERROR_TEXT_BY_RESULT.get(result, f'error {result}')}")
         return body.unpack_from(answer, _HEADER.size)

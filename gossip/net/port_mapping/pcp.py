@@ -14,13 +14,13 @@ from gossip.net.tcp import source_address
 NONCE_BYTES = 12
 
 _VERSION = 2
-_MAP = 1
-_RESPONSE = 0x80
+_MAP_OPCODE = 1
+_RESPONSE_BIT = 0x80
 _UNSUPPORTED_VERSION = 1
 _REQUEST_HEADER = struct.Struct("!BB2xI16s")  # version, opcode, lifetime, client's address (section 7.1)
 _RESPONSE_HEADER = struct.Struct("!BBxBI16x")  # version, opcode, result, lifetime (section 7.2)
 _MAPPING = struct.Struct("!12sB3xHH16s")  # nonce, protocol, inside port, outside port and address (section 11.1)
-_RESULTS = {  # section 7.4
+_ERROR_TEXT_BY_RESULT = {  # section 7.4
     2: "not authorized or still leased to an earlier node",
     7: "network failure",
     8: "no resources",
@@ -50,19 +50,19 @@ class PcpClient(Client):
 
     def _map(self, outside_port: int, lifetime_s: int) -> bytes:
         local_ip = source_address(socket.AF_INET, self.gateway.host) or "0.0.0.0"
-        request = _REQUEST_HEADER.pack(_VERSION, _MAP, lifetime_s, _as_ipv6(local_ip))
+        request = _REQUEST_HEADER.pack(_VERSION, _MAP_OPCODE, lifetime_s, _as_ipv6(local_ip))
         request += _MAPPING.pack(self.nonce, socket.IPPROTO_TCP, self.port, outside_port, _as_ipv6("0.0.0.0"))
         answer = ask(
             self.gateway,
             request,
-            lambda reply: _is_other_version(reply) or self._matches_request(reply),
+            lambda reply: _is_unsupported_version_reply(reply) or self._matches_request(reply),
             self.timeout_s,
         )
-        if _is_other_version(answer):
+        if _is_unsupported_version_reply(answer):
             raise NoAnswerError(f"the router at {self.gateway.host} does not speak PCP")
         _, _, result, _ = _RESPONSE_HEADER.unpack_from(answer)
         if result:
-            raise MappingError(f"PCP: {_RESULTS.get(result, f'error {result}')}")
+            raise MappingError(f"PCP: {_ERROR_TEXT_BY_RESULT.get(result, f'error {result}')}")
         return answer
 
     def _matches_request(self, answer: bytes) -> bool:
@@ -70,11 +70,11 @@ class PcpClient(Client):
             return False
         version, opcode, _, _ = _RESPONSE_HEADER.unpack_from(answer)
         nonce, protocol, port, _, _ = _MAPPING.unpack_from(answer, _RESPONSE_HEADER.size)
-        expected = (_VERSION, _RESPONSE | _MAP, self.nonce, socket.IPPROTO_TCP, self.port)
+        expected = (_VERSION, _RESPONSE_BIT | _MAP_OPCODE, self.nonce, socket.IPPROTO_TCP, self.port)
         return (version, opcode, nonce, protocol, port) == expected
 
 
-def _is_other_version(answer: bytes) -> bool:
+def _is_unsupported_version_reply(answer: bytes) -> bool:
     """Return whether this is the "unsupported version" reply of a NAT-PMP router, which has no nonce (section 9)."""
     return len(answer) >= 4 and answer[0] != _VERSION and answer[3] == _UNSUPPORTED_VERSION
 

@@ -19,8 +19,9 @@ from gossip.net.port_mapping.ssdp import is_gateway_url
 
 _TIMEOUT_S = 10.0  # timeout of one connect or read
 _ANSWER_BYTES_MAX = 2**18  # largest response to read; a device description is only a few kB
-_CONNECTION = re.compile(r"urn:[\w.-]+:service:WAN(IP|PPP)Connection:\d", re.ASCII)
-_ELEMENT = re.compile(r"<(?:[\w-]++:)?(\w++)[^<>]*+>([^<]*)")  # an XML parser would fail on a stray "&"
+_WAN_SERVICE_TYPE = re.compile(r"urn:[\w.-]+:service:WAN(IP|PPP)Connection:\d", re.ASCII)
+# Matches an XML element's name and text. An XML parser is not used, because it would fail on a router's unescaped "&".
+_ELEMENT = re.compile(r"<(?:[\w-]++:)?(\w++)[^<>]*+>([^<]*)")
 _ENVELOPE = (
     '<?xml version="1.0"?>\r\n<s:Envelope xmlns:s="http://schemas.xmlsoap.org/soap/envelope/" '
     's:encodingStyle="http://schemas.xmlsoap.org/soap/encoding/"><s:Body>{}</s:Body></s:Envelope>\r\n'
@@ -66,7 +67,7 @@ def services(gateway: Gateway, url: str) -> list[Service]:
     for fields in map(_fields, re.split(r"<(?:\w++:)?service[\s>]", description)):
         with contextlib.suppress(KeyError, ValueError):
             service = Service(fields["serviceType"], urljoin(base, fields["controlURL"]))
-            if _CONNECTION.fullmatch(service.kind) and is_gateway_url(gateway, service.url):
+            if _WAN_SERVICE_TYPE.fullmatch(service.kind) and is_gateway_url(gateway, service.url):
                 wan_services.append(service)
     if not wan_services:
         raise MappingError("UPnP: the router itself offers no port forwarding service")

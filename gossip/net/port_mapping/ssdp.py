@@ -44,7 +44,7 @@ def is_gateway_url(gateway: Gateway, url: str) -> bool:
 def _search(udp: socket.socket, gateway: Gateway) -> None:
     """Send the search by unicast and by multicast.
 
-    UPnP 1.0 routers answer only multicast, which some networks block.
+    Both are needed: UPnP 1.0 routers answer only multicast, and some networks block multicast.
     """
     for host in filter(None, (gateway.host, gateway.ssdp_group)):
         lines = ["M-SEARCH * HTTP/1.1", f"HOST: {host}:{gateway.ssdp_port}", 'MAN: "ssdp:discover"', "MX: 1"]

@@ -12,11 +12,12 @@ from gossip.net.port_mapping.ssdp import find_description
 from gossip.net.tcp import source_address
 
 _DESCRIPTION = "gossip"  # shown in the router's list of mappings
-_FALLBACK_PORT_COUNT = 4  # random ports to try if the requested port is refused; with UPnP, the client chooses
+# The number of random ports to try if the requested port is refused. A UPnP router does not suggest another port.
+_FALLBACK_PORT_COUNT = 4
 # Error codes after which a permanent lease is requested instead of a timed lease. The standard code is 725, but some
 # routers send 402 ("invalid arguments") or 501 ("action failed").
 _PERMANENT_LEASE_CODES = ("725", "402", "501")
-_CONFLICT = "718"
+_MAPPING_CONFLICT_CODE = "718"
 
 
 class UpnpClient(Client):
@@ -38,7 +39,7 @@ class UpnpClient(Client):
         refusal = MappingError("UPnP: every port that was tried is taken")
         for port in (outside_port, *random.SystemRandom().sample(range(49152, 65536), _FALLBACK_PORT_COUNT)):
             try:
-                if self._is_taken(port):
+                if self._is_mapped_by_another_program(port):
                     continue
                 self._add(port, lifetime_s)
             except RefusedError as error:
@@ -49,7 +50,7 @@ class UpnpClient(Client):
         raise refusal
 
     def remove(self) -> None:
-        if self._outside_port and not self._is_taken(self._outside_port):
+        if self._outside_port and not self._is_mapped_by_another_program(self._outside_port):
             self._call("DeletePortMapping", self._outside_port)
 
     def _call(self, action: str, port: int, **arguments: object) -> dict[str, str]:
@@ -63,10 +64,10 @@ class UpnpClient(Client):
             return {}
         return entry if entry.get("NewInternalClient") else {}
 
-    def _is_taken(self, port: int) -> bool:
+    def _is_mapped_by_another_program(self, port: int) -> bool:
         """Return whether another program has mapped `port`.
 
-        Some routers would let us overwrite or delete its mapping.
+        The client has to check this, because some routers would let it overwrite or delete that program's mapping.
         """
         if not (entry := self._entry(port)):
             return False
@@ -83,7 +84,12 @@ class UpnpClient(Client):
         except RefusedError as error:
             if error.code in _PERMANENT_LEASE_CODES and lifetime_s:
                 self._add(port, 0, may_replace=may_replace)
-            elif error.code == _CONFLICT and may_replace and self._entry(port) and not self._is_taken(port):
+            elif (
+                error.code == _MAPPING_CONFLICT_CODE
+                and may_replace
+                and self._entry(port)
+                and not self._is_mapped_by_another_program(port)
+            ):
                 self._call("DeletePortMapping", port)  # this router does not renew in place
                 self._add(port, lifetime_s, may_replace=False)
             else:
