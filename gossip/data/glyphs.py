@@ -20,7 +20,7 @@ SIDE = 28
 # Each shape is rendered once as a template of about twice the image size. Images are warped copies of the templates.
 TEMPLATE_SIDE = 64
 STROKE_WIDTHS = (0, 1, 2, 3)  # in template pixels; each digit has one template per width
-# The warp is a sine angular_frequency with this many periods across a template.
+# The warp is a sine wave with this many periods across a template.
 WARP_PERIODS = 1.5
 BATCH_IMAGES = 500  # images drawn at a time, so that temporary arrays fit the CPU's caches
 
