@@ -94,8 +94,8 @@ def split_rows(text: str, dialect: Dialect, malformed: list[str]) -> Iterator[Se
             try:
                 row = next(csv.reader([line + "\n"], settings))
             except csv.Error:  # a cell beyond csv.field_size_limit
-                row = ["\n"]
-            if row[-1].endswith("\n"):
+                row = ["\n"]  # marks the line as malformed for the check below
+            if row[-1].endswith("\n"):  # an unclosed quote puts the appended line feed into the last cell
                 malformed.append(line[:40])
             else:
                 yield row
@@ -126,34 +126,34 @@ def _has_multiline_cells(text: str, dialect: Dialect) -> bool:
     """Distinguish multi-line cells from a stray quote, by which interpretation gives more rows of equal width."""
     if '"' not in text or not any(line.count('"') % 2 for line in _lines(text)):
         return False
-    by_line = Counter(map(len, split_rows(text, dialect, [])))
+    width_counts_by_line = Counter(map(len, split_rows(text, dialect, [])))
     try:
-        by_record = Counter(map(len, filter(None, split_rows(text, replace(dialect, multiline=True), []))))
+        width_counts_by_record = Counter(map(len, filter(None, split_rows(text, replace(dialect, multiline=True), []))))
     except csv.Error:
         return False
-    ((width, count),) = by_record.most_common(1)
+    ((width, count),) = width_counts_by_record.most_common(1)
     with suppress(csv.Error):
         if all(len(row) in (0, width) for row in csv.reader(_lines(text), delimiter=dialect.delimiter, strict=True)):
             return any("\n" in cell for row in split_rows(text, replace(dialect, multiline=True), []) for cell in row)
-    return count > by_line[width] + 1
+    return count > width_counts_by_line[width] + 1
 
 
 def guess_separator(text: str) -> str:
-    """Return the delimiter that gives most of the first lines equally many cells, or "" if none gives two."""
+    """Return the delimiter that splits the first lines most evenly, or "" if none gives two or more columns."""
     lines = text.split("\n", SNIFFED_ROWS)[:SNIFFED_ROWS]
-    start = "\n".join(lines)
-    if SPACE_ALIGNED_NUMBERS.fullmatch(start) and len({len(line.split()) for line in lines if line.strip()}) == 1:
+    sample_text = "\n".join(lines)
+    if SPACE_ALIGNED_NUMBERS.fullmatch(sample_text) and len({len(line.split()) for line in lines if line.strip()}) == 1:
         return ""
 
-    def regularity(separator: str) -> float:
+    def share_with_common_width(separator: str) -> float:
         try:
-            widths = Counter(len(row) for row in csv.reader(io.StringIO(start), delimiter=separator) if row)
+            widths = Counter(len(row) for row in csv.reader(io.StringIO(sample_text), delimiter=separator) if row)
         except csv.Error:
             return 0.0
         (width, count), *_ = widths.most_common(1) or [(1, 0)]
         return count / widths.total() if width > 1 else 0.0
 
-    scores = {separator: regularity(separator) for separator in SEPARATORS}
+    scores = {separator: share_with_common_width(separator) for separator in SEPARATORS}
     return max(scores, key=scores.__getitem__) if any(scores.values()) else ""
 
 

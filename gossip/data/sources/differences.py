@@ -104,6 +104,7 @@ def differences(
         texts = cells[title]
         features = [(columns[index], table[:, index]) for index in indices]
         if title in fields and (fields[title].missing or fields[title].role != "feature"):
+            # `features[0][1]` holds the values of the column's first feature.
             is_missing_code = np.isnan(features[0][1]) & are_missing_codes(texts, fields[title])
             is_blank = is_missing_code | (fields[title].role != "feature")
             texts = ["" if blank else text for text, blank in zip(texts, is_blank, strict=True)]
@@ -144,6 +145,7 @@ def _check_numbers(source: str, texts: Sequence[str], features: Features) -> Mis
 
     Missing cells are not reported if the model has an "is missing" feature for the column.
     """
+    # Each pair is ((name, low, high), values), so `pair[0][0]` is the feature's name.
     value_features = [pair for pair in features if pair[0][0] == source or not pair[0][0].endswith(" is missing")]
     if not value_features:
         return
@@ -166,12 +168,12 @@ def _check_numbers(source: str, texts: Sequence[str], features: Features) -> Mis
         return
     # A long-tailed column has valid values far outside its range, so its last feature, the logarithm, is checked.
     (last_name, start, end), numbers = value_features[-1]
-    is_far = _widths_outside(numbers, start, end) > OUTLIER_WIDTHS
+    is_outlier = _widths_outside(numbers, start, end) > OUTLIER_WIDTHS
     if len(value_features) == 1:
-        is_far |= _is_too_small(values, low, high)
-        is_other_unit = _in_another_unit(values, is_far, low, high)
+        is_outlier |= _is_too_small(values, low, high)
+        is_other_unit = _in_another_unit(values, is_outlier, low, high)
     else:
-        is_far &= values != 0  # zero is an outlier only on the logarithmic scale
+        is_outlier &= values != 0  # zero is an outlier only on the logarithmic scale
         is_other_unit = np.isfinite(values) & _is_shifted(
             numbers[values != 0], start, end, last_name.startswith("log(")
         )
@@ -181,13 +183,13 @@ def _check_numbers(source: str, texts: Sequence[str], features: Features) -> Mis
         constant = 0.0
     if constant is not None:
         # `constant_column_features` adds features at several scales, from which the model can learn other values.
-        has_scales = len(value_features) > 1
-        if not has_scales and (np.abs(values - constant) > 1e-13 * max(1, abs(constant))).any():
+        has_multiple_scales = len(value_features) > 1
+        if not has_multiple_scales and (np.abs(values - constant) > 1e-13 * max(1, abs(constant))).any():
             yield "was constant", _widths_outside(values, low, high) > OUTLIER_WIDTHS, f"{constant:.12g}"
         return
     expected = f"{_format_rounded(low)} to {_format_rounded(high)}"
     yield "another unit", is_other_unit, expected
-    yield "far out of range", is_far & ~is_other_unit, expected
+    yield "far out of range", is_outlier & ~is_other_unit, expected
 
 
 def _missing_among(texts: Sequence[str], mask: Mask) -> Mask:
@@ -203,7 +205,10 @@ def _widths_outside(values: NDArray[np.float64], low: float, high: float) -> NDA
 
 
 def _is_too_small(values: NDArray[np.float64], low: float, high: float) -> Mask:
-    """Mark values far below a positive range by ratio, such as 1.5 for 800 to 2,200, which `_widths_outside` misses."""
+    """Mark values that are many times smaller than the lower end of a positive range.
+
+    For example, 1.5 is far too small for the range 800 to 2,200, although it lies less than one range width outside.
+    """
     if low <= 0:
         return np.zeros(len(values), bool)
     if low >= high / 5:
@@ -211,7 +216,7 @@ def _is_too_small(values: NDArray[np.float64], low: float, high: float) -> Mask:
     return (values > 0) & (values < low * min(low / high, 1 / 20) / 1.5)
 
 
-def _in_another_unit(values: NDArray[np.float64], is_far: Mask, low: float, high: float) -> Mask:
+def _in_another_unit(values: NDArray[np.float64], is_outlier: Mask, low: float, high: float) -> Mask:
     """Mark all finite values if the column seems to use another unit. Zeros are ignored as evidence."""
     is_known = np.isfinite(values)
     is_nonzero = is_known & (values != 0)
@@ -219,18 +224,21 @@ def _in_another_unit(values: NDArray[np.float64], is_far: Mask, low: float, high
     if len(usable_values) < ROWS_MIN:
         return np.zeros(len(values), bool)
     distinct = len(np.unique(usable_values))
-    largest = np.abs(usable_values).max() / max(abs(low), abs(high))
+    relative_max = np.abs(usable_values).max() / max(abs(low), abs(high))
     is_other_unit = (
-        is_far[is_nonzero].mean() > 0.5
+        is_outlier[is_nonzero].mean() > 0.5
         or _is_shifted(usable_values, low, high, is_log=False)
-        or any(distinct >= count and largest < fraction for count, fraction in LARGER_UNIT_THRESHOLDS)
+        or any(distinct >= count and relative_max < fraction for count, fraction in LARGER_UNIT_THRESHOLDS)
         or ((low, high) == (0, 1) and np.sum(usable_values >= 2) >= max(ROWS_MIN, NON_BINARY_SHARE * is_known.sum()))
     )
     return is_known & bool(is_other_unit)
 
 
 def _is_shifted(values: NDArray[np.float64], low: float, high: float, is_log: bool) -> bool:
-    """Return whether nearly all values lie on one side of the range. For logarithms, the median suffices."""
+    """Return whether nearly all values lie outside the range, on the same side.
+
+    For logarithms, it is enough that the median lies outside.
+    """
     usable_values = values[np.isfinite(values)]
     if len(usable_values) < ROWS_MIN:
         return False

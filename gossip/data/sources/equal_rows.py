@@ -53,6 +53,7 @@ def held_out_by_content(source: Source, share: float, min_class_size: int) -> se
     large_classes = [
         [hashes[n] for n in rows] for rows in source.by_class(range(count)).values() if len(rows) >= min_class_size
     ]
+    # Give each large class a test row, then a training row. Finally, make sure that neither split is empty.
     held_out |= {min(class_hashes) for class_hashes in large_classes}
     held_out -= {max(class_hashes) for class_hashes in large_classes if held_out.issuperset(class_hashes)}
     if len(held_out) == len(copies):
@@ -74,5 +75,6 @@ def _expected_coincidental_duplicates(source: Source) -> float:
 
 def _row(source: Source, index: int) -> NDArray[np.float32]:
     """Return a row as float32[features] with platform-independent bytes: little-endian, and 0.0 for -0.0."""
+    # A table's rows are stored as images, so `pixels` returns the row's features.
     row = source.reader.pixels(index, source.reader.shape(index), "pad")
     return (row.ravel() + np.float32(0)).astype("<f4")

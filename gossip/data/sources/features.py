@@ -74,6 +74,7 @@ def date_features(title: str, dates: Dates) -> list[Feature]:
     features = [
         (name, values) for name, values in candidates.items() if len(np.unique(values[np.isfinite(values)])) > 1
     ]
+    # One "is missing" feature serves the whole column. It is derived from the first (name, values) pair.
     if features and np.isnan(features[0][1]).mean() > MISSING_SHARE:
         name = f"{features[0][0]} is missing"
         features.append((name, _compute_date_feature(name, dates)))
@@ -137,9 +138,9 @@ def constant_column_features(title: str, cells: Sequence[str], number: float | N
         return []
     if (dates := parse_dates(cells)) is None:
         return [(f"{title} = {cells[0].strip()}", 1 - CONSTANT_HALF_WIDTH, 1 + CONSTANT_HALF_WIDTH)]
-    (days, _, _, hour) = date_names(title, dates.order)
+    (days_feature, _, _, hour_feature) = date_names(title, dates.order)
     day = float(dates.days[0])
-    return [(hour, 0.0, 24.0) if np.isnan(day) else (days, day - 365, day + 365)]
+    return [(hour_feature, 0.0, 24.0) if np.isnan(day) else (days_feature, day - 365, day + 365)]
 
 
 def compute_named_features(
@@ -157,8 +158,8 @@ def compute_named_features(
         columns: The rows' cells, by title.
         table: The table's name in errors.
         fields: How to read the columns. The notation of any other column is guessed from its cells.
-        row_by_row: Accept a wholly unreadable column. Otherwise, one readable row could decide whether all the other
-            rows are accepted.
+        row_by_row: Accept a wholly unreadable column, so that no row affects another. Without this, a single readable
+            row could decide whether the table is refused.
 
     Returns:
         float64[n, features], with NaN for missing values.
@@ -169,8 +170,8 @@ def compute_named_features(
 
     @cache
     def column(title: str) -> TableColumn:
-        is_read = title not in fields or fields[title].role == "feature"
-        return TableColumn(columns[title] if is_read else [""] * len(columns[title]))
+        is_feature_column = title not in fields or fields[title].role == "feature"
+        return TableColumn(columns[title] if is_feature_column else [""] * len(columns[title]))
 
     def refuse_if_unreadable(title: str, is_nan: NDArray[np.bool_], problem: str) -> None:
         if row_by_row or not is_nan.all():
@@ -208,6 +209,7 @@ def compute_named_features(
         if title is None:
             raise DataError(f"{table}: no column {source!r}, from which the model learnt; it has {', '.join(columns)}")
         if name != source and (date_match := DATE_FEATURE_NAME.fullmatch(name)):
+            # The regex group 3 is the order of day and month.
             features.append(_compute_date_feature(name, dates(title, date_match[3])))
         elif name.startswith(f"{source} = "):
             category = normalise_category(name.removeprefix(f"{source} = "))
@@ -230,7 +232,7 @@ def source_titles(columns: Sequence[Column]) -> list[str]:
 def source_title(name: str, names: Sequence[str]) -> str:
     """Return the title of the column from which the feature `name` is derived, given all feature `names`."""
     if match := DATE_FEATURE_NAME.fullmatch(name):
-        return match[2]
+        return match[2]  # the title, such as "sold" in month(sold)
     if match := re.fullmatch(r"log\((.+)\)|asinh\((.+) / [^ ]+\)|(.+) is missing", name, re.DOTALL):
         source = next(filter(None, match.groups()))
         if source in names:
@@ -250,6 +252,7 @@ def describe_columns(columns: Sequence[tuple[str, float, float]]) -> dict[str, s
     for name, low, high in columns:
         title = source_title(name, names)
         if (date_match := DATE_FEATURE_NAME.fullmatch(name)) and name != title:
+            # The regex groups are 1: days, month, weekday or hour; 3: the order of day and month; 4: " is missing".
             kind = date_match[1]
             if date_match[4]:
                 phrases[title].append("some are missing")

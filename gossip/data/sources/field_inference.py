@@ -44,7 +44,7 @@ CATEGORY = Field(type="category")
 
 
 def infer_fields(columns: Mapping[str, TableColumn]) -> dict[str, Field]:
-    """Guess each column's field. A number such as 4.300 gets the decimal mark that the other columns have."""
+    """Guess each column's field. An ambiguous number such as 4.300 is read with the other columns' decimal mark."""
     fields = {title: infer_field(column) for title, column in columns.items()}
     if not any(field.decimal == "," for field in fields.values()):
         return fields
@@ -60,9 +60,9 @@ def infer_field(column: TableColumn) -> Field:
         return NUMBER if isinstance(column.cells, np.ndarray) or np.isfinite(column.plain_floats).any() else CATEGORY
     if not any(re.search(r"\d", cell) for cell in column.counts):
         return CATEGORY
-    filled = column.counts.total()
-    if len(column.counts) > 4 * SAMPLED_CELLS and len(column.counts) > filled / 2:
-        # Every cell of an identifier or free text would otherwise be tried in each notation.
+    filled_count = column.counts.total()
+    if len(column.counts) > 4 * SAMPLED_CELLS and len(column.counts) > filled_count / 2:
+        # Test a sample first, because parsing every identifier or free text in each notation would be slow.
         cells = list(column.counts)
         sampled_type = infer_field(TableColumn(cells[:: len(cells) // SAMPLED_CELLS])).type
         if sampled_type == "category":
@@ -70,7 +70,7 @@ def infer_field(column: TableColumn) -> Field:
     field = replace(NUMBER, decimal=column.decimal_mark or ".")
     if field.decimal == "." and _has_indian_grouping(column):
         field = replace(field, grouping="indian")
-    is_numeric = _count_readable(column, field) >= PARSED_SHARE_MIN * filled
+    is_numeric = _count_readable(column, field) >= PARSED_SHARE_MIN * filled_count
     if not is_numeric and column.date_column.has_dates(PARSED_SHARE_MIN):
         return Field(type="date", order=column.date_column.guess_order())
     if not is_numeric and len(column.counts) <= CATEGORY_VALUES_MAX:
@@ -85,7 +85,7 @@ def infer_field(column: TableColumn) -> Field:
         if count >= EVIDENCE_ROWS and len(cell) <= 64 and not re.search(r"\d", cell)
     ]
     distinct_numbers = len(column.counts) - len(unreadable)
-    non_missing_count = filled - sum(unreadable[word] for word in words)
+    non_missing_count = filled_count - sum(unreadable[word] for word in words)
     if distinct_numbers <= CATEGORY_VALUES_MAX or _count_readable(column, field) < 2 / 3 * non_missing_count:
         return CATEGORY
     return replace(field, missing=tuple(sorted(words)))
@@ -121,8 +121,12 @@ def _with_unit_and_marks(column: TableColumn, field: Field) -> Field:
     if units[unit] >= EVIDENCE_ROWS and not is_multiplier:
         field = replace(field, unit=unit)
     with_marks = replace(field, marks=True)
-    needed = _count_readable(column, field) + EVIDENCE_ROWS
-    return with_marks if needed <= column.counts.total() and _count_readable(column, with_marks) >= needed else field
+    readable_count_min = _count_readable(column, field) + EVIDENCE_ROWS
+    return (
+        with_marks
+        if readable_count_min <= column.counts.total() and _count_readable(column, with_marks) >= readable_count_min
+        else field
+    )
 
 
 def with_missing_codes(column: TableColumn, field: Field) -> Field:
@@ -174,6 +178,7 @@ def _missing_codes(values: NDArray[np.float64]) -> list[float]:
     count_of = dict(zip(numbers[counts > 1].tolist(), counts[counts > 1].tolist(), strict=True))
 
     def are_codes(candidates: list[float], nearest: float, real_values: NDArray[np.float64]) -> bool:
+        """Return whether all candidates look like codes. `nearest` is the real value that is closest to them."""
         if not candidates:
             return True
         if max(count_of.get(number, 1) for number in candidates) < repeats_min:
@@ -181,16 +186,16 @@ def _missing_codes(values: NDArray[np.float64]) -> list[float]:
         gap = min(abs(number - nearest) for number in candidates) / (float(real_values[-1]) - float(real_values[0]))
         if all(CONVENTIONAL_CODE.fullmatch(f"{number:.15g}") for number in candidates):
             # The factor 1.5 keeps 99 from becoming a code in a column of years such as 92, 95, 99.
-            is_apart = gap > 1 and min(map(abs, candidates)) > 1.5 * abs(nearest)
+            is_far_from_real_values = gap > 1 and min(map(abs, candidates)) > 1.5 * abs(nearest)
             # In a column without negative values, a negative candidate needs less distance to count as a code.
             is_far_enough_if_negative = (
                 gap > 1 or max(candidates) <= -99 or (gap > 0.1 and len(real_values) > CATEGORY_VALUES_MAX)
             )
-            return is_apart or (max(candidates) < 0 <= nearest and is_far_enough_if_negative)
-        # Any other code, such as 0 or -200, is a whole number that is frequent enough to stretch the usual range.
-        is_plausible = candidates[0].is_integer() and count_of.get(candidates[0], 1) > len(sample) / 100
+            return is_far_from_real_values or (max(candidates) < 0 <= nearest and is_far_enough_if_negative)
+        # Any other code, such as 0 or -200, must be a whole number that is frequent enough to move the 1-99 % range.
+        is_frequent_integer = candidates[0].is_integer() and count_of.get(candidates[0], 1) > len(sample) / 100
         return (
-            is_plausible
+            is_frequent_integer
             and len(candidates) == 1
             and len(real_values) > CATEGORY_VALUES_MAX
             and gap > UNCONVENTIONAL_CODE_GAP
@@ -200,9 +205,9 @@ def _missing_codes(values: NDArray[np.float64]) -> list[float]:
     for low_count in range(CODES_MAX + 1):
         for high_count in range(min(CODES_MAX + 1, len(numbers) - low_count - 1)):
             below, real_values, above = np.split(numbers, [low_count, len(numbers) - high_count])
-            is_better = low_count + high_count > len(codes) and are_codes(
+            extends_codes = low_count + high_count > len(codes) and are_codes(
                 below.tolist(), float(real_values[0]), real_values
             )
-            if is_better and are_codes(above.tolist(), float(real_values[-1]), real_values):
+            if extends_codes and are_codes(above.tolist(), float(real_values[-1]), real_values):
                 codes = below.tolist() + above.tolist()
     return codes

@@ -52,7 +52,9 @@ class Folders:
         self._folder_by_picture = {name: path.rpartition("/")[0] for name, path in paths.items()}
         self._sizes = Counter(self._folder_by_picture.values())  # the number of pictures in each folder
         self._known_classes = known_classes
-        self._components = {  # for each folder, the path components that may still be its class
+        # For each folder, the (level, name) components of its path that may still be its class. Throughout this class,
+        # `components[0][1]` is thus the outermost candidate's name, and `components[0][0]` is its level.
+        self._components = {
             folder: [
                 component
                 for component in self._split_path(folder)
@@ -63,7 +65,7 @@ class Folders:
         self._is_held_out_by_folder: dict[str, bool] = {}
         self._skipped_names: dict[str, None] = {}
         self._dropped_folders: set[str] = set()
-        self._in_both_splits = in_both_splits(self._sizes)
+        self._names_in_both_splits = in_both_splits(self._sizes)
         self._drop_trash_folders()
         while self._skip_split_level() or self._skip_containers():
             pass
@@ -88,27 +90,29 @@ class Folders:
         explanation = "which hold the pictures"
         if not subfolders:
             return []
-        are_classes = any(map(self._is_known_class, subfolders)) or (
-            is_last_resort and subfolders.keys() <= self._in_both_splits
+        are_certain_classes = any(map(self._is_known_class, subfolders)) or (
+            is_last_resort and subfolders.keys() <= self._names_in_both_splits
         )
-        if not are_classes and self._are_non_class_folders(0):
+        if not are_certain_classes and self._are_non_class_folders(0):
             raise DataError(
                 f"the folders {format_examples(subfolders)} look like dates, devices or single items, not classes; "
                 "sort the pictures into a folder per class, or add a table of labels; "
                 f"if they are classes: {self._label_option(0)}"
             )
         if inner := self._subfolders(1):
-            option = self._label_option(1) if self._is_nested() else "--label folder:-1"
-            explanation = f"each with all its subfolders ({format_examples(inner)}); for those as classes: {option}"
+            option = self._label_option(1) if self._are_most_pictures_nested() else "--label folder:-1"
+            explanation = (
+                f"each with all its subfolders ({format_examples(inner)}); to use the subfolders as classes: {option}"
+            )
             if (
                 not any(map(self._is_known_class, subfolders))
-                and self._is_nested()
+                and self._are_most_pictures_nested()
                 and not self._are_non_class_folders(1)
             ):
                 if have_common_subfolders(subfolders.values()):
                     return self._label_ambiguous_levels(diagnostics)
                 if min(map(len, subfolders.values())) > 1:
-                    explanation = f"; for the outer ones as classes: {self._label_option(0)}"
+                    explanation = f"; to use the outer folders as classes: {self._label_option(0)}"
                     self._skip(subfolders)
                     items = self.label(diagnostics)
                     diagnostics.classes_from += explanation
@@ -121,14 +125,15 @@ class Folders:
         diagnostics.classes_from = (
             f"the folders at level {levels} ({format_examples(subfolders)}), {explanation}{skipped_note}"
         )
-        if False in self._is_held_out_by_folder.values():
-            unsplit = [folder for folder in labels if folder not in self._is_held_out_by_folder]
-            if unsplit:
-                diagnostics.classes_from += f"; taken for training data too: {format_examples(unsplit)}"
-        doubtful = [name for name in suspicious_classes(subfolders) if not self._is_known_class(name)]
-        doubtful = [] if {*doubtful} == self._in_both_splits else doubtful
+        if False in self._is_held_out_by_folder.values():  # some folder is named as the training split
+            folders_without_split = [folder for folder in labels if folder not in self._is_held_out_by_folder]
+            if folders_without_split:
+                diagnostics.classes_from += f"; taken for training data too: {format_examples(folders_without_split)}"
+        suspicious_names = [name for name in suspicious_classes(subfolders) if not self._is_known_class(name)]
+        suspicious_names = [] if {*suspicious_names} == self._names_in_both_splits else suspicious_names
         diagnostics.add(
-            "classes named like a date, a device, a copy or trash; move them away if they are not classes", *doubtful
+            "classes named like a date, a device, a copy or trash; move them away if they are not classes",
+            *suspicious_names,
         )
         diagnostics.leave_out(
             f"pictures in trash and other folders that are not classes; {self._label_option(0)} reads them",
@@ -164,7 +169,10 @@ class Folders:
         return self._items(labels, diagnostics)
 
     def label_as_known(self, root: str, diagnostics: DataDiagnostics) -> list[Item]:
-        """Label pictures that may all have one class, matching folder names and `root` to the known classes."""
+        """Label pictures that may all have one class, by matching folder names to the known classes.
+
+        `root` is the name of the top folder or archive, which may also name the class.
+        """
         labels = {}
         root = ARCHIVE_ENDING.sub("", root, count=1)
         for folder in self._components:
@@ -213,7 +221,7 @@ class Folders:
         all_names = {name for components in self._components.values() for _, name in components}
         trash_folders = {
             name
-            for name in all_names - self._in_both_splits
+            for name in all_names - self._names_in_both_splits
             if is_discard_folder(name, all_names) and not self._is_known_class(name)
         }
         self._drop(lambda components: any(name in trash_folders for _, name in components))
@@ -265,7 +273,7 @@ class Folders:
         """
         subfolders = self._subfolders()
         unknown_folders = {name: inner for name, inner in subfolders.items() if not self._is_known_class(name)}
-        unsorted = (unsorted_folders(subfolders) & unknown_folders.keys()) - self._in_both_splits
+        unsorted = (unsorted_folders(subfolders) & unknown_folders.keys()) - self._names_in_both_splits
         generic_names = {
             name for name in unknown_folders if is_generic_name(name) or is_held_out_name(name) is not None
         }
@@ -275,14 +283,14 @@ class Folders:
         ]
         with_named_subfolders = {outer for outer, name in nested_pairs if not is_generic_name(name)}
         containers = {outer for outer, name in nested_pairs if outer in unknown_folders and self._is_known_class(name)}
-        is_generic = len(generic_names) == len(subfolders) or (
+        are_outer_names_generic = len(generic_names) == len(subfolders) or (
             2 * len(generic_names) >= len(subfolders) and have_common_subfolders(subfolders.values())
         )
         for name in with_named_subfolders & unknown_folders.keys():
             class_like_subfolders = ({subfolder.casefold() for subfolder in subfolders[name]} & leaf_names) - {
                 name.casefold()
             }
-            if is_generic or name in unsorted or 2 * len(class_like_subfolders) >= len(subfolders[name]):
+            if are_outer_names_generic or name in unsorted or 2 * len(class_like_subfolders) >= len(subfolders[name]):
                 containers.add(name)
         if containers:
             self._skip(containers)
@@ -317,9 +325,9 @@ class Folders:
             if (
                 components
                 and components[0][1] in names
-                and (part := is_held_out_name(components.pop(0)[1])) is not None
+                and (is_held_out := is_held_out_name(components.pop(0)[1])) is not None
             ):
-                self._is_held_out_by_folder[folder] = part
+                self._is_held_out_by_folder[folder] = is_held_out
 
     # -- The levels that remain; `depth` counts them from 0 ------------------------------------------------------
 
@@ -341,10 +349,12 @@ class Folders:
                 )
         return subfolders
 
-    def _is_nested(self) -> bool:
+    def _are_most_pictures_nested(self) -> bool:
         """Whether each outermost folder has subfolders, and these hold nearly all pictures."""
-        shallow = sum(self._sizes[folder] for folder, components in self._components.items() if len(components) == 1)
-        return all(self._subfolders().values()) and 10 * shallow <= self._sizes.total()
+        shallow_picture_count = sum(
+            self._sizes[folder] for folder, components in self._components.items() if len(components) == 1
+        )
+        return all(self._subfolders().values()) and 10 * shallow_picture_count <= self._sizes.total()
 
     def _are_non_class_folders(self, depth: int) -> bool:
         """Return whether the folders at `depth` are named after dates, devices or single objects.

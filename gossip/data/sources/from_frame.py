@@ -91,13 +91,15 @@ def extract_columns(data: Any) -> tuple[list[str], list[Cells]]:
             [*map(_text, column.values() if isinstance(column, Mapping) else column)] for column in by_name.values()
         ]
         if len(lengths := {*map(len, columns)}) > 1:
-            raise DataError(f"table: columns of {min(lengths):,} to {max(lengths):,} cells; expected one length")
+            raise DataError(f"table: columns of {min(lengths):,} to {max(lengths):,} cells; expected equal lengths")
         return [*map(str, by_name)], [*columns]
     is_sequence = isinstance(data, list | tuple) or (isinstance(data, np.ndarray) and data.ndim == 1)
     records = [*map(_as_dict_by_column, data)] if by_name is None and is_sequence else [by_name]
     rows = [row for row in records if row is not None]
     if 0 < len(rows) < len(records):
-        raise DataError(f"table: row {records.index(None) + 1} has no column names, but others do; name all, or none")
+        raise DataError(
+            f"table: row {records.index(None) + 1} has no column names, but others do; name them in all rows or none"
+        )
     names = dict.fromkeys(name for row in rows for name in row)
     return [*map(str, names)], [[_text(row.get(name)) for row in rows] for name in names]
 

@@ -52,17 +52,19 @@ def label_by_file_name(names: Sequence[str], diagnostics: DataDiagnostics, *, is
     labels = {name: _label_before_dot(stem) or _label_before_number(stem) for name, stem in stems.items()}
     items = [Item(name, label) for name, label in labels.items() if label]
     classes = [*dict.fromkeys(item.label for item in items)]
-    explanation = "" if is_requested else ", since no folders or table give any"
+    explanation = "" if is_requested else ", since no folders or table give the classes"
     diagnostics.classes_from = f"the names of the files ({format_examples(classes)}){explanation}"
     all_labelled = all(label or is_held_out_path(name.rpartition("/")[0]) for name, label in labels.items())
     is_plausible = all_labelled and len(classes) * 2 <= len(items) and not any(map(DEVICE_PREFIX.match, classes))
-    have_dots = all_labelled and all(_label_before_dot(PurePosixPath(item.name).stem) for item in items)
+    all_have_dot_format = all_labelled and all(_label_before_dot(PurePosixPath(item.name).stem) for item in items)
     train_labels, test_labels = (
-        {item.label for item in items if is_held_out_path(item.name) is part} for part in (False, True)
+        {item.label for item in items if is_held_out_path(item.name) is is_held_out} for is_held_out in (False, True)
     )
     # Names such as train_1.jpg and test_1.jpg give the split, not the class.
-    are_splits = len(train_labels) == len(test_labels) == 1 and train_labels != test_labels and len(classes) == 2
-    return items if is_requested or ((is_plausible or have_dots) and not are_splits) else []
+    labels_are_split_names = (
+        len(train_labels) == len(test_labels) == 1 and train_labels != test_labels and len(classes) == 2
+    )
+    return items if is_requested or ((is_plausible or all_have_dot_format) and not labels_are_split_names) else []
 
 
 def _label_before_dot(stem: str) -> str:

@@ -46,7 +46,7 @@ from gossip.errors import DataError
 from gossip.util.text import parse_json
 
 HUGGING_FACE_TABLES = ("metadata.csv", "metadata.jsonl")  # label tables of Hugging Face's ImageFolder format
-LABEL_FILES = (".cls", ".json", ".txt")  # suffixes of per-picture sidecar files, as in WebDataset
+SIDECAR_SUFFIXES = (".cls", ".json", ".txt")  # suffixes of per-picture sidecar files, as in WebDataset
 BOX = re.compile(r"\d+( [\d.]+){4}")  # a bounding box in a YOLO label file
 MASK = re.compile(r"(.+)[_.-](mask|seg|segmentation|gt|thumb|thumbnail)(_\d+)?\.\w+", re.IGNORECASE)
 TABLES_MAX = 50  # candidate label tables that are opened per folder
@@ -266,11 +266,11 @@ def _build_source(
         diagnostics.add(
             "folders without a picture that can be read, so not classes", *_empty_folders(tree, diagnostics)
         )
-        if tables := [name for name in tree.names if name.lower().endswith(SUFFIXES[:2])]:
-            diagnostics.classes_from += f"; for those in {format_examples(tables)}: --label COLUMN"
+        if tables := [name for name in tree.names if name.lower().endswith(SUFFIXES[:2])]:  # .csv and .tsv
+            diagnostics.classes_from += f"; to use the classes in {format_examples(tables)}: --label COLUMN"
         diagnostics.classes_from += _file_name_hint(items)
     if reason in (NOT_IN_CLASS_FOLDER, NOT_IN_SCHEMA):
-        items = _without_masks(items, diagnostics, by_name_alone=options.is_private)
+        items = _without_masks(items, diagnostics, even_without_original=options.is_private)
     schema = _build_schema(tree, items, labelling_report.table_schema, options)
     group_column = labelling_report.table_schema.column_with("group") if labelling_report.table_schema else ""
     items = resolve_group_splits(items, group_column, options, diagnostics)
@@ -282,6 +282,7 @@ def _build_source(
     classes = {item.label for item in unique_items}
     if len(classes) < (1 if has_known_classes else 2):
         problem = f"of one class, {min(classes)}" if classes else "without a class"
+        # The summary's first line, which only counts the files, is omitted.
         report_lines = diagnostics.file_summary(len(unique_items)).lines(diagnostics.lines())[1:]
         raise DataError(
             f"{path}: pictures {problem}; expected a folder for each of two classes at least, a table that names the "
@@ -310,11 +311,13 @@ def _build_schema(tree: Tree, items: list[Item], table_schema: Schema | None, op
     return replace(table_schema, classes=natural_sorted({item.label for item in items}), columns=columns, photos=layout)
 
 
-def _without_masks(items: list[Item], diagnostics: DataDiagnostics, *, by_name_alone: bool) -> list[Item]:
-    """Drop files such as 7_mask.png if 7.jpg is in the same folder, or unconditionally with `by_name_alone`."""
+def _without_masks(items: list[Item], diagnostics: DataDiagnostics, *, even_without_original: bool) -> list[Item]:
+    """Drop files such as 7_mask.png if 7.jpg is in the same folder, or always with `even_without_original`."""
     stems = {item.name.rpartition(".")[0] for item in items}
     masks = {
-        item.name for item in items if (match := MASK.fullmatch(item.name)) and (by_name_alone or match[1] in stems)
+        item.name
+        for item in items
+        if (match := MASK.fullmatch(item.name)) and (even_without_original or match[1] in stems)
     }
     diagnostics.leave_out("masks and thumbnails of other pictures", *sorted(masks))
     return [item for item in items if item.name not in masks]
@@ -328,7 +331,7 @@ def _file_name_hint(items: list[Item]) -> str:
     for item in named_items:
         labels_by_folder.setdefault(folders[item.name], set()).add(item.label)
     examples = format_examples([item.label for item in named_items])
-    hint = f"; for those in the files' names ({examples}): --label {FILE_NAME}"
+    hint = f"; to use the classes in the files' names ({examples}): --label {FILE_NAME}"
     return (
         hint
         if have_common_subfolders(labels_by_folder.values()) and min(map(len, labels_by_folder.values())) > 1
@@ -355,7 +358,7 @@ def _with_splits(items: list[Item], diagnostics: DataDiagnostics) -> list[Item]:
         folders = Folders({item.name: item.name for item in items})
         items = [item._replace(is_held_out=folders.is_held_out(item.name)) for item in items]
     canonical = canonical_spellings(
-        {i.label: None for i in items if bool(i.is_held_out) == part} for part in (False, True)
+        {i.label: None for i in items if bool(i.is_held_out) == is_held_out} for is_held_out in (False, True)
     )
     diagnostics.add("labels taken for the same class", *(f"{a} as {b}" for a, b in canonical.items() if a != b))
     return [item._replace(label=canonical[item.label]) for item in items]
@@ -368,19 +371,24 @@ def _empty_folders(tree: Tree, diagnostics: DataDiagnostics) -> list[str]:
         folders = {name.rpartition("/")[0] for name in names}
         return {str(parent) for folder in folders for parent in PurePosixPath(folder, "file").parents}
 
-    with_unreadable = ancestors(
+    folders_with_unreadable = ancestors(
         [name for reason in UNREADABLE_PHOTO_REASONS for name in diagnostics.left_out.get(reason, ())]
     )
-    with_pictures = ancestors(tree.pictures)
-    outer = ancestors(with_pictures)
-    candidates = map(PurePosixPath, (with_unreadable | {*tree.folders} - ancestors(tree.names)) - with_pictures - {""})
-    return sorted(str(folder) for folder in candidates if str(folder.parent) in outer and not is_hidden(folder.name))
+    folders_with_pictures = ancestors(tree.pictures)
+    parent_folders = ancestors(folders_with_pictures)
+    candidates = map(
+        PurePosixPath,
+        (folders_with_unreadable | {*tree.folders} - ancestors(tree.names)) - folders_with_pictures - {""},
+    )
+    return sorted(
+        str(folder) for folder in candidates if str(folder.parent) in parent_folders and not is_hidden(folder.name)
+    )
 
 
 def _label_table_candidates(names: list[str], pictures: list[str]) -> list[str]:
-    """Return the files that may be label tables, excluding per-picture sidecar files."""
+    """Return the files that may be label tables, excluding per-picture sidecar files. CSV and TSV come first."""
     file_names = {*names}
-    sidecars = {_sidecar_name(name, suffix, file_names) for name in pictures for suffix in LABEL_FILES}
+    sidecars = {_sidecar_name(name, suffix, file_names) for name in pictures for suffix in SIDECAR_SUFFIXES}
     tables = [name for name in names if name.lower().endswith(SUFFIXES) and name not in sidecars]
     return sorted(tables, key=lambda name: not name.lower().endswith(SUFFIXES[:2]))[:TABLES_MAX]
 
@@ -389,7 +397,7 @@ def _label_by_sidecar(tree: Tree, key: str, diagnostics: DataDiagnostics) -> lis
     """Label each picture from its sidecar file, such as 7.cls for 7.png. Returns [] if most have none."""
     file_names = set(tree.names)
     pictures = tree.pictures
-    for suffix in LABEL_FILES:
+    for suffix in SIDECAR_SUFFIXES:
         files = {name: _sidecar_name(name, suffix, file_names) for name in pictures}
         if sum(file in file_names for file in files.values()) * 2 < len(pictures):
             continue

@@ -122,13 +122,13 @@ def _label_candidate_pictures(
     # Count distinct pictures, because a numeric column with many zeros would match 0.jpg in many rows.
     counts = [len({*names} - {None}) for names in matches]
     column = max(range(len(counts)), key=counts.__getitem__)
-    distinct = len({row[column] for row in rows}) - 1
+    listed_count = len({row[column] for row in rows}) - 1  # without the header
     # The table may list more pictures than exist on disk, or fewer, so compare with the smaller of the two counts.
-    if counts[column] < max(1, MATCHED_SHARE_MIN * min(distinct, max(len(pictures), EVIDENCE_MIN))):
+    if counts[column] < max(1, MATCHED_SHARE_MIN * min(listed_count, max(len(pictures), EVIDENCE_MIN))):
         return []
-    headers, first = _find_header(rows, matches[column], column)
-    body = rows[first:]
-    row_pictures = matches[column][first:]
+    headers, first_body_row = _find_header(rows, matches[column], column)
+    body = rows[first_body_row:]
+    row_pictures = matches[column][first_body_row:]
     missing = [row[column] for row, name in zip(body, row_pictures, strict=True) if name is None and row[column]]
     diagnostics.add(f"files that {table} names and that are not there, left out", *missing)
     cells, label_index = _labels(headers, body, column, table, label_option, diagnostics)
@@ -150,7 +150,7 @@ def _label_candidate_pictures(
     if len(multi_label_names) * 2 > len(items):
         raise DataError(
             f"{table}: names several classes for most pictures, such as {multi_label_names[0]}; "
-            "gossip learns one for each"
+            "gossip learns one class per picture"
         )
     diagnostics.table_schema = schema
     return _single_label_items(items, table, diagnostics)
@@ -167,8 +167,8 @@ def label_by_schema(
 ) -> list[Item]:
     """Return an item for each row that names a picture and one of the schema's classes.
 
-    With differential privacy (`is_private`), the entire path in a cell must match. Otherwise, adding 7/left.jpg would
-    change every row whose own left.jpg is missing, and one picture could affect many samples.
+    With differential privacy (`is_private`), the entire path in a cell must match. Otherwise a new picture 7/left.jpg
+    would also match every row whose own left.jpg is missing, so one picture could affect many samples.
 
     Raises:
         DataError: If a name fits several pictures.
@@ -262,7 +262,7 @@ def _labels(
                     "expected a column of classes"
                 )
         elif len(others) > 1 and all(row[n].removesuffix(".0") in ("0", "1") for row in body for n in others):
-            diagnostics.classes_from = f"the columns of {table}, which has one for each class"
+            diagnostics.classes_from = f"the columns of {table}, which has one column per class"
             return _decode_one_hot(headers, body, others, table), None
         else:
             names = ", ".join(headers[index] or f"column {index + 1}" for index in others) or "no other column"
@@ -326,15 +326,18 @@ def label_by_tables(
 
 
 class _PictureIndex:
-    """Looks up pictures by full path, partial path or file name, with or without the suffix."""
+    """Looks up pictures by full path, partial path or file name, with or without the file extension.
+
+    With `whole_paths`, leading folders are never dropped from the path that is looked up.
+    """
 
     def __init__(self, pictures: Sequence[str], *, whole_paths: bool = False) -> None:
         self._whole_paths = whole_paths
         self._by_path_suffix: dict[str, str | None] = {}  # None marks an ambiguous path suffix
         self._by_number: dict[int, str | None] = {}  # 7 for 0007.jpg, since spreadsheets drop leading zeros
         for picture in pictures:
-            for end in _path_suffixes(picture.casefold()):
-                for spelling in (end, str(PurePosixPath(end).with_suffix(""))):
+            for partial_path in _path_suffixes(picture.casefold()):
+                for spelling in (partial_path, str(PurePosixPath(partial_path).with_suffix(""))):
                     self._by_path_suffix[spelling] = (
                         picture if self._by_path_suffix.get(spelling, picture) == picture else None
                     )
@@ -351,8 +354,10 @@ class _PictureIndex:
         text = cell.casefold().replace("\\", "/").removeprefix("file://")
         if not text or len(text) > 4096:
             return None
-        ends = _path_suffixes(text) if is_picture(text) and not self._whole_paths else [text.removeprefix("./")]
-        picture = next(filter(None, map(self._by_path_suffix.get, ends)), None)
+        partial_paths = (
+            _path_suffixes(text) if is_picture(text) and not self._whole_paths else [text.removeprefix("./")]
+        )
+        picture = next(filter(None, map(self._by_path_suffix.get, partial_paths)), None)
         if picture is None and (digits := text.removesuffix(".0")).isdecimal() and len(digits) < DIGITS_MAX:
             return self._by_number.get(int(digits))
         return picture

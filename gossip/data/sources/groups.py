@@ -124,14 +124,14 @@ def _is_repeated_identifier(title: str, column: TableColumn, labels: Sequence[st
         words = [words[0].removesuffix(suffix), suffix] if suffix else words
     nouns = [word for word in words if word not in ID_WORDS]
     has_id_word = bool(words) and (words[-1] in ID_WORDS or words[0] == "id")
-    is_individual = words == ["id"] or (
+    title_names_individual = words == ["id"] or (
         bool(nouns) and nouns[-1] in INDIVIDUAL_WORDS and (has_id_word or words == nouns[:1])
     )
-    has_codes = not isinstance(column.cells, np.ndarray) and any(
+    has_serial_codes = not isinstance(column.cells, np.ndarray) and any(
         SERIAL_CODE.fullmatch(cell.casefold()) for cell in column.cells[:100]
     )
     if not CATEGORY_WORDS.isdisjoint(words) or not (
-        is_individual or has_codes or (has_id_word and words[-1] not in ("code", "name"))
+        title_names_individual or has_serial_codes or (has_id_word and words[-1] not in ("code", "name"))
     ):
         return False
     groups = len(column.counts)
@@ -142,7 +142,7 @@ def _is_repeated_identifier(title: str, column: TableColumn, labels: Sequence[st
     is_measurement = values is not None and bool((np.nan_to_num(values) % 1).any())
     if is_measurement or 2 * rows < len(labels):
         return False
-    if not is_individual:
+    if not title_names_individual:
         return may_be_group(column, labels)
     if "id" in words:
         return True
@@ -153,10 +153,10 @@ def _is_repeated_identifier(title: str, column: TableColumn, labels: Sequence[st
         return True
     # A "subject" may be a person or a field of study. Under such an ambiguous title, words such as "History" are
     # treated as categories even if each word has a single label, because that is also true of a predictive category.
-    are_numbered = 2 * sum(any(map(str.isdecimal, cell)) for cell in column.counts) > groups
-    if words[0] in AMBIGUOUS_WORDS and not (are_numbered and words[0] == "subject"):
-        return are_numbered and may_be_group(column, labels)
-    return groups >= (10 if are_numbered else GROUPS_MIN_WITHOUT_TITLE)
+    most_values_have_digits = 2 * sum(any(map(str.isdecimal, cell)) for cell in column.counts) > groups
+    if words[0] in AMBIGUOUS_WORDS and not (most_values_have_digits and words[0] == "subject"):
+        return most_values_have_digits and may_be_group(column, labels)
+    return groups >= (10 if most_values_have_digits else GROUPS_MIN_WITHOUT_TITLE)
 
 
 def resolve_group_splits(

@@ -89,7 +89,7 @@ def _parse_document(text: str) -> Any:
     try:
         return parse_json(text)
     except json.JSONDecodeError as error:
-        if error.msg != "Extra data":
+        if error.msg != "Extra data":  # this message means that more values follow the first, as in JSON Lines
             raise
     records = []
     for number, line in enumerate(text.split("\n"), 1):
@@ -126,9 +126,9 @@ def _rows_of_object(document: dict[str, Any], name: str) -> list[list[Any]]:
     values = list(document.values())
     if all(isinstance(value, dict) for value in values):
         if all(key.isdecimal() for value in values for key in value):  # pandas' layout: {column: {row: cell}}
-            numbers = dict.fromkeys(chain.from_iterable(values))
-            refuse_sparse_table(len(numbers), len(document), sum(map(len, values)), name)
-            return [list(document), *([value.get(number) for value in values] for number in numbers)]
+            row_keys = dict.fromkeys(chain.from_iterable(values))
+            refuse_sparse_table(len(row_keys), len(document), sum(map(len, values)), name)
+            return [list(document), *([value.get(row_key) for value in values] for row_key in row_keys)]
         return _rows([{"": key} | value for key, value in document.items()], name)  # {"1.jpg": {"label": "cat"}}
     if all(isinstance(value, list) for value in values):
         if all(isinstance(cell, str) and is_picture(cell) for value in values for cell in value):

@@ -109,10 +109,10 @@ def check_labels(labels: Sequence[str], title: str, table: str, *, are_known: bo
     if count > CLASSES_MAX:
         raise DataError(f"{table}: {title} has {count:,} classes; gossip learns {CLASSES_MAX:,} at most")
     problem = f"{table}: {title} has {count:,} different values in {len(labels):,} rows"
-    if count >= QUANTITY_VALUES_MIN and not are_known and _is_quantity(TableColumn(labels), title):
+    if count >= QUANTITY_VALUES_MIN and not are_known and _is_regression_target(TableColumn(labels), title):
         raise DataError(
             f"{problem}; that looks like a quantity, but gossip trains classifiers; add a column with a few ranges, "
-            "such as low and high, and name it with --label NAME. If these numbers are classes, call their column class"
+            'such as low and high, and name it with --label NAME. If these numbers are classes, name the column "class"'
         )
     if count > len(labels) / 2:
         raise DataError(
@@ -121,7 +121,7 @@ def check_labels(labels: Sequence[str], title: str, table: str, *, are_known: bo
         )
 
 
-def _is_quantity(column: TableColumn, title: str) -> bool:
+def _is_regression_target(column: TableColumn, title: str) -> bool:
     field = infer_field(column)
     if field.type != "number" or not CODE_WORDS.isdisjoint(title_words(title)):
         return False
@@ -132,6 +132,6 @@ def _is_quantity(column: TableColumn, title: str) -> bool:
     if counts.min() >= max(5, counts.max() / 1.2):  # equally frequent values suggest a balanced set of classes
         return False
     # Class indices start near 0 and have few gaps. Counts and ages do too, so the title must tell them apart.
-    is_numbering = numbers[0] >= -1 and numbers[-1] <= 2 * len(numbers)
+    looks_like_class_indices = numbers[0] >= -1 and numbers[-1] <= 2 * len(numbers)
     is_named_like_label = normalise_title(title) in LABEL_WORDS or title.startswith("column ")
-    return not (is_numbering and (is_named_like_label or counts.min() == counts.max()))
+    return not (looks_like_class_indices and (is_named_like_label or counts.min() == counts.max()))

@@ -27,13 +27,13 @@ PhotoInput = str | Path | bytes | NDArray[np.uint8]
 
 def is_photo_list(images: Any) -> bool:
     """Return whether `images` holds photos that cannot be stacked: files, PIL images, or arrays of mixed shapes."""
-    is_column = getattr(images, "ndim", 0) == 1 and np.asarray(images).dtype.kind in "OU"
-    if not (is_column or isinstance(images, list | tuple)):
+    is_object_or_text_column = getattr(images, "ndim", 0) == 1 and np.asarray(images).dtype.kind in "OU"
+    if not (is_object_or_text_column or isinstance(images, list | tuple)):
         return False
     if any(isinstance(image, str | Path | bytes | Image.Image) for image in images):
         return True
     shapes = {tuple(getattr(image, "shape", ())) for image in images}
-    return (is_column or len(shapes) > 1) and any(len(shape) > 1 for shape in shapes)
+    return (is_object_or_text_column or len(shapes) > 1) and any(len(shape) > 1 for shape in shapes)
 
 
 def from_photo_list(images: Any, labels: Any, name: str) -> tuple[Source, bytes]:
@@ -62,7 +62,7 @@ def from_photo_list(images: Any, labels: Any, name: str) -> tuple[Source, bytes]
         reader, fingerprint = _open_photo(photo, items[-1].name)
         readers.append(reader)
         hasher.update(hashlib.sha256(fingerprint).digest() + repr(items[-1]).encode())
-    source = Source(items, Selection(readers, [0] * len(readers)))
+    source = Source(items, Selection(readers, [0] * len(readers)))  # each reader holds one photo, at index 0
     source.diagnostics.file_count = len(items)
     source.diagnostics.classes_from = "the labels that were given"
     return source, hasher.digest()

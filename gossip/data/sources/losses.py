@@ -50,6 +50,7 @@ def report_numbers(title: str, column: TableColumn, field: Field, diagnostics: D
     if column.plain_floats is None:
         text = "".join(column.counts)
         symbols = sorted((symbol for symbol in SYMBOLS if symbol in text), key=text.count)
+        # The last symbol is the most frequent.
         other_symbol_cells = [cell for symbol in symbols[:-1] for cell in column.text if symbol in cell]
         if symbols == ["%"]:  # 0.45 among percentages may mean 45 %
             other_symbol_cells = [cell for cell in column.text if "%" not in cell and cell.startswith(("0.", "0,"))]
@@ -84,9 +85,10 @@ def report_outliers(title: str, features: Sequence[Feature], diagnostics: DataDi
         low, q1, q3, high = percentiles(np.sort(sample[np.isfinite(sample)]), (1, 25, 75, 99))
         if not 0 < q3 - q1 < IQR_SHARE_MIN * (high - low):
             return
-        is_far = np.abs(values - q1) > 20 * (q3 - q1)
-    kind = f"cells of {title} so extreme that all other values look alike; list any missing-value codes in a schema"
-    diagnostics.add_encoding_warning(kind, as_text(features[0][1][is_far]), len(is_far))
+        is_outlier = np.abs(values - q1) > 20 * (q3 - q1)
+    heading = f"cells of {title} so extreme that all other values look alike; list any missing-value codes in a schema"
+    # `features[0][1]` holds the column's original numbers.
+    diagnostics.add_encoding_warning(heading, as_text(features[0][1][is_outlier]), len(is_outlier))
 
 
 def report_dates(title: str, cells: Sequence[str], dates: Dates, table: str, diagnostics: DataDiagnostics) -> None:

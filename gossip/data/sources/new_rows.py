@@ -59,14 +59,14 @@ def new_rows(
     header_index = max(range(len(matches)), key=lambda index: len(matches[index]))
     # A purely numeric row is a header only if it matches every title: some tables name their columns 0, 1, 2 ...
     has_header = matches[header_index] == expected or not all(map(str.isdecimal, matches[header_index]))
-    unnamed = unique_titles([""] * len(rows[0]))
+    placeholder_titles = unique_titles([""] * len(rows[0]))
     if has_header:
         headers = unique_titles(rows[header_index])
         rows = rows[header_index + 1 :]
     elif len(rows[0]) == len(titles):
         headers = titles
     else:  # the rows may include the label column, as UCI's adult.test does
-        headers = unnamed if set(titles) <= set(unnamed) else []
+        headers = placeholder_titles if set(titles) <= set(placeholder_titles) else []
     return new_columns(headers, list(zip(*rows, strict=True)), columns, name, dtype, formats)
 
 
@@ -90,15 +90,15 @@ def new_columns(
 
 def resolve_titles(headers: Sequence[str], titles: Sequence[str]) -> Sequence[str]:
     """Return the model's `titles` if the columns can only be matched by position, and otherwise the table's titles."""
-    own_titles = unique_titles(headers)
-    if len(own_titles) != len(titles) or all(find_title(title, own_titles) for title in titles):
-        return own_titles
+    table_titles = unique_titles(headers)
+    if len(table_titles) != len(titles) or all(find_title(title, table_titles) for title in titles):
+        return table_titles
     is_positional = all(
         (PLACEHOLDER_TITLE.fullmatch(header) or PLACEHOLDER_TITLE.fullmatch(title)) and not find_title(header, titles)
-        for header, title in zip(own_titles, titles, strict=True)
+        for header, title in zip(table_titles, titles, strict=True)
         if not find_title(header, [title])
     )
-    return titles if is_positional else own_titles
+    return titles if is_positional else table_titles
 
 
 def blank_missing_codes(
@@ -141,21 +141,21 @@ def number_fields(
         column = table[title]
         model_format = by_column.get(feature, ColumnFormat(feature))
         field = replace(NUMBER, unit=model_format.unit, marks=model_format.marks, missing=model_format.missing)
-        # A model with a smaller range may have been trained with cells such as 1,20,000 read as missing values.
-        # Its inputs must not change, so such cells stay missing, and are reported.
+        # Read Indian digit groups (1,20,000) only if the model's range reaches such numbers. Any other model may have
+        # been trained with these cells as missing values, so they must stay missing, and are reported.
         if has_commas and max(abs(low), abs(high)) > INDIAN_GROUPING_MIN:
             field = replace(field, grouping="indian")
-        with_comma = replace(field, decimal=",")
+        comma_field = replace(field, decimal=",")
         if has_commas and column.decimal_mark == ",":
-            field = with_comma
+            field = comma_field
         elif "," in (model_format.decimal, inferred.get(title, NUMBER).decimal) and not column.decimal_mark:
-            by_point = column.numbers(field)
-            by_comma = column.numbers(with_comma)
-            differs = by_point != by_comma
-            if _orders_of_magnitude_outside(by_comma[differs], low, high) <= _orders_of_magnitude_outside(
-                by_point[differs], low, high
+            values_with_point = column.numbers(field)
+            values_with_comma = column.numbers(comma_field)
+            differs = values_with_point != values_with_comma
+            if _orders_of_magnitude_outside(values_with_comma[differs], low, high) <= _orders_of_magnitude_outside(
+                values_with_point[differs], low, high
             ):
-                field = with_comma
+                field = comma_field
         fields[title] = field
     return fields
 

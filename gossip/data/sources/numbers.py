@@ -58,7 +58,7 @@ def table_source(
         schema, columns = infer_schema(table, name, label, options, diagnostics)
         return _TableReader(columns, schema, name, options, diagnostics).source()
     if not options.schema.columns:
-        raise DataError(f"{name}: a table, but the schema has no [columns]; gossip data look writes one that has")
+        raise DataError(f"{name}: a table, but the schema has no [columns]; run gossip data look to write a schema")
     schema = with_options(options.schema, name, label, options.group)
     columns = {title: TableColumn(cells) for title, cells in columns_in_schema(table, schema, name).items()}
     unlisted = [title for title in table.by_title() if not find_title(title, columns) and f"{title} 1" not in columns]
@@ -162,7 +162,7 @@ class _TableReader:
             is_used[is_bad] = False
 
         cells = self._text_cells(self._label)
-        leave_out(~self._has_values(), "without numbers")
+        leave_out(~self._rows_with_features(), "without numbers")
         unlabelled = {cell for cell in set(cells) if cell.strip().casefold() in UNLABELLED} - set(self._schema.classes)
         leave_out(_is_among(cells, unlabelled), "without a label")
         if self._options.schema:
@@ -192,13 +192,15 @@ class _TableReader:
     def _text_cells(self, title: str) -> Sequence[str]:
         return self._columns[title].words(self._schema.columns[title])
 
-    def _has_values(self) -> Mask:
+    def _rows_with_features(self) -> Mask:
         """Mark the rows that have a readable feature. This excludes a row of units, or a remark below the table."""
         has_values = np.zeros(self._row_count, bool)
         numeric = [title for title, field in self._fields.items() if field.type == "number"]
         for title in numeric:
             has_values |= np.isfinite(self._columns[title].numbers(replace(self._fields[title], missing=())))
-        repeated_headers = [row for row in np.flatnonzero(~has_values).tolist() if self._is_header(row, numeric)]
+        repeated_headers = [
+            row for row in np.flatnonzero(~has_values).tolist() if self._is_repeated_header(row, numeric)
+        ]
         for title, field in self._fields.items():
             if has_values.all():
                 break
@@ -211,7 +213,7 @@ class _TableReader:
         has_values[repeated_headers] = False
         return has_values
 
-    def _is_header(self, row: int, numeric: Sequence[str]) -> bool:
+    def _is_repeated_header(self, row: int, numeric: Sequence[str]) -> bool:
         """Return whether a row repeats the header, as in concatenated files: it has text in all numeric columns."""
         if self._options.schema:  # a repeated header is dropped anyway, since its label is not a declared class
             return False
@@ -265,7 +267,7 @@ class _TableReader:
             if not (values == np.rint(values)).all() or values.min() < 0 or values.max() > 255:
                 return None
             pixels.append(values.astype(np.uint8))
-        # If no value exceeds 16, the columns are treated as ordinary features.
+        # If no value exceeds 16, the columns are treated as ordinary features, not as 8-bit pixels.
         return np.stack(pixels, axis=1) if max(column.max() for column in pixels) > 16 else None
 
     def _no_features_error(self) -> DataError:

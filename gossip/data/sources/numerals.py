@@ -18,12 +18,28 @@ from gossip.data.sources.units import conversion_factor
 from gossip.util.column_format import DecimalMark
 from gossip.util.text import normalised
 
-ERRORS = {"#n/a", "#div/0!", "#value!", "#ref!", "#num!", "#name?", "#null!"}  # spreadsheet formula errors
-MISSING = {"", "na", "n/a", "nan", "null", "none", "?", "-", "--", ".", "inf", "-inf", "infinity", "<na>"} | ERRORS
+SPREADSHEET_ERRORS = {"#n/a", "#div/0!", "#value!", "#ref!", "#num!", "#name?", "#null!"}
+# Cell texts, in lower case, that stand for a missing value.
+MISSING = {
+    "",
+    "na",
+    "n/a",
+    "nan",
+    "null",
+    "none",
+    "?",
+    "-",
+    "--",
+    ".",
+    "inf",
+    "-inf",
+    "infinity",
+    "<na>",
+} | SPREADSHEET_ERRORS
 # A column is numeric if this fraction of its non-empty cells parse. The remaining cells count as missing.
 PARSED_SHARE_MIN = 0.9
 SYMBOLS = "$€£¥%"  # ignored before and after any number
-DECISIVE_LEAD = 10_000  # stop scanning once one decimal mark fits this many more rows than the other
+DECISIVE_ROW_MARGIN = 10_000  # stop scanning once one decimal mark fits this many more rows than the other
 QUANTITY_CHARS_MAX = 48  # a longer cell is not a number with a unit
 
 EXPONENT = r"(e[+-]?\d+)?"
@@ -120,7 +136,7 @@ def guess_decimal_mark(counts: Mapping[str, int]) -> DecimalMark | None:
                 comma_minus_point_rows += count
             if POINT_DECIMAL_NUMBER.fullmatch(number):
                 comma_minus_point_rows -= count
-            if abs(comma_minus_point_rows) > DECISIVE_LEAD:
+            if abs(comma_minus_point_rows) > DECISIVE_ROW_MARGIN:
                 break
     if not comma_minus_point_rows:
         return None

@@ -37,12 +37,12 @@ from gossip.util.text import normalised
 CIFAR10_FILE = re.compile(r"data_batch_\d+|test_batch|batches\.meta")
 CIFAR100_FILES = {"meta", "train", "test"}
 IDX_SUFFIX = "-ubyte"
-EXPECTED = "expected pictures in a folder per class, called .jpg, .png or the like"
+EXPECTED_PICTURES_TEXT = "expected pictures in a folder per class, called .jpg, .png or the like"
 # Advice for a folder without pictures, by the suffixes of the files in it.
-ADVICE = {
+ADVICE_BY_SUFFIXES = {
     (*ARCHIVE_SUFFIXES, ".rar", ".7z", ".gz"): "unpack it first",
     (".parquet",): "unpack it first",
-    (*SUFFIXES[:2], *SPREADSHEETS): "give the path of one table",
+    (*SUFFIXES[:2], *SPREADSHEETS): "give the path of one table",  # SUFFIXES[:2] are .csv and .tsv
 }
 PICTURE_SEARCH_ROWS = 20  # leading rows of a table that are searched for picture names
 HEAD_BYTES = 1 << 16  # leading bytes of a table that are searched for picture names
@@ -163,7 +163,7 @@ def _from_table(path: Path, label: str, options: ReadOptions) -> Source:
     # Detecting pictures by content opens every file, so do that only if the table mentions a nearby file.
     if tree and any(name.rpartition("/")[2] in cells for name in tree.names):
         pictures = tree.pictures
-    refusal: DataError = NoListedPicturesError(path)
+    table_error: DataError = NoListedPicturesError(path)
     if not _lists_pictures(rows, pictures):
         table = guess_header(rows, dialect, label)
         del data, rows
@@ -172,11 +172,11 @@ def _from_table(path: Path, label: str, options: ReadOptions) -> Source:
         except UnstableGuessError:
             raise
         except DataError as error:
-            refusal = DataError(f"{error}{sheet_choice_hint(path.name, diagnostics)}")
+            table_error = DataError(f"{error}{sheet_choice_hint(path.name, diagnostics)}")
     if tree and pictures and table_name in tree.sizes:
         with contextlib.suppress(NoListedPicturesError):
             return from_pictures(tree, path, label, options, table_name)
-    raise refusal
+    raise table_error
 
 
 def _from_table_content(data: bytes, name: str, label: str, options: ReadOptions) -> Source:
@@ -197,14 +197,14 @@ def _lists_pictures(rows: Sequence[Sequence[str]], pictures: list[str]) -> bool:
 
 def _open_without_pictures(tree: Tree, path: Path, label: str, options: ReadOptions) -> Source:
     """Open a folder or archive without pictures as idx, CIFAR, Parquet or .npz files, or as a single table."""
-    bases = {name: PurePosixPath(name).name.lower() for name in tree.names}
-    idx = [name for name, base in bases.items() if base.removesuffix(".gz").endswith(IDX_SUFFIX)]
+    base_names = {name: PurePosixPath(name).name.lower() for name in tree.names}
+    idx = [name for name, base in base_names.items() if base.removesuffix(".gz").endswith(IDX_SUFFIX)]
     if idx:
         return from_idx(tree, idx)
-    if batches := [name for name, base in bases.items() if CIFAR10_FILE.fullmatch(base)]:
+    if batches := [name for name, base in base_names.items() if CIFAR10_FILE.fullmatch(base)]:
         return from_cifar(tree, batches)
-    if CIFAR100_FILES <= {*bases.values()}:
-        return from_cifar(tree, [name for name, base in bases.items() if base in CIFAR100_FILES])
+    if CIFAR100_FILES <= {*base_names.values()}:
+        return from_cifar(tree, [name for name, base in base_names.items() if base in CIFAR100_FILES])
     if isinstance(tree, FolderTree) and (files := parquet_files(tree)):
         return from_parquet(files, label, options)
     data_files = [name for name in tree.names if name.lower().endswith((".npz", *SUFFIXES[:2], *SPREADSHEETS))]
@@ -220,13 +220,20 @@ def _open_without_pictures(tree: Tree, path: Path, label: str, options: ReadOpti
     if len(data_files) == 1:
         return _from_table_content(tree.read(data_files[0]), data_files[0], label, options)
     if data_files and not any(name.lower().endswith(".npz") for name in data_files):
-        first = "" if path.is_dir() else "unpack it, and "
+        unpack_advice = "" if path.is_dir() else "unpack it, and "
         raise DataError(
             f"{path}: several tables, such as {', '.join(data_files[:EXAMPLES_SHOWN])}; "
-            f"{first}give the path of one table"
+            f"{unpack_advice}give the path of one table"
         )
     if not tree.names:
-        raise DataError(f"{path}: nothing is in it; {EXPECTED}")
+        raise DataError(f"{path}: nothing is in it; {EXPECTED_PICTURES_TEXT}")
     examples = ", ".join(tree.names[:EXAMPLES_SHOWN])
-    advice = next((words for ends, words in ADVICE.items() if any(b.endswith(ends) for b in bases.values())), EXPECTED)
+    advice = next(
+        (
+            text
+            for suffixes, text in ADVICE_BY_SUFFIXES.items()
+            if any(b.endswith(suffixes) for b in base_names.values())
+        ),
+        EXPECTED_PICTURES_TEXT,
+    )
     raise DataError(f"{path}: no pictures there, but {examples}; {advice}")

@@ -56,7 +56,7 @@ def from_parquet(files: Mapping[str, Path], label_option: str = "", options: Rea
     diagnostics = DataDiagnostics()
     items = []
     locations = []  # (column, row) of each item's picture
-    all_names: list[str] = []
+    all_class_names: list[str] = []
     for name, path in files.items():
         with _translate_errors(path):
             schema = _schema(name, path)
@@ -71,7 +71,7 @@ def from_parquet(files: Mapping[str, Path], label_option: str = "", options: Rea
             values = _values(table[label])
         names = _class_names(schema).get(label, [])
         contents = _picture_bytes_column(table[pictures])
-        all_names += names
+        all_class_names += names
         is_held_out = is_held_out_path(
             "/".join(component for component in name.split("/") if not component.startswith(f"{label}="))
         )
@@ -86,7 +86,9 @@ def from_parquet(files: Mapping[str, Path], label_option: str = "", options: Rea
                 locations.append((contents, row))
     first_name = next(iter(files))
     labels = [item.label for item in items]
-    labels = normalise_integer_labels(labels) if all_names else unify_label_spellings(labels, first_name, diagnostics)
+    labels = (
+        normalise_integer_labels(labels) if all_class_names else unify_label_spellings(labels, first_name, diagnostics)
+    )
     if len({*labels}) < 2:
         problem = f"one, {labels[0]}" if labels else "; ".join(diagnostics.lines()) or "no rows"
         raise DataError(f"{first_name}: expected pictures of two classes at least, but found {problem}")
@@ -163,8 +165,10 @@ def _values(column: Any) -> list[Any]:
 
     kind = column.type.value_type if types.is_dictionary(column.type) else column.type
     if getattr(kind, "unit", "") == "ns":
-        coarser = time64("us") if types.is_time(kind) else duration("us")
-        column = column.cast(kind).cast(timestamp("us", kind.tz) if types.is_timestamp(kind) else coarser, safe=False)
+        microsecond_type = time64("us") if types.is_time(kind) else duration("us")
+        column = column.cast(kind).cast(
+            timestamp("us", kind.tz) if types.is_timestamp(kind) else microsecond_type, safe=False
+        )
     # Nested timestamps cannot serve as labels or features, so they are not converted.
     elif types.is_nested(kind) and "[ns" in str(kind):
         return [None] * len(column)
@@ -175,6 +179,7 @@ def _picture_column(schema: Any, label_option: str) -> str:
     """Return the name of the binary or struct column that holds the pictures, or "" if there is none."""
     from pyarrow import types
 
+    # Prefer a struct column, as Hugging Face writes it, and then a column that is named like an image.
     scores = {
         field.name: (types.is_struct(field.type), normalise_title(field.name) in IMAGE_WORDS)
         for field in schema
@@ -273,7 +278,7 @@ def _table(files: Mapping[str, Path], excluded: Collection[str] = ()) -> tuple[l
     for header, parts in zip(headers, column_parts, strict=True):
         width = len(parts[0])
         if any(len(part) != width for part in parts):
-            raise DataError(f"{first_name}: {header} has lists of other lengths than in other files; expected the same")
+            raise DataError(f"{first_name}: the lists in {header} differ in length between files; expected one length")
         titles += [header] if width == 1 else [f"{header} {position + 1}" for position in range(width)]
         joined += [_concatenate([part[position] for part in parts]) for position in range(width)]
     if not joined or not len(joined[0]):

@@ -100,10 +100,10 @@ def partition_roles(subfolders: Mapping[str, Collection[str]]) -> dict[str, Role
     if all(len(tokens) == 1 for tokens in split_words.values()):
         class_names = {name: _strip_split_name(name) for name in subfolders}
         counts = Counter(class_names.values())
-        differ_in_symbols = (
+        class_names_differ_only_in_symbols = (
             len(counts) > len({*other_words.values()}) and all(other_words.values()) and not any(subfolders.values())
         )
-        if differ_in_symbols and min(counts.values()) > 1:  # train_A+, test_A+, train_A- ...
+        if class_names_differ_only_in_symbols and min(counts.values()) > 1:  # train_A+, test_A+, train_A- ...
             return {name: Role(HELD_OUT_BY_SPLIT[tokens[0]], class_names[name]) for name, tokens in split_words.items()}
         if len({*filter(None, other_words.values())}) == 1:  # seg_train and seg_test
             return {name: Role(HELD_OUT_BY_SPLIT[tokens[0]]) for name, tokens in split_words.items()}
@@ -114,20 +114,25 @@ def partition_roles(subfolders: Mapping[str, Collection[str]]) -> dict[str, Role
                 for name, tokens in split_words.items()
             }
     splits = {name: is_held_out_name(name) for name in subfolders}
-    others = {name for name, split in splits.items() if split is None}
-    split_subfolders = {inner for name in subfolders.keys() - others for inner in subfolders[name]}
+    other_names = {name for name, split in splits.items() if split is None}
+    split_subfolders = {inner for name in subfolders.keys() - other_names for inner in subfolders[name]}
     if {False, True} <= {*splits.values()} and (
-        others.isdisjoint(split_subfolders) if split_subfolders else len(others) < 2
+        other_names.isdisjoint(split_subfolders) if split_subfolders else len(other_names) < 2
     ):
         return {name: Role(split) for name, split in splits.items()}  # e.g. the folders train, test, examples
-    is_class = any({"class", "grade", "stage", "type", "label"} & {*tokens} for tokens in words.values())
-    has_words = not all(is_generic_name(name) for names in subfolders.values() for name in names)
-    if are_numbered(subfolders) and has_words and not is_class and have_common_subfolders(subfolders.values()):
+    are_named_like_classes = any({"class", "grade", "stage", "type", "label"} & {*tokens} for tokens in words.values())
+    has_non_generic_subfolders = not all(is_generic_name(name) for names in subfolders.values() for name in names)
+    if (
+        differ_only_in_numbers(subfolders)
+        and has_non_generic_subfolders
+        and not are_named_like_classes
+        and have_common_subfolders(subfolders.values())
+    ):
         return dict.fromkeys(subfolders, Role(None))
     return {}
 
 
-def are_numbered(names: Collection[str]) -> bool:
+def differ_only_in_numbers(names: Collection[str]) -> bool:
     """Return whether the names differ only in their numbers, like fold1 and fold2, or dates."""
     return len(names) > 1 and len({re.sub(r"\d+", "0", name.casefold()) for name in names}) == 1
 
@@ -140,9 +145,10 @@ def is_held_out_name(name: str) -> bool | None:
 
 def in_both_splits(folders: Collection[str]) -> set[str]:
     """Return the folder names that occur directly below both train and test, which are probably classes."""
-    ends = [folder.split("/")[-2:] for folder in folders if "/" in folder]
+    last_two_components = [folder.split("/")[-2:] for folder in folders if "/" in folder]
     train_names, test_names = (
-        {name for outer, name in ends if is_held_out_name(outer) is part} for part in (False, True)
+        {name for outer, name in last_two_components if is_held_out_name(outer) is is_held_out}
+        for is_held_out in (False, True)
     )
     shared_names = {name for name in train_names & test_names if not DISCARD_FOLDERS.fullmatch(_normalise_name(name))}
     return shared_names if len(shared_names) > 1 and "images" not in map(_normalise_name, shared_names) else set()
@@ -175,13 +181,13 @@ def is_discard_folder(name: str, folders: Collection[str]) -> bool:
     `folders` holds the names of all folders. If they include "glass" or "paper", then "trash" is a real class.
     """
     normalised_name = _normalise_name(name)
-    others = map(_normalise_name, folders)
+    other_names = map(_normalise_name, folders)
     if normalised_name in TRASH:
-        return not any(map(WASTE_CLASSES.match, others))
+        return not any(map(WASTE_CLASSES.match, other_names))
     if normalised_name == "archive":
-        return any(other.startswith(("google ", "photos from ")) for other in others)
+        return any(other.startswith(("google ", "photos from ")) for other in other_names)
     if normalised_name in ("masks", "annotations", "segmentations", "ground truth"):
-        return "images" in others or (normalised_name == "ground truth" and "test" in folders)
+        return "images" in other_names or (normalised_name == "ground truth" and "test" in folders)
     return bool(DISCARD_FOLDERS.fullmatch(normalised_name))
 
 
@@ -227,10 +233,10 @@ def _words(name: str) -> Sequence[str]:
     words: list[str] = []
     for word in re.findall(r"[^\W\d_]+", re.sub(r"(?<=[^\W\d_A-Z])(?=[A-Z])", " ", name)):
         word = word.casefold()
-        joined = [
-            (part, word.replace(part, "", 1))
-            for part in HELD_OUT_BY_SPLIT
-            if word.startswith(part) or word.endswith(part)
+        decompositions = [
+            (split_name, word.replace(split_name, "", 1))
+            for split_name in HELD_OUT_BY_SPLIT
+            if word.startswith(split_name) or word.endswith(split_name)
         ]
-        words += next(((part, rest) for part, rest in joined if rest in FILLER_WORDS), (word,))
+        words += next(((split_name, rest) for split_name, rest in decompositions if rest in FILLER_WORDS), (word,))
     return words

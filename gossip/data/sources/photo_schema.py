@@ -70,8 +70,8 @@ def infer_photo_schema(tree: Tree, items: Sequence[Item]) -> Schema | None:
         layout = PhotoLayout(label=label, split=has_split)
         # Try a single photo first. That rejects most layouts cheaply.
         if all(
-            label_by_layout(tree, [item.name for item in part], layout, classes) == part
-            for part in (expected[:1], expected)
+            label_by_layout(tree, [item.name for item in subset], layout, classes) == subset
+            for subset in (expected[:1], expected)
         ):
             return Schema(classes=classes, photos=layout)
     return None

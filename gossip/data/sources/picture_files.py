@@ -52,8 +52,8 @@ SIGNATURES = {
 
 def is_picture(name: str) -> bool:
     """Return whether a file name has the suffix of a supported picture format."""
-    stem, _, end = name.rstrip("/").rpartition("/")[2].rpartition(".")
-    return bool(stem) and f".{end.lower()}" in PICTURE_SUFFIXES
+    stem, _, extension = name.rstrip("/").rpartition("/")[2].rpartition(".")
+    return bool(stem) and f".{extension.lower()}" in PICTURE_SUFFIXES
 
 
 def skip_reason(name: str, read: Callable[[str, int], bytes]) -> str:
@@ -74,6 +74,7 @@ def skip_reason(name: str, read: Callable[[str, int], bytes]) -> str:
         head = read(name, HEAD_BYTES)
     except DataError:
         return CANNOT_OPEN
+    # "II" and "MM" begin a TIFF file. With a suffix such as .nef, it is a raw photo and not a readable picture.
     if PICTURE_SIGNATURE.match(head) and not (suffix_reason and head.startswith((b"II", b"MM"))):
         return ""
     return (
@@ -91,4 +92,5 @@ def signature_skip_reason(head: bytes) -> str:
 
 def hidden_file_reason(name: str) -> str:
     """Return the reason to skip a hidden file. iCloud replaces an offloaded photo with .IMG_1.jpg.icloud."""
+    # A name that starts with "._" is a macOS metadata file, not a placeholder.
     return PLACEHOLDERS if name.endswith(".icloud") and "/._" not in f"/{name}" else HIDDEN

@@ -45,9 +45,9 @@ class _NumpyCall:
     def value(self) -> Any:
         if self.name != ARRAY_CONSTRUCTOR:
             return self
-        _, shape, kind, is_fortran, content = self.state
-        code = _text(kind.arguments[0])
-        order = _text(kind.state[1]) if kind.state else "|"
+        _, shape, dtype_call, is_fortran, content = self.state
+        code = _text(dtype_call.arguments[0])  # such as "u1" or "f4"
+        order = _text(dtype_call.state[1]) if dtype_call.state else "|"  # the byte order
         if not re.fullmatch("[biuf][0-9]{1,2}", code) or not isinstance(content, bytes | str):
             raise ValueError(code)
         raw = content if isinstance(content, bytes) else content.encode("latin-1")
@@ -64,7 +64,7 @@ def read_plain_pickle(content: bytes, name: str) -> dict[str, Any]:
             raise ValueError("too many references to the same lists")
         return {_text(key): _decode_value(value) for key, value in document.items()}
     except (ValueError, KeyError, IndexError, TypeError, AttributeError, StopIteration) as error:
-        raise DataError(f"{name}: not a pickle of plain values and arrays; nothing else is read from one") from error
+        raise DataError(f"{name}: not a pickle of plain values and arrays; other pickles are not read") from error
 
 
 def _size(value: Any, size_cache: dict[int, int], levels: int) -> int:

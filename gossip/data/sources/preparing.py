@@ -73,7 +73,7 @@ PREFETCH_BATCHES = 2  # batches that are decoded ahead of the one being written
 TIMED_ITEMS = 8  # items that are decoded to estimate the total time
 VIDEO_FRAMES_WARNING = (
     "most held-out pictures nearly repeat a training picture, as in a video, so the accuracy is too high; for a fair "
-    "one, put separate recordings into folders train and test. Examples"
+    "test, put separate recordings into folders train and test. Examples"
 )
 
 Report = Callable[[int, int], None]
@@ -160,7 +160,7 @@ def plan(source: Source, options: ImageOptions, classes: Sequence[str] = ()) -> 
     if not all(parts.values()):
         message = (
             f"{len(source.items)} items are too few to hold some out; "
-            f"expected a class with {HELD_OUT_CLASS_SIZE_MIN} at least"
+            f"expected a class with {HELD_OUT_CLASS_SIZE_MIN} items at least"
         )
         message += "".join(f"; {line}" for line in source.diagnostics.file_summary(len(source.items)).lines())
         raise DataError(
@@ -215,7 +215,7 @@ def prepare(planned: Plan, folder: Path, name: str, report: Report = lambda done
         for half_written in (folder / "chunks").glob(".*"):  # left behind by a killed process
             half_written.unlink()
     except OSError as error:
-        raise DataError(f"{folder}: cannot be written ({cause(error)}); what is finished there is kept") from error
+        raise DataError(f"{folder}: cannot be written ({cause(error)}); the finished chunks are kept") from error
     finally:
         pool.shutdown(cancel_futures=True)
     return build_prepared_recipe(manifest, content, name, planned.options, planned.source.photos)
@@ -264,7 +264,7 @@ def _shape(source: Source, options: ImageOptions) -> Shape:
         raise DataError(f"{source.items[0].name}: not a readable picture, and neither are the others that were tried")
     if options.is_grey is None:
         channels = max(shape[2] for shape in shapes)
-        if channels == 3 and not source.columns and _are_grey(source, source.sampled(SAMPLED_ITEMS)):
+        if channels == 3 and not source.columns and _are_greyscale(source, source.sampled(SAMPLED_ITEMS)):
             channels = 1
     else:
         channels = 1 if options.is_grey else 3
@@ -278,7 +278,7 @@ def _shape(source: Source, options: ImageOptions) -> Shape:
     return side, side, channels
 
 
-def _are_grey(source: Source, indices: Sequence[int]) -> bool:
+def _are_greyscale(source: Source, indices: Sequence[int]) -> bool:
     """Return whether pictures that are stored as RGB are actually greyscale, as scans often are."""
     for index in indices[:: max(1, len(indices) // TIMED_ITEMS)]:
         with contextlib.suppress(DataError):
@@ -396,10 +396,10 @@ def _write_chunks(planned: Plan, folder: Path, pool: ThreadPoolExecutor, report:
                 source.items, (source.photos or source).reader, indices_by_split["train"], indices_by_split["test"]
             ),
         )
-    if source.diagnostics.file_count:
-        trained = source.by_class(indices_by_split["train"])
+    if source.diagnostics.file_count:  # the samples are picture files, not arrays or table rows
+        training_indices_by_class = source.by_class(indices_by_split["train"])
         source.diagnostics.add(
-            "classes without a picture to train on", *(c for c in source.classes if c not in trained)
+            "classes without a picture to train on", *(c for c in source.classes if c not in training_indices_by_class)
         )
     return manifest, [source.items[index].name for index in indices_by_split["test"]]
 
@@ -458,8 +458,9 @@ def _find_leaked(
     indices = [index for part in PARTS for index in indices_by_split[part]]
     train_count = len(indices_by_split["train"])
     items = [source.items[index] for index in indices]
+    # Keep the pairs that span both splits, or that have conflicting labels.
     pairs = [(a, b) for a, b in pairs if a < train_count <= b or items[a].label != items[b].label]
-    if source.diagnostics.file_count:
+    if source.diagnostics.file_count:  # the samples are picture files
         confirm = partial(is_duplicate_pair, (source.photos or source).reader)
         pairs = [*compress(pairs, pool.map(confirm, [(indices[a], indices[b]) for a, b in pairs]))]
     conflicts = (f"{items[a].name} and {items[b].name}" for a, b in pairs if items[a].label != items[b].label)
@@ -503,8 +504,8 @@ class _Statistics:
         self._planned = planned
         channels = planned.shape[2]
         self._sums = [0] * channels
-        self._squares = [0] * channels
-        self._pixels = 0
+        self._sums_of_squares = [0] * channels
+        self._pixel_count = 0
         source = planned.source
         self.are_photos = source.diagnostics.file_count and (source.photos or min(planned.shape[:2]) >= PHOTO_SIDE_MIN)
         self.duplicate_finder = DuplicateFinder(is_exact=not self.are_photos or planned.samples > PAIRWISE_SAMPLES_MAX)
@@ -515,7 +516,7 @@ class _Statistics:
             self.duplicate_finder.add(images)
         if part == "train":
             flat = images.reshape(-1, self._planned.shape[2])
-            self._pixels += len(flat)
+            self._pixel_count += len(flat)
             for channel, values in enumerate(flat.T):  # integer sums are identical on every machine
                 if values.dtype == np.uint8:  # a histogram is faster
                     levels = np.arange(256)
@@ -523,7 +524,7 @@ class _Statistics:
                 else:
                     levels = totals = np.rint(values * 255).astype(np.int64)
                 self._sums[channel] += int(totals.sum())
-                self._squares[channel] += int(totals @ levels)
+                self._sums_of_squares[channel] += int(totals @ levels)
         return Chunk(part=part, samples=len(labels), bytes=len(content), sha256=sha256)
 
     def manifest(self, chunks: Sequence[Chunk], indices_by_split: Mapping[Part, list[int]]) -> Manifest:
@@ -533,9 +534,10 @@ class _Statistics:
         counts = {
             part: Counter(self._planned.source.items[index].label for index in indices_by_split[part]) for part in PARTS
         }
-        mean = [total / self._pixels / 255 for total in self._sums]
+        mean = [total / self._pixel_count / 255 for total in self._sums]
         std = [
-            max(0.0, total / self._pixels / 255**2 - m**2) ** 0.5 for total, m in zip(self._squares, mean, strict=True)
+            max(0.0, total / self._pixel_count / 255**2 - m**2) ** 0.5
+            for total, m in zip(self._sums_of_squares, mean, strict=True)
         ]
         return Manifest(
             format=2 if self._planned.dtype == "float32" else 1,

@@ -39,7 +39,7 @@ def read_columns(data: bytes, schema: Schema | None = None) -> Table | None:
     """
     from gossip.kernels import cells as kernels
 
-    begin = 3 if data.startswith(b"\xef\xbb\xbf") else 0
+    begin = 3 if data.startswith(b"\xef\xbb\xbf") else 0  # skip a UTF-8 byte-order mark
     head = data[begin : begin + HEAD_BYTES]
     head = head if len(data) <= begin + HEAD_BYTES else head[: head.rfind(b"\n") + 1]
     try:
@@ -59,8 +59,8 @@ def read_columns(data: bytes, schema: Schema | None = None) -> Table | None:
         return None
     header_bytes = len(lines[0].encode()) + 1 if has_header else 0
     buffer = np.frombuffer(data, np.uint8)[begin + header_bytes :]
-    has_commas = separator != "," and head.count(b",") > head.count(b".")
-    decimal_byte = ord(",") if has_commas else ord(".")
+    has_decimal_commas = separator != "," and head.count(b",") > head.count(b".")
+    decimal_byte = ord(",") if has_decimal_commas else ord(".")
     separator_byte = ord(separator)
     # The kernel recognises missing-value markers such as "NA" by an integer encoding of their bytes.
     codes = [kernels.word_code(np.frombuffer(word.encode(), np.uint8), 0, len(word)) for word in MISSING if word]
@@ -75,6 +75,7 @@ def read_columns(data: bytes, schema: Schema | None = None) -> Table | None:
     # comma.
     is_unambiguous = (column_flags & kernels.HAS_UNCLEAR_COMMA == 0) | (column_flags & kernels.HAS_COMMA != 0)
     is_text = (column_flags & kernels.HAS_TEXT != 0) | (column_flags & kernels.HAS_NUMBERS == 0) | ~is_unambiguous
+    # Columns of very long integers are IDs, which float64 could round to the same value.
     is_text |= (numbers[:, : min(rows, SNIFFED_ROWS)] >= LONG_INTEGER).mean(axis=1) > 0.5
     if schema:
         fields = [schema.columns.get(title) for title in unique_titles(names if has_header else [""] * len(names))]
@@ -96,7 +97,7 @@ def read_columns(data: bytes, schema: Schema | None = None) -> Table | None:
         column_flags = column_flags[:-1]
     has_line_breaks = any("\n" in "".join(cells) for cells in columns if isinstance(cells, list))
     dialect = Dialect(delimiter=separator, header=has_header, multiline=has_line_breaks)
-    table = Table(names if has_header else [""] * len(names), columns, dialect, "," if has_commas else ".")
+    table = Table(names if has_header else [""] * len(names), columns, dialect, "," if has_decimal_commas else ".")
     if schema and (dialect != schema.dialect or list(schema.columns) != unique_titles(table.headers)):
         return None
     return table

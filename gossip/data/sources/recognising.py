@@ -17,7 +17,7 @@ from gossip.data.sources.trees import FolderTree, Tree, find_decompressor, read_
 from gossip.data.zips import ARCHIVE_READ_ERRORS
 from gossip.errors import DataError
 
-PARQUET_MAGIC = b"PAR1"  # magic bytes
+PARQUET_MAGIC = b"PAR1"
 WORKBOOK_ENTRIES = {"xl/workbook.xml", "xl/workbook.bin", "content.xml"}  # every zip-based spreadsheet has one of these
 HEAD_BYTES = 1 << 18  # bytes inspected per file; enough for several rows even of pixel data
 REGULAR_SHARE_MIN = 0.8  # share of the first lines that must have the same number of cells
@@ -42,6 +42,7 @@ def is_table(path: Path) -> bool:
         if zipfile.is_zipfile(path):
             with zipfile.ZipFile(path) as archive:
                 return not WORKBOOK_ENTRIES.isdisjoint(archive.namelist())
+        # SPREADSHEET_MAGIC[1] begins a legacy .xls file.
         return head[:4] == SPREADSHEET_MAGIC[1] or _is_text_table(head, min_rows=1)
     return False
 

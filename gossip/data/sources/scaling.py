@@ -2,7 +2,7 @@
 
 Values outside that range are compressed monotonically: a value t range widths beyond an end is mapped to
 t / (1 + t / REACH) beyond it. A model can thus distinguish ages 60 and 70 even if the original table ended at 40, while
-an outlier of 1e9 does no more harm than one of 100.
+an outlier of 1e9 does no more harm than an outlier of 100.
 
 The constant REACH is the furthest that a feature can lie outside [0, 1]. Rows are shaped like images, so that image
 models can train on them.
@@ -107,7 +107,8 @@ def _scale_column(values: NDArray[np.float64], low: float, high: float, dtype: D
     clipped = np.clip(positions, 0, 1)
     excess = positions - clipped
     features = (clipped + excess / (1 + np.abs(excess) / REACH)).astype(np.float32)
-    # Rounding to float32 may change the uint8 level. Nudge such values so that they quantise like the originals.
+    # These features may later be quantised to uint8, and rounding to float32 may move a value to the next uint8 level.
+    # Nudge such values back, so that they get the same level as the float64 positions.
     level_error = quantise_features(positions).astype(np.int16) - quantise_features(features)
     features[level_error != 0] += np.float32(2e-7) * level_error[level_error != 0]
     return features

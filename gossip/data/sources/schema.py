@@ -56,7 +56,7 @@ class Field(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     unit: Annotated[str, Meta(max_length=32)] = ""
     marks: bool = False  # whether <5, ~5 and 5* are read as 5
     order: DateOrder | None = None  # if None, an ambiguous date such as 03/04/2026 counts as missing
-    missing: Annotated[tuple[str, ...], Meta(max_length=64)] = ()
+    missing: Annotated[tuple[str, ...], Meta(max_length=64)] = ()  # codes for missing values, such as "-999"
 
     def column_format(self, column: str) -> ColumnFormat:
         """Return the settings that a model needs to read this column in new rows."""
@@ -169,7 +169,7 @@ def load_schema(path: Path) -> Schema:
     Raises:
         SpecError: If the file cannot be read, or a key is wrong. The message names the key.
     """
-    advice = "gossip data look DATA writes a schema"
+    advice = "run gossip data look DATA to write a schema"
     try:
         if path.stat().st_size > TEXT_BYTES_MAX:
             raise ValueError(f"larger than {TEXT_BYTES_MAX:,} bytes")
@@ -238,14 +238,14 @@ def _likely_mistakes(schema: Schema) -> Iterator[str]:
         yield 'dialect.sheet needs format = "spreadsheet"'
 
 
-def _convert(keys: Any, section: type[_Section], where: str) -> _Section:
+def _convert(keys: Any, section: type[_Section], section_name: str) -> _Section:
     """Convert one TOML table. Raises ValueError with the key and the accepted values."""
     if not isinstance(keys, dict):
-        raise ValueError(f'{where} = {keys!r}: expected keys in braces, such as {{ type = "number" }}')
+        raise ValueError(f'{section_name} = {keys!r}: expected keys in braces, such as {{ type = "number" }}')
     types = {attribute.name: attribute.type for attribute in msgspec.structs.fields(section)}
     values = {}
     for key, value in keys.items():
-        dotted_key = f"{where}.{key}".lstrip(".")
+        dotted_key = f"{section_name}.{key}".lstrip(".")
         if key not in types:
             raise ValueError(f"{dotted_key}: unknown key; expected one of {', '.join(types)}")
         if key in ("classes", "missing") and isinstance(value, list):  # people write numbers without quotes

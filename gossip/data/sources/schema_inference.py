@@ -31,7 +31,8 @@ from gossip.data.sources.stability import refuse_unstable
 from gossip.data.sources.table import Table, find_title, split_compounds, split_named_compounds, title_words
 from gossip.errors import DataError
 
-CODES_MAX = 10  # without a header, a first column with this few distinct values may be the label
+# Without a header, a first column with at most this many distinct values may be the label.
+FIRST_COLUMN_CLASSES_MAX = 10
 ROW_NUMBER_TITLES = {"", "index", "indexlevel0", "unnamed0", "no", "nr", "row", "rownumber", "rownames"}
 NUMBER_WORDS = {"no", "nr", "num", "number", "nummer", "key"}  # last word of an ID title, as in customer_no
 # Words that end in "id" without naming an identifier.
@@ -120,10 +121,11 @@ class _Guesser:
         by_title = table.by_title()
         self._headers = dict(zip(by_title, table.headers, strict=False))
         identifiers = [title for title in by_title if self._headers[title] and self._is_named_like_id(title)]
-        unsplit = [*options.known_columns, options.group, *identifiers]
+        # Compound cells such as 120/80 are split into several columns, except in the columns with these titles.
+        titles_kept_whole = [*options.known_columns, options.group, *identifiers]
         if (label_index := label_column(table.headers, label, name)) is not None:
-            unsplit.append(list(by_title)[label_index])
-        cells = split_compounds(split_named_compounds(by_title, options.known_columns), unsplit)
+            titles_kept_whole.append(list(by_title)[label_index])
+        cells = split_compounds(split_named_compounds(by_title, options.known_columns), titles_kept_whole)
         self.columns = {title: TableColumn(column_cells) for title, column_cells in cells.items()}
         self.fields = infer_fields(self.columns)
         self._ignore_reasons: dict[str, str] = {}  # why a column is ignored
@@ -132,7 +134,7 @@ class _Guesser:
             if isinstance(column.cells, np.ndarray):
                 field = replace(field, decimal=table.decimal)
             self.fields[title] = with_missing_codes(column, field)
-            if self._is_split(title):
+            if self._is_split_column(title):
                 self._set_role(title, "split")
             elif reason := self._reason_to_ignore(title):
                 self._ignore_reasons[title] = reason
@@ -155,7 +157,7 @@ class _Guesser:
     def _set_role(self, title: str, role: Role) -> None:
         self.fields[title] = Field(role=role, type=self.fields[title].type if role == "ignore" else None)
 
-    def _is_split(self, title: str) -> bool:
+    def _is_split_column(self, title: str) -> bool:
         if normalise_title(title) not in SPLIT_TITLES:
             return False
         counts = self.columns[title].counts
@@ -224,9 +226,15 @@ class _Guesser:
                     "taken for the label, though its name does not say so (--label chooses another)", header
                 )
             return candidates[0]
-        is_last = titles[-1] in text_candidates and titles[0] not in text_candidates
-        if not any(headers) and is_last and len(set(self.columns[titles[0]].text)) > CODES_MAX:
-            self._diagnostics.add("taken for the label, since it is the last (--label chooses another)", titles[-1])
+        is_last_column_likelier = titles[-1] in text_candidates and titles[0] not in text_candidates
+        if (
+            not any(headers)
+            and is_last_column_likelier
+            and len(set(self.columns[titles[0]].text)) > FIRST_COLUMN_CLASSES_MAX
+        ):
+            self._diagnostics.add(
+                "taken for the label, since it is the last column (--label chooses another)", titles[-1]
+            )
             return titles[-1]
         raise DataError(
             f"{self._name}: which column is the label? Say it with --label NAME; it has {', '.join(titles[:20])}"
@@ -275,6 +283,7 @@ def _refuse_unstable_guesses(table: Table, name: str, label: str, options: ReadO
                 counts = Counter(unify_label_spellings(guesser.columns[label_title].text, name, DataDiagnostics()))
                 # Rare classes are skipped here, because spec/private_data.py refuses them with its own error message.
                 common = {text for text, count in counts.items() if count >= EVIDENCE_ROWS}
+                # For a subset, list all spellings, so that a class still counts if it drops below EVIDENCE_ROWS.
                 spellings = common if len(rows) == len(table.columns[0]) else counts
                 guesses |= {f"the spelling of the class {text}": True for text in spellings}
         for title, field in guesser.fields.items():
