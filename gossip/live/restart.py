@@ -27,7 +27,7 @@ from gossip.spec.units import parse_duration
 
 # A restart reuses these options and tells the user so, because the user may have omitted an option in order to turn it
 # off.
-ANNOUNCED_OPTIONS = ("share", "upload", "advertise")
+OPTIONS_REUSED_WITH_NOTICE = ("share", "upload", "advertise")
 
 
 def options_for_restart(
@@ -46,7 +46,7 @@ def options_for_restart(
     """
     options = with_saved_options(new_options, previous_run)
     recipe = previous_run.experiment.recipe
-    for key in ANNOUNCED_OPTIONS:
+    for key in OPTIONS_REUSED_WITH_NOTICE:
         value = getattr(options, key)
         if value and not getattr(new_options, key):
             notify(f"--{key} {shell.quote(value)} is kept from the last start; --{key}= removes it")
@@ -73,6 +73,7 @@ def options_for_restart(
             if new_options.data_dir
             else _previous_data(options, saved_options, notify)
         )
+    # The condition selects the swarm's owner (it has owner.key) and its founder (it has no seeds).
     if member_data is not None and (previous_run.run.owner_key.exists() or not previous_run.swarm.seeds):
         member_data = replace(
             member_data,
@@ -81,7 +82,7 @@ def options_for_restart(
         )
     if conflicts := _conflicts(new_options, previous_run, saved_options):
         raise SpecError(
-            f"{previous_run.run.path}: {'; '.join(conflicts)}; that cannot change in a run. For a new one: "
+            f"{previous_run.run.path}: {'; '.join(conflicts)}; that cannot change in a run. For a new run: "
             f"{new_run_command}"
         )
     if (
@@ -89,7 +90,10 @@ def options_for_restart(
         and member_data is None
         and [new_options.budget.epsilon, new_options.budget.delta] != previous_run.options["budget"]
     ):
-        raise SpecError(f"{previous_run.run.path}: another --epsilon or --delta needs a new release; give DATA too")
+        raise SpecError(
+            f"{previous_run.run.path}: another --epsilon or --delta needs a new release of noised statistics; "
+            "give DATA too"
+        )
     return replace(options, own=member_data)
 
 
@@ -135,6 +139,7 @@ def check_port(
     notify: Callable[[str], object],
 ) -> None:
     """Tell the user if the node could not get its port. Raises NetworkError if --listen newly asked for that port."""
+    # "listen" is the endpoint that the previous start used, and "listen_asked" is the endpoint that it requested.
     endpoints = (
         requested_endpoint,
         actual_endpoint,

@@ -41,8 +41,9 @@ def fetch_shared_samples(
             elif isinstance(effect, ev.Send):
                 fetcher.send(effect.peer, effect.message)
 
-    def on_other(event: WireEvent) -> None:
+    def on_other_event(event: WireEvent) -> None:
         nonlocal last_message_at
+        # A SharedList message lists the parcels that its sender has.
         if isinstance(event, FramesReceived) and isinstance(message := message_from_event(event), SharedList):
             last_message_at = time.perf_counter()
             apply_effects(shared_samples.on_list(event.peer, message, last_message_at))
@@ -51,7 +52,7 @@ def fetch_shared_samples(
         if isinstance(event, LinkDown):
             apply_effects(shared_samples.on_link_down(event.peer, time.perf_counter()))
 
-    fetcher = Fetcher(transport, spec_hash, PayloadKind.SHARED, on_other, seeds)
+    fetcher = Fetcher(transport, spec_hash, PayloadKind.SHARED, on_other_event, seeds)
     while (now := time.perf_counter()) < last_message_at + (IDLE_TIMEOUT_S if parcels else FIRST_PARCEL_TIMEOUT_S):
         apply_effects(shared_samples.on_tick(now))
         for reply in fetcher.poll(IDLE_TIMEOUT_S / 4):

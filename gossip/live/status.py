@@ -48,12 +48,14 @@ def live_status_report(client: SwarmClient, names: dict[str, str]) -> Report:
     nodes.sort(key=lambda node: (node["state"] in ("dead", "left", UNHEARD), node["name"], node["key"]))
     banned = [{"key": key, "name": names.get(key[:8], key[:8])} for key in client.banned]
     owner_settings = {
+        # `registers` holds the latest command for each setting. For "run", it is "pause", "resume" or "stop".
         name: command.name if name == "run" else command.value
         for name, command in client.registers.items()
         if command.name not in (BAN, ROLLBACK)
     }
     swarm = _swarm_summary(alive_members, client.experiment, owner_settings) | {"banned": banned}
     if client.experiment.recipe.is_own:
+        # "own_copies" means that each member measures the accuracy of its own copy of the model.
         swarm |= {"accuracy_of": "own_copies", "absent_classes": _absent_classes(alive_members, client.experiment)}
     return {"when": "now", "swarm": swarm, "nodes": nodes}
 
@@ -116,7 +118,7 @@ def _latest_result(result: Report | None, history: RunHistory) -> Report | None:
 
     A node that is killed or has a full disk writes no result, so the stored result may be from an earlier start.
     """
-    if result is None or "nodes" in result:
+    if result is None or "nodes" in result:  # a result with "nodes" covers several nodes, and is not reconciled
         return result
     logged_result = next((node.result for node in history.nodes.values()), None)
     return (
@@ -205,7 +207,8 @@ def _node_report(member: MemberRecord, names: dict[str, str], latest_s: float) -
         # The age of this status in seconds. A status that another member forwarded was already old on arrival. That
         # delay is estimated from how far its run time lags behind the latest run time of any member.
         "heard_s": round(
-            time.perf_counter() - member.received_at + (0.0 if member.is_first_hand else latest_s - status.run_s), 1
+            time.perf_counter() - member.received_at + (0.0 if member.is_first_hand else latest_s - status.run_s),
+            1,
         ),
     }
 

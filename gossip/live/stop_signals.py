@@ -41,13 +41,14 @@ def wait_to_be_stopped() -> NoReturn:
 class StopButton(contextlib.ExitStack):
     """Turns SIGINT and SIGTERM into a graceful shutdown.
 
-    Until `arm` is called, these signals end the process immediately, since there is nothing to save yet.
+    `arm` installs the signal handlers, and `press` requests the shutdown. Until `arm` is called, these signals end the
+    process immediately, since there is nothing to save yet.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.reason: str | None = None
-        self.pressed_at: float | None = None  # seconds, monotonic
+        self.pressed_at: float | None = None  # the monotonic time of the first shutdown request, in seconds
         self._wake: Callable[[], None] | None = None
 
     def arm(self, wake: Callable[[], None]) -> None:

@@ -36,11 +36,11 @@ SMALL_MODEL_MAX = 1 << 19  # exchanges of a model with more parameters are encod
 # An evaluation's measured duration is capped at this multiple of its CPU time. The wait until the next evaluation is
 # ten times that duration, so without the cap, suspending the process during an evaluation would postpone the next
 # evaluation for far too long.
-SLOWDOWN_MAX = 20.0
+WALL_TO_CPU_TIME_RATIO_MAX = 20.0
 
 _Job = Callable[[], None]
 _WORKER_THREADS = WorkerThread.TRAINER, WorkerThread.CODEC, WorkerThread.SAVER
-_EXCHANGES = ev.PickBlocks | ev.Respond | ev.Apply
+_EXCHANGE_EFFECTS = ev.PickBlocks | ev.Respond | ev.Apply
 
 
 class LiveWorkers:
@@ -69,12 +69,12 @@ class LiveWorkers:
         """
         self.failure: BaseException | None = None  # a bug on a worker's thread: the main loop raises it
         self.is_still_saving = False  # set by `close` if it timed out waiting for a checkpoint
-        self.has_diverged = False  # the loss was not finite: training stopped by itself
+        self.has_diverged = False  # whether training has stopped because the loss was not finite
         self._trainer = trainer
-        self._work = work
+        self._effect_stages = work
         self._deliver = deliver
         self._wake = wake
-        self._is_wake_due = False  # only the trainer's thread uses this
+        self._is_wake_due = False  # whether the main loop has to be woken; only the trainer's thread uses this
         self._is_small_model = (
             trainer.replica.store.exchanged <= SMALL_MODEL_MAX and trainer.store_thread is WorkerThread.TRAINER
         )
@@ -103,14 +103,20 @@ class LiveWorkers:
         elif isinstance(effect, ev.StopTraining):
             self._post(WorkerThread.TRAINER, self._stop)
         elif isinstance(effect, ev.Evaluate):
-            self._advance([_with_duration(stage) for stage in self._work.chain(effect)], None, self._post)
-        elif not isinstance(effect, _EXCHANGES):
-            self._advance(self._work.chain(effect), None, self._post)
+            self._post_next_stage(
+                [_with_duration(stage) for stage in self._effect_stages.chain(effect)], None, self._post
+            )
+        elif not isinstance(effect, _EXCHANGE_EFFECTS):
+            self._post_next_stage(self._effect_stages.chain(effect), None, self._post)
         elif self._is_small_model:
-            self._post_exchange(WorkerThread.TRAINER, partial(self._run_exchange_inline, self._work.chain(effect)))
+            self._post_exchange(
+                WorkerThread.TRAINER, partial(self._run_exchange_inline, self._effect_stages.chain(effect))
+            )
         else:
-            self._advance(
-                [self._with_cpu_accounting(stage) for stage in self._work.chain(effect)], None, self._post_exchange
+            self._post_next_stage(
+                [self._with_cpu_accounting(stage) for stage in self._effect_stages.chain(effect)],
+                None,
+                self._post_exchange,
             )
 
     def run_on_saver_thread(self, job: _Job) -> None:
@@ -132,7 +138,7 @@ class LiveWorkers:
         *compute_threads, saver = self._threads
         for thread in compute_threads:
             thread.join(timeout_s)
-        saver.join(timeout_s and SAVE_TIMEOUT_S)
+        saver.join(timeout_s and SAVE_TIMEOUT_S)  # waits indefinitely if `timeout_s` is None
         self.is_still_saving = saver.is_alive()
         return not any(thread.is_alive() for thread in compute_threads)
 
@@ -147,7 +153,7 @@ class LiveWorkers:
         except BaseException as error:  # re-raised by the main loop
             self._fail(error)
 
-    def _run_in_loop(self, job: _Job) -> None:
+    def _run_on_user_thread(self, job: _Job) -> None:
         try:
             job()
         except Exception as error:  # KeyboardInterrupt is left to the user's code
@@ -159,13 +165,13 @@ class LiveWorkers:
 
     # -- Chains --------------------------------------------------------------------------------------
 
-    def _advance(self, stages: list[Stage], value: Any, post: Callable[[WorkerThread, _Job], None]) -> None:
+    def _post_next_stage(self, stages: list[Stage], value: Any, post: Callable[[WorkerThread, _Job], None]) -> None:
         """Post the next stage of a chain to its thread, or deliver the chain's result."""
         if is_effect_result(value):
             self._deliver_now(value)
         elif stages:
             stage, *rest = stages
-            post(stage.where, lambda: self._advance(rest, stage.work(value), post))
+            post(stage.where, lambda: self._post_next_stage(rest, stage.work(value), post))
 
     def _deliver_now(self, event: ev.Input) -> None:
         self._deliver(event)
@@ -191,7 +197,7 @@ class LiveWorkers:
     def _post(self, worker: WorkerThread, job: _Job) -> None:
         if worker is WorkerThread.LOOP:
             assert self._post_to_loop is not None, "only a user's loop has such stages"
-            self._post_to_loop(partial(self._run_in_loop, job))
+            self._post_to_loop(partial(self._run_on_user_thread, job))
             return
         self._mailboxes[worker].put(job)
         if worker is WorkerThread.TRAINER:
@@ -285,7 +291,7 @@ def _with_duration(stage: Stage) -> Stage:
         start_time = time.perf_counter()
         cpu_start_time = thread_time()
         result = stage.work(value)
-        seconds = min(time.perf_counter() - start_time, SLOWDOWN_MAX * (thread_time() - cpu_start_time))
+        seconds = min(time.perf_counter() - start_time, WALL_TO_CPU_TIME_RATIO_MAX * (thread_time() - cpu_start_time))
         return replace(result, seconds=seconds) if isinstance(result, ev.Evaluated) else result
 
     return Stage(stage.where, work)

@@ -38,7 +38,7 @@ class DeviceSync(LoopSteps):
         clock: Returns monotonic seconds.
 
     Attributes:
-        replica: The local model as exchanges see it, together with the state of the update rule.
+        replica: Carries out the exchanges of the local model, and holds the state of the update rule.
         whole: Reads and writes the whole model, for example when a peer downloads it.
     """
 
@@ -83,7 +83,7 @@ class DeviceSync(LoopSteps):
             self.report_due.set()
 
     def sync_now(self, *, has_final_mean: bool = False) -> None:
-        # Look the tensors up again, because the caller may read them next to average the peers' models.
+        # Look the tensors up again: after this call, the caller may read them to compute the mean of several models.
         self._device.check()
         self.do_jobs()
         self._check_finite_if_due()

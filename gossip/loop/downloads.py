@@ -25,7 +25,7 @@ from gossip.protocol.newcomers.donating import DIFFERENCES_MAX, SERVING_PER_JOIN
 # Backoff after a refused request; it doubles up to the maximum. At a fixed rate, the refusals alone could use up a
 # small upload cap, and the member would never send a fragment.
 BUSY_S = 0.1
-BUSY_MAX_S = 2.0
+BACKOFF_MAX_S = 2.0
 # How long to wait for a lost link to be restored, if the member cannot be dialed.
 RECONNECT_TIMEOUT_S = 3.0
 # Requests are repeated if they stay unanswered for this long, because a full send queue drops messages.
@@ -117,7 +117,8 @@ class Download:
         self._on_fragment = on_fragment
         self._clock = clock
         self._requests = {request.index: request for request in requests}
-        # A request with `start` asks for the difference from the starting weights, which has its own in-flight limit.
+        # If `start` is set, a request asks for the difference from the starting weights. The limit on requests in
+        # flight is then DIFFERENCES_MAX.
         self._window_max = DIFFERENCES_MAX if requests[0].start else SERVING_PER_JOINER_MAX
         self._sources: dict[bytes, _Source] = {}
 
@@ -154,12 +155,12 @@ class Download:
             source.next_request_at = 0.0
         elif isinstance(event, Reply):
             self._on_reply(event, source)
-        elif source.addresses:
+        elif source.addresses:  # there is no link, and the member has not been dialed yet
             source.requeue_requests()
             self._routes.dial(event.peer, source.addresses)
             source.addresses = ""
             source.next_request_at = math.inf
-        # While dialing, a LinkDown refers to the old link.
+        # During a dial (`next_request_at` is infinite), a LinkDown refers to the old link, and is ignored.
         elif isinstance(event, LinkRefused) or source.next_request_at < math.inf:
             source.requeue_requests()
             source.next_request_at = self._clock() + BUSY_S
@@ -181,7 +182,7 @@ class Download:
             source.missing.appendleft(reply.number)
             if now >= source.next_request_at:  # back off only once for the refusals of one window
                 source.next_request_at = now + source.backoff_s
-                source.backoff_s = min(BUSY_MAX_S, 2 * source.backoff_s)
+                source.backoff_s = min(BACKOFF_MAX_S, 2 * source.backoff_s)
             return
         source.backoff_s = BUSY_S
         try:

@@ -22,7 +22,7 @@ PROJECTIONS = 4  # the number of random projections of each segment (group of ro
 # The allowed distance between two members' values of a segment, relative to its norm. Rounding to bfloat16 causes a
 # distance of 0.002, and replacing one of 256 rows causes 0.09.
 TOLERANCE = 0.01
-LISTED_MAX = 6  # the maximum number of differences that an error message lists
+LISTED_DIFFERENCES_MAX = 6  # the maximum number of differences that an error message lists
 VALUE_CHARS_MAX = 60  # an error message truncates values to this length
 
 
@@ -43,6 +43,7 @@ class FrozenTensor(msgspec.Struct, frozen=True, array_like=True):
             return False
         local, remote = (np.frombuffer(tensor.sketch, "<f4").reshape(-1, 1 + PROJECTIONS) for tensor in (self, other))
         with np.errstate(all="ignore"):
+            # Column 0 holds each segment's norm, and the other columns hold its projections.
             distances = np.sqrt(np.square(local - remote)[:, 1:].mean(1))
         return bool((distances <= TOLERANCE * local[:, 0]).all())
 
@@ -81,7 +82,7 @@ class Fingerprint(msgspec.Struct, frozen=True):
         """Return a message that explains the mismatch with the swarm's model, or "" if there is none."""
         if settings := list(self._differing_settings(remote)):
             details = _format_list(settings, "; ")
-            return f"{details}. The same weights would mean something else here: use the swarm's values"
+            return f"{details}. The same weights would behave differently in this model: use the swarm's values"
         pairs = {name: (tensor, remote.frozen[name]) for name, tensor in self.frozen.items() if name in remote.frozen}
         for name, (tensor, peer_tensor) in pairs.items():
             if tensor.storage != peer_tensor.storage:
@@ -129,5 +130,5 @@ def _format_value(value: Any) -> str:
 
 
 def _format_list(items: Sequence[str], separator: str) -> str:
-    more = f" and {len(items) - LISTED_MAX} more" if len(items) > LISTED_MAX else ""
-    return separator.join(items[:LISTED_MAX]) + more
+    more = f" and {len(items) - LISTED_DIFFERENCES_MAX} more" if len(items) > LISTED_DIFFERENCES_MAX else ""
+    return separator.join(items[:LISTED_DIFFERENCES_MAX]) + more

@@ -69,7 +69,11 @@ class FrozenPart:
         return mask
 
     def matches_by_sketch(self, others: Sequence[Status]) -> bool:
-        """Return whether the frozen tensors match the swarm's by their sketches, although the digests differ."""
+        """Return whether the frozen tensors match the swarm's by their sketches, although the digests differ.
+
+        Differing digests are tolerated only if tensors have been unfrozen, or if some member's digest is unstable. The
+        first byte of a peer's `frozen_sketch` is 1 if its digest is unstable, and the rest is the sketch.
+        """
         sketches = [other.frozen_sketch for other in others if self.has_same_layout(other)]
         digest_may_differ = (
             bool(self.unfrozen) or self.has_unstable_digest or any(sketch.startswith(b"\1") for sketch in sketches)

@@ -25,20 +25,20 @@ from gossip.rule.low_rank import MODEL_MAX
 
 SMALL_MAX = 1 << 19  # the most values that a small model has
 # Models with more values than this are streamed. Smaller models get a CPU copy, because averaging with low-rank
-# compression needs one.
+# compression needs that copy.
 STREAMED_ABOVE = MODEL_MAX
 STREAMED_MAX = 16_000_000_000  # the most values that a streamed model may have
 COPIED_MAX = MODEL_BLOCKS_MAX * BLOCK  # the most values that a model with a CPU copy may have
 STREAMED_BYTES = 0.5  # peak extra memory for a streamed model, in bytes per parameter
 COPIED_BYTES = 20  # peak extra memory for a model with a CPU copy, in bytes per parameter
 # Additional bytes per parameter for outer momentum, which is momentum on the model's change over many steps.
-ANCHOR_BYTES = 2
+OUTER_MOMENTUM_BYTES = 2
 ADVICE = "freeze some layers, or train adapters such as LoRA"
 
 
 def policy_within_memory(policy: PolicyConfig, values: int) -> PolicyConfig:
     """Return the policy for a streamed model of this size: outer momentum is turned off if memory is short."""
-    if values * (STREAMED_BYTES + ANCHOR_BYTES) <= available_memory():
+    if values * (STREAMED_BYTES + OUTER_MOMENTUM_BYTES) <= available_memory():
         return policy
     return replace(policy, rule=replace(policy.rule, outer_momentum=0.0))
 

@@ -40,7 +40,7 @@ STALLED_STEPS = 10
 POLL_S = 0.1
 
 Result = TypeVar("Result")
-Waits = Generator[float, None, Result]  # yields the seconds to wait before it goes on
+Waits = Generator[float, None, Result]  # a slow operation that yields durations to wait, in seconds
 
 
 class MeanCounts(NamedTuple):
@@ -114,19 +114,19 @@ def holding_mean(transfer: ModelTransfer, sync: LoopSteps, peers: Peers, within_
 
     def on_fragment(member: bytes, index: int, body: bytes) -> None:
         transfer.decode(index, body)
-        bodies.put(member, index, body)
+        fragment_buffer.put(member, index, body)
 
     # Back up the local model first. Peers that download it while the tensors hold the mean are served from the backup.
-    with closing(transfer.new_fragment_buffer()) as bodies, sync.whole.set_aside() as read_local:
+    with closing(transfer.new_fragment_buffer()) as fragment_buffer, sync.whole.set_aside() as read_local:
         wait_for(peers.download(members, requests, on_fragment, lambda: sync.clock() < deadline))
-        complete_members = [key for key in members if bodies.count(key) == len(requests)]
-        ignored.update(transfer.outliers_among(bodies, complete_members, {peers.key: read_local}))
+        complete_members = [key for key in members if fragment_buffer.count(key) == len(requests)]
+        ignored.update(transfer.outliers_among(fragment_buffer, complete_members, {peers.key: read_local}))
         complete_members = [key for key in complete_members if key not in ignored]
         if not complete_members:  # the local model must supply the fragments that have not arrived
             ignored.discard(peers.key)
         includes_local = peers.key not in ignored
         members = [key for key in members if key not in ignored]
-        sync.whole.write(transfer.mean_fragments(bodies, members, read_local if includes_local else None))
+        sync.whole.write(transfer.mean_fragments(fragment_buffer, members, read_local if includes_local else None))
         yield MeanCounts(len(complete_members) + int(includes_local), len(ignored))
 
 
@@ -146,26 +146,26 @@ class FinalMean:
         peers = self._peers
         sync = self._sync
         sync.sync_now()
-        with closing(transfer.new_fragment_buffer()) as bodies:
+        with closing(transfer.new_fragment_buffer()) as fragment_buffer:
             with sync.whole.constant():
                 transfer.on_final_model()
-                yield from self._wait("to stop training", lambda status: status.phase == Phase.SETTLING)
+                yield from self._wait_for_peers("to stop training", lambda status: status.phase == Phase.SETTLING)
                 others = peers.statuses()
                 steps_by_member = {key: status.step for key, status in others.items()} | {peers.key: sync.steps}
                 ignored = ignored_members(others | {peers.key: peers.own_status()})
                 sources = [key for key in steps_by_member if steps_by_member[key] and key not in ignored]
                 sources = sorted(sources, key=lambda key: (-steps_by_member[key], key))[:MEAN_MODELS_MAX]
                 if others:
-                    yield from self._gather(bodies, sources)
-                complete_members = sorted(key for key in sources if bodies.count(key) == len(self._requests))
-                for key in transfer.outliers_among(bodies, complete_members, {}):
+                    yield from self._collect_fragments(fragment_buffer, sources)
+                complete_members = sorted(key for key in sources if fragment_buffer.count(key) == len(self._requests))
+                for key in transfer.outliers_among(fragment_buffer, complete_members, {}):
                     member_name = "this member" if key == peers.key else f"member {key.hex()[:8]}"
                     peers.notify(f"the final mean leaves out the model of {member_name}, which is far from the others'")
                     complete_members.remove(key)
                     sources.remove(key)
                 digest = hashlib.sha256(b"".join(complete_members)).digest()[:START_DIGEST_BYTES]
                 peers.set_status(final_mean=digest)
-                yield from self._wait("to get the mean", lambda status: bool(status.final_mean))
+                yield from self._wait_for_peers("to get the mean", lambda status: bool(status.final_mean))
                 final_statuses = peers.statuses(include_departed=True)
                 yield from peers.end_run()  # before writing the mean, so that no peer downloads it as our own model
             # Include peers that have finished without waiting for us.
@@ -174,8 +174,9 @@ class FinalMean:
                 not complete_members or key not in final_statuses or final_statuses[key].final_mean != digest
                 for key in others
             )
+            # If other members disagree and only the local model is complete, keep it instead of its quantized copy.
             if has_mean := bool(complete_members) and not (differing_count and complete_members == [peers.key]):
-                sync.whole.write(transfer.mean_fragments(bodies, complete_members))
+                sync.whole.write(transfer.mean_fragments(fragment_buffer, complete_members))
             else:
                 sync.sync_now()  # peers that run version 0.4.0 finish by pairwise averaging, so apply their updates
         if not differing_count and others and len(complete_members) < len(sources):
@@ -184,13 +185,13 @@ class FinalMean:
             outcome = f"the mean of {len(complete_members)} of {len(sources)} models" if has_mean else "its own model"
             warnings.warn(
                 f"the final averaging is incomplete: this member has {outcome}, and {differing_count} of the other "
-                f"{len(others)} may have a different one. Members have left, could not be reached, stayed in their "
-                "`with` block, or need a newer gossip. To have one model, copy one member's to the others",
+                f"{len(others)} may have a different model. Members have left, could not be reached, stayed in their "
+                "`with` block, or need a newer gossip. To make the models equal, copy one member's model to the others",
                 stacklevel=6,
             )
 
-    def _gather(self, bodies: FragmentBuffer, sources: list[bytes]) -> Waits[None]:
-        """Fill `bodies` with the encoded fragments of the models of `sources`, which may include this member."""
+    def _collect_fragments(self, fragment_buffer: FragmentBuffer, sources: list[bytes]) -> Waits[None]:
+        """Fill `fragment_buffer` with the encoded models of `sources`, which may include this member."""
         local_key = self._peers.key
         others = [key for key in sources if key != self._peers.key]
         received = 0
@@ -200,7 +201,7 @@ class FinalMean:
             if not is_difference(body):
                 raise malformed("a fragment quantized to 8 bits, which is too coarse for the final mean")
             self._transfer.decode(index, body)
-            bodies.put(member, index, body)
+            fragment_buffer.put(member, index, body)
             received += 1
 
         def should_continue() -> bool:
@@ -211,9 +212,9 @@ class FinalMean:
         yield from self._peers.download(others, self._requests, on_fragment, should_continue)
         for request in self._requests if local_key in sources else ():
             if (encoded := self._transfer.encode(request)) is not None:
-                bodies.put(local_key, request.index, encoded.body)
+                fragment_buffer.put(local_key, request.index, encoded.body)
 
-    def _wait(self, activity: str, is_done: Callable[[Status], bool]) -> Waits[None]:
+    def _wait_for_peers(self, activity: str, is_done: Callable[[Status], bool]) -> Waits[None]:
         while pending := [status for status in self._peers.statuses().values() if not is_done(status)]:
             # Any change of this tuple counts as progress. The received bytes are counted in units of 2 MiB.
             state = activity, len(pending), self._transfer.served, pending[0].bytes_received >> 21

@@ -45,7 +45,7 @@ from gossip.spec.experiment import Experiment, from_canonical, from_table
 FRAGMENT_TIMEOUT_S = 600.0  # joining fails if no fragment of the swarm's model arrives for this long
 MEAN_WITHIN_S = 30.0  # default timeout for downloading peers' models in `mean`
 FINGERPRINT_TIMEOUT_S = 60.0  # long, because a fingerprint may be queued behind fragments
-FINGERPRINTS_ASKED = 3  # the maximum number of members that are asked for their fingerprints
+FINGERPRINT_SOURCES_MAX = 3  # the maximum number of members that are asked for their fingerprints
 STEP_COUNT_TIMEOUT_S = 1.0  # timeout for the node to count the loop's last steps
 STEP_COUNT_WAIT_SHARE = 0.04  # fraction of a long step's duration that the loop may wait for the node to count it
 LOSS_EVERY_S = 1.0  # minimum interval between reads of the loss tensor, because a read may wait for a GPU
@@ -187,21 +187,21 @@ class LoopMember:
 
     def _compare_fingerprints(self, names: tuple[str, ...]) -> None:
         """Raise ModelMismatchError if the fingerprints differ. Runs once, when a peer with our layout is known."""
-        local = self._options.fingerprint
+        local_fingerprint = self._options.fingerprint
         if self._has_compared_fingerprints:
             return
         members = list(self._node.statuses())
         if not members:
             return
         self._has_compared_fingerprints = True
-        if not (others := self._fetch_fingerprints(members[:FINGERPRINTS_ASKED])):
+        if not (peer_fingerprints := self._fetch_fingerprints(members[:FINGERPRINT_SOURCES_MAX])):
             self._node.notify(
                 "no member has sent its model's settings, so they were not compared; "
                 "gossip 0.5.0 does not send these settings"
             )
-        elif difference := next(filter(None, map(local.difference, others)), ""):
+        elif difference := next(filter(None, map(local_fingerprint.difference, peer_fingerprints)), ""):
             raise ModelMismatchError(names, names, difference)
-        elif unmatched := max(map(local.unmatched_keys, others)):
+        elif unmatched := max(map(local_fingerprint.unmatched_keys, peer_fingerprints)):
             self._node.notify(
                 "these settings were not compared with all members, because only some members pass them to join: "
                 f"{unmatched}"
@@ -210,7 +210,7 @@ class LoopMember:
     def _fetch_fingerprints(self, members: list[bytes]) -> list[Fingerprint]:
         """Download these members' fingerprints, until one has the same keys of `join(same=...)` as ours."""
         fingerprints: list[Fingerprint] = []
-        local = self._options.fingerprint
+        local_fingerprint = self._options.fingerprint
         deadline = time.perf_counter() + FINGERPRINT_TIMEOUT_S
 
         def on_fragment(member: bytes, index: int, body: bytes) -> None:
@@ -219,7 +219,7 @@ class LoopMember:
 
         def should_continue() -> bool:
             has_time = time.perf_counter() < deadline and not self._node.has_ended.is_set()
-            return has_time and all(map(local.unmatched_keys, fingerprints))
+            return has_time and all(map(local_fingerprint.unmatched_keys, fingerprints))
 
         request = FragmentRequest(fingerprint_index(self._trainer.replica.fragments))
         wait_for(self._node.download(members, [request], on_fragment, should_continue))
@@ -258,12 +258,13 @@ class LoopMember:
             while True:
                 self._sync.do_jobs(0.1, may_begin)
                 is_ready = self._sync.may_step.is_set() or self._node.has_ended.is_set()
-                # This node keeps running until `finish` is called.
+                # If the run ends by downloading models, `has_ended` is not set until `LoopTrainer.finish` is called.
+                # So do not wait for it when joining a run that is already over.
                 if self._node.is_over and self._node.ends_by_download:
                     is_ready |= not self._trainer.transfer.is_loading
                 self._raise_failure()
                 if is_ready:
-                    self._node.refresh()  # a schedule asks for the progress before the first step
+                    self._node.refresh()  # a learning rate schedule reads the progress before the first step
                 if self._node.unfrozen != self._model.frozen.unfrozen and (saved_member := self.saved()) is not None:
                     saved_member = saved_member if has_state else msgspec.structs.replace(saved_member, notes={})
                     self._start(
@@ -291,7 +292,7 @@ class LoopMember:
         self._node = BackgroundNode(
             self._trainer, msgspec.structs.replace(self._experiment, model=model_spec), options, lock
         )
-        self._same_layout_at = time.perf_counter()
+        self._layouts_last_matched_at = time.perf_counter()
 
     def _stop_for_unfreezing(self, unfrozen: int) -> UserModel:
         """Stop the node, and return the model with the mask `unfrozen`, for the restart."""
@@ -301,14 +302,14 @@ class LoopMember:
         assert model is not None
         return model
 
-    def _follow_unfreezing(self) -> None:
+    def _restart_if_layout_changed(self) -> None:
         """Restart the node with a longer vector if any member has unfrozen parameters. See frozen_part.py."""
         frozen = self._model.frozen
         if not frozen.full_mask or self._node.is_over:
             return
         unfrozen = self._node.unfrozen | frozen.newly_trained()
         if unfrozen == frozen.unfrozen:
-            self._warn_of_other_layouts()
+            self._warn_if_layouts_differ()
             return
         self._flush_step_count()
         if self._node.is_over or not self._sync.may_step.is_set() or (saved_member := self.saved()) is None:
@@ -322,13 +323,13 @@ class LoopMember:
         self._trainer.accuracy = old_trainer.accuracy
         self._sync.sync_now()
 
-    def _warn_of_other_layouts(self) -> None:
+    def _warn_if_layouts_differ(self) -> None:
         frozen = self._model.frozen
         now = time.perf_counter()
         if not frozen.unfrozen or all(map(frozen.has_same_layout, self._node.others)):
-            self._same_layout_at = max(self._same_layout_at, now)
-        elif now > self._same_layout_at + LAYOUT_WAIT_S:
-            self._same_layout_at = math.inf
+            self._layouts_last_matched_at = max(self._layouts_last_matched_at, now)
+        elif now > self._layouts_last_matched_at + LAYOUT_WAIT_S:
+            self._layouts_last_matched_at = math.inf
             warnings.warn(
                 f"parameters were unfrozen, and for {LAYOUT_WAIT_S:.0f} s another member has exchanged nothing with "
                 "this one: it makes no steps, or it has gossip 0.3.0 or older and needs an upgrade",
@@ -403,7 +404,7 @@ class LoopMember:
             raise GossipError(
                 f"the loop has asked {IDLE_POLLS_MAX:,} times whether the run is over, and has made no step: is this "
                 "member's part of the data smaller than a batch? If its steps replay a CUDA graph, call swarm.step() "
-                "after each"
+                "after each replay"
             )
         return self._node.is_over or self._node.has_ended.is_set()
 
@@ -509,12 +510,13 @@ class LoopMember:
             self.catch_up(within_s)
         with self._trainer.holding_mean(self._node, within_s) as (models, left_out):
             self._node.refresh()
-            members = len(self._node.members)
-            if models + left_out < min(members, 1 + MEAN_MODELS_MAX) and not self._node.is_over:
+            member_count = len(self._node.members)
+            if models + left_out < min(member_count, 1 + MEAN_MODELS_MAX) and not self._node.is_over:
                 outcome = "this member's own parameters" if models == 1 else f"the mean of only {models} models"
                 warnings.warn(
-                    f"swarm.mean() could not reach {members - models - left_out} of the {members} members within "
-                    f"{within_s:g} s, so the model holds {outcome}; a router or a slow connection may be in the way",
+                    f"swarm.mean() could not reach {member_count - models - left_out} of the {member_count} members "
+                    f"within {within_s:g} s, so the model holds {outcome}; a router or a slow connection may be the "
+                    "cause",
                     stacklevel=3,
                 )
             yield models
@@ -538,14 +540,14 @@ class LoopMember:
         is_over = self._node.is_over
         if exc_type is None and not is_over and self._node.others:
             self._node.notify(
-                f"this member leaves early, at {self.progress:.0%} of the run, without the final model. To get that, "
-                "train until swarm.is_over, or call swarm.wait_for_end() after the last step"
+                f"this member leaves early, at {self.progress:.0%} of the run, without the final model. To get that "
+                "model, train until swarm.is_over, or call swarm.wait_for_end() after the last step"
             )
         with closing(self._trainer):  # closed last, because an accepted download may still have to reach the model
             try:
                 if exc_type is None and is_over and self._node.failure is None:
                     if self._node.ends_by_download and (tensor := self._model.first_invalid()):
-                        self._leave_as_invalid(tensor)  # the others would wait in vain for this model
+                        self._leave_with_non_finite_model(tensor)  # or peers would wait to download the model
                     wait_for(self._trainer.finish(self._node))
             finally:
                 self._node.stop("the loop has ended")
@@ -580,7 +582,7 @@ class LoopMember:
             # Declaring that this member has no steps left pauses its node, and a paused node cannot change its layout.
             # So declare it only while no change of layout is pending.
             self._node.set_out_of_steps(self._node.unfrozen == self._model.frozen.unfrozen)
-            self._follow_unfreezing()
+            self._restart_if_layout_changed()
             if not self._sync.is_alone:
                 linked_at = time.perf_counter()
             elif not (self._node.cut_off_from or self._node.others) or time.perf_counter() > linked_at + CUT_OFF_S:
@@ -592,10 +594,10 @@ class LoopMember:
                 break
             yield 0.0
         if not (ignore_idle or self._node.is_over):
-            self._node.set_out_of_steps(False)  # else another step would wait forever
+            self._node.set_out_of_steps(False)  # unpause the node, or a further step would block forever
 
     def _flush_step_count(self) -> None:
-        """Have the node count all steps, so that a loop that made exactly the run's steps does not leave early."""
+        """Have the node count all steps, so that it notices if the loop's last step has completed the run."""
         if not self._node.has_ended.is_set():
             self._node.wait_until_counted(STEP_COUNT_TIMEOUT_S)
             self._node.recount()
@@ -608,17 +610,17 @@ class LoopMember:
             # Counting may have started an exchange with a peer. Serve it now instead of after the next step.
             self._sync.do_jobs()
         if not self._sync.is_finite:
-            self._leave_as_invalid(self._model.first_invalid())
+            self._leave_with_non_finite_model(self._model.first_invalid())
         was_alone = self._is_alone
         self._is_alone = self._node.is_left_alone
         if self._is_alone and not was_alone and not self._node.is_over:
             self._node.notify(
                 "all other members have left, and this one trains on alone. If their data were different, the model "
-                "forgets them: save it now, or stop while swarm.members is 1"
+                "will forget what it learnt from those data: save it now, or stop while swarm.members is 1"
             )
-        self._follow_unfreezing()
+        self._restart_if_layout_changed()
 
-    def _leave_as_invalid(self, tensor: str) -> NoReturn:
+    def _leave_with_non_finite_model(self, tensor: str) -> NoReturn:
         self._node.fail(self._trainer.steps, self._trainer.loss)
         where = f", first in {tensor}" if tensor else ""
         raise GossipError(

@@ -20,7 +20,7 @@ from gossip.net.transport import ZmqTransport
 from gossip.protocol.interface.messages import FragmentRequest, PayloadKind
 from gossip.protocol.interface.wire_events import FramesReceived, LinkDown, WireEvent
 
-Deliver = Callable[[Reply | LinkDown], object]
+ReplyCallback = Callable[[Reply | LinkDown], object]
 
 
 class LinkTransport(Protocol):
@@ -32,16 +32,16 @@ class LinkTransport(Protocol):
 
 
 class MemberLinks:
-    """Sends fragment requests over a node's links, and intercepts the replies before the protocol sees them."""
+    """Sends fragment requests over a node's links, and intercepts the replies before they reach the protocol."""
 
     def __init__(self, transport: LinkTransport, spec_hash: bytes) -> None:
         self._transport = transport
         self._parse_reply = partial(reply_from_event, spec_hash, PayloadKind.FRAGMENT)
-        self._requests: queue.SimpleQueue[tuple[bytes, FragmentRequest, Deliver]] = queue.SimpleQueue()
+        self._requests: queue.SimpleQueue[tuple[bytes, FragmentRequest, ReplyCallback]] = queue.SimpleQueue()
         # Callbacks of open requests, by peer key and fragment index.
-        self._callbacks: dict[bytes, dict[int, Deliver]] = {}
+        self._callbacks: dict[bytes, dict[int, ReplyCallback]] = {}
 
-    def request(self, peer: bytes, request: FragmentRequest, deliver: Deliver) -> None:
+    def request(self, peer: bytes, request: FragmentRequest, deliver: ReplyCallback) -> None:
         """Queue a request, from any thread. The node's thread calls `deliver` with the reply, or with LinkDown."""
         self._requests.put((peer, request, deliver))
         self._transport.wake()
@@ -58,7 +58,7 @@ class MemberLinks:
                 deliver(LinkDown(peer, "the link was closed"))
 
     def consume_event(self, event: WireEvent) -> bool:
-        """Deliver a transport event to the request that awaits it. Return True if the event was consumed."""
+        """ReplyCallback a transport event to the request that awaits it. Return True if the event was consumed."""
         if not isinstance(event, FramesReceived | LinkDown) or not (callbacks := self._callbacks.get(event.peer)):
             return False
         if isinstance(event, LinkDown):

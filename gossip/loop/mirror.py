@@ -1,9 +1,9 @@
 """Keeps a float32 copy of the user's tensors in CPU memory, to which peers' updates can be added at any time.
 
 A sync adds the copy's changes to the tensors, and copies the sums back. It works on one bucket, a contiguous range of
-the flattened tensors, at a time. A GPU does this during the loop's next steps. The copy may therefore be a few steps
-old. This is harmless: when two peers average (an exchange), one adds an update and the other subtracts the same update,
-so the sum of their models is preserved.
+the flattened tensors, at a time. On a GPU, these transfers overlap with the loop's next steps. The copy may therefore
+be a few steps old. This is harmless: when two peers average (an exchange), one adds an update and the other subtracts
+the same update, so the sum of their models is preserved.
 """
 
 from __future__ import annotations
@@ -88,9 +88,9 @@ class Mirror:
             self._tensors.check()
         while self._has_buckets_left:
             if self._in_flight and (blocking or self._tensors.is_ready(self._in_flight[0])):
-                self._end(self._in_flight.popleft())
+                self._finish_bucket_sync(self._in_flight.popleft())
             elif self._next_bucket < len(self._tensors.buckets) and len(self._in_flight) < IN_FLIGHT_MAX:
-                self._begin(self._next_bucket)
+                self._begin_bucket_sync(self._next_bucket)
                 self._next_bucket += 1
             else:
                 return False
@@ -106,13 +106,13 @@ class Mirror:
 
     def overwrite(self) -> None:
         """Replace the tensors' values by the copy. This resets `synced`, whose previous contents do not matter."""
-        self._cancel()
+        self._cancel_sync()
         for index, bucket in enumerate(self._tensors.buckets):
             self._tensors.write(index, self.copy[bucket], self.synced[bucket])
 
     def read(self) -> Vector:
         """Return the tensors' current values as a new vector, without changing the copy."""
-        self._cancel()
+        self._cancel_sync()
         values = np.zeros_like(self.copy)
         for index, bucket in enumerate(self._tensors.buckets):
             self._tensors.begin(index, values[bucket])
@@ -120,7 +120,7 @@ class Mirror:
         return values
 
     def write(self, values: Vector) -> None:
-        """Put values into the tensors, after `read`. The copy stays as it is, so this needs no lock."""
+        """Overwrite the tensors with `values`. Call `read` first. `copy` does not change, so no lock is needed."""
         for index, bucket in enumerate(self._tensors.buckets):
             self._tensors.write(index, values[bucket], np.empty_like(values[bucket]))
 
@@ -128,24 +128,24 @@ class Mirror:
     def _has_buckets_left(self) -> bool:
         return self._next_bucket < len(self._tensors.buckets) or bool(self._in_flight)
 
-    def _cancel(self) -> None:
+    def _cancel_sync(self) -> None:
         while self._in_flight:
-            self._end(self._in_flight.popleft(), keep_result=False)
+            self._finish_bucket_sync(self._in_flight.popleft(), keep_result=False)
         self._next_bucket = 0
 
-    def _begin(self, index: int) -> None:
+    def _begin_bucket_sync(self, index: int) -> None:
         bucket = self._tensors.buckets[index]
         change = np.subtract(self.copy[bucket], self.synced[bucket], out=self._exact[: bucket.stop - bucket.start])
         self.synced[bucket] = self.copy[bucket]
         self._in_flight.append(index)
         self._tensors.begin(index, change)
 
-    def _end(self, index: int, keep_result: bool = True) -> None:
+    def _finish_bucket_sync(self, index: int, keep_result: bool = True) -> None:
         bucket = self._tensors.buckets[index]
         exact, rounded = (array[: bucket.stop - bucket.start] for array in (self._exact, self._rounded))
         self._tensors.end(index, exact, rounded)
         if keep_result:
-            self.copy[bucket] -= self.synced[bucket]  # leaves what exchanges have changed since `_begin`
+            self.copy[bucket] -= self.synced[bucket]  # leaves what exchanges have changed since `_begin_bucket_sync`
             self.copy[bucket] += exact
             self.synced[bucket] = rounded
             self.is_finite = self.is_finite and is_finite(exact)

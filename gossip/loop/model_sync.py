@@ -38,13 +38,13 @@ from gossip.training.interface import WorkerThread
 # model has been averaged three times.
 FIRST_SYNCS = 100
 # A sync may delay a step by this fraction of the step's duration, plus the time to copy one bucket (about 1 MB).
-STALL_MAX = 0.25
+STEP_DELAY_SHARE_MAX = 0.25
 # At most this multiple of the usual sync time is deducted from the budget. With PyTorch loaded, a garbage collection
 # during a sync may take half a second. Deducting all of that would suspend exchanges for many seconds.
 OUTLIER_RATIO = 5.0
 SECOND_MOMENTS_EVERY = 6  # Adam's second moments change slowly, so only every sixth sync includes them
-ALONE_EVERY_S = 0.5  # interval between syncs while there is no peer
-LAST_SYNC_S = 5.0  # how long the final averaging may wait for the current step, and a complete sync after it
+SYNC_WITHOUT_PEERS_EVERY_S = 0.5  # interval between syncs while there is no peer
+LAST_SYNC_TIMEOUT_S = 5.0  # how long the final averaging waits for the current step and one complete sync
 
 
 class ModelSync(LoopSteps):
@@ -60,15 +60,18 @@ class ModelSync(LoopSteps):
         dim = model.tensors.size
         size = -(-dim // BLOCK) * BLOCK
         self.mirror = Mirror(model.tensors, size)
-        self._momentum = None if model.momentum is None else Mirror(model.momentum, size)
+        self._momentum_mirror = None if model.momentum is None else Mirror(model.momentum, size)
         self.second_moment_mirror = None if model.second_moments is None else Mirror(model.second_moments, size)
         self._mirrors = [
-            mirror for mirror in (self.mirror, self._momentum, self.second_moment_mirror) if mirror is not None
+            mirror for mirror in (self.mirror, self._momentum_mirror, self.second_moment_mirror) if mirror is not None
         ]
         self.store = ArrayStore(
             self.mirror.copy,
             ExternalOptimizerState(
-                *(None if mirror is None else mirror.copy for mirror in (self._momentum, self.second_moment_mirror))
+                *(
+                    None if mirror is None else mirror.copy
+                    for mirror in (self._momentum_mirror, self.second_moment_mirror)
+                )
             ),
             Frozen(np.array([(0, dim, TRAINED)], SEGMENT), dim),
             running_variances=model.running_variances,
@@ -82,7 +85,7 @@ class ModelSync(LoopSteps):
         # A small model is synced in a single pass, which also applies the update rule. For a larger model, the
         # trainer's thread applies the rule, and the rule's changes reach the model with the next sync.
         self.is_small = size <= limits.SMALL_MAX
-        self._must_overwrite = False  # x came from other members, and is to replace the model
+        self._must_overwrite = False  # whether x came from other members, and has to replace the model
         self._is_downloaded = False  # x is the model that this member downloaded on joining, not the final mean
         self._synced_at_s = clock()
         self._sync_start_step = steps
@@ -90,7 +93,7 @@ class ModelSync(LoopSteps):
         self._completed_sync_start_step = self._completed_sync_end_step = steps
         # Mirrors left in the current sync; the model goes last, so it is the least stale.
         self._pending_mirrors: list[Mirror] = []
-        self._syncs = self._syncs_with_peers = self._exchanges_synced = 0
+        self._syncs = self._syncs_with_peers = self._exchange_count_at_last_sync = 0
         self._credit_s = 0.0  # unspent time budget
         self._cost_s = 0.0  # moving average of the time spent syncing after a step
         self._last_sync = threading.Condition(self.lock)  # see `stop_steps`
@@ -102,6 +105,7 @@ class ModelSync(LoopSteps):
 
     @property
     def budget(self) -> float:
+        """The fraction of the loop's time for syncs. It is higher at first, with non-IID data, or with rate scaling."""
         warmup = 0.0 if self.is_alone else min(1.0, 2 - self._syncs_with_peers / FIRST_SYNCS)
         urgency = max(self.replica.policy.controls.heterogeneity, warmup, 1.0 if self.scales_rate else 0.0)
         return SYNC_SHARE + urgency * (SYNC_SHARE_MAX - SYNC_SHARE)
@@ -123,14 +127,16 @@ class ModelSync(LoopSteps):
             self.report_due.set()
 
     def count(self) -> None:
-        before_s = self._stepped_at_s
+        previous_step_at = self._stepped_at_s
         super().count()
-        self._credit_s = min(self._credit_s + self.budget * (self._stepped_at_s - before_s), STALL_MAX * self.step_s)
+        self._credit_s = min(
+            self._credit_s + self.budget * (self._stepped_at_s - previous_step_at), STEP_DELAY_SHARE_MAX * self.step_s
+        )
 
     def sync_now(self, *, has_final_mean: bool = False) -> None:
         self.do_jobs()
         with self.lock:
-            self._must_overwrite |= has_final_mean and self.replica.counts.exchanges > self._exchanges_synced
+            self._must_overwrite |= has_final_mean and self.replica.counts.exchanges > self._exchange_count_at_last_sync
             self._sync_all()
 
     def after_last_step(self) -> None:
@@ -161,7 +167,7 @@ class ModelSync(LoopSteps):
         """
         if self.steps > self._completed_sync_start_step and self.may_step.is_set() and not self._has_left:
             self._last_sync_requested = True
-            self._last_sync.wait(min(LAST_SYNC_S, REPORT_S + 2 * self.step_s))
+            self._last_sync.wait(min(LAST_SYNC_TIMEOUT_S, REPORT_S + 2 * self.step_s))
             self._last_sync_requested = False
         self.may_step.clear()
 
@@ -180,12 +186,11 @@ class ModelSync(LoopSteps):
     def _is_sync_due(self) -> bool:
         if self._must_overwrite:
             return True
-        if self.is_alone and self._stepped_at_s < self._synced_at_s + ALONE_EVERY_S:
+        if self.is_alone and self._stepped_at_s < self._synced_at_s + SYNC_WITHOUT_PEERS_EVERY_S:
             return False
         is_sync_required = self._pending_mirrors or self.steps >= self.period_ended_at + self.every
-        return self._credit_s > (
-            0.0 if is_sync_required else self._cost_s
-        )  # an extra sync must not delay a required sync
+        # An extra sync needs enough credit for its whole cost, so that it does not delay the next required sync.
+        return self._credit_s > (0.0 if is_sync_required else self._cost_s)
 
     def _sync_within_budget(self) -> None:
         if self._must_overwrite:
@@ -212,7 +217,7 @@ class ModelSync(LoopSteps):
             if self._is_downloaded and self.is_small and self._has_batch_norm:
                 self.whole.keep_statistics(self.store.x, self.mirror.read())
             self.store.variances.clip(self.store.x)
-            for mirror in filter(None, (self.mirror, self._momentum)):  # a download has no second moments
+            for mirror in filter(None, (self.mirror, self._momentum_mirror)):  # a download has no second moments
                 mirror.overwrite()
             self._must_overwrite = self._is_downloaded = False
             return
@@ -226,7 +231,7 @@ class ModelSync(LoopSteps):
 
     def _on_synced(self, ends_period: bool, with_rule: bool = True) -> None:
         self._syncs += 1
-        self._exchanges_synced = self.replica.counts.exchanges
+        self._exchange_count_at_last_sync = self.replica.counts.exchanges
         if not self.is_alone:
             self._syncs_with_peers += 1
         self._completed_sync_start_step = self._sync_start_step

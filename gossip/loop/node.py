@@ -114,8 +114,8 @@ class BackgroundNode:
         self.failure: BaseException | None = None  # the error that ended the node, if any
         self.progress = 0.0
         self.rate_scale = 1.0
-        self.received = 0.0  # the share of the swarm's model that has arrived
-        self._final_exchanges = 0  # completed exchanges of the final averaging
+        self.received = 0.0  # the fraction of the swarm's model that has been downloaded
+        self._final_exchange_count = 0  # completed exchanges of the final averaging
         self._is_final_averaging_cut_short = False  # the final averaging ended early
         self.total_steps = 0  # the run's length, in steps of all members together
         self.members: tuple[bytes, ...] = ()  # keys of the training members, including this one
@@ -171,8 +171,8 @@ class BackgroundNode:
         self._call(lambda engine: engine.handle(ev.TrainingFailed(step, loss)), timeout_s=0.0)
 
     def refresh(self) -> None:
-        """Update now the attributes that are otherwise updated about once a second."""
-        self._call(lambda engine: self._publish(engine.node))
+        """Update the attributes immediately. They are otherwise updated about once a second."""
+        self._call(lambda engine: self._update_attributes(engine.node))
 
     def set_status(self, **fields: Any) -> None:
         """Change fields of this member's status."""
@@ -195,9 +195,9 @@ class BackgroundNode:
         """Update the swarm's progress now, which may end the run. It otherwise updates a few times a second."""
 
         def count(engine: Engine) -> None:
-            engine.state_dict()
+            engine.state_dict()  # called for its side effect: it updates the progress estimate
             engine.handle(ev.Tick())
-            self._publish(engine.node)
+            self._update_attributes(engine.node)
 
         self._call(count)
 
@@ -207,7 +207,7 @@ class BackgroundNode:
         progress = Progress(self.notify, FINAL_AVERAGING_TIMEOUT_S)
         while not (has_ended := self.has_ended.wait(1.0)):
             if not progress.should_continue(
-                self._final_exchanges, f"final averaging: {self._final_exchanges} exchanges are done"
+                self._final_exchange_count, f"final averaging: {self._final_exchange_count} exchanges are done"
             ):
                 break
             yield 0.0
@@ -222,11 +222,11 @@ class BackgroundNode:
         With `include_departed`, peers that have left are included.
         """
 
-        def find(engine: Engine) -> dict[bytes, Status]:
+        def read_statuses(engine: Engine) -> dict[bytes, Status]:
             all_statuses = peer_statuses(engine.node, include_departed)
             return {key: status for key, status in all_statuses.items() if self._frozen.has_same_layout(status)}
 
-        while (statuses := self._call(find)) is None and not self.has_ended.is_set():
+        while (statuses := self._call(read_statuses)) is None and not self.has_ended.is_set():
             pass  # retry, because a timeout must not be mistaken for having no peers
         return statuses or {}
 
@@ -293,22 +293,26 @@ class BackgroundNode:
             stages = EffectStages(self._trainer, live.ledger.record_compression)
             stages.fingerprint = self._options.fingerprint.encode(self._frozen.names)
             settings = self._trainer.settings | self._resume_settings(live.ledger)
-            main = MainLoop(live, self._trainer, stages, live.observe, post_to_loop=self._trainer.sync.post, **settings)
-            stack.callback(main.workers.close, CLOSE_TIMEOUT_S)
-            engine = main.engine
+            main_loop = MainLoop(
+                live, self._trainer, stages, live.observe, post_to_loop=self._trainer.sync.post, **settings
+            )
+            stack.callback(main_loop.workers.close, CLOSE_TIMEOUT_S)
+            engine = main_loop.engine
             engine.layout = self._frozen.layout
             engine.node.membership.set_status(**self._frozen.status_fields())
             spec_hash = (int.from_bytes(live.entry.experiment.hash) ^ engine.layout).to_bytes(8)
             links = MemberLinks(live.transport, spec_hash)
             self._swarm = spec_hash, engine.node.keys, links
-            main.run(lambda: self._on_loop_iteration(engine, live.entry, links), links.consume_event)
+            main_loop.run(lambda: self._on_loop_iteration(engine, live.entry, links), links.consume_event)
             live.addresses.write_now(engine.node)
             if self.is_over:
                 outcome = "finished"
             else:
                 outcome = "left" if self._trainer.sync.is_finite else "failed"
             accuracy = self._trainer.accuracy
-            result = main.result("node", outcome, accuracy, looked_at=0) | ({"accuracy": None} if accuracy < 0 else {})
+            result = main_loop.result("node", outcome, accuracy, looked_at=0) | (
+                {"accuracy": None} if accuracy < 0 else {}
+            )
             live.observe("finished", result)
             if result.get("cut_off_from") and engine.finished != RESTART_REASON:
                 self.notify("this member has ended cut off from the others, so its model is not the swarm's")
@@ -332,23 +336,23 @@ class BackgroundNode:
         return True
 
     def _on_loop_iteration(self, engine: Engine, entry: Entry, links: MemberLinks) -> None:
-        """Serve the user's thread, once in each iteration of the main loop."""
+        """Handle the requests of the user's thread, and update the attributes. Runs in each main loop iteration."""
         links.send_requests()
         key = engine.node.keys.key
         if self._ticket is not None and not self._ticket.permit.is_made_with(key):  # the owner has banned a member
             self._ticket = entry.ticket(self._ticket.seeds, TICKET_VALID_S, key)
             self.ticket = self._ticket.text()
-        self._publish(engine.node)
+        self._update_attributes(engine.node)
         while not self._calls.empty():
             call, future = self._calls.get()
             future.set_result(call(engine))
 
-    def _publish(self, node: Node) -> None:
+    def _update_attributes(self, node: Node) -> None:
         """Update the attributes that the user's thread may read at any time."""
         self.progress = node.progress.fraction_given_own_samples(self._trainer.steps)
         self.rate_scale = node.rate_scale.value
         self.received = node.joiner.share
-        self._final_exchanges = node.lifecycle.final_averaging.averaged
+        self._final_exchange_count = node.lifecycle.final_averaging.averaged
         self._is_final_averaging_cut_short = node.lifecycle.final_averaging.is_cut_short
         self.total_steps = node.progress.samples_total
         self.ends_by_download = node.lifecycle.final_averaging.by_download
@@ -422,7 +426,7 @@ class BackgroundNode:
         """Start a swarm, join the ticket's swarm, or resume. `stack` closes the node. Raises GossipError."""
         options = self._options
         saved = self._options.resume_from
-        invitation = self._invitation()
+        join_ticket = self._ticket_to_join()
         previous_run = None if saved is None else self._restore_run_folder(saved)
         live = stack.enter_context(
             LiveNode(self._keys, options, self._node_spec(), previous_run, self._trainer.replica.rule)
@@ -431,9 +435,9 @@ class BackgroundNode:
         self._wake = transport.wake
         self.key = transport.key
         # A member that never received the swarm's model must not resume training by itself.
-        has_state = saved is not None and (bool(saved.notes) or invitation is None)
+        has_state = saved is not None and (bool(saved.notes) or join_ticket is None)
         live.start_or_join(
-            None if options.ticket else self._experiment, invitation, has_state=has_state, say=options.on_notice
+            None if options.ticket else self._experiment, join_ticket, has_state=has_state, say=options.on_notice
         )
         self._check_same_model(live.entry.experiment)
         self._trainer.sync.scales_rate = live.entry.experiment.train.scaling == "members"
@@ -483,7 +487,7 @@ class BackgroundNode:
             ledger.restore(notes["ledger"])
         return {"resumed": Resumed(steps=steps, samples=steps, protocol_state=notes, has_state=bool(notes))}
 
-    def _invitation(self) -> Ticket | None:
+    def _ticket_to_join(self) -> Ticket | None:
         """Return the user's ticket, extended by the members known to this machine, or None if it names no peer."""
         if not self._options.ticket:
             return None

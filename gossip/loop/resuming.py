@@ -101,6 +101,8 @@ def _is_resumable(folder: Path, experiment: Experiment, swarm_id: str, matches_m
     if not saved_experiment.model.torch:  # a run of the built-in trainer
         return False
     lacks_external_tensors = saved_experiment.model.torch == without_external_tensors(experiment.model.torch)
+    # In these three cases, the saved description may differ from ours although the model is the same. If the model
+    # matches, adopt the saved description.
     if (swarm_id or lacks_external_tensors or _saved_unfrozen_mask(run) != "0") and matches_model(
         saved_experiment.model.torch
     ):

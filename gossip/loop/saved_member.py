@@ -82,7 +82,7 @@ class SavedProgress(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def from_text(cls, text: str) -> SavedProgress | None:
-        """Parse the output of the method `text`. Warns and returns None if it is damaged."""
+        """Parse the JSON that `text()` returns. Warns and returns None if it is damaged."""
         try:
             return msgspec.json.decode(text, type=cls)
         except (TypeError, ValueError) as error:
@@ -122,7 +122,7 @@ def read_saved_member(path: Path) -> SavedMember:
     except OSError as error:
         raise SpecError(f"{path}: cannot be read ({error.strerror})") from error
     except (KeyError, TypeError, ValueError, RecursionError) as error:
-        raise SpecError(f"{path}: damaged ({error}); without it, join with a ticket") from error
+        raise SpecError(f"{path}: damaged ({error}); join with a ticket instead of this file") from error
     if member.format != FORMAT:
         raise SpecError(
             f"{path}: has format {member.format}, expected {FORMAT}; use the version of gossip that wrote it"

@@ -33,23 +33,23 @@ class Scales:
     """
 
     def __init__(self, optimizer: str, rate: float) -> None:
-        self._optimizer = zlib.crc32(optimizer.encode()) % 2**16
+        self._optimizer_checksum = zlib.crc32(optimizer.encode()) % 2**16
         self._log_rate = _log2(rate)
-        self._log_inputs = math.nan
+        self._log_input_rms = math.nan
         self._has_warned_of_rate = self._has_warned_of_inputs = False
 
-    def on_inputs(self, size: float) -> None:
+    def on_inputs(self, input_rms: float) -> None:
         """Record the root mean square of a batch. It is rounded to a power of 2 before peers see it."""
-        self._log_inputs = round(_log2(size), 0)
+        self._log_input_rms = round(_log2(input_rms), 0)
 
-    def encode(self, present_rate: float = 0.0) -> bytes:
-        """Serialise the scales for `Status.scales`. `present_rate` is the current learning rate, or 0 if unknown."""
-        return SCALES_FORMAT.pack(self._optimizer, self._log_rate, self._log_inputs, _log2(present_rate))
+    def encode(self, current_rate: float = 0.0) -> bytes:
+        """Serialise the scales for `Status.scales`. `current_rate` is the current learning rate, or 0 if unknown."""
+        return SCALES_FORMAT.pack(self._optimizer_checksum, self._log_rate, self._log_input_rms, _log2(current_rate))
 
     def warnings(self, others: Iterable[bytes]) -> Iterator[str]:
         """Compare with the peers' `Status.scales`, and yield the warnings that were not given before."""
         peer_scales = [SCALES_FORMAT.unpack_from(encoded) for encoded in others if len(encoded) >= SCALES_FORMAT.size]
-        rates = [rate for optimizer, rate, *_ in peer_scales if optimizer == self._optimizer]
+        rates = [rate for optimizer, rate, *_ in peer_scales if optimizer == self._optimizer_checksum]
         if not self._has_warned_of_rate and (peer_value := _deviating_peer_median(self._log_rate, rates, RATE_RATIO)):
             self._has_warned_of_rate = True
             yield (
@@ -59,13 +59,13 @@ class Scales:
             )
         inputs = [size for _, _, size, _ in peer_scales]
         if not self._has_warned_of_inputs and (
-            peer_value := _deviating_peer_median(self._log_inputs, inputs, INPUT_RATIO)
+            peer_value := _deviating_peer_median(self._log_input_rms, inputs, INPUT_RATIO)
         ):
             self._has_warned_of_inputs = True
             yield (
-                f"the model's inputs have a root mean square of about {2**self._log_inputs:g} here, "
+                f"the model's inputs have a root mean square of about {2**self._log_input_rms:g} here, "
                 f"and {peer_value:g} on other members. "
-                "One model cannot fit both: normalise the inputs in the same way everywhere"
+                "One model cannot fit both scales: normalise the inputs in the same way everywhere"
             )
 
 
@@ -83,7 +83,7 @@ def _deviating_peer_median(local_log: float, peer_logs: Iterable[float], ratio: 
 
     Returns 0 unless most peers differ that much. The first two arguments are base-2 logarithms, but the result is not.
     """
-    finite_logs = [value for value in peer_logs if abs(value) < 128]
+    finite_logs = [value for value in peer_logs if abs(value) < 128]  # drops NaN, and values beyond float32's range
     deviating_logs = [value for value in finite_logs if abs(value - local_log) >= math.log2(ratio)]
     return 2 ** median_low(deviating_logs) if 2 * len(deviating_logs) > len(finite_logs) else 0.0
 

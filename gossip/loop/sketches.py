@@ -13,9 +13,11 @@ import numpy as np
 
 from gossip.loop.mirror import Vector
 
-# Allowed difference, relative to a tensor's root mean square. Rounding to bfloat16 causes a tenth of that.
+# Allowed difference, relative to a tensor's root mean square. Rounding to bfloat16 causes a tenth of this difference.
 TOLERANCE = 0.02
-MAGNITUDE_MIN, MAGNITUDE_MAX = 1e-3, 6e4  # outside this range, float16 differs too much from wider types
+# Values are clipped to MAGNITUDE_MAX, and a tensor's scale counts as at least MAGNITUDE_MIN. Outside this range,
+# float16 overflows or loses precision, so a peer that stores the same values as float16 would get a different sketch.
+MAGNITUDE_MIN, MAGNITUDE_MAX = 1e-3, 6e4
 
 
 def sketch(samples: Sequence[Vector], size: int) -> bytes:

@@ -7,7 +7,7 @@ model (model_sync.py), or in place (device_sync.py).
 In an exchange, two members of the swarm average a part of their models. A sync applies the resulting updates to the
 tensors. A member's node is its networking part, which runs on background threads beside the user's training loop. One
 of these threads, the trainer's thread, reports the loop's steps to the node once per period of several steps. The
-replica is the local model as exchanges see it, and the store holds the replica's parameters. The update rule is the
+replica carries out the local model's exchanges, and the store holds the replica's parameters. The update rule is the
 algorithm that decides which parameters are averaged, and how far they move.
 """
 
@@ -100,7 +100,7 @@ class LoopSteps(ABC):
 
     @abstractmethod
     def after_last_step(self) -> None:
-        """Do the work that the final averaging waits for. Called for each optimizer step after the run has ended."""
+        """Do the syncs or jobs that the final averaging needs. Called for each optimizer step after the run's end."""
 
     @abstractmethod
     def apply_rule(self) -> None:
@@ -110,7 +110,7 @@ class LoopSteps(ABC):
         """Prepare for the store to receive the swarm's model. Called on the store's thread, with the lock."""
 
     def leave(self, is_consistent: bool) -> None:  # noqa: B027
-        """Record that the loop has ended. If `is_consistent`, no step was interrupted, and peers may get the model."""
+        """Record that the loop has ended. `is_consistent` means that no step was interrupted, so a sync is safe."""
 
     def stop_steps(self) -> None:
         """Block the user's next step. Called on the trainer's thread, with the lock."""
@@ -119,7 +119,7 @@ class LoopSteps(ABC):
     def allow_steps(self) -> None:
         """Unblock the user's thread. Called on the trainer's thread."""
         self.may_step.set()
-        self.post(lambda: None)
+        self.post(lambda: None)  # an empty job wakes the user's thread if it is waiting for jobs
 
     def count(self) -> None:
         """Count a step, without a sync."""
@@ -175,7 +175,7 @@ class LoopSteps(ABC):
     def _do_next_job(self) -> None:
         """Run one job, and requeue it if interrupted.
 
-        The node waits for every job, and training may continue after Ctrl-C.
+        A job must not be lost, because the node waits for its result, and the user may resume training after Ctrl-C.
         """
         with ctrl_c_deferred():
             job = self._jobs.popleft()

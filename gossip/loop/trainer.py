@@ -33,7 +33,7 @@ from gossip.training.interface import ExchangeCpu, TrainerState, WorkerThread, s
 from gossip.transfer.differences import Differences, starting_weights
 from gossip.transfer.transfer import Fragments, ModelTransfer
 
-TIMED_REPORTS = 3  # the step duration is the median over this many reports
+STEP_TIME_WINDOW = 3  # the step duration is the median over this many reports
 
 
 class LoopTrainer:
@@ -84,7 +84,7 @@ class LoopTrainer:
         self._reported_steps = self._reported_period_end = steps
         self._clock = clock
         self._reported_at_s = clock()
-        self._step_times_s: deque[float] = deque(maxlen=TIMED_REPORTS)
+        self._step_times_s: deque[float] = deque(maxlen=STEP_TIME_WINDOW)
 
     # -- Whole models, on the user's thread ------------------------------------------------------------
 
@@ -210,7 +210,7 @@ class LoopTrainer:
         self._reported_steps = steps
         self._reported_at_s = now
         self.sync.report_at = math.inf
-        return steps_done(self, self.loss, step_s, step_s)
+        return steps_done(self, self.loss, step_s, step_s)  # the wall time also serves as the CPU time
 
     def set_progress(self, progress: float, per_step: float) -> None:
         """Update the progress estimate, and schedule a report halfway to the run's end.
@@ -240,4 +240,5 @@ class LoopTrainer:
         return "OWN_LOOP"
 
     def evaluate(self, *, full: bool) -> Evaluation:
+        """Return the metrics that the user has last logged, without predictions."""
         return Evaluation(self.loss, self.accuracy, np.zeros(0, np.uint16))

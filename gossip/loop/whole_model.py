@@ -46,17 +46,17 @@ class WholeModel(ABC):
 
     @abstractmethod
     def read(self, blocks: Blocks) -> Vector:
-        """Return these blocks as exchanges see them, as float32[n, BLOCK]."""
+        """Return these blocks as float32[n, BLOCK]. They are read from the mirror, if the model has one."""
 
     @abstractmethod
     def write(self, fragments: Fragments) -> None:
-        """Load another model into the tensors, without changing the state that exchanges keep."""
+        """Load another model into the tensors, without changing the mirror or other state of the exchanges."""
 
     def open(self, start: Snapshot) -> None:  # noqa: B027
         """Receive the file with the starting weights, once it is in the run folder."""
 
     def refresh_shared(self) -> None:  # noqa: B027
-        """Make the copy that downloads wait for, or delete one that they no longer need."""
+        """Copy the model if a peer has asked to download it and there is no copy. Delete an outdated copy."""
 
     def close(self) -> None:  # noqa: B027
         """Stop serving downloads."""
@@ -69,7 +69,7 @@ class WholeModel(ABC):
     @contextmanager
     def set_aside(self) -> Iterator[Read]:
         """Save the local model, and restore it when the context ends. Yields a function that reads the saved blocks."""
-        with self._serving_copy() as read_local:
+        with self._serve_from_copy() as read_local:
             self.is_set_aside = True
             should_restore = True
             try:
@@ -84,11 +84,12 @@ class WholeModel(ABC):
 
     def constant(self) -> AbstractContextManager[object]:
         """Return a context in which all downloads get the same values, provided that the tensors do not change."""
-        return self._serving_copy() if self._peek(np.zeros(1, np.int32)) is None else ExitStack()
+        # Tensors in CPU memory (`_peek` succeeds) are read directly. Tensors on a GPU need a copy.
+        return self._serve_from_copy() if self._peek(np.zeros(1, np.int32)) is None else ExitStack()
 
     @contextmanager
-    def _serving_copy(self) -> Iterator[Read]:
-        with self._copy() as read_local:
+    def _serve_from_copy(self) -> Iterator[Read]:
+        with self._copy_tensors() as read_local:
             with self._serving_lock:
                 previous_copy = self._served_copy
                 self._served_copy = read_local
@@ -106,18 +107,24 @@ class WholeModel(ABC):
     def _read_for_download(self, blocks: Blocks) -> Vector | None: ...
 
     @abstractmethod
-    def _copy(self) -> AbstractContextManager[Read]:
+    def _copy_tensors(self) -> AbstractContextManager[Read]:
         """Return a context that copies the tensors, and yields a function that reads the copy."""
 
 
 class CopiedModel(WholeModel):
-    """A model with a CPU mirror. `is_ahead` returns True while the mirror is waiting to overwrite the tensors."""
+    """A model with a CPU mirror.
 
-    def __init__(self, model: UserModel, mirror: Mirror, lock: threading.RLock, is_ahead: Callable[[], bool]) -> None:
+    `has_pending_overwrite` returns True while the mirror holds a model from peers that has not been written to the
+    tensors yet.
+    """
+
+    def __init__(
+        self, model: UserModel, mirror: Mirror, lock: threading.RLock, has_pending_overwrite: Callable[[], bool]
+    ) -> None:
         super().__init__(model)
         self._mirror = mirror
         self._lock = lock
-        self._is_mirror_ahead = is_ahead
+        self._has_pending_overwrite = has_pending_overwrite
         self._local_values: Vector | None = None
 
     def read(self, blocks: Blocks) -> Vector:
@@ -144,11 +151,11 @@ class CopiedModel(WholeModel):
                 x[indices] = local_values[indices]
 
     def _read_for_download(self, blocks: Blocks) -> Vector:
-        values = None if self._is_mirror_ahead() else self._peek(blocks)
+        values = None if self._has_pending_overwrite() else self._peek(blocks)
         return self.read(blocks) if values is None else values
 
     @contextmanager
-    def _copy(self) -> Iterator[Read]:
+    def _copy_tensors(self) -> Iterator[Read]:
         with self._lock:
             self._local_values = self._mirror.read()
         try:
@@ -158,20 +165,23 @@ class CopiedModel(WholeModel):
 
 
 class StreamedModel(WholeModel):
-    """A model without a mirror. Its copies are files in the run folder. `changes` counts its steps and exchanges."""
+    """A model without a mirror. Its copies are files in the run folder.
+
+    `count_changes` returns the number of steps plus exchanges so far, from which an outdated copy is detected.
+    """
 
     def __init__(
-        self, model: UserModel, device: DeviceModel, changes: Callable[[], int], clock: Callable[[], float]
+        self, model: UserModel, device: DeviceModel, count_changes: Callable[[], int], clock: Callable[[], float]
     ) -> None:
         super().__init__(model)
         self._device = device
-        self._changes = changes
+        self._count_changes = count_changes
         self._clock = clock
         self._folder = Path()
         self._snapshot: Snapshot | None = None  # serves downloads of a model on a GPU
         self._snapshot_is_starting_weights = False  # whether the snapshot is the file of the starting weights
-        self._snapshot_changes = 0
-        self._renew_at = 0.0
+        self._change_count_at_snapshot = 0
+        self._next_snapshot_at = 0.0
         self._requested_at = self._failed_at = -math.inf
 
     def read(self, blocks: Blocks) -> Vector:
@@ -188,13 +198,13 @@ class StreamedModel(WholeModel):
         if start.is_new:
             self._snapshot = start
             self._snapshot_is_starting_weights = True
-            self._snapshot_changes = self._changes()
+            self._change_count_at_snapshot = self._count_changes()
 
     def refresh_shared(self) -> None:
         now = self._clock()
         has_recent_request = now < self._requested_at + SNAPSHOT_IDLE_S
-        is_stale = self._changes() != self._snapshot_changes
-        if self._snapshot is not None and is_stale and (not has_recent_request or now > self._renew_at):
+        is_stale = self._count_changes() != self._change_count_at_snapshot
+        if self._snapshot is not None and is_stale and (not has_recent_request or now > self._next_snapshot_at):
             self._delete_snapshot()
         if (
             has_recent_request
@@ -204,11 +214,12 @@ class StreamedModel(WholeModel):
         ):
             try:
                 self._snapshot = self._write_snapshot("shared.weights")
-                self._snapshot_changes = self._changes()
-            except SpecError as error:  # another member's request must not end this one's training
+                self._change_count_at_snapshot = self._count_changes()
+            except SpecError as error:  # a peer's request must not end this member's training
                 self._failed_at = now
                 warnings.warn(f"other members cannot download this member's model: {error}", stacklevel=1)
-            self._renew_at = now + (self._clock() - now) / SNAPSHOT_SHARE
+            # Keep the snapshot long enough that writing snapshots takes at most SNAPSHOT_SHARE of the time.
+            self._next_snapshot_at = now + (self._clock() - now) / SNAPSHOT_SHARE
 
     def close(self) -> None:
         """Delete the snapshot.
@@ -232,7 +243,7 @@ class StreamedModel(WholeModel):
         return None if self._snapshot is None else self._snapshot.read(blocks)
 
     @contextmanager
-    def _copy(self) -> Iterator[Read]:
+    def _copy_tensors(self) -> Iterator[Read]:
         snapshot = self._write_snapshot("own.weights")
         try:
             yield snapshot.read

@@ -105,7 +105,7 @@ class ArrayStore(ParameterStore):
         self.ref = x.copy()
         self.blocks = x.size // BLOCK
         self.frozen = frozen = frozen or Frozen(np.array([(0, x.size, TRAINED)], SEGMENT), x.size)
-        self.exchanged = frozen.exchanged
+        self.exchanged = frozen.exchanged  # the number of values in blocks that are not entirely frozen
         self.frozen_blocks = frozen.blocks
         self.variances = RunningVariances(running_variances)
         self.statistics = [span for mean_and_variance in running_variances for span in mean_and_variance]
@@ -124,8 +124,9 @@ class ArrayStore(ParameterStore):
             exchanged=frozen.exchanged // BLOCK,
             is_adam=self.has_second_moments,
         )
+        # For each block, the sum of Adam's second moments, or else of the squared momentum.
         self.gradient_squares = np.zeros(self.blocks, np.float32)
-        self._every_block = np.arange(self.blocks, dtype=np.int32)
+        self._all_blocks = np.arange(self.blocks, dtype=np.int32)
         self._next_survey_block = 0  # index of the block at which the next survey starts
 
     def coder(self, codec: Codec, seed: int) -> Coder:
@@ -134,9 +135,11 @@ class ArrayStore(ParameterStore):
     def survey(self, coder: Coder, drift: Vector, offered: int) -> slice:
         """Measure the drift of the next SURVEYED_MAX blocks, or of all blocks if the coder needs a full survey.
 
+        `offered`, the number of blocks in the next offer, is not needed here.
+
         Returns the span of the whole model, because an offer may choose any block.
         """
-        blocks = self._every_block
+        blocks = self._all_blocks
         if not coder.needs_survey:
             blocks = blocks[self._next_survey_block : self._next_survey_block + SURVEYED_MAX]
         coder.measure(self.x, drift, blocks)

@@ -66,7 +66,7 @@ class SharedSamples:
 
     def __init__(self, classes: int) -> None:
         self._missing_classes = set(range(classes))
-        self._parts: list[_MemberSamples] = []
+        self._member_samples: list[_MemberSamples] = []
         self._rng = np.random.default_rng(0)
 
     def add(self, images: NDArray[np.uint8], labels: NDArray[np.uint16], rows: NDArray[np.int64]) -> None:
@@ -74,7 +74,7 @@ class SharedSamples:
         rows = self._rng.permutation(rows)
         classes, first_per_class = np.unique(labels[rows], return_index=True)
         selected = np.concatenate([rows[first_per_class], np.delete(rows, first_per_class)[:SAMPLES_MAX]])
-        self._parts.append(_MemberSamples(images[selected], labels[selected], len(classes)))
+        self._member_samples.append(_MemberSamples(images[selected], labels[selected], len(classes)))
         self._missing_classes -= set(classes.tolist())
 
     def representative_samples(self) -> Samples | None:
@@ -84,12 +84,13 @@ class SharedSamples:
         unfair. The loss on two dozen samples is so noisy that honest members appear harmful. If a class is missing from
         the set, the member that trains on that class appears harmful too.
         """
-        if len(self._parts) <= SHARING_PEERS_MIN or self._missing_classes:
+        # One entry of the list is this node's own.
+        if len(self._member_samples) <= SHARING_PEERS_MIN or self._missing_classes:
             return None
-        counts = sorted(len(part.labels) for part in self._parts)
+        counts = sorted(len(member.labels) for member in self._member_samples)
         per_member = min(counts[len(counts) // 2], SAMPLES_MAX // len(counts))
-        images = np.concatenate([part.images[: max(per_member, part.classes)] for part in self._parts])
-        labels = np.concatenate([part.labels[: max(per_member, part.classes)] for part in self._parts])
+        images = np.concatenate([member.images[: max(per_member, member.classes)] for member in self._member_samples])
+        labels = np.concatenate([member.labels[: max(per_member, member.classes)] for member in self._member_samples])
         order = self._rng.permutation(len(labels))
         return (images[order], labels[order]) if len(labels) >= SHARED_SAMPLES_MIN else None
 

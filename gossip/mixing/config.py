@@ -30,8 +30,9 @@ class TrustConfig:
     # Number of longest-known peers that set the baseline. With a higher value, an attacker can shift the baseline by
     # joining under new keys. With a lower value, a few bad neighbours can form the majority.
     baseline_peers: int = 13
-    # Number of observations needed before a statistic is used. It is also the averaging window of vectors, which go
-    # stale quickly. A lower value makes decisions noisy; a higher value gives a bad peer more unchecked updates.
+    # Number of observations needed before a statistic is used. It is also the averaging window of vector statistics,
+    # such as a peer's mean update, which go stale quickly. A lower value makes decisions noisy; a higher value gives a
+    # bad peer more unchecked updates.
     min_observations: int = 4
     # Averaging window of scalar statistics. A shorter window detects harm sooner, but less reliably.
     memory: int = 20
@@ -45,8 +46,9 @@ class TrustConfig:
     # one to train on some class reaches a ratio of 4 while its updates are ignored, so a lower value would exclude it
     # permanently. A learning rate that is 100 times too high gives a ratio of 20 or more.
     outlier_ratio: float = 6.0
-    # A peer that is as far away as an unrelated model is an outlier beyond this multiple of the current median.
-    # Accepted honest peers stay near 1.3, and random weights give 3 to 4 when members are far apart themselves.
+    # A peer is also an outlier if its distance exceeds both this multiple of the current median and the norm of our
+    # weights, as the distance of an unrelated model does. Accepted honest peers stay near a ratio of 1.3. Random
+    # weights give 3 to 4 when the members are far apart themselves.
     unrelated_ratio: float = 2.0
     # A peer is reported to the user once its ignored updates outnumber its accepted updates by this count. A few
     # updates of honest peers are ignored too, at the start of a run.
@@ -93,8 +95,8 @@ class TrustConfig:
     # A peer is reported if one of its updates was reverted and its persistence exceeds this value. An attacker that
     # pulls the model towards a target (`pull` in the simulator) has 0.4 to 0.6.
     report_persistence: float = 0.3
-    # Trust in a persistent peer falls as the cosine between its updates and fresh gradients exceeds the baseline by
-    # this much. Honest peers are within 0.03.
+    # Trust in a peer with high persistence falls as the cosine between its updates and fresh gradients exceeds the
+    # baseline by this much. A positive cosine means that the updates raise the loss. Honest peers are within 0.03.
     unhelpful: Band = (0.01, 0.035)
     # A peer is trusted if the cosine between its updates and fresh gradients is below this value, even if other peers
     # lower the loss much more. This protects a fast member with a class of its own, which may seem harmful when it is

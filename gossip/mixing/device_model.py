@@ -20,7 +20,7 @@ from gossip.kernels.blocks import BLOCK
 # Number of signed sums in a block's count sketch. Eight sums estimate how far a block has moved to within about 25 %.
 SKETCH_SIZE = 8
 VALUES_PER_SKETCH_SUM = BLOCK // SKETCH_SIZE  # number of consecutive values in each sum
-# The sign of each value in its sum. The first one of every sum is positive, which `DeviceStore` relies on.
+# The sign of each value in its sum. The first sign in every sum is positive, which `DeviceStore` relies on.
 SIGNS = np.random.default_rng(0).choice(np.array([-1, 1], np.float32), (SKETCH_SIZE, VALUES_PER_SKETCH_SUM))
 SIGNS[:, 0] = 1
 
@@ -28,7 +28,7 @@ SIGNS[:, 0] = 1
 def count_sketch(rows: Vector) -> Vector:
     """Return the count sketch (Charikar et al. 2002) of each block: float32[n, BLOCK] -> float32[n, SKETCH_SIZE].
 
-    The squared distance between two sketches is an unbiased estimate of that between their blocks.
+    The squared distance between two sketches is an unbiased estimate of the squared distance between their blocks.
     """
     return np.asarray(np.einsum("nsv,sv->ns", rows.reshape(-1, SKETCH_SIZE, VALUES_PER_SKETCH_SUM), SIGNS))
 
@@ -61,11 +61,12 @@ class DeviceModel(Protocol):
         """Copy blocks to the CPU, all in one blocking transfer.
 
         Args:
-            values: Sets of blocks of the model.
-            squares: Sets of blocks of Adam's second moments, which are 0 where it has none yet.
+            values: Arrays of block indices, for which the model's parameters are read.
+            squares: Arrays of block indices, for which Adam's second moments are read. Moments that do not exist yet
+                are read as 0.
 
         Returns:
-            A float32[n, BLOCK] for each set, in this order. The caller may change them.
+            A float32[n, BLOCK] for each index array, in this order. The caller may change them.
         """
 
     def add(self, blocks: Blocks, change: Vector) -> None:

@@ -6,7 +6,7 @@ it has moved since it was last averaged.
 `open` fetches the blocks of one exchange in a single transfer, and adds their changes to the tensors on exit. To
 estimate drift without a second copy of the model, the store keeps a 32-byte count sketch of each block as it was when
 last averaged. Before each offer to a peer, a *survey* measures the drift in the next slice of the model. The offer then
-takes its blocks from one region (regions.py). The update rule sees only an evenly spaced sample of the blocks.
+takes its blocks from one region (regions.py). The update rule receives only an evenly spaced sample of the blocks.
 
 It works only with the lattice codec, and without low-rank averaging, which reads whole tensors.
 """
@@ -38,7 +38,7 @@ SURVEYED_MAX = 1 << 14  # maximum number of blocks in a surveyed slice
 RULE_SAMPLE_BLOCKS = 128  # approximate number of blocks in the update rule's sample
 MOMENTS_SAMPLE_BLOCKS = 512  # blocks from which the mean and the largest second moment are estimated
 # A drift below this share of a sketch's squared norm counts as 0: the device and NumPy round their sums differently.
-SKETCH_ROUNDING = 1e-11
+SKETCH_ROUNDING_TOLERANCE = 1e-11
 
 
 class DeviceStore(ParameterStore):
@@ -63,6 +63,7 @@ class DeviceStore(ParameterStore):
         self.variances = RunningVariances([])
         has_buffers = model.trained_blocks < model.blocks
         self.statistics = [slice(model.trained_blocks * BLOCK, self.exchanged)] if has_buffers else []
+        # Buffers for the blocks of one exchange. They fit the largest offer: the fewest bits per value, and no moments.
         self.x, self.ref = np.zeros((2, min(model.blocks, offer_blocks_max(BITS[0], False)) * BLOCK), np.float32)
         self._open_blocks = np.zeros(0, np.int32)
         self._sketches = _zero_non_finite(model.sketch(0, model.blocks))
@@ -86,7 +87,7 @@ class DeviceStore(ParameterStore):
         return self._coder
 
     def survey(self, coder: Coder, drift: Vector, offered: int) -> slice:
-        """Estimate the drift in the next slice, and draw the region from which an offer chooses."""
+        """Estimate the drift in the next slice, and draw the region for an offer of `offered` blocks."""
         coder.on_surveyed()
         if not offered:
             return slice(0, 0)
@@ -98,7 +99,7 @@ class DeviceStore(ParameterStore):
         self.gradient_squares[span] = sums[:, SKETCH_SIZE:].sum(1)
         with np.errstate(over="ignore", invalid="ignore"):
             squared_drift = np.square(sums[:, :SKETCH_SIZE] - self._sketches[span]).sum(1)
-            squared_drift[squared_drift < SKETCH_ROUNDING * np.square(self._sketches[span]).sum(1)] = 0.0
+            squared_drift[squared_drift < SKETCH_ROUNDING_TOLERANCE * np.square(self._sketches[span]).sum(1)] = 0.0
         drift[span] = np.where(np.isfinite(squared_drift), squared_drift, -1.0)
         self.has_invalid_blocks |= not np.isfinite(sums[:, :SKETCH_SIZE]).all()
         return self._regions.draw(span, drift, self.gradient_squares)
@@ -106,23 +107,25 @@ class DeviceStore(ParameterStore):
     @contextmanager
     def open(self, blocks: Blocks, with_moments: bool) -> Iterator[Moments]:
         moment_blocks = [blocks, self._moments_blocks] if with_moments and self.has_second_moments else []
-        before, sample, *squares = self.model.read([blocks, self._rule_blocks], moment_blocks)
+        values_before, sample, *squares = self.model.read([blocks, self._rule_blocks], moment_blocks)
         self._store_sample(sample)
         self._open_blocks = blocks
-        x, ref = (vector[: before.size].reshape(-1, BLOCK) for vector in (self.x, self.ref))
-        x[:] = ref[:] = before
+        x, ref = (vector[: values_before.size].reshape(-1, BLOCK) for vector in (self.x, self.ref))
+        x[:] = ref[:] = values_before
         with np.errstate(over="ignore", invalid="ignore"):
             # Adjust `ref` so that its sketch equals the block's stored sketch. Then |x - ref| estimates the drift.
-            ref[:, ::VALUES_PER_SKETCH_SUM] -= count_sketch(before) - self._sketches[blocks]
-            # In a low-precision dtype, rounding alone makes members differ in the last digit.
-            block_rms = np.sqrt(np.einsum("ij,ij->i", before, before) / BLOCK)
+            ref[:, ::VALUES_PER_SKETCH_SUM] -= count_sketch(values_before) - self._sketches[blocks]
+            # In a low-precision dtype, rounding alone makes members differ in the last digit. So tell the coder to
+            # allow for a difference of that size.
+            block_rms = np.sqrt(np.einsum("ij,ij->i", values_before, values_before) / BLOCK)
             self._coder.allow(blocks, _zero_non_finite(block_rms * np.float32(self.model.resolution / 2)))
+        # squares[0] holds the second moments of `blocks`, and squares[1] those of `_moments_blocks`.
         moments = SecondMoments(squares[0].flatten(), sample=squares[1]) if squares else None
         yield moments
         with np.errstate(over="ignore", invalid="ignore"):
             sketches = count_sketch(ref)
             self._sketches[blocks] = np.where(np.isfinite(sketches), sketches, self._sketches[blocks])
-            _add_change(self.model.add, blocks, before, x)
+            _add_change(self.model.add, blocks, values_before, x)
             if moments is not None:
                 _add_change(self.model.add_to_squares, blocks, squares[0], moments.squares.reshape(-1, BLOCK))
 
@@ -137,7 +140,7 @@ class DeviceStore(ParameterStore):
         self.model.write(blocks, values)
         self._sketches[blocks] = _zero_non_finite(self.model.sketch(int(blocks[0]), int(blocks[-1]) + 1))
 
-    # -- What the rule sees --------------------------------------------------------------------------
+    # -- The update rule's sample --------------------------------------------------------------------
 
     def read_sample(self) -> None:
         """Fetch the rule's sample now. Opening any blocks does so too."""

@@ -22,13 +22,14 @@ class Frozen:
     def __init__(self, segments: NDArray[np.void], dim: int) -> None:
         """Treat as frozen all of the first `dim` values that are outside `segments` (see kernels.optimizer.SEGMENT)."""
         is_trainable = np.zeros(-(-dim // BLOCK) * BLOCK, np.bool_)
-        for row in segments:
-            is_trainable[row["start"] : row["end"]] = True
+        for segment in segments:
+            is_trainable[segment["start"] : segment["end"]] = True
         self.blocks = np.asarray(~is_trainable.reshape(-1, BLOCK).any(axis=1))
         # Number of values in the blocks that may be exchanged.
         self.exchanged = int(np.count_nonzero(~self.blocks)) * BLOCK
         frozen_indices = np.flatnonzero(~is_trainable[:dim])
         self._frozen_in_exchanged_blocks = frozen_indices[~self.blocks[frozen_indices // BLOCK]]
+        # `spans` lists the contiguous ranges of frozen values.
         edges = np.flatnonzero(np.diff(is_trainable[:dim], prepend=True, append=True))
         self.spans = [slice(int(start), int(end)) for start, end in edges.reshape(-1, 2)]
 

@@ -8,13 +8,13 @@ outlier, and its updates are ignored, if
     its distance > unrelated_ratio * m, and it also exceeds the norm of our weights, as for an unrelated model.
 
 A limit based only on the current m would exclude honest members for good. Suppose that the only member that trains on
-some class is ignored. The other members then move closer together, m shrinks, and the ignored member stays at about 4
-m. Likewise, a node that joins a converged swarm is far beyond the current m, but within the m of the early run.
+some class is ignored. The other members then move closer together, m shrinks, and the ignored member stays at about
+4 * m. Likewise, a node that joins a converged swarm is far beyond the current m, but within the m of the early run.
 
 Both limits are widened for a peer that trains at another speed, and when exchanges are rare. They grow with the square
 root of the speed ratio or of the time between exchanges. The reason is that unusual data move a model in proportion to
 the number of steps, while gradient noise moves it only in proportion to the square root. For a peer that is more than
-MUCH_FASTER times as fast, the limits grow linearly with its speed.
+LINEAR_SPEED_RATIO times as fast, the limits grow linearly with its speed.
 
 An outlier is still moved towards this node's model in each exchange, so it recovers once its fault is fixed. A swarm of
 two has no meaningful median. Each member then compares the distance with its own *drift*, the distance that its own
@@ -43,9 +43,9 @@ ROUNDING_SHARE = 0.01
 DISPUTED_SHARE = 0.5
 DRIFT_RATIO = 2  # expected distance between two equally fast members, as a multiple of their drift
 RELATED_COSINE = 0.25  # models that share their initial weights and have exchanged stay above this cosine
-USUAL_PERIOD = 25  # number of steps in which the whole model is averaged once, on a fast link
+USUAL_PERIOD_STEPS = 25  # number of steps in which the whole model is averaged once, on a fast link
 # Speed ratio above which the limits grow linearly. Linear growth at lower ratios would let random weights pass.
-MUCH_FASTER = 6
+LINEAR_SPEED_RATIO = 6
 # Caps the widening of the limits for rare exchanges, so that a wrong learning rate is detected on any link and machine.
 RARE_EXCHANGE_FACTOR_MAX = 4
 
@@ -71,6 +71,7 @@ class Distance(NamedTuple):
             )
         # An update covers half of the distance to the peer, hence the factor 2.
         measured = 2 * math.sqrt(squares / (BLOCK * moved_count)) if moved_count else 0.0
+        # In a block that failed to decode, the models differ by at least about `failure_levels` quantisation steps.
         if failed_count and applied.failure_levels:
             return cls(
                 measured,
@@ -156,20 +157,20 @@ class Outliers:
         peer = self._peer(key)
         if distance is None or (key in self.ignored and not is_training):
             return key not in self.ignored if peer.is_reported else not peer.strikes
-        latest = distance.estimate(peer.mean)
-        mean = self._geometric_average(peer.mean, latest)
-        current = max(latest, mean)
+        latest_distance = distance.estimate(peer.mean)
+        mean = self._geometric_average(peer.mean, latest_distance)
+        current_distance = max(latest_distance, mean)
         others = self._baseline_peers(without=peer)
-        typical = self._update_typical_distance(current, others)
+        typical_distance = self._update_typical_distance(current_distance, others)
         is_far = (
-            self._is_far(peer, others, current, latest, typical, own_norm, is_training)
+            self._is_far(peer, others, current_distance, latest_distance, typical_distance, own_norm, is_training)
             or key in self.peers_with_excessive_rate
         )
         if not is_training:
             return not (is_far and others)
 
         peer.mean = mean
-        peer.distance = current
+        peer.distance = current_distance
         if not is_far:
             self._accepted_updates += 1
         peer.seen_at = self._accepted_updates
@@ -207,22 +208,22 @@ class Outliers:
         `typical` is the typical distance m.
         """
         config = self._config
-        allowance = self._allowance(peer, others)
-        limit = config.outlier_ratio * allowance * max(self.peak, typical)
+        limit_factor = self._limit_factor(peer, others)
+        limit = config.outlier_ratio * limit_factor * max(self.peak, typical)
         if typical > 0.0 and current > limit and current > ROUNDING_SHARE * own_norm():
             return True
         if others and (is_training or peer.strikes >= config.min_observations):
-            return current > max(config.unrelated_ratio, allowance) * typical and latest > own_norm()
+            return current > max(config.unrelated_ratio, limit_factor) * typical and latest > own_norm()
         return False
 
-    def _allowance(self, peer: _Peer, others: list[_Peer]) -> float:
+    def _limit_factor(self, peer: _Peer, others: list[_Peer]) -> float:
         """Return the factor, at least 1, by which speed and rare exchanges widen the limits for this peer."""
         speed = peer.speed / max(1.0, median_low([1.0, peer.speed, *(other_peer.speed for other_peer in others)]))
-        rare_exchange_factor = min(RARE_EXCHANGE_FACTOR_MAX, max(1 / speed, self.period / USUAL_PERIOD))
+        rare_exchange_factor = min(RARE_EXCHANGE_FACTOR_MAX, max(1 / speed, self.period / USUAL_PERIOD_STEPS))
         if not others:  # the distance builds up over several exchanges, and our own drift covers only the last one
             return DRIFT_RATIO * max(speed, 1 / speed, rare_exchange_factor)
         # Early in a run all steps point the same way, so a much faster member is ahead in proportion to its speed.
-        return max(math.sqrt(max(speed, rare_exchange_factor)), speed if speed > MUCH_FASTER else 1.0)
+        return max(math.sqrt(max(speed, rare_exchange_factor)), speed if speed > LINEAR_SPEED_RATIO else 1.0)
 
     def _peer(self, key: bytes) -> _Peer:
         if key not in self._peers:

@@ -31,11 +31,11 @@ class MeanCosine:
     value: float = 0.0
     count: int = 0
 
-    def add(self, product: float, squares: float, memory: int) -> None:
+    def add(self, dot_product: float, squares: float, memory: int) -> None:
         """Add the cosine of two vectors, given their dot product and the product of their squared norms."""
         if 0.0 < squares < math.inf:
             self.count += 1
-            self.value += (product / math.sqrt(squares) - self.value) / min(memory, self.count + self.prior)
+            self.value += (dot_product / math.sqrt(squares) - self.value) / min(memory, self.count + self.prior)
 
 
 @dataclass(slots=True)
@@ -44,11 +44,11 @@ class PeerStats:
 
     on_trial: int = 0  # number of further updates that get a trial because the peer is new
     seen_at: int = 0  # the total count of updates at the time of this peer's last update
-    length: float = 0.0  # RMS norm of the last update, before any of it was dropped
+    length: float = 0.0  # RMS norm of the last update, before any part of it was rejected
     is_suspect: bool = False  # whether the last update needs a trial
     updates: int = 0  # number of updates in these statistics
-    effect: float = 0.0  # mean and variance of what its updates add to the loss, as a share of the loss
-    variance: float = 0.0
+    effect: float = 0.0  # the mean relative change in the loss that the peer's updates cause
+    variance: float = 0.0  # the variance of that change
     share: float = 0.0  # mean share of the model's blocks in an update
     strikes: int = 0  # number of reverted updates, minus the number of updates that have passed a trial since
     ignored: int = 0  # number of further updates to ignore

@@ -74,7 +74,8 @@ class ExchangePolicy:
             A new float32[n], not negative where `drift` is not.
         """
         age_scores = AGE_SCORE * ages.astype(np.float32)
-        if self._is_paused:  # the final averaging must reach every block with every partner, whatever the rule prefers
+        if self._is_paused:  # the final averaging must cover every block with every partner, so the rule is bypassed
+            # Among blocks with equal drift, prefer those that were last averaged with a different peer.
             scores = drift + np.where(candidates.is_same_peer, age_scores / np.float32(1e6), age_scores)
             # Send running statistics first. They need high precision, and on a slow link only the first messages of
             # each averaging round use enough bits.
@@ -142,6 +143,7 @@ class ExchangePolicy:
 
     @property
     def judges_low_rank(self) -> bool:
+        """Whether low-rank updates are tested on common samples, by `accepts_low_rank`."""
         return self._has_common_samples and self.config.trust.enabled
 
     def accepts_low_rank(self, update: Update, x: Vector) -> bool:
@@ -247,10 +249,10 @@ class ExchangePolicy:
         self._run_start = None
 
     def on_pause(self) -> None:
-        """Stop passing updates to the rule: without training steps, they say nothing about the data."""
+        """Stop passing updates to the rule: without training steps, they carry no information about the data."""
         self._is_paused = True
 
-    # -- What a checkpoint keeps ---------------------------------------------------------------------
+    # -- Checkpoints ---------------------------------------------------------------------------------
 
     def state(self) -> dict[str, Any]:
         """Return the policy's state as plain JSON: the record of each peer, and the persistence of updates.

@@ -25,7 +25,7 @@ from gossip.rule import factored_moments
 from gossip.rule.low_rank import LowRank, Projections, Subspace
 
 # Bytes of projections that any offer may carry. A large offer may carry one byte per value in its blocks.
-BUDGET_MIN = 8192
+PROJECTION_BUDGET_MIN_BYTES = 8192
 # The fraction of a slow link's bandwidth that projections in offers may use. Their answers need another third of that
 # amount.
 LINK_SHARE = 0.3
@@ -44,7 +44,7 @@ class LowRankExchanges:
         self._momentum = moments if isinstance(moments, np.ndarray) else None
         # For each tensor, whether its next projections carry the factors of Adam's second moments.
         self.are_factors_due = np.zeros(len(policy.layout.tensors), np.bool_)
-        self._open: dict[int, Subspace] = {}  # the directions of each unanswered offer, by exchange id
+        self._open_subspaces: dict[int, Subspace] = {}  # the directions of each unanswered offer, by exchange id
         # By exchange id, the projections of x that we sent and their mixing weight. Kept only if round trips are long.
         self._sent_projections: dict[int, tuple[Vector, float]] = {}
         self._next_allowed_step = 0.0  # our step from which the link's budget allows more projections
@@ -72,16 +72,19 @@ class LowRankExchanges:
         momentum = self._momentum
         if policy.steps < self._next_allowed_step:
             return b""
-        if (group := self.low_rank.next_group(policy.controls.rank, max(BUDGET_MIN, blocks * BLOCK))) is None:
+        if (
+            group := self.low_rank.next_group(policy.controls.rank, max(PROJECTION_BUDGET_MIN_BYTES, blocks * BLOCK))
+        ) is None:
             return b""
         movement = x[group.span] - self._store.ref[group.span] if momentum is None else momentum[group.span]
         weights = policy.config.rule.weights(pending_offers, policy.rule_state.round_trip)
+        # weights[0] is the mixing weight of the parameters, and weights[1] that of the momentum.
         sent_momentum = momentum if with_momentum and weights[1] else None
-        first, count, _ = group.key
-        factors = self._factors(group) if self.are_factors_due[first] else b""
+        first, count, _ = group.key  # the group's first tensor, and its number of tensors
+        factors = self._encode_factors(group) if self.are_factors_due[first] else b""
         self.are_factors_due[first : first + count] = False
         data, subspace = self.low_rank.offer(x, movement, sent_momentum, group, weights, factors)
-        self._open[exchange_id] = subspace
+        self._open_subspaces[exchange_id] = subspace
         if policy.config.rule.is_delayed(policy.rule_state.round_trip):
             self._sent_projections[exchange_id] = subspace.project(x), weights[0]
         # `cost` is the number of steps whose byte budget this offer uses up. Unused budget from earlier steps carries
@@ -93,20 +96,20 @@ class LowRankExchanges:
     def answer(self, offer: Projections, before: Vector, block_stats: MixStatistics, peer: bytes) -> bytes:
         """Move towards a peer's projections, and return the encoded answer, or b"" if x has not moved.
 
-        Call it after mixing the offer's blocks. `before` holds our projections from before that.
+        Call it after mixing the offer's blocks. `before` holds our projections from before that mixing.
         """
         max_norm = self._max_norm(block_stats)
         if not max_norm or not self._policy.are_projections_near(peer, offer.x_part, before):
             return b""
         data = self.low_rank.answer(self._x, self._momentum, offer, before, max_norm, partial(self._apply_update, peer))
         if data and offer.factors:
-            data += self._factors(offer.subspace.group)
+            data += self._encode_factors(offer.subspace.group)
             self._average_factors(offer)
         return data
 
     def decode_answer(self, exchange_id: int, data: bytes) -> Projections:
         """Decode the projections in an answer, on any thread. Raises PeerError if they are malformed."""
-        if (subspace := self._open.get(exchange_id)) is None:
+        if (subspace := self._open_subspaces.get(exchange_id)) is None:
             raise malformed("projections in the answer to an offer that had none")
         return self.low_rank.decode_answer(data, subspace)
 
@@ -120,7 +123,7 @@ class LowRankExchanges:
         cancel exactly, which does less harm than applying a stale update.
         """
         sent_offer = self._sent_projections.pop(exchange_id, None)
-        if self._open.pop(exchange_id, None) is None or answer is None:
+        if self._open_subspaces.pop(exchange_id, None) is None or answer is None:
             return
         if sent_offer is not None:
             projections, weight = sent_offer
@@ -132,10 +135,10 @@ class LowRankExchanges:
             self._average_factors(answer)
 
     def forget(self, exchange_id: int) -> None:
-        self._open.pop(exchange_id, None)
+        self._open_subspaces.pop(exchange_id, None)
         self._sent_projections.pop(exchange_id, None)
 
-    def _factors(self, group: Group) -> bytes:
+    def _encode_factors(self, group: Group) -> bytes:
         moments = self._store.moments
         return factored_moments.encode(moments.squares, group) if isinstance(moments, SecondMoments) else b""
 
@@ -161,15 +164,15 @@ class LowRankExchanges:
         first = span.start // BLOCK
         end = -(-span.stop // BLOCK)
         rows = x.reshape(-1, BLOCK)[first:end]
-        before = rows.copy() if policy.judges_low_rank else None
+        rows_before = rows.copy() if policy.judges_low_rank else None
         with policy.rule_state.measured.recording_changes(x):
             with self._store.variances.widened(x):
                 subspace.add(x, update)
-            if before is None:
+            if rows_before is None:
                 return True
             blocks = np.arange(first, end, dtype=np.int32)
             norm = math.sqrt(update @ update / rows.size)
             block_update = Update(
-                peer, blocks, np.subtract(rows, before, out=before), np.ones(end - first, np.float32), norm
+                peer, blocks, np.subtract(rows, rows_before, out=rows_before), np.ones(end - first, np.float32), norm
             )
             return policy.accepts_low_rank(block_update, x)

@@ -26,8 +26,8 @@ class Regions:
     def __init__(self, blocks: int, seed: int) -> None:
         count = -(-blocks // SLICE_BLOCKS)
         self._edges = np.arange(count + 1) * blocks // count
-        self._drift = np.zeros(count)  # the sum over each region's blocks
-        self._weighted_drift = np.zeros(count)
+        self._drift = np.zeros(count)  # for each region, the sum of its blocks' drift
+        self._weighted_drift = np.zeros(count)  # the same sum, weighted by the root of each block's second moments
         self._last_region = 0
         self._rng = np.random.default_rng(seed)
 
@@ -44,6 +44,7 @@ class Regions:
             The span of the region's blocks. If no region has drifted, the first region in `surveyed` is chosen.
         """
         first, last = self._edges.searchsorted([surveyed.start, surveyed.stop - 1], side="right") - 1
+        # Update the sums of the surveyed regions, and of the last drawn region, whose blocks may have been averaged.
         for region in {self._last_region, *range(first, last + 1)}:
             span = self._span(region)
             region_drift = np.maximum(drift[span], 0.0, dtype=np.float64)

@@ -106,9 +106,9 @@ class Replica:
         self.answers_not_fully_applied = 0
         # For each block, the number of our unanswered offers that contain it.
         self.in_flight = np.zeros(store.blocks, np.int32)
-        self._open: dict[int, _OpenOffer] = {}  # by exchange id, until the answer is applied
+        self._open_offers: dict[int, _OpenOffer] = {}  # by exchange id, until the answer is applied
         self._mixed_at = np.zeros(store.blocks, np.int32)  # count of exchanges when the block was last mixed
-        self._mixed_with = np.zeros(store.blocks, np.int32)  # hash of the peer's key in that exchange
+        self._last_partner_tags = np.zeros(store.blocks, np.int32)  # hash of the peer's key in that exchange
         # Each block's squared drift when it was last measured: 0 right after mixing, and -1 if the block is not finite.
         self._drift = np.zeros(store.blocks, np.float32)
         self.has_statistics = np.zeros(store.blocks, np.bool_)  # blocks with running statistics
@@ -187,8 +187,8 @@ class Replica:
             self._record_drift(blocks)
             quantised_moments = self._quantise_moments(moments, blocks, with_square_means)
             offer = self._offer_blocks(blocks, bits, quantised_moments, is_compact)
-        pending_offers = sum(not open_offer.is_timed_out for open_offer in self._open.values())
-        self._open[exchange_id] = _OpenOffer(offer.offered, self.policy.steps)
+        pending_offers = sum(not open_offer.is_timed_out for open_offer in self._open_offers.values())
+        self._open_offers[exchange_id] = _OpenOffer(offer.offered, self.policy.steps)
         self.in_flight[blocks] += 1
         self.counts.offers += 1
         if not sends_projections:
@@ -203,7 +203,7 @@ class Replica:
         # can be negative after a restart.
         ages = np.maximum(self.counts.exchanges - self._mixed_at[span], 0)
         squares = self.store.gradient_squares[span]
-        last_partners = self._mixed_with[span]
+        last_partners = self._last_partner_tags[span]
         candidates = Candidates.of(span, squares, last_partners, count * BLOCK / self.store.exchanged, peer, turn)
         candidates = candidates._replace(has_statistics=self.has_statistics[span])
         scores = self.policy.scores(drift, ages, candidates)
@@ -261,21 +261,23 @@ class Replica:
         if self.coder.needs_survey:  # the codec needs every block's drift before its first exchange
             self.store.survey(self.coder, self._drift, 0)
         crossing_blocks = [
-            self._open[exchange_id].offered.blocks for exchange_id in crossing if exchange_id in self._open
+            self._open_offers[exchange_id].offered.blocks
+            for exchange_id in crossing
+            if exchange_id in self._open_offers
         ]
-        unmoved = (
+        is_left_unchanged = (
             np.isin(blocks, np.concatenate(crossing_blocks)) if crossing_blocks else np.zeros(blocks.size, np.bool_)
         )
         with self.store.open(blocks, with_moments and offer.part.momentum is not None) as moments:
             self._apply_outer_momentum(blocks)
             own_projections = None if peer_projections is None else peer_projections.subspace.project(self.store.x)
-            answer, stats = self._answer_blocks(offer.part, unmoved, moments, peer)
+            answer, stats = self._answer_blocks(offer.part, is_left_unchanged, moments, peer)
         if peer_projections is None or own_projections is None:
             return Outgoing(answer), stats
         return Outgoing(answer, self.projecting.answer(peer_projections, own_projections, stats, peer)), stats
 
     def _answer_blocks(
-        self, offer: AnyOffer, unmoved: Mask, moments: Moments, peer: bytes
+        self, offer: AnyOffer, is_left_unchanged: Mask, moments: Moments, peer: bytes
     ) -> tuple[AnyAnswer, MixStatistics]:
         x = self.store.x
         blocks = offer.blocks
@@ -285,7 +287,7 @@ class Replica:
             self.coder.measure(x, self._drift, blocks)
             self._record_drift(blocks)
         with self.store.variances.widened(x):
-            applied = self.coder.respond(x, offer, unmoved)
+            applied = self.coder.respond(x, offer, is_left_unchanged)
             # Even if we refuse to move towards a distrusted peer, the peer must still move towards us. Otherwise its
             # model could never recover.
             peer_update = applied
@@ -339,11 +341,11 @@ class Replica:
             InvariantError: If the exchange is not open, or the answer belongs to another offer.
         """
         offered = self.offered(exchange_id)
-        is_late = self._open[exchange_id].is_timed_out
+        is_late = self._open_offers[exchange_id].is_timed_out
         if offered.blocks.size != answer.part.failed.size:
             raise InvariantError(f"an answer for {answer.part.failed.size} blocks to an offer of {offered.blocks.size}")
         self.give_up(exchange_id)
-        self.policy.rule_state.round_trip = self.policy.steps - self._open.pop(exchange_id).step
+        self.policy.rule_state.round_trip = self.policy.steps - self._open_offers.pop(exchange_id).step
         with self.store.open(offered.blocks, answer.part.momentum is not None and not is_late) as moments:
             stats = self._apply_blocks(offered, answer.part, moments, peer)
         self.projecting.apply(exchange_id, answer.projections, stats, peer, is_late)
@@ -364,6 +366,7 @@ class Replica:
         mixed = _successful_blocks(blocks, applied.failed)
         moment_block_count = 0
         if answer.momentum is not None and is_fully_accepted:
+            # The answer holds moments only for the blocks that did not fail at the responder.
             moment_block_count = self._average_moments(moments, mixed, answer.momentum, ~applied.failed[~answer.failed])
         stats = MixStatistics.of(applied, moment_block_count, is_fully_accepted, replaced_blocks)
         self.counts.on_applied(stats)
@@ -373,13 +376,13 @@ class Replica:
 
     def offered(self, exchange_id: int) -> AnyOfferRecord:
         """Return the record of an exchange's offer. Raises InvariantError if the exchange is not open."""
-        if (open_offer := self._open.get(exchange_id)) is None:
+        if (open_offer := self._open_offers.get(exchange_id)) is None:
             raise InvariantError(f"exchange {exchange_id} is not open in the trainer: answered twice, or forgotten")
         return open_offer.offered
 
     def give_up(self, exchange_id: int) -> None:
         """Mark an offer as timed out, so that its blocks may be offered again. A late answer can still be applied."""
-        if (open_offer := self._open.get(exchange_id)) is not None and not open_offer.is_timed_out:
+        if (open_offer := self._open_offers.get(exchange_id)) is not None and not open_offer.is_timed_out:
             open_offer.is_timed_out = True
             self.in_flight[open_offer.offered.blocks] -= 1
 
@@ -387,7 +390,7 @@ class Replica:
         """Close an exchange whose answer will never be applied."""
         self.give_up(exchange_id)
         self.projecting.forget(exchange_id)
-        self._open.pop(exchange_id, None)
+        self._open_offers.pop(exchange_id, None)
 
     # -- Both sides: the defence, moments and bookkeeping --------------------------------------------
 
@@ -446,7 +449,7 @@ class Replica:
     def _on_mixed(self, mixed: Blocks, update: Update, failed: Mask) -> None:
         self._mixed_at[mixed] = self.counts.exchanges
         self._drift[mixed] = 0.0
-        self._mixed_with[mixed] = peer_tag(update.peer)
+        self._last_partner_tags[mixed] = peer_tag(update.peer)
         self.outer_momentum.on_update(update.blocks, update.levels, update.scales, self.policy.controls.repeated_share)
         if self._download_error is not None:
             self._download_error[mixed] = 0.0
@@ -577,7 +580,7 @@ class Replica:
 
     def arrays(self) -> dict[str, NDArray[Any]]:
         """Return the arrays for a checkpoint, without copying. Open exchanges and outer momentum are not saved."""
-        last_exchanges = {"mixed_at": self._mixed_at, "mixed_with": self._mixed_with}
+        last_exchanges = {"mixed_at": self._mixed_at, "mixed_with": self._last_partner_tags}
         return self.store.arrays() | self.coder.arrays() | last_exchanges
 
     def counters(self) -> dict[str, float]:
@@ -592,7 +595,7 @@ class Replica:
 
 
 class Exchanged(NamedTuple):
-    """The messages of one exchange, and what it did to either side."""
+    """The two messages of one exchange, and the statistics of the offerer and of the responder."""
 
     offer: bytes
     answer: bytes
