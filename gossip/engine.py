@@ -47,7 +47,10 @@ class Clock(Protocol):
 
 
 class Transport(Protocol):
-    """Links to peers. A peer is its public key (32 bytes)."""
+    """Opens connections to peers and sends messages. A peer is identified by its 32-byte public key.
+
+    `punch` opens a connection by NAT hole punching.
+    """
 
     def dial(self, peer: bytes, address: str, connect_s: float) -> None: ...
     def punch(self, peer: bytes, address: str, dials: bool) -> None: ...
@@ -197,7 +200,7 @@ class Engine:
             self._on_discarded_message(peer, error.code, message_bytes(frames))
             return
         if event is None:
-            self._on_unknown(peer, message_bytes(frames))
+            self._on_unknown_message(peer, message_bytes(frames))
             return
         self._deadline = None
         effects = self.node.handle(event, self._clock.now())
@@ -205,7 +208,7 @@ class Engine:
             self._on_discarded_message(peer, "UNWANTED", message_bytes(frames))
         self._execute_effects(effects)
 
-    def _on_unknown(self, peer: bytes, wire_bytes: int) -> None:
+    def _on_unknown_message(self, peer: bytes, wire_bytes: int) -> None:
         """Ignore a message of unknown kind, presumably from a newer version.
 
         Log only the first such message per link.
@@ -220,12 +223,13 @@ class Engine:
             self._on_discarded_message(peer, "UNKNOWN_KIND", wire_bytes)
 
     def _is_legacy_peer(self, peer: bytes) -> bool:
+        """Return whether the peer runs an older version, which does not ignore unknown messages."""
         return not self.node.greetings.supports(peer, Feature.IGNORES_UNKNOWN)
 
     def _parse_frames(self, peer: bytes, frames: tuple[bytes, ...]) -> ev.Input | None:
         """Parse a message into an input, or return None for an unknown kind. Raises PeerError if it is invalid."""
         match frames:
-            case (frame,):
+            case (frame,):  # a control message
                 message = self._decode(frame)
                 if isinstance(message, Unknown):
                     return None
@@ -236,8 +240,8 @@ class Engine:
                 if isinstance(message, SwarmKey):
                     self._check_signature(peer, message.as_command(), self.node.keys.is_new(message))
                 return ev.MessageReceived(peer, message)
-            case (head, body):
-                header = wire.decode_header(head, self._hash_for(head[1:2]))
+            case (head, body):  # a payload
+                header = wire.decode_header(head, self._header_hash(head[1:2]))  # byte 1 is the payload's kind
                 return None if header.kind == PayloadKind.UNKNOWN else ev.PayloadReceived(peer, header, body)
         raise PeerError("DECODE_FAILED", f"message of {len(frames)} frames, expected 1 or 2")
 
@@ -262,23 +266,24 @@ class Engine:
             self._observe("send_dropped", {"peer": effect.peer.hex()[:8], "message": name})
 
     def _send_payload(self, effect: ev.SendPayload) -> None:
-        frames = wire.encode_header(effect.header, self._hash_for(bytes([effect.header.kind]))), effect.body
+        frames = wire.encode_header(effect.header, self._header_hash(bytes([effect.header.kind]))), effect.body
         name = effect.header.kind.name.lower()
         if self._transport.send(effect.peer, frames, wire.kind_of_payload(effect.header.kind)):
             self._ledger.record_sent_to(effect.peer, name, message_bytes(frames))
         else:
             self._observe("send_dropped", {"peer": effect.peer.hex()[:8], "message": name})
 
-    def _hash_for(self, kind: bytes) -> bytes:
+    def _header_hash(self, kind: bytes) -> bytes:
         """Return the experiment hash for the header of a payload whose kind is the byte `kind`.
 
         For payloads that hold parameters, the hash changes each time the owner rolls the run back to a checkpoint.
         Parameters from before the rollback are therefore rejected, even if their sender claims to have rolled back.
         """
-        variant = self.node.membership.rolled_back ^ self.layout
-        if not variant or kind not in MODEL_PAYLOAD_KINDS:
+        # `rolled_back` identifies the latest rollback, and is 0 if there was none.
+        hash_mask = self.node.membership.rolled_back ^ self.layout
+        if not hash_mask or kind not in MODEL_PAYLOAD_KINDS:
             return self._spec_hash
-        return bytes(a ^ b for a, b in zip(self._spec_hash, variant.to_bytes(8, "big"), strict=True))
+        return bytes(a ^ b for a, b in zip(self._spec_hash, hash_mask.to_bytes(8, "big"), strict=True))
 
     def _measure_traffic(self, effect: ev.MeasureTraffic) -> None:
         self.handle(ev.Traffic(self._ledger.total_bytes("sent"), self._ledger.total_bytes("received")))

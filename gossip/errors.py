@@ -22,7 +22,7 @@ __all__ = [
 ]
 
 TEXT_CHARS_MAX = 2_000
-KEPT_CHARS = 500  # characters kept at each end of a message that is longer than TEXT_CHARS_MAX
+KEPT_CHARS_PER_END = 500  # characters kept at each end of a message that is longer than TEXT_CHARS_MAX
 
 
 class GossipError(Exception):
@@ -34,7 +34,7 @@ class GossipError(Exception):
         """Return the message on one line. A very long message is shortened by omitting its middle."""
         text = super().__str__()
         if len(text) > TEXT_CHARS_MAX:
-            text = f"{text[:KEPT_CHARS]} ... {text[-KEPT_CHARS:]}"
+            text = f"{text[:KEPT_CHARS_PER_END]} ... {text[-KEPT_CHARS_PER_END:]}"
         return " ".join(text.strip().splitlines())
 
 
@@ -73,7 +73,7 @@ class PeerError(GossipError):
 
 
 class InvariantError(GossipError):
-    """A bug: this program broke one of its own rules. Stop, and show the node's history."""
+    """A bug: this program broke one of its own rules. The node stops, and its history is shown."""
 
 
 def cause(error: Exception) -> str:

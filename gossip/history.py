@@ -26,9 +26,9 @@ OLDER_KEPT = 2  # rotated files that are kept beside events.jsonl
 COMPLETED = ("finished", "cut off")  # outcomes of a node that trained until the end of the run
 GONE = ("left", "killed", "failed")  # outcomes of a node that stopped before the end of the run
 ENDS = (*COMPLETED, *GONE)
-LATE_PROGRESS = 0.02  # a node that starts to train after this share of the run joined late; plots mark it
+LATE_JOIN_PROGRESS = 0.02  # a node counts as a late joiner if it starts to train after this fraction of the run
 RATE_WINDOW = 4  # number of recent statuses from which rates are computed
-NUMBERS = (int, float)
+NUMBER_TYPES = (int, float)
 REAL_TIME_MIN_S = 1e9  # smaller timestamps come from the simulator, whose clock starts at 0
 SAMPLES_TOLERANCE = 0.05  # relative precision to which nodes agree on the swarm's sample count
 NAMES_SHOWN = 12  # class or node names listed in one line
@@ -62,12 +62,12 @@ TAIL_BYTES = 256 << 10
 SUMMARY_STATUSES = 600
 
 
-def _lines_with(*names: str) -> re.Pattern[bytes]:
+def _event_line_pattern(*names: str) -> re.Pattern[bytes]:
     return re.compile(rb'"event":"(?:%b)"' % "|".join(names).encode())
 
 
-_NOTABLE_LINES = _lines_with(*TIMELINE_EVENTS, "evaluated", "metrics", "ready", "link_up", "link_down")
-_STATE_CHANGE_LINES = _lines_with(*(name for name in SIGNS_OF_LIFE if name != "status"), *ENDS, "restored")
+_NOTABLE_LINES = _event_line_pattern(*TIMELINE_EVENTS, "evaluated", "metrics", "ready", "link_up", "link_down")
+_STATE_CHANGE_LINES = _event_line_pattern(*(name for name in SIGNS_OF_LIFE if name != "status"), *ENDS, "restored")
 # After these events a node reports no new metrics, so the status just before such an event is always parsed.
 _LAST_EVENT_MARKERS = tuple(f'"event":"{name}"'.encode() for name in ("killed", "failed", "paused"))
 
@@ -122,20 +122,20 @@ class NodeHistory:
         if self.end and name in SIGNS_OF_LIFE:
             if self.ended_at is None or at <= self.ended_at:  # the event predates the node's end, but was logged late
                 return
-            self._begin(at)
+            self._on_start(at)
         match name:
             case "started":
                 self.key = event.get("key", "")
                 self.address = event.get("address", "")
                 if at > self.began_at:  # otherwise this is a duplicate that log rotation has written
-                    self._begin(at)
+                    self._on_start(at)
             case "status":
                 self._on_status(drop_unmeasured(event))
             case "training" | "resumed":
                 self.phase = "training"
                 if self.joined_at is None:
                     self.joined_at = at
-                    self.is_late = event.get("progress", 0.0) > LATE_PROGRESS
+                    self.is_late = event.get("progress", 0.0) > LATE_JOIN_PROGRESS
             case "ready" | "paused" | "settling":
                 self.phase = name
             case "evaluated" | "metrics":
@@ -157,7 +157,7 @@ class NodeHistory:
             case "finished":
                 self._on_result(drop_unmeasured(event))
 
-    def _begin(self, at: float) -> None:
+    def _on_start(self, at: float) -> None:
         self.began_at = at
         self.phase = "started"
         self.end = ""
@@ -222,7 +222,7 @@ def accuracy_note(report: Event) -> str:
 
 def cut_off_note(report: Event) -> str:
     """Return a caveat if a result or status belongs to a model trained while cut off from the swarm, or else ""."""
-    names = report.get("cut_off")
+    names = report.get("cut_off")  # in a swarm's result: the names of the nodes that ended cut off
     if isinstance(names, list) and names:
         return f"{abbreviate_names([str(name) for name in names])} ended cut off from the other members"
     members = report.get("cut_off_from")  # the number of members that the node cannot reach
@@ -241,7 +241,7 @@ def _own_data_note(report: Event) -> str:
     """
     # "own_copy": one member's local model was evaluated. "own_copies": each member's local model was evaluated.
     kind = report.get("accuracy_of")
-    untested = report.get("untested")
+    untested = report.get("untested")  # class name -> details; "in_part" is set if the class was partly tested
     if kind == "own_copies":
         return LOCAL_MODELS_NOTE
     classes = (
@@ -269,7 +269,9 @@ def drop_unmeasured(event: Event) -> Event:
     """Return a copy of the event without unmeasured metrics, which are null, or -1 for an accuracy."""
     cleaned = dict(event)
     for name in ("accuracy", "accuracy_mean", "loss", "held_out_loss"):
-        if name in cleaned and (not isinstance(cleaned[name], NUMBERS) or (cleaned[name] < 0 and name == "accuracy")):
+        if name in cleaned and (
+            not isinstance(cleaned[name], NUMBER_TYPES) or (cleaned[name] < 0 and name == "accuracy")
+        ):
             del cleaned[name]
     # No samples were evaluated, so `held_out_loss` is really the training loss of a user's PyTorch loop.
     if cleaned.get("looked_at") == 0:
@@ -328,7 +330,7 @@ class RunHistory:
         nodes = nodes or [node.metrics for node in self.nodes.values()]
         metrics = {}
         for name, combine in METRIC_AGGREGATORS.items():
-            values = [node[name] for node in nodes if isinstance(node.get(name), NUMBERS)]
+            values = [node[name] for node in nodes if isinstance(node.get(name), NUMBER_TYPES)]
             if values:
                 metrics[name] = combine(values)
         return metrics
@@ -362,16 +364,18 @@ class RunHistory:
         # A node that has just joined may not report `swarm_samples` yet.
         statuses = [node.status for node in self.nodes.values()]
         latest = max(statuses, key=lambda status: (status.get("swarm_samples", 0), status.get("t", 0.0)), default={})
-        share = latest.get("progress")
+        reported_progress = latest.get("progress")
         swarm_samples = latest.get("swarm_samples")
-        if planned_samples and share and swarm_samples:
-            actual_length = swarm_samples / share
+        if planned_samples and reported_progress and swarm_samples:
+            actual_length = swarm_samples / reported_progress
             has_finished = any(node.end in COMPLETED for node in self.nodes.values())
             if actual_length > (1 + SAMPLES_TOLERANCE) * planned_samples or (
                 has_finished and actual_length < (1 - SAMPLES_TOLERANCE) * planned_samples
             ):
                 planned_samples = actual_length
-        return max(share or 0.0, min(1.0, samples / planned_samples)) if planned_samples else share
+        return (
+            max(reported_progress or 0.0, min(1.0, samples / planned_samples)) if planned_samples else reported_progress
+        )
 
     # -- Events --------------------------------------------------------------------------------------
 
@@ -473,8 +477,8 @@ def _sample_lines(
     for match in pattern.finditer(data, start, end):
         positions.add(match.start())
         if match[0] in _LAST_EVENT_MARKERS:
-            node = data[data.rfind(b'"node"', start, match.start()) : match.start()]
-            positions.add(max(start, data.rfind(node + b'"event":"status"', start, match.start())))
+            node_field = data[data.rfind(b'"node"', start, match.start()) : match.start()]
+            positions.add(max(start, data.rfind(node_field + b'"event":"status"', start, match.start())))
     for line_start in sorted({data.rfind(b"\n", start, position) + 1 or start for position in positions}):
         yield data[line_start : data.find(b"\n", line_start)]
 
@@ -489,6 +493,7 @@ def _drop_superseded_statuses(lines: list[bytes]) -> Iterable[bytes]:
     for line in reversed(lines):
         if b'"event":"status"' in line:
             has_loss = b'"loss":0.0,' not in line and b'"loss":null,' not in line
+            # The key is (node, whether it has a loss, whether it lacks an accuracy).
             key = line[line.find(b'"node"') : line.find(b'"event"')], has_loss, b'"accuracy":-1.0,' in line
             if key in seen:
                 continue

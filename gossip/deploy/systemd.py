@@ -127,7 +127,7 @@ def unit_text(run: RunFolder) -> str:
     """Return the unit file's text for a run folder. Raises SpecError, for example if no node has run there yet."""
     folder = run.path.resolve()
     if read_swarm_file(folder) is None:
-        hint = "; those of its nodes are under nodes/" if (folder / "nodes").is_dir() else ""
+        hint = "; the run folders of its nodes are under nodes/" if (folder / "nodes").is_dir() else ""
         raise SpecError(f"{run.path}: no node has run there yet, so a unit would have nothing to resume{hint}")
     if re.search(r"[\x00-\x1f]", str(folder)):
         raise SpecError(f"{folder}: a unit cannot name this folder, because its name has control characters; rename it")
@@ -137,23 +137,23 @@ def unit_text(run: RunFolder) -> str:
     # put code in it.
     if is_temporary():
         variables["NUMBA_CACHE_DIR"] = str(folder / "kernels")
-    writable = [folder, cache_folder(), variables.get("NUMBA_CACHE_DIR") or kernel_cache, *_backup_folder(folder)]
+    writable = [folder, cache_folder(), variables.get("NUMBA_CACHE_DIR") or kernel_cache, *_backup_folders(folder)]
     return TEMPLATE.format(
         name=unit_name(run),
-        description=_escaped(run.experiment().name),
-        swarm_file=_escaped(str(folder / "swarm.json")),
+        description=_escape_percent_signs(run.experiment().name),
+        swarm_file=_escape_percent_signs(str(folder / "swarm.json")),
         command=command_line(sys.executable, "-m", "gossip", "node", "--run-dir", str(folder)),
-        folder=_escaped(str(folder)),
+        folder=_escape_percent_signs(str(folder)),
         environment=environment(variables),
-        sandbox=_sandbox(
-            [f"-{path}" for path in writable],
+        sandbox=_sandbox_settings(
+            [f"-{path}" for path in writable],  # the prefix "-" makes systemd ignore a path that does not exist
             has_private_tmp=not any(folder.is_relative_to(tmp_dir) for tmp_dir in ("/tmp", "/var/tmp")),
         ),
         memory_mb=int((2 * memory_needed(run.experiment()) + HEADROOM_BYTES) / 1e6),
     )
 
 
-def _backup_folder(folder: Path) -> list[Path]:
+def _backup_folders(folder: Path) -> list[Path]:
     """Return a list with the run's backup folder, or [] if backups are off or are made by a command."""
     target = load(folder / "spec.toml").node.backup
     return [Path(target).expanduser()] if target and "{file}" not in target else []
@@ -264,7 +264,7 @@ def volunteer_unit_text(folder: Path, *, has_lowest_priority: bool = True) -> st
         environment=environment(variables),
         priority=LOWEST_PRIORITY if has_lowest_priority else "",
         # Detecting user input needs the X server's socket in /tmp.
-        sandbox=_sandbox([str(path) for path in writable], has_private_tmp=False),
+        sandbox=_sandbox_settings([str(path) for path in writable], has_private_tmp=False),
     )
 
 
@@ -284,21 +284,21 @@ def install_warnings(*, is_sandboxed: bool = True) -> list[str]:
         warnings.append("systemctl was not found; without systemd, nothing starts this unit")
     if "microsoft" in platform.release().lower():
         warnings.append("services do not keep WSL running: this unit stops soon after its last terminal is closed")
-    if is_sandboxed and (setting := _namespaces_forbidden_by()):
+    if is_sandboxed and (setting := _setting_that_forbids_namespaces()):
         warnings.append(f"the unit can read and write all your files: its file sandbox is left out, because {setting}")
     if proxy := proxy_for("https") or proxy_for("http"):
-        warnings.append(f"the unit does not take over {proxy}; if it needs one, set it in ~/.config/environment.d/")
+        warnings.append(f"the unit does not take over {proxy}; if it needs a proxy, set it in ~/.config/environment.d/")
     return [f"note   {line}" for line in warnings]
 
 
-def _sandbox(writable: Iterable[str], *, has_private_tmp: bool) -> str:
-    if setting := _namespaces_forbidden_by():
+def _sandbox_settings(writable: Iterable[str], *, has_private_tmp: bool) -> str:
+    if setting := _setting_that_forbids_namespaces():
         return f"{SANDBOX}# Files are not protected: that needs a user namespace, and {setting}.\n"
     paths = " ".join(_quoted(path) for path in writable)
     return SANDBOX + FILE_SANDBOX.format(writable=paths, private_tmp="yes" if has_private_tmp else "no")
 
 
-def _namespaces_forbidden_by() -> str:
+def _setting_that_forbids_namespaces() -> str:
     """Return the kernel setting that forbids user namespaces, as NAME=VALUE, or "" if there is none."""
     for name, value in NO_USER_NAMESPACES.items():
         with contextlib.suppress(OSError):  # this kernel has no such setting
@@ -310,7 +310,7 @@ def _namespaces_forbidden_by() -> str:
 def install(name: str, text: str) -> Path:
     """Write a unit where the user's systemd looks for it, and return its path. Raises SpecError."""
     path = _unit_folder() / name
-    with writing_to(path, "without --install it is printed"):
+    with writing_to(path, "without --install, the unit is printed instead"):
         write_atomically(path, text.encode(), mode=0o644)
     return path
 
@@ -327,7 +327,7 @@ def enable(unit: Path) -> None:
 
 
 def uninstall(name: str) -> bool:
-    """Undo `install` and `enable`. False if there was no such unit. Raises SpecError."""
+    """Undo `install` and `enable`. Return False if there was no such unit. Raises SpecError."""
     path = _unit_folder() / name
     if not path.exists():
         return False
@@ -371,13 +371,13 @@ def environment(variables: Mapping[str, str]) -> str:
     return "\n".join(f"Environment={_quoted(f'{name}={value}')}" for name, value in variables.items())
 
 
-def _escaped(text: str) -> str:
+def _escape_percent_signs(text: str) -> str:
     return text.replace("%", "%%")
 
 
 def _quoted(text: str) -> str:
     """Return the text as one word of a systemd setting, quoted where needed."""
-    text = _escaped(text)
+    text = _escape_percent_signs(text)
     if re.fullmatch(r"[A-Za-z0-9_./%=:@+,-]+", text):
         return text
     return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'

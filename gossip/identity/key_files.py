@@ -31,7 +31,7 @@ def create_secret(path: Path, prefix: str, secret: bytes) -> None:
         raise
     except OSError as error:
         raise NetworkError(
-            f"{path}: cannot create the key file ({error.strerror}); choose a folder you can write"
+            f"{path}: cannot create the key file ({error.strerror}); choose a folder you can write to"
         ) from error
     with os.fdopen(fd, "w", encoding="ascii", newline="") as file:
         file.write(f"{prefix}{secret.hex()}\n")

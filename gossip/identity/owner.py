@@ -25,7 +25,7 @@ _KEY_FILE_PREFIX = "gossip owner key 1: "
 _COMMAND_PREFIX = b"gossip command 1\0"
 # The two prefixes differ, so that an entry's signature can never be valid for a command.
 _ENTRY_PREFIX = b"gossip directory entry 1\0"
-_FRAME = struct.Struct("!8s8sQBB")  # spec hash, swarm id, sequence, lengths of name and value
+_COMMAND_HEADER = struct.Struct("!8s8sQBB")  # spec hash, swarm id, sequence, lengths of name and value
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +70,7 @@ class OwnerKey:
         The swarm key is a secret that all members share, and it is replaced after a member is banned. `sequence` is the
         sequence number of that ban command.
         """
+        # The key is signed in the form of a command, so that nodes can verify it like any other command.
         unsigned = SwarmKey(sequence, key, bytes(SIGNATURE_BYTES)).as_command()
         return SwarmKey(sequence, key, self.command(swarm, sequence, unsigned.name, unsigned.value).signature)
 
@@ -89,8 +90,8 @@ def load_owner_key(path: Path) -> OwnerKey:
 
 def signed_bytes(swarm: SwarmName, sequence: int, name: str, value: str) -> bytes:
     """Return the bytes that are signed. Lengths come first, so that no two commands have the same bytes."""
-    frame = _FRAME.pack(swarm.spec_hash, swarm.swarm_id, sequence, len(name), len(value))
-    return _COMMAND_PREFIX + frame + name.encode("ascii") + value.encode("ascii")
+    header = _COMMAND_HEADER.pack(swarm.spec_hash, swarm.swarm_id, sequence, len(name), len(value))
+    return _COMMAND_PREFIX + header + name.encode("ascii") + value.encode("ascii")
 
 
 def verifier(owner: str, swarm: SwarmName) -> Callable[[Command], bool]:

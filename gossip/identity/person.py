@@ -152,8 +152,8 @@ def _try_reserve(path: Path) -> Lock | None:
         lock = Lock(open_descriptor(path, os.O_RDWR | os.O_CREAT, 0o600))
     except BlockingIOError:
         return None
-    run = path.read_text(encoding="utf-8", errors="surrogateescape")
-    if run and (Path(run) / "node.key").exists():
+    run_folder = path.read_text(encoding="utf-8", errors="surrogateescape")  # written by `NodeNumber.keep_for`
+    if run_folder and (Path(run_folder) / "node.key").exists():
         lock.release()
         return None
     return lock

@@ -38,12 +38,12 @@ def step(levels, scales, max_level, blocks, values, momentum, change):
         block = blocks[n]
         peak = largest_magnitude(values[n])
         old_scale = scales[block]
-        if not peak <= MAGNITUDE_MAX:
+        if not peak <= MAGNITUDE_MAX:  # also true for NaN
             scales[block] = 0.0
             change[n] = 0.0
             continue
         for c in range(BLOCK):
-            change[n, c] = np.float32(levels[block, c]) * old_scale
+            change[n, c] = np.float32(levels[block, c]) * old_scale  # temporarily holds the old anchor
         put(levels, scales, max_level, block, values[n], peak)
         new_scale = scales[block]
         factor = np.float32(momentum if old_scale > 0 else 0.0)

@@ -12,7 +12,7 @@ from gossip.kernels.compiling import kernel
 from gossip.kernels.momentum import derive_dither_key, splitmix64
 
 # The increment of the splitmix64 generator: 2^64 divided by the golden ratio.
-GOLDEN = np.uint64(0x9E3779B97F4A7C15)
+SPLITMIX64_INCREMENT = np.uint64(0x9E3779B97F4A7C15)
 
 
 @kernel
@@ -78,4 +78,4 @@ def mirror(row, start, width, channels):
 @kernel
 def sample_random_bits(key, step, i):
     """Return 64 random bits for sample `i` of a step."""
-    return splitmix64(derive_dither_key(key, step) + GOLDEN * np.uint64(i + 1))
+    return splitmix64(derive_dither_key(key, step) + SPLITMIX64_INCREMENT * np.uint64(i + 1))

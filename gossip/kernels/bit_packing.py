@@ -14,12 +14,12 @@ import numpy as np
 
 from gossip.kernels.compiling import kernel
 
-_ONES = np.uint64(0x0101010101010101)  # the lowest bit of each byte
+_LOW_BIT_OF_EACH_BYTE = np.uint64(0x0101010101010101)
 _GATHER = np.uint64(0x0102040810204080)  # multiplying by this moves the lowest bit of byte i to bit i of the top byte
-# Shift amounts, typed as uint64 so that Numba keeps the results unsigned. _TOP selects the top byte.
-_FOUR, _SEVEN, _EIGHT, _TOP = (np.uint64(bits) for bits in (4, 7, 8, 56))
-_BYTE = np.uint64(255)
-_NIBBLE = np.uint64(15)
+# Shift amounts, typed as uint64 so that Numba keeps the results unsigned.
+_FOUR, _SEVEN, _EIGHT, _TOP_BYTE_SHIFT = (np.uint64(bits) for bits in (4, 7, 8, 56))
+_BYTE_MASK = np.uint64(255)
+_NIBBLE_MASK = np.uint64(15)
 _BUFFER_BITS_MAX = np.uint64(48)  # flush the sign buffer above this many bits, so that another eight always fit
 
 
@@ -50,13 +50,13 @@ _POPCOUNT = np.array([bits.bit_count() for bits in range(256)], np.uint64)
 @kernel
 def gather(word):
     """Pack the eight bytes of a uint64, each 0 or 1, into eight bits."""
-    return (word * _GATHER) >> _TOP
+    return (word * _GATHER) >> _TOP_BYTE_SHIFT
 
 
 @kernel
 def to_plane(word, bit):
     """Collect bit number `bit` from each of the eight bytes of a uint64."""
-    return gather((word >> np.uint64(bit)) & _ONES)
+    return gather((word >> np.uint64(bit)) & _LOW_BIT_OF_EACH_BYTE)
 
 
 @kernel
@@ -82,28 +82,29 @@ def pack(levels, planes, signs):
     buffered_bits = np.uint64(0)
     bytes_written = 0
     for byte in range(words.size):
-        is_negative = (words[byte] >> _SEVEN) & _ONES
-        magnitudes = (words[byte] ^ (is_negative * _BYTE)) + is_negative  # two's complement, in each byte
+        is_negative = (words[byte] >> _SEVEN) & _LOW_BIT_OF_EACH_BYTE
+        magnitudes = (words[byte] ^ (is_negative * _BYTE_MASK)) + is_negative  # two's complement, in each byte
         nonzero = np.uint64(0)
         negative = gather(is_negative)
         for bit in range(planes.shape[0]):
             plane = to_plane(magnitudes, bit)
             planes[bit, byte] = plane
             nonzero |= plane
-        low_mask, high_mask = nonzero & _NIBBLE, nonzero >> _FOUR
-        sign_buffer |= _EXTRACT[(low_mask << _FOUR) | (negative & _NIBBLE)] << buffered_bits
+        # Append the sign bits of only the non-zero levels to the buffer, four levels per table lookup.
+        low_mask, high_mask = nonzero & _NIBBLE_MASK, nonzero >> _FOUR
+        sign_buffer |= _EXTRACT[(low_mask << _FOUR) | (negative & _NIBBLE_MASK)] << buffered_bits
         buffered_bits += _POPCOUNT[low_mask]
         sign_buffer |= _EXTRACT[(high_mask << _FOUR) | (negative >> _FOUR)] << buffered_bits
         buffered_bits += _POPCOUNT[high_mask]
         if buffered_bits > _BUFFER_BITS_MAX:
             for _ in range(6):
-                signs[bytes_written] = sign_buffer & _BYTE
+                signs[bytes_written] = sign_buffer & _BYTE_MASK
                 sign_buffer >>= _EIGHT
                 bytes_written += 1
             buffered_bits -= _BUFFER_BITS_MAX
     count = bytes_written * 8 + np.int64(buffered_bits)
     while bytes_written * 8 < count:
-        signs[bytes_written] = sign_buffer & _BYTE
+        signs[bytes_written] = sign_buffer & _BYTE_MASK
         sign_buffer >>= _EIGHT
         bytes_written += 1
     return count
@@ -139,14 +140,15 @@ def unpack(planes, signs, levels):
             plane = planes[bit, byte]
             nonzero |= np.uint64(plane)
             magnitudes |= from_plane(plane, bit)
-        low_mask, high_mask = nonzero & _NIBBLE, nonzero >> _FOUR
-        negative = _DEPOSIT[(low_mask << _FOUR) | (sign_buffer & _NIBBLE)]
+        # Move the next buffered sign bits to the positions of the non-zero levels, four levels per table lookup.
+        low_mask, high_mask = nonzero & _NIBBLE_MASK, nonzero >> _FOUR
+        negative = _DEPOSIT[(low_mask << _FOUR) | (sign_buffer & _NIBBLE_MASK)]
         sign_buffer >>= _POPCOUNT[low_mask]
-        negative |= _DEPOSIT[(high_mask << _FOUR) | (sign_buffer & _NIBBLE)] << _FOUR
+        negative |= _DEPOSIT[(high_mask << _FOUR) | (sign_buffer & _NIBBLE_MASK)] << _FOUR
         sign_buffer >>= _POPCOUNT[high_mask]
         buffered_bits -= _POPCOUNT[nonzero]
         is_negative = _SPREAD[negative]
-        words[byte] = (magnitudes ^ (is_negative * _BYTE)) + is_negative
+        words[byte] = (magnitudes ^ (is_negative * _BYTE_MASK)) + is_negative
 
 
 @kernel

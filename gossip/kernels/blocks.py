@@ -14,7 +14,7 @@ BLOCK = 256  # the number of parameters in a block
 # A block that contains a NaN or a larger magnitude is invalid. It is never sent to peers or averaged.
 MAGNITUDE_MAX = 2.0**20
 
-_MAGNITUDE_BITS = int(np.float32(MAGNITUDE_MAX).view(np.int32))
+_MAGNITUDE_BITS = int(np.float32(MAGNITUDE_MAX).view(np.int32))  # MAGNITUDE_MAX as a float32 bit pattern
 
 
 @kernel

@@ -36,7 +36,7 @@ def find_folder() -> Path:
     except RuntimeError:
         # The user has no home folder, so Numba would create a folder named "~" in the working directory.
         os.environ["HOME"] = "/"  # as Docker does
-    try:
+    try:  # ask Numba where it would cache a function of this folder; any such function will do
         return Path(FunctionCache(find_folder).cache_path)
     except RuntimeError:  # "no locator available"
         os.environ["NUMBA_CACHE_DIR"] = str(_temporary_folder())

@@ -19,8 +19,8 @@ _QUOTE, _NEWLINE, _RETURN, _SPACE, _TAB = (np.uint8(ord(char)) for char in '"\n\
 _POINT, _COMMA, _PLUS, _MINUS, _E = (np.uint8(ord(char)) for char in ".,+-e")
 _ZERO = np.uint8(ord("0"))
 _NINE = np.uint8(ord("9"))
-_CASE_BIT = np.uint8(32)
-_POWERS = 10.0 ** np.arange(23)  # the powers of ten that float64 represents exactly
+_CASE_BIT = np.uint8(32)  # setting this bit converts an ASCII letter to lower case
+_POWERS_OF_TEN = 10.0 ** np.arange(23)  # the powers of ten that float64 represents exactly
 _MANTISSA_MAX = 10**17  # appending a digit to a larger mantissa could overflow int64
 
 
@@ -106,10 +106,10 @@ def _parse_number(text, pos, end, decimal_mark):
     if not digits:
         return np.nan, 0, pos
     value = float(mantissa)
-    if 0 < exponent <= 22:
-        value *= _POWERS[exponent]
+    if 0 < exponent <= 22:  # 10^22 is the last entry of _POWERS_OF_TEN
+        value *= _POWERS_OF_TEN[exponent]
     elif -22 <= exponent < 0:
-        value /= _POWERS[-exponent]
+        value /= _POWERS_OF_TEN[-exponent]
     elif exponent and mantissa:
         value *= 10.0**exponent
     if np.isinf(value):

@@ -75,7 +75,7 @@ _linked_symbols: set[str] = set()
 
 
 def link() -> None:
-    """Compile all `shared` functions, or load them from the disk cache, and tell the linker; once per process."""
+    """Compile or load each `shared` function that is not linked yet, and register its symbol with the linker."""
     for step in steps_to_link().values():
         step()
 
@@ -149,6 +149,7 @@ class CacheFile(IndexDataCacheFile):
     def has_any(self, key) -> bool:
         """Return whether the function of `key` is cached for the same processor, with any argument types."""
         with contextlib.suppress(*CACHE_ERRORS):
+            # A key's first element is the argument types, and the rest identifies the processor and the function.
             return any(cached_key[1:] == key[1:] for cached_key in (*self._load_index(), *self._prebuilt._load_index()))
         return False
 

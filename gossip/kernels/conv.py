@@ -84,6 +84,7 @@ def convolve(
 def conv_forward(layer_row, finish, groups, group_stride, weights, biases, inputs, outputs):
     """Compute the forward pass of a convolution. `finish` is PLAIN or RELU."""
     layer = fields(layer_row)
+    # The forward pass uses no mask, so `inputs` is passed again as a placeholder.
     convolve(
         layer.height, layer.width, layer.channels, layer.kernel, layer.stride, layer.padding,
         layer.out_height, layer.out_width, layer.out_channels,
@@ -143,7 +144,7 @@ def _strided_backward(layer, start, finish, groups, group_stride, flipped, outpu
 def conv_backward(layer_row, start, finish, groups, group_stride, flipped, output_grads, inputs, input_grads):
     """Compute the input gradients, with weights from `flip_weights`. `finish` is PLAIN, or MASKED by the inputs."""
     layer = fields(layer_row)
-    if layer.stride == 1:
+    if layer.stride == 1:  # the backward pass uses no biases, so `flipped` is passed again as a placeholder
         convolve(
             layer.out_height, layer.out_width, layer.out_channels, layer.kernel, 1, layer.kernel - 1 - layer.padding,
             layer.height, layer.width, layer.channels,
@@ -154,15 +155,18 @@ def conv_backward(layer_row, start, finish, groups, group_stride, flipped, outpu
 
 
 @kernel
-def transpose_row(row_size, overhang, length, inputs, transposed):
-    """Transpose one image row: transposed[sample][overhang + i] = inputs[i][sample], with zeros at both ends."""
+def transpose_row(row_size, overhang, padded_row_size, inputs, transposed):
+    """Transpose one image row: transposed[sample][overhang + i] = inputs[i][sample], with zeros at both ends.
+
+    `overhang` is the number of floats of zero padding before the row.
+    """
     for first in range(0, row_size, LANES):
-        transpose(ptr_add(inputs, first * LANES), LANES, ptr_add(transposed, overhang + first), length)
+        transpose(ptr_add(inputs, first * LANES), LANES, ptr_add(transposed, overhang + first), padded_row_size)
     for sample in range(LANES):
         for i in range(overhang):
-            transposed[sample * length + i] = 0
-        for i in range(overhang + row_size, length):
-            transposed[sample * length + i] = 0
+            transposed[sample * padded_row_size + i] = 0
+        for i in range(overhang + row_size, padded_row_size):
+            transposed[sample * padded_row_size + i] = 0
 
 
 @kernel
@@ -189,14 +193,18 @@ def conv_gradient(layer_row, groups, group_stride, inputs, output_grads, weight_
     kernel_row_size = layer.kernel * layer.channels
     overhang = layer.padding * layer.channels
     row_size = layer.width * layer.channels
-    length = 2 * overhang + -(-row_size // LANES) * LANES
-    edge_buffer = ptr_add(scratch, length * LANES)
+    padded_row_size = 2 * overhang + -(-row_size // LANES) * LANES  # rounded up to whole vectors
+    edge_buffer = ptr_add(scratch, padded_row_size * LANES)
     tile_height = balanced_tile_rows(layer.out_channels)
-    out_row = layer.out_width * layer.out_channels * LANES
+    out_row_stride = layer.out_width * layer.out_channels * LANES
     for group in range(groups):
         for y in range(layer.height):
             transpose_row(
-                row_size, overhang, length, ptr_add(inputs, group * group_stride + y * row_size * LANES), scratch
+                row_size,
+                overhang,
+                padded_row_size,
+                ptr_add(inputs, group * group_stride + y * row_size * LANES),
+                scratch,
             )
             for row in range(layer.kernel):
                 offset_y = y + layer.padding - row
@@ -204,7 +212,7 @@ def conv_gradient(layer_row, groups, group_stride, inputs, output_grads, weight_
                 if offset_y < 0 or offset_y % layer.stride or out_y >= layer.out_height:
                     continue
                 for first in range(0, layer.out_channels, tile_height):
-                    grads = ptr_add(output_grads, group * group_stride + out_y * out_row + first * LANES)
+                    grads = ptr_add(output_grads, group * group_stride + out_y * out_row_stride + first * LANES)
                     for column in range(0, kernel_row_size, VECTORS * LANES):
                         add_gradient(
                             min(tile_height, layer.out_channels - first),
@@ -212,7 +220,7 @@ def conv_gradient(layer_row, groups, group_stride, inputs, output_grads, weight_
                             ptr_add(weight_gradient, (first * layer.kernel + row) * kernel_row_size + column),
                             layer.kernel * kernel_row_size, edge_buffer,
                             grads, LANES, 1, layer.out_channels * LANES,
-                            ptr_add(scratch, column), length, layer.stride * layer.channels,
+                            ptr_add(scratch, column), padded_row_size, layer.stride * layer.channels,
                             layer.out_width, LANES,
                         )  # fmt: skip
         if layer.biases_at >= 0:

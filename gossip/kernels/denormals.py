@@ -17,22 +17,27 @@ from gossip.kernels.compiling import kernel
 
 IS_X86 = llvm.get_process_triple().startswith(("x86_64", "i386", "i686"))
 # Bits of the control register MXCSR: denormal results become 0 (bit 15), denormal operands are taken as 0 (bit 6).
-MXCSR_BITS = 0x8040
+MXCSR_FLUSH_BITS = 0x8040
 
 
 @intrinsic
 def _set_mxcsr_bits(typing_context):
-    """Set MXCSR_BITS on x86. Do nothing on other CPUs, which denormals do not slow down."""
+    """Set MXCSR_FLUSH_BITS on x86. Do nothing on other CPUs, which denormals do not slow down."""
 
     def emit(context, builder, signature, args):
         if IS_X86:
             word = ir.IntType(32)
-            register = cgutils.alloca_once(builder, word)
-            address = builder.bitcast(register, ir.IntType(8).as_pointer())
-            access = ir.FunctionType(ir.VoidType(), [address.type])
-            builder.call(cgutils.get_or_insert_function(builder.module, access, "llvm.x86.sse.stmxcsr"), [address])
-            builder.store(builder.or_(builder.load(register), ir.Constant(word, MXCSR_BITS)), register)
-            builder.call(cgutils.get_or_insert_function(builder.module, access, "llvm.x86.sse.ldmxcsr"), [address])
+            mxcsr_copy = cgutils.alloca_once(builder, word)
+            address = builder.bitcast(mxcsr_copy, ir.IntType(8).as_pointer())
+            intrinsic_type = ir.FunctionType(ir.VoidType(), [address.type])
+            # Store MXCSR to memory, set the bits there, and load the result back into MXCSR.
+            builder.call(
+                cgutils.get_or_insert_function(builder.module, intrinsic_type, "llvm.x86.sse.stmxcsr"), [address]
+            )
+            builder.store(builder.or_(builder.load(mxcsr_copy), ir.Constant(word, MXCSR_FLUSH_BITS)), mxcsr_copy)
+            builder.call(
+                cgutils.get_or_insert_function(builder.module, intrinsic_type, "llvm.x86.sse.ldmxcsr"), [address]
+            )
         return context.get_dummy_value()
 
     return types.void(), emit

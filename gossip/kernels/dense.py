@@ -8,7 +8,7 @@ and `layer.out_channels` is the number of outputs.
 Samples are processed in groups of 16, with one sample in each lane of a SIMD vector. `start` selects what a result is
 added to: ZEROS, BIASES, or the existing contents of the output (ADD). `finish` selects how the result is stored:
 unchanged (PLAIN), after a ReLU (RELU), or zeroed where the forward activation is not positive (MASKED, the backward
-pass of a ReLU).
+pass of a ReLU). Where a call of `multiply` needs no biases or no mask, another pointer is passed as a placeholder.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def add_gradient(
     rows, columns, start, out, out_row, edge_buffer,
     left, left_row, left_step, left_run, right, right_step, right_run, runs, steps,
 ):  # fmt: skip
-    """Compute a tile of a weight gradient: at most VECTORS vectors, each 16 columns wide. start: ZEROS or ADD.
+    """Compute a tile of a weight gradient: at most VECTORS vectors, each 16 columns wide. `start` is ZEROS or ADD.
 
     If the last vector would reach beyond the row, the tile is computed in `edge_buffer`, ROWS * VECTORS * 16 numbers of
     scratch, and then copied.
@@ -69,9 +69,9 @@ def dense_forward(row, finish, groups, group_stride, weights, biases, inputs, ou
     outputs[o] = biases[o] + sum over k of weights[o, k] * inputs[k]; finish: PLAIN or RELU.
     """
     layer = fields(row)
-    height = balanced_tile_rows(layer.out_channels)
-    for first in range(0, layer.out_channels, height):
-        rows = min(height, layer.out_channels - first)
+    tile_height = balanced_tile_rows(layer.out_channels)
+    for first in range(0, layer.out_channels, tile_height):
+        rows = min(tile_height, layer.out_channels - first)
         for group in range(0, groups, VECTORS):
             multiply(
                 rows, min(VECTORS, groups - group), BIASES, finish,
@@ -90,9 +90,9 @@ def dense_backward(row, start, finish, groups, group_stride, weights, output_gra
     input_grads[k] = sum over o of weights[o, k] * output_grads[o]; finish: PLAIN, or MASKED by the inputs.
     """
     layer = fields(row)
-    height = balanced_tile_rows(layer.channels)
-    for first in range(0, layer.channels, height):
-        rows = min(height, layer.channels - first)
+    tile_height = balanced_tile_rows(layer.channels)
+    for first in range(0, layer.channels, tile_height):
+        rows = min(tile_height, layer.channels - first)
         for group in range(0, groups, VECTORS):
             offset = group * group_stride + first * LANES
             multiply(
@@ -114,16 +114,16 @@ def dense_gradient(
     scratch[sample][k]. models/execution_plan.py computes the size of `scratch`.
     """
     layer = fields(row)
-    width = -(-layer.channels // LANES) * LANES
+    width = -(-layer.channels // LANES) * LANES  # the number of inputs, rounded up to whole vectors
     for group in range(groups):
         for first in range(0, layer.channels, LANES):
             source = ptr_add(inputs, group * group_stride + first * LANES)
             transpose(source, LANES, ptr_add(scratch, group * LANES * width + first), width)
     edge_buffer = ptr_add(scratch, groups * LANES * width)
     start = ZEROS if is_first_micro_batch else ADD
-    height = balanced_tile_rows(layer.out_channels)
-    for first in range(0, layer.out_channels, height):
-        rows = min(height, layer.out_channels - first)
+    tile_height = balanced_tile_rows(layer.out_channels)
+    for first in range(0, layer.out_channels, tile_height):
+        rows = min(tile_height, layer.out_channels - first)
         grads = ptr_add(output_grads, first * LANES)
         for column in range(0, layer.channels, VECTORS * LANES):
             add_gradient(

@@ -85,10 +85,10 @@ def measure(x, ref, rows, ranges, drift, blocks):
         drift: Output, float32[all blocks]: |x - ref|^2, or -1 for an invalid block.
     """
     x, ref = in_blocks(x), in_blocks(ref)
-    words = x.view(np.int32)
+    bit_patterns = x.view(np.int32)
     for n in range(blocks.size):
         block, row = blocks[n], rows[n]
-        if is_valid_block(words, row):
+        if is_valid_block(bit_patterns, row):
             drift[block] = squared_distance(x, ref, row)
             if drift[block] > 0.0:
                 ranges[block] = range_in_use(ranges[block], range_floor(drift[block]))
@@ -180,16 +180,16 @@ def dead_zone(gaps):
 
 
 @kernel(fastmath={"reassoc", "contract"})
-def halve_gaps(gaps, modulus, towards_zero, levels, n):
+def halve_gaps(gaps, modulus, shrink_steps, levels, n):
     """Write levels[n]: half of each gap, in half steps, rounded and clipped to |level| < 2^(bits - 1).
 
-    Each gap is first shortened by `towards_zero` steps, which must be below 0.5. Returns the sum of gap^2.
+    Each gap is first shortened by `shrink_steps` steps, which must be below 0.5. Returns the sum of gap^2.
     """
     squares = 0.0
     level_max = np.int32(0.5 * modulus - 1)
     for c in range(BLOCK):
         gap = gaps[c]
-        level = np.int32(np.floor(gap - math.copysign(towards_zero, gap) + 0.5))
+        level = np.int32(np.floor(gap - math.copysign(shrink_steps, gap) + 0.5))
         levels[n, c] = min(max(level, -level_max), level_max)
         squares += gap * gap
     return squares
@@ -230,8 +230,8 @@ def answer(
     clipped remains as a difference between the nodes.
 
     A block fails, and does not move, if its checksum is wrong, its local values are invalid, its code is 0, or it is
-    refused. It is refused if its range exceeds 8 times the largest of our range, our median range, and a quarter of its
-    rms.
+    refused. It is refused if its range exceeds 8 times the largest of our range, our median range, and a quarter of the
+    root mean square of our values in the block.
 
     Args:
         y, ref: float32[dim], updated in place.
@@ -258,7 +258,7 @@ def answer(
     gap_squares = 0.0
     squares = 0.0
     update_squares = 0.0
-    words = y.view(np.int32)
+    bit_patterns = y.view(np.int32)
     wraps = np.empty(BLOCK, np.int32)
     gaps = np.empty(BLOCK)
     modulus = 2.0**bits
@@ -268,22 +268,23 @@ def answer(
         step = 2.0 * offer_range / modulus
         block_squares = squared_norm(y, row)
         # If the squared norm is small, no value can be too large, so the full check is skipped.
-        is_valid = block_squares < MAGNITUDE_MAX or is_valid_block(words, row)
+        is_valid = block_squares < MAGNITUDE_MAX or is_valid_block(bit_patterns, row)
         floor = range_floor(squared_distance(y, ref, row)) if is_valid else 0.0
         local_range = range_in_use(ranges[block], floor)
         ceiling = range_ceiling(median, block_squares)
-        # The first comparison below is enough for most blocks, and saves them a logarithm.
         reference_range = max(local_range, median, ACCEPTED_RMS_FRACTION * math.sqrt(block_squares / BLOCK))
-        refused = offer_range > 4.0 * reference_range and codes[n] > range_code(reference_range) + REFUSE_CODES
-        if is_valid and not refused:
+        # REFUSE_CODES code values span a factor of 8. The first comparison is a cheap pre-check that saves most blocks
+        # the logarithm in `range_code`.
+        is_refused = offer_range > 4.0 * reference_range and codes[n] > range_code(reference_range) + REFUSE_CODES
+        if is_valid and not is_refused:
             decode_block(y, row, symbols, n, 1.0 / step, modulus, wraps, gaps)
-        failed[n] = not is_valid or refused or codes[n] == 0 or checksum(wraps) != checks[n]
+        failed[n] = not is_valid or is_refused or codes[n] == 0 or checksum(wraps) != checks[n]
         if failed[n]:
             levels[n] = 0
             failures += 1
-            if refused:
+            if is_refused:
                 refusals += 1
-            if is_valid and not refused:
+            if is_valid and not is_refused:
                 local_range = range_after_failure(local_range, offer_range, ceiling)
         else:
             gap_squares += step * step * halve_gaps(gaps, modulus, dead_zone(gaps) if use_dead_zone else 0.0, levels, n)
@@ -316,11 +317,11 @@ def move(x, ref, row, levels, n, scale):
 def apply(x, ref, rows, ranges, median, bits, blocks, codes, levels, answer_codes, failed):
     """Apply an answer: x -= levels * s / 2 in the blocks that the peer decoded. The peer added the same values.
 
-    A failed block was refused if our range is more than 8 times the peer's. That happens if the block has moved here,
-    since it was last mixed, by much more than the usual distance between two nodes' values. Our range then becomes the
-    widest that the peer accepts.
-    `ref` is reset to `x`, because the floor would otherwise raise the range again. Without this, two of 300 simulated
-    swarms had a node that no peer would mix with.
+    A failed block was refused if our range is more than 8 times the peer's. That happens if our copy of the block has
+    moved, since it was last mixed, by much more than the usual distance between two nodes' values. Our range then
+    becomes the widest that the peer accepts. `ref` is also reset to `x`: the range's floor grows with |x - ref|, so it
+    would otherwise raise the range again. Without this reset, two of 300 simulated swarms had a node that no peer would
+    mix with.
 
     Args:
         x, ref: float32[dim], updated in place.
@@ -337,7 +338,7 @@ def apply(x, ref, rows, ranges, median, bits, blocks, codes, levels, answer_code
     ref = in_blocks(ref)
     levels = in_blocks(levels)
     modulus = 2.0**bits
-    words = x.view(np.int32)
+    bit_patterns = x.view(np.int32)
     failures = 0
     refusals = 0
     squares = 0.0
@@ -345,7 +346,7 @@ def apply(x, ref, rows, ranges, median, bits, blocks, codes, levels, answer_code
     for n in range(blocks.size):
         block, row = blocks[n], rows[n]
         block_squares = squared_norm(x, row)
-        if not (block_squares < MAGNITUDE_MAX or is_valid_block(words, row)):
+        if not (block_squares < MAGNITUDE_MAX or is_valid_block(bit_patterns, row)):
             failures += 1
             continue
         offer_range = RANGES[codes[n]]

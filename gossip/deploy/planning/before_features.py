@@ -55,7 +55,7 @@ def feature_lines(estimate: dict[str, Any]) -> list[str]:
         return []
     return [
         f"features {duration(max(1, features['seconds']))} on this machine, once, before the run:",
-        f"         {features['photos']:,} images through {features['backbone']}; training was timed on random features",
+        f"         {features['photos']:,} images through {features['backbone']}; timed with random features",
     ]
 
 

@@ -131,7 +131,7 @@ def advice(experiment: Experiment) -> list[str]:
         return []
     return [
         "The nodes hold different classes. If 1% of the data may be shared, set",
-        'share = "1%" under [data]: all nodes train on it, for +1 to 10 points accuracy.',
+        'share = "1%" under [data]: all nodes train on it and gain 1-10 accuracy points.',
     ]
 
 

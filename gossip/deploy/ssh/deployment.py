@@ -88,7 +88,7 @@ class Deployment(msgspec.Struct, kw_only=True):
         return [node for node in self.nodes if node.host == host.label]
 
     def plan(self, host: Host, shards: int) -> None:
-        """Add a host, or more slots to a known one, and plan a node for each slot. Raises SpecError.
+        """Add a host, or more slots to a known host, and plan a node for each slot. Raises SpecError.
 
         Nodes get the first free names; node nK trains on shard K modulo `shards`.
         """
@@ -99,7 +99,7 @@ class Deployment(msgspec.Struct, kw_only=True):
         if host.slots < node_count:
             raise SpecError(
                 f"{host.target}: {node_count} nodes are deployed there, slots={host.slots} would be fewer; "
-                "down --purge first"
+                "run gossip deploy down --purge first"
             )
         if len(self.nodes) + host.slots - node_count > NODES_MAX:
             raise SpecError(f"more than {NODES_MAX} nodes in one deployment; use fewer slots")
@@ -147,10 +147,10 @@ class StateFolder:
             state = cls(base, name)
             if state.path.is_dir():  # `gossip deploy up` creates the folder before it writes state.json
                 return state
-            hint = f"known here: {names}" if names else "begin it with up"
+            hint = f"known here: {names}" if names else "create it with gossip deploy up"
             raise SpecError(f"no deployment {name} in {base}; {hint}")
         if not names:
-            raise SpecError(f"no deployment in {base}; begin one with up")
+            raise SpecError(f"no deployment in {base}; create one with gossip deploy up")
         if "," in names:
             raise SpecError(f"several deployments in {base}: {names}; say which with --name")
         return cls(base, names)
@@ -163,7 +163,9 @@ class StateFolder:
         try:
             deployment = msgspec.json.decode(self.file.read_bytes(), type=Deployment)
         except OSError as error:
-            raise SpecError(f"no deployment {self.name} ({self.file}: {error.strerror}); begin it with up") from error
+            raise SpecError(
+                f"no deployment {self.name} ({self.file}: {error.strerror}); create it with gossip deploy up"
+            ) from error
         except msgspec.DecodeError as error:
             raise SpecError(f"{self.file}: cannot be read ({error}); was it written by another version?") from error
         if deployment.version != VERSION:
@@ -185,7 +187,8 @@ class StateFolder:
 
         If the experiment names no owner, use the key in this folder, creating it if necessary. Raises GossipError.
         """
-        # If an older version of gossip started this deployment, reset the [train] keys that it did not have.
+        # An older gossip may have started this deployment. Reset the [train] keys that it lacked, so that the
+        # experiment's hash still matches the deployment's.
         experiment = experiment.as_begun(self.spec)
         if experiment.owner:
             return experiment
@@ -210,7 +213,7 @@ class StateFolder:
             if deployment.spec_hash != experiment.hash.hex():
                 raise SpecError(
                     f"{experiment.name}: deployment {self.name} runs another experiment; choose another --name, or end "
-                    "that one: down --purge"
+                    "that one: gossip deploy down --purge"
                 )
             deployment.options = options
             deployment.forget_unreached(except_for=[host.label for host in hosts])
@@ -294,7 +297,7 @@ def experiment_file_texts(experiment: Experiment) -> dict[str, str]:
 
 
 def _lock(folder: Path) -> RunLock | None:
-    """Return the folder's lock; None while another process has it. Raises OSError."""
+    """Acquire and return the folder's lock, or return None if another process holds it. Raises OSError."""
     try:
         return RunLock.take(folder)
     except BlockingIOError:

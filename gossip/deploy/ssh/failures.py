@@ -13,8 +13,8 @@ from gossip.errors import GossipError
 SHELL_STATUS = 86  # exit status if a shell, instead of Python, read the program that connection.py sent
 
 # (pattern of ssh's error, code, explanation), tried in this order. The output may contain a jump host's greeting, so
-# the patterns are whole phrases of ssh, not single words. {detail} is the line that matched, and `_advice` fills in the
-# other placeholders: {it} and {its} name the machine that failed, and the rest are commands to suggest.
+# the patterns are whole phrases of ssh, not single words. {detail} is the line that matched. `_placeholder_values`
+# fills in the other placeholders: {it} and {its} name the machine that failed, and the rest are commands to suggest.
 _FAILURES: tuple[tuple[str, str, str], ...] = (
     (r"HOST IDENTIFICATION HAS CHANGED", "host key",
      "{its} host key differs from the one in known_hosts; if you expected that: {forget_key}"),
@@ -47,7 +47,8 @@ _CLOSED_BEFORE_LOGIN = re.compile(
     r"(ssh|kex)_exchange_identification: .*(closed|reset|Broken pipe)|Connection (closed|reset) by .* port |"
     r"banner exchange: Connection to .*(closed|reset|Broken pipe)"
 )
-_BEHIND_A_JUMP_HOST = re.compile(r"(ssh|kex)_exchange_identification: |.* UNKNOWN port ")
+# Matches the messages that ssh adds when the connection to a jump host has failed.
+_JUMP_HOST_FAILED = re.compile(r"(ssh|kex)_exchange_identification: |.* UNKNOWN port ")
 _NON_INTERACTIVE_OPTIONS = ("batchmode", "stricthostkeychecking")  # left out of commands suggested to the user
 
 
@@ -75,7 +76,7 @@ def explain_ssh_failure(host: Host, python: str, status: int, text: str, options
     """
     lines = [line.strip() for line in text.splitlines() if line.strip()]
     last_line = lines[-1] if lines else f"exit status {status}"
-    if status == 255:
+    if status == 255:  # ssh itself failed, not the remote command
         return _connection_failure(host, lines, options)
     # fish parses its whole input before running any of it, so it reports a syntax error instead of exiting with
     # SHELL_STATUS.
@@ -90,14 +91,16 @@ def explain_ssh_failure(host: Host, python: str, status: int, text: str, options
     # A login script may complain about missing commands, too. Only lines that name our Python count.
     name = re.escape(python.rpartition("/")[2])
     relevant_lines = [line for line in lines if re.search(rf"{name}(?![\w.-])", line)]
-    missing = [
+    not_found_lines = [
         line for line in relevant_lines if re.search("not found|unknown command|permission denied", line, re.IGNORECASE)
     ]
-    if status in (126, 127) or missing:
+    if status in (126, 127) or not_found_lines:  # a shell's statuses for "not executable" and "not found"
         advice = "install Python 3.11 or newer, or name it with --python"
         if python.startswith(f"{Path.home()}/"):  # the shell on this machine has expanded a ~
-            advice += "; for a path in the home there: --python '~/...', in quotes"
-        return HostError("no python", f"no {python} there ({(missing or relevant_lines or [last_line])[0]}); {advice}")
+            advice += "; for a path in the host's home folder: --python '~/...', in quotes"
+        return HostError(
+            "no python", f"no {python} there ({(not_found_lines or relevant_lines or [last_line])[0]}); {advice}"
+        )
     return HostError("failed", f"{python} ended there without an answer: {last_line}")
 
 
@@ -106,8 +109,13 @@ def _connection_failure(host: Host, lines: list[str], options: Sequence[str]) ->
     relevant_lines = [line for line in lines if not _CLOSED_BEFORE_LOGIN.match(line)]
     for pattern, code, explanation in _FAILURES:
         if error_line := next((line for line in reversed(relevant_lines) if re.search(pattern, line)), None):
-            is_jump_host = any(map(_BEHIND_A_JUMP_HOST.match, lines))  # the failure is the jump host's
-            return HostError(code, explanation.format(detail=error_line, **_advice(host, lines, options, is_jump_host)))
+            has_jump_host_failed = any(map(_JUMP_HOST_FAILED.match, lines))
+            return HostError(
+                code,
+                explanation.format(
+                    detail=error_line, **_placeholder_values(host, lines, options, has_jump_host_failed)
+                ),
+            )
     if len(relevant_lines) < len(lines):
         return ClosedBeforeLoginError(
             "unreachable",
@@ -117,7 +125,9 @@ def _connection_failure(host: Host, lines: list[str], options: Sequence[str]) ->
     return HostError("unreachable", f"ssh ended: {lines[-1] if lines else 'it gave no reason'}")
 
 
-def _advice(host: Host, lines: list[str], options: Sequence[str], is_jump_host: bool) -> dict[str, str]:
+def _placeholder_values(
+    host: Host, lines: list[str], options: Sequence[str], has_jump_host_failed: bool
+) -> dict[str, str]:
     """Return the values of the placeholders in _FAILURES: which machine failed, and which commands to suggest."""
     shown_options = [
         option for option in options if re.split("[= ]", option)[0].lower() not in _NON_INTERACTIVE_OPTIONS
@@ -136,9 +146,9 @@ def _advice(host: Host, lines: list[str], options: Sequence[str], is_jump_host: 
         known_as = host.name
     remove_key = ["ssh-keygen", "-R", known_as, *(["-f", file[1]] if file else [])]
     return {
-        "it": "the jump host" if is_jump_host else "it",
-        "its": "the jump host's" if is_jump_host else "its",
+        "it": "the jump host" if has_jump_host_failed else "it",
+        "its": "the jump host's" if has_jump_host_failed else "its",
         "by_hand": shlex.join(["ssh", "-o", "StrictHostKeyChecking=ask", *target]),
-        "copy_key": "ssh-copy-id JUMP-HOST" if is_jump_host else shlex.join(["ssh-copy-id", *target]),
+        "copy_key": "ssh-copy-id JUMP-HOST" if has_jump_host_failed else shlex.join(["ssh-copy-id", *target]),
         "forget_key": shlex.join(remove_key),
     }

@@ -19,6 +19,7 @@ from gossip.spec import Experiment
 def local_features_folder(experiment: Experiment) -> Path | None:
     """Return the local folder with the experiment's features, or None if it has none or they are incomplete."""
     recipe = experiment.recipe
+    # The manifest, which lists the data set's chunk files, as (content, path).
     manifest = (
         find_local_file(recipe, recipe.files[0], experiment.node.data_dir) if recipe.backbone and recipe.files else None
     )
@@ -38,6 +39,7 @@ def copy_features(experiment: Experiment, features_dir: Path) -> None:
         shutil.copytree(
             folder / "chunks", features_dir / "chunks", dirs_exist_ok=True, ignore=shutil.ignore_patterns(".*")
         )
+        # The manifest marks the copy as complete, so it is written last, and atomically.
         shutil.copyfile(folder / MANIFEST, features_dir / f".{MANIFEST}")
         (features_dir / f".{MANIFEST}").rename(features_dir / MANIFEST)
 
@@ -47,7 +49,7 @@ def features_to_send(features_dir: Path, host_checksums: list[str]) -> list[Uplo
 
     Args:
         features_dir: The deployment's copy of the features.
-        host_checksums: The checksum of the host's manifest, or [] if it has none.
+        host_checksums: A list with the checksum of the host's manifest, or [] if the host has no manifest.
     """
     if not (features_dir / MANIFEST).is_file():
         return []

@@ -14,7 +14,11 @@ from rich.text import Text
 from gossip.deploy.ssh.hostfile import Host
 from gossip.ui.console import printable
 
-MARKS = {"ok": Text("ok", style="green"), "failed": Text("failed", style="bold red"), "waiting": Text("-", style="dim")}
+STATE_LABELS = {
+    "ok": Text("ok", style="green"),
+    "failed": Text("failed", style="bold red"),
+    "waiting": Text("-", style="dim"),
+}
 
 
 class HostTable:
@@ -22,8 +26,8 @@ class HostTable:
 
     def __init__(self, console: Console, hosts: Sequence[Host]) -> None:
         self._console = console
-        self._names = {host.label: host.target for host in hosts}
-        self._rows = dict.fromkeys(self._names, ("waiting", ""))
+        self._names = {host.label: host.target for host in hosts}  # host label -> display name
+        self._rows = dict.fromkeys(self._names, ("waiting", ""))  # host label -> (state, progress text)
         self._last_lines: dict[str, str] = {}  # the last plain line printed for each host
         self._spinner = Spinner("line", style="cyan")
         self._lock = threading.Lock()
@@ -67,6 +71,8 @@ class HostTable:
         table.add_column(overflow="fold")
         with self._lock:
             for host, (state, text) in self._rows.items():
-                mark = self._spinner if state == "at work" else MARKS[state]
-                table.add_row(Text(self._names[host]), mark, Text(text, style="red" if state == "failed" else ""))
+                state_label = self._spinner if state == "at work" else STATE_LABELS[state]
+                table.add_row(
+                    Text(self._names[host]), state_label, Text(text, style="red" if state == "failed" else "")
+                )
         yield table

@@ -41,11 +41,11 @@ from gossip.util.text import TEXT_BYTES_MAX, decode
 SLOTS_MAX = 64
 HOSTS_MAX = 256
 LISTEN_PORT = 7700
-# PLACES and EXPECTED describe the syntax in error messages. PLACES lists how a cloud or cluster line may begin.
-PLACES = " ".join(
+# Both texts are used in error messages. PROVIDER_SYNTAX lists how a cloud or cluster line may begin.
+PROVIDER_SYNTAX = " ".join(
     [*(f"{name}:{cloud.place_term.upper()}" for name, cloud in CLOUDS.items()), *(f"{name}:HOST" for name in QUEUES)]
 )
-EXPECTED = (
+HOST_LINE_SYNTAX = (
     "HOST or USER@HOST, then any of slots=N port=N listen=PORT advertise=HOST[:PORT] data=FOLDER python=COMMAND price=N"
 )
 
@@ -59,13 +59,13 @@ _TARGET = re.compile(
 )
 _PYTHON = re.compile(r"(?:\$HOME/|\$\{HOME\}/)?[A-Za-z0-9._~/@+=,-]+", re.ASCII)
 _PATH = re.compile(r"[\w.~/@+=,:()-]+")
-_KEYS = ("slots", "port", "listen", "advertise", "data", "python", "price")
+_HOST_OPTIONS = ("slots", "port", "listen", "advertise", "data", "python", "price")
 # Matches a cloud or queue line, such as gcp:europe-west4-a. It does not match gcp:22, which is port 22 of a host "gcp".
 _CLOUD_OR_QUEUE_TARGET = re.compile(rf"({'|'.join([*CLOUDS, *QUEUES])}):(?![0-9]+$)(.+)", re.IGNORECASE)
 # Typographic hyphens and quotation marks, which word processors and web pages use instead of the plain ones.
 _TO_ASCII = str.maketrans(dict.fromkeys("\u2010\u2011\u2012\u2013\u2212", "-") | dict.fromkeys("“”„‘’", '"'))
 # A comma or semicolon separates words only before a space, the line's end or an option. Otherwise it may be in a path.
-_SEPARATOR = re.compile(rf"[,;](?=\s|$|(?:{'|'.join([*_KEYS, *PROVIDER_OPTIONS])})\s*=)", re.IGNORECASE)
+_SEPARATOR = re.compile(rf"[,;](?=\s|$|(?:{'|'.join([*_HOST_OPTIONS, *PROVIDER_OPTIONS])})\s*=)", re.IGNORECASE)
 
 
 class Host(msgspec.Struct, frozen=True, kw_only=True):
@@ -145,7 +145,7 @@ def parse_hostfile(text: str, source: str) -> list[Host]:
             line_numbers[machine] = number
             hosts.append(host)
     if not 1 <= len(hosts) <= HOSTS_MAX:
-        raise SpecError(f"{source}: holds {len(hosts)} hosts, expected 1 to {HOSTS_MAX}; a line is {EXPECTED}")
+        raise SpecError(f"{source}: holds {len(hosts)} hosts, expected 1 to {HOSTS_MAX}; a line is {HOST_LINE_SYNTAX}")
     return hosts
 
 
@@ -195,9 +195,9 @@ def parse_host(words: list[str], location: str) -> Host:
     for word in options:
         key, equals, value = word.partition("=")
         key = key.lower()
-        if not equals or key not in _KEYS:
-            hint = f" goes with {PLACES} only" if key in (*PROVIDER_OPTIONS, *FLAGS) else ""
-            raise SpecError(f"{location}: {word!r}{hint}: expected {EXPECTED}")
+        if not equals or key not in _HOST_OPTIONS:
+            hint = f" goes with {PROVIDER_SYNTAX} only" if key in (*PROVIDER_OPTIONS, *FLAGS) else ""
+            raise SpecError(f"{location}: {word!r}{hint}: expected {HOST_LINE_SYNTAX}")
         if key in fields:
             raise SpecError(f"{location}: {key} is given twice; keep one")
         fields[key] = _parse_value(key, re.sub(r"""^(["'])(.*)\1$""", r"\2", value), location)
@@ -218,13 +218,17 @@ def _parse_target(word: str, location: str) -> dict[str, Any]:
     match = _TARGET.fullmatch(text)
     if match is None:
         if re.fullmatch(r"[A-Za-z]+:(?![0-9:/~]).*", text):
-            raise SpecError(f"{location}: {word!r} is not a host; expected HOST or HOST:PORT, or one of {PLACES}")
+            raise SpecError(
+                f"{location}: {word!r} is not a host; expected HOST or HOST:PORT, or one of {PROVIDER_SYNTAX}"
+            )
         path = re.fullmatch(r"([^/:]+):?[/~](?!/).*", text)
         advice = f"; leave the path out: {path[1]}" if path and _TARGET.fullmatch(path[1]) else ""
-        raise SpecError(f"{location}: {word!r} is not a host{advice}; expected {EXPECTED}")
+        raise SpecError(f"{location}: {word!r} is not a host{advice}; expected {HOST_LINE_SYNTAX}")
     name = match["host"].strip("[]")
     if ":" in name and not _is_ipv6(name):
-        raise SpecError(f"{location}: {word!r} is not a host: {name} is not an IPv6 address; expected {EXPECTED}")
+        raise SpecError(
+            f"{location}: {word!r} is not a host: {name} is not an IPv6 address; expected {HOST_LINE_SYNTAX}"
+        )
     fields: dict[str, Any] = {"target": f"{match['user']}@{name}" if match["user"] else name}
     if match["port"]:
         fields["port"] = parse_positive_int("port", match["port"], 65_535, location)

@@ -56,12 +56,12 @@ def rounds(count: int, seed: int = 1) -> list[list[tuple[int, int]]]:
 
 def traffic(hosts: int, megabytes: float) -> str:
     """Describe how much traffic the measurement will cause, so that the user is warned before it begins."""
-    others = min(hosts - 1, ROUNDS_MAX)
+    partners = min(hosts - 1, ROUNDS_MAX)
     pairs = sum(map(len, rounds(hosts)))
     if not (pairs and megabytes):
         return "sends next to nothing: bandwidth is not measured"
     return (
-        f"sends up to {megabytes * others:,.0f} MB from each host and as much to it, {2 * megabytes * pairs:,.0f}"
+        f"sends up to {megabytes * partners:,.0f} MB from each host and as much to it, {2 * megabytes * pairs:,.0f}"
         f" MB in all, between {pairs:,} of {hosts * (hosts - 1) // 2:,} pairs; to send less, or "
         "nothing: --megabytes"
     )
@@ -113,6 +113,7 @@ class Measuring:
                     table.done(host.label, f"{measurement.steps_per_s:,.0f} steps/s")
         if not timings.answers:
             raise GossipError("no host could be measured, see above; fix one of them and try again")
+        # Every timing process returns a `gossip plan` result. All have the same model and batch size, so take any.
         plan = next(iter(timings.answers.values()))["plans"][0]
         return MeasuredSwarm(
             name=self.deployment.name,
@@ -140,6 +141,7 @@ class Measuring:
                 if not endpoint.done():
                     endpoint.set_result(message)
 
+            # The first node port, the number of node ports, and a flag that keeps the call open until we disconnect.
             listen_fields: dict[str, Any] = {"listen": host.listen, "slots": host.slots, "follow": True}
             try:
                 self._calls.call(host, "measure listen", request | listen_fields, on_data=on_data)
@@ -226,10 +228,10 @@ class Measuring:
         )
         for client, server in server_by_client.items():
             result = outcome.answers.get(client) or {"error": str(outcome.failures[client])}
-            for direction, rate in (((client, server), "sent_per_s"), ((server, client), "received_per_s")):
+            for direction, rate_key in (((client, server), "sent_per_s"), ((server, client), "received_per_s")):
                 error = self._links[direction].error or result["error"]
                 self._links[direction] = msgspec.structs.replace(
-                    self._links[direction], bytes_per_s=result.get(rate), error=error
+                    self._links[direction], bytes_per_s=result.get(rate_key), error=error
                 )
 
 
@@ -252,7 +254,7 @@ def _host_measurements(host: Host, answer: dict[str, Any] | None, error: HostErr
     training = answer["training"]
     costs = [msgspec.convert(plan["measured"], Measured) for plan in plans]
     # Use wall time, so that a machine that is busy with other programs counts as slow. If our own nodes are training
-    # there, use CPU time instead.
+    # there, use CPU time instead. `step_s` is CPU time, and `slowdown` is wall time divided by CPU time.
     rates = [1 / (cost.step_s * (1.0 if training else cost.slowdown)) for cost in costs]
     steps_per_s = host.slots * statistics.mean(rates)
     return HostFigures(

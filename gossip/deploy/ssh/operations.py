@@ -50,7 +50,7 @@ class Operations(Calls):
         """
         wheel = self._deployed_wheel()
         # Called early, so that an invalid --wheelhouse fails before any host is changed.
-        dependencies = self._wheelhouse()
+        dependencies = self._dependency_wheels()
         new_wheel = wheel if only and wheel else make_wheel(self.state.path / "built")
         with self.show_progress(self.deployment.hosts) as table:
             available_hosts = [host for host in self.deployment.hosts if host.label not in self.absent]
@@ -70,7 +70,9 @@ class Operations(Calls):
             ready = self.on_hosts(
                 selected_hosts, lambda host: self._prepare(host, host_status.answers[host.label], wheels)
             )
-            started = self._start(host_status, [host for host in selected_hosts if host.label in ready.answers])
+            started = self._start_planned_nodes(
+                host_status, [host for host in selected_hosts if host.label in ready.answers]
+            )
             host_status.failures |= ready.failures | started.failures
             states = {node["node"]: node["state"] for node in host_status.nodes() + started.nodes()}
             for host in selected_hosts:
@@ -80,7 +82,7 @@ class Operations(Calls):
         return host_status
 
     def _probe(self, host: Host) -> dict[str, Any]:
-        """Ask a host what is installed. A replacement for a rented machine first gets the old one's run folders."""
+        """Ask a host what is installed. A replacement for a rented machine first gets the backed-up run folders."""
         inventory = self.call(host, "probe", {})
         if host.rental and not inventory["nodes"] and restore(self, host):
             inventory = self.call(host, "probe", {})
@@ -123,11 +125,12 @@ class Operations(Calls):
             return new_wheel.rename(self.state.wheels / new_wheel.name)
         if fingerprint(deployed_wheel) != fingerprint(new_wheel):
             self.console.print(
-                "the swarm keeps running an earlier version of gossip; to deploy this one: down, then up"
+                "the swarm keeps running an earlier version of gossip; to deploy this version, run gossip deploy down, "
+                "then gossip deploy up"
             )
         return deployed_wheel
 
-    def _wheelhouse(self) -> list[Path]:
+    def _dependency_wheels(self) -> list[Path]:
         """Return the wheels of the dependencies; [] without --wheelhouse.
 
         Raises SpecError if that folder has none.
@@ -139,7 +142,7 @@ class Operations(Calls):
             else []
         )
 
-    def _start(self, host_status: Outcome, hosts: list[Host]) -> Outcome:
+    def _start_planned_nodes(self, host_status: Outcome, hosts: list[Host]) -> Outcome:
         """Start the nodes planned on these hosts, except nodes that are running or have finished.
 
         Nodes with a saved state start first, because they can resume without any peer. If no node has a saved state and
@@ -148,7 +151,7 @@ class Operations(Calls):
         running = [node for node in host_status.nodes() if node["pid"]]
         completed = [node for node in host_status.nodes() if node["state"] in COMPLETED]
         if completed and not running:
-            self.console.print("the run is over: nothing to start (collect fetches the models)")
+            self.console.print("the run is over: nothing to start (gossip deploy collect fetches the models)")
             return Outcome()
         skipped = {node["node"] for node in running + completed}
         to_start = [node for host in hosts for node in self.deployment.nodes_on(host) if node.name not in skipped]
@@ -157,28 +160,30 @@ class Operations(Calls):
         saved_step = {node["node"]: node["step"] for node in host_status.nodes() if node["has_state"]}
         resuming = [node for node in to_start if node.name in saved_step]
         joining = [node for node in to_start if node.name not in saved_step]
-        queues = {host.label for host in hosts if host.queue}
+        cluster_labels = {host.label for host in hosts if host.queue}
         ticket = self._fresh_ticket(host_status) or _best_ticket(running)
         outcome = Outcome()
         if resuming:
             if not running and any(self.deployment.host(node.host).rental for node in to_start):
                 # Newly rented machines have new addresses, so their nodes need a ticket to find each other.
-                resuming.remove(self._start_first(sorted(resuming, key=lambda node: -saved_step[node.name]), outcome))
+                resuming.remove(
+                    self._start_first_node(sorted(resuming, key=lambda node: -saved_step[node.name]), outcome)
+                )
                 ticket = _best_ticket(outcome.nodes())
             outcome.add(self._start_all(resuming, ticket))
         elif not running:
             ticket = self._stored_ticket(host_status)
             # A batch job should not create the swarm, because it may stay queued for hours.
-            founders = [node for node in joining if node.host not in queues]
-            if founders and not ticket:
-                joining.remove(self._start_first(founders, outcome))
+            first_node_candidates = [node for node in joining if node.host not in cluster_labels]
+            if first_node_candidates and not ticket:
+                joining.remove(self._start_first_node(first_node_candidates, outcome))
         ticket = ticket or self._fresh_ticket(outcome) or _best_ticket(outcome.nodes())
         joining = [node for node in joining if node.host not in outcome.failures]
         # Batch jobs can find each other without a ticket.
-        if any(node.host not in queues for node in joining) and not ticket:
+        if any(node.host not in cluster_labels for node in joining) and not ticket:
             raise GossipError(
                 "no node can join: none of the running nodes has a valid ticket; they are still starting,"
-                " or have a problem: see status, and try again"
+                " or have a problem: check gossip deploy status, and try again"
             )
         outcome.add(self._start_all(joining, ticket))
         self.deployment.ticket = _best_ticket(outcome.nodes()) or ticket
@@ -199,7 +204,7 @@ class Operations(Calls):
         names = ", ".join(sorted(self.deployment.host(label).name for label in unreachable))
         raise GossipError(
             f"the swarm may still run on hosts that cannot be reached ({names}); bring those back, or "
-            "start over: down --purge"
+            "start over: gossip deploy down --purge"
         )
 
     def _start_all(self, nodes: list[PlannedNode], ticket: str) -> Outcome:
@@ -207,7 +212,7 @@ class Operations(Calls):
         hosts = [self.deployment.host(label) for label in dict.fromkeys(node.host for node in nodes)]
         return self.on_hosts(hosts, lambda host: self._start_on(host, nodes, ticket))
 
-    def _start_first(self, candidates: list[PlannedNode], outcome: Outcome) -> PlannedNode:
+    def _start_first_node(self, candidates: list[PlannedNode], outcome: Outcome) -> PlannedNode:
         """Try the candidates in order until one starts as the swarm's first node, and return that node.
 
         The result of every attempt is added to `outcome`. Raises GossipError if no candidate starts.
@@ -236,6 +241,7 @@ class Operations(Calls):
         answer = self.call(
             host, "start", request, on_progress=lambda text: self.table.set_progress(host.label, f"{names}: {text}")
         )
+        # A node has started if it has printed a ticket, or if it is a batch job that is running or queued.
         faults = [  # "why" is a failed node's error message
             f"{node['node']}: {node['why'] or ('is not ready yet' if node['pid'] else 'ended without a message')}"
             for node in answer["nodes"]
@@ -251,7 +257,7 @@ class Operations(Calls):
         # Prefer a new ticket, which lists more members than the tickets that nodes printed at start-up.
         ticket = self._fresh_ticket(host_status) or _best_ticket(host_status.nodes())
         if not ticket:
-            raise GossipError(f"{self.deployment.name}: no running node can be reached; see status")
+            raise GossipError(f"{self.deployment.name}: no running node can be reached; check gossip deploy status")
         return ticket
 
     def _fresh_ticket(self, host_status: Outcome) -> str:
@@ -287,18 +293,19 @@ class Operations(Calls):
         Without `purge`, the run folders of rented machines are fetched, because those machines will be deleted.
         """
 
-        def work(host: Host) -> dict[str, Any]:
+        def stop_host(host: Host) -> dict[str, Any]:
+            # "goodbye_s" is the grace period before a node is killed.
             answer = self.call(host, "stop", {"goodbye_s": STOP_TIMEOUT_S, "purge": purge and not host.rental})
             if host.rental and not purge:
                 back_up_runs(self, host)
             return answer
 
         with self.show_progress(self.deployment.hosts) as table:
-            # If a cloud could not be queried, its machine may still exist, so try to save its runs.
+            # Skip only machines that are confirmed gone. If a cloud could not be queried, its machine may still exist.
             gone = {label for label, error in self.absent.items() if error.code == "gone"}
             skipped_labels = {*self.deployment.unreached, *gone}
             hosts = [host for host in self.deployment.hosts if host.label not in skipped_labels]
-            outcome = self.on_hosts(hosts, work)
+            outcome = self.on_hosts(hosts, stop_host)
             for label, answer in outcome.answers.items():
                 stopped = [name for name in answer["stopped"] if name not in answer["killed"]]
                 parts = [f"{', '.join(stopped)} left the swarm"] if stopped else []

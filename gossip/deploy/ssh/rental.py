@@ -72,8 +72,13 @@ def split_options(kind: str, words: Sequence[str], location: str) -> tuple[dict[
         name, equals, value = word.partition("=")
         name = name.lower()
         if name + equals not in allowed_options(kind):
-            is_place = kind in CLOUDS and not equals
-            advice = f"; a {CLOUDS[kind].place_term} is one word, like {CLOUDS[kind].example_place}" if is_place else ""
+            # An unknown bare word may be the second half of a zone or region that was typed with a space.
+            may_be_part_of_place = kind in CLOUDS and not equals
+            advice = (
+                f"; a {CLOUDS[kind].place_term} is one word, like {CLOUDS[kind].example_place}"
+                if may_be_part_of_place
+                else ""
+            )
             raise SpecError(
                 f"{location}: {word!r}: a line with {kind}: takes {' '.join(allowed_options(kind))}{advice}"
             )

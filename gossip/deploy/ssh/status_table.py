@@ -14,7 +14,7 @@ from gossip.ui.console import COLOURS, Text, format_count, format_rate, printabl
 COLUMNS = ("host", "node", "state", "step", "accu-\nracy", "mem-\nbers", "samples\n/s", "last\nseen")
 OPTIONAL_COLUMNS = ("last\nseen", "samples\n/s", "step", "mem-\nbers")  # left out first on a narrow terminal
 FAILED_STATES = ("died", "failed")  # states of nodes that ended unexpectedly; `gossip deploy up` restarts them
-NO_ERROR_MESSAGE = "no error message: killed, or its machine went down; up restarts it"
+NO_ERROR_MESSAGE = "no error message: killed, or its machine went down; gossip deploy up restarts it"
 
 
 def status_table(operations: Operations, outcome: Outcome, console: Console) -> Group:
@@ -40,7 +40,7 @@ def status_table(operations: Operations, outcome: Outcome, console: Console) -> 
     nodes = outcome.nodes()
     progress = max((node["progress"] or 0.0 for node in nodes), default=0.0)
     running = sum(bool(node["pid"]) for node in nodes)
-    line = (
+    summary = (
         f"{running} of {format_count(len(operations.deployment.nodes), 'node')} running, {progress:.0%} of the samples"
     )
     # A node's "why" is the reason why it ended, or why its job is still queued.
@@ -56,7 +56,7 @@ def status_table(operations: Operations, outcome: Outcome, console: Console) -> 
         *(Text(f"  {printable(text)}") for text in (*accuracy_notes, *waiting)),
         *(Text(f"  {printable(text)}", "red") for text in failures),
     ]
-    return Group(table, Text(line), *notes)
+    return Group(table, Text(summary), *notes)
 
 
 def status_json(operations: Operations, outcome: Outcome) -> dict[str, Any]:

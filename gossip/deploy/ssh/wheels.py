@@ -13,7 +13,7 @@ from gossip.errors import GossipError, SpecError
 from gossip.util.shipped import PACKAGE, experiment_folder, recipe_folder
 
 DISTRIBUTION = "gossip-sgd"
-TAGS = "Wheel-Version: 1.0\nGenerator: gossip deploy\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
+WHEEL_METADATA = "Wheel-Version: 1.0\nGenerator: gossip deploy\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
 ZIP_EPOCH = (1980, 1, 1, 0, 0, 0)  # fixed timestamp, so that the same sources give the same wheel
 
 
@@ -38,13 +38,13 @@ def make_wheel(output_dir: Path) -> Path:
         old.unlink()
     name = f"{DISTRIBUTION.replace('-', '_')}-{distribution.version}"
     dist_info = f"{name}.dist-info"
-    record = []
+    record = []  # the lines of the wheel's RECORD file, which lists every file's hash and size
     path = output_dir / f"{name}-py3-none-any.whl"
     with zipfile.ZipFile(path, "w", zipfile.ZIP_DEFLATED) as archive:
         for archive_path, content in [
             *_package_files(),
             *_metadata_files(distribution, dist_info),
-            (f"{dist_info}/WHEEL", TAGS.encode()),
+            (f"{dist_info}/WHEEL", WHEEL_METADATA.encode()),
         ]:
             archive.writestr(zipfile.ZipInfo(archive_path, ZIP_EPOCH), content, zipfile.ZIP_DEFLATED)
             digest = base64.urlsafe_b64encode(hashlib.sha256(content).digest()).rstrip(b"=").decode()

@@ -26,9 +26,10 @@ PARTS = [
 
 @functools.cache
 def program() -> bytes:
-    """The source text of all parts in order, without their imports from each other.
+    """Return the concatenated source of all modules in PARTS, without their imports from each other.
 
-    Python 3.11 cannot parse source in several threads at once: call this first before starting threads.
+    Python 3.11 cannot parse source in several threads at once. Call this before starting threads, so that they get the
+    cached result.
     """
     return "\n\n".join(["from __future__ import annotations", *map(_without_own_imports, PARTS)]).encode()
 

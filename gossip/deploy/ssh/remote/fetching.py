@@ -34,27 +34,27 @@ RESUME_FILES = ("node.key", "swarm.json", "owner.key", "init.safetensors")
 def logs(home: Home, request: dict) -> dict:
     """Send the last lines of the nodes' logs. With "follow", keep sending new lines until the client disconnects."""
     nodes = [node for node in home.all_nodes() if not request["nodes"] or node.name in request["nodes"]]
-    position = {}
+    log_offsets = {}
     for node in nodes:
         data = node.log.read_bytes() if node.log.exists() else b""
         for line in deque(data.decode(errors="replace").splitlines(), maxlen=request["lines"]):
             send_reply(node=node.name, line=line)
-        position[node.name] = data.rfind(b"\n") + 1
+        log_offsets[node.name] = data.rfind(b"\n") + 1
     heartbeat = Heartbeat()
     while request["follow"] and not has_hung_up():
         heartbeat()
         for node in nodes:
             log = node.log
-            if file_size(log) < position[node.name]:
-                position[node.name] = 0  # the log was rotated
+            if file_size(log) < log_offsets[node.name]:
+                log_offsets[node.name] = 0  # the log was rotated
             try:
                 with log.open("rb") as file:
-                    file.seek(position[node.name])
+                    file.seek(log_offsets[node.name])
                     data = file.read(1 << 20)
             except FileNotFoundError:
                 continue
             complete_lines = data[: data.rfind(b"\n") + 1]
-            position[node.name] += len(complete_lines)
+            log_offsets[node.name] += len(complete_lines)
             for line in complete_lines.decode(errors="replace").splitlines():
                 send_reply(node=node.name, line=line)
     return {}

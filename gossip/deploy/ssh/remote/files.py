@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import IO
 
-COPY_BYTES = 1 << 18
+COPY_BYTES = 1 << 18  # the buffer size for copying and hashing
 
 
 def read_buffers(read: Callable[[int], bytes], size: int) -> Iterator[bytes]:

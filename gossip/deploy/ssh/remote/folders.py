@@ -121,7 +121,7 @@ class NodeFolder:
         return read_json(self.run / "swarm.json").get("seeds") == []
 
     def error_line(self) -> str:
-        """Return the node's error, one line, or "" if it printed none."""
+        """Return the node's one-line error message, or "" if it printed no error."""
         lines = last_lines(self.log, self._log_start_offset())
         has_crashed = any(line.startswith("Traceback") for line in lines)
         return last_gossip_error(lines) or (lines[-1] if has_crashed else "")
@@ -147,6 +147,7 @@ class NodeFolder:
             "members": status.get("members"),
             "samples_per_s": status.get("samples_per_s", 0.0) if pid else 0.0,
             "progress": status.get("progress"),
+            # The age of the node's latest event, in seconds.
             "seen_s_ago": round(time.time() - node.heard_at, 1) if node.heard_at else None,
             "has_state": self.has_state(),
             "ticket": self.ticket() if pid else "",

@@ -1,8 +1,8 @@
 """The forwarder: a small SOCKS5 proxy (RFC 1928) through which a cluster's jobs reach peers outside the cluster.
 
-The proxy runs on the cluster's login machine from `gossip deploy up` to `down`, with the deployment's Python, and uses
-the standard library only. Clients need a password that only the jobs have (RFC 1929). The traffic is encrypted end to
-end between the gossip nodes.
+The proxy runs on the cluster's login machine from `gossip deploy up` until `gossip deploy down`, with the deployment's
+Python, and uses the standard library only. Clients need a password that only the jobs have (RFC 1929). The traffic is
+encrypted end to end between the gossip nodes.
 
 In a job, `ProxyClient` opens a loopback port for each outside peer, and forwards its connections through the proxy.
 libzmq has a SOCKS client of its own, but 4.3.5 aborts the process if a proxy refuses or is gone.
@@ -93,7 +93,11 @@ class Forwarder:
     async def serve(self, folder: Path) -> None:
         """Listen on a free port, record it in FORWARDER_FILE, and serve until that file is removed or replaced."""
         async with await asyncio.start_server(self._on_connection, "0.0.0.0", 0) as server:
-            record = {"port": server.sockets[0].getsockname()[1], "host": socket.gethostname(), "hosts": _own_hosts()}
+            record = {
+                "port": server.sockets[0].getsockname()[1],
+                "host": socket.gethostname(),
+                "hosts": _local_addresses(),
+            }
             record |= process_record(os.getpid())
             write(folder / FORWARDER_FILE, json.dumps(record).encode())
             while read_json(folder / FORWARDER_FILE) == record:
@@ -105,7 +109,7 @@ class Forwarder:
             if self._open <= CONNECTIONS_MAX:
                 async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
                     upstream = await self._handshake(reader, writer)
-                if upstream:
+                if upstream:  # (reader, writer) of the connection to the requested address
                     copies = copy_stream(reader, upstream[1]), copy_stream(upstream[0], writer)
                     await asyncio.gather(*copies, return_exceptions=True)
         except (OSError, EOFError, TimeoutError, ValueError):
@@ -122,12 +126,12 @@ class Forwarder:
         if version != 5 or 2 not in await reader.readexactly(method_count):  # method 2 is username and password
             writer.write(b"\x05\xff")  # "no acceptable methods": a password is required
             return None
-        writer.write(b"\x05\x02")
+        writer.write(b"\x05\x02")  # version 5, method 2
         _, length = await reader.readexactly(2)
         await reader.readexactly(length)  # the username is ignored
-        password = await reader.readexactly((await reader.readexactly(1))[0])
+        password = await reader.readexactly((await reader.readexactly(1))[0])  # preceded by its length
         is_authorized = hmac.compare_digest(password, self._password)
-        writer.write(b"\x01\x00" if is_authorized else b"\x01\x01")
+        writer.write(b"\x01\x00" if is_authorized else b"\x01\x01")  # status 0 accepts the login
         if not is_authorized:
             return None
         _, command, _, address_type = await reader.readexactly(4)
@@ -152,7 +156,7 @@ class Forwarder:
 
 
 def _socks_reply(code: int) -> bytes:
-    return bytes([5, code, 0, 1]) + bytes(6)
+    return bytes([5, code, 0, 1]) + bytes(6)  # version, code, reserved, IPv4; then a zero address and port
 
 
 async def copy_stream(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -165,7 +169,7 @@ async def copy_stream(reader: asyncio.StreamReader, writer: asyncio.StreamWriter
         writer.close()
 
 
-def _own_hosts() -> list[str]:
+def _local_addresses() -> list[str]:
     """Return the address of the interface that has the default route, in a list. No packet is sent."""
     with contextlib.suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         probe.connect(("192.0.2.1", 9))
@@ -189,7 +193,7 @@ class ProxyClient:
         """Use the proxy at `host` and `port`."""
         self._proxy = (host, port)
         self._password = password
-        self._ports: dict[str, asyncio.Server] = {}
+        self._servers_by_address: dict[str, asyncio.Server] = {}
         self._loop = asyncio.new_event_loop()
         threading.Thread(target=self._loop.run_forever, daemon=True).start()
 
@@ -199,11 +203,13 @@ class ProxyClient:
 
     async def _open(self, address: str) -> str:
         """Return the loopback IP:PORT that is forwarded to `address`, and open that port on first use."""
-        if address not in self._ports:
-            if len(self._ports) >= PORTS_MAX:
-                self._ports.pop(next(iter(self._ports))).close()
-            self._ports[address] = await asyncio.start_server(partial(self._forward, address), "127.0.0.1", 0)
-        return f"127.0.0.1:{self._ports[address].sockets[0].getsockname()[1]}"
+        if address not in self._servers_by_address:
+            if len(self._servers_by_address) >= PORTS_MAX:
+                self._servers_by_address.pop(next(iter(self._servers_by_address))).close()
+            self._servers_by_address[address] = await asyncio.start_server(
+                partial(self._forward, address), "127.0.0.1", 0
+            )
+        return f"127.0.0.1:{self._servers_by_address[address].sockets[0].getsockname()[1]}"
 
     async def _forward(self, address: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         # After an error the node sees that its connection has ended, and tries again later.
@@ -228,8 +234,10 @@ async def _socks_connect(
     writer.write(b"\x05\x01\x02")  # SOCKS version 5, offering one method: username and password
     if await reader.readexactly(2) != b"\x05\x02":
         return False
+    # Log in with a length-prefixed username and password. Status 0 in the reply accepts the login.
     writer.write(b"\x01\x06gossip" + bytes([len(password)]) + password.encode())
     if await reader.readexactly(2) != b"\x01\x00":
         return False
+    # Send CONNECT with the address type, address and port. The reply's second byte is its code.
     writer.write(b"\x05\x01\x00" + (b"\x01" if host.version == 4 else b"\x04") + host.packed + int(port).to_bytes(2))
     return (await reader.readexactly(len(_socks_reply(OK))))[1] == OK

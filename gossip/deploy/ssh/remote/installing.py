@@ -37,7 +37,7 @@ def probe(home: Home, request: dict) -> dict:
     return {
         "stamp": read_json(home.stamp),  # describes the last complete installation; {} if there is none
         "wheels": {path.name: file_hash(path) for path in sorted(home.wheels.glob("*.whl"))},
-        "features": [file_hash(path) for path in home.features.glob("manifest.json")],
+        "features": [file_hash(path) for path in home.features.glob("manifest.json")],  # [] if none were uploaded
         "nodes": [node.status() for node in home.all_nodes()],
     }
 
@@ -60,7 +60,7 @@ def install(home: Home, request: dict) -> dict:
                 "disk full",
                 f"{free // 10**6} MB free at {home.path}, an environment takes {needed // 10**6}; make room",
             )
-        marker = home.env / "made-for.json"
+        marker = home.env / "made-for.json"  # records which Python and options the environment was created with
         signature = json.dumps([sys.executable, sys.version, system_packages])
         if not marker.exists() or marker.read_text() != signature:
             _make_environment(home, system_packages)
@@ -87,7 +87,7 @@ def _site_packages(home: Home) -> Path:
     return Path(subprocess.run([home.python, "-c", query], capture_output=True, text=True, check=True).stdout.strip())
 
 
-def _unpack(home: Home, wheel: Path) -> None:
+def _unpack_wheel(home: Home, wheel: Path) -> None:
     """Install gossip's pure-Python wheel by unpacking it in place of any earlier version.
 
     pip would take ten seconds, and would skip a changed wheel with the same version number.
@@ -112,10 +112,10 @@ def _install_wheels(home: Home, gossip_wheel: Path, system_packages: bool, is_of
         proxy = "" if is_offline else proxy_note()
         run([*pip, str(gossip_wheel)], "install failed", "pip cannot install the dependencies", proxy)
     send_reply(news="installing gossip")
-    _unpack(home, gossip_wheel)
-    check = "import gossip.live.node, gossip.training.effect_stages, gossip.cli, rich, click, psutil"
+    _unpack_wheel(home, gossip_wheel)
+    import_check = "import gossip.live.node, gossip.training.effect_stages, gossip.cli, rich, click, psutil"
     advice = "; install it there, or leave --system-site-packages out" if system_packages else ""
-    run([str(home.python), "-P", "-c", check], "install failed", "gossip does not start there", advice)
+    run([str(home.python), "-P", "-c", import_check], "install failed", "gossip does not start there", advice)
     # Compile now, on all hosts in parallel. Otherwise the first node would compile at start-up while all other nodes
     # wait to join it.
     send_reply(news="compiling kernels")

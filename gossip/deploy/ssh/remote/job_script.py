@@ -39,7 +39,7 @@ def job_script(
     options = _slurm_options(swarm, numbers, output) if is_slurm else _pbs_options(swarm)
     lines = ["#!/bin/bash", *(f"{'#SBATCH' if is_slurm else '#PBS'} {option}" for option in options)]
     if is_submitted_manually:
-        job_variable, submit_command = _submission(is_slurm, numbers)
+        job_variable, submit_command = _job_variable_and_submit_command(is_slurm, numbers)
         lines += [
             f"# Submit it with {submit_command}.",
             "",
@@ -61,13 +61,13 @@ def job_script(
     )
 
 
-def _submission(is_slurm: bool, numbers: Sequence[int]) -> tuple[str, str]:
+def _job_variable_and_submit_command(is_slurm: bool, numbers: Sequence[int]) -> tuple[str, str]:
     """Return a shell variable that is set only in a correctly submitted job, and the command that submits one."""
     if is_slurm:
         return "${SLURM_JOB_ID:-}", "sbatch FILE"
     if len(numbers) == 1:  # a single job needs no job array
         return "${PBS_JOBID:-}", "qsub FILE"
-    tasks = _ranges(numbers)
+    tasks = _format_ranges(numbers)
     submit_command = f"qsub -J {tasks} FILE (PBS Professional), or qsub -t {tasks} FILE (Torque)"
     return "${PBS_ARRAY_INDEX:-${PBS_ARRAYID:-}}", submit_command
 
@@ -81,17 +81,17 @@ def _slurm_options(swarm: dict[str, Any], numbers: Sequence[int], output: str) -
     queue = swarm["queue"]
     options = dict(queue["options"])
     if "mem" in options:
-        options["mem"] = _memory(options["mem"], "{}{}")
+        options["mem"] = _format_memory(options["mem"], "{}{}")
     return [
         f"--job-name={swarm['name']}",
-        f"--array={_ranges(numbers)}",
+        f"--array={_format_ranges(numbers)}",
         *([f"--output={output}"] if output else []),
         "--ntasks=1",
         f"--cpus-per-task={queue['cpus']}",
         *([f"--time={math.ceil(60 * queue['hours'])}"] if queue["hours"] else []),
         *(f"--{name}={value}" for name, value in options.items()),
         "--requeue",
-        f"--signal=B:USR1@{stop_margin_s(queue['hours'])}",
+        f"--signal=B:USR1@{stop_margin_s(queue['hours'])}",  # send SIGUSR1 this many seconds before the time limit
     ]
 
 
@@ -100,16 +100,17 @@ def _pbs_options(swarm: dict[str, Any]) -> list[str]:
     options = queue["options"]
     seconds = math.ceil(3600 * queue["hours"])
     # -S is needed because PBS ignores the #! line and uses the login shell. "-l nodes=" is the old syntax for
-    # requesting resources, which both Torque and PBS Professional accept.
+    # requesting resources, which both Torque and PBS Professional accept. "-r y" allows requeueing, and "-j oe" merges
+    # standard output and error.
     lines = [f"-N {swarm['name']}", "-S /bin/bash", f"-l nodes=1:ppn={queue['cpus']}", "-r y", "-j oe"]
     if seconds:
         lines.append(f"-l walltime={seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}")
     if "mem" in options:
-        lines.append(f"-l mem={_memory(options['mem'], '{}{}b').lower()}")
+        lines.append(f"-l mem={_format_memory(options['mem'], '{}{}b').lower()}")
     return lines + [f"{flag} {options[name]}" for name, flag in (("queue", "-q"), ("account", "-A")) if name in options]
 
 
-def _memory(text: str, template: str) -> str:
+def _format_memory(text: str, template: str) -> str:
     """Convert 8G, 8gb or 8000 (megabytes) to the batch system's format. Other text is returned unchanged.
 
     `template` is a format string that receives the number and the unit's letter.
@@ -118,9 +119,9 @@ def _memory(text: str, template: str) -> str:
     return template.format(match[1], match[2].upper() or "M") if match else text
 
 
-def _ranges(numbers: Sequence[int]) -> str:
+def _format_ranges(numbers: Sequence[int]) -> str:
     """Format numbers as ranges, such as "0-3,7" for 0, 1, 2, 3, 7."""
-    parts: list[list[int]] = []
+    parts: list[list[int]] = []  # each range as [first, last], or as [first] if it has one number
     for number in sorted(numbers):
         if parts and parts[-1][-1] == number - 1:
             parts[-1][1:] = [number]

@@ -100,7 +100,7 @@ def start_jobs(home: QueueHome, request: dict) -> dict:
     with home.exclusive_lock():
         for number in node_configs:
             (home.nodes / f"n{number}").mkdir(parents=True, exist_ok=True)
-        swarm = _write_swarm(home, request, node_configs)
+        swarm = _write_jobs_config(home, request, node_configs)
         # A join ticket means that training started outside the cluster. The jobs may have no route to those peers,
         # so run a proxy on the login machine.
         if swarm["ticket"]:
@@ -108,12 +108,12 @@ def start_jobs(home: QueueHome, request: dict) -> dict:
         existing_jobs = home.jobs()
         missing = [number for number in node_configs if number not in existing_jobs]
         if missing:
-            send_reply(news=f"submitting {len(missing)} to {SYSTEMS[home.system].title}")
+            send_reply(news=f"submitting {len(missing)} job(s) to {SYSTEMS[home.system].title}")
             _submit(home, swarm, missing)
     return {"nodes": [node.status() for node in home.all_nodes() if node.name in request["nodes"]]}
 
 
-def _write_swarm(home: QueueHome, request: dict, node_configs: dict[int, dict]) -> dict:
+def _write_jobs_config(home: QueueHome, request: dict, node_configs: dict[int, dict]) -> dict:
     """Write the jobs' configuration to jobs.json and return it. An existing secret is reused."""
     previous = read_json(home.swarm_file)
     secret = previous.get("secret") or secrets.token_hex(32)
@@ -144,9 +144,9 @@ def stop_jobs(home: QueueHome, request: dict) -> dict:
     Jobs that still run after the grace period, `request["goodbye_s"]`, are cancelled too. This repeats until the queue
     lists no job, because a job may start or requeue itself in the meantime.
     """
-    with home.exclusive_lock():  # an interrupted `up` may still be submitting
+    with home.exclusive_lock():  # an interrupted `gossip deploy up` may still be submitting jobs
         system = SYSTEMS[home.system]
-        signalled: dict[tuple[str, str], int] = {}  # (id, start) -> node number; a restarted job is signalled again
+        signalled: dict[tuple[str, str], int] = {}  # (job id, start time) -> node number; a restart gives a new key
         killed: dict[tuple[str, str], int] = {}
         deadline = time.perf_counter() + request["goodbye_s"]
         pause_s = POLL_FIRST_S
@@ -154,6 +154,7 @@ def stop_jobs(home: QueueHome, request: dict) -> dict:
             waiting = [job for job in jobs.values() if job.is_waiting]
             running = {(job.id, job.began): job for job in jobs.values() if not job.is_waiting}
             run_for_jobs(home.system, system.cancel, waiting)
+            # `system.leave` is the command that signals a job to save and exit.
             to_signal = [job for key, job in running.items() if system.is_leave_repeated or key not in signalled]
             run_for_jobs(home.system, system.leave, to_signal)
             signalled.update({key: job.number for key, job in running.items()})

@@ -30,7 +30,7 @@ from gossip.deploy.ssh.remote.replies import Heartbeat, has_hung_up, send_reply
 from gossip.process.errors import MachineError
 from gossip.process.processes import wait_until
 
-EXTRA_PORTS = 8  # extra ports to try if running nodes occupy all the planned ones
+EXTRA_PORTS = 8  # extra ports to try if running nodes occupy all the planned ports
 LISTEN_MAX_S = 3600.0  # a listener exits after this long, even if the caller stays connected
 CLIENTS_MAX = 64  # connections that a listener serves at the same time
 CONNECT_TIMEOUT_S = 4.0  # timeout for connecting, and for each reply of a listener
@@ -39,7 +39,7 @@ PARALLEL_CONNECTS_MAX = 16
 PINGS = 7
 CHALLENGE_BYTES = 16
 PROOF_BYTES = 32  # size of the client's HMAC-SHA256
-KIND_BYTES = 4  # size of a request code, which is one of the following three
+REQUEST_CODE_BYTES = 4  # a request code is one of the following three constants
 ECHO = b"echo"
 UPLOAD = b"take"
 DOWNLOAD = b"give"
@@ -73,7 +73,8 @@ def measure_steps(home: Home, request: dict) -> dict:
         except MachineError as error:
             if "No such option" in str(error):
                 raise MachineError(
-                    "old gossip", "its gossip is too old to time steps; to upgrade it, run down, then up"
+                    "old gossip",
+                    "its gossip is too old to time steps; to upgrade it, run gossip deploy down, then gossip deploy up",
                 ) from None
             raise
     return {"training": training_nodes, "plans": plans}
@@ -146,19 +147,19 @@ def _serve_client(connection: socket.socket, token: bytes, size: int, seconds: f
     challenge = os.urandom(CHALLENGE_BYTES)
     connection.sendall(challenge)
     proof = read_exactly(connection, PROOF_BYTES)
-    kind = read_exactly(connection, KIND_BYTES)
-    if not hmac.compare_digest(proof, hmac.digest(token, challenge + kind, "sha256")):
+    request_code = read_exactly(connection, REQUEST_CODE_BYTES)
+    if not hmac.compare_digest(proof, hmac.digest(token, challenge + request_code, "sha256")):
         return
-    if kind == ECHO:
+    if request_code == ECHO:
         for _ in range(PINGS):
             connection.sendall(read_exactly(connection, 1))
-    elif kind == UPLOAD:
+    elif request_code == UPLOAD:
         rate, remaining = measure_receive_rate(connection, size, seconds)
         connection.sendall(struct.pack("!d", rate))
         # A connection that is closed with unread data is reset, and the client might never read the rate.
         while remaining > 0 and (count := len(connection.recv(SEND_BUFFER_BYTES))):
             remaining -= count
-    elif kind == DOWNLOAD:
+    elif request_code == DOWNLOAD:
         send_test_bytes(connection, size, seconds)
 
 
@@ -213,13 +214,13 @@ def measure_link(home: Home, request: dict) -> dict:
         return {"sent_per_s": None, "received_per_s": None, "error": connection_error_text(error)}
 
 
-def _connect(address: str, token: bytes, kind: bytes) -> socket.socket:
+def _connect(address: str, token: bytes, request_code: bytes) -> socket.socket:
     """Connect to a listener, and prove that we know the token."""
     connection = _dial(address)
     try:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         challenge = read_exactly(connection, CHALLENGE_BYTES)
-        connection.sendall(hmac.digest(token, challenge + kind, "sha256") + kind)
+        connection.sendall(hmac.digest(token, challenge + request_code, "sha256") + request_code)
     except OSError:
         connection.close()
         raise
@@ -262,8 +263,8 @@ def send_test_bytes(connection: socket.socket, size: int, seconds: float) -> byt
     payload = os.urandom(SEND_BUFFER_BYTES)
     remaining = size
     deadline = time.perf_counter() + seconds + 2 * DATA_TIMEOUT_S
-    while (left_s := deadline - time.perf_counter()) > 0:
-        readable, writable, _ = select.select([connection], [connection] if remaining else [], [], left_s)
+    while (time_left_s := deadline - time.perf_counter()) > 0:
+        readable, writable, _ = select.select([connection], [connection] if remaining else [], [], time_left_s)
         if readable:
             return connection.recv(8)
         if writable:
@@ -281,6 +282,7 @@ def measure_receive_rate(connection: socket.socket, size: int, seconds: float) -
     remaining = size
     started_at = time.perf_counter()
     arrivals: list[tuple[float, int]] = []  # (time, total bytes received by then)
+    # `seconds` counts from the first arrival.
     while remaining > 0 and (not arrivals or arrivals[-1][0] < arrivals[0][0] + seconds):
         count = connection.recv_into(buffer)
         if not count:

@@ -21,7 +21,7 @@ def receive(folder: Path, files: list) -> None:
         if file_size(part) < size:
             raise MachineError("cut off", f"the copy of {name} was cut off; run the command again")
         if file_hash(part) != sha256:
-            raise MachineError("damaged", f"the copy of {name} is not what was sent; run it again")
+            raise MachineError("damaged", f"the copy of {name} is not what was sent; run the command again")
         part.replace(path)
 
 

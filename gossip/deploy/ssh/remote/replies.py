@@ -1,6 +1,6 @@
 """Messages to the deploying machine: progress, heartbeats, and one answer or error.
 
-Each message is a line that begins with MARK, so that the output of a login script is not mistaken for one.
+Each message is a line that begins with MARK, so that the output of a login script is not mistaken for a message.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ class Heartbeat:
     """Sends a heartbeat every HEARTBEAT_S, provided that it is called often during a long action."""
 
     def __init__(self) -> None:
-        self._beat_at = time.perf_counter() + HEARTBEAT_S
+        self._next_beat_at = time.perf_counter() + HEARTBEAT_S
 
     def __call__(self) -> None:
-        if time.perf_counter() > self._beat_at:
-            self._beat_at = time.perf_counter() + HEARTBEAT_S
+        if time.perf_counter() > self._next_beat_at:
+            self._next_beat_at = time.perf_counter() + HEARTBEAT_S
             send_reply(alive=1)
