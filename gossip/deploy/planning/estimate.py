@@ -73,7 +73,7 @@ def plan(
     experiment, dataset, features = data_to_measure_on(experiment)
     threads = trainer_threads(experiment, slots)
     model = build_experiment_model(experiment, threads)
-    trainers = [_build_trainer(experiment, model, dataset, index) for index in range(2)]
+    trainers = [_trainer(experiment, model, dataset, index) for index in range(2)]
     upload_cap = experiment.node.upload_bytes_per_s
     # Costs depend on the pace (how often and how much nodes exchange), and the pace depends on the costs. So measure at
     # an initial pace, predict the real pace, and measure again at that pace.
@@ -143,7 +143,7 @@ def trainer_threads(experiment: Experiment, slots: int) -> int:
     return max(1, training_cores() // slots) if wanted == "auto" else wanted
 
 
-def _build_trainer(experiment: Experiment, model: Model, dataset: Dataset, index: int) -> Trainer:
+def _trainer(experiment: Experiment, model: Model, dataset: Dataset, index: int) -> Trainer:
     shards = experiment.data.shards
     indices = experiment.indices_of(index % shards, dataset.train_labels)
     return Trainer(experiment.train, experiment.seed, model, dataset, indices, order_seed=index)

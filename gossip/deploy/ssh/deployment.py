@@ -147,10 +147,10 @@ class StateFolder:
             state = cls(base, name)
             if state.path.is_dir():  # `gossip deploy up` creates the folder before it writes state.json
                 return state
-            hint = f"known here: {names}" if names else "create it with gossip deploy up"
+            hint = f"known here: {names}" if names else "begin it with gossip deploy up"
             raise SpecError(f"no deployment {name} in {base}; {hint}")
         if not names:
-            raise SpecError(f"no deployment in {base}; create one with gossip deploy up")
+            raise SpecError(f"no deployment in {base}; begin one with gossip deploy up")
         if "," in names:
             raise SpecError(f"several deployments in {base}: {names}; say which with --name")
         return cls(base, names)
@@ -164,7 +164,7 @@ class StateFolder:
             deployment = msgspec.json.decode(self.file.read_bytes(), type=Deployment)
         except OSError as error:
             raise SpecError(
-                f"no deployment {self.name} ({self.file}: {error.strerror}); create it with gossip deploy up"
+                f"no deployment {self.name} ({self.file}: {error.strerror}); begin it with gossip deploy up"
             ) from error
         except msgspec.DecodeError as error:
             raise SpecError(f"{self.file}: cannot be read ({error}); was it written by another version?") from error
