@@ -24,7 +24,7 @@ class SimPeers:
     """Implements the `Peers` interface of loop/means.py and the `Routes` interface of loop/downloads.py."""
 
     def __init__(self, swarm: SimSwarm, name: str) -> None:
-        """Remember the node's name. The node is looked up later, because it is created after its workers."""
+        """Store the node's name. The node is looked up later, because it does not exist yet when this is called."""
         self.key = swarm.key_of(name)
         self._swarm = swarm
         self._name = name
@@ -82,6 +82,7 @@ class SimPeers:
         on_fragment: FragmentCallback,
         should_continue: Callable[[], bool],
     ) -> Waits[None]:
+        """Download the requested model fragments from `members`, and yield polling delays in seconds meanwhile."""
         node = self._node
         self._links = MemberLinks(node.transport, SPEC_HASH)
         node.intercept = self._intercept

@@ -42,9 +42,9 @@ from gossip.rule.low_rank import LowRank, Subspace
 Rows = NDArray[np.float32]  # [n, BLOCK]: values of the n blocks in an offer
 
 # A block's range is the largest distance at which a peer can still decode it (see kernels/ranges.py).
-RANGE_FACTOR_MAX = 7.0  # a peer refuses a range above 8 times its own, which the attacker does not know exactly
+RANGE_FACTOR_MAX = 7.0  # peers refuse a range above 8 times their own; 7 leaves a margin, since theirs is unknown
 PERTURBATION_MAX = 0.8  # largest perturbation as a fraction of the range, so that peers can still decode it
-FLIP_FACTOR = -10.0  # the `Flip` attack multiplies displacements by this
+FLIP_FACTOR = -10.0  # the `Flip` attack multiplies its model's changes and its answers' updates by this
 
 EMA_WEIGHT = 0.1  # weight of the newest offer in the running statistics of peers' values
 RANGE_WIDENING = 2.0  # fabricated values need wider ranges, since they may be further from a peer's values
@@ -60,16 +60,16 @@ class RandomWeights(Replica):
         super().__init__(store, seed, config)
         x = store.x
         block_rms = np.repeat(np.sqrt(np.mean(np.square(x.reshape(-1, BLOCK)), 1)), BLOCK)
-        self._weights = np.where(x == 0, 0, block_rms * np.random.default_rng(seed).normal(size=x.size)).astype(
+        self._random_weights = np.where(x == 0, 0, block_rms * np.random.default_rng(seed).normal(size=x.size)).astype(
             np.float32
         )
 
     def _choose(self, count: int, skip_in_flight: bool, peer: bytes, turn: Turn | None) -> Blocks:
-        self.store.x[:] = self._weights
+        self.store.x[:] = self._random_weights
         return super()._choose(count, skip_in_flight, peer, turn)
 
     def _answer_blocks(self, *args: Any) -> tuple[AnyAnswer, MixStatistics]:
-        self.store.x[:] = self._weights
+        self.store.x[:] = self._random_weights
         return super()._answer_blocks(*args)
 
 
@@ -110,7 +110,7 @@ class _Liar(Replica):
 
     def _apply_blocks(self, *args: Any) -> MixStatistics:
         """Process the answer but discard its update, because the peer computed it from falsified values."""
-        x, ref = self.store.x, self.store.ref
+        x, ref = self.store.x, self.store.ref  # `ref` holds each block's values after its last exchange
         x_before, ref_before = x.copy(), ref.copy()
         statistics = super()._apply_blocks(*args)
         x[:], ref[:] = x_before, ref_before
@@ -155,7 +155,7 @@ def needs_lattice(kind: type[Replica]) -> bool:
 
 
 class Flip(_Liar):
-    """Reports its displacements with the opposite sign and ten times the magnitude."""
+    """Reports every change to its model with the opposite sign and ten times the magnitude."""
 
     def _falsify_offer(self, x: NDArray[np.float32], offer: Offer) -> Offer:
         update = (x - self.store.ref).reshape(-1, BLOCK)[offer.blocks]
@@ -187,6 +187,7 @@ class Fail(Pull):
     def _falsify_offer(self, x: NDArray[np.float32], offer: Offer) -> Offer:
         self._exchanges_started += 1
         offer = super()._falsify_offer(x, offer)
+        # Flipping one bit of each block's checksum makes the peer's decoding fail.
         return offer if self._exchanges_started % 3 == 0 else replace(offer, checks=offer.checks ^ np.uint16(1))
 
     def _answer_blocks(self, offer: Any, *args: Any) -> tuple[Answer, MixStatistics]:
@@ -208,8 +209,8 @@ class _AdaptiveLiar(_Liar):
     def __init__(self, store: ParameterStore, seed: int, config: PolicyConfig) -> None:
         super().__init__(store, seed, config)
         # The mean of peers' values is stored relative to our own values, because training moves both at a similar rate.
-        self._offsets = np.zeros((store.blocks, BLOCK), np.float32)
-        self._variance = np.zeros_like(self._offsets)  # of peers' values
+        self._peer_mean_offsets = np.zeros((store.blocks, BLOCK), np.float32)
+        self._variance = np.zeros_like(self._peer_mean_offsets)  # of peers' values
         self._offer_counts = np.zeros(store.blocks, np.int32)  # offers received for each block
         self._rng = np.random.default_rng(seed)
         self._ref_before: Rows = np.zeros((0, BLOCK), np.float32)  # `store.ref` before the current offer
@@ -220,27 +221,30 @@ class _AdaptiveLiar(_Liar):
 
     def _falsify_offer(self, x: NDArray[np.float32], offer: Offer) -> Offer:
         rows, ref = (values.reshape(-1, BLOCK)[offer.blocks] for values in (x, self.store.ref))
-        perturbation = self._false_values(rows + self._offsets[offer.blocks], self._deviation(offer), ref, None) - rows
+        perturbation = (
+            self._false_values(rows + self._peer_mean_offsets[offer.blocks], self._deviation(offer), ref, None) - rows
+        )
         return self._encode_perturbed(x, perturbation, RANGE_WIDENING * self.coder.ranges[offer.blocks], offer)
 
     def _false_levels(self, rows: Rows, offer: Offer, answer: Answer) -> NDArray[Any]:
-        level = displacement(offer.range_codes, offer.bits, 1)[:, None]
-        update = level * answer.levels.reshape(-1, BLOCK)
-        peer = rows + update  # the update has moved us half way to the peer, so adding it again gives its values
-        self._offsets[offer.blocks] -= update
-        mean = rows + self._offsets[offer.blocks]
-        false_values = self._false_values(mean, self._deviation(offer), self._ref_before, peer)
+        level_size = displacement(offer.range_codes, offer.bits, 1)[:, None]  # the update for a level of 1
+        update = level_size * answer.levels.reshape(-1, BLOCK)
+        peer_values = rows + update  # the update moved us half way to the peer, so adding it again gives its values
+        self._peer_mean_offsets[offer.blocks] -= update
+        mean = rows + self._peer_mean_offsets[offer.blocks]
+        false_values = self._false_values(mean, self._deviation(offer), self._ref_before, peer_values)
         was_decoded = update.any(1)
-        self._update_statistics(offer.blocks[was_decoded], (peer - mean)[was_decoded], level[was_decoded])
-        return np.rint((peer - false_values) / 2 / level)
+        self._update_statistics(offer.blocks[was_decoded], (peer_values - mean)[was_decoded], level_size[was_decoded])
+        return np.rint((peer_values - false_values) / 2 / level_size)
 
-    def _update_statistics(self, blocks: NDArray[np.int32], delta: Rows, level: NDArray[np.float32]) -> None:
+    def _update_statistics(self, blocks: NDArray[np.int32], delta: Rows, level_size: NDArray[np.float32]) -> None:
         """Update the running mean and variance. `delta` is a peer's values minus the current mean."""
         self._offer_counts[blocks] += 1
         rate = np.maximum(EMA_WEIGHT, 1 / self._offer_counts[blocks])[:, None].astype(np.float32)
-        self._offsets[blocks] += rate * delta
-        # Offers and answers are both quantised with a step of 2 * level. Each adds a variance of (2 level)^2 / 12.
-        squared_delta = np.square(delta) - np.square(level) * 2 / 3
+        self._peer_mean_offsets[blocks] += rate * delta
+        # Offers and answers are both quantised with a step of 2 * level_size, and each adds a variance of step^2 / 12.
+        # Subtract this quantisation noise.
+        squared_delta = np.square(delta) - np.square(level_size) * 2 / 3
         self._variance[blocks] = (1 - rate) * (self._variance[blocks] + rate * squared_delta)
 
     def _deviation(self, offer: Offer) -> Rows:

@@ -119,10 +119,10 @@ class IdleWorkers:
         self._generation = 0  # incremented on each start and stop, to cancel periods that are already scheduled
         self._steps = self._disk.steps
         self._samples = self._disk.samples
-        self._exchange_s = 0.0
+        self._exchange_s = 0.0  # total duration of all tasks so far
         self._is_stepping = False
         self._period_started_at = 0.0
-        self._ready_at = 0.0
+        self._ready_at = 0.0  # when the latest result is delivered
 
     def submit(self, effect: ev.Effect) -> None:
         match effect:
@@ -140,9 +140,9 @@ class IdleWorkers:
             case ev.SetBatch(batch):
                 self._batch = batch
             case _:
-                answer = self._answer_to(effect)
-                if answer is not None:
-                    self._answer(answer, self._timing.task_duration_s(effect))
+                result = self._answer_to(effect)
+                if result is not None:
+                    self._answer(result, self._timing.task_duration_s(effect))
 
     def _answer_to(self, effect: ev.Effect) -> ev.Input | None:
         """Return the dummy result of an effect, or None if the effect has no result."""
@@ -153,9 +153,9 @@ class IdleWorkers:
             case ev.Respond(peer, header, body):
                 share = len(body) / self._timing.offer_bytes if self._timing.offer_bytes else 0.0
                 answer = b"a" * math.ceil(share * self._timing.answer_bytes) or self.ANSWER
-                return ev.AnswerReady(peer, header.number, answer, 1, 0)
+                return ev.AnswerReady(peer, header.number, answer, 1, 0)  # 1 block offered, 0 failed
             case ev.Apply(_, header):
-                return ev.Mixed(header.number, 1, 0)
+                return ev.Mixed(header.number, 1, 0)  # 1 block offered, 0 failed
             case ev.ReadFragment(peer, index):
                 return ev.FragmentReady(peer, index, self.FRAGMENT)
             case ev.LoadFragment(peer, header):
@@ -191,6 +191,7 @@ class IdleWorkers:
         self._period_started_at = self._world.now()
         batch, step_s = self._batch, self._step_s
         steps = self._every_steps
+        # With slow steps, a real trainer reports before the period's last step. Shorten the period in the same way.
         while steps > 1 and report_is_due(steps - 1, (steps - 1) * step_s, self._every_steps):
             steps -= 1
         self._world.after(steps * step_s, self._end_period, generation, steps, batch, step_s)
@@ -200,5 +201,6 @@ class IdleWorkers:
             return
         self._steps += steps
         self._samples += steps * batch
+        # Report a dummy loss of 1.0. The median step time, the longest step time and the CPU time all equal `step_s`.
         self._deliver(ev.StepsDone(self._steps, self._samples, 1.0, step_s, step_s, step_s, self._exchange_s))
         self._schedule_period(generation)

@@ -1,4 +1,4 @@
-"""The simulated network: hosts with a bandwidth, links with a delay, and the faults of both.
+"""The simulated network: hosts with limited bandwidth, links with a delay, host crashes and link failures.
 
 It has the interface of the real transport, and counts messages, handshakes and heartbeats in the same traffic counter
 (`Ledger`). TCP's guarantees hold: frames on one link arrive in order, data sent before a close arrives before the
@@ -102,9 +102,9 @@ class _Host:
     uplink: AccessLink
     downlink: AccessLink
     links: dict[bytes, _Link] = field(default_factory=dict)
-    meters: dict[bytes, list[LinkMeter]] = field(default_factory=dict)
+    meters: dict[bytes, list[LinkMeter]] = field(default_factory=dict)  # count each link's heartbeats, by peer
     punches: dict[bytes, Punch] = field(default_factory=dict)  # NAT hole-punching attempts in progress, by peer
-    recorded_before: int = 0  # bytes already in the ledger when the host's process started
+    ledger_bytes_at_start: int = 0  # bytes already in the ledger when the host's process started
     next_heartbeat_at: float = 0.0
 
 
@@ -134,7 +134,9 @@ class Network:
 
         uplink = AccessLink(self._world, upload_rate)
         downlink = AccessLink(self._world, lambda: self.model.download_bytes_per_s)
-        self._hosts[key] = _Host(deliver, address, ledger, uplink, downlink, recorded_before=_recorded_bytes(ledger))
+        self._hosts[key] = _Host(
+            deliver, address, ledger, uplink, downlink, ledger_bytes_at_start=_recorded_bytes(ledger)
+        )
         return SimTransport(self, key)
 
     def crash(self, key: bytes) -> None:
@@ -185,7 +187,7 @@ class Network:
     def bytes_sent(self, key: bytes) -> tuple[int, int]:
         """Return the bytes sent since `attach`, without heartbeats, as counted by (the ledger, the uplink)."""
         host = self._hosts[key]
-        return _recorded_bytes(host.ledger) - host.recorded_before, host.uplink.total_bytes
+        return _recorded_bytes(host.ledger) - host.ledger_bytes_at_start, host.uplink.total_bytes
 
     def bytes_between_regions(self) -> dict[str, int]:
         """Return the bytes sent between regions so far, by kind of message."""
@@ -212,7 +214,10 @@ class Network:
         self._world.after(3 * self._delay_s(key, peer), arrive)
 
     def punch(self, key: bytes, peer: bytes, address: str, dials: bool) -> None:
-        """Start hole punching. A link opens if both ends target each other's source address within PUNCH_S."""
+        """Start hole punching. A link opens if both ends target each other's source address within PUNCH_S.
+
+        `dials` is true for exactly one of the two ends, which becomes the link's dialer.
+        """
         host = self._hosts[key]
         punch = Punch(peer, address, dials)
         host.punches[peer] = punch
@@ -372,6 +377,7 @@ class Network:
             LinkMeter(ledger, dialed=False, now=now) for ledger in (listener.ledger, *region_ledgers)
         ]
         remote_address = self.routers.listening_address if route == Route.DIALED else self.routers.source_address
+        # The second argument of `LinkUp` tells whether the event's recipient has dialed.
         listener_event = LinkUp(
             key, False, dialer.address, route=route, observed_address=self.routers.source_address(key, peer)
         )
@@ -384,7 +390,7 @@ class Network:
     def _break(self, link: _Link) -> None:
         """Break a link. Both ends notice immediately, and `_deliver_late` handles the messages in transit."""
         link.is_broken = True
-        a, b = link.last_arrival_at
+        a, b = link.last_arrival_at  # the dict's keys are the link's two hosts
         self._drop_link(a, b, link, "the connection was lost")
         self._drop_link(b, a, link, "the connection was lost")
 

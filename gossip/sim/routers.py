@@ -30,7 +30,7 @@ class Routers:
         self._routers: dict[bytes, Router] = {}
         self._homes: dict[bytes, str] = {}
         self._indices: dict[Hashable, int] = {}  # an index for each host and home network, which sets its IP address
-        self._connections = 0
+        self._connections = 0  # connections so far through routers with random ports; selects the next port
 
     def put(self, key: bytes, router: Router, home: str = "") -> None:
         """Put a host behind a router. Hosts with the same `home` share one router; by default each has its own.

@@ -65,11 +65,11 @@ EXCHANGE_CPU_FACTOR = 2.3
 JOIN_WINDOW_S = 1.0  # all other nodes join within this time after the first node has started
 SHARE_STATUS_AFTER_S = 2.0  # with `Plan.together`, the nodes learn each other's speed after this time
 RESTART_DELAY_S = (2.0, 20.0)  # minimum and maximum time from a crash to the restart or replacement
-KEYS_POLL_S = 0.2  # interval between checks of whether bad members should rejoin under new keys
-MEMBER_BYTES = 700  # memory that one node needs for each other node
+REJOIN_CHECK_EVERY_S = 0.2  # interval between checks of whether bad members should rejoin under new keys
+MEMORY_PER_PEER_BYTES = 700  # memory that one node needs for each other node
 NODE_BYTES = 150_000  # memory of one node without its model: protocol state, queues and events
 # With more nodes than this, each node's final model is evaluated on only a subset of the held-out samples.
-FULLY_EVALUATED_MAX = 100
+FULL_EVALUATION_NODES_MAX = 100
 QUICK_EVALUATION_SAMPLES = 32  # held-out samples per evaluation if `Plan.evaluates_nodes` is False
 OVERSHOOT_WARNING_RATIO = 1.2  # the user is told if the run took more than this many times the samples asked for
 
@@ -108,22 +108,24 @@ class Plan:
 
 def modelled_step_s(experiment: Experiment, parameters: int) -> float:
     """Return the estimated duration of a step on the reference machine, in seconds."""
-    products = 3 * sum(layer.products for layer in experiment.layers) * experiment.train.initial_batch
-    return STEP_OVERHEAD_S + products / MULTIPLY_ADDS_PER_S + parameters / PARAMETERS_PER_S
+    # The forward and backward passes together cost three times the forward pass.
+    multiply_adds = 3 * sum(layer.products for layer in experiment.layers) * experiment.train.initial_batch
+    return STEP_OVERHEAD_S + multiply_adds / MULTIPLY_ADDS_PER_S + parameters / PARAMETERS_PER_S
 
 
 def check_memory(node_bytes: int, nodes: int) -> None:
     """Raise SpecError if the nodes would not fit into memory. The message says how many would fit."""
     bytes_per_node = node_bytes + NODE_BYTES
     free_bytes = available_memory() * 0.9
-    needed_bytes = nodes * (bytes_per_node + MEMBER_BYTES * nodes)
+    needed_bytes = nodes * (bytes_per_node + MEMORY_PER_PEER_BYTES * nodes)
     if needed_bytes > free_bytes:
         max_nodes = int(
-            (math.sqrt(bytes_per_node**2 + 4 * MEMBER_BYTES * free_bytes) - bytes_per_node) / (2 * MEMBER_BYTES)
+            (math.sqrt(bytes_per_node**2 + 4 * MEMORY_PER_PEER_BYTES * free_bytes) - bytes_per_node)
+            / (2 * MEMORY_PER_PEER_BYTES)
         )
         raise SpecError(
-            f"--nodes {nodes}: they need {needed_bytes / 1e9:.1f} GB and {free_bytes / 1e9:.1f} GB are free; "
-            f"{max_nodes:,} fit"
+            f"--nodes {nodes}: they need {needed_bytes / 1e9:.1f} GB of memory, but {free_bytes / 1e9:.1f} GB are "
+            f"free; at most {max_nodes:,} fit"
         )
 
 
@@ -233,14 +235,14 @@ class Simulation:
         for partition in plan.conditions.partitions:
             world.after(partition.at_s, partial(self._start_partition, partition))
         self._schedule_crash()
-        self._change_keys(0)
+        self._rejoin_bad_members_if_due(0)
 
     def _run(self, guard: Callable[[], contextlib.AbstractContextManager[None]]) -> dict[str, Any]:
         started_at = time.perf_counter()
         plan = self.plan
         world = self.swarm.world
         self.console.view.begin()
-        if not self.histories:  # a simulation that was restored in mid-run has its nodes already
+        if not self.histories:  # a simulation that was restored in mid-run already has nodes
             self._start()
         if not isinstance(self.workload, UserLoops):  # users' code may need the garbage collector
             gc.disable()  # the collector would repeatedly scan millions of objects, almost none of them in a cycle
@@ -368,7 +370,7 @@ class Simulation:
         key = self.swarm.key_of(name)
         self.swarm.network.host_profiles[key] = conditions.place(rng, number)
         router = conditions.router(rng)
-        if router != Router.NONE and len(self.histories) > 1:
+        if router != Router.NONE and len(self.histories) > 1:  # the first node must be reachable, so others can join
             self.put_behind_router(name, router)
         timing = replace(self.timing, step_s=self.timing.step_s * conditions.slowness(rng))
         self.swarm.add(name, seeds, timing, self._workers, offset_s=rng.uniform(0, 1e4))
@@ -398,9 +400,9 @@ class Simulation:
         bad = self.plan.bad
         return bad is not None and (name in self._rejoined_bad_nodes or bad.includes(int(name[1:]), self.plan.nodes))
 
-    def _change_keys(self, key_changes: int) -> None:
+    def _rejoin_bad_members_if_due(self, key_changes: int) -> None:
         """Make bad members rejoin under new keys at regular intervals. `key_changes` counts the changes so far."""
-        if self.plan.bad is None or key_changes == self.plan.bad.returns:
+        if self.plan.bad is None or key_changes == self.plan.bad.returns:  # `returns` is the planned number of changes
             return
         bad = [node for node in self.swarm.alive() if self._is_bad(node.name)]
         samples = sum(node.node.lifecycle.last_report.samples for node in self.swarm.nodes.values())
@@ -411,7 +413,7 @@ class Simulation:
             for _ in bad:
                 self._join(is_bad=True)
             key_changes += 1
-        self.swarm.world.after(KEYS_POLL_S, self._change_keys, key_changes)
+        self.swarm.world.after(REJOIN_CHECK_EVERY_S, self._rejoin_bad_members_if_due, key_changes)
 
     def _schedule_crash(self) -> None:
         if self.plan.conditions.churn_per_min:
@@ -469,7 +471,7 @@ class Simulation:
         """Evaluate a node that has ended, record its result, and keep its parameters if it is a survivor."""
         self._alive_count -= 1
         lifecycle = node.node.lifecycle
-        on_all_samples = self.plan.evaluates_nodes and self.plan.nodes <= FULLY_EVALUATED_MAX
+        on_all_samples = self.plan.evaluates_nodes and self.plan.nodes <= FULL_EVALUATION_NODES_MAX
         training_result = self.workload.end(
             node.machine, has_swarm_model=lifecycle.has_swarm_model, on_all_samples=on_all_samples
         )
@@ -504,6 +506,7 @@ class Simulation:
         if training_result.loss is not None and math.isfinite(training_result.loss):
             result["held_out_loss"] = training_result.loss
         x = b"" if training_result.x is None else training_result.x.tobytes()
+        # The event's field "x" is a hash of the final parameters.
         self._record(node.name, "finished", result | {"x": hashlib.sha256(x).hexdigest()[:16]})
         if self._is_bad(node.name):
             return

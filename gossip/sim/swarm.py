@@ -42,7 +42,7 @@ from gossip.sim.routers import Router
 from gossip.sim.world import World
 
 SPEC_HASH = b"simulate"
-ROUNDING_S = 1e-9  # added to each wake-up time, so that rounding cannot wake a node just before its deadline
+WAKE_UP_MARGIN_S = 1e-9  # added to wake-up times, so that rounding cannot wake a node just before its deadline
 FIRST_KEY = b"first key of the simulated swarm"
 SWARM = SwarmName(SPEC_HASH, b"a swarm.")
 
@@ -61,7 +61,7 @@ class SimNode:
     alive: bool = True
     wakes_at: float = math.inf
     paused: bool = False
-    backlog: list[Callable[[], None]] = field(default_factory=list)  # to be called after the pause
+    backlog: list[Callable[[], None]] = field(default_factory=list)  # calls that are deferred while `paused` is true
     intercept: Callable[[WireEvent], bool] = lambda event: False  # returns True to hide an event from the engine
 
     @property
@@ -345,7 +345,7 @@ class SimSwarm:
         deadline = node.engine.next_deadline() - node.offset_s
         if deadline < node.wakes_at:
             node.wakes_at = deadline
-            self.world.after(deadline - self.world.now() + ROUNDING_S, self._tick, node)
+            self.world.after(deadline - self.world.now() + WAKE_UP_MARGIN_S, self._tick, node)
 
     def _refusal_reason(self, dialer: bytes, listener: bytes) -> str:
         """Return why `listener` refuses `dialer` under the rules of net/security.py, or "" if it accepts."""
@@ -360,7 +360,7 @@ class SimSwarm:
         return "" if any(key in accepted_keys for key in keys) else "it has no valid swarm key"
 
     def _end(self, node: SimNode) -> None:
-        """End a node's process. After the owner's rollback, start it from the newest checkpoint that is left."""
+        """End a node's process. If a rollback ended it, restart it from the newest checkpoint that is still valid."""
         if self.nodes[node.name] is not node:  # it has been restarted meanwhile
             return
         self.network.crash(node.key)
@@ -379,7 +379,7 @@ class SimSwarm:
         node.engine.tick_if_due()
         if node.engine.finished is None and node.engine.seconds_to_deadline() <= 0:
             raise InvariantError(
-                f"broken: no deadline is due after a tick (node {node.name} would spin in a busy loop)"
+                f"broken: a tick must handle every due deadline (node {node.name} would spin in a busy loop)"
             )
 
     def _resume(self, node: SimNode) -> None:

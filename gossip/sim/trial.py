@@ -41,19 +41,19 @@ from gossip.training.interface import NodeTrainer
 
 EVERY_STEPS = 2
 CAP_BYTES_PER_S = 3_000  # upload cap for the smaller model: a third of what an uncapped node sends
-# Allowed multiple of the cap. Slack is needed because a single message of a few kB takes seconds at this rate.
-CAP_SLACK = 1.5
+# The measured upload rate may exceed the cap by this factor, because one message of a few kB takes seconds at the cap.
+CAP_OVERSHOOT_FACTOR_MAX = 1.5
 CAP_WINDOW_S = 10.0  # the rate is measured over this time
 RECOVERY_S = 90.0  # time allowed for the swarm to recover after the last fault
 STOP_TIMEOUT_S = 300.0  # time allowed for all nodes to leave after a stop; an upload cap slows the final averaging
 RELATIVE_DISTANCE_MAX = 0.3  # largest distance from the mean model, relative to that model's norm
 # Memory limits per parameter and per block of 256 parameters. A parameter needs three float32: its value, its momentum,
 # and its value after its last exchange.
-STATE_BYTES = 12
+STATE_BYTES_PER_PARAMETER = 12
 STATE_BYTES_PER_BLOCK = 16
-ROUTERS = Conditions(unreachable=0.3, random_ports=0.3)
+ROUTERS = Conditions(unreachable=0.3, random_ports=0.3)  # the distribution from which nodes' NAT routers are drawn
 REPORTED_EVENTS = 8  # events of each node that a failure report shows
-EVENTS_LEFT_OUT = ("status", "checkpoint_saved", "exchange_skipped", "evaluated")
+UNREPORTED_EVENT_NAMES = ("status", "checkpoint_saved", "exchange_skipped", "evaluated")
 # See `_cause_fault`. "kill" is listed twice, to make it twice as likely. "return" restarts a node, and "echo" makes a
 # node send messages to the wrong peers.
 FAULT_KINDS = ("kill", "kill", "stop", "join", "return", "cut", "one way", "heal", "network", "pause", "echo")
@@ -152,13 +152,13 @@ class _Trial:
         self._audit.liars.clear()
         was_kept_apart_by_defence = not self._run_until_recovered()
         if was_kept_apart_by_defence:
-            require(self._is_one_swarm(), f"{RECOVERY_S:.0f} s after the last fault, all nodes train as one swarm")
+            require(self._is_one_swarm(), f"{RECOVERY_S:.0f} s after the last fault, all nodes must train as one swarm")
             self._switch_off_defence()
             require(
                 self._run_until_recovered(),
-                f"{RECOVERY_S:.0f} s without faults or the defence bring all models together",
+                f"all models must converge within {RECOVERY_S:.0f} s once faults have ended and the defence is off",
             )
-        self._check_caps()
+        self._check_upload_caps()
         mean = self._mean_model()
         drift = self._audit.drift(len(swarm.alive())) / float(np.sqrt(np.mean(mean**2)))
         if self._loops is not None:
@@ -210,7 +210,7 @@ class _Trial:
             self._models[name] = built_in.x
             workers = InlineWorkers(world, machine, built_in, EVERY_STEPS)
         else:
-            workers = loop_workers = self._loops.workers(world, machine, 0, number)
+            workers = loop_workers = self._loops.workers(world, machine, 0, number)  # shard 0; `number` is the seed
             self._trainers[name] = loop_workers.trainer
         trainer = self._trainers[name]
         parameters = self._models[name] if self._kind is Kind.STREAMED else trainer.replica.store.x
@@ -299,13 +299,13 @@ class _Trial:
             )
             replica = self._trainers[node.name].replica
             state_bytes = sum(array.nbytes for array in replica.arrays().values())
-            bound = STATE_BYTES * self._kind.dim + STATE_BYTES_PER_BLOCK * replica.store.blocks
+            bound = STATE_BYTES_PER_PARAMETER * self._kind.dim + STATE_BYTES_PER_BLOCK * replica.store.blocks
             require(
                 state_bytes <= bound,
                 f"{node.name} keeps {state_bytes:,} bytes of model state, expected at most {bound:,}",
             )
 
-    def _check_caps(self) -> None:
+    def _check_upload_caps(self) -> None:
         """Check the upload caps, once all faults are over.
 
         The caps are not checked during faults: control messages are never throttled, and may then exceed such a small
@@ -316,7 +316,10 @@ class _Trial:
         self._run(CAP_WINDOW_S if capped else 0.0)
         for node, sent in zip(capped, before, strict=True):
             share = (self._bytes_transmitted(node) - sent) / CAP_WINDOW_S / self._cap_bytes_per_s
-            require(share <= CAP_SLACK, f"{node.name} obeys its upload cap ({share:.0%} of it in {CAP_WINDOW_S:.0f} s)")
+            require(
+                share <= CAP_OVERSHOOT_FACTOR_MAX,
+                f"{node.name} must obey its upload cap (it sent at {share:.0%} of the cap for {CAP_WINDOW_S:.0f} s)",
+            )
 
     def _check_shutdown(self, loops: UserLoops) -> None:
         """Stop the run, and check that all nodes leave.
@@ -326,7 +329,7 @@ class _Trial:
         """
         swarm = self._swarm
         members = self._swarm.alive()
-        are_linked = all(len(node.node.links.up) == len(members) - 1 for node in members)
+        is_fully_connected = all(len(node.node.links.up) == len(members) - 1 for node in members)
 
         def leave(node: SimNode) -> None:
             loops.running[node.name].end()
@@ -336,13 +339,16 @@ class _Trial:
             swarm.deliver_message(members[0].name, swarm.owner.command(SWARM, 1, "stop"))
             require(
                 swarm.run(STOP_TIMEOUT_S, lambda: not swarm.alive()),
-                f"{STOP_TIMEOUT_S:.0f} s after the run is stopped, all nodes have left",
+                f"{STOP_TIMEOUT_S:.0f} s after the run is stopped, all nodes must have left",
             )
         warned = any("final averaging" in str(warning.message) for warning in caught)
         if all(node.node.lifecycle.final_averaging.by_download for node in members):
             first, *others = (self._models[node.name] for node in members)
             require(warned or all(np.array_equal(first, x) for x in others), "all nodes end with the same model")
-            require(not (warned and are_linked), "the final averaging completes if every pair of members is connected")
+            require(
+                not (warned and is_fully_connected),
+                "the final averaging completes if every pair of members is connected",
+            )
 
     def _bytes_transmitted(self, node: SimNode) -> float:
         """Return the bytes that have left a node's uplink so far."""
@@ -352,7 +358,7 @@ class _Trial:
         """Check that answers come from the right peer, and that dead members return with a new incarnation."""
         if event == "exchange_mixed":
             responder = self._swarm.key_of(self._audit.answered.pop((name, int(str(fields["id"]))))).hex()[:8]
-            require(responder == fields["peer"], f"{name} applies only the answer of its partner, {fields}")
+            require(responder == fields["peer"], f"{name} must apply only its partner's answer, {fields}")
         if event not in ("member_dead", "member_alive") or name not in self._swarm.nodes:
             return
         observer = self._swarm.nodes[name].node
@@ -365,7 +371,7 @@ class _Trial:
                     dead_incarnation = self._dead_incarnations.pop(observation)
                     require(
                         member.incarnation > dead_incarnation,
-                        f"{self._names[key]} comes back to {name} with a higher incarnation",
+                        f"{self._names[key]} must have a higher incarnation when {name} sees it alive again",
                     )
 
     def _run_until_recovered(self) -> bool:
@@ -403,7 +409,7 @@ class _Trial:
         lines = [f"seed {self._seed}, {self._kind.value}, {self._swarm.world.now():.2f} s, faults {dict(self._faults)}"]
         for node in self._swarm.nodes.values():
             lines += [self._describe_node(node) if node.alive else f"{node.name} is gone"]
-            recent_events = [line for line in node.events if line[1] not in EVENTS_LEFT_OUT][-REPORTED_EVENTS:]
+            recent_events = [line for line in node.events if line[1] not in UNREPORTED_EVENT_NAMES][-REPORTED_EVENTS:]
             lines += [f"    {at:8.3f} {event} {_format_fields(fields)}" for at, event, fields in recent_events]
         return "\n".join(lines)
 

@@ -25,8 +25,8 @@ LEARNING_RATE = 0.002
 class Kind(enum.Enum):
     """The trainer that all nodes of a test use. SMALL, MEDIUM and STREAMED are users' own training loops.
 
-    These three names are model sizes (loop/limits.py). An `ArrayStore` holds a copy of the model in NumPy arrays, and a
-    `DeviceStore` works on the user's tensors without a copy.
+    These three names are size classes of the user's model (loop/limits.py); STREAMED is the largest. An `ArrayStore`
+    holds a copy of the model in NumPy arrays, and a `DeviceStore` works on the user's tensors without a copy.
     """
 
     BUILT_IN = "built-in"  # the built-in trainer with an ArrayStore; models are downloaded in 8 bits
@@ -80,7 +80,7 @@ class ArrayLoop:
         return self._model.loss_and_grad(self.x, np.zeros(0, np.uint8), self._labels, self._gradient)
 
     def _step(self, progress: float) -> None:
-        self._loss()
+        self._loss()  # also writes `_gradient`
         self.x -= np.float32(LEARNING_RATE) * self._gradient
         self._second_moments += np.float32(0.1) * (np.square(self._gradient) - self._second_moments)
         self._on_step()

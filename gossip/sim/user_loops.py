@@ -36,7 +36,7 @@ from gossip.training.interface import WorkerThread
 
 # Maximum number of consecutive calls of a loop's `step` that skip optimizer.step(), as with gradient accumulation or
 # after an overflow.
-IDLE_CALLS_MAX = 100
+CALLS_WITHOUT_UPDATE_MAX = 100
 
 
 class Score(NamedTuple):
@@ -63,7 +63,7 @@ class UserLoops(Workload):
         make_loop: Creates the loop of the node with this number. All loops must have the same model and kind of
             optimizer.
         policy: The update rule, and the thresholds for rejecting harmful updates.
-        draws_curves: Evaluate the models during the run, and not only at its end.
+        draws_curves: Whether to evaluate the models during the run, for learning curves, and not only at its end.
     """
 
     def __init__(
@@ -141,7 +141,7 @@ class LoopWorkers(StagedWorkers):
         self._draws_curves = draws_curves
         self._hooks = loop.hook(trainer.step_controls, trainer.sync.on_step)
         self._finish_task: Waits[None] | None = None  # the final averaging of the models, once training has ended
-        self._idle_calls = 0
+        self._calls_without_update = 0
         trainer.sync.is_alone = False
         # With a large model, the loop has to drive the final averaging. With a small model, the node does that itself.
         if trainer.model.sends_differences:
@@ -162,6 +162,7 @@ class LoopWorkers(StagedWorkers):
             self._answer(trainer.pause(), 0.0)
         elif isinstance(effect, ev.Evaluate) and self._draws_curves:
             loss, accuracy = self._loop.evaluate()
+            # An accuracy of -1 means "not measured". The sample count is unknown, so 1 is reported.
             self._answer(
                 ev.Evaluated(-1.0 if accuracy is None else accuracy, math.nan if loss is None else loss, 1), 0.0
             )
@@ -184,9 +185,11 @@ class LoopWorkers(StagedWorkers):
         trainer = self.trainer
         steps_before = self.trainer.steps
         self._loop.step(self._peers.progress_given_own_steps(steps_before))
-        self._idle_calls = 0 if trainer.steps > steps_before else self._idle_calls + 1
-        if self._idle_calls > IDLE_CALLS_MAX:
-            raise SpecError(f"step was called {IDLE_CALLS_MAX} times in a row, and has not called optimizer.step()")
+        self._calls_without_update = 0 if trainer.steps > steps_before else self._calls_without_update + 1
+        if self._calls_without_update > CALLS_WITHOUT_UPDATE_MAX:
+            raise SpecError(
+                f"step was called {CALLS_WITHOUT_UPDATE_MAX} times in a row, and has not called optimizer.step()"
+            )
         if not trainer.sync.is_finite:
             self._deliver(ev.TrainingFailed(trainer.steps, math.nan))
             return
@@ -202,7 +205,8 @@ class LoopWorkers(StagedWorkers):
 
     def _report(self, report: ev.StepsDone) -> None:
         self._deliver(report)
-        if self.trainer.sync.has_long_steps and self._finish_task is None:  # as in `LoopMember.step`
+        # After a long step, run the work that waits for the user's thread immediately, as `LoopMember.step` does.
+        if self.trainer.sync.has_long_steps and self._finish_task is None:
             self.trainer.sync.do_jobs()
 
     # -- The end -------------------------------------------------------------------------------------
@@ -233,7 +237,7 @@ class LoopWorkers(StagedWorkers):
             return WorkloadResult(steps, steps)  # a user's loop counts each step as one sample
         loss, accuracy = self._loop.evaluate()
         failed_share = trainer.replica.counts.failed_share
-        # The 1 marks the model as evaluated, and None says that its parameters are not available.
+        # `evaluated_samples` is 1 to mark the model as evaluated, and `x` is None: the parameters are not available.
         return WorkloadResult(steps, steps, -1.0 if accuracy is None else accuracy, 1, None, failed_share, loss)
 
     def close(self) -> None:

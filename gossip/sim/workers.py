@@ -32,7 +32,7 @@ class StagedWorkers:
         trainer.period = first_period(every_steps)
         self._generation = 0  # incremented on each start and stop, to cancel steps that are already scheduled
         self._exchange_delay_s = 0.0  # CPU time that exchanges have taken since the last step began
-        self._ready_at = 0.0
+        self._ready_at = 0.0  # when the latest result is delivered
 
     def _run_stages(self, effect: ev.Effect, *, delays_step: bool) -> None:
         duration_s = self._timing.task_duration_s(effect)
@@ -42,7 +42,7 @@ class StagedWorkers:
         self._continue(self.stages.chain(effect), None, duration_s)
 
     def _continue(self, stages: list[Stage], value: Any, duration_s: float) -> None:
-        """Run the remaining stages of a chain. `value` is the output of the previous stage."""
+        """Run the remaining stages of an effect's work. `value` is the output of the previous stage."""
         if not stages:
             return
         value = stages[0].work(value)
@@ -76,7 +76,7 @@ class InlineWorkers(StagedWorkers):
         self._steps = 0  # steps since the last report
         self._step_time_sum_s = 0.0  # how long the steps since the last report took
         self._initial_batch = trainer.batch
-        self._idle_until = 0.0  # `train.steps_per_s` delays the next step until then
+        self._idle_until = 0.0  # the step rate limit `train.steps_per_s` delays the next step until this time
 
     def submit(self, effect: ev.Effect) -> None:
         if isinstance(effect, ev.StartTraining):

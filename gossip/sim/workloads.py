@@ -48,7 +48,7 @@ class WorkloadResult:
 
     steps: int
     samples: int
-    accuracy: float = -1.0  # a fraction, on `evaluated_samples` held-out samples; -1 for none
+    accuracy: float = -1.0  # from 0 to 1, on `evaluated_samples` held-out samples; -1 if not measured
     evaluated_samples: int = 0
     x: NDArray[np.float32] | None = None  # the final parameters, float32[dim]; None if they are unavailable
     failed_share: float = 0.0  # fraction of blocks in recent exchanges that could not be decoded
@@ -104,8 +104,9 @@ class Training(Workload):
         template_trainer = self._build_trainer(0, 0, dataset)
         self.parameters = template_trainer.store.exchanged
         self.fragments = template_trainer.replica.fragments
-        state = sum(array.nbytes for array in template_trainer.state_in_place().arrays.values())
-        self.node_bytes = 2 * state + template_trainer.gradient.nbytes
+        state_bytes = sum(array.nbytes for array in template_trainer.state_in_place().arrays.values())
+        # A node holds its state twice: in the trainer, and in the checkpoint on its simulated disk.
+        self.node_bytes = 2 * state_bytes + template_trainer.gradient.nbytes
 
     def workers(self, world: World, machine: Machine, shard: int, order_seed: int) -> Workers:
         trainer = self.new_trainer(machine, shard, order_seed, self.dataset)

@@ -35,7 +35,7 @@ ADVERTISE_EXPECTED = (
     f'{ADDRESS_EXPECTED}; up to {ADDRESSES_MAX} of them with commas between; or "{NONE}" for a node that only dials out'
 )
 ENDPOINT_EXPECTED = "tcp://HOST:PORT, like tcp://0.0.0.0:7700 or tcp://[::1]:7700, with a port from 0 to 65535"
-# The advice for a ticket that works in one network only.
+# The end of a message that advises the user how to make a node reachable from outside its local network.
 REACHABILITY_ADVICE = (
     "--open-port or --meet HOST (a public machine that runs `gossip meet`), or forward a fixed port to it and add "
     "--listen PORT --advertise ROUTER:PORT; then use its new ticket"
@@ -47,8 +47,8 @@ _HOST = r"\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9]([A-Za-z0-9._-]*[A-Za-z0-9])?"
 _ADDRESS = re.compile(rf"(?P<host>{_HOST}):(?P<port>[0-9]{{1,5}})", re.ASCII)
 # A link-local IPv6 address needs its interface after a "%". Interface names are valid on this machine only, so they
 # are accepted where a node listens, and nowhere else.
-_SCOPED = r"\[[0-9A-Fa-f:.]+%[A-Za-z0-9._-]+\]"
-_ENDPOINT = re.compile(rf"tcp://(?P<host>\*|{_SCOPED}|{_HOST}):(?P<port>[0-9]{{1,5}})", re.ASCII)
+_IPV6_WITH_INTERFACE = r"\[[0-9A-Fa-f:.]+%[A-Za-z0-9._-]+\]"
+_ENDPOINT = re.compile(rf"tcp://(?P<host>\*|{_IPV6_WITH_INTERFACE}|{_HOST}):(?P<port>[0-9]{{1,5}})", re.ASCII)
 _PORT = re.compile(r":?[0-9]{1,5}", re.ASCII)
 _PORT_MAX = 65_535
 _PRIVATE_DOMAINS = (".local", ".home.arpa", ".internal", ".lan", ".localdomain", ".fritz.box")
@@ -108,7 +108,9 @@ def normalise_meeting_points(values: str | Iterable[str], option: str = "--meet"
     if len(points) > MEETING_POINTS_MAX:
         raise SpecError(f"{option}: {len(points)} meeting points; expected {MEETING_POINTS_MAX} at most")
     if len(",".join(map(meeting_point_address, points))) > ADDRESS_CHARS_MAX:
-        raise SpecError(f"{option}: these names are too long for a ticket; give fewer, or their IP addresses")
+        raise SpecError(
+            f"{option}: these names are too long for a ticket; give fewer meeting points, or use IP addresses"
+        )
     return points
 
 

@@ -49,8 +49,8 @@ def with_backbone_settings(recipe: Recipe, model: ModelSpec, train: TrainSpec, b
     )
     if name and model.torch:
         raise SpecError(
-            f"model.backbone = {name!r}: expected layers after it, not a PyTorch model; make the pretrained network a "
-            "part of your module"
+            f"model.backbone = {name!r}: a backbone needs model.layers, not a PyTorch model; make the pretrained "
+            "network a part of your module"
         )
     if name and (layer := image_layer_of(model)):
         key = f"model.preset = {model.preset!r}" if model.preset else f"model.layers = {list(model.layers)}"
@@ -85,7 +85,7 @@ def recipe_of_features(image_recipe: Recipe, backbone: Backbone, train_samples: 
     )
     return Recipe(
         name=image_recipe.name,
-        format="float-own",  # the format of features that needs no files
+        format="float-own",  # float32 features, in a recipe that lists no files
         shape=(1, backbone.features, 1),
         classes=image_recipe.classes,
         mean=NORMALISATION[0],
@@ -108,11 +108,11 @@ def with_head(table: dict[str, Any], features: Recipe, shards: int) -> dict[str,
 
 def _backbone_for_features(recipe: Recipe, model: ModelSpec, base_dir: Path | None) -> tuple[str, str]:
     name, sha256 = recipe.backbone or "", recipe.backbone_sha256 or ""
-    if model.backbone not in ("", name) and not _refers_to(model.backbone, name, base_dir):
+    if model.backbone not in ("", name) and not _is_alias_of_backbone(model.backbone, name, base_dir):
         raise SpecError(
             f"the backbone cannot be changed to {model.backbone!r} here, because data.recipe has the features that "
-            f"{name} computed, not the photos; give their folder instead: gossip train PHOTOS --backbone "
-            f"{model.backbone}"
+            f"{name} computed, not the photos; give the folder of photos instead: gossip train PHOTOS "
+            f"--backbone {model.backbone}"
         )
     if model.backbone_sha256 not in ("", sha256):
         raise SpecError(
@@ -122,7 +122,7 @@ def _backbone_for_features(recipe: Recipe, model: ModelSpec, base_dir: Path | No
     return name, sha256
 
 
-def _refers_to(text: str, name: str, base_dir: Path | None) -> bool:
+def _is_alias_of_backbone(text: str, name: str, base_dir: Path | None) -> bool:
     """Return whether a user's text is another way to name this backbone, such as a folder with its weights."""
     with contextlib.suppress(GossipError):
         return base_dir is not None and _lookup_backbone(text, base_dir).name == name
@@ -136,13 +136,13 @@ def _backbone_for_pixels(recipe: Recipe, model: ModelSpec, base_dir: Path | None
     if base_dir is None:
         raise SpecError(f"{key}: expected a recipe of its features")
     if recipe.dtype != "uint8" or recipe.columns or recipe.shape[0] == 1:
-        raise SpecError(f"{key}: a backbone reads photos, but {recipe.name} is a table; leave it out")
+        raise SpecError(f"{key}: a backbone reads photos, but {recipe.name} is a table; remove model.backbone")
     if recipe.shape[2] not in (1, 3):
         raise SpecError(f"{key}: {recipe.name} has {recipe.shape[2]} channels; expected grey or colour images")
     if recipe.is_own:
         raise SpecError(
-            f"{key}: the members of this swarm train on pixels; begin a new one: gossip node DATA --backbone "
-            f"{model.backbone}"
+            f"{key}: the members of this swarm train on pixels; to use a backbone, start a new swarm: gossip node DATA "
+            f"--backbone {model.backbone}"
         )
     try:
         backbone = _lookup_backbone(model.backbone, base_dir)

@@ -53,7 +53,7 @@ def with_current_data(
         return experiment
     path = Path(os.fsdecode(origin.path))
     if not path.exists():
-        say(f"{path} is no longer there, so its prepared copy is used; if it has moved: gossip train NEW_PATH")
+        say(f"{path} is no longer there, so its prepared copy is used; if it has moved, run: gossip train NEW_PATH")
         return experiment
     read_options = ReadOptions.from_user(origin.schema_file, origin.group)
     if _is_unchanged(origin):
@@ -123,7 +123,7 @@ def _read_origin(folder: Path) -> Origin | None:
 
 def _describe_changes(old_recipe: Recipe, new_recipe: Recipe) -> str:
     parts = [
-        f"{new_recipe.train_samples + new_recipe.test_samples:,} samples, from "
+        f"{new_recipe.train_samples + new_recipe.test_samples:,} samples, previously "
         f"{old_recipe.train_samples + old_recipe.test_samples:,}"
     ]
     for verb, recipe, other_recipe in (("added", new_recipe, old_recipe), ("removed", old_recipe, new_recipe)):

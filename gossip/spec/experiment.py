@@ -50,7 +50,7 @@ NAME_MAX = 64  # the maximum length of an experiment's name, in characters
 CANONICAL_BYTES_MAX = 49_152
 
 # The settings that were added after the first release, as (section, key, default).
-ADDED_KEYS = (
+KEYS_ADDED_AFTER_FIRST_RELEASE = (
     ("data", "share", ""),
     ("model", "torch", ()),
     ("model", "backbone", ""),
@@ -61,7 +61,7 @@ ADDED_KEYS = (
     ("train", "steps_per_s", 0.0),
 )
 # The settings whose values have a unit, as (section, key, parser).
-QUANTITIES = (
+SETTINGS_WITH_UNITS = (
     ("train", "time", parse_duration),
     ("train", "early_stop_after", parse_duration),
     ("node", "upload", parse_data_rate),
@@ -176,7 +176,7 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
         del shared["node"], shared["note"]
         shared["data"]["recipe"] = self.recipe.name  # not its path, which is private; `recipe` holds its content
         # Omit newer keys that have their default values, so that earlier versions compute the same hash.
-        for section, key, default in ADDED_KEYS:
+        for section, key, default in KEYS_ADDED_AFTER_FIRST_RELEASE:
             if (shared[section][key] or default) == default:
                 del shared[section][key]
         shared["model"]["init"] = ""  # this path is private too; `init_sha256` identifies the file
@@ -206,7 +206,7 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
         return hash_of(self.canonical())
 
     def owned_by(self, owner: str) -> Experiment:
-        """Return a copy with this owner key; "" for none, as in the file from which the swarm was founded."""
+        """Return a copy with this owner key. With "", the copy has no owner, like the file that founded the swarm."""
         return msgspec.structs.replace(self, owner=owner)
 
     @property
@@ -228,10 +228,13 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
         except (SpecError, tomllib.TOMLDecodeError):
             return self
         defaults: dict[str, Any] = {
-            key: old for section, key, old in ADDED_KEYS if section == "train" and key not in stored_train
+            key: default
+            for section, key, default in KEYS_ADDED_AFTER_FIRST_RELEASE
+            if section == "train" and key not in stored_train
         }
         if "class_weights" in defaults and (self.train.class_weights == "balanced" or self.recipe.is_own):
-            defaults["weight_decay"] = stored_train.get("weight_decay", 0.0)  # added to suggestions with class_weights
+            # The version that added class_weights also added weight decay to suggestions, so restore the old value.
+            defaults["weight_decay"] = stored_train.get("weight_decay", 0.0)
         return msgspec.structs.replace(self, train=msgspec.structs.replace(self.train, **defaults))
 
     def on_this_machine(self, **options: str) -> Experiment:
@@ -392,8 +395,9 @@ def from_table(
     if table_with_head is None:
         return experiment
     note = (
-        f"{experiment.name}: its [model] and [train] are for pixels; after {experiment.model.backbone} it trains the "
-        f"suggested layers {toml_value(experiment.model.layers)}, on {experiment.train.samples:,} samples"
+        f"{experiment.name}: its [model] and [train] are for pixels; with the backbone {experiment.model.backbone}, "
+        f"the suggested layers {toml_value(experiment.model.layers)} are trained instead, on "
+        f"{experiment.train.samples:,} samples"
     )
     return msgspec.structs.replace(experiment, note=note)
 
@@ -473,18 +477,20 @@ def from_canonical(text: bytes) -> Experiment:
 
 def _build_experiment(table: dict[str, Any], base_dir: Path | None = None, recipe: Recipe | None = None) -> Experiment:
     _refuse_unknown_keys(table, (*TOP_LEVEL, *SECTIONS), "")
-    top = {key: _convert_value(table[key], kind, key) for key, kind in TOP_LEVEL.items() if key in table}
-    top.setdefault("seed", 1)
+    top_level_values = {key: _convert_value(table[key], kind, key) for key, kind in TOP_LEVEL.items() if key in table}
+    top_level_values.setdefault("seed", 1)
     sections = {name: _parse_section(table, name) for name in SECTIONS}
     model, data, node, train = sections["model"], sections["data"], sections["node"], sections["train"]
-    for section, key, parse_quantity in QUANTITIES:
+    for section, key, parse_quantity in SETTINGS_WITH_UNITS:
         if value := getattr(sections[section], key):
             with _error_prefix(f"{section}.{key} = "):
                 parse_quantity(value)
     if train.optimizer == "adamw" and "learning_rate" not in table.get("train", {}):
         raise SpecError('train.optimizer = "adamw": expected a learning_rate beside it, such as 0.001')
     if train.optimizer == "nesterov" and train.momentum == 0:
-        raise SpecError("train.momentum = 0.0: expected a number above 0 with nesterov, such as 0.9; or sgd")
+        raise SpecError(
+            "train.momentum = 0.0: expected a number above 0 with nesterov, such as 0.9; or use the sgd optimizer"
+        )
     if refusal := momentum_setting_error(sections["exchange"].momentum, train.shared_momentum, train.optimizer):
         raise SpecError(f"exchange.momentum = {sections['exchange'].momentum!r}: {refusal}")
     if not is_listenable(node.listen):
@@ -513,7 +519,7 @@ def _build_experiment(table: dict[str, Any], base_dir: Path | None = None, recip
         parse_sample(data.share).size(recipe.train_samples, len(recipe.classes))
     with _error_prefix(f"train.augment = {list(train.augment)}: "):
         train.augmentation.check(recipe.shape)
-    experiment = Experiment(**top, **sections, recipe=recipe)
+    experiment = Experiment(**top_level_values, **sections, recipe=recipe)
     with _error_prefix(
         f"model.preset = {model.preset!r}: " if model.preset else f"model.layers = {list(model.layers)}: "
     ):

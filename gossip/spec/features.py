@@ -36,16 +36,21 @@ class Features:
         self._backbone = find_backbone(experiment.model.backbone)
         dataset = load_dataset(recipe, experiment.node.data_dir)
         classes = recipe.classes
-        train = experiment.sample.take(dataset.train_labels, len(classes), experiment.seed)
-        test = _stratified_indices(
+        train_indices = experiment.sample.take(dataset.train_labels, len(classes), experiment.seed)
+        test_indices = _stratified_indices(
             dataset.test_labels, experiment.recipe_trained_on.test_samples, len(classes), experiment.seed
         )
         # An item's third field tells whether the image is held out.
         names = dataset.test_names or [f"held-out image {number}" for number in range(len(dataset.test_labels))]
-        items = [Item(f"image {number}", classes[dataset.train_labels[number]], False) for number in train]
-        items += [Item(names[number], classes[dataset.test_labels[number]], True) for number in test]
-        self._images = Source(items, Pixels(np.concatenate([dataset.train_images[train], dataset.test_images[test]])))
-        fingerprint = hashlib.sha256(msgspec.json.encode((recipe, train.tolist(), test.tolist()))).digest()
+        items = [Item(f"image {number}", classes[dataset.train_labels[number]], False) for number in train_indices]
+        items += [Item(names[number], classes[dataset.test_labels[number]], True) for number in test_indices]
+        self._images = Source(
+            items, Pixels(np.concatenate([dataset.train_images[train_indices], dataset.test_images[test_indices]]))
+        )
+        fingerprint = hashlib.sha256(
+            msgspec.json.encode((recipe, train_indices.tolist(), test_indices.tolist()))
+        ).digest()
+        # The job that computes the features and writes them as a data set.
         self.work = Preparation(with_backbone(self._images, self._backbone), recipe.name, fingerprint, classes=classes)
 
     def seconds(self) -> float:

@@ -13,22 +13,23 @@ from typing import Any
 from gossip.data.recipes import Recipe
 
 # Mean and standard deviation for normalising features. Features have unit norm, so these do not depend on the data.
-# This scale keeps the learning rate near that of other models, for which training/retention.py is tuned.
+# With this scale, a head needs about the same learning rate as other models. That matters because the thresholds in
+# training/retention.py are tuned for such learning rates.
 NORMALISATION = (0.0,), (0.1,)
 STEPS = 600  # each node takes at least this many steps
 EPOCHS = 20  # all nodes together make at least this many passes over the data
 BATCH = 64
 STEPS_PER_S = 50.0  # without a limit, a node would finish before it has connected to its peers
-BUDGET_BYTES = 2.6e6  # the bytes that a node may upload during STEPS steps
-BYTES_PER_PARAMETER = 0.8  # the cost of an exchange, with its two messages added together
+UPLOAD_BUDGET_BYTES = 2.6e6  # the bytes that a node may upload during STEPS steps
+BYTES_PER_PARAMETER = 0.8  # the traffic of one exchange, both directions together
 # Bounds on the number of steps between exchanges. The maximum applies even if it exceeds the upload budget: with an
 # exchange every 25 steps, ten nodes with MobileNetV3 and 102 classes lost 6 points of accuracy.
 EVERY_STEPS_MIN, EVERY_STEPS_MAX = 2, 8
 # Each class receives 1 / classes of the gradient, so more classes need a higher learning rate and less weight decay.
 # With higher learning rates than these, the models of nodes that have one class each drift apart.
 RATE_PER_CLASS, RATE_MIN, RATE_MAX = 0.002, 0.01, 0.1
-# The weight decay is inversely proportional to the number of classes or of photos, whichever gives less. With weaker
-# decay, a head that is trained on few photos stays dominated by its random initial weights.
+# The weight decay is min(DECAY_MAX, DECAY_TIMES_CLASSES / classes, DECAY_TIMES_PHOTOS / photos). Few photos need strong
+# decay, because the head would otherwise stay dominated by its random initial weights.
 DECAY_TIMES_CLASSES = 0.4
 DECAY_TIMES_PHOTOS = 40.0
 DECAY_MAX = 0.05
@@ -43,7 +44,7 @@ def suggested_head(recipe: Recipe, nodes: int) -> dict[str, dict[str, Any]]:
     """Return the [model], [train] and [exchange] settings for the data set of features that `recipe` describes."""
     classes = len(recipe.classes)
     photos = recipe.train_samples
-    affordable_exchanges = BUDGET_BYTES / (BYTES_PER_PARAMETER * classes * (math.prod(recipe.shape) + 1))
+    affordable_exchanges = UPLOAD_BUDGET_BYTES / (BYTES_PER_PARAMETER * classes * (math.prod(recipe.shape) + 1))
     train = {
         "samples": max(nodes * STEPS * BATCH, EPOCHS * photos),
         "batch": BATCH,

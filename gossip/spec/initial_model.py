@@ -47,7 +47,9 @@ def validate_initial_model(model: ModelSpec, layers: Sequence[Layer], base_dir: 
     if not model.init:
         return model
     if base_dir is None:
-        raise SpecError(f"model.init = {model.init!r}: a path of another machine; a swarm shares a file's digest only")
+        raise SpecError(
+            f"model.init = {model.init!r}: a path of another machine; a swarm shares only the file's SHA-256"
+        )
     path = (base_dir / model.init).resolve()
     resolved = msgspec.structs.replace(model, init=str(path), init_sha256=_digest(path))
     if model.init_sha256 not in ("", resolved.init_sha256):
@@ -80,11 +82,11 @@ def start_parameters(
     path = Path(model.init)
     saved_model = read(path)
     if _digest(path) != model.init_sha256:
-        raise SpecError(f"model.init = {model.init!r}: has changed since the experiment was read; put it back")
+        raise SpecError(f"model.init = {model.init!r}: the file has changed since the experiment was read; restore it")
     if saved_model.backbone_sha256 != model.backbone_sha256:
         raise SpecError(
             f"model.init = {model.init!r}: its backbone is {saved_model.backbone or 'none'}, and this experiment's is "
-            f"{model.backbone or 'none'}; expected a model that was trained with the same one"
+            f"{model.backbone or 'none'}; expected a model that was trained with the same backbone"
         )
     try:
         return pretrained_parameters(saved_model, layers, classes).parameters
@@ -99,6 +101,7 @@ def initial_model_event_fields(section: ModelSpec, recipe: Recipe, model: Model)
     contains "normalisation" or "classes" if these differ between the data set and the model file. If this machine lacks
     the file, "why" holds a message that says so.
     """
+    # `model.segments` lists the index ranges of the values that are not frozen.
     frozen = model.dim - sum(int(row["end"] - row["start"]) for row in model.segments)
     fields: dict[str, Any] = {"file": section.init, "sha256": section.init_sha256, "frozen": frozen}
     if model.start is None:

@@ -70,7 +70,7 @@ from gossip.spec.units import parse_duration
 
 FORM_FILE = "form.toml"  # the shared form, beside the first member's prepared data
 DEFAULT_TIME_LIMIT = "10 min"  # the longest that a run takes, unless the user sets a time
-JOIN_TIME = "2 min"  # no early stop before this, so that others can join; the warm-up has ended by then
+EARLY_STOP_AFTER = "2 min"  # the earliest early stop; it lets other members join and the warm-up end
 QUESTIONS_MAX = 5  # ask about at most this many unmatched labels; more suggest unrelated data
 UNLIMITED_SAMPLES = 10**12  # never reached, because the time limit ends the run first
 # These two settings apply if the first member's table has a constant column, whose scale is therefore unknown.
@@ -198,7 +198,7 @@ def begin_with(
     Args:
         local_data: The first member's data.
         classes: Further classes that other members may have.
-        time: The duration of the run. With "", it ends when the model stops improving: after `JOIN_TIME` at the
+        time: The duration of the run. With "", it ends when the model stops improving: after `EARLY_STOP_AFTER` at the
             earliest and `DEFAULT_TIME_LIMIT` at the latest, or sooner with a backbone.
         changes: Overrides of the experiment's settings.
 
@@ -236,7 +236,7 @@ def begin_with(
     settings["train"] |= {
         "samples": UNLIMITED_SAMPLES,
         "time": time or DEFAULT_TIME_LIMIT,
-        "early_stop_after": "" if time else JOIN_TIME,
+        "early_stop_after": "" if time else EARLY_STOP_AFTER,
     }
     if recipe.backbone:
         settings["train"] |= timing_for_local_data(has_time=bool(time))
@@ -342,6 +342,7 @@ def in_form(local_data: Own, recipe: Recipe) -> Prepared:
         for label, name in class_by_label.items()
         if not name and not same_class(label, [*local_data.answers])
     ]
+    # Only a restarted first member has a `new_run_command`. It could found a swarm that uses its new columns.
     if local_data.new_run_command and recipe.columns and not local_data.budget:
         unsupported += unsupported_by_swarm(source, recipe)
     converted_source = _convert_source(local_data, source, recipe, class_by_label)
@@ -371,7 +372,7 @@ def _check_same_task(local_data: Own, source: Source, recipe: Recipe) -> None:
         local_kind, swarm_kind = ("a table", "pictures") if source.columns else ("pictures", "tables")
         raise DataError(f"{local_data.name}: {local_kind}, but this swarm trains on {swarm_kind}")
     if local_data.new_run_command and source.label != recipe.label and source.cells and recipe.label in source.cells():
-        raise DataError(f"--label {local_data.label}: this swarm learns the column {recipe.label}{local_data.remedy}")
+        raise DataError(f"--label {local_data.label}: this swarm's label column is {recipe.label}{local_data.remedy}")
 
 
 def _convert_source(local_data: Own, source: Source, recipe: Recipe, class_by_label: Mapping[str, str]) -> Source:
@@ -380,7 +381,8 @@ def _convert_source(local_data: Own, source: Source, recipe: Recipe, class_by_la
     if not kept_indices:
         raise DataError(
             f"{local_data.name}: no class that this swarm has; yours: {', '.join(source.classes[:20])}; the swarm's: "
-            f"{', '.join(recipe.classes[:20])}; say which are the same with --as YOURS=THEIRS" + local_data.remedy
+            f"{', '.join(recipe.classes[:20])}; map your classes to the swarm's with --as YOURS=THEIRS"
+            + local_data.remedy
         )
     unmatched_labels = [item.label for item in source.items if not class_by_label[item.label]]
     source.diagnostics.leave_out("left out, since the swarm does not have their class", *unmatched_labels)
@@ -505,7 +507,8 @@ def _prepare_real_or_synthetic(
     if local_data.budget is None:
         if was_released(local_data.path):
             local_data.say(
-                f"warning: {local_data.name} had --epsilon in an earlier run; this one has none, and is not private"
+                f"warning: {local_data.name} had --epsilon in an earlier run; this run has no --epsilon, and is not "
+                "private"
             )
         return prepare(source)
     request = Request(

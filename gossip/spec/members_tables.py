@@ -85,7 +85,9 @@ def without_rare_categories(source: Source) -> Source:
         if name not in rare_categories and source_title(name, names) not in identifying_titles
     ]
     if not kept_indices:
-        raise DataError("no column to learn from: all could identify rows; expected numbers, or a few categories")
+        raise DataError(
+            "no column to learn from: every column could identify rows; expected numbers, or a few categories"
+        )
     source.diagnostics.add(
         "columns whose values could identify rows, left out, since members would see them", *sorted(identifying_titles)
     )
@@ -117,10 +119,10 @@ def _round_range(column: Column) -> Column:
 
 def _constant_column_features(columns: Sequence[Column], cells: Mapping[str, Sequence[str]]) -> list[Column]:
     """Return extra features for the constant columns, or none if they would make the recipe too large."""
-    numbers = {name: constant_from_range(low, high) for name, low, high in columns if name in cells}
-    titles = [title for title, number in numbers.items() if number is not None] + unused_titles(columns, cells)
+    constants = {name: constant_from_range(low, high) for name, low, high in columns if name in cells}
+    titles = [title for title, constant in constants.items() if constant is not None] + unused_titles(columns, cells)
     features = [
-        feature for title in titles for feature in constant_column_features(title, cells[title], numbers.get(title))
+        feature for title in titles for feature in constant_column_features(title, cells[title], constants.get(title))
     ]
     features = [feature for feature in features if len(feature[0]) <= COLUMN_CHARS_MAX]
     return features if len(msgspec.json.encode([*columns, *features])) <= COLUMNS_BYTES_MAX else []
@@ -243,16 +245,17 @@ def encode_rows_for_swarm(
     for title, field in fields.items():
         if field.type == "number" and field.role == "feature" and (field.missing or field.marks):
             report_numbers(title, TableColumn(cells[title]), field, warnings)
-    _report_constant(recipe.columns, table, warnings)
+    _report_constant_columns(recipe.columns, table, warnings)
     if not options.schema:
-        # Report the date columns whose day/month order follows neither from the recipe nor from the cells.
+        # Report the date columns whose day/month order follows neither from the recipe nor from the cells. In a date
+        # feature's name, group 2 is the column's title, and group 3 is its day/month order, if known.
         unordered_columns = (match[2] for match in map(DATE_FEATURE_NAME.fullmatch, names) if match and not match[3])
         for title in filter(None, (find_title(column, cells) for column in dict.fromkeys(unordered_columns))):
             dates = parse_dates(cells[title])
             if dates and not dates.is_order_certain:
                 warnings.add(ambiguous_dates_heading(name, dates), title)
     if recipe.dtype == "uint8":
-        _report_clipped(recipe.columns, table, warnings)
+        _report_clipped_values(recipe.columns, table, warnings)
     warnings.add("columns that the swarm does not use, left out", *unused_titles(recipe.columns, cells))
     return scale_rows(table, recipe.columns, recipe.dtype)
 
@@ -286,7 +289,7 @@ def _report_difference(difference: Difference, row_count: int, warnings: DataDia
         warnings.add(f"cells of {column} far outside the swarm's usual range, {difference.expected}", *difference.cells)
 
 
-def _report_constant(columns: Sequence[Column], table: NDArray[np.float64], warnings: DataDiagnostics) -> None:
+def _report_constant_columns(columns: Sequence[Column], table: NDArray[np.float64], warnings: DataDiagnostics) -> None:
     """Warn of columns that were constant in the first member's table, and whose features barely vary in this table.
 
     This happens if the values lie close together but far from that constant.
@@ -308,7 +311,7 @@ def _report_constant(columns: Sequence[Column], table: NDArray[np.float64], warn
             )
 
 
-def _report_clipped(columns: Sequence[Column], table: NDArray[np.float64], warnings: DataDiagnostics) -> None:
+def _report_clipped_values(columns: Sequence[Column], table: NDArray[np.float64], warnings: DataDiagnostics) -> None:
     """Warn of clipped values. A swarm founded by an earlier version clips numbers to its first member's range."""
     names = [name for name, _, _ in columns]
     for (name, low, high), values in zip(columns, table.T, strict=True):

@@ -50,11 +50,11 @@ SAMPLES_MIN, SAMPLES_MAX = 20_000, 2_000_000  # bounds on the samples that the w
 # Tables are often small, so they get a higher minimum. Training on this many rows takes about a second
 # (analysis/bench/tables.py).
 TABLE_SAMPLES_MIN = 100_000
-# A run on images trains on at least PICTURES_PER_NODE_MIN samples per node, but this minimum never exceeds
-# PICTURES_MIN_CAP in total. With half as many samples and larger batches, nodes with different classes lost 7 points of
-# accuracy, even with group normalisation (analysis/bench/pictures.py).
-PICTURES_PER_NODE_MIN = 10_000
-PICTURES_MIN_CAP = 100_000
+# A run on images trains on at least min(nodes * IMAGE_SAMPLES_PER_NODE_MIN, IMAGE_SAMPLES_MIN_CAP) samples. With half
+# as many samples and larger batches, nodes with different classes lost 7 points of accuracy, even with group
+# normalisation (analysis/bench/pictures.py).
+IMAGE_SAMPLES_PER_NODE_MIN = 10_000
+IMAGE_SAMPLES_MIN_CAP = 100_000
 EPOCHS = 40
 BATCH = 32
 SMALL_DATASET_BATCH = 16  # for data sets that are trained on for more than EPOCHS epochs
@@ -297,10 +297,10 @@ def experiment_for(
 
 def _open_in_memory(data: Any, labels: Any, read_options: ReadOptions) -> tuple[str, Source, bytes]:
     """Open a table, photos or an array in memory. Return a name, the source and a cache key."""
-    is_like_array = is_frame(data) and labels is not None and np.asarray(data).dtype != object
-    if has_named_columns(data) and (not is_like_array or read_options != INFER):
+    is_numeric_frame = is_frame(data) and labels is not None and np.asarray(data).dtype != object
+    if has_named_columns(data) and (not is_numeric_frame or read_options != INFER):
         return "table", *from_frame(data, labels, read_options)
-    if is_like_array:  # a frame of numbers is read like an array, unless it has groups or missing-value codes
+    if is_numeric_frame:  # a frame of numbers is read like an array, unless it has groups or missing-value codes
         with contextlib.suppress(DataError):
             table, key = from_frame(data, labels)
             if table.formats or any(item.group for item in table.items):
@@ -309,7 +309,7 @@ def _open_in_memory(data: Any, labels: Any, read_options: ReadOptions) -> tuple[
         return "images", *from_photo_list(data, labels, "images")
     arrays = from_arrays([(data, labels, None)], "images")
     cache_key = hashlib.sha256(np.ascontiguousarray(data).tobytes()).digest() + msgspec.json.encode(list(arrays.items))
-    if is_like_array:  # a frame's column names are part of the key
+    if is_numeric_frame:  # a frame's column names are part of the key
         cache_key += msgspec.json.encode(arrays.columns)
     return "images", arrays, cache_key
 
@@ -347,7 +347,7 @@ def suggest_settings(data: Prepared, name: str, nodes: int = 4, init: Path | Non
     if data.is_table:
         samples_min = TABLE_SAMPLES_MIN
     else:
-        samples_min = min(max(SAMPLES_MIN, nodes * PICTURES_PER_NODE_MIN), PICTURES_MIN_CAP)
+        samples_min = min(max(SAMPLES_MIN, nodes * IMAGE_SAMPLES_PER_NODE_MIN), IMAGE_SAMPLES_MIN_CAP)
     samples = min(max(EPOCHS * recipe.train_samples, samples_min), SAMPLES_MAX)
     is_small_dataset = not data.is_table and EPOCHS * recipe.train_samples < samples_min
     settings: dict[str, Any] = {
@@ -380,18 +380,21 @@ def suggest_settings(data: Prepared, name: str, nodes: int = 4, init: Path | Non
 
 def _class_imbalance_settings(data: Prepared) -> dict[str, Any]:
     """Return the [train] settings that counter class imbalance, if there is any."""
-    samples = read_manifest_file(data.folder).counts["train"]
-    if not needs_weights(samples):
+    class_sizes = read_manifest_file(data.folder).counts["train"]
+    if not needs_weights(class_sizes):
         return {}
-    rarest = min(count for count in samples if count >= WEIGHTED_SAMPLES_MIN)
-    has_majority = 2 * max(samples) > sum(samples)
-    if not has_majority and rarest < NO_MAJORITY_CLASS_SIZE_MIN:
+    smallest_class_size = min(count for count in class_sizes if count >= WEIGHTED_SAMPLES_MIN)
+    has_majority = 2 * max(class_sizes) > sum(class_sizes)
+    if not has_majority and smallest_class_size < NO_MAJORITY_CLASS_SIZE_MIN:
         return {}
     if data.recipe.backbone:  # the classification head's default weight decay is already strong
         return {"class_weights": "balanced"}
-    is_rare = has_majority and data.is_table and rarest < RARE_ROWS_PER_FEATURE * data.recipe.shape[1]
-    # Strong decay harms a model that must separate many classes, and one of many classes is nearly always small.
-    needs_strong_decay = is_rare and len(samples) <= STRONG_DECAY_CLASSES_MAX
+    may_overfit_rare_class = (
+        has_majority and data.is_table and smallest_class_size < RARE_ROWS_PER_FEATURE * data.recipe.shape[1]
+    )
+    # A table with many classes nearly always has a small class. It is exempt, because strong decay harms a model that
+    # must separate many classes.
+    needs_strong_decay = may_overfit_rare_class and len(class_sizes) <= STRONG_DECAY_CLASSES_MAX
     return {
         "class_weights": "balanced",
         "weight_decay": RARE_CLASS_WEIGHT_DECAY if needs_strong_decay else WEIGHT_DECAY,

@@ -55,13 +55,13 @@ def choose(source: Source, requested: str = "") -> Choice:
             return Choice()
         if source.dtype != "uint8" or source.columns:
             raise SpecError(
-                f"--backbone {requested}: a backbone reads photos, but these data are a table; leave it out"
+                f"--backbone {requested}: a backbone reads photos, but these data are a table; omit --backbone"
             )
         weights.fetch(backbone)
         return Choice(backbone, _backbone_notice(backbone))
     if not are_photos(source):
         return Choice()
-    candidates = [*BACKBONES.values()]
+    candidates = [*BACKBONES.values()]  # the most accurate first
     best = candidates[0]
     seconds = {candidate: expected_seconds(source, candidate) for candidate in candidates}
     backbone = next(
@@ -119,10 +119,10 @@ def forecast_of_features(source: Source) -> str:
     photos = source.photos
     count = len(source.items)
     assert photos is not None
-    looked_up = range(0, count, -(-count // CACHE_LOOKUPS_MAX))
-    uncached = [index for index in looked_up if photos.is_new(index)]
+    sampled_indices = range(0, count, -(-count // CACHE_LOOKUPS_MAX))
+    uncached = [index for index in sampled_indices if photos.is_new(index)]
     if not uncached:
-        return f"{count:,} photos; reading their features by {photos.backbone} from the cache"
+        return f"{count:,} photos; reading their {photos.backbone} features from the cache"
     photos.load()
     timings = []
     for index in uncached[:: -(-len(uncached) // TIMED_PHOTOS)]:
@@ -130,10 +130,10 @@ def forecast_of_features(source: Source) -> str:
         with contextlib.suppress(DataError, OSError):  # these errors are reported when the data set is prepared
             source.reader.pixels(index, source.reader.shape(index), "photo")
         timings.append(time.perf_counter() - started_at)
-    uncached_count = round(len(uncached) / len(looked_up) * count)
+    uncached_count = round(len(uncached) / len(sampled_indices) * count)
     # Use the median, because the first photo's time may include compiling kernels.
     seconds = max(1, round(statistics.median_low(timings) * uncached_count / available_cores()))
-    about = "about " if len(looked_up) < count else ""
+    about = "about " if len(sampled_indices) < count else ""
     subject = "their features" if uncached_count == count else f"the features of {about}{uncached_count:,} of them"
     duration = f"{seconds} s" if seconds < 120 else f"{seconds / 60:,.0f} min"
     return (

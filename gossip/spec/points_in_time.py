@@ -10,7 +10,7 @@ from gossip.errors import SpecError
 from gossip.spec.units import parse_duration
 
 EXPECTED = 'a time in the past, such as "14:30", "2026-12-24 14:30" or "20 min ago"'
-_CLOCK = re.compile(r"(?:([0-9]{4}-[0-9]{2}-[0-9]{2})[ T])?([0-9]{1,2}:[0-9]{2})(:[0-9]{2})?", re.ASCII)
+_DATE_AND_TIME = re.compile(r"(?:([0-9]{4}-[0-9]{2}-[0-9]{2})[ T])?([0-9]{1,2}:[0-9]{2})(:[0-9]{2})?", re.ASCII)
 
 
 def parse_past_time(text: str, now: float) -> float:
@@ -21,10 +21,10 @@ def parse_past_time(text: str, now: float) -> float:
     Raises:
         SpecError: If the text is malformed or the time is in the future.
     """
-    plain = text.strip()
-    clock = _CLOCK.fullmatch(plain)
+    stripped = text.strip()
+    match = _DATE_AND_TIME.fullmatch(stripped)  # the groups are the optional date, HH:MM and the optional :SS
     try:
-        timestamp = _parse_clock_time(clock[1], clock[2], clock[3], now) if clock else now - _duration_s(plain)
+        timestamp = _parse_clock_time(match[1], match[2], match[3], now) if match else now - _duration_s(stripped)
     except (ValueError, OverflowError, SpecError) as error:
         raise SpecError(f"{text!r}: expected {EXPECTED}") from error
     if not 0 <= timestamp <= now:
@@ -34,7 +34,7 @@ def parse_past_time(text: str, now: float) -> float:
 
 def format_local_time(unix_s: float, now: float) -> str:
     """Format a Unix time as local time, including the date unless it is today."""
-    local, today = time.localtime(unix_s), time.localtime(now)
+    local, today = time.localtime(unix_s), time.localtime(now)  # the first three fields are year, month and day
     return time.strftime("%H:%M:%S" if local[:3] == today[:3] else "%Y-%m-%d %H:%M:%S", local)
 
 

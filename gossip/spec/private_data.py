@@ -92,8 +92,8 @@ class Guarantee:
             f"privacy: the model and all that is sent are differentially private for each {unit}, with epsilon "
             f"{self.epsilon:g} and delta {self.delta:g}, even if all other members collude",
             f"taken as public: {public}; other members need their own --epsilon",
-            "training uses synthetic samples, and so do interim accuracies; the final one is of your real held-out "
-            "samples, and is not sent",
+            "training uses synthetic samples, and so do interim accuracies; the final accuracy is measured on your "
+            "real held-out samples, and is not sent",
         ]
 
 
@@ -151,7 +151,7 @@ def check_public_names(source: Source, declared_classes: Sequence[str], name: st
     if len(suspect_titles) > 1:
         raise DataError(
             f"{name}: the column names would be public, but {', '.join(suspect_titles[:5])} look like a row's values; "
-            "begin the table with a line of other names"
+            "begin the table with a header line whose names are not values"
         )
     rare_classes = [
         label
@@ -184,9 +184,9 @@ def prepare_synthetic_data(
         raise privacy_unsupported_error("a model that learns from pixels")
     # Prepare photos before making the release, so that the user sees the progress of the feature extraction.
     real = prepare(with_split(source), b"private") if source.photos else None
-    release, total = make_or_reuse_release(request, notify)
+    release, total_spent = make_or_reuse_release(request, notify)
     if lost_classes := sorted({*source.classes} - {*release.labels}):
-        notify(f"warning: too rare for this budget, and not learnt from your data: {', '.join(lost_classes)}")
+        notify(f"warning: classes too rare for this budget, and not learnt from your data: {', '.join(lost_classes)}")
     if request.is_founder and source.cells:
         source.diagnostics.add(
             "columns without values that are frequent enough to be released, left out",
@@ -207,7 +207,9 @@ def prepare_synthetic_data(
     preparation = Preparation(_as_source(release, source, classes), name, cache_key, classes=classes)
     prepared = preparation.cached_result() or preparation.run()
     has_schema = request.options.schema is not None
-    guarantee = Guarantee(total.epsilon, total.delta, real.folder.name, total.group, has_schema, request.budget.total)
+    guarantee = Guarantee(
+        total_spent.epsilon, total_spent.delta, real.folder.name, total_spent.group, has_schema, request.budget.total
+    )
     write_file(prepared.folder / GUARANTEE_FILE, msgspec.json.encode(guarantee), durable=True)
     return prepared
 
