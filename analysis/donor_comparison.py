@@ -18,7 +18,7 @@ from gossip.codec.fragment import Fragment, encode_fragment
 from gossip.data.store import load_dataset
 from gossip.mixing.replica import exchange
 from gossip.protocol.interface.events import DonorsCompared
-from gossip.protocol.newcomers.donor_check import WORSE_FACTOR, WORSE_LOSS, distrusted_donors
+from gossip.protocol.newcomers.donor_check import WORSE_FACTOR, WORSE_LOSS_MARGIN, distrusted_donors
 from harness.cli import Argument, ArgumentParser, Option, report, run_script
 from harness.grid import Row
 from harness.workloads import shard_trainer
@@ -104,7 +104,7 @@ def join_progress(share: float) -> float:
 
 def rejection_ratio(comparison: DonorsCompared) -> float:
     """Return the worse donor's loss relative to the threshold for rejecting it. The output calls this "strain"."""
-    return max(entry.loss / (WORSE_FACTOR * entry.loss_without + WORSE_LOSS) for entry in comparison.losses)
+    return max(entry.loss / (WORSE_FACTOR * entry.loss_without + WORSE_LOSS_MARGIN) for entry in comparison.losses)
 
 
 def measure_joins(swarm: Swarm, joins: int) -> Iterator[Row]:

@@ -140,7 +140,7 @@ def free_momentum(offerer: Node, responder: Node, share: float) -> float:
     for node, x in zip((offerer, responder), before, strict=True):
         peak = node.trainer.learning_rate
         # Use at least a tenth of the peak rate, because the displacement built up while the rate was higher.
-        rate = max(learning_rate_at(node.trainer.progress, peak, node.trainer.peak_at), 0.1 * peak)
+        rate = max(learning_rate_at(node.trainer.progress, peak, node.trainer.peak_rate_progress), 0.1 * peak)
         node.momentum -= np.float32(0.04 / rate) * (node.x - x)
     return sent
 

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import click
 from rich.console import Console
 
-from gossip.history import ENDS, NodeHistory
+from gossip.history import OUTCOMES, NodeHistory
 from gossip.observe import Event, read_events
 from gossip.ui.console import SwarmConsole, SwarmView
 from gossip.ui.summary import print_summary
@@ -121,7 +121,7 @@ def render_frame(frame: Frame, rows: int) -> str:
     """Return the SVG elements of one frame, with `rows` lines reserved for the table of nodes."""
     parts = []
     for line, (name, state, metrics) in enumerate(frame.rows, 1):
-        ended_style = "gone" if state in ENDS and state != "finished" else ""
+        ended_style = "gone" if state in OUTCOMES and state != "finished" else ""
         parts += [text_at(0, line, name[:16], ended_style or "bold"), text_at(6, line, state, state)]
         parts.append(text_at(0, line, metrics.rjust(len(HEADER)), ended_style))
     bar = rows + 1.4

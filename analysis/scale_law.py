@@ -44,10 +44,10 @@ def connected_swarm(nodes: int, seed: int = 1) -> SimSwarm:
     """Return a simulated swarm that has run for WARMUP_S seconds, so that its links are established."""
     swarm = SimSwarm(seed, SwarmSettings(every_steps=100, checkpoint_every_s=3600.0))
     swarm.checks_invariants = False
-    swarm.events_kept = 0
+    swarm.max_events_per_node = 0
     for number in range(nodes):
         swarm.add(f"n{number}", timing=Timing(0.01))
-    swarm.share_membership()
+    swarm.fill_member_tables()
     swarm.run(WARMUP_S)
     return swarm
 

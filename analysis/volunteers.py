@@ -27,7 +27,7 @@ from gossip.sim.conditions import PRESETS
 from gossip.sim.machine import Machine, Timing
 from gossip.sim.swarm import SimSwarm
 from gossip.sim.workers import InlineWorkers
-from gossip.sim.workloads import ANSWER_BYTES, OFFER_BYTES, WORKLOADS
+from gossip.sim.workloads import ANSWER_BYTES_PER_PARAMETER, OFFER_BYTES_PER_PARAMETER, WORKLOADS
 from gossip.spec.run_settings import run_settings
 from gossip.training.trainer import Trainer
 from gossip.training.warmup import warm_up
@@ -61,7 +61,7 @@ class VolunteerSwarm:
         )
         self._workload = workload = WORKLOADS["real"](self._experiment)
         self._swarm = SimSwarm(args.seed, run_settings(self._experiment, workload.fragments), HOME.network())
-        self._swarm.events_kept = 0
+        self._swarm.max_events_per_node = 0
         self._swarm.checks_invariants = False
         self._trainers: dict[str, Trainer] = {}
         self._join(OWNER)
@@ -106,7 +106,10 @@ class VolunteerSwarm:
             if name != OWNER and self._rng.random() < HOME.unreachable:
                 swarm.network.block_address(swarm.key_of(name), swarm.address_of(name))
             step_s = self._args.hour_s / self._args.steps * HOME.slowness(self._rng)
-            offer, answer = (round(size * self._workload.parameters) for size in (OFFER_BYTES, ANSWER_BYTES))
+            offer, answer = (
+                round(size * self._workload.parameters)
+                for size in (OFFER_BYTES_PER_PARAMETER, ANSWER_BYTES_PER_PARAMETER)
+            )
             timing = Timing(step_s, offer_bytes=offer, answer_bytes=answer)
             swarm.add(name, () if name == OWNER else (OWNER,), timing, self._workers)
         if name != OWNER and not self._always_online:

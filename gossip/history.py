@@ -24,8 +24,8 @@ Event = dict[str, Any]
 
 OLDER_KEPT = 2  # rotated files that are kept beside events.jsonl
 COMPLETED = ("finished", "cut off")  # outcomes of a node that trained until the end of the run
-GONE = ("left", "killed", "failed")  # outcomes of a node that stopped before the end of the run
-ENDS = (*COMPLETED, *GONE)
+EARLY_EXIT_OUTCOMES = ("left", "killed", "failed")  # outcomes of a node that stopped before the end of the run
+OUTCOMES = (*COMPLETED, *EARLY_EXIT_OUTCOMES)
 LATE_JOIN_PROGRESS = 0.02  # a node counts as a late joiner if it starts to train after this fraction of the run
 RATE_WINDOW = 4  # number of recent statuses from which rates are computed
 NUMBER_TYPES = (int, float)
@@ -67,7 +67,7 @@ def _event_line_pattern(*names: str) -> re.Pattern[bytes]:
 
 
 _NOTABLE_LINES = _event_line_pattern(*TIMELINE_EVENTS, "evaluated", "metrics", "ready", "link_up", "link_down")
-_STATE_CHANGE_LINES = _event_line_pattern(*(name for name in SIGNS_OF_LIFE if name != "status"), *ENDS, "restored")
+_STATE_CHANGE_LINES = _event_line_pattern(*(name for name in SIGNS_OF_LIFE if name != "status"), *OUTCOMES, "restored")
 # After these events a node reports no new metrics, so the status just before such an event is always parsed.
 _LAST_EVENT_MARKERS = tuple(f'"event":"{name}"'.encode() for name in ("killed", "failed", "paused"))
 
@@ -96,7 +96,7 @@ class NodeHistory:
     is_late: bool = False  # whether the node joined a run that was already in progress
     joined_at: float | None = None  # when the node started to train
     ended_at: float | None = None
-    end: str = ""  # the node's outcome, one of ENDS; "" while the node runs
+    end: str = ""  # the node's outcome, one of OUTCOMES; "" while the node runs
     why: str = ""  # the reason for a failure
     result: Event | None = None  # its `finished` event
 
@@ -174,11 +174,13 @@ class NodeHistory:
         self.phase = status.get("phase", self.phase)
         self.status = status
         self.metrics |= status
-        _append(self.statuses, {key: status[key] for key in CURVE_FIELDS if key in status}, self.curve_points_max)
+        _append_and_downsample(
+            self.statuses, {key: status[key] for key in CURVE_FIELDS if key in status}, self.curve_points_max
+        )
 
     def _on_point(self, point: Event) -> None:
         self.metrics |= point
-        _append(self.points, point, POINTS_MAX)
+        _append_and_downsample(self.points, point, POINTS_MAX)
 
     def _on_result(self, result: Event) -> None:
         self.result = result
@@ -279,7 +281,7 @@ def drop_unmeasured(event: Event) -> Event:
     return cleaned
 
 
-def _append(events: list[Event], event: Event, limit: int) -> None:
+def _append_and_downsample(events: list[Event], event: Event, limit: int) -> None:
     """Append an event. When the list reaches twice `limit`, drop every second event to downsample the curve."""
     events.append(event)
     if len(events) >= 2 * limit:
@@ -326,7 +328,7 @@ class RunHistory:
 
         Nodes that stopped early are excluded, unless all nodes stopped early.
         """
-        nodes = [node.metrics for node in self.nodes.values() if node.end not in GONE]
+        nodes = [node.metrics for node in self.nodes.values() if node.end not in EARLY_EXIT_OUTCOMES]
         nodes = nodes or [node.metrics for node in self.nodes.values()]
         metrics = {}
         for name, combine in METRIC_AGGREGATORS.items():
@@ -338,10 +340,12 @@ class RunHistory:
     @property
     def accuracy_note(self) -> str:
         """The caveats to show beside the swarm's accuracy, or "" if there are none."""
-        nodes = sorted(self.nodes.values(), key=lambda node: node.end in GONE)
+        nodes = sorted(self.nodes.values(), key=lambda node: node.end in EARLY_EXIT_OUTCOMES)
         if len(nodes) <= 1:
             return accuracy_note(nodes[0].metrics) if nodes else ""
-        cut_off_nodes = [node for node in nodes if node.end not in GONE and node.metrics.get("cut_off_from")]
+        cut_off_nodes = [
+            node for node in nodes if node.end not in EARLY_EXIT_OUTCOMES and node.metrics.get("cut_off_from")
+        ]
         state = "ended cut off" if all(node.end for node in cut_off_nodes) else "cut off"
         note = (
             f"{abbreviate_names([node.name for node in cut_off_nodes])} {state} from the other members"

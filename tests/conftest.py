@@ -90,7 +90,7 @@ def pytest_collection_finish() -> None:
 @pytest.fixture
 def runs_stay_alive(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make runs count as running for 10 minutes after their last event, longer than any test may take."""
-    monkeypatch.setattr("gossip.runs.listing.SILENT_S", 600.0)
+    monkeypatch.setattr("gossip.runs.listing.STOPPED_AFTER_SILENCE_S", 600.0)
 
 
 @pytest.fixture

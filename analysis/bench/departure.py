@@ -18,7 +18,7 @@ from gossip.sim.machine import Machine, Timing
 from gossip.sim.swarm import SimSwarm, SwarmSettings
 from gossip.sim.workers import InlineWorkers
 from gossip.spec.sections import TrainSpec
-from gossip.training.config import RETENTION, RetentionConfig
+from gossip.training.config import RETENTION_DEFAULTS, RetentionConfig
 from gossip.training.trainer import Trainer
 from gossip.util.overrides import parse_overrides, with_overrides
 from harness.cli import ArgumentParser, Option, report, run_script, subset_option
@@ -100,7 +100,7 @@ def main() -> None:
         seeds=1,
         set=Option([], "NAME=VALUE, a field of RetentionConfig", action="extend"),
     ).parse_args()
-    measure_run = partial(measure, with_overrides(RETENTION, parse_overrides(args.set)))
+    measure_run = partial(measure, with_overrides(RETENTION_DEFAULTS, parse_overrides(args.set)))
     seeds = range(1, args.seeds + 1)
     for share in args.leaves_at:
         retained = [False, True] if share < 1 else [False]

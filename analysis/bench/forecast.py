@@ -17,7 +17,7 @@ import _paths  # noqa: F401
 
 import gossip
 from gossip.runs import RunFolder
-from gossip.runs.forecast import FACTORS, factors_at
+from gossip.runs.forecast import ERROR_RATE_FACTORS, factors_at
 from harness.cli import Argument, ArgumentParser, report, run_script
 from harness.grid import Row
 from harness.workloads import make_experiment
@@ -59,7 +59,7 @@ def summarise_runs(runs: list[Path]) -> Iterator[Row]:
     """Yield the ratios for each point of progress. The output key "is_alike" is true for runs with IID data."""
     for is_iid in (True, False):
         matching_runs = [run for run in runs if (RunFolder(run).experiment().data.partition == "iid") == is_iid]
-        for progress, *_ in FACTORS[is_iid][:-1]:
+        for progress, *_ in ERROR_RATE_FACTORS[is_iid][:-1]:
             if ratios := [factor for run in matching_runs for factor in error_ratios(run, progress)]:
                 low, _, high = factors_at(progress, is_iid)
                 summary = [round(statistic(ratios), 2) for statistic in (min, statistics.median, max)]

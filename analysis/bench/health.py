@@ -180,9 +180,9 @@ def health_check_cost(steps: int = 20_000) -> float:
     start_time = time.process_time()
     for step in range(steps):
         trainer.health.on_loss(step, 0.1)
-        before = trainer.health.before(step, trainer.x)
-        if before is not None:
-            trainer.health.on_step(before, trainer.x, trainer.gradient)
+        weights_before_step = trainer.health.weights_before_step(step, trainer.x)
+        if weights_before_step is not None:
+            trainer.health.on_step(weights_before_step, trainer.x, trainer.gradient)
             trainer.health.on_dead_relu_fractions(trainer.model.dead_relu_fractions())
     return round((time.process_time() - start_time) / steps / step_s, 4)
 

@@ -36,7 +36,7 @@ LFS_POINTER = b"version https://git-lfs.github.com/spec/"
 # Names a download's temporary folder. It includes the host, because locks on NFS may cover only one machine.
 DOWNLOAD_PREFIX = f".download-{socket.gethostname()}-"
 # Checksum -> a file that the user has named, and that could not be copied to the cache.
-_UNCOPIED: dict[str, Path] = {}
+_UNCACHED_FILES: dict[str, Path] = {}
 
 
 class WeightsError(DataError):
@@ -127,8 +127,8 @@ def _cache_paths(backbone: Backbone) -> tuple[Path, Path]:
 def _local_files(backbone: Backbone) -> Iterator[Path]:
     yield from _cache_paths(backbone)
     yield from _safetensors_in(cache_file(backbone).parent)  # files that the user has copied into the cache
-    if backbone.sha256 in _UNCOPIED:
-        yield _UNCOPIED[backbone.sha256]
+    if backbone.sha256 in _UNCACHED_FILES:
+        yield _UNCACHED_FILES[backbone.sha256]
     for folder in hub.cache_folders():
         yield from hub.candidate_files(folder, backbone)
 
@@ -166,7 +166,7 @@ def _import_weights(location: Path, backbone: Backbone) -> bool:
         try:
             _store_in_cache(backbone, verified.content)
         except OSError:
-            _UNCOPIED[backbone.sha256] = verified.path.absolute()
+            _UNCACHED_FILES[backbone.sha256] = verified.path.absolute()
     return verified is not None
 
 

@@ -68,7 +68,7 @@ def _plane_parts(levels: np.ndarray, bits: int) -> tuple[Part, ...]:
     signs = np.empty(levels.size // 8, np.uint8)
     signs_bytes = bytes_for_bits(bit_packing.pack(levels, magnitudes, signs))
     planes = (Part(f"plane_{bit}", plane.tobytes()) for bit, plane in enumerate(magnitudes))
-    return *planes, Part("signs", signs[:signs_bytes].tobytes(), is_uniform=True)
+    return *planes, Part("signs", signs[:signs_bytes].tobytes(), is_incompressible=True)
 
 
 def _take_planes(reader: Reader, count: int, bits: int) -> np.ndarray:
@@ -83,11 +83,11 @@ def _take_planes(reader: Reader, count: int, bits: int) -> np.ndarray:
 def _huffman_parts(levels: np.ndarray) -> tuple[Part, ...]:
     """Encode levels with raw deflate (RFC 1951), Huffman only: random levels have no repeated strings."""
     compressor = zlib.compressobj(wbits=-zlib.MAX_WBITS, memLevel=9, strategy=zlib.Z_HUFFMAN_ONLY)
-    return (Part("levels", compressor.compress(levels.tobytes()) + compressor.flush(), is_uniform=True),)
+    return (Part("levels", compressor.compress(levels.tobytes()) + compressor.flush(), is_incompressible=True),)
 
 
 def _take_huffman(reader: Reader, count: int, bits: int) -> np.ndarray:
-    coded = reader.take("levels", min(reader.next_bytes, BODY_BYTES_MAX))
+    coded = reader.take("levels", min(reader.next_part_bytes, BODY_BYTES_MAX))
     decompressor = zlib.decompressobj(-zlib.MAX_WBITS)
     try:
         levels = np.frombuffer(bytearray(decompressor.decompress(coded, count + 1)), np.int8)

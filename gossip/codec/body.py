@@ -38,19 +38,19 @@ class Encoded:
 
 
 class Part(NamedTuple):
-    """A part to be encoded. Set `is_uniform` if its bits are uniformly random, to skip the attempt to compress it."""
+    """A part to be encoded. Set `is_incompressible` if its bits are uniformly random, to skip compression."""
 
     kind: str
     raw: bytes
-    is_uniform: bool = False
+    is_incompressible: bool = False
 
 
 def join(*parts: Part) -> Encoded:
     """Join parts into a body. A part that lz4 does not shrink is stored raw."""
     buffers: list[bytes] = []
     sizes: list[PartSize] = []
-    for kind, raw, is_uniform in parts:
-        packed = raw if is_uniform else lz4.block.compress(raw, store_size=False)
+    for kind, raw, is_incompressible in parts:
+        packed = raw if is_incompressible else lz4.block.compress(raw, store_size=False)
         is_smaller = len(packed) < len(raw)
         stored = packed if is_smaller else raw
         buffers += (PART_HEADER.pack(len(stored) | (LZ4_FLAG if is_smaller else 0)), stored)
@@ -64,7 +64,7 @@ def name_parts(codec: str) -> tuple[Part, Part]:
     Bodies of the default codec omit both parts, and never start with an empty part. Version 0.4.0 knows only the
     default codec, so the marker makes it reject the bodies of other codecs.
     """
-    return Part("codec", b"", is_uniform=True), Part("codec", codec.encode("ascii"), is_uniform=True)
+    return Part("codec", b"", is_incompressible=True), Part("codec", codec.encode("ascii"), is_incompressible=True)
 
 
 class Reader:
@@ -80,7 +80,7 @@ class Reader:
         name = DEFAULT_CODEC
         if self._remaining[: PART_HEADER.size] == _EMPTY_PART:
             self.take("codec", 0)
-            name = self.take("codec", min(self.next_bytes, RULE_NAME_CHARS_MAX)).decode("ascii", "replace")
+            name = self.take("codec", min(self.next_part_bytes, RULE_NAME_CHARS_MAX)).decode("ascii", "replace")
         if name != expected:
             raise malformed(f"a body of codec {name!r}, expected {expected!r}")
         return self
@@ -102,7 +102,7 @@ class Reader:
         return bytearray(stored)
 
     @property
-    def next_bytes(self) -> int:
+    def next_part_bytes(self) -> int:
         """Length of the next part on the wire, as its header says; 0 if none follows."""
         return (
             PART_HEADER.unpack_from(self._remaining)[0] & ~LZ4_FLAG if len(self._remaining) >= PART_HEADER.size else 0

@@ -20,7 +20,7 @@ from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
 
 NAME = "difference"
 BITS_MAX = 16
-EXACT = 32  # this bit width means plain float32, with no limit on the magnitude
+FLOAT32_BITS = 32  # this bit width means plain float32, with no limit on the magnitude
 _PREFIX = join(*name_parts(NAME)).body
 
 
@@ -29,7 +29,7 @@ class Difference(NamedTuple):
 
     values: Vector
     noise: Vector
-    is_from_start: bool  # whether the values are relative to the initial weights, rather than absolute
+    is_relative_to_initial: bool  # whether the values are relative to the initial weights, rather than absolute
 
 
 def bits_for(values: Vector, noise: float) -> int:
@@ -39,11 +39,11 @@ def bits_for(values: Vector, noise: float) -> int:
     return min(BITS_MAX, math.ceil(math.log2(max(2.0, peak / math.sqrt(3) / max(noise, 1e-30)))))
 
 
-def encode_difference(values: Vector, bits: int, is_from_start: bool) -> Encoded:
+def encode_difference(values: Vector, bits: int, is_relative_to_initial: bool) -> Encoded:
     """Encode finite values, float32[n, BLOCK]. A block takes 4 + 32 * bits bytes, or almost none if it is all 0."""
     # The part "form" holds the bit width, and whether the values are relative to the initial weights.
-    header = *name_parts(NAME), Part("form", bytes([bits, is_from_start]), is_uniform=True)
-    if bits == EXACT:
+    header = *name_parts(NAME), Part("form", bytes([bits, is_relative_to_initial]), is_incompressible=True)
+    if bits == FLOAT32_BITS:
         return join(*header, Part("difference", values.astype("<f4").tobytes()))
     half_level_count = 2 ** (bits - 1)
     peaks = np.abs(values).max(1)
@@ -68,13 +68,13 @@ def is_difference(body: bytes) -> bool:
 def decode_difference(body: bytes, blocks: int) -> Difference:
     """Decode a difference of `blocks` blocks. Raises PeerError("DECODE_FAILED") if it is malformed."""
     reader = Reader(body).expect_codec(NAME)
-    bits, is_from_start = reader.take("form", 2)
-    if bits == EXACT:
+    bits, is_relative_to_initial = reader.take("form", 2)
+    if bits == FLOAT32_BITS:
         exact = take_array(reader, "difference", blocks * BLOCK, "<f4").reshape(blocks, BLOCK)
         reader.end()
         if not np.isfinite(exact).all():
             raise malformed("difference: a value that is not finite")
-        return Difference(exact, np.zeros(blocks, np.float32), bool(is_from_start))
+        return Difference(exact, np.zeros(blocks, np.float32), bool(is_relative_to_initial))
     if not 0 < bits <= BITS_MAX:
         raise malformed(f"a difference of {bits} bits, expected 1 to {BITS_MAX}")
     spacing = take_array(reader, "spacing", blocks, "<f4")
@@ -86,4 +86,4 @@ def decode_difference(body: bytes, blocks: int) -> Difference:
     reader.end()
     values = symbols.reshape(blocks, BLOCK).astype(np.float32) - np.float32(2 ** (bits - 1) - 0.5)
     values *= spacing[:, None]
-    return Difference(values, spacing / np.float32(math.sqrt(12)), bool(is_from_start))
+    return Difference(values, spacing / np.float32(math.sqrt(12)), bool(is_relative_to_initial))

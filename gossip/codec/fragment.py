@@ -108,7 +108,7 @@ def fragment_span(n_blocks: int, index: int) -> tuple[int, int]:
     return index * size, min(size, n_blocks - index * size)
 
 
-def blocks_in(n_blocks: int, index: int) -> NDArray[np.int32]:
+def blocks_in_fragment(n_blocks: int, index: int) -> NDArray[np.int32]:
     """Return the indices of the blocks in fragment `index`. Raises IndexError beyond the last."""
     first, count = fragment_span(n_blocks, index)
     return np.arange(first, first + count, dtype=np.int32)

@@ -83,11 +83,11 @@ def momentum_parts(momentum: BlockMoments | None) -> tuple[Part, ...]:
     if momentum is None:
         return ()
     if isinstance(momentum, SquareMeans):
-        return Part("square_means", b"", is_uniform=True), Part("square_means", momentum.codes.tobytes())
+        return Part("square_means", b"", is_incompressible=True), Part("square_means", momentum.codes.tobytes())
     return (
-        Part("momentum_key", KEY.pack(momentum.key), is_uniform=True),
+        Part("momentum_key", KEY.pack(momentum.key), is_incompressible=True),
         Part("momentum_scales", momentum.codes.tobytes()),
-        Part("momentum_signs", momentum.signs.tobytes(), is_uniform=True),
+        Part("momentum_signs", momentum.signs.tobytes(), is_incompressible=True),
         # "outer" refers to the larger of the two magnitudes. Only one bit in twelve is set, so lz4 shrinks this part.
         Part("momentum_outer", momentum.magnitude_bits.tobytes()),
     )
@@ -97,7 +97,7 @@ def take_momentum(reader: Reader, blocks: int) -> BlockMoments | None:
     """Read the moments of `blocks` blocks from the end of a body, or return None if it has none. Raises PeerError."""
     if blocks == 0 or not reader.has_more:
         return None
-    if reader.next_bytes == 0:
+    if reader.next_part_bytes == 0:
         reader.take("square_means", 0)
         return SquareMeans(
             take_range_codes(reader, blocks * GROUPS, code_min=0, kind="square_means").reshape(-1, GROUPS)

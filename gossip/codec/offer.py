@@ -135,13 +135,15 @@ def _symbol_parts(offer: Offer) -> tuple[Part, ...]:
     if offer.is_compact:
         parities = np.empty(offer.blocks.size, np.uint32)
         syndromes.compute(symbols, offer.bits, parities, checks)
-        syndrome_parts = [Part("syndromes", raw, is_uniform=True) for raw in (b"", parities.astype("<u4").tobytes())]
+        syndrome_parts = [
+            Part("syndromes", raw, is_incompressible=True) for raw in (b"", parities.astype("<u4").tobytes())
+        ]
         wire_bits -= 1
         symbols = symbols & np.uint8(2**wire_bits - 1)
     return (
-        Part("checks", checks.astype("<u2").tobytes(), is_uniform=True),
+        Part("checks", checks.astype("<u2").tobytes(), is_incompressible=True),
         *syndrome_parts,
-        Part("symbols", pack_symbols(symbols, wire_bits), is_uniform=True),
+        Part("symbols", pack_symbols(symbols, wire_bits), is_incompressible=True),
     )
 
 
@@ -163,14 +165,16 @@ def decode_offer(body: bytes, n_blocks: int, frozen: np.ndarray | None = None) -
         raise malformed(f"{requested_copies} block copies requested, expected at most {REQUESTED_COPIES_MAX}")
     checks = take_array(reader, "checks", blocks.size, "<u2")
     received_syndromes = None
-    is_compact = reader.has_more and reader.next_bytes == 0
+    is_compact = reader.has_more and reader.next_part_bytes == 0
     if is_compact:
         reader.take("syndromes", 0)
         received_syndromes = take_array(reader, "syndromes", blocks.size, "<u4")
     expected = tuple(bits - 1 for bits in COMPACT_BITS) if is_compact else BITS
-    wire_bits, remainder = divmod(8 * reader.next_bytes, blocks.size * BLOCK)
+    wire_bits, remainder = divmod(8 * reader.next_part_bytes, blocks.size * BLOCK)
     if wire_bits not in expected or remainder:
-        raise malformed(f"symbols: {reader.next_bytes} bytes for {blocks.size} blocks, expected {expected} bits each")
+        raise malformed(
+            f"symbols: {reader.next_part_bytes} bytes for {blocks.size} blocks, expected {expected} bits each"
+        )
     symbols = take_symbols(reader, "symbols", blocks.size * BLOCK, wire_bits)
     bits = wire_bits + 1 if is_compact else wire_bits
     momentum = take_momentum(reader, blocks.size)

@@ -46,31 +46,31 @@ class Work:
     gradient: NDArray[np.float32]
 
 
-def audited_parameters(dim: int, number: int) -> slice:
+def audited_parameters(dim: int, challenge: int) -> slice:
     """Return the evenly spaced parameters whose gradient an audit checks.
 
-    `number` is the audit's random challenge, so a member cannot predict these parameters.
+    `challenge` is the audit's random challenge, so a member cannot predict these parameters.
     """
     stride = -(-dim // GRADIENT_MAX)
-    return slice(number % stride, dim, stride)
+    return slice(challenge % stride, dim, stride)
 
 
 def encode_work(work: Work) -> bytes:
     counts = _COUNTS.pack(work.shard, work.steps, work.samples, len(work.losses))
     bits = work.x.astype("<f4").view("<u4") + np.uint32(0x80)  # round to the nearest 24-bit value
     return join(
-        Part("counts", counts, is_uniform=True),
-        Part("losses", work.losses.astype("<f4").tobytes(), is_uniform=True),
+        Part("counts", counts, is_incompressible=True),
+        Part("losses", work.losses.astype("<f4").tobytes(), is_incompressible=True),
         Part("batches", work.batches.astype("<u4").tobytes()),
-        Part("x", bits.view(np.uint8).reshape(-1, 4)[:, 1:].tobytes(), is_uniform=True),
+        Part("x", bits.view(np.uint8).reshape(-1, 4)[:, 1:].tobytes(), is_incompressible=True),
         Part("gradient", work.gradient.astype("<f4").tobytes()),
     ).body
 
 
-def decode_work(body: bytes, dim: int, number: int) -> Work:
+def decode_work(body: bytes, dim: int, challenge: int) -> Work:
     """Decode the evidence for a model of `dim` parameters. Raises PeerError("DECODE_FAILED").
 
-    `number` is the audit's random challenge.
+    `challenge` is the audit's random challenge.
     """
     reader = Reader(body, WORK_BYTES_MAX)
     shard, steps, samples, loss_count = _COUNTS.unpack(reader.take("counts", _COUNTS.size))
@@ -81,7 +81,7 @@ def decode_work(body: bytes, dim: int, number: int) -> Work:
     bits = np.zeros((dim, 4), np.uint8)
     bits[:, 1:] = np.frombuffer(reader.take("x", 3 * dim), np.uint8).reshape(-1, 3)
     x = bits.view("<f4")[:, 0].astype(np.float32)
-    gradient = np.frombuffer(reader.take("gradient", 4 * len(range(dim)[audited_parameters(dim, number)])), "<f4")
+    gradient = np.frombuffer(reader.take("gradient", 4 * len(range(dim)[audited_parameters(dim, challenge)])), "<f4")
     reader.end()
     if not all(np.isfinite(array).all() for array in (losses, x, gradient)):
         raise malformed("a number that is not finite")

@@ -99,13 +99,13 @@ def _select_members(client: Auditor, member: str, names: dict[str, str]) -> list
 
 def _unauditable_reason(experiment: Experiment) -> str:
     """Return the reason why this experiment cannot be audited, or "" if it can."""
-    from gossip.live.auditor import REASONS
+    from gossip.live.auditor import REFUSAL_REASONS
 
     if experiment.model.torch:
-        return REASONS["OWN_LOOP"]
+        return REFUSAL_REASONS["OWN_LOOP"]
     if experiment.recipe.is_own:
-        return REASONS["OWN_DATA"]
-    return REASONS["DATA_ARRIVES"] if experiment.trains_while_data_arrives else ""
+        return REFUSAL_REASONS["OWN_DATA"]
+    return REFUSAL_REASONS["DATA_ARRIVES"] if experiment.trains_while_data_arrives else ""
 
 
 def _build_judge(client: Auditor, data_dir: str) -> Judge:

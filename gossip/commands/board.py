@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from gossip.commands.options import FOLDER, listener, option
+from gossip.commands.options import FOLDER, open_listening_socket, option
 from gossip.errors import MissingExtraError, SpecError
 from gossip.platforms.shell import install_extra
 
@@ -60,7 +60,7 @@ def board(folder: Path, port: int, host: str, urls: tuple[str, ...], if_sick: st
     watch = Watch(folder, apprise_notifier(urls) if urls else lambda title, text: None, if_sick)
     ensure_scheduler()
     config = uvicorn.Config(application(folder, key), log_level="error", timeout_graceful_shutdown=1)
-    with listener(host, port) as server_socket:
+    with open_listening_socket(host, port) as server_socket:
         threading.Thread(target=watch.run, name="watch", daemon=True).start()
         click.echo(page_url(host, port, key))
         uvicorn.Server(config).run(sockets=[server_socket])

@@ -302,16 +302,16 @@ def measure(name: str, megabytes: float) -> None:
 
     from gossip.deploy.planning.measured_table import measured_table
     from gossip.deploy.planning.verdict import verdict
-    from gossip.deploy.ssh.measuring import Measuring, traffic
+    from gossip.deploy.ssh.measuring import HostMeasurer, traffic_warning
     from gossip.observe import strict_json, write_atomically
     from gossip.ui.console import format_count
 
     state = _state(name)
     operations = _open_operations(state)
     console = operations.console
-    measuring = Measuring(operations)
+    measuring = HostMeasurer(operations)
     with state.exclusive_lock():
-        console.print(traffic(len(measuring.hosts), megabytes), soft_wrap=True)
+        console.print(traffic_warning(len(measuring.hosts), megabytes), soft_wrap=True)
         measurements = measuring.measure(int(1e6 * megabytes))
         measurements = msgspec.structs.replace(measurements, verdict=verdict(measurements))
         text = strict_json(msgspec.to_builtins(measurements), indent=1)

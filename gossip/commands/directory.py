@@ -15,7 +15,7 @@ import click
 
 from gossip.commands import meet
 from gossip.commands.board import page_url
-from gossip.commands.options import FILE, FOLDER, listener, option, text_option
+from gossip.commands.options import FILE, FOLDER, open_listening_socket, option, text_option
 from gossip.commands.output import say
 from gossip.errors import MissingExtraError, SpecError
 from gossip.platforms.shell import install_extra
@@ -101,7 +101,7 @@ def directory(
             except SpecError as error:  # for example, the disk is temporarily unavailable
                 click.echo(str(error), err=True)
 
-    with listener(host, port) as server_socket, contextlib.ExitStack() as stack:
+    with open_listening_socket(host, port) as server_socket, contextlib.ExitStack() as stack:
         point = None
         if meet_port is not None:
             point = stack.enter_context(meet.meeting_point(meet_port, meet_host, relay_rate, relay_per_day))

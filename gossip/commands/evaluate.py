@@ -23,11 +23,11 @@ from gossip.errors import SpecError, writing_to
 from gossip.platforms import shell
 from gossip.runs import RunFolder
 from gossip.runs.class_report import class_lines, class_report
-from gossip.runs.held_out_photos import NO_PHOTOS, Previews
+from gossip.runs.held_out_photos import NO_PHOTOS_MESSAGE, Previews
 from gossip.runs.mistakes import MISTAKES_MAX, Mistake, examine
 from gossip.runs.trained_model import TrainedModel, is_dark_on_light, open_model
 from gossip.ui.console import printable
-from gossip.ui.contact_sheet import CAPTIONED_TILE, captioned_sheet, drawable_class_names
+from gossip.ui.contact_sheet import CAPTIONED_TILE_PIXELS, captioned_sheet, drawable_class_names
 
 # Thresholds for the mean brightness (0 to 1) of the training images. Below DARK_MEAN_MAX, the images are probably light
 # on a dark background. Above BRIGHT_MEAN_MIN, they are probably dark on a light background.
@@ -242,10 +242,10 @@ def _draw_mistakes(out: Path, mistakes: Sequence[Mistake], classes: tuple[str, .
 
 def _photos(samples: Sequence[int], previews: Previews) -> NDArray[np.uint8]:
     """Return a thumbnail for each sample. Missing photos become grey tiles, and a message explains why."""
-    shape = CAPTIONED_TILE, CAPTIONED_TILE, 3
+    shape = CAPTIONED_TILE_PIXELS, CAPTIONED_TILE_PIXELS, 3
     photos = [previews(sample, shape) for sample in samples]
     if any(photo is None for photo in photos):
-        print(NO_PHOTOS)
+        print(NO_PHOTOS_MESSAGE)
     grey = np.full(shape, MISSING_GREY, np.uint8)
     return np.array([grey if photo is None else photo for photo in photos], np.uint8).reshape(-1, *shape)
 

@@ -33,7 +33,7 @@ def export(model: str, out: Path, is_onnx: bool) -> None:
 
     Example: gossip export --onnx runs/mnist-mlp mnist.onnx
     """
-    from gossip.models.onnx import input_of, save_onnx
+    from gossip.models.onnx import graph_input_signature, save_onnx
     from gossip.runs.trained_model import open_model
 
     if out.exists() and out.suffix != ".onnx":  # avoid overwriting the model file by mistake
@@ -42,7 +42,7 @@ def export(model: str, out: Path, is_onnx: bool) -> None:
     # `found` is the content of the model file. Older files do not store a table's columns, so these are added.
     portable = replace(trained.found, columns=trained.columns)
     result = save_onnx(portable, out)
-    name, dtype, shape = input_of(portable)
+    name, dtype, shape = graph_input_signature(portable)
     click.echo(
         f"wrote    {out}, {result['bytes']:,} bytes: {name} {dtype}[n, {', '.join(map(str, shape))}] "
         f"-> logits float32[n, {len(portable.classes)}]"

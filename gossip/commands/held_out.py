@@ -71,7 +71,8 @@ def held_out_for(model: TrainedModel, name: str, data_dir: str, recipe_name: str
     elif data_dir and is_table(data_path):
         dataset, warnings = held_out_table(data_path, model, recipe)
         held_out = HeldOut(
-            dataset, [f"all rows of {data_path.name} count, also any that the model was trained on", *warnings]
+            dataset,
+            [f"all rows of {data_path.name} are evaluated, including any that the model was trained on", *warnings],
         )
     else:
         folder = data_dir or model.data_dir

@@ -104,7 +104,7 @@ def checked_by(reader: Callable[[str], object]) -> Callable[[str], str]:
     return check
 
 
-def part(text: str) -> str | int:
+def parse_sample_size(text: str) -> str | int:
     """Parse the value of --sample: a sample count becomes an int, and anything else, such as "10%", stays a string."""
     return int(text) if text.isascii() and text.isdigit() else text
 
@@ -126,7 +126,7 @@ sample = text_option(
     'Train on a part of the data: "10%", or a number of samples such as 2000. Each class keeps its share; the '
     "seed decides which samples. Overrides data.sample in the file.",
     name="changes",  # the command receives a dict of experiment overrides for `spec.load`
-    callback=lambda context, option, text: {"data.sample": part(text)} if text else {},
+    callback=lambda context, option, text: {"data.sample": parse_sample_size(text)} if text else {},
 )
 meet = option(
     "--meet HOST[:PORT]",
@@ -142,7 +142,7 @@ open_port = option(
 )
 
 
-def listener(host: str, port: int) -> socket.socket:
+def open_listening_socket(host: str, port: int) -> socket.socket:
     """Open a listening socket, so that its address works as soon as it is printed. Raises NetworkError."""
     import socket
 

@@ -89,7 +89,7 @@ def stop(here: str, where: str | None, yes: bool, key_file: Path | None, kill: b
             "expected either RUN, to stop this machine's node, or --run, to end the run on the whole swarm"
         )
     else:
-        send_owner_command("stop", "", where, key_file, confirm=not yes and is_terminal())
+        send_owner_command("stop", "", where, key_file, confirm=not yes and can_prompt_user())
 
 
 @click.command(name="set")
@@ -222,7 +222,7 @@ def send_owner_command(
     print_json(result)
 
 
-def is_terminal() -> bool:
+def can_prompt_user() -> bool:
     """Return whether the user can be prompted. Only stdin and stderr matter, so stdout may be piped."""
     return sys.stdin.isatty() and sys.stderr.isatty()
 

@@ -38,7 +38,7 @@ DEFAULT_VALID_WITH_KEEP_S = 3_600.0  # --keep refreshes the entry, and a short v
     multiple=True,
 )
 @flag("--keep", "Refresh the entry every 10 min, until the run is over.")
-@flag("--remove", "Withdraw the entry.", name="is_removed")
+@flag("--remove", "Withdraw the entry.", name="should_remove")
 @text_option(
     "--valid TIME",
     "How long the entry and its ticket are valid, at most 31 days.  [default: 1 day; with --keep 1 h]",
@@ -53,7 +53,7 @@ def publish(
     description: str,
     places: tuple[str, ...],
     keep: bool,
-    is_removed: bool,
+    should_remove: bool,
     valid_s: float,
     key_file: Path | None,
 ) -> None:
@@ -75,11 +75,11 @@ def publish(
 
     if valid_s and valid_s > VALID_MAX_S:
         raise click.UsageError("--valid: expected 31 days at most")
-    if is_removed and keep:
+    if should_remove and keep:
         raise click.UsageError("--remove and --keep contradict each other; leave out one")
     folder = _open_run(run)
     result = dict[str, object]()
-    if is_removed:
+    if should_remove:
         result["id"] = Publisher(folder, key_file, "removed", "").remove(places).id
         click.echo(
             f"removed from {_format_directories(places)}; tickets that people have copied stay valid until they expire"

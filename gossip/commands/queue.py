@@ -98,7 +98,7 @@ def add(command: tuple[str, ...], name: str, cores: int | None, place: str, fold
     from gossip.apps.queue.store import Store
 
     shares_file_system = get_backend(place).shares_file_system
-    machine = Capacity.this()  # the resources of this machine
+    machine = Capacity.of_this_machine()  # the resources of this machine
     if name and not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", name):
         raise click.BadParameter(f"{name!r}: expected letters, digits, '.', '_' or '-'", param_hint="--name")
     words = command[0].split()
@@ -198,8 +198,8 @@ def run(stay: bool) -> None:
 
 
 @queue.command()
-@flag("--install", "Write the unit to ~/.config/systemd/user instead of printing it.", name="is_installed")
-def unit(is_installed: bool) -> None:
+@flag("--install", "Write the unit to ~/.config/systemd/user instead of printing it.", name="should_install")
+def unit(should_install: bool) -> None:
     """Print a systemd user unit that keeps the queue running.
 
     With it, the queue continues after a reboot. Without it, the queue waits for your next `gossip queue` or `gossip
@@ -207,7 +207,7 @@ def unit(is_installed: bool) -> None:
     """
     from gossip.deploy.systemd import QUEUE_UNIT, install, install_warnings, queue_unit_text, require_linux
 
-    if not is_installed:
+    if not should_install:
         click.echo(queue_unit_text().encode(), nl=False)  # systemd reads UTF-8, whatever the terminal's encoding
         return
     require_linux("after a reboot, run gossip queue to continue")

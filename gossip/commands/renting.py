@@ -7,7 +7,7 @@ import sys
 import click
 
 from gossip.deploy.rented.fleet import Fleet
-from gossip.deploy.rented.renting import Order, announce, missing, rent
+from gossip.deploy.rented.renting import Order, missing_hosts, print_rental_costs, rent
 from gossip.deploy.ssh.calls import Calls
 from gossip.deploy.ssh.deployment import Deployment, StateFolder
 from gossip.deploy.ssh.failures import HostError
@@ -23,7 +23,7 @@ def print_rent_commands(state: StateFolder, deployment: Deployment) -> None:
     """
     fleet = Fleet(state, deployment)
     unavailable = fleet.refresh(sets_shutdown=False)  # host label -> the error that makes the host unavailable
-    hosts_to_rent = missing(fleet, unavailable)
+    hosts_to_rent = missing_hosts(fleet, unavailable)
     for line in dict.fromkeys(line for host in hosts_to_rent for line in Order(fleet, host).lines()):
         click.echo(line)
     if lookup_errors := {str(error) for error in unavailable.values() if error.code != "gone"}:
@@ -56,7 +56,7 @@ def rent_missing(calls: Calls, is_confirmed: bool, only: tuple[str, ...]) -> dic
         return {}
     inaccessible = fleet.inaccessible_hosts()
     unavailable = fleet.refresh() | inaccessible
-    hosts_to_rent = [host for host in missing(fleet, unavailable) if host.label in (only or unavailable)]
+    hosts_to_rent = [host for host in missing_hosts(fleet, unavailable) if host.label in (only or unavailable)]
     if hosts_to_rent and any(
         RunFolder(file.parent).is_finished for file in state.backups.glob("*/nodes/*/run/run.json")
     ):
@@ -66,7 +66,7 @@ def rent_missing(calls: Calls, is_confirmed: bool, only: tuple[str, ...]) -> dic
     if hosts_to_rent:
         for reason in sorted({str(error) for label, error in inaccessible.items() if label in (only or inaccessible)}):
             console.print(f"cannot rent all machines: {reason}", markup=False)
-        announce(fleet, hosts_to_rent, console)
+        print_rental_costs(fleet, hosts_to_rent, console)
         if not is_confirmed and not sys.stdin.isatty():
             raise SpecError("cannot ask for confirmation without a terminal; give --yes to rent without asking")
         if not is_confirmed and not click.confirm("Rent them?", default=False):

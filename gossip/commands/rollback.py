@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from gossip.commands.options import as_json, flag, option
-from gossip.commands.owner import is_terminal, key_file, send_owner_command
+from gossip.commands.owner import can_prompt_user, key_file, send_owner_command
 
 
 @click.command()
@@ -37,7 +37,7 @@ def rollback(run: str, to: str, yes: bool, key_file: Path | None) -> None:
     now = time.time()
     rollback_point, checkpoint_time = resolve_rollback_time(find_swarm(run).run, to, now)
     time_text = format_local_time(checkpoint_time, now)
-    if not yes and is_terminal():
+    if not yes and can_prompt_user():
         question = f"Take every node of the swarm back to about {time_text}, and lose the training since?"
         click.confirm(question, abort=True, err=True)
     send_owner_command("rollback", str(rollback_point), run, key_file, description=f"back to about {time_text}")

@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from gossip.commands import data, experiments
-from gossip.commands.options import FILE, FOLDER, PATH, as_json, data_dir, flag, option, part, warm_up
+from gossip.commands.options import FILE, FOLDER, PATH, as_json, data_dir, flag, option, parse_sample_size, warm_up
 from gossip.commands.output import print_json, say
 from gossip.errors import GossipError, SpecError, writing_to
 from gossip.platforms.limits import available_cores
@@ -65,7 +65,9 @@ def _parse_jobs(text: str) -> int:
     "Try this many random combinations instead of all. Ranges are drawn log-uniformly.",
     type=click.IntRange(1, 10_000),
 )
-@option("--sample PART", 'Train on a part of the data: "10%", or a number of samples such as 2000.', read=part)
+@option(
+    "--sample PART", 'Train on a part of the data: "10%", or a number of samples such as 2000.', read=parse_sample_size
+)
 @option(
     "--samples",
     "Number of samples that each trial trains on.  [default: as many epochs as in SPEC]",
@@ -123,14 +125,14 @@ def run(
         spec, grid_words, {key: value for key, value in overrides.items() if value is not None}, backbone
     )
     say(request.note, err=True)
-    base_experiment = request.base.shared()  # has the name, seed, data and classes that all trials share
+    base_experiment = request.base.common_experiment()  # has the name, seed, data and classes that all trials share
     if (refreshed_experiment := experiments.refresh_if_data_changed(base_experiment)) is not base_experiment:
         changes = {**request.base.changes, "data.recipe": refreshed_experiment.data.recipe}
         request = replace(request, base=replace(request.base, changes=changes))
     base = request.base.with_features(
         lambda source: experiments.ensure_features(source.on_this_machine(data_dir=data_dir))
     )
-    experiment = base.shared().on_this_machine(data_dir=data_dir)
+    experiment = base.common_experiment().on_this_machine(data_dir=data_dir)
     # Backbone features are read from the cache rather than from --data-dir.
     data_dir = experiment.node.data_dir if base is request.base else ""
     load_dataset(experiment.recipe, data_dir)
@@ -146,17 +148,17 @@ def run(
             pool = Pool(worker_config, min(jobs, len(trials)), sweep_folder.path)
             runner = Sweep(sweep_folder, rows, trials, pool, request.stop_early, console.on_change)
             console.show_plan(runner)
-            if runner.unsaved:  # the number of trials without a saved result
+            if runner.unsaved_count:  # the number of trials without a saved result
                 warm_up("sweep")  # compile the Numba kernels once here, instead of in every worker
                 runner.run()
         console.show(runner.standings(), f"{experiment.name}, best first")
         console.show_best(runner)
         print_json(runner.result())
-    remaining = format_count(runner.unsaved, "trial")
-    if runner.stopped_by:  # the number of the signal that interrupted the sweep
+    remaining = format_count(runner.unsaved_count, "trial")
+    if runner.stop_signal:  # the number of the signal that interrupted the sweep
         click.echo(f"gossip: stopped; {remaining} to go; run the same command again to continue", err=True)
-        sys.exit(128 + runner.stopped_by)
-    if runner.unsaved:
+        sys.exit(128 + runner.stop_signal)
+    if runner.unsaved_count:
         raise GossipError(
             f"{remaining} failed; run the same command again to retry; see {sweep_folder.path}/worker-*.log"
         )

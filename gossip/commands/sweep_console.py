@@ -52,7 +52,7 @@ class SweepConsole:
         """Print what will be trained, and how it will be evaluated."""
         base = sweep.folder.base
         trials = len(sweep.trials)
-        experiment = base.shared()
+        experiment = base.common_experiment()
         train_size = training_set_size(experiment)
         validation_samples = validation_size(experiment)
         resume_note = f": {sweep.ended} of {trials} trials are done already" if sweep.ended else ""

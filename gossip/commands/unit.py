@@ -24,9 +24,15 @@ from gossip.errors import SpecError
 @text_option("--listen", "Address on which the new node accepts connections, now and after restarts.")
 @open_port
 @meet
-@flag("--install", "Write the unit to ~/.config/systemd/user instead of printing it.", name="is_installed")
+@flag("--install", "Write the unit to ~/.config/systemd/user instead of printing it.", name="should_install")
 def unit(
-    what: str, ticket: str, run_dir: str, listen: str, open_port: bool | None, meet: tuple[str, ...], is_installed: bool
+    what: str,
+    ticket: str,
+    run_dir: str,
+    listen: str,
+    open_port: bool | None,
+    meet: tuple[str, ...],
+    should_install: bool,
 ) -> None:
     """Print a systemd user unit that keeps a node running.
 
@@ -42,7 +48,7 @@ def unit(
     from gossip.runs import RunFolder
     from gossip.runs.pidfile import running_pid
 
-    if is_installed:
+    if should_install:
         require_linux("use gossip node --detach, which lasts until the next reboot")
     if ticket == "-":
         ticket = sys.stdin.read(8192).strip()
@@ -69,7 +75,7 @@ def unit(
                 f"to change them, give them once to gossip node --run-dir {shlex.quote(what)}"
             )
         run = RunFolder.open(Path(what))
-    if not is_installed:
+    if not should_install:
         click.echo(unit_text(run).encode(), nl=False)  # systemd reads UTF-8, whatever the terminal's encoding
         return
     name = unit_name(run)

@@ -44,10 +44,10 @@ RESTART_S = 60  # the delay before the Windows startup app restarts a failed sup
 @text_option("--listen", "Address on which others may connect.  [default: any free port]")
 @options.meet
 @options.open_port
-@flag("--install", "Do this from now on whenever you are logged in.", name="is_installed")
-@flag("--remove", "Undo --install.", name="is_removed")
+@flag("--install", "Do this from now on whenever you are logged in.", name="should_install")
+@flag("--remove", "Undo --install.", name="should_remove")
 @json_flag("Print a JSON object whenever something changes.")
-def volunteer(address: str, is_installed: bool, is_removed: bool, **option_values: Any) -> None:
+def volunteer(address: str, should_install: bool, should_remove: bool, **option_values: Any) -> None:
     """Lend this machine to a run that needs help.
 
     ADDRESS is the URL of a directory, a public listing of open runs. gossip joins a run that this machine can help, and
@@ -67,7 +67,7 @@ def volunteer(address: str, is_installed: bool, is_removed: bool, **option_value
     is_startup_app = IS_WINDOWS and sys.stdout is None and folder.is_dir()  # a Windows startup app has no console
     if is_startup_app:
         sys.stdout = sys.stderr = (folder / LOG_NAME).open("w", encoding="utf-8", errors="replace", buffering=1)
-    if is_removed:
+    if should_remove:
         forget_settings(folder)
         (_remove_startup_app if IS_WINDOWS else _remove_systemd_unit)(folder)
         return
@@ -82,10 +82,10 @@ def volunteer(address: str, is_installed: bool, is_removed: bool, **option_value
         if address
         else load_volunteer_settings(folder)
     )
-    if is_installed and is_directory(address) and not is_url(address):
+    if should_install and is_directory(address) and not is_url(address):
         existing_folder(address)  # raises if the directory's folder does not exist
     run_source_id(settings.address)  # validate the address now, not when the machine first becomes idle
-    if is_installed:
+    if should_install:
         (_add_startup_app if IS_WINDOWS else _install_systemd_unit)(settings, folder)
     elif is_startup_app:
         _supervise_while_installed(folder)

@@ -44,13 +44,15 @@ class ArrivingData:
         chunks = [chunk.samples for chunk in manifest.chunks if chunk.part == "train"]
         self.manifest = manifest
         self.mean = mean
-        self.rows = max(chunks)  # samples per slot
-        self.round = max(ROUND_CHUNKS_MIN, -(-ROUND_SAMPLES_MIN // self.rows))  # chunks per round
-        size = self.rows * sample_bytes(manifest.shape, manifest.dtype)
-        self.slot_count = min(len(chunks), max(2 * self.round, int(min(memory_bytes, 2**62) // size)))
+        self.samples_per_slot = max(chunks)  # samples per slot
+        self.chunks_per_round = max(
+            ROUND_CHUNKS_MIN, -(-ROUND_SAMPLES_MIN // self.samples_per_slot)
+        )  # chunks per round
+        size = self.samples_per_slot * sample_bytes(manifest.shape, manifest.dtype)
+        self.slot_count = min(len(chunks), max(2 * self.chunks_per_round, int(min(memory_bytes, 2**62) // size)))
         # The operating system commits pages on the first write, so unused slots cost no memory.
-        self.train_images = np.empty((self.slot_count * self.rows, *manifest.shape), manifest.dtype)
-        self.train_labels = np.zeros(self.slot_count * self.rows, np.uint16)
+        self.train_images = np.empty((self.slot_count * self.samples_per_slot, *manifest.shape), manifest.dtype)
+        self.train_labels = np.zeros(self.slot_count * self.samples_per_slot, np.uint16)
         self._test_images = np.empty((manifest.samples("test"), *manifest.shape), manifest.dtype)
         self._test_labels = np.empty(manifest.samples("test"), np.uint16)
         self._test_count = 0
@@ -66,7 +68,7 @@ class ArrivingData:
     def put(self, slot: int, number: int, content: bytes) -> int:
         """Copy a training chunk into a slot, and return its number of samples. Raises DataError if it is invalid."""
         images, labels = checked_samples(content, self.manifest, number)
-        destination = slice(slot * self.rows, slot * self.rows + len(labels))
+        destination = slice(slot * self.samples_per_slot, slot * self.samples_per_slot + len(labels))
         self.train_images[destination] = images
         self.train_labels[destination] = labels
         return len(labels)
@@ -104,7 +106,7 @@ class ChunkSampler(BatchSampler):
         """
         super().__init__(batch)
         self.rounds = 0  # the number of rounds started so far
-        self.on_planned: Callable[[], object] = lambda: None  # called when `load` has something to do
+        self.on_load_needed: Callable[[], object] = lambda: None  # called when `load` has something to do
         self._data = data
         self._read = read
         self._seed = seed
@@ -181,7 +183,7 @@ class ChunkSampler(BatchSampler):
             self.position = min(position, len(self._order))
             with self._lock:
                 self._planned_chunks = self._choose_next_round()
-            self.on_planned()
+            self.on_load_needed()
 
     def _next_order(self) -> None:
         """Advance to the planned round if it is loaded. Otherwise repeat the current round."""
@@ -198,7 +200,7 @@ class ChunkSampler(BatchSampler):
         self._order = self._shuffled_indices(self._current_round_chunks)
         self.position = 0
         if not is_loaded:
-            self.on_planned()
+            self.on_load_needed()
 
     def _choose_next_round(self) -> list[int]:
         """Choose the next round among the available chunks, preferring those not yet used in this epoch."""
@@ -211,14 +213,16 @@ class ChunkSampler(BatchSampler):
             c for c in self._assigned_chunks if c in self._available_chunks
         ]
         rng = random.Random(f"{self._seed} {self.epoch} {self.rounds}")
-        planned = rng.sample(candidates, min(self._data.round, len(candidates)))
+        planned = rng.sample(candidates, min(self._data.chunks_per_round, len(candidates)))
         self._used_chunks.update(planned)
         return planned
 
     def _shuffled_indices(self, chunks: Iterable[int]) -> NDArray[np.int64]:
-        rows = self._data.rows
+        samples_per_slot = self._data.samples_per_slot
         slots = [self._slots[chunk] for chunk in chunks]
-        indices = np.concatenate([np.arange(slot * rows, slot * rows + count) for slot, count in slots])
+        indices = np.concatenate(
+            [np.arange(slot * samples_per_slot, slot * samples_per_slot + count) for slot, count in slots]
+        )
         return self._order_samples(indices, np.random.RandomState([self._seed, self.rounds % 2**32]))
 
     # -- Other threads -------------------------------------------------------------------------------

@@ -19,13 +19,13 @@ AUGMENT_EXPECTED = 'a list of "flip" and "crop N", such as ["flip", "crop 4"]'
 class Augmentation:
     """The augmentation of training images. Made by `parse_augment`."""
 
-    is_flipped: bool = False  # whether half of the images are mirrored horizontally
+    has_random_flip: bool = False  # whether half of the images are mirrored horizontally
     margin: int = 0  # the maximum random shift in pixels; the uncovered area is filled with the mean colour
 
     @property
-    def is_none(self) -> bool:
+    def is_disabled(self) -> bool:
         """Whether images are left unchanged."""
-        return not self.is_flipped and self.margin == 0
+        return not self.has_random_flip and self.margin == 0
 
     def check(self, shape: tuple[int, int, int]) -> None:
         """Raise SpecError if images of `shape` (height, width, channels) could be shifted by more than half."""
@@ -39,19 +39,19 @@ class Augmentation:
 
 def parse_augment(words: Sequence[str]) -> Augmentation:
     """Parse entries such as "flip" and "crop 4". Raises SpecError for an unknown or repeated entry."""
-    is_flipped = False
+    has_random_flip = False
     margin = 0
     for word in words:
         crop = re.fullmatch(r"crop ([1-9][0-9]{0,2})", word)
-        if word == "flip" and not is_flipped:
-            is_flipped = True
+        if word == "flip" and not has_random_flip:
+            has_random_flip = True
         elif crop and not margin:
             margin = int(crop[1])
         elif word == "flip" or crop:
             raise SpecError(f'"{word}" repeats an earlier entry; expected flip and crop at most once each')
         else:
             raise SpecError(f'"{word}" is unknown; {_correction_hint(word)}')
-    return Augmentation(is_flipped, margin)
+    return Augmentation(has_random_flip, margin)
 
 
 def _correction_hint(word: str) -> str:

@@ -31,7 +31,7 @@ from gossip.util.text import parse_json
 
 MANIFEST = "manifest.json"
 RECIPE = "recipe.toml"
-NAMES = "held-out.json"
+HELD_OUT_NAMES_FILE = "held-out.json"
 CHUNKS_MAX = 100_000
 LABEL_BYTES = 2
 # The largest allowed magnitude of a feature, so that a sample from another machine cannot make training diverge.
@@ -106,7 +106,7 @@ def read_manifest_file(folder: Path) -> Manifest:
         raise DataError(f"{path}: cannot be read ({cause(error)}); expected prepared data there") from error
 
 
-def encoded_names(names: Sequence[str], manifest_content: bytes) -> bytes:
+def encode_held_out_names(names: Sequence[str], manifest_content: bytes) -> bytes:
     """Encode held-out.json: the original names of the held-out samples, in the manifest's order."""
     return json.dumps({"manifest": hashlib.sha256(manifest_content).hexdigest(), "names": names}, indent=0).encode()
 
@@ -114,7 +114,7 @@ def encoded_names(names: Sequence[str], manifest_content: bytes) -> bytes:
 def read_held_out_names(path: Path, manifest_content: bytes) -> tuple[str, ...]:
     """Read the held-out samples' names from a manifest's folder. Return () if they are missing or outdated."""
     try:
-        document = parse_json((path.parent / NAMES).read_text(encoding="utf-8"))
+        document = parse_json((path.parent / HELD_OUT_NAMES_FILE).read_text(encoding="utf-8"))
         matches_manifest = document["manifest"] == hashlib.sha256(manifest_content).hexdigest()
         return tuple(map(str, document["names"])) if matches_manifest else ()
     except (OSError, ValueError, KeyError, TypeError):
@@ -148,7 +148,7 @@ def dtype_of(images: Inputs) -> Dtype:
     return "uint8" if images.dtype == np.uint8 else "float32"
 
 
-def are_bounded(images: Inputs) -> bool:
+def are_values_in_range(images: Inputs) -> bool:
     """Return whether the values are valid: uint8 pixels, or features of magnitude at most FEATURE_MAX."""
     return images.dtype == np.uint8 or bool((np.abs(images) <= FEATURE_MAX).all())
 
@@ -179,7 +179,7 @@ def concatenate_chunks(
 def checked_samples(content: bytes, manifest: Manifest, number: int) -> tuple[Inputs, NDArray[np.uint16]]:
     """Decode a chunk into (images, labels). Raises DataError if a label or feature is out of range."""
     images, labels = decode_chunk_samples(content, manifest.shape, manifest.dtype)
-    if not are_bounded(images):
+    if not are_values_in_range(images):
         raise DataError(f"{chunk_name(number)} holds a feature that is not a number within ±{FEATURE_MAX:g}")
     if labels.max() >= len(manifest.classes):
         max_label = len(manifest.classes) - 1

@@ -28,7 +28,7 @@ from gossip.data.recipes import RecipeFile
 from gossip.errors import DataError
 from gossip.platforms.files import open_descriptor
 from gossip.platforms.locks import lock_file
-from gossip.util.web import WebClient, describe_untrusted
+from gossip.util.web import WebClient, describe_certificate_error
 
 Progress = Callable[[str, int, int], None]
 """Called with a file's name, the number of bytes received so far, and the file's total size."""
@@ -40,7 +40,7 @@ RETRY_DELAYS_S = (1.0, 3.0, 9.0)
 RETRY_AFTER_MAX_S = 60.0  # give up on a server whose Retry-After header asks for a longer delay
 DEFAULT_SLEEP = time.sleep
 RETRY_STATUSES = (408, 425, 429, 500, 502, 503, 504)  # HTTP statuses after which the request is tried again
-DOWNLOADED: Counter[str] = Counter()
+DOWNLOADED_BYTES_BY_FILE: Counter[str] = Counter()
 """Bytes that this process has downloaded, by file."""
 CONNECTION_BROKE_MESSAGE = "the connection broke"
 CAPTIVE_PORTAL_MESSAGE = "a web page instead of the file: does this network want you to log in first?"
@@ -264,7 +264,7 @@ def _receive(web: WebClient, url: str, file: RecipeFile, part: PartialDownload, 
                 raise DownloadError(CAPTIVE_PORTAL_MESSAGE)
             part.clear()
         while chunk and len(part.content) <= max_bytes:
-            DOWNLOADED[file.name] += len(chunk)
+            DOWNLOADED_BYTES_BY_FILE[file.name] += len(chunk)
             part.append(chunk)
             report(file.name, len(part.content), file.bytes)
             chunk = response.read1(CHUNK_BYTES)
@@ -291,5 +291,5 @@ def _reason(error: Exception) -> str:
     if isinstance(error, http.client.IncompleteRead):
         return CONNECTION_BROKE_MESSAGE
     if isinstance(error, ssl.SSLCertVerificationError):
-        return describe_untrusted(error)
+        return describe_certificate_error(error)
     return getattr(error, "strerror", None) or str(error) or type(error).__name__

@@ -19,7 +19,7 @@ PREVIEWS = "previews.zip"
 SHAPE = (96, 96, 3)
 
 
-def as_preview(pixels: NDArray[np.uint8]) -> bytes:
+def encode_preview(pixels: NDArray[np.uint8]) -> bytes:
     """Encode uint8[SHAPE] as a JPEG."""
     content = io.BytesIO()
     Image.fromarray(pixels).save(content, "JPEG", quality=85)

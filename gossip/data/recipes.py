@@ -70,7 +70,7 @@ RECIPE_BYTES_MAX = 1 << 20
 PIXEL_BYTES_MAX = 1 << 34  # 16 GiB: more is probably an error in the recipe, and too much for this loader
 # SHA-256 of each gzipped MNIST file -> size and SHA-256 of its decompressed content. This is not a key of the recipe,
 # because nodes compare their recipes, and version 0.1.0 would reject a recipe with an additional key.
-UNZIPPED = {
+UNZIPPED_SIZE_AND_SHA256 = {
     "440fcabf73cc546fa21475e81ea370265605f56be210a4024d2ca8f203523609": (
         47_040_016,
         "ba891046e6505d7aadcbbe25680a0738ad16aec93bde7f9b65e87a2fc25776db",
@@ -102,7 +102,9 @@ class RecipeFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     @property
     def contents(self) -> dict[int, str]:
         """Size in bytes -> SHA-256, of the file itself and, where it is known, of its decompressed content."""
-        return {self.bytes: self.sha256} | dict([UNZIPPED[self.sha256]] if self.sha256 in UNZIPPED else [])
+        return {self.bytes: self.sha256} | dict(
+            [UNZIPPED_SIZE_AND_SHA256[self.sha256]] if self.sha256 in UNZIPPED_SIZE_AND_SHA256 else []
+        )
 
 
 class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -123,7 +123,7 @@ def load_dataset(
     files = {file.role: file for file in recipe.files}
     arrays: dict[str, Any] = {}
     for role, file in files.items():
-        content, path = obtain(recipe, file, data_dir, progress)
+        content, path = find_or_download(recipe, file, data_dir, progress)
         samples = recipe.train_samples if role.startswith("train") else recipe.test_samples
         height, width, channels = recipe.shape
         pixels = (height, width) if channels == 1 else recipe.shape
@@ -156,7 +156,7 @@ def _load_chunks(
     recipe: Recipe, data_dir: str, progress: Progress | None, parts: Collection[str], *, local_chunks_only: bool
 ) -> Dataset:
     """Load a prepared data set from local chunks, and download missing ones unless `local_chunks_only` is set."""
-    content, path = obtain(recipe, recipe.files[0], data_dir, progress)
+    content, path = find_or_download(recipe, recipe.files[0], data_dir, progress)
     manifest = parse_manifest(content, path)
     if (manifest.shape, manifest.classes, manifest.dtype) != (recipe.shape, recipe.classes, recipe.dtype):
         raise DataError(f"{path}: its images are not those of the recipe {recipe.name}")
@@ -168,7 +168,7 @@ def _load_chunks(
         chunk = files.read(number) if number in available else None
         if chunk is not None or local_chunks_only:
             return chunk
-        return obtain(recipe, recipe_files[number], data_dir, progress)[0]
+        return find_or_download(recipe, recipe_files[number], data_dir, progress)[0]
 
     (train, labels), (test, test_labels) = (
         concatenate_chunks(manifest, part, read if part in parts else None) for part in PARTS
@@ -225,7 +225,9 @@ def find_local_manifest(recipe: Recipe, data_dir: str = "") -> Manifest | None:
     return None
 
 
-def obtain(recipe: Recipe, file: RecipeFile, data_dir: str, progress: Progress | None = None) -> tuple[bytes, Path]:
+def find_or_download(
+    recipe: Recipe, file: RecipeFile, data_dir: str, progress: Progress | None = None
+) -> tuple[bytes, Path]:
     """Return a file's verified content and path, downloading it if necessary. Raises DataError on failure."""
     if data_dir and not _expand_home(data_dir).exists():
         _warn_once(f"{data_dir}: no such folder, so data files are looked for elsewhere")
@@ -361,7 +363,7 @@ def _unzip(recipe: Recipe, data_dir: str, progress: Progress | None) -> tuple[In
         image_count = 0
         zip_entry_count = 0
         for file in (file for file in recipe.files if file.role == role):
-            content, path = obtain(recipe, file, data_dir, progress)
+            content, path = find_or_download(recipe, file, data_dir, progress)
             try:
                 parts.append(read_zip(content, recipe.classes, recipe.shape, expected - image_count))
             except DataError as error:

@@ -45,8 +45,8 @@ METADATA_SUFFIXES = {
 }  # fmt: skip
 CLASSES_SHOWN = 10  # the number of class names that an error message lists
 
-UTF_8_FLAG, ENCRYPTED = 0x800, 0x1  # in ZipInfo.flag_bits
-FOLDER = 0x10  # in ZipInfo.external_attr
+UTF_8_FLAG, ENCRYPTED_FLAG = 0x800, 0x1  # in ZipInfo.flag_bits
+FOLDER_FLAG = 0x10  # in ZipInfo.external_attr
 # Encodings to try for names without UTF_8_FLAG. Macs write UTF-8 without setting the flag. Windows and old tools
 # write a regional code page.
 ENCODINGS = (
@@ -86,7 +86,7 @@ def read_zip(
 def _picture_entries(archive: zipfile.ZipFile, classes: tuple[str, ...]) -> list[tuple[int, str, zipfile.ZipInfo]]:
     """Return (label, name, member) of each picture, sorted by label and by stored name. Raises DataError."""
     labels = _labels_by_folder_name(classes)
-    members = [member for member in archive.infolist() if member.file_size or not member.external_attr & FOLDER]
+    members = [member for member in archive.infolist() if member.file_size or not member.external_attr & FOLDER_FLAG]
     encodings = ENCODINGS if any(map(has_unknown_encoding, members)) else ENCODINGS[:1]
     decodings = [_label_entries(members, encoding, labels) for encoding in encodings]
     unknown_names = [next((name for label, name, _ in entries if label is None), "") for entries in decodings]
@@ -106,7 +106,7 @@ def _picture_entries(archive: zipfile.ZipFile, classes: tuple[str, ...]) -> list
 
 
 def _read(archive: zipfile.ZipFile, member: zipfile.ZipInfo, name: str) -> bytes:
-    if member.flag_bits & ENCRYPTED:
+    if member.flag_bits & ENCRYPTED_FLAG:
         raise DataError(f"{name}: encrypted with a password; expected a zip file without one")
     with archive.open(member) as file:
         data = file.read(PICTURE_BYTES_MAX + 1)

@@ -59,12 +59,12 @@ def check_machine(experiment: Experiment | None, run_parent: Path) -> Iterator[F
     yield _check_disk_space(run_parent)
     yield _check_disk_speed(run_parent)
     yield _check_kernel_cache()
-    yield _data(experiment)
+    yield _check_data(experiment)
     if experiment is not None and (
         experiment.lacks_features or (experiment.recipe.is_own and experiment.model.backbone)
     ):
-        yield _backbone(experiment)
-    yield _open_files()
+        yield _check_backbone(experiment)
+    yield _check_open_files()
     yield _check_clock()
     yield _check_ipv6()
     if warning := flood_protection_warning():
@@ -162,7 +162,7 @@ def backbone_to_run(experiment: Experiment) -> Backbone | None:
     return BACKBONES.get(experiment.model.backbone) if experiment.lacks_features or experiment.recipe.is_own else None
 
 
-def _backbone(experiment: Experiment) -> Finding:
+def _check_backbone(experiment: Experiment) -> Finding:
     from gossip.backbones.weights import is_available_locally
 
     backbone = backbone_to_run(experiment)
@@ -224,7 +224,7 @@ def _check_kernel_cache() -> Finding:
     return Finding("kernel cache", OK, str(folder))
 
 
-def _data(experiment: Experiment | None) -> Finding:
+def _check_data(experiment: Experiment | None) -> Finding:
     if experiment is None:
         return Finding("data", UNKNOWN, "no experiment: give one, or a ticket", "gossip doctor experiment.toml")
     if experiment.recipe.is_own:
@@ -248,7 +248,7 @@ def _data(experiment: Experiment | None) -> Finding:
     )
 
 
-def _open_files() -> Finding:
+def _check_open_files() -> Finding:
     """Check the limit on open files. A node raises its soft limit by itself, so only the hard limit can be too low."""
     soft, hard = open_files_limits()
     limit = max(soft, min(hard, OPEN_FILES_WANTED))

@@ -41,11 +41,11 @@ STOP_TIMEOUT_S = 13.0
 BACKUP_STOP_TIMEOUT_S = 5.0
 # How long to wait for all nodes to become ready. Kernel compilation or a slow disk can take this long.
 READY_TIMEOUT_S = 120.0
-# At most max(STARTING_MIN, STARTING_PER_CORE * cores) nodes start concurrently. A starting node
+# At most max(CONCURRENT_STARTS_MIN, CONCURRENT_STARTS_PER_CORE * cores) nodes start concurrently. A starting node
 # computes for a second or two, and then downloads the model from a peer. If forty nodes started together, they would
 # slow each other down, and would all download from the first node, because no other node would have the model yet.
-STARTING_PER_CORE = 2
-STARTING_MIN = 4
+CONCURRENT_STARTS_PER_CORE = 2
+CONCURRENT_STARTS_MIN = 4
 # Grace period after a second signal. Nodes then exit immediately, unless they are inside a library call.
 FORCED_STOP_TIMEOUT_S = 1.0
 
@@ -176,13 +176,13 @@ class Launcher:
         self.console.say(f"kernels ready ({time.perf_counter() - self._data_ready_at:.1f} s)")
 
     def _load_data(self) -> None:
-        from gossip.data.store import load_dataset, obtain
+        from gossip.data.store import find_or_download, load_dataset
 
         started_at = time.perf_counter()
         recipe = self.experiment.recipe
         sample = self.experiment.sample
         if self.experiment.trains_while_data_arrives:
-            obtain(recipe, recipe.files[0], self.experiment.node.data_dir)
+            find_or_download(recipe, recipe.files[0], self.experiment.node.data_dir)
         else:
             load_dataset(recipe, self.experiment.node.data_dir)
         self.console.say(f"run folder {self.run_folder.path}")
@@ -205,13 +205,13 @@ class Launcher:
         """
         self.add_node()
         while not self.ticket and not self.was_stopped:
-            self._read(1.0)
-            if not self._running() and not self.was_stopped:
+            self._read_events(1.0)
+            if not self._running_nodes() and not self.was_stopped:
                 raise GossipError(f"the first node could not start: {self.children['n0'].last_error()}")
         deadline = time.perf_counter() + READY_TIMEOUT_S
         for _ in range(self.nodes - 1):
             while self._is_start_limit_reached() and not self.was_stopped and time.perf_counter() < deadline:
-                self._read(1.0)
+                self._read_events(1.0)
             if not self.was_stopped:
                 self.add_node()
         initial_nodes = list(self.children.values())
@@ -221,19 +221,19 @@ class Launcher:
         while not self.was_stopped and time.perf_counter() < deadline:
             if all(child.is_ready or child.end for child in initial_nodes):  # `end` is "" until a node has ended
                 break
-            self._read(1.0)
+            self._read_events(1.0)
         self._has_training_begun = True
         for child in initial_nodes:
             send_line(child.process, b"all are ready")
 
     def _is_start_limit_reached(self) -> bool:
         starting = sum(not child.is_ready and not child.end for child in self.children.values())
-        return starting >= max(STARTING_MIN, STARTING_PER_CORE * available_cores())
+        return starting >= max(CONCURRENT_STARTS_MIN, CONCURRENT_STARTS_PER_CORE * available_cores())
 
     def watch(self) -> None:
         """Read events and carry out `schedule`, until every node has ended."""
-        while any(child.name not in self._unadmitted_names for child in self._running()):
-            self._read(0.25)
+        while any(child.name not in self._unadmitted_names for child in self._running_nodes()):
+            self._read_events(0.25)
             while not self.was_stopped and self.schedule and self.schedule[0][0]():  # the next entry's condition
                 self.schedule.pop(0)[1]()  # that entry's action
             if self._stop_deadline is not None and time.perf_counter() > self._stop_deadline:
@@ -306,7 +306,7 @@ class Launcher:
     def end_all(self) -> None:
         """End all nodes that still run, so that no process is left behind: ask them to leave, then kill them."""
         self._announce_stop()
-        running = self._running()
+        running = self._running_nodes()
         for child in running:
             if child.process.stdin is not None:  # a node leaves the swarm when its standard input closes
                 with contextlib.suppress(OSError):  # the node has exited without reading its last input line
@@ -322,7 +322,7 @@ class Launcher:
 
     # -- Events --------------------------------------------------------------------------------------
 
-    def _read(self, timeout_s: float) -> None:
+    def _read_events(self, timeout_s: float) -> None:
         for name, line in self._processes.read(timeout_s):
             child = self.children[name]
             if line is None:
@@ -380,7 +380,7 @@ class Launcher:
                 self.console.say(f"cannot write {self.run_folder.events} any more ({cause(error)}); the run continues")
         self.console.on_event(event)
 
-    def _running(self) -> list[LocalNode]:
+    def _running_nodes(self) -> list[LocalNode]:
         return [child for child in self.children.values() if child.process.returncode is None]
 
     def _on_signal(self, signal_number: int, frame: object) -> None:
@@ -391,7 +391,7 @@ class Launcher:
             self._stop_signal = signal_number
         else:
             self._stop_deadline = min(self._stop_deadline, now + FORCED_STOP_TIMEOUT_S)
-        for child in self._running():
+        for child in self._running_nodes():
             terminate(child.process)
 
     def _announce_stop(self) -> None:

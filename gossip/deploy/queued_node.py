@@ -81,8 +81,8 @@ class QueuedNode:
     def run(self) -> str:
         """Run the node to its end, and return how it ended. Raises GossipError."""
         self._prepare_folder()
-        experiment = self._experiment()
-        with self._time_limit():
+        experiment = self._load_experiment()
+        with self._leave_before_time_limit():
             try:
                 outcome = self._run_node(experiment)
             except SystemExit:  # SIGTERM arrived before the node had any state to save
@@ -193,7 +193,7 @@ class QueuedNode:
         with contextlib.suppress(FileExistsError):
             create_secret(self.run_folder / "node.key", KEY_FILE_HEAD, self.swarm.keys(self.number).secret)
 
-    def _experiment(self) -> Experiment:
+    def _load_experiment(self) -> Experiment:
         """Return the experiment, with as many threads as the job has cores. Raises SpecError."""
         for name, text in self.swarm.files.items():
             write(self.folder.path / name, text.encode())
@@ -211,7 +211,7 @@ class QueuedNode:
     # -- The job's end -------------------------------------------------------------------------------
 
     @contextlib.contextmanager
-    def _time_limit(self) -> Iterator[None]:
+    def _leave_before_time_limit(self) -> Iterator[None]:
         """Within this context, make the node leave the swarm shortly before the job's time limit.
 
         Slurm announces the limit with SIGUSR1. PBS sends no signal, so this process sets a SIGALRM timer instead.
@@ -245,7 +245,9 @@ class QueuedNode:
         """Return whether Slurm has preempted this job."""
         if self.swarm.queue.system != "slurm":
             return False
-        output = run_batch_command("slurm", ["scontrol", "--oneliner", "show", "job", _slurm_job_id()], is_strict=False)
+        output = run_batch_command(
+            "slurm", ["scontrol", "--oneliner", "show", "job", _slurm_job_id()], raises_on_failure=False
+        )
         return "PreemptTime=" in output and "PreemptTime=None" not in output
 
     def _requeue(self) -> None:

@@ -15,7 +15,7 @@ from gossip.util.text import decode
 SECRET_BYTES = 32
 # Only this many bytes of a key file are parsed. That is enough even if a mail program has reformatted the key and saved
 # it as UTF-16.
-BYTES_MAX = 1024
+KEY_FILE_BYTES_MAX = 1024
 
 
 def create_secret(path: Path, prefix: str, secret: bytes) -> None:
@@ -49,7 +49,7 @@ def read_secret(path: Path, prefix: str, expected: str) -> bytes:
         NetworkError: If the file is unreadable, invalid, or readable by other users.
     """
     try:
-        text = _letters_and_digits(decode(path.read_bytes()[:BYTES_MAX]))
+        text = _letters_and_digits(decode(path.read_bytes()[:KEY_FILE_BYTES_MAX]))
         secret = bytes.fromhex(text.removeprefix(_letters_and_digits(prefix)))
     except OSError as error:
         raise NetworkError(

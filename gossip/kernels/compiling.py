@@ -1,4 +1,4 @@
-"""The decorators `kernel` and `shared`: they compile functions with Numba, and keep the machine code on disk.
+"""The decorators `kernel` and `shared_function`: they compile functions with Numba, and keep the machine code on disk.
 
 Numba compiles a cached function again only after a change of its own source file. But machine code contains the
 functions that it calls: after an edit or an upgrade of conv.py, a cached step.py would still compute the old layers. So
@@ -9,8 +9,8 @@ Kernels copy arrays with loops instead of slice assignments. For a slice assignm
 formatting of a shape mismatch error, which takes seconds.
 
 Each kernel's machine code includes a copy of every kernel that it calls, directly or indirectly. A large function that
-is called from many places is `shared` instead: compiled once, and linked by its name. The first start with an empty
-cache then takes 9 s of CPU time instead of 35 (analysis/bench/compile.py measures it).
+is called from many places is a `shared_function` instead: compiled once, and linked by its name. The first start with
+an empty cache then takes 9 s of CPU time instead of 35 (analysis/bench/compile.py measures it).
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def kernel(function=None, *, fastmath=False):
     return compiled
 
 
-def shared(*arguments):
+def shared_function(*arguments):
     """Declare a function that only kernels call. It takes numbers and pointers of these types, and returns nothing.
 
     `link` compiles it, and has to be called before the first kernel runs.
@@ -75,7 +75,7 @@ _linked_symbols: set[str] = set()
 
 
 def link() -> None:
-    """Compile or load each `shared` function that is not linked yet, and register its symbol with the linker."""
+    """Compile or load each `shared_function` that is not linked yet, and register its symbol with the linker."""
     for step in steps_to_link().values():
         step()
 
@@ -90,12 +90,12 @@ def steps_to_link() -> dict[str, Callable[[], None]]:
 
 
 def is_fully_cached() -> bool:
-    """Return whether all `shared` functions are cached for this processor. If not, compiling will take long."""
+    """Return whether every `shared_function` is cached for this processor. If not, compiling will take long."""
     return not uncached_functions()
 
 
 def uncached_functions() -> list[str]:
-    """Return the names of the `shared` functions that the disk cache lacks for this processor."""
+    """Return the name of each `shared_function` that the disk cache lacks for this processor."""
     return [compiled._pyfunc.__name__ for compiled in _shared_functions.values() if not _is_cached(compiled)]
 
 
@@ -172,10 +172,10 @@ def _install_cache_file(compiled) -> None:
     folder = shared_folder(KERNEL_SOURCES_HASH) or cache.cache_path
     cache._cache_file = CacheFile(folder, cache._impl.filename_base, KERNEL_SOURCES_HASH)
     cache._guard_against_spurious_io_errors = partial(contextlib.suppress, *CACHE_ERRORS)
-    cache.load_overload = partial(_load, cache)
+    cache.load_overload = partial(_load_machine_code, cache)
 
 
-def _load(cache, signature, target_context):
+def _load_machine_code(cache, signature, target_context):
     """Load machine code from the disk cache, or return None if it is not cached.
 
     Numba's own loader first imports all of its implementations, from linear algebra to dictionaries. That costs 20 MB

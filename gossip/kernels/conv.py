@@ -18,7 +18,7 @@ pass of a ReLU).
 
 from __future__ import annotations
 
-from gossip.kernels.compiling import kernel, shared
+from gossip.kernels.compiling import kernel, shared_function
 from gossip.kernels.dense import add_gradient, balanced_tile_rows
 from gossip.kernels.lanes import LANES, POINTER, add, load, ptr_add, store, sum_lanes, transpose, where_positive, zeros
 from gossip.kernels.table import LAYER, fields
@@ -31,7 +31,7 @@ def clip_to_image(start, count, size):
     return max(0, -start), min(count, size - start)
 
 
-@shared(LAYER, POINTER, POINTER)
+@shared_function(LAYER, POINTER, POINTER)
 def flip_weights(layer_row, weights, flipped):
     """Flip and transpose the weights: flipped[c, row, column, o] = weights[o, -1 - row, -1 - column, c].
 
@@ -80,7 +80,7 @@ def convolve(
                     )  # fmt: skip
 
 
-@shared(LAYER, *(SIZE,) * 3, *(POINTER,) * 4)
+@shared_function(LAYER, *(SIZE,) * 3, *(POINTER,) * 4)
 def conv_forward(layer_row, finish, groups, group_stride, weights, biases, inputs, outputs):
     """Compute the forward pass of a convolution. `finish` is PLAIN or RELU."""
     layer = fields(layer_row)
@@ -140,7 +140,7 @@ def _strided_backward(layer, start, finish, groups, group_stride, flipped, outpu
                     _finish_pixel(rows, vectors, group_stride, init_mode, finish, target, ptr_add(inputs, pixel))
 
 
-@shared(LAYER, *(SIZE,) * 4, *(POINTER,) * 4)
+@shared_function(LAYER, *(SIZE,) * 4, *(POINTER,) * 4)
 def conv_backward(layer_row, start, finish, groups, group_stride, flipped, output_grads, inputs, input_grads):
     """Compute the input gradients, with weights from `flip_weights`. `finish` is PLAIN, or MASKED by the inputs."""
     layer = fields(layer_row)
@@ -180,7 +180,7 @@ def add_bias_gradient(layer, output_grads, bias_gradient):
             bias_gradient[o] += sum_lanes(total)
 
 
-@shared(LAYER, *(SIZE,) * 2, *(POINTER,) * 5)
+@shared_function(LAYER, *(SIZE,) * 2, *(POINTER,) * 5)
 def conv_gradient(layer_row, groups, group_stride, inputs, output_grads, weight_gradient, bias_gradient, scratch):
     """Accumulate the gradients of a convolution's weights and biases.
 

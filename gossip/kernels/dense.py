@@ -13,7 +13,7 @@ pass of a ReLU). Where a call of `multiply` needs no biases or no mask, another 
 
 from __future__ import annotations
 
-from gossip.kernels.compiling import kernel, shared
+from gossip.kernels.compiling import kernel, shared_function
 from gossip.kernels.lanes import LANES, POINTER, add, load, ptr_add, sum_lanes, transpose, zeros
 from gossip.kernels.table import LAYER, fields
 from gossip.kernels.tile import ADD, BIASES, PLAIN, ROWS, SIZE, VECTORS, ZEROS, multiply
@@ -62,7 +62,7 @@ def copy(rows, columns, source, source_row, target, target_row):
             target[row * target_row + column] = source[row * source_row + column]
 
 
-@shared(LAYER, *(SIZE,) * 3, *(POINTER,) * 4)
+@shared_function(LAYER, *(SIZE,) * 3, *(POINTER,) * 4)
 def dense_forward(row, finish, groups, group_stride, weights, biases, inputs, outputs):
     """Compute the forward pass of a dense layer.
 
@@ -83,7 +83,7 @@ def dense_forward(row, finish, groups, group_stride, weights, biases, inputs, ou
             )  # fmt: skip
 
 
-@shared(LAYER, *(SIZE,) * 4, *(POINTER,) * 4)
+@shared_function(LAYER, *(SIZE,) * 4, *(POINTER,) * 4)
 def dense_backward(row, start, finish, groups, group_stride, weights, output_grads, inputs, input_grads):
     """Compute the gradients of a dense layer's inputs.
 
@@ -104,7 +104,7 @@ def dense_backward(row, start, finish, groups, group_stride, weights, output_gra
             )  # fmt: skip
 
 
-@shared(LAYER, *(SIZE,) * 3, *(POINTER,) * 5)
+@shared_function(LAYER, *(SIZE,) * 3, *(POINTER,) * 5)
 def dense_gradient(
     row, is_first_micro_batch, groups, group_stride, inputs, output_grads, weight_gradient, bias_gradient, scratch
 ):

@@ -32,8 +32,8 @@ from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX, in_blocks, is_valid_bloc
 from gossip.kernels.compiling import kernel
 from gossip.kernels.ranges import (
     ACCEPTED_RMS_FRACTION,
+    CODE_EXCESS_MAX,
     RANGES,
-    REFUSE_CODES,
     bounded_range,
     next_range,
     range_after_failure,
@@ -196,7 +196,7 @@ def halve_gaps(gaps, modulus, shrink_steps, levels, n):
 
 
 @kernel
-def large_share(levels, n, modulus):
+def large_gap_fraction(levels, n, modulus):
     """Return the fraction of a block's coordinates in which the two nodes differ by at least half the range."""
     large_count, half_range = np.int32(0), np.int32(0.25 * modulus)
     for c in range(BLOCK):
@@ -273,9 +273,9 @@ def answer(
         local_range = range_in_use(ranges[block], floor)
         ceiling = range_ceiling(median, block_squares)
         reference_range = max(local_range, median, ACCEPTED_RMS_FRACTION * math.sqrt(block_squares / BLOCK))
-        # REFUSE_CODES code values span a factor of 8. The first comparison is a cheap pre-check that saves most blocks
-        # the logarithm in `range_code`.
-        is_refused = offer_range > 4.0 * reference_range and codes[n] > range_code(reference_range) + REFUSE_CODES
+        # CODE_EXCESS_MAX code values span a factor of 8. The first comparison is a cheap pre-check that saves most
+        # blocks the logarithm in `range_code`.
+        is_refused = offer_range > 4.0 * reference_range and codes[n] > range_code(reference_range) + CODE_EXCESS_MAX
         if is_valid and not is_refused:
             decode_block(y, row, symbols, n, 1.0 / step, modulus, wraps, gaps)
         failed[n] = not is_valid or is_refused or codes[n] == 0 or checksum(wraps) != checks[n]
@@ -288,7 +288,7 @@ def answer(
                 local_range = range_after_failure(local_range, offer_range, ceiling)
         else:
             gap_squares += step * step * halve_gaps(gaps, modulus, dead_zone(gaps) if use_dead_zone else 0.0, levels, n)
-            local_range = next_range(local_range, offer_range, large_share(levels, n, modulus), floor, ceiling)
+            local_range = next_range(local_range, offer_range, large_gap_fraction(levels, n, modulus), floor, ceiling)
             if is_pinned[n]:
                 levels[n] = 0
             update_squares += move(y, ref, row, levels, n, 0.5 * step)
@@ -355,9 +355,9 @@ def apply(x, ref, rows, ranges, median, bits, blocks, codes, levels, answer_code
         ceiling = range_ceiling(median, block_squares)
         if failed[n]:
             failures += 1
-            if codes[n] > answer_codes[n] + REFUSE_CODES:
+            if codes[n] > answer_codes[n] + CODE_EXCESS_MAX:
                 refusals += 1
-                local_range = bounded_range(RANGES[answer_codes[n] + REFUSE_CODES])
+                local_range = bounded_range(RANGES[answer_codes[n] + CODE_EXCESS_MAX])
                 for c in range(BLOCK):
                     ref[row, c] = x[row, c]
             else:
@@ -366,7 +366,7 @@ def apply(x, ref, rows, ranges, median, bits, blocks, codes, levels, answer_code
             squares += block_squares
             update_squares += move(x, ref, row, levels, n, -offer_range / modulus)
             local_range = next_range(
-                local_range, RANGES[answer_codes[n]], large_share(levels, n, modulus), floor, ceiling
+                local_range, RANGES[answer_codes[n]], large_gap_fraction(levels, n, modulus), floor, ceiling
             )
         ranges[block] = local_range
     return failures, refusals, 4.0 * update_squares, squares, update_squares

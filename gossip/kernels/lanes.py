@@ -53,8 +53,8 @@ def address(context, builder, signature, args):
 
 
 @intrinsic
-def at(typing_context, array, number):
-    """Return the address of element `number` of a C-contiguous array."""
+def at(typing_context, array, element_index):
+    """Return the address of element `element_index` of a C-contiguous array."""
     return types.CPointer(array.dtype)(array, types.intp), address
 
 
@@ -113,7 +113,7 @@ def splat(typing_context, scalar):
     """Broadcast a scalar to all 16 lanes."""
 
     def emit(context, builder, signature, args):
-        return splat_number(builder, args[0])
+        return splat_scalar(builder, args[0])
 
     return lanes(types.float32), emit
 
@@ -274,7 +274,7 @@ def call_llvm(builder, name, args):
     return builder.call(cgutils.get_or_insert_function(builder.module, function_type, f"{name}.v{LANES}f32"), args)
 
 
-def splat_number(builder, scalar):
+def splat_scalar(builder, scalar):
     """Emit a broadcast of a scalar to all lanes."""
     vector = builder.insert_element(ir.Constant(VECTOR, ir.Undefined), scalar, ir.Constant(ir.IntType(32), 0))
     return builder.shuffle_vector(vector, vector, ir.Constant(ir.VectorType(ir.IntType(32), LANES), None))

@@ -28,7 +28,7 @@ FASTMATH_FLAGS = {"reassoc", "contract"}  # LLVM may reorder sums and use fused 
 
 
 @kernel
-def step(matrices, x, gradient, momentum, rate, beta, decay):
+def step(matrices, x, gradient, momentum, learning_rate, beta, weight_decay):
     """Apply one Muon step to the given weight matrices, in place.
 
     Args:
@@ -36,12 +36,12 @@ def step(matrices, x, gradient, momentum, rate, beta, decay):
         x: float32[>= dim], the parameters.
         gradient: float32[>= dim]. It is overwritten within the matrices.
         momentum: float32[>= dim], the momentum buffer.
-        rate: The learning rate.
+        learning_rate: The learning rate.
         beta: The momentum coefficient, below 1.
-        decay: The weight decay, scaled to have the same effect as with Nesterov's momentum.
+        weight_decay: The weight decay, scaled to have the same effect as with Nesterov's momentum.
     """
-    decay_factor = np.float32(max(0.0, 1 - rate * decay / (1 - beta)))
-    rate, beta = np.float32(rate), np.float32(beta)
+    decay_factor = np.float32(max(0.0, 1 - learning_rate * weight_decay / (1 - beta)))
+    learning_rate, beta = np.float32(learning_rate), np.float32(beta)
     for matrix_index in range(matrices.size):
         start = matrices[matrix_index].start
         rows = matrices[matrix_index].rows
@@ -55,7 +55,7 @@ def step(matrices, x, gradient, momentum, rate, beta, decay):
             update[i] += beta * velocity[i]
         orthogonalise(update, rows, columns)
         for i in range(update.size):
-            weights[i] = decay_factor * weights[i] - rate * update[i]
+            weights[i] = decay_factor * weights[i] - learning_rate * update[i]
 
 
 @kernel

@@ -31,7 +31,7 @@ import math
 import numpy as np
 from numba import types
 
-from gossip.kernels.compiling import shared
+from gossip.kernels.compiling import shared_function
 from gossip.kernels.lanes import (
     LANES,
     POINTER,
@@ -60,7 +60,7 @@ R_MAX, D_MAX = 3.0, 5.0
 FLOAT64_POINTER = types.CPointer(types.float64)
 
 
-@shared(LAYER, SIZE, SIZE, POINTER, POINTER, FLOAT64_POINTER)
+@shared_function(LAYER, SIZE, SIZE, POINTER, POINTER, FLOAT64_POINTER)
 def batch_statistics(layer_row, groups, group_stride, lane_mask, inputs, sums):
     """Write to sums, float64[2][channels], the sum of every channel's values and that of their squares.
 
@@ -86,8 +86,8 @@ def batch_statistics(layer_row, groups, group_stride, lane_mask, inputs, sums):
                 sums[channels + c] += sum_lanes(squares)
 
 
-@shared(LAYER, SIZE, FLOAT64_POINTER, *(POINTER,) * 3)
-def batchnorm_begin(layer_row, samples, sums, statistics, statistics_gradient, cache):
+@shared_function(LAYER, SIZE, FLOAT64_POINTER, *(POINTER,) * 3)
+def batchnorm_store_statistics(layer_row, samples, sums, statistics, statistics_gradient, cache):
     """Compute the batch's statistics from `sums`, store them in `cache`, and set the running statistics' gradient.
 
     statistics: float32[2][channels], running mean and variance (the unbiased estimate, as is usual).
@@ -112,7 +112,7 @@ def batchnorm_begin(layer_row, samples, sums, statistics, statistics_gradient, c
         cache[R * channels + c], cache[D * channels + c] = r, d
 
 
-@shared(LAYER, POINTER, POINTER)
+@shared_function(LAYER, POINTER, POINTER)
 def batchnorm_use_running(layer_row, statistics, cache):
     """Copy the running statistics to `cache` for evaluation.
 
@@ -126,7 +126,7 @@ def batchnorm_use_running(layer_row, statistics, cache):
         cache[R * layer.channels + c], cache[D * layer.channels + c] = 1, 0
 
 
-@shared(LAYER, *(SIZE,) * 3, *(POINTER,) * 6)
+@shared_function(LAYER, *(SIZE,) * 3, *(POINTER,) * 6)
 def batchnorm_forward(layer_row, finish, groups, group_stride, scales, biases, cache, inputs, shortcut, outputs):
     """Compute the forward pass of a batch normalisation. `finish` is PLAIN or RELU.
 
@@ -150,8 +150,8 @@ def batchnorm_forward(layer_row, finish, groups, group_stride, scales, biases, c
                 store(ptr_add(outputs, pixel_offset), c, value)
 
 
-@shared(LAYER, *(SIZE,) * 2, *(POINTER,) * 3, FLOAT64_POINTER)
-def batchnorm_grads(layer_row, groups, group_stride, cache, inputs, output_grads, sums):
+@shared_function(LAYER, *(SIZE,) * 2, *(POINTER,) * 3, FLOAT64_POINTER)
+def batchnorm_grad_sums(layer_row, groups, group_stride, cache, inputs, output_grads, sums):
     """Write the sums of output_grads and of output_grads * normalised inputs to `sums`, float64[2][channels]."""
     layer = fields(layer_row)
     channels, width = layer.channels, layer.width
@@ -172,7 +172,7 @@ def batchnorm_grads(layer_row, groups, group_stride, cache, inputs, output_grads
                 sums[channels + c] += sum_lanes(products) * np.float64(cache[channels + c])
 
 
-@shared(LAYER, *(SIZE,) * 5, *(POINTER,) * 3, FLOAT64_POINTER, *(POINTER,) * 3)
+@shared_function(LAYER, *(SIZE,) * 5, *(POINTER,) * 3, FLOAT64_POINTER, *(POINTER,) * 3)
 def batchnorm_backward(
     layer_row,
     start,
@@ -224,7 +224,7 @@ def batchnorm_backward(
 # -- Group normalisation ---------------------------------------------------------------------------------
 
 
-@shared(LAYER, SIZE, *(POINTER,) * 6)
+@shared_function(LAYER, SIZE, *(POINTER,) * 6)
 def groupnorm_forward(layer_row, finish, scales, biases, cache, inputs, shortcut, outputs):
     """Apply group normalisation to 16 samples. `layer.parts` is the number of channel groups.
 
@@ -263,7 +263,7 @@ def groupnorm_forward(layer_row, finish, scales, biases, cache, inputs, shortcut
                 store(outputs, i, value)
 
 
-@shared(LAYER, *(SIZE,) * 3, *(POINTER,) * 7)
+@shared_function(LAYER, *(SIZE,) * 3, *(POINTER,) * 7)
 def groupnorm_backward(
     layer_row,
     start,

@@ -55,10 +55,10 @@ def nesterov(x, gradient, momentum, rate, coefficient, decay):
 
 
 @kernel
-def adamw(segments, x, gradient, mean, square, step, rate, beta1, beta2, epsilon, decay):
+def adamw(segments, x, gradient, exp_avg, exp_avg_sq, step, rate, beta1, beta2, epsilon, decay):
     """Adam with decoupled weight decay (Loshchilov & Hutter, ICLR 2019, arXiv 1711.05101): x shrinks by rate * decay.
 
-    `mean` and `square` are the moving averages of the gradient and of its square. `step` is the step number
+    `exp_avg` and `exp_avg_sq` are the moving averages of the gradient and of its square. `step` is the step number
     for bias correction, starting at 1.
     """
     decay_factor, step_size = np.float32(1 - rate * decay), np.float32(rate / (1 - beta1**step))
@@ -69,18 +69,18 @@ def adamw(segments, x, gradient, mean, square, step, rate, beta1, beta2, epsilon
             update_running_statistics(x[part], gradient[part])
         else:
             adam(
-                x[part], gradient[part], mean[part], square[part], decay_factor, step_size, bias_correction2,
+                x[part], gradient[part], exp_avg[part], exp_avg_sq[part], decay_factor, step_size, bias_correction2,
                 np.float32(beta1), np.float32(beta2), np.float32(epsilon),
             )  # fmt: skip
 
 
 @kernel
-def adam(x, gradient, mean, square, decay_factor, rate, bias_correction2, beta1, beta2, epsilon):
+def adam(x, gradient, exp_avg, exp_avg_sq, decay_factor, rate, bias_correction2, beta1, beta2, epsilon):
     one_minus_beta1, one_minus_beta2 = np.float32(1) - beta1, np.float32(1) - beta2
     for i in range(x.size):
-        mean[i] = beta1 * mean[i] + one_minus_beta1 * gradient[i]
-        square[i] = beta2 * square[i] + one_minus_beta2 * gradient[i] * gradient[i]
-        x[i] = decay_factor * x[i] - rate * mean[i] / (np.sqrt(square[i]) * bias_correction2 + epsilon)
+        exp_avg[i] = beta1 * exp_avg[i] + one_minus_beta1 * gradient[i]
+        exp_avg_sq[i] = beta2 * exp_avg_sq[i] + one_minus_beta2 * gradient[i] * gradient[i]
+        x[i] = decay_factor * x[i] - rate * exp_avg[i] / (np.sqrt(exp_avg_sq[i]) * bias_correction2 + epsilon)
 
 
 @kernel

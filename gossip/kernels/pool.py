@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from gossip.kernels.compiling import shared
+from gossip.kernels.compiling import shared_function
 from gossip.kernels.lanes import (
     POINTER,
     add,
@@ -30,7 +30,7 @@ from gossip.kernels.table import LAYER, fields
 from gossip.kernels.tile import ADD, MASKED, SIZE
 
 
-@shared(LAYER, *(POINTER,) * 2)
+@shared_function(LAYER, *(POINTER,) * 2)
 def maxpool_forward(layer_row, inputs, outputs):
     """Compute max pooling.
 
@@ -49,7 +49,7 @@ def maxpool_forward(layer_row, inputs, outputs):
                 store(outputs, (y * layer.out_width + x) * layer.channels + c, largest)
 
 
-@shared(LAYER, *(SIZE,) * 2, *(POINTER,) * 4)
+@shared_function(LAYER, *(SIZE,) * 2, *(POINTER,) * 4)
 def maxpool_backward(layer_row, start, finish, inputs, outputs, output_grads, input_grads):
     """Route each output's gradient to the first maximum of its window. The other inputs get 0."""
     layer = fields(layer_row)
@@ -73,7 +73,7 @@ def maxpool_backward(layer_row, start, finish, inputs, outputs, output_grads, in
                         store(input_grads, i, grad)
 
 
-@shared(LAYER, *(POINTER,) * 2)
+@shared_function(LAYER, *(POINTER,) * 2)
 def meanpool_forward(layer_row, inputs, outputs):
     """Compute average pooling.
 
@@ -92,7 +92,7 @@ def meanpool_forward(layer_row, inputs, outputs):
                 store(outputs, (y * layer.out_width + x) * layer.channels + c, multiply(total, inverse_area))
 
 
-@shared(LAYER, *(SIZE,) * 2, *(POINTER,) * 3)
+@shared_function(LAYER, *(SIZE,) * 2, *(POINTER,) * 3)
 def meanpool_backward(layer_row, start, finish, inputs, output_grads, input_grads):
     """Distribute each output's gradient equally over its window."""
     layer = fields(layer_row)

@@ -33,7 +33,7 @@ CEILING_MULTIPLE = 16.0  # a range stops growing at this multiple of the median 
 LARGE_SHARE_TARGET = 0.001
 GROWTH_MAX = 1.1  # largest factor by which a range grows in one exchange
 FAILURE_GROWTH = 1.5  # after a decoding failure, the range becomes this multiple of the offer's range
-REFUSE_CODES = 12  # a range that exceeds the local range by more than this many codes (a factor of 8) is refused
+CODE_EXCESS_MAX = 12  # a range that exceeds the local range by more than this many codes (a factor of 8) is refused
 # For that comparison, an offer's receiver treats its local range as at least this fraction of the block's rms. So an
 # offer with a range of up to twice the rms is always accepted.
 ACCEPTED_RMS_FRACTION = 0.25
@@ -46,7 +46,8 @@ def _ranges() -> np.ndarray:
 
 
 RANGES = _ranges()
-# The factor in step 2 of `next_range` if `large_share` is 0. It is precomputed, because 3 in 4 blocks are in that case.
+# The factor in step 2 of `next_range` if `large_gap_fraction` is 0. It is precomputed, because 3 in 4 blocks are in
+# that case.
 _SHRINK_FACTOR = (0.002 / (LARGE_SHARE_TARGET + 0.002)) ** 0.3
 
 
@@ -65,17 +66,17 @@ def range_codes(ranges, codes):
 
 
 @kernel
-def next_range(local_range, peer_range, large_share, floor, ceiling):
+def next_range(local_range, peer_range, large_gap_fraction, floor, ceiling):
     """Return a block's range after a successful mix. This feedback keeps failures rare and quantisation steps small.
 
     1. Take the geometric mean of both ranges, or the larger one if they differ by more than a factor of 3. A range
        that is too wide costs precision, but one that is too narrow makes the exchange fail.
-    2. Multiply by ((g + 0.002) / (tau + 0.002)) ** 0.3, at most 1.5, where g is `large_share` and tau is its target.
-       At the target, one coordinate of a block differs by more than half the range in every fourth exchange. The
-       differences are heavy-tailed, so a range based on their standard deviation would become too narrow. With a larger
-       tau, more blocks fail on non-IID data, which costs accuracy (analysis/exchange_convergence.py). Ranges must not
-       shrink faster: if they halved with each exchange, they would be close to 0 before a slow node's last exchanges,
-       which would then fail to decode.
+    2. Multiply by ((g + 0.002) / (tau + 0.002)) ** 0.3, at most 1.5, where g is `large_gap_fraction` and tau is its
+       target. At the target, one coordinate of a block differs by more than half the range in every fourth exchange.
+       The differences are heavy-tailed, so a range based on their standard deviation would become too narrow. With a
+       larger tau, more blocks fail on non-IID data, which costs accuracy (analysis/exchange_convergence.py). Ranges
+       must not shrink faster: if they halved with each exchange, they would be close to 0 before a slow node's last
+       exchanges, which would then fail to decode.
     3. Limit growth to 1.1 times our range, *after* steps 1 and 2. Otherwise two nodes could keep adopting and
        enlarging each other's range, and a single peer could inflate our range without bound.
     4. Stop growth at the ceiling. A range above it may only shrink.
@@ -84,7 +85,8 @@ def next_range(local_range, peer_range, large_share, floor, ceiling):
     Args:
         local_range: Our range.
         peer_range: The peer's range.
-        large_share: g, the fraction of coordinates in which the nodes differed by more than half the offer's range.
+        large_gap_fraction: g, the fraction of coordinates in which the nodes differed by more than half the offer's
+            range.
         floor: See `range_floor`.
         ceiling: See `range_ceiling`.
     """
@@ -92,7 +94,11 @@ def next_range(local_range, peer_range, large_share, floor, ceiling):
         new_range = max(local_range, peer_range)
     else:
         new_range = math.sqrt(local_range * peer_range)
-    factor = _SHRINK_FACTOR if large_share == 0.0 else ((large_share + 0.002) / (LARGE_SHARE_TARGET + 0.002)) ** 0.3
+    factor = (
+        _SHRINK_FACTOR
+        if large_gap_fraction == 0.0
+        else ((large_gap_fraction + 0.002) / (LARGE_SHARE_TARGET + 0.002)) ** 0.3
+    )
     new_range *= min(factor, 1.5)
     new_range = min(new_range, GROWTH_MAX * local_range)
     new_range = min(new_range, max(local_range, ceiling))

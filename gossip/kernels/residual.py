@@ -15,13 +15,13 @@ how the result is stored: unchanged (PLAIN), after a ReLU (RELU), or zeroed wher
 
 from __future__ import annotations
 
-from gossip.kernels.compiling import shared
+from gossip.kernels.compiling import shared_function
 from gossip.kernels.lanes import POINTER, add, load, maximum, store, where_positive, zeros
 from gossip.kernels.table import LAYER, fields
 from gossip.kernels.tile import ADD, MASKED, RELU, SIZE
 
 
-@shared(LAYER, SIZE, *(POINTER,) * 3)
+@shared_function(LAYER, SIZE, *(POINTER,) * 3)
 def sum_forward(layer_row, finish, inputs, shortcut, outputs):
     """Compute outputs = inputs + shortcut. `finish` is PLAIN or RELU."""
     layer = fields(layer_row)
@@ -39,8 +39,8 @@ def sum_forward(layer_row, finish, inputs, shortcut, outputs):
                 store(outputs, out_index + c, value)
 
 
-@shared(*(SIZE,) * 3, *(POINTER,) * 3)
-def pass_grads(count, start, finish, values, output_grads, input_grads):
+@shared_function(*(SIZE,) * 3, *(POINTER,) * 3)
+def propagate_grads(count, start, finish, values, output_grads, input_grads):
     """Copy or add the gradients of `count` features to `input_grads`. MASKED zeroes them where `values` are 0."""
     for i in range(count):
         grad = load(output_grads, i)
@@ -51,7 +51,7 @@ def pass_grads(count, start, finish, values, output_grads, input_grads):
         store(input_grads, i, grad)
 
 
-@shared(LAYER, *(SIZE,) * 2, *(POINTER,) * 3)
+@shared_function(LAYER, *(SIZE,) * 2, *(POINTER,) * 3)
 def shortcut_backward(layer_row, start, finish, shortcut, output_grads, shortcut_grads):
     """Propagate the output gradients to the shortcut tensor, taking its stride and channel offset into account."""
     layer = fields(layer_row)
@@ -69,14 +69,14 @@ def shortcut_backward(layer_row, start, finish, shortcut, output_grads, shortcut
                 store(shortcut_grads, shortcut_index + c, grad)
 
 
-@shared(SIZE, *(POINTER,) * 2)
+@shared_function(SIZE, *(POINTER,) * 2)
 def relu_forward(count, inputs, outputs):
     """Compute outputs = max(inputs, 0), propagating NaN."""
     for i in range(count):
         store(outputs, i, maximum(load(inputs, i), zeros()))
 
 
-@shared(*(SIZE,) * 2, *(POINTER,) * 3)
+@shared_function(*(SIZE,) * 2, *(POINTER,) * 3)
 def relu_backward(count, start, outputs, output_grads, input_grads):
     """Copy or add `output_grads` to `input_grads`, with 0 where the ReLU's output is 0."""
     for i in range(count):

@@ -77,23 +77,23 @@ def loss_and_grad(table, x, gradient, samples, smoothing, workspace):
         smoothing: The amount of label smoothing (Szegedy et al. 2016, arXiv 1512.00567).
         workspace: This thread's workspace.
     """
-    prepare(table, x, workspace.prepared)
-    clear(table, gradient)
+    prepare_conv_weights(table, x, workspace.prepared)
+    zero_gradient(table, gradient)
     loss = 0.0
-    batch = samples.indices.size
+    batch_size = samples.indices.size
     micro_batch_size = workspace.values.shape[0] * LANES
-    first, end = team.sample_range(batch, workspace)
+    first, end = team.sample_range(batch_size, workspace)
     for start in range(first, end, micro_batch_size):
         micro_batch = samples.indices[start : min(start + micro_batch_size, end)]
-        gather(samples, micro_batch, workspace)
-        forward(table, x, gradient, micro_batch.size, batch, workspace)
-        loss += softmax_loss(table[-1], samples.labels, micro_batch, smoothing, 1.0 / batch, workspace.values)
-        backward(table, x, gradient, start == first, micro_batch.size, batch, workspace)
-    return loss / batch
+        load_micro_batch(samples, micro_batch, workspace)
+        forward(table, x, gradient, micro_batch.size, batch_size, workspace)
+        loss += softmax_loss(table[-1], samples.labels, micro_batch, smoothing, 1.0 / batch_size, workspace.values)
+        backward(table, x, gradient, start == first, micro_batch.size, batch_size, workspace)
+    return loss / batch_size
 
 
 @kernel
-def loss_and_grad_together(table, x, gradient, helper_gradients, samples, smoothing, workspace):
+def loss_and_grad_in_team(table, x, gradient, helper_gradients, samples, smoothing, workspace):
     """Run `loss_and_grad` on several threads. Each calls this with its own workspace, and all get the same loss.
 
     `helper_gradients`, float32[size - 1, n], holds the partial gradients of the helper threads. Their sum is added to
@@ -111,14 +111,14 @@ def loss_and_grad_together(table, x, gradient, helper_gradients, samples, smooth
 @kernel
 def evaluate(table, x, samples, workspace, predictions):
     """Return the summed loss of the samples, and write their predicted classes to `predictions`, uint16[batch]."""
-    prepare(table, x, workspace.prepared)
+    prepare_conv_weights(table, x, workspace.prepared)
     loss = 0.0
     last_layer = table[-1]
     values = workspace.values
     micro_batch_size = values.shape[0] * LANES
     for start in range(0, samples.indices.size, micro_batch_size):
         micro_batch = samples.indices[start : start + micro_batch_size]
-        gather(samples, micro_batch, workspace)
+        load_micro_batch(samples, micro_batch, workspace)
         forward(table, x, x, micro_batch.size, 0, workspace)  # evaluation writes no gradient, so `x` is a placeholder
         loss += softmax_loss(last_layer, samples.labels, micro_batch, 0.0, 1.0, values)
         for sample in range(micro_batch.size):
@@ -131,7 +131,7 @@ def evaluate(table, x, samples, workspace, predictions):
 
 
 @kernel
-def gather(samples, micro_batch, workspace):
+def load_micro_batch(samples, micro_batch, workspace):
     """Normalise the samples of a micro-batch, and transpose them into the input tensor [group, feature, lane].
 
     float32 features are passed as raw bytes in a uint8 array, so that they share one compiled version with pixels.
@@ -166,7 +166,7 @@ def normalise(image, scale, shift, row):
 
 
 @kernel
-def clear(table, gradient):
+def zero_gradient(table, gradient):
     """Set the gradient to 0, except for dense layers, which overwrite theirs in the first micro-batch."""
     end = 0
     for row in range(table.size):
@@ -179,7 +179,7 @@ def clear(table, gradient):
 
 
 @kernel
-def prepare(table, x, prepared):
+def prepare_conv_weights(table, x, prepared):
     """Flip the weights of convolutions for the backward pass, and transform them for Winograd's convolution."""
     for index in range(table.size):
         row = row_address(table, index)
@@ -204,13 +204,13 @@ def prepare(table, x, prepared):
 
 
 @kernel
-def forward(table, x, gradient, count, batch, workspace):
-    """Run the forward pass on `count` samples. `batch` is the size of the whole batch, or 0 in evaluation."""
+def forward(table, x, gradient, count, batch_size, workspace):
+    """Run the forward pass on `count` samples. `batch_size` is the size of the whole batch, or 0 in evaluation."""
     for index in range(table.size):
         row = row_address(table, index)
         layer = fields(row)
         if layer.kind == BATCHNORM:
-            forward_batchnorm(row, x, gradient, count, batch, workspace)
+            forward_batchnorm(row, x, gradient, count, batch_size, workspace)
         elif layer.kind == DENSE or layer.kind == CONV:
             forward_affine(row, x, -(-count // LANES), workspace)
         else:
@@ -241,7 +241,7 @@ def forward_affine(row, x, groups, workspace):
 
 
 @kernel
-def forward_batchnorm(row, x, gradient, count, batch, workspace):
+def forward_batchnorm(row, x, gradient, count, batch_size, workspace):
     """Run the forward pass of a batch normalisation. In training, it needs all of this thread's samples at once."""
     layer = fields(row)
     values = workspace.values
@@ -250,11 +250,11 @@ def forward_batchnorm(row, x, gradient, count, batch, workspace):
     groups = -(-count // LANES)
     inputs, cache = at(values, layer.input_at), at(workspace.prepared, layer.prepared_at)
     statistics = at(x, layer.statistics_at)
-    if batch and not layer.keeps_statistics:
+    if batch_size and not layer.keeps_statistics:
         norm.batch_statistics(row, groups, group_stride, at(workspace.lane_mask, 0), inputs, sums)
         team.all_reduce(workspace.sums, 2 * layer.channels, workspace)
         statistics_gradient = at(gradient, layer.statistics_at)
-        norm.batchnorm_begin(row, batch, sums, statistics, statistics_gradient, cache)
+        norm.batchnorm_store_statistics(row, batch_size, sums, statistics, statistics_gradient, cache)
         if workspace.rank > 0:  # the threads' gradients are summed, so only thread 0 keeps this one
             gradient[layer.statistics_at : layer.statistics_at + 2 * layer.channels] = 0
     else:
@@ -292,13 +292,13 @@ def forward_group(row, x, group_offset, values):
 
 
 @kernel
-def backward(table, x, gradient, is_first_micro_batch, count, batch, workspace):
+def backward(table, x, gradient, is_first_micro_batch, count, batch_size, workspace):
     """Backpropagate from the gradients of the logits, and add this micro-batch's contribution to `gradient`."""
     for index in range(table.size - 1, -1, -1):
         row = row_address(table, index)
         layer = fields(row)
         if layer.kind == BATCHNORM:
-            backward_batchnorm(row, x, gradient, count, batch, workspace)
+            backward_batchnorm(row, x, gradient, count, batch_size, workspace)
         elif layer.kind == DENSE:
             backward_dense(row, x, gradient, is_first_micro_batch, -(-count // LANES), workspace)
         elif layer.kind == CONV:
@@ -384,7 +384,7 @@ def backward_conv(row, gradient, groups, workspace):
 
 
 @kernel
-def backward_batchnorm(row, x, gradient, count, batch, workspace):
+def backward_batchnorm(row, x, gradient, count, batch_size, workspace):
     """Backpropagate through a batch normalisation, on all of this thread's samples at once."""
     layer = fields(row)
     if not layer.needs_gradient and not layer.needs_input_grads:
@@ -395,7 +395,7 @@ def backward_batchnorm(row, x, gradient, count, batch, workspace):
     groups = -(-count // LANES)
     inputs, cache = at(values, layer.input_at), at(workspace.prepared, layer.prepared_at)
     output_grads = at(values, layer.output_grads_at)
-    norm.batchnorm_grads(row, groups, group_stride, cache, inputs, output_grads, sums)
+    norm.batchnorm_grad_sums(row, groups, group_stride, cache, inputs, output_grads, sums)
     team.all_reduce(workspace.sums, 2 * layer.channels, workspace)
     if layer.needs_gradient and workspace.rank == 0:
         # `sums` holds each channel's sum of output_grads, and then each channel's sum of output_grads * normalised
@@ -408,7 +408,7 @@ def backward_batchnorm(row, x, gradient, count, batch, workspace):
         workspace.sums[: 2 * layer.channels] = 0
     if layer.needs_input_grads:
         norm.batchnorm_backward(
-            row, layer.start, layer.finish, groups, group_stride, batch,
+            row, layer.start, layer.finish, groups, group_stride, batch_size,
             at(workspace.lane_mask, 0), at(x, layer.weights_at), cache,
             sums, inputs, output_grads, at(values, layer.input_grads_at),
         )  # fmt: skip
@@ -440,7 +440,7 @@ def backward_group(row, x, gradient, group_offset, values):
         pool.meanpool_backward(row, layer.start, layer.finish, inputs, grads, input_grads)
     elif layer.kind == SUM:
         count = layer.out_height * layer.out_width * layer.out_channels
-        residual.pass_grads(count, layer.start, layer.finish, inputs, grads, input_grads)
+        residual.propagate_grads(count, layer.start, layer.finish, inputs, grads, input_grads)
     else:
         count = layer.height * layer.width * layer.channels
         residual.relu_backward(count, layer.start, outputs, grads, input_grads)

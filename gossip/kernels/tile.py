@@ -21,7 +21,7 @@ from numba import types
 from numba.extending import intrinsic
 
 from gossip.kernels.compiling import kernel
-from gossip.kernels.lanes import LANES, POINTER, VECTOR, call_llvm, multiply_add, splat_number
+from gossip.kernels.lanes import LANES, POINTER, VECTOR, call_llvm, multiply_add, splat_scalar
 from gossip.kernels.target import REGISTER_FLOATS, REGISTERS
 
 
@@ -96,7 +96,7 @@ class _Tile:
         self.cells = [(row, vector) for row in range(rows) for vector in range(vectors)]
         self.rows = range(rows)
         self.vectors = range(vectors)
-        self.size = arguments["steps"].type
+        self.index_type = arguments["steps"].type
 
     def emit(self) -> None:
         sums = self._begin()
@@ -113,7 +113,7 @@ class _Tile:
         vectors = [self._load(self._offset(right, "right_gap", vector)) for vector in self.vectors]
         result = []
         for row in self.rows:
-            scalar = splat_number(builder, builder.load(self._offset(left, "left_row", row)))
+            scalar = splat_scalar(builder, builder.load(self._offset(left, "left_row", row)))
             result += [multiply_add(builder, scalar, vectors[v], sums[row * len(vectors) + v]) for v in self.vectors]
         return result
 
@@ -130,8 +130,8 @@ class _Tile:
         block = builder.append_basic_block(count_name)
         builder.branch(block)
         builder.position_at_end(block)
-        index = builder.phi(self.size)
-        index.add_incoming(ir.Constant(self.size, 0), entry_block)
+        index = builder.phi(self.index_type)
+        index.add_incoming(ir.Constant(self.index_type, 0), entry_block)
         pointer_phis = [builder.phi(pointer.type) for pointer in initial_pointers]
         sum_phis = [builder.phi(VECTOR) for _ in sums]
         for phi, value in zip((*pointer_phis, *sum_phis), (*initial_pointers, *sums), strict=True):
@@ -141,7 +141,7 @@ class _Tile:
             builder.gep(pointer, [self.arguments[name + stride_suffix]])
             for name, pointer in zip(names, pointer_phis, strict=True)
         ]
-        next_index = builder.add(index, ir.Constant(self.size, 1))
+        next_index = builder.add(index, ir.Constant(self.index_type, 1))
         for phi, value in zip((index, *pointer_phis, *sum_phis), (next_index, *next_pointers, *sums), strict=True):
             phi.add_incoming(value, builder.block)
         exit_block = builder.append_basic_block(f"{count_name}.done")
@@ -157,7 +157,7 @@ class _Tile:
             bias_values = [
                 self.builder.load(self.builder.gep(self.arguments["bias"], [self._constant(r)])) for r in self.rows
             ]
-            return [splat_number(self.builder, bias_values[row]) for row, _ in self.cells]
+            return [splat_scalar(self.builder, bias_values[row]) for row, _ in self.cells]
 
         def current_output():
             return [self._load(self._cell_pointer("out", *cell)) for cell in self.cells]
@@ -214,7 +214,7 @@ class _Tile:
         return self.builder.load(self.builder.bitcast(pointer, VECTOR.as_pointer()), align=4)
 
     def _constant(self, value):
-        return ir.Constant(self.size, value)
+        return ir.Constant(self.index_type, value)
 
 
 @kernel

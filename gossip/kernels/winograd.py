@@ -39,7 +39,7 @@ pass of a ReLU).
 from __future__ import annotations
 
 from gossip.kernels import winograd_transforms
-from gossip.kernels.compiling import kernel, shared
+from gossip.kernels.compiling import kernel, shared_function
 from gossip.kernels.conv import add_bias_gradient, clip_to_image
 from gossip.kernels.dense import add_gradient, balanced_tile_rows
 from gossip.kernels.lanes import (
@@ -133,7 +133,7 @@ def transform_grads(
             )  # fmt: skip
 
 
-@shared(*(SIZE,) * 4, POINTER, POINTER)
+@shared_function(*(SIZE,) * 4, POINTER, POINTER)
 def transform_weights(m, kernel_side, filters, channels, weights, transformed):
     """Transform the weights: transformed[:, o, c] = G weights[o, :, :, c] G^T."""
     stride = filters * channels
@@ -151,7 +151,7 @@ def transform_weights(m, kernel_side, filters, channels, weights, transformed):
                 winograd_transforms.weights2(source, 3 * channels, channels, 0, 3, 0, 3, target, 4 * stride, stride)
 
 
-@shared(*(SIZE,) * 4, POINTER)
+@shared_function(*(SIZE,) * 4, POINTER)
 def prefetch_pixel(element, m, width, channels, corner):
     """Prefetch the pixel with index `element` in the m by m square that starts at `corner`, if there is such a pixel.
 
@@ -306,7 +306,7 @@ def winograd(
                     )  # fmt: skip
 
 
-@shared(LAYER, *(SIZE,) * 3, *(POINTER,) * 5)
+@shared_function(LAYER, *(SIZE,) * 3, *(POINTER,) * 5)
 def winograd_forward(row, finish, groups, group_stride, transformed, biases, inputs, outputs, scratch):
     """Compute the forward pass of a Winograd convolution. `finish` is PLAIN or RELU."""
     layer = fields(row)
@@ -317,7 +317,7 @@ def winograd_forward(row, finish, groups, group_stride, transformed, biases, inp
     )  # fmt: skip
 
 
-@shared(LAYER, *(SIZE,) * 4, *(POINTER,) * 5)
+@shared_function(LAYER, *(SIZE,) * 4, *(POINTER,) * 5)
 def winograd_backward(
     row, start, finish, groups, group_stride, transformed, output_grads, inputs, input_grads, scratch
 ):
@@ -333,7 +333,7 @@ def winograd_backward(
 # -- The gradient of the weights -----------------------------------------------------------------------
 
 
-@shared(LAYER, *(SIZE,) * 2, *(POINTER,) * 5)
+@shared_function(LAYER, *(SIZE,) * 2, *(POINTER,) * 5)
 def winograd_gradient(row, groups, group_stride, inputs, output_grads, weight_gradient, bias_gradient, scratch):
     """Add to the weight and bias gradients, as `conv.conv_gradient` does, for stride 1.
 

@@ -13,7 +13,7 @@ from numba import types
 from numba.core import cgutils
 from numba.extending import intrinsic
 
-from gossip.kernels.lanes import POINTER, VECTOR, multiply_add, splat_number
+from gossip.kernels.lanes import POINTER, VECTOR, multiply_add, splat_scalar
 
 # The paper's matrices B^T (for input patches), G (for weights) and A^T (for outputs).
 _B2 = ((1, 0, -1, 0), (0, 1, 1, 0), (0, -1, 1, 0), (0, 1, 0, -1))
@@ -150,7 +150,7 @@ def _emit_weighted_sum(builder, factors, vectors):
 
 
 def _constant(builder, factor):
-    return splat_number(builder, ir.Constant(ir.FloatType(), float(np.float32(factor))))
+    return splat_scalar(builder, ir.Constant(ir.FloatType(), float(np.float32(factor))))
 
 
 def _transposed(matrix):

@@ -17,7 +17,7 @@ from gossip.live.fetcher import Fetcher, Timeouts
 from gossip.net.address_turns import meeting_points_timeout_s
 from gossip.net.client import ANSWER_TIMEOUT_S, Endpoint, MemberRecord, SwarmClient
 from gossip.net.security import Permit
-from gossip.protocol.connections.targets import is_forbidden, is_numeric
+from gossip.protocol.connections.targets import is_forbidden, is_ip_and_port
 from gossip.protocol.interface.messages import (
     PIECE_BYTES,
     Feature,
@@ -30,7 +30,7 @@ from gossip.protocol.interface.messages import (
     Status,
     WorkRequest,
 )
-from gossip.protocol.interface.wire_events import DIAL_TIMEOUT_S, PUNCH_S, LinkRefused, LinkUp, WireEvent
+from gossip.protocol.interface.wire_events import DIAL_TIMEOUT_S, PUNCH_DURATION_S, LinkRefused, LinkUp, WireEvent
 
 LINK_TIMEOUT_S = 5.0  # timeout for opening a link to a member
 INTRODUCERS_MAX = 8  # at most this many members are asked to introduce us to a member that cannot be dialed
@@ -47,7 +47,7 @@ RETRY_S = 0.5  # delay before a refused request is repeated
 LENGTH_BYTES = 4  # size of the prefix of each part, which holds the total length
 
 # The explanation for each code with which a member may refuse an audit. "It" is that member.
-REASONS = {
+REFUSAL_REASONS = {
     "OWN_DATA": "it trains on data of its own, which nobody else has",
     "OWN_LOOP": "it runs its own training loop, whose steps an auditor cannot reproduce",
     "DATA_ARRIVES": "its data set arrives in chunks while it trains, so nobody else knows its order",
@@ -99,11 +99,11 @@ class Auditor(SwarmClient):
         Returns:
             The evidence, or the reason why there is none.
         """
-        was_linked = member.update.key in self._linked
+        was_linked = member.update.key in self._linked_peers
         response = self._fetch_work_once(member, dim)
         # Retry once if an existing link was lost. Links are not read while the caller verifies earlier evidence, so the
         # member's send queue may have stayed full, and a member closes such a link.
-        was_link_lost = was_linked and member.update.key not in self._linked
+        was_link_lost = was_linked and member.update.key not in self._linked_peers
         return self._fetch_work_once(member, dim) if response.work is None and was_link_lost else response
 
     def _fetch_work_once(self, member: MemberRecord, dim: int) -> AuditResponse:
@@ -118,7 +118,7 @@ class Auditor(SwarmClient):
             member.update.key, challenge, min(max(FIRST_PART_TIMEOUT_S, FIRST_PART_STEPS * step_s), BUSY_TIMEOUT_S)
         )
         if isinstance(first_part, str):
-            return AuditResponse(challenge, failure_reason=REASONS.get(first_part, first_part))
+            return AuditResponse(challenge, failure_reason=REFUSAL_REASONS.get(first_part, first_part))
         seconds = time.perf_counter() - start_time
         body = self._fetch_remaining_parts(member.update.key, challenge, first_part)
         if isinstance(body, str):
@@ -133,24 +133,26 @@ class Auditor(SwarmClient):
         key = member.update.key
         self._link_errors.pop(key, None)
         self._dial(member)
-        if key not in self._linked:
+        if key not in self._linked_peers:
             self._connect_by_introduction(key)
-        return "" if key in self._linked else f"it cannot be reached from here{self._link_errors.get(key, '')}"
+        return "" if key in self._linked_peers else f"it cannot be reached from here{self._link_errors.get(key, '')}"
 
     def _dial(self, member: MemberRecord) -> None:
         key = member.update.key
         addresses = member.update.address
-        self._dials.dial(key, addresses)
-        self._wait(lambda: key not in self._dials, LINK_TIMEOUT_S + meeting_points_timeout_s(addresses))
+        self._dialer.dial(key, addresses)
+        self._wait(lambda: key not in self._dialer, LINK_TIMEOUT_S + meeting_points_timeout_s(addresses))
 
     def _connect_by_introduction(self, key: bytes) -> None:
         """Use hole punching to reach a member that cannot be dialed.
 
         Other members are asked to introduce us, linked ones first.
         """
-        candidates = [member for member in self.alive_members() if member.update.key in self._linked]
+        candidates = [member for member in self.alive_members() if member.update.key in self._linked_peers]
         candidates += [
-            member for member in self.alive_members() if member.update.key not in self._linked and member.update.address
+            member
+            for member in self.alive_members()
+            if member.update.key not in self._linked_peers and member.update.address
         ]
         punches = 0
         for introducer in [member for member in candidates if member.update.key != key][:INTRODUCERS_MAX]:
@@ -158,7 +160,7 @@ class Auditor(SwarmClient):
             if (introduction := self._request_introduction(introducer.update.key, key)) is not None:
                 self._punch(introduction)
                 punches += 1
-            if key in self._linked or punches == PUNCHES_MAX:
+            if key in self._linked_peers or punches == PUNCHES_MAX:
                 return
         self._link_errors.setdefault(key, ": it has no address, and no member could introduce us to it")
 
@@ -167,13 +169,15 @@ class Auditor(SwarmClient):
 
         Return None if it declines, or if its answer names another member or a forbidden address.
         """
-        if introducer not in self._introducer_addresses or introducer not in self._linked:
+        if introducer not in self._introducer_addresses or introducer not in self._linked_peers:
             return None
         self._introducer_answers.pop(introducer, None)
         self._send((introducer,), IntroductionRequest(key))
-        self._wait(lambda: introducer in self._introducer_answers or introducer not in self._linked, ANSWER_TIMEOUT_S)
+        self._wait(
+            lambda: introducer in self._introducer_answers or introducer not in self._linked_peers, ANSWER_TIMEOUT_S
+        )
         answer = self._introducer_answers.get(introducer)
-        if not isinstance(answer, Introduction) or answer.peer != key or not is_numeric(answer.address):
+        if not isinstance(answer, Introduction) or answer.peer != key or not is_ip_and_port(answer.address):
             return None
         return None if is_forbidden(answer.address, self._introducer_addresses[introducer]) else answer
 
@@ -181,7 +185,7 @@ class Auditor(SwarmClient):
         key = introduction.peer
         self._link_errors.pop(key, None)
         self._transport.punch(key, introduction.address, introduction.dials)
-        self._wait(lambda: key in self._linked or key in self._link_errors, PUNCH_S + DIAL_TIMEOUT_S)
+        self._wait(lambda: key in self._linked_peers or key in self._link_errors, PUNCH_DURATION_S + DIAL_TIMEOUT_S)
         self._link_errors[key] = ": the routers block a direct link; try from a machine with a public address"
 
     def _request_status(self, key: bytes) -> Status:
@@ -197,7 +201,7 @@ class Auditor(SwarmClient):
             return member is not None and member.is_first_hand and member.received_at >= asked_at
 
         self._send((key,), MembersRequest())
-        self._wait(lambda: has_sent_status() or key not in self._linked, ANSWER_TIMEOUT_S)
+        self._wait(lambda: has_sent_status() or key not in self._linked_peers, ANSWER_TIMEOUT_S)
         return self.members[key].update.status if has_sent_status() else Status()
 
     def _fetch_first_part(self, key: bytes, challenge: int, timeout_s: float) -> bytes | str:
@@ -205,7 +209,7 @@ class Auditor(SwarmClient):
         deadline = time.perf_counter() + BUSY_TIMEOUT_S
         while True:
             (reply,) = self._fetcher.ask(key, {0: WorkRequest(challenge, 0)}, timeout_s)
-            if reply is None and key not in self._linked:
+            if reply is None and key not in self._linked_peers:
                 return "the link to it was lost; try again"
             if reply is None:
                 return f"it does not answer within {timeout_s:g} s; older versions cannot be audited"

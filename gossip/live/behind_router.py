@@ -37,13 +37,13 @@ class BehindRouter:
         self._configured_points = [point for point in options.meet if point != NONE]
         self._mapping: PortMapping | None = None
 
-    def open(self, member_addresses: Iterable[str], notify: Callable[[str], object], *, begins: bool) -> None:
+    def open(self, member_addresses: Iterable[str], notify: Callable[[str], object], *, founds_swarm: bool) -> None:
         """Register at meeting points and map a port, as configured, and add the results to the advertised address.
 
         Args:
             member_addresses: The addresses of known members. The node also registers at their meeting points.
             notify: Shows a message to the user.
-            begins: Whether this node founds the swarm.
+            founds_swarm: Whether this node founds the swarm.
 
         Raises:
             NetworkError: If the node founds the swarm and cannot be made reachable.
@@ -53,7 +53,7 @@ class BehindRouter:
         if not transport.endpoint:
             if self._configured_points or options.open_port:
                 problem = "--meet and --open-port need a node that listens; leave out --listen none"
-                if begins:
+                if founds_swarm:
                     raise NetworkError(problem)
                 notify(problem)
             return
@@ -67,9 +67,13 @@ class BehindRouter:
         if points:
             transport.register_at(points)
         if options.open_port:
-            self._open_port(notify, is_failure_fatal=begins and not points)
+            self._open_port(notify, is_failure_fatal=founds_swarm and not points)
             transport.register_at(points)  # adds the mapped address to the advertised address at once
-        if begins and self._configured_points and (problem := transport.wait_for_registration(REGISTER_TIMEOUT_S)):
+        if (
+            founds_swarm
+            and self._configured_points
+            and (problem := transport.wait_for_registration(REGISTER_TIMEOUT_S))
+        ):
             raise NetworkError(
                 f"--meet: {problem}; expected a machine that runs `gossip meet`, with that port open in its firewall"
             )

@@ -17,7 +17,7 @@ from gossip.live.node_start import LiveNode
 from gossip.models.model import Model
 from gossip.protocol.interface.messages import Command
 from gossip.protocol.newcomers.resuming import Resumed
-from gossip.protocol.run_state.commands import is_undone
+from gossip.protocol.run_state.commands import is_rolled_back
 from gossip.runs.backup import Backup, StopRequestTime
 from gossip.runs.checkpoint import OLDER_MAX, Checkpoint, Checkpoints, read_notes, saved_at
 from gossip.training.trainer import Trainer, TrainerState
@@ -66,7 +66,7 @@ class Checkpointing:
         def restore_or_reject(checkpoint: Checkpoint) -> None:
             metadata = checkpoint.notes
             saved_commands = metadata.get("node", {}).get("commands", {})
-            if is_undone(saved_at(checkpoint.path, metadata), saved_commands, self._live.entry.keys.commands):
+            if is_rolled_back(saved_at(checkpoint.path, metadata), saved_commands, self._live.entry.keys.commands):
                 rolled_back_paths.append(checkpoint.path)
                 raise SpecError("saved after the time to which the owner has rolled the run back")
             if (metadata.get("spec"), metadata.get("shard")) != (self._spec_hash, self._shard):
@@ -101,7 +101,7 @@ class Checkpointing:
         for path in self._checkpoints.paths():
             with contextlib.suppress(SpecError, OSError):  # skip damaged checkpoints
                 metadata = read_notes(path)
-                if not is_undone(saved_at(path, metadata), metadata["node"]["commands"], commands):
+                if not is_rolled_back(saved_at(path, metadata), metadata["node"]["commands"], commands):
                     self._checkpoints.set_aside(newer_than=metadata["trainer"]["steps"])
                     return
 
@@ -143,18 +143,19 @@ class Checkpointing:
             kind = errno.errorcode.get(error.errno or 0, "UNKNOWN")
             self._observe("checkpoint_failed", {"kind": kind, "why": str(error)})
 
-    def forget_older(self) -> None:
+    def delete_older_checkpoints(self) -> None:
         """Delete the older checkpoints that were kept for rollbacks, once the run is over."""
-        self._checkpoints.forget_older()
+        self._checkpoints.delete_older_checkpoints()
 
     def make_final_backup(self, stop_requested_at: StopRequestTime) -> None:
         """Make a final backup, which includes the run's result, and wait for it.
 
-        `stop_requested_at` returns the time at which the user asked the node to stop, or None. See `Backup.last`.
+        `stop_requested_at` returns the time at which the user asked the node to stop, or None. See
+        `Backup.back_up_at_exit`.
         """
         paths = self._checkpoints.paths()
         if self._backup is not None and paths:
-            reason = self._backup.last(paths[0], stop_requested_at)
+            reason = self._backup.back_up_at_exit(paths[0], stop_requested_at)
             self.report_backups()
             if reason:
                 self._observe("backup_given_up", {"why": reason, "run": str(self._live.folder.path)})

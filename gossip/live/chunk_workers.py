@@ -35,7 +35,7 @@ class ChunkWorkers:
         self._sampler = sampler
         self._deliver = deliver
         self._jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
-        sampler.on_planned = lambda: self._jobs.put(
+        sampler.on_load_needed = lambda: self._jobs.put(
             self._load_planned_chunks
         )  # the sampler has chosen the chunks to load next
         self._jobs.put(self._load_planned_chunks)

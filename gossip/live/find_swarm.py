@@ -23,7 +23,7 @@ from gossip.runs.swarmfile import ENDPOINTS_MAX, Endpoint, SwarmFile, read_swarm
 from gossip.spec.addresses import are_lan_only, is_address, normalise_addresses
 
 RUNS = Path("runs")
-PERMIT_S = 600.0  # validity of a permit made with a run folder's swarm key
+PERMIT_VALIDITY_S = 600.0  # validity of a permit made with a run folder's swarm key
 _LOCAL_HOSTS = ("localhost", "127.0.0.1", "[::1]")  # matched by port alone, since local nodes advertise other addresses
 # Matches 40 base32 characters, more than any ordinary word has. An email client may have inserted line breaks and ">"
 # between them.
@@ -85,7 +85,7 @@ def swarm_of_run(run: RunFolder) -> FoundSwarm:
             endpoints.setdefault(key, address)
     latest = latest_swarm_file(files)
     return FoundSwarm(
-        mint_permit(latest.swarm_key_bytes, valid_for_s=PERMIT_S, now=time.time()),
+        mint_permit(latest.swarm_key_bytes, valid_for_s=PERMIT_VALIDITY_S, now=time.time()),
         tuple((address, key) for key, address in endpoints.items()),
         run,
         bytes.fromhex(latest.swarm_id),

@@ -29,7 +29,7 @@ from gossip.protocol.interface.wire_events import LinkRefused, WireEvent
 from gossip.protocol.node import Node
 from gossip.runs.node_result import node_result
 from gossip.spec.run_settings import run_settings
-from gossip.thanks.record import PURPOSE, RecordWriter, Signer
+from gossip.thanks.record import SIGNING_KEY_LABEL, RecordWriter, Signer
 from gossip.training.effect_stages import EffectStages
 from gossip.training.interface import NodeTrainer
 
@@ -95,7 +95,7 @@ class MainLoop:
             **node_settings,
         )
         self._chunk_workers = data(self._post)
-        signer = Signer(transport.derived_secret(PURPOSE), transport.key, entry.swarm)
+        signer = Signer(transport.derived_secret(SIGNING_KEY_LABEL), transport.key, entry.swarm)
         self.engine = Engine(
             Node(settings_for_node, random.Random(secrets.randbits(64))),
             experiment.hash,

@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from gossip.data.download import DOWNLOADED
+from gossip.data.download import DOWNLOADED_BYTES_BY_FILE
 from gossip.data.sources.account import load_file_summary
 from gossip.errors import GossipError, SpecError
 from gossip.history import COMPLETED
@@ -51,11 +51,11 @@ from gossip.net.tcp import flood_protection_warning
 from gossip.net.tickets import swarm_id
 from gossip.observe import Console
 from gossip.platforms import shell
-from gossip.platforms.limits import Cores
+from gossip.platforms.limits import CoreAllocator
 from gossip.platforms.pipes import standard_input
 from gossip.privacy.head import head_from_sums
 from gossip.protocol.interface import events as ev
-from gossip.protocol.lifecycle import ROLLED_BACK
+from gossip.protocol.lifecycle import ROLLBACK_REASON
 from gossip.runs.class_report import class_report, counts_of
 from gossip.runs.early_traffic import EarlyTraffic
 from gossip.runs.node_result import member_data_metrics, pooled_accuracy_fields
@@ -87,7 +87,7 @@ def run_node(experiment: Experiment | None, options: NodeOptions, console: Conso
     """
     result = _run_once(experiment, options, console)
     while isinstance(result, Path):
-        console.say(f"{ROLLED_BACK}: this node starts again from its checkpoints")
+        console.say(f"{ROLLBACK_REASON}: this node starts again from its checkpoints")
         options = replace(
             options,
             run_dir=result,
@@ -106,8 +106,8 @@ def run_node(experiment: Experiment | None, options: NodeOptions, console: Conso
 
 def _run_once(experiment: Experiment | None, options: NodeOptions, console: Console) -> dict[str, Any] | Path:
     """Run the node and return its result, or its run folder if it must restart after a rollback."""
-    # `begins` says whether this node may found a swarm.
-    secret, ticket = read_secret_and_ticket(options, begins=experiment is not None or options.own is not None)
+    # `founds_swarm` says whether this node may found a swarm.
+    secret, ticket = read_secret_and_ticket(options, founds_swarm=experiment is not None or options.own is not None)
     with contextlib.ExitStack() as stack:
         stop_button = stack.enter_context(StopButton())
         folder_claim = claim_run_folder(options, experiment, ticket, secret)
@@ -187,13 +187,13 @@ def _run_once(experiment: Experiment | None, options: NodeOptions, console: Cons
         run.note(node=options_to_save(options, machine, live_node.transport.endpoint), data_dir=machine.data_folder)
         if isinstance(data, OwnData) and (options.own or previous_run is None):
             run.note(own=data_options_to_save(options, data.prepared))
-        cores = stack.enter_context(Cores(machine.threads))
+        cores = stack.enter_context(CoreAllocator(machine.threads))
         live_node.open_log(options.name, console, shard=shard, pid=os.getpid())
 
         node = _TrainingNode(live_node, options, data, console, stop_button, cores)
         with contextlib.closing(live_node.transport):  # sends the last messages before the slow work on the result
             node.run(shard)
-            if node.loop.engine.finished == ROLLED_BACK:
+            if node.loop.engine.finished == ROLLBACK_REASON:
                 core = node.loop.engine.node
                 live_node.addresses.write_now(core)  # saves the rollback command, which selects the checkpoint
                 node.checkpointing.roll_back_checkpoints(core.commands.all)
@@ -215,7 +215,7 @@ def _traffic_bytes(ledger: Ledger) -> dict[str, int]:
     In the keys, "line" means the machine's network connection. The core's counters are not used, because they include
     the traffic from before a restart.
     """
-    received = ledger.metered_bytes("received") + DOWNLOADED.total()
+    received = ledger.metered_bytes("received") + DOWNLOADED_BYTES_BY_FILE.total()
     return {"line_sent": ledger.metered_bytes("sent"), "line_received": received}
 
 
@@ -239,7 +239,7 @@ class _TrainingNode:
     data: InMemoryData | ChunkedData
     console: Console
     stop: StopButton
-    cores: Cores
+    cores: CoreAllocator
 
     def run(self, shard: int) -> None:
         """Prepare, train on this shard, and return once the node has left the swarm."""
@@ -363,7 +363,7 @@ class _TrainingNode:
         if result["outcome"] in COMPLETED:
             if has_trained_model and "epsilon" not in result and computed_head is None:
                 self._warn_if_run_too_short(result)
-            self.checkpointing.forget_older()
+            self.checkpointing.delete_older_checkpoints()
         # Report the result before the final backup, which may be slow.
         self.live.observe("finished", result | _traffic_bytes(self.live.ledger))
         self.checkpointing.make_final_backup(lambda: self.stop.pressed_at)

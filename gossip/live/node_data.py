@@ -21,12 +21,27 @@ from numpy.typing import NDArray
 
 from gossip.data.arriving import ArrivingData, ChunkSampler
 from gossip.data.chunk_files import ChunkFiles
-from gossip.data.chunks import MANIFEST, PARTS, Manifest, are_bounded, chunk_files, decode_chunk_samples, parse_manifest
+from gossip.data.chunks import (
+    MANIFEST,
+    PARTS,
+    Manifest,
+    are_values_in_range,
+    chunk_files,
+    decode_chunk_samples,
+    parse_manifest,
+)
 from gossip.data.recipes import Recipe, RecipeFile
 from gossip.data.sources.account import load_file_summary
 from gossip.data.sources.features import is_category_feature, source_title
 from gossip.data.sources.picture_files import is_picture
-from gossip.data.store import SET_CACHE_COMMAND, Dataset, find_local_file, load_dataset, obtain, recipe_cache_folder
+from gossip.data.store import (
+    SET_CACHE_COMMAND,
+    Dataset,
+    find_local_file,
+    find_or_download,
+    load_dataset,
+    recipe_cache_folder,
+)
 from gossip.errors import DataError, SpecError, cause
 from gossip.live.chunk_workers import ChunkWorkers
 from gossip.live.member_files import MemberFiles
@@ -172,7 +187,7 @@ class PeerSharedData(InMemoryData):
         parts = [decode_chunk_samples(payload, recipe.shape, recipe.dtype) for payload in payloads]
         images, labels = (np.concatenate(arrays) for arrays in zip(*parts, strict=True))
         is_test = np.arange(len(labels)) % 5 == 1
-        if len(labels) < 2 or labels.max() >= len(recipe.classes) or not are_bounded(images):
+        if len(labels) < 2 or labels.max() >= len(recipe.classes) or not are_values_in_range(images):
             raise DataError(f"{recipe.name}: what the members share is too little to train on; bring data of your own")
         splits = images[~is_test], labels[~is_test], images[is_test], labels[is_test]
         super().__init__(experiment, Dataset(*splits, recipe.mean, is_own=True, is_given=True))
@@ -291,7 +306,7 @@ def _load_manifest(recipe: Recipe, data_dir: str, member_files: MemberFiles | No
     """Return the manifest's content and folder. It comes from this machine, the web or a member."""
     (file,) = recipe.files
     if member_files is None or file.urls or find_local_file(recipe, file, data_dir):
-        content, path = obtain(recipe, file, data_dir)
+        content, path = find_or_download(recipe, file, data_dir)
         return content, path.parent
     content = member_files.manifest(file)
     write_atomically(recipe_cache_folder(recipe) / file.name, content, durable=False)

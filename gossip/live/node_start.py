@@ -204,7 +204,7 @@ class LiveNode:
         timeout_s = FIRST_NODE_TIMEOUT_S if secret else self._options.join_within_s
         known_addresses = [address for address, _ in ticket.seeds] if ticket else []
         known_addresses += [seed.address for seed in previous_run.swarm.seeds] if previous_run else []
-        self._router.open(known_addresses, say, begins=previous_run is None and ticket is None)
+        self._router.open(known_addresses, say, founds_swarm=previous_run is None and ticket is None)
         if previous_run is None:
             entry = start_or_join(self.transport, experiment, ticket, secret, self._options.swarm_key, timeout_s)
         else:
@@ -249,19 +249,19 @@ class LiveNode:
         self.observe("started", node | fields | {"incarnation": self.entry.incarnation})
 
 
-def read_secret_and_ticket(options: NodeOptions, *, begins: bool) -> tuple[SharedSecret | None, Ticket | None]:
+def read_secret_and_ticket(options: NodeOptions, *, founds_swarm: bool) -> tuple[SharedSecret | None, Ticket | None]:
     """Return the shared secret and the ticket that the options name. Either may be None.
 
     Args:
         options: The node's command-line options.
-        begins: Whether the node may found a swarm, and so create a missing secret file.
+        founds_swarm: Whether the node may found a swarm, and so create a missing secret file.
 
     Raises:
         NetworkError: If the secret or the ticket is invalid.
     """
     if options.secret_file is None:
         return None, parse_ticket(options.ticket) if options.ticket else None
-    secret = read_shared_secret(options.secret_file, may_create=begins and not options.ticket)
+    secret = read_shared_secret(options.secret_file, may_create=founds_swarm and not options.ticket)
     if not options.ticket:
         return secret, None
     ticket = secret.ticket(options.ticket, now=time.time())

@@ -22,7 +22,7 @@ from gossip.net.client import ANSWER_TIMEOUT_S, MemberRecord, SwarmClient
 from gossip.net.member_names import MemberNames
 from gossip.net.tickets import SEEDS_MAX, mint
 from gossip.protocol.interface.messages import KEY_BYTES, NAME_CHARS_MAX, Command, SwarmKey
-from gossip.protocol.run_state.commands import BAN, ROLLBACK, checked_value
+from gossip.protocol.run_state.commands import BAN, ROLLBACK, parse_command_value
 from gossip.runs import RunFolder, RunLock
 from gossip.runs.checkpoint import read_notes, saved_at
 from gossip.runs.swarmfile import read_swarm_file, write_swarm_file
@@ -74,7 +74,7 @@ def check_command(name: str, value: str) -> None:
         SpecError: If it is invalid.
     """
     try:
-        checked_value(name, value)
+        parse_command_value(name, value)
     except ValueError as error:
         raise SpecError(str(error)) from error
 

@@ -36,7 +36,7 @@ def fetch_shared_samples(
 
     def apply_effects(effects: list[ev.Effect]) -> None:
         for effect in effects:
-            if isinstance(effect, ev.TakeShared):
+            if isinstance(effect, ev.AddSharedSamples):
                 parcels.append(effect.parcel)
             elif isinstance(effect, ev.Send):
                 fetcher.send(effect.peer, effect.message)

@@ -18,7 +18,7 @@ from gossip.net.client import MemberRecord, SwarmClient
 from gossip.net.member_names import Claim
 from gossip.observe import read_events
 from gossip.protocol.interface.messages import SCORES_MAX, Phase, State
-from gossip.protocol.run_state.commands import BAN, ROLLBACK, checked_value
+from gossip.protocol.run_state.commands import BAN, ROLLBACK, parse_command_value
 from gossip.runs import RunFolder
 from gossip.spec import Experiment
 from gossip.spec.units import parse_duration
@@ -144,7 +144,7 @@ def _swarm_summary(
     run_s = statistics.median([status.run_s for status in statuses]) if statuses else 0.0
     rate = sum(status.samples_per_s for status in statuses)
     total = (
-        int(checked_value("set samples", owner_settings["samples"]))
+        int(parse_command_value("set samples", owner_settings["samples"]))
         if "samples" in owner_settings
         else experiment.train.samples
     )

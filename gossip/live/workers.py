@@ -26,7 +26,7 @@ from typing import Any
 
 from gossip.kernels.denormals import flush_denormals
 from gossip.platforms.limits import thread_time
-from gossip.protocol.exchanging.pacing import first_period
+from gossip.protocol.exchanging.pacing import initial_report_period
 from gossip.protocol.interface import events as ev
 from gossip.training.effect_stages import EffectStages, Stage, is_effect_result
 from gossip.training.interface import NodeTrainer, WorkerThread
@@ -84,7 +84,7 @@ class LiveWorkers:
         self._post_to_loop = post_to_loop
         # The jobs in the trainer's mailbox that may also run within a step.
         self._exchange_jobs: deque[_RunOnceJob] = deque()
-        trainer.period = first_period(every_steps)
+        trainer.period = initial_report_period(every_steps)
         trainer.serve_exchanges = self._serve_exchanges
         self._is_stepping = False
         self._step_s_min = step_s_min

@@ -20,11 +20,11 @@ from gossip.errors import PeerError
 from gossip.live.fetcher import Reply
 from gossip.protocol.interface.messages import FragmentRequest
 from gossip.protocol.interface.wire_events import LinkDown, LinkRefused, LinkUp, WireEvent
-from gossip.protocol.newcomers.donating import DIFFERENCES_MAX, SERVING_PER_JOINER_MAX
+from gossip.protocol.newcomers.donating import PENDING_DIFFERENCES_MAX, SERVING_PER_JOINER_MAX
 
 # Backoff after a refused request; it doubles up to the maximum. At a fixed rate, the refusals alone could use up a
 # small upload cap, and the member would never send a fragment.
-BUSY_S = 0.1
+BACKOFF_S = 0.1
 BACKOFF_MAX_S = 2.0
 # How long to wait for a lost link to be restored, if the member cannot be dialed.
 RECONNECT_TIMEOUT_S = 3.0
@@ -50,7 +50,7 @@ class Routes(Protocol):
         """Open a link to a peer. `poll` later returns LinkUp or LinkRefused."""
 
     def poll(self) -> Iterable[Reply | WireEvent]:
-        """Return the events since the last call, waiting up to BUSY_S for the first."""
+        """Return the events since the last call, waiting up to BACKOFF_S for the first."""
 
 
 class Progress:
@@ -78,7 +78,7 @@ class Progress:
 
 
 @dataclass(slots=True)
-class _Source:
+class _MemberDownload:
     """The state of the download from one member."""
 
     addresses: str  # the member's addresses; set to "" after dialing, so that they are dialed only once
@@ -87,7 +87,7 @@ class _Source:
     requested_at: dict[int, float] = field(default_factory=dict)
     window: int = 1  # the most requests that may be in flight
     next_request_at: float = 0.0  # infinite while the member is being dialed
-    backoff_s: float = BUSY_S
+    backoff_s: float = BACKOFF_S
     lost_at: float = math.inf  # when the member was first found to have neither a link nor an address
 
     def requeue_requests(self) -> None:
@@ -118,9 +118,9 @@ class Download:
         self._clock = clock
         self._requests = {request.index: request for request in requests}
         # If `start` is set, a request asks for the difference from the starting weights. The limit on requests in
-        # flight is then DIFFERENCES_MAX.
-        self._window_max = DIFFERENCES_MAX if requests[0].start else SERVING_PER_JOINER_MAX
-        self._sources: dict[bytes, _Source] = {}
+        # flight is then PENDING_DIFFERENCES_MAX.
+        self._window_max = PENDING_DIFFERENCES_MAX if requests[0].start else SERVING_PER_JOINER_MAX
+        self._sources: dict[bytes, _MemberDownload] = {}
 
     def run(self, peers: Sequence[Endpoint], should_continue: Callable[[], bool]) -> Iterator[None]:
         """Download until each member has sent all fragments or is lost, or `should_continue` returns False.
@@ -128,7 +128,7 @@ class Download:
         Yields whenever it has nothing to do until more has arrived.
         """
         for peer_index, (addresses, key) in enumerate(peers):
-            self._sources[key] = source = _Source(addresses, deque(self._requests))
+            self._sources[key] = source = _MemberDownload(addresses, deque(self._requests))
             # Each member starts at a different fragment, so that an incomplete download still covers the model.
             source.missing.rotate(peer_index * len(self._requests) // len(peers))
         while self._sources and should_continue():
@@ -138,7 +138,7 @@ class Download:
             for event in self._routes.poll():
                 self._on_event(event)
 
-    def _send_requests(self, peer: bytes, source: _Source) -> None:
+    def _send_requests(self, peer: bytes, source: _MemberDownload) -> None:
         now = self._clock()
         if now > min(source.requested_at.values(), default=now) + REPLY_TIMEOUT_S:
             source.requeue_requests()
@@ -163,12 +163,12 @@ class Download:
         # During a dial (`next_request_at` is infinite), a LinkDown refers to the old link, and is ignored.
         elif isinstance(event, LinkRefused) or source.next_request_at < math.inf:
             source.requeue_requests()
-            source.next_request_at = self._clock() + BUSY_S
+            source.next_request_at = self._clock() + BACKOFF_S
             source.lost_at = min(source.lost_at, self._clock())
             if self._clock() > source.lost_at + RECONNECT_TIMEOUT_S:
                 del self._sources[event.peer]
 
-    def _on_reply(self, reply: Reply, source: _Source) -> None:
+    def _on_reply(self, reply: Reply, source: _MemberDownload) -> None:
         if (asked_at := source.requested_at.pop(reply.number, None)) is None:
             return
         now = self._clock()
@@ -184,7 +184,7 @@ class Download:
                 source.next_request_at = now + source.backoff_s
                 source.backoff_s = min(BACKOFF_MAX_S, 2 * source.backoff_s)
             return
-        source.backoff_s = BUSY_S
+        source.backoff_s = BACKOFF_S
         try:
             self._on_fragment(reply.peer, reply.number, reply.body)
         except PeerError:

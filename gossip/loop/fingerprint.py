@@ -16,7 +16,7 @@ import numpy as np
 
 from gossip.protocol.interface.messages import BODY_BYTES_MAX
 
-FLOATS = "floating-point numbers"  # the `storage` of a tensor that is not quantized
+FLOAT_STORAGE = "floating-point numbers"  # the `storage` of a tensor that is not quantized
 SAME_PREFIX = "same"  # prefix of the settings that come from `join(same=...)`
 PROJECTIONS = 4  # the number of random projections of each segment (group of rows) of a tensor
 # The allowed distance between two members' values of a segment, relative to its norm. Rounding to bfloat16 causes a
@@ -30,7 +30,7 @@ class FrozenTensor(msgspec.Struct, frozen=True, array_like=True):
     """A compact summary of a frozen tensor.
 
     Attributes:
-        storage: FLOATS, or the name of the quantization.
+        storage: FLOAT_STORAGE, or the name of the quantization.
         sketch: float32[segments, 1 + PROJECTIONS], each segment's norm followed by its random projections.
     """
 
@@ -92,7 +92,7 @@ class Fingerprint(msgspec.Struct, frozen=True):
                     "Load the model with the same quantization as the others"
                 )
         if names := [name for name, (tensor, peer_tensor) in pairs.items() if not tensor.is_near(peer_tensor)]:
-            is_quantized = self.frozen[names[0]].storage != FLOATS
+            is_quantized = self.frozen[names[0]].storage != FLOAT_STORAGE
             advice = "quantize them from the same dtype" if is_quantized else "initialise new layers with the same seed"
             return (
                 f"the local model has frozen parameters with other values: {_format_list(names, ', ')}. "

@@ -20,7 +20,9 @@ from dataclasses import dataclass
 from gossip.loop.sketches import are_near
 from gossip.protocol.interface.messages import Status
 
-DIGEST = "frozen parameters "  # prefix of the last line of a model's description, if the model has frozen parameters
+DIGEST_PREFIX = (
+    "frozen parameters "  # prefix of the last line of a model's description, if the model has frozen parameters
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,7 +34,7 @@ class FrozenPart:
     Attributes:
         unfrozen: The mask of the tensors that have been unfrozen, and are now exchanged with peers.
         full_mask: The mask of all tensors that could be unfrozen.
-        newly_trained: Returns the mask of the tensors that the user's loop trains, but that are not exchanged yet.
+        newly_trained_mask: Returns the mask of the tensors that the user's loop trains, but that are not exchanged yet.
         sketch: Random projections of the tensors that are not exchanged.
         has_unstable_digest: Whether equal models may have different digests, as after quantization or rounding to
             float16.
@@ -41,7 +43,7 @@ class FrozenPart:
 
     unfrozen: int = 0
     full_mask: int = 0
-    newly_trained: Callable[[], int] = lambda: 0
+    newly_trained_mask: Callable[[], int] = lambda: 0
     sketch: bytes = b""
     has_unstable_digest: bool = False
     names: Sequence[str] = ()

@@ -21,12 +21,12 @@ from gossip.kernels.blocks import BLOCK
 from gossip.mixing.config import PolicyConfig
 from gossip.platforms.limits import available_memory
 from gossip.rule import Rule
-from gossip.rule.low_rank import MODEL_MAX
+from gossip.rule.low_rank import LOW_RANK_PARAMETERS_MAX
 
 SMALL_MAX = 1 << 19  # the most values that a small model has
 # Models with more values than this are streamed. Smaller models get a CPU copy, because averaging with low-rank
 # compression needs that copy.
-STREAMED_ABOVE = MODEL_MAX
+STREAMED_ABOVE = LOW_RANK_PARAMETERS_MAX
 STREAMED_MAX = 16_000_000_000  # the most values that a streamed model may have
 COPIED_MAX = MODEL_BLOCKS_MAX * BLOCK  # the most values that a model with a CPU copy may have
 STREAMED_BYTES = 0.5  # peak extra memory for a streamed model, in bytes per parameter

@@ -147,7 +147,7 @@ class FinalMean:
         sync = self._sync
         sync.sync_now()
         with closing(transfer.new_fragment_buffer()) as fragment_buffer:
-            with sync.whole.constant():
+            with sync.whole.serving_fixed_values():
                 transfer.on_final_model()
                 yield from self._wait_for_peers("to stop training", lambda status: status.phase == Phase.SETTLING)
                 others = peers.statuses()

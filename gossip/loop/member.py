@@ -140,7 +140,7 @@ class LoopMember:
         # The state for rejoining with this model, or None if the run has ended.
         self.saved_on_exit: SavedMember | None = None
         self._next_loss_at = 0.0
-        self._process = os.getpid()
+        self._pid = os.getpid()
         self._thread = threading.get_ident()
         self._polls_since_step = 0
         self._is_alone = False
@@ -227,36 +227,36 @@ class LoopMember:
 
     def _join(self, model: UserModel, options: LoopOptions, lock: RunLock | None) -> None:
         """Join the swarm. If the swarm started with a different set of frozen parameters, adopt its layout."""
-        may_begin = partial(self._may_change_model, model.names)
+        may_run_jobs = partial(self._may_change_model, model.names)
         if (saved_member := options.resume_from) is not None:
             names = from_canonical(saved_member.experiment.encode()).model.torch
             unfrozen = int(saved_member.unfrozen, 16)
             if names and (names, unfrozen) != (model.names, 0):
                 model = model.with_layout(names, unfrozen) or model
         try:
-            self._start_and_wait(model, options, lock, may_begin)
+            self._start_and_wait(model, options, lock, may_run_jobs)
         except ModelMismatchError as error:
             if error.names == model.names or (rebuilt := model.with_layout(error.names, 0)) is None:
                 raise
-            self._start_and_wait(rebuilt, options, None, may_begin)
+            self._start_and_wait(rebuilt, options, None, may_run_jobs)
 
     def _start_and_wait(
         self,
         model: UserModel,
         options: LoopOptions,
         lock: RunLock | None = None,
-        may_begin: Callable[[], bool] = lambda: True,
+        may_run_jobs: Callable[[], bool] = lambda: True,
     ) -> None:
         """Start a node and wait until it has a model. Restart it whenever peers have unfrozen more parameters.
 
-        The node's queued jobs run only while `may_begin` returns True; see `LoopSteps.do_jobs`.
+        The node's queued jobs run only while `may_run_jobs` returns True; see `LoopSteps.do_jobs`.
         """
         progress = Progress(options.on_notice, FRAGMENT_TIMEOUT_S)
         has_state = bool(options.resume_from and options.resume_from.notes)
         self._start(model, options, lock)
         try:
             while True:
-                self._sync.do_jobs(0.1, may_begin)
+                self._sync.do_jobs(0.1, may_run_jobs)
                 is_ready = self._sync.may_step.is_set() or self._node.has_ended.is_set()
                 # If the run ends by downloading models, `has_ended` is not set until `LoopTrainer.finish` is called.
                 # So do not wait for it when joining a run that is already over.
@@ -273,7 +273,7 @@ class LoopMember:
                 elif is_ready:
                     return
                 else:
-                    share = self._node.received
+                    share = self._node.downloaded_share
                     if not progress.should_continue(share, f"{share:.0%} of the swarm's model has been downloaded"):
                         raise NetworkError(f"no part of the swarm's model has arrived for {FRAGMENT_TIMEOUT_S:.0f} s")
         except BaseException:  # including Ctrl-C, because the caller has no object with which to stop the node
@@ -307,7 +307,7 @@ class LoopMember:
         frozen = self._model.frozen
         if not frozen.full_mask or self._node.is_over:
             return
-        unfrozen = self._node.unfrozen | frozen.newly_trained()
+        unfrozen = self._node.unfrozen | frozen.newly_trained_mask()
         if unfrozen == frozen.unfrozen:
             self._warn_if_layouts_differ()
             return
@@ -414,7 +414,7 @@ class LoopMember:
         Raises:
             GossipError: If the model holds NaN or infinity. The member then leaves without sending those values.
         """
-        if os.getpid() != self._process:
+        if os.getpid() != self._pid:
             raise GossipError(
                 "this process is a fork of the one that joined the swarm; join in the process that trains"
             )
@@ -431,8 +431,8 @@ class LoopMember:
 
         A download may need a copy of the model, which only the user's thread can make.
         """
-        if (os.getpid(), threading.get_ident()) == (self._process, self._thread) and not self._node.has_ended.is_set():
-            self._sync.whole.refresh_shared()
+        if (os.getpid(), threading.get_ident()) == (self._pid, self._thread) and not self._node.has_ended.is_set():
+            self._sync.whole.refresh_download_snapshot()
 
     # -- For a loop in several processes, see torch/ranks.py --------------------------------------------
 
@@ -546,7 +546,7 @@ class LoopMember:
         with closing(self._trainer):  # closed last, because an accepted download may still have to reach the model
             try:
                 if exc_type is None and is_over and self._node.failure is None:
-                    if self._node.ends_by_download and (tensor := self._model.first_invalid()):
+                    if self._node.ends_by_download and (tensor := self._model.first_non_finite_tensor()):
                         self._leave_with_non_finite_model(tensor)  # or peers would wait to download the model
                     wait_for(self._trainer.finish(self._node))
             finally:
@@ -610,7 +610,7 @@ class LoopMember:
             # Counting may have started an exchange with a peer. Serve it now instead of after the next step.
             self._sync.do_jobs()
         if not self._sync.is_finite:
-            self._leave_with_non_finite_model(self._model.first_invalid())
+            self._leave_with_non_finite_model(self._model.first_non_finite_tensor())
         was_alone = self._is_alone
         self._is_alone = self._node.is_left_alone
         if self._is_alone and not was_alone and not self._node.is_over:

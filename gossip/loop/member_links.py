@@ -14,7 +14,7 @@ from functools import partial
 from typing import Protocol
 
 from gossip.live.fetcher import Fetcher, Reply, reply_from_event
-from gossip.loop.downloads import BUSY_S
+from gossip.loop.downloads import BACKOFF_S
 from gossip.net import wire
 from gossip.net.transport import ZmqTransport
 from gossip.protocol.interface.messages import FragmentRequest, PayloadKind
@@ -92,7 +92,7 @@ class LiveRoutes:
             self._links.request(peer, request, self._deliver)
 
     def poll(self) -> Iterator[Reply | WireEvent]:
-        yield from self._fetcher.poll(BUSY_S)
+        yield from self._fetcher.poll(BACKOFF_S)
         while not self._events.empty():
             yield self._events.get()
 

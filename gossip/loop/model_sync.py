@@ -215,7 +215,7 @@ class ModelSync(LoopSteps):
     def _sync_all(self, with_rule: bool = True) -> None:
         if self._must_overwrite:
             if self._is_downloaded and self.is_small and self._has_batch_norm:
-                self.whole.keep_statistics(self.store.x, self.mirror.read())
+                self.whole.restore_local_statistics(self.store.x, self.mirror.read())
             self.store.variances.clip(self.store.x)
             for mirror in filter(None, (self.mirror, self._momentum_mirror)):  # a download has no second moments
                 mirror.overwrite()

@@ -24,7 +24,7 @@ from msgspec import structs
 from gossip.engine import Engine
 from gossip.errors import NetworkError, SpecError
 from gossip.identity.owner import OwnerKey
-from gossip.live.find_swarm import PERMIT_S, RUNS, with_known_members
+from gossip.live.find_swarm import PERMIT_VALIDITY_S, RUNS, with_known_members
 from gossip.live.main_loop import MainLoop
 from gossip.live.node_folder import PreviousRun, save_node_keys
 from gossip.live.node_start import Entry, LiveNode, NodeOptions, open_transport
@@ -114,7 +114,7 @@ class BackgroundNode:
         self.failure: BaseException | None = None  # the error that ended the node, if any
         self.progress = 0.0
         self.rate_scale = 1.0
-        self.received = 0.0  # the fraction of the swarm's model that has been downloaded
+        self.downloaded_share = 0.0  # the fraction of the swarm's model that has been downloaded
         self._final_exchange_count = 0  # completed exchanges of the final averaging
         self._is_final_averaging_cut_short = False  # the final averaging ended early
         self.total_steps = 0  # the run's length, in steps of all members together
@@ -147,7 +147,7 @@ class BackgroundNode:
         self._wake: Callable[[], None] = lambda: None
         self._lock = lock
         # The hash that identifies this run and layout in messages, the swarm's secret keys, and this node's links.
-        self._swarm: tuple[bytes, SwarmKeys, MemberLinks] | None = None
+        self._download_context: tuple[bytes, SwarmKeys, MemberLinks] | None = None
         self._ticket: Ticket | None = None
         self._next_ticket_update_at = 0.0  # when the ticket's addresses are next updated
         trainer.sync.is_over = lambda: self.is_over or self.has_ended.is_set()
@@ -182,9 +182,9 @@ class BackgroundNode:
         """Return the status that this member publishes, or an empty status once it has left."""
         return self._call(lambda engine: engine.node.membership.status) or Status()
 
-    def set_out_of_steps(self, is_spent: bool) -> None:
+    def set_out_of_steps(self, is_out_of_steps: bool) -> None:
         """Record whether this member has made its last step."""
-        self._call(lambda engine: engine.node.lifecycle.set_out_of_steps(is_spent))
+        self._call(lambda engine: engine.node.lifecycle.set_out_of_steps(is_out_of_steps))
 
     def wait_until_counted(self, timeout_s: float) -> None:
         """Wait until `progress` includes this member's last step."""
@@ -239,10 +239,12 @@ class BackgroundNode:
     ) -> Waits[None]:
         """Ask each of these members for these fragments: see downloads.py."""
         reachable = self._call(lambda engine: self._peer_endpoints(engine.node, include_neighbours=True)) or []
-        if self._swarm is None or not (endpoints := [endpoint for endpoint in reachable if endpoint[1] in members]):
+        if self._download_context is None or not (
+            endpoints := [endpoint for endpoint in reachable if endpoint[1] in members]
+        ):
             return
-        spec_hash, keys, links = self._swarm
-        permit = mint_permit(keys.key, valid_for_s=PERMIT_S, now=time.time())
+        spec_hash, keys, links = self._download_context
+        permit = mint_permit(keys.key, valid_for_s=PERMIT_VALIDITY_S, now=time.time())
         transport = open_transport(KeyPair.new(), self._options, Ledger())
         with contextlib.closing(LiveRoutes(links, transport, spec_hash)) as routes:
             transport.use_permit(permit)
@@ -302,7 +304,7 @@ class BackgroundNode:
             engine.node.membership.set_status(**self._frozen.status_fields())
             spec_hash = (int.from_bytes(live.entry.experiment.hash) ^ engine.layout).to_bytes(8)
             links = MemberLinks(live.transport, spec_hash)
-            self._swarm = spec_hash, engine.node.keys, links
+            self._download_context = spec_hash, engine.node.keys, links
             main_loop.run(lambda: self._on_loop_iteration(engine, live.entry, links), links.consume_event)
             live.addresses.write_now(engine.node)
             if self.is_over:
@@ -351,11 +353,11 @@ class BackgroundNode:
         """Update the attributes that the user's thread may read at any time."""
         self.progress = node.progress.fraction_given_own_samples(self._trainer.steps)
         self.rate_scale = node.rate_scale.value
-        self.received = node.joiner.share
+        self.downloaded_share = node.joiner.share
         self._final_exchange_count = node.lifecycle.final_averaging.averaged
         self._is_final_averaging_cut_short = node.lifecycle.final_averaging.is_cut_short
         self.total_steps = node.progress.samples_total
-        self.ends_by_download = node.lifecycle.final_averaging.by_download
+        self.ends_by_download = node.lifecycle.final_averaging.averages_by_download
         self.is_over = self.is_over or node.lifecycle.final_averaging.has_begun
         alive = node.membership.alive()
         members = tuple(sorted([self.key, *(member.key for member in alive if member.has_trained)]))

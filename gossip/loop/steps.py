@@ -151,14 +151,14 @@ class LoopSteps(ABC):
         self._jobs.append(job)
         self._job_posted.set()
 
-    def do_jobs(self, timeout_s: float = 0.0, may_begin: Callable[[], bool] = lambda: True) -> None:
+    def do_jobs(self, timeout_s: float = 0.0, may_run_jobs: Callable[[], bool] = lambda: True) -> None:
         """Do the jobs that are waiting, in order.
 
         Args:
             timeout_s: How long to wait for a job to arrive.
-            may_begin: Called before the first job runs. The jobs stay queued if it returns False, or raises.
+            may_run_jobs: Called before the first job runs. The jobs stay queued if it returns False, or raises.
         """
-        self.whole.refresh_shared()
+        self.whole.refresh_download_snapshot()
         if self.whole.is_set_aside:  # the tensors temporarily hold another model, which jobs must not access
             self.may_step.wait(timeout_s)
             return
@@ -166,7 +166,7 @@ class LoopSteps(ABC):
             self._job_posted.clear()
             if not self._jobs:
                 self._job_posted.wait(timeout_s)
-        if (job_count := len(self._jobs)) and may_begin():
+        if (job_count := len(self._jobs)) and may_run_jobs():
             with self.lock:
                 self._before_jobs()
                 for _ in range(job_count):

@@ -96,8 +96,8 @@ class LoopTrainer:
         model = self.model
         whole_model = self.sync.whole
         if model.sends_differences:
-            start = starting_weights(model.form, whole_model.read, folder, model.frozen.layout)
-            self.transfer.differences = Differences(start, whole_model.shared, is_coarse=model.is_streamed)
+            start = starting_weights(model.storage_format, whole_model.read, folder, model.frozen.layout)
+            self.transfer.differences = Differences(start, whole_model.read_for_peer, is_coarse=model.is_streamed)
             whole_model.open(start)
 
     @property

@@ -44,7 +44,7 @@ class UserModel:
     # more than which tensors are frozen.
     with_layout: Callable[[tuple[str, ...], int], UserModel | None] = lambda names, unfrozen: None
     # Returns the name of the first tensor that holds NaN or infinity, or "" if there is none.
-    first_invalid: Callable[[], str] = lambda: ""
+    first_non_finite_tensor: Callable[[], str] = lambda: ""
     buffers_start: int | None = None  # offset of the buffers, which start a new block; None if there are none
     is_bfloat16: bool = False  # whether all tensors are bfloat16
     device: DeviceModel | None = None  # set for a streamed model, whose tensors exchanges access directly
@@ -62,7 +62,7 @@ class UserModel:
         return self.tensors.size > limits.SMALL_MAX if self.differences is None else self.differences
 
     @property
-    def form(self) -> ModelStorageFormat:
+    def storage_format(self) -> ModelStorageFormat:
         """The model's total number of blocks, its number of trained blocks, and whether it is stored in bfloat16."""
         trained = self.tensors.size if self.buffers_start is None else self.buffers_start
         return ModelStorageFormat(-(-self.tensors.size // BLOCK), -(-trained // BLOCK), self.is_bfloat16)

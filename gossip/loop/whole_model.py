@@ -36,7 +36,7 @@ SNAPSHOT_IDLE_S = 15.0
 
 
 class WholeModel(ABC):
-    """Gives access to all values of a model. Only `shared` may be called outside the user's thread."""
+    """Gives access to all values of a model. Only `read_for_peer` may be called outside the user's thread."""
 
     def __init__(self, model: UserModel) -> None:
         self._model = model
@@ -55,13 +55,13 @@ class WholeModel(ABC):
     def open(self, start: Snapshot) -> None:  # noqa: B027
         """Receive the file with the starting weights, once it is in the run folder."""
 
-    def refresh_shared(self) -> None:  # noqa: B027
+    def refresh_download_snapshot(self) -> None:  # noqa: B027
         """Copy the model if a peer has asked to download it and there is no copy. Delete an outdated copy."""
 
     def close(self) -> None:  # noqa: B027
         """Stop serving downloads."""
 
-    def shared(self, blocks: Blocks) -> Vector | None:
+    def read_for_peer(self, blocks: Blocks) -> Vector | None:
         """Return consecutive blocks for a peer's download, or None if the user's thread must make a copy first."""
         with self._serving_lock:
             return self._served_copy(blocks) if self._served_copy else self._read_for_download(blocks)
@@ -79,10 +79,10 @@ class WholeModel(ABC):
                 raise
             finally:
                 if should_restore:
-                    self.write((blocks, read_local(blocks)) for blocks in self._model.form.fragments())
+                    self.write((blocks, read_local(blocks)) for blocks in self._model.storage_format.fragments())
                 self.is_set_aside = False
 
-    def constant(self) -> AbstractContextManager[object]:
+    def serving_fixed_values(self) -> AbstractContextManager[object]:
         """Return a context in which all downloads get the same values, provided that the tensors do not change."""
         # Tensors in CPU memory (`_peek` succeeds) are read directly. Tensors on a GPU need a copy.
         return self._serve_from_copy() if self._peek(np.zeros(1, np.int32)) is None else ExitStack()
@@ -133,10 +133,10 @@ class CopiedModel(WholeModel):
     def write(self, fragments: Fragments) -> None:
         values = assemble_into(fragments, np.empty_like(self._mirror.copy))
         if self.is_set_aside and self._local_values is not None:
-            self.keep_statistics(values, self._local_values)
+            self.restore_local_statistics(values, self._local_values)
         self._mirror.write(values)
 
-    def keep_statistics(self, x: Vector, local_values: Vector) -> None:
+    def restore_local_statistics(self, x: Vector, local_values: Vector) -> None:
         """Restore the local BatchNorm statistics in x, where they differ only by a download's 8-bit quantization.
 
         A frozen layer would never recover from that rounding, which turns small variances into 0.
@@ -200,7 +200,7 @@ class StreamedModel(WholeModel):
             self._snapshot_is_starting_weights = True
             self._change_count_at_snapshot = self._count_changes()
 
-    def refresh_shared(self) -> None:
+    def refresh_download_snapshot(self) -> None:
         now = self._clock()
         has_recent_request = now < self._requested_at + SNAPSHOT_IDLE_S
         is_stale = self._count_changes() != self._change_count_at_snapshot
@@ -255,7 +255,7 @@ class StreamedModel(WholeModel):
         path = self._folder / name
         path.unlink(missing_ok=True)
         try:
-            return Snapshot(self._model.form, self.read, path)
+            return Snapshot(self._model.storage_format, self.read, path)
         except BaseException:  # a full disk, or Ctrl-C
             path.unlink(missing_ok=True)
             raise

@@ -28,7 +28,7 @@ from gossip.mixing.running_variances import RunningVariances
 from gossip.mixing.second_moments import SecondMoments
 from gossip.mixing.store import Moments, ParameterStore, is_finite
 from gossip.rule import Layout
-from gossip.rule.low_rank import MODEL_MAX
+from gossip.rule.low_rank import LOW_RANK_PARAMETERS_MAX
 
 # The largest number of blocks whose drift is measured before one offer: 4 million parameters, which takes about 2 ms.
 # The other blocks keep their last measured drift, because measuring 125 million parameters would take as long as a
@@ -114,7 +114,7 @@ class ArrayStore(ParameterStore):
         self.has_second_moments = optimizer.has_second_moments
         low_rank_tensors = [
             tensor
-            for tensor in (tensors if x.size <= MODEL_MAX else ())
+            for tensor in (tensors if x.size <= LOW_RANK_PARAMETERS_MAX else ())
             if not any(span.start <= tensor.start < span.stop for span in frozen.spans)
         ]
         self.layout = Layout(

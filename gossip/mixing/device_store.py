@@ -33,7 +33,7 @@ from gossip.rule import Layout
 
 # Size of a surveyed slice, as a multiple of an offer's size. Larger slices give a better choice of blocks, but take
 # longer to measure.
-SLICE_OFFERS = 8
+SLICE_TO_OFFER_RATIO = 8
 SURVEYED_MAX = 1 << 14  # maximum number of blocks in a surveyed slice
 RULE_SAMPLE_BLOCKS = 128  # approximate number of blocks in the update rule's sample
 MOMENTS_SAMPLE_BLOCKS = 512  # blocks from which the mean and the largest second moment are estimated
@@ -91,7 +91,7 @@ class DeviceStore(ParameterStore):
         coder.on_surveyed()
         if not offered:
             return slice(0, 0)
-        count = min(self.blocks, SLICE_OFFERS * offered, SURVEYED_MAX)
+        count = min(self.blocks, SLICE_TO_OFFER_RATIO * offered, SURVEYED_MAX)
         first = min(self._next_block, self.blocks - count)  # shift the last slice back, to keep its full length
         span = slice(first, first + count)
         self._next_block = span.stop % self.blocks

@@ -25,7 +25,7 @@ from gossip.mixing.config import PolicyConfig
 from gossip.mixing.outliers import Distance, Outliers, cosine, rms
 from gossip.mixing.trust import Trust
 from gossip.mixing.update import Update, Vector
-from gossip.protocol.interface.events import NON_IID_FROM
+from gossip.protocol.interface.events import NON_IID_THRESHOLD
 from gossip.rule import Controls, Layout
 from gossip.rule.candidates import Candidates
 
@@ -215,11 +215,11 @@ class ExchangePolicy:
     @property
     def is_non_iid(self) -> bool:
         """Whether the members' data appear to be non-IID. Only for reporting: the rule does not use it."""
-        return self.controls.heterogeneity >= NON_IID_FROM
+        return self.controls.heterogeneity >= NON_IID_THRESHOLD
 
-    def gives_full_update(self, peer: bytes) -> bool:
+    def should_send_full_update(self, peer: bytes) -> bool:
         """Return whether the peer should still be moved towards our model if we refuse to move towards its model."""
-        return self.judges_by_distance or self.trust.is_worse(peer)
+        return self.judges_by_distance or self.trust.has_worse_model(peer)
 
     def use_common_samples(self, loss: Callable[[int], float], gradient: Callable[[], Vector]) -> None:
         """Judge updates on common samples from now on. See `Trust.use_common_samples`."""

@@ -56,7 +56,7 @@ class LowRankExchanges:
     @property
     def has_factors(self) -> bool:
         """Whether offers can carry the factors of Adam's second moments. False if any tensor is too large."""
-        return self._policy.layout.is_adam and self.low_rank.fits_all(self._policy.controls.rank)
+        return self._policy.layout.is_adam and self.low_rank.every_tensor_fits(self._policy.controls.rank)
 
     def offer(self, exchange_id: int, blocks: int, pending_offers: int, with_momentum: bool) -> bytes:
         """Return the encoded projections for an offer, or b"" if the budget allows none.
@@ -146,7 +146,7 @@ class LowRankExchanges:
         moments = self._store.moments
         if received.factors and isinstance(moments, SecondMoments):
             factored_moments.average(moments.squares, received.subspace.group, received.factors)
-            moments.bound_steps(received.subspace.group.span)
+            moments.apply_lower_bound(received.subspace.group.span)
 
     def _max_norm(self, block_stats: MixStatistics) -> float:
         """Return the norm limit of a low-rank update: half the models' distance, estimated from accepted blocks."""

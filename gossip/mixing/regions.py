@@ -17,7 +17,7 @@ import numpy as np
 
 from gossip.codec.interface import Vector
 from gossip.codec.offer import SLICE_BLOCKS
-from gossip.rule.candidates import WEIGHT_MIN
+from gossip.rule.candidates import GRADIENT_WEIGHT_MIN
 
 
 class Regions:
@@ -51,7 +51,7 @@ class Regions:
             self._drift[region] = region_drift.sum()
             self._weighted_drift[region] = (region_drift * np.sqrt(np.nan_to_num(squares[span]).clip(0))).sum()
         # Add a little unweighted drift, so that tensors without second moments are chosen too.
-        weights = _normalised(self._weighted_drift) + WEIGHT_MIN * _normalised(self._drift)
+        weights = _normalised(self._weighted_drift) + GRADIENT_WEIGHT_MIN * _normalised(self._drift)
         self._last_region = self._rng.choice(weights.size, p=_normalised(weights)) if weights.any() else first
         return self._span(self._last_region)
 

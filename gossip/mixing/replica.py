@@ -46,7 +46,7 @@ from gossip.mixing.outliers import Distance, rms
 from gossip.mixing.policy import ExchangePolicy
 from gossip.mixing.projecting import LowRankExchanges
 from gossip.mixing.second_moments import SecondMoments
-from gossip.mixing.selection import highest
+from gossip.mixing.selection import indices_of_highest
 from gossip.mixing.statistics import ExchangeCounts, MixStatistics
 from gossip.mixing.store import Moments, ParameterStore
 from gossip.mixing.update import Update
@@ -214,7 +214,7 @@ class Replica:
         if skip_in_flight:
             is_eligible &= self.in_flight[span] == 0
         eligible = is_eligible.nonzero()[0]
-        return (eligible[highest(scores[eligible], count)] + span.start).astype(np.int32)
+        return (eligible[indices_of_highest(scores[eligible], count)] + span.start).astype(np.int32)
 
     def _offer_blocks(self, blocks: Blocks, bits: int, moments: BlockMoments | None, is_compact: bool) -> AnyOffer:
         make_offer = self.coder.compact_offer if is_compact else self.coder.offer
@@ -291,7 +291,7 @@ class Replica:
             # Even if we refuse to move towards a distrusted peer, the peer must still move towards us. Otherwise its
             # model could never recover.
             peer_update = applied
-            if self.policy.gives_full_update(peer):
+            if self.policy.should_send_full_update(peer):
                 peer_update = applied._replace(levels=applied.levels.copy())
             update, is_fully_accepted = self._apply_defence(blocks, applied, peer)
             # Our copy of a coarse block (see `load`) is less precise than the peer's. So adopt the peer's values by
@@ -480,7 +480,7 @@ class Replica:
             return None
         rows = self.store.rows_of(blocks)
         if isinstance(moments, SecondMoments):
-            means = moments.means_of(rows)
+            means = moments.encode_group_means(rows)
             return means if peer_supports_means or means is None else means.to_legacy_format()
         self.counts.draws += 1
         key = momentum_kernels.derive_dither_key(self._seed, np.uint64(self.counts.draws))

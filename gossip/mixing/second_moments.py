@@ -45,7 +45,7 @@ class SecondMoments(NamedTuple):
     # If `squares` covers only part of the model: second moments sampled from the whole model, float32[n, BLOCK].
     sample: Vector | None = None
 
-    def means_of(self, blocks: NDArray[np.int32]) -> SquareMeans | None:
+    def encode_group_means(self, blocks: NDArray[np.int32]) -> SquareMeans | None:
         """Encode the square root of each group's mean on a logarithmic scale. Return None before the first step."""
         model_mean, _ = self._mean_and_max()
         if model_mean == 0.0:
@@ -81,7 +81,7 @@ class SecondMoments(NamedTuple):
     def _groups(self) -> Vector:
         return self.squares.reshape(-1, GROUPS, BLOCK // GROUPS)
 
-    def bound_steps(self, span: slice) -> None:
+    def apply_lower_bound(self, span: slice) -> None:
         """Raise the second moments in `span` to their lower bound, if the first moments are available."""
         if self.means is not None:
             np.maximum(self.squares[span], self.lower_bound_factor * self.means[span] ** 2, out=self.squares[span])

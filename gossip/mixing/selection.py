@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 EXACT_MAX = 16_384
 
 
-def highest(scores: NDArray[np.float32], count: int) -> NDArray[np.int64]:
+def indices_of_highest(scores: NDArray[np.float32], count: int) -> NDArray[np.int64]:
     """Return the indices of the (up to) `count` highest scores, in ascending order. No score may be negative.
 
     With more than EXACT_MAX scores, only the top 16 bits of each float are compared. That preserves their order, except

@@ -88,7 +88,7 @@ class Trust:
         """
         return {key for key, peer in self._peers.items() if self._is_hostile(peer)}
 
-    def is_worse(self, key: bytes) -> bool:
+    def has_worse_model(self, key: bytes) -> bool:
         """Whether rule 2 has found this peer's model to be worse than ours."""
         return key in self._peers and self._harm_score(self._peers[key]) == 1.0
 

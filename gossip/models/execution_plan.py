@@ -49,7 +49,7 @@ Winograd = Callable[[int, int], int]  # (channels, filters) -> the m of F(m x m,
 
 
 @dataclass(frozen=True, slots=True)
-class Sizes:
+class WorkspaceSizes:
     """The size of one thread's workspace. `values`, `prepared` and `scratch` are counts of float32 numbers."""
 
     groups: int  # groups of 16 samples in a micro-batch
@@ -66,7 +66,7 @@ class Sizes:
 
 def plan(
     layers: Sequence[Layer], layout: Mapping[str, Slot], batch: int, winograd: Winograd, frozen: Collection[str] = ()
-) -> tuple[np.ndarray, Sizes]:
+) -> tuple[np.ndarray, WorkspaceSizes]:
     """Build the layer table for the kernels, and compute the size of their workspace.
 
     Args:
@@ -96,7 +96,7 @@ def plan(
     groups = _groups_per_micro_batch(ops, values, batch, 1 if rows["winograd"].any() else GROUPS_MIN)
     scratch = max(LANES * _round_up_to_lanes(size(layers[0].input)), *(_scratch_floats(row, groups) for row in rows))
     channels = max((op.layer.output[2] for op in ops if op.layer.kind == "batchnorm"), default=1)
-    sizes = Sizes(groups, values, max(1, prepared), scratch + ROWS * VECTORS * LANES, channels)
+    sizes = WorkspaceSizes(groups, values, max(1, prepared), scratch + ROWS * VECTORS * LANES, channels)
     _check_memory(sizes, batch)
     return rows, sizes
 
@@ -124,7 +124,7 @@ def _set_parameter_offsets(row: np.void, op: Operation) -> None:
     starts = {name: slot.start for name, slot in op.slots.items()}
     row["weights_at"], row["biases_at"] = starts.get("weight", 0), starts.get("bias", -1)
     row["statistics_at"] = starts.get("mean", 0)
-    row["needs_gradient"] = op.learns
+    row["needs_gradient"] = op.is_trainable
     row["keeps_statistics"] = "mean" in op.slots and not op.updates_statistics
 
 
@@ -214,7 +214,7 @@ def _groups_per_micro_batch(ops: Sequence[Operation], values: int, batch: int, m
     return max(min_groups, min(GROUPS_MAX, L2_CACHE_FLOATS // values, batch_groups))
 
 
-def _check_memory(sizes: Sizes, batch: int) -> None:
+def _check_memory(sizes: WorkspaceSizes, batch: int) -> None:
     if sizes.bytes > BYTES_MAX:
         raise SpecError(
             f"the model needs {sizes.bytes / 2**30:.0f} GiB of memory for {sizes.groups * LANES} samples at once, more "

@@ -68,7 +68,7 @@ class FlatModel(Protocol):
 
 
 @runtime_checkable
-class Segmented(Protocol):
+class HasSegments(Protocol):
     """A model that says which parts of its vector are learnt, and which are running statistics."""
 
     @property
@@ -86,7 +86,7 @@ class HasRunningStatistics(Protocol):
 
 
 @runtime_checkable
-class Renormalising(Protocol):
+class SupportsBatchRenormalisation(Protocol):
     """A model whose batch normalisations can train with their running statistics."""
 
     def loss_and_grad_renormalised(
@@ -114,7 +114,7 @@ class HasHiddenLayers(Protocol):
 
 
 @runtime_checkable
-class Classifying(Protocol):
+class HasOutputBiases(Protocol):
     """A model that may add a bias to the logit of each class."""
 
     @property
@@ -130,7 +130,7 @@ class Classifying(Protocol):
 
 
 @runtime_checkable
-class Diagnosing(Protocol):
+class CanDiagnoseNonFiniteLoss(Protocol):
     """A model that can tell why its loss is not finite."""
 
     def diagnose_non_finite(self, x: NDArray[np.float32], images: NDArray[Any], labels: NDArray[np.uint16]) -> str:
@@ -138,7 +138,7 @@ class Diagnosing(Protocol):
 
 
 @runtime_checkable
-class Layered(Protocol):
+class HasLayerDiagnostics(Protocol):
     """A model that exposes per-layer information for the diagnostics in `gossip.training.health`."""
 
     @property
@@ -183,4 +183,4 @@ def hidden_weight_slots(model: FlatModel) -> Sequence[Slot]:
 
 def model_segments(model: FlatModel) -> NDArray[np.void]:
     """Return the model's SEGMENT records. By default, the whole vector is one trainable segment."""
-    return model.segments if isinstance(model, Segmented) else np.array([(0, model.dim, TRAINED)], SEGMENT)
+    return model.segments if isinstance(model, HasSegments) else np.array([(0, model.dim, TRAINED)], SEGMENT)

@@ -33,7 +33,7 @@ PARAMETERS_MAX = 2**31
 # Maximum number of activations per sample, over all layers. The kernels hold the activations of at least 32 samples (2
 # GiB at this limit) and their gradients, and execution_plan.py refuses more than 8 GiB. So an architecture received
 # from untrusted peers cannot exhaust a joining node's memory.
-VALUES_MAX = 2**24
+ACTIVATIONS_MAX = 2**24
 
 NAME = "[a-z][a-z0-9_]{0,31}"
 # For each kind of layer: the pattern of its description, and examples for error messages.
@@ -144,7 +144,7 @@ def resolve_layers(texts: tuple[str, ...] | list[str], input_shape: Shape, class
             parameters, values = parameters + layer.parameters, values + size(layer.output)
             if parameters > PARAMETERS_MAX:
                 raise SpecError(f"brings the model to {parameters} parameters, more than 2^31; use fewer outputs")
-            if values > VALUES_MAX:
+            if values > ACTIVATIONS_MAX:
                 raise SpecError(
                     f"gives {_format_shape(layer.output)} and brings the activations of a sample to {values} values, "
                     "more than 2^24"

@@ -33,7 +33,7 @@ from gossip.models.workspace import workspaces
 
 # A step uses several threads only above this many multiplications, which take about 0.3 ms. In a shorter step, barriers
 # and per-thread gradients cost as much as they save (python analysis/bench/trainer.py --threads 1 2).
-MULTITHREAD_PRODUCTS_MIN = 40_000_000
+MULTITHREAD_MULTIPLICATIONS_MIN = 40_000_000
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -129,7 +129,7 @@ class Model:
         # The forward and backward passes together take about three times the multiplications of the forward pass.
         return (
             min(self._team.limit, -(-batch // LANES))
-            if 3 * batch * self._multiplications > MULTITHREAD_PRODUCTS_MIN
+            if 3 * batch * self._multiplications > MULTITHREAD_MULTIPLICATIONS_MIN
             else 1
         )
 
@@ -142,7 +142,7 @@ class Model:
         """The slice of each trainable layer's weights, by layer name."""
         trainable = [(row["start"], row["end"]) for row in self.segments if row["kind"] == optimizer.TRAINED]
         return {
-            self._name(int(name.partition(".")[0])): slice(slot.start, slot.end)
+            self._layer_name(int(name.partition(".")[0])): slice(slot.start, slot.end)
             for name, slot in self.layout.items()
             if name.endswith(".weight") and any(start <= slot.start < end for start, end in trainable)
         }
@@ -181,10 +181,10 @@ class Model:
                 channels = row["out_channels"]
                 output = values[row["output_at"] :][: LANES * pixels * channels]
                 is_alive = output.reshape(pixels, channels, LANES).any(axis=(0, 2))
-                dead_fractions[self._name(row["layer_index"])] = 1.0 - float(is_alive.mean())
+                dead_fractions[self._layer_name(row["layer_index"])] = 1.0 - float(is_alive.mean())
         return dead_fractions
 
-    def _name(self, index: int) -> str:
+    def _layer_name(self, index: int) -> str:
         return f'layer {index + 1} "{self.layers[index].text}"'
 
     def diagnose_non_finite(self, x: np.ndarray, images: np.ndarray, labels: np.ndarray) -> str:

@@ -32,7 +32,7 @@ from gossip.errors import SpecError
 from gossip.models.layers import Layer, Shape
 from gossip.models.portable import PortableModel
 from gossip.util.atomic_files import write_atomically
-from gossip.util.table_scale import REACH, SCALED_VALUE_MAX
+from gossip.util.table_scale import OUTLIER_MARGIN, SCALED_VALUE_MAX
 
 if TYPE_CHECKING:
     from onnx import ModelProto
@@ -76,7 +76,7 @@ def to_onnx(portable: PortableModel, name: str = "gossip") -> ModelProto:
     return model
 
 
-def input_of(portable: PortableModel) -> tuple[str, str, tuple[int, ...]]:
+def graph_input_signature(portable: PortableModel) -> tuple[str, str, tuple[int, ...]]:
     """Return the graph input's name, dtype and shape per sample. Raises SpecError for an unknown backbone."""
     if portable.backbone:
         return "images", "uint8", find_backbone(portable.backbone, portable.backbone_sha256).shape
@@ -108,7 +108,7 @@ def save_onnx(portable: PortableModel, out: Path) -> dict[str, Any]:
         "onnx": str(out),
         "bytes": len(data),
         "opset": OPSET,
-        "input": ["n", *input_of(portable)[2]],
+        "input": ["n", *graph_input_signature(portable)[2]],
         "classes": list(portable.classes),
         "parameters": portable.x.size,
         "backbone": portable.backbone,
@@ -124,13 +124,13 @@ class _ModelGraph(Graph):
     """
 
     def __init__(self, portable: PortableModel) -> None:
-        super().__init__(*input_of(portable))
+        super().__init__(*graph_input_signature(portable))
         self._shortcuts_by_name: dict[str, str] = {}
         self._parameters = portable.parameters
         if portable.backbone:
             self._backbone(portable)
         if portable.columns:
-            self._scale(portable)
+            self._add_column_scaling(portable)
         self.normalise(portable.mean, portable.std, 255 if portable.dtype == "uint8" else 1)
         for number, layer in enumerate(portable.layers):
             self._add_layer(number, layer)
@@ -176,7 +176,7 @@ class _ModelGraph(Graph):
         add_backbone(self, backbone)
         self.add("Reshape", self.integers(0, *portable.shape))
 
-    def _scale(self, portable: PortableModel) -> None:
+    def _add_column_scaling(self, portable: PortableModel) -> None:
         """Add nodes that scale and reshape a table's rows as gossip.data.sources.scaling does."""
         height, width, _ = portable.shape
         lows, highs = np.array([column[1:] for column in portable.columns]).T
@@ -191,10 +191,10 @@ class _ModelGraph(Graph):
             self.add("Mul", self.scalar(255))
             self.add("Round")
         else:
-            # Compress values outside 0 to 1 smoothly: clipped + excess / (1 + |excess| / REACH).
+            # Compress values outside 0 to 1 smoothly: clipped + excess / (1 + |excess| / OUTLIER_MARGIN).
             excess = self.add("Sub", clipped, read=scaled)
             self.add("Abs")
-            self.add("Div", self.scalar(REACH))
+            self.add("Div", self.scalar(OUTLIER_MARGIN))
             self.add("Div", self.add("Add", self.scalar(1)), read=excess)
             self.add("Add", clipped)
         if padding := height * width - len(portable.columns):

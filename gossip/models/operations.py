@@ -37,7 +37,7 @@ class Operation:
     output: Tensor
     other: Tensor | None = None  # an earlier tensor that is added to the output
     slots: Mapping[str, Slot] = field(default_factory=dict)  # its parameters: weight, bias, mean, variance
-    learns: bool = False  # whether its weights or biases are trained
+    is_trainable: bool = False  # whether its weights or biases are trained
     updates_statistics: bool = False  # whether a batchnorm updates its running statistics
 
 
@@ -55,12 +55,12 @@ def operations(
         elif ops and layer.kind == "relu" and _can_fuse_relu(ops[-1]):
             current.has_relu = True
         elif ops and layer.kind == "add" and _can_fuse_sum(ops[-1], layer):
-            _add(ops[-1], shortcuts[layer.name])
+            _attach_shortcut(ops[-1], shortcuts[layer.name])
         else:
             ops.append(_operation(layer_index, layer, current, layout, frozen))
             current = ops[-1].output
             if layer.kind == "add":
-                _add(ops[-1], shortcuts[layer.name])
+                _attach_shortcut(ops[-1], shortcuts[layer.name])
     return tuple(ops)
 
 
@@ -73,7 +73,7 @@ def _can_fuse_sum(last: Operation, layer: Layer) -> bool:
     return last.layer.kind in KINDS_THAT_FUSE_SUM and layer.other == layer.input and is_unfused
 
 
-def _add(operation: Operation, other: Tensor) -> None:
+def _attach_shortcut(operation: Operation, other: Tensor) -> None:
     """Make the operation add the shortcut `other` to its output."""
     operation.other = other
     operation.output.needs_grads |= other.needs_grads
@@ -85,7 +85,7 @@ def _operation(
     prefix = f"{layer_index}.{layer.kind}."
     slots = {name.removeprefix(prefix): slot for name, slot in layout.items() if name.startswith(prefix)}
     unfrozen = {name for name in slots if prefix + name not in frozen}
-    learns = bool(unfrozen & {"weight", "bias"})
+    is_trainable = bool(unfrozen & {"weight", "bias"})
     updates_statistics = bool(unfrozen & {"mean", "variance"})
-    output = Tensor(size(layer.output), source.needs_grads or learns)
-    return Operation(layer_index, layer, source, output, None, slots, learns, updates_statistics)
+    output = Tensor(size(layer.output), source.needs_grads or is_trainable)
+    return Operation(layer_index, layer, source, output, None, slots, is_trainable, updates_statistics)

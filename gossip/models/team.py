@@ -26,7 +26,7 @@ class _SharedState:
         self.table = table
         self.workspaces = workspaces
         self.flags = workspaces[0].flags
-        self.wakers = [threading.Semaphore(0) for _ in workspaces]
+        self.wake_semaphores = [threading.Semaphore(0) for _ in workspaces]
         # (step number, x, gradient, helper gradients, samples, smoothing, team size). None tells the helpers to exit.
         self.job: tuple | None = None
 
@@ -35,7 +35,7 @@ class _SharedState:
         last_step = 0
         while True:
             if not team.spin_until_started(self.flags, last_step) and team.park(self.flags, rank, last_step):
-                self.wakers[rank].acquire()
+                self.wake_semaphores[rank].acquire()
             if not team.has_started(self.flags, last_step):
                 continue
             job = self.job
@@ -45,7 +45,7 @@ class _SharedState:
             # `job` may belong to a later step. The step number is therefore taken from `job`.
             last_step, *args, size = job
             if rank < size:
-                step.loss_and_grad_together(self.table, *args, self.workspaces[rank]._replace(size=size))
+                step.loss_and_grad_in_team(self.table, *args, self.workspaces[rank]._replace(size=size))
 
 
 class Team:
@@ -68,7 +68,7 @@ class Team:
         job = (x, gradient, self._helper_gradients, samples, smoothing)
         shared.job = (int(shared.flags[team.STARTED]) + 1, *job, size)
         self._start_step()
-        return step.loss_and_grad_together(shared.table, *job, shared.workspaces[0]._replace(size=size))
+        return step.loss_and_grad_in_team(shared.table, *job, shared.workspaces[0]._replace(size=size))
 
     def _start_helpers(self, x: np.ndarray, gradient: np.ndarray, samples: step.Samples, smoothing: float) -> None:
         shared = self._shared
@@ -76,7 +76,7 @@ class Team:
         self._helper_gradients = np.zeros((size - 1, x.size), np.float32)
         single_workspace = shared.workspaces[0]._replace(size=1)
         # Compile the kernel with a single-threaded call before the helpers start.
-        step.loss_and_grad_together(
+        step.loss_and_grad_in_team(
             shared.table, x, gradient, self._helper_gradients, samples, smoothing, single_workspace
         )
         for rank in range(1, size):
@@ -88,7 +88,7 @@ class Team:
         team.start(shared.flags)
         for rank in range(1, len(shared.workspaces)):
             if team.wake(shared.flags, rank):
-                shared.wakers[rank].release()
+                shared.wake_semaphores[rank].release()
 
     def __del__(self) -> None:
         if self._has_started_helpers:

@@ -8,10 +8,10 @@ import numpy as np
 
 from gossip.kernels import step, team
 from gossip.kernels.lanes import LANES
-from gossip.models.execution_plan import Sizes
+from gossip.models.execution_plan import WorkspaceSizes
 
 
-def workspaces(sizes: Sequence[Sizes]) -> tuple[step.Workspace, ...]:
+def workspaces(sizes: Sequence[WorkspaceSizes]) -> tuple[step.Workspace, ...]:
     """Allocate one workspace per thread. Unused parts take no memory, since pages are mapped on first use."""
     threads = len(sizes)
     sum_count = 2 * sizes[0].channels

@@ -25,7 +25,7 @@ from zmq.utils import z85
 from gossip.net import tcp
 from gossip.net.admission import Admission
 from gossip.net.ledger import LinkMeter, message_bytes
-from gossip.net.security import Admitted, encode_refusal, encode_welcome, parse_routing_id, rule_refusal
+from gossip.net.security import VerifiedHello, encode_refusal, encode_welcome, parse_routing_id, rule_refusal
 from gossip.net.sockets import (
     HANDSHAKE_FAILURES,
     LinkContext,
@@ -36,7 +36,14 @@ from gossip.net.sockets import (
 )
 from gossip.protocol.interface.messages import NO_GREETING
 from gossip.protocol.interface.routes import Route
-from gossip.protocol.interface.wire_events import REPLACED, FramesDropped, LinkDown, LinkRefused, LinkUp, WireEvent
+from gossip.protocol.interface.wire_events import (
+    REPLACED_REASON,
+    FramesDropped,
+    LinkDown,
+    LinkRefused,
+    LinkUp,
+    WireEvent,
+)
 
 HELLO_TIMEOUT_S = 3.0
 LINGER_S = 0.5  # time that queued messages get to be sent before a connection is closed
@@ -163,9 +170,11 @@ class Acceptor:
         sent_id = b"" if message.routing_id.startswith(b"\0") else message.routing_id
         self._context.ledger.record("received", "handshake", len(sent_id) + message.wire_bytes)
         verdict = self._admission.verify(message, peer)
-        if isinstance(verdict, Admitted):  # the peer is still refused if its update rule or codec differs from ours
+        if isinstance(
+            verdict, VerifiedHello
+        ):  # the peer is still refused if its update rule or codec differs from ours
             verdict = rule_refusal(parse_routing_id(link.routing_id), self._context.greeting) or verdict
-        if isinstance(verdict, Admitted):
+        if isinstance(verdict, VerifiedHello):
             yield from self._send_welcome(link, verdict, now)
         else:
             self._reply(link, encode_refusal(verdict))
@@ -183,7 +192,7 @@ class Acceptor:
         for _ in range(max(accept_positions, default=0)):
             yield from self._on_event(*self._events.popleft(), now)
 
-    def _send_welcome(self, link: _AcceptedConnection, verdict: Admitted, now: float) -> Iterator[WireEvent]:
+    def _send_welcome(self, link: _AcceptedConnection, verdict: VerifiedHello, now: float) -> Iterator[WireEvent]:
         """Send the welcome message, and mark the link as up.
 
         The link replaces an older link with the same key, since that node or its network has restarted.
@@ -196,7 +205,7 @@ class Acceptor:
         old_link = self._links_by_peer.get(link.peer)
         if old_link is not None:
             self._close_soon(old_link, now)
-            yield LinkDown(link.peer, REPLACED)
+            yield LinkDown(link.peer, REPLACED_REASON)
         link.is_up = True
         link.close_at = None
         self._links_by_peer[link.peer] = link

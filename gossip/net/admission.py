@@ -11,7 +11,7 @@ from __future__ import annotations
 import zmq
 from zmq.utils import z85
 
-from gossip.net.security import Admitted, HelloRefusal, HelloVerifier
+from gossip.net.security import HelloRefusal, HelloVerifier, VerifiedHello
 from gossip.net.sockets import LinkContext, Message
 
 LISTENER_DOMAIN = b"gossip"  # the ZAP domain of the listening socket
@@ -46,7 +46,7 @@ class Admission:
     def ban(self, peer: bytes) -> None:
         self._banned[peer] = None
 
-    def refuses(self, peer: bytes, now: float) -> bool:
+    def is_banned_or_blocked(self, peer: bytes, now: float) -> bool:
         """Return whether this key is banned, or temporarily blocked for flooding."""
         return peer in self._banned or self._guard.blocked_seconds_left(peer, now) > 0
 
@@ -84,7 +84,7 @@ class Admission:
             # The reply's frames are: version, request id, status code, status text, user id and metadata.
             self.zap.send_multipart([b"1.0", request[1], status, b"", user_id, b""])
 
-    def verify(self, message: Message, peer: bytes) -> Admitted | HelloRefusal:
+    def verify(self, message: Message, peer: bytes) -> VerifiedHello | HelloRefusal:
         """Check that the first message of a connection is a valid hello."""
         if self._verifier is None:
             return HelloRefusal("NOT_READY", "this node is itself still joining; try again in a moment")
@@ -100,4 +100,4 @@ class Admission:
             expected_key, host = self._expected_peers.get(domain, (b"", ""))
             if key != expected_key:
                 return False
-        return key not in self._banned and self._guard.may_enter(key, host, now)
+        return key not in self._banned and self._guard.allows_key(key, host, now)

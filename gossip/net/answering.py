@@ -16,7 +16,7 @@ from gossip.net.admission import Admission
 from gossip.net.sockets import LinkContext
 from gossip.net.ways import ConnectPlan
 from gossip.protocol.interface.routes import Route
-from gossip.protocol.interface.wire_events import DIAL_TIMEOUT_S, PUNCH_S, WireEvent
+from gossip.protocol.interface.wire_events import DIAL_TIMEOUT_S, PUNCH_DURATION_S, WireEvent
 
 
 class ConnectingAcceptor(Acceptor):
@@ -47,7 +47,7 @@ class ConnectingAcceptor(Acceptor):
         self.is_connected = False
         self._has_ended = False
         # The deadline for connecting. It is ignored once the link is up.
-        self._deadline = now + (PUNCH_S if plan.route is Route.PUNCHED else DIAL_TIMEOUT_S)
+        self._deadline = now + (PUNCH_DURATION_S if plan.route is Route.PUNCHED else DIAL_TIMEOUT_S)
         try:
             plan.connect(self.socket)
         except zmq.ZMQError:
@@ -60,8 +60,8 @@ class ConnectingAcceptor(Acceptor):
         return bool(self._by_routing_id)
 
     def extend_deadline(self, now: float) -> None:
-        """Keep hole punching for another PUNCH_S seconds."""
-        self._deadline = max(self._deadline, now + PUNCH_S)
+        """Keep hole punching for another PUNCH_DURATION_S seconds."""
+        self._deadline = max(self._deadline, now + PUNCH_DURATION_S)
 
     def is_over(self, now: float) -> bool:
         return self._has_ended or (now >= self._deadline and not self.is_up(self.peer))

@@ -41,7 +41,7 @@ class Detour:
         return self._unreachable.pop(address, False)
 
 
-class Attempts:
+class ConnectionAttempts:
     """Tries each IP address of a host with a new socket, first directly and then through the detour.
 
     Alternatively, `connect_with` follows one ConnectPlan. A subclass (dialing.py) decides when to move on to the next

@@ -19,8 +19,8 @@ from gossip.net.meeting_session import (
     CALL_TIMEOUT_S,
     CallFailed,
     Introduced,
-    Lost,
     MeetingEvent,
+    MeetingPointUnreachable,
     MeetingSession,
     Registered,
     RelayOffered,
@@ -215,13 +215,13 @@ class Calls:
             case Registered():
                 self._registration_errors[session.point] = ""
                 self._outages.pop(session.point, None)
-            case Lost(reason=reason) if session.point in self._registration_errors:
+            case MeetingPointUnreachable(reason=reason) if session.point in self._registration_errors:
                 self._registration_errors[session.point] = (
                     f"the meeting point {session.point} cannot be reached: {reason}"
                 )
                 self._outages[session.point] = reason
             case Introduced(is_caller=False):
-                yield from self._on_called(session.point, event)
+                yield from self._on_incoming_call(session.point, event)
             case Introduced(peer=peer):
                 if call := next((call for call in calls if call.peer == peer and call.stage is _Stage.CALLING), None):
                     yield from self._on_introduced(call, event, now)
@@ -244,7 +244,7 @@ class Calls:
                     self._calls.remove(call)
                     yield call.failure(reason, _DIAL_ERROR_CODES.get(code, POINT_FAILED))
 
-    def _on_called(self, point: str, introduction: Introduced) -> Iterator[CallAction]:
+    def _on_incoming_call(self, point: str, introduction: Introduced) -> Iterator[CallAction]:
         self._incoming_calls[point, introduction.token] = introduction
         if len(self._incoming_calls) > INCOMING_CALLS_MAX:
             del self._incoming_calls[next(iter(self._incoming_calls))]

@@ -106,17 +106,17 @@ class SwarmClient:
         self._pending_name_dials: set[bytes] = set()  # members being dialed for names
         self._dialed_for_names: set[bytes] = set()  # members already dialed for names, successfully or not
         self._member_list_received_at = 0.0  # when the last member list came
-        self._linked: dict[bytes, None] = {}
+        self._linked_peers: dict[bytes, None] = {}
         self._dialed_for_links: set[bytes] = set()  # members that were dialed for a lasting link
         self._swarm_id = swarm
-        self._key = b""  # the secret swarm key, once a member has admitted us
+        self._swarm_key = b""  # the secret swarm key, once a member has admitted us
         self._command: Command | None = None  # the latest command, which is sent over every new link
         self._new_key: SwarmKey | None = None  # the swarm key after a ban; sent over new links to `_new_key_recipients`
         # Only members from before the ban get the new key, since later arrivals may have joined with the revoked key.
         self._new_key_recipients: list[bytes] = []
         self._transport = ZmqTransport(KeyPair.new(), Ledger())
         self._transport.use_permit(permit)
-        self._dials = MultiAddressDialer(self._transport)
+        self._dialer = MultiAddressDialer(self._transport)
         try:
             self._connect(list(endpoints)[:LINKS_DIALED_MAX])
         except BaseException:
@@ -134,7 +134,7 @@ class SwarmClient:
     @property
     def is_linked(self) -> bool:
         """Whether any member is connected."""
-        return bool(self._linked)
+        return bool(self._linked_peers)
 
     @property
     def banned(self) -> list[str]:
@@ -181,10 +181,12 @@ class SwarmClient:
         )
 
         def is_complete() -> bool:
-            for peer in self._peers_that_list_names.intersection(self._linked).difference(self._names_received):
+            for peer in self._peers_that_list_names.intersection(self._linked_peers).difference(self._names_received):
                 self._names_received[peer] = False
                 self._send((peer,), GreetingsRequest())
-            if any(not has_answered and peer in self._linked for peer, has_answered in self._names_received.items()):
+            if any(
+                not has_answered and peer in self._linked_peers for peer, has_answered in self._names_received.items()
+            ):
                 return False
             alive_keys = [record.update.key for record in self.alive_members()]
             missing = [key for key in alive_keys if self.names.lookup(key) is None]
@@ -200,12 +202,12 @@ class SwarmClient:
         self._wait(is_complete, within_s)
         self._pending_name_dials.clear()
         for key in self._dialed_for_names - dialed_before - self._dialed_for_links:
-            self._linked.pop(key, None)
-            self._dials.hang_up(key)
+            self._linked_peers.pop(key, None)
+            self._dialer.hang_up(key)
 
     def listen(self, seconds: float) -> None:
         """Process messages for `seconds`, or until the last link closes."""
-        self._wait(lambda: not self._linked, seconds)
+        self._wait(lambda: not self._linked_peers, seconds)
 
     def broadcast_command(self, command: Command, within_s: float, key: SwarmKey | None = None) -> list[MemberRecord]:
         """Send a command to the swarm, and wait for the members to confirm it.
@@ -223,12 +225,12 @@ class SwarmClient:
         self._command = command
         self._on_command(command)
         if key is not None:
-            self._transport.use_keys(FixedKeys(key.key, spare=(self._key,)))  # some members still use the old key
+            self._transport.use_keys(FixedKeys(key.key, spare=(self._swarm_key,)))  # some members still use the old key
             self._new_key = key
-            self._key = key.key
+            self._swarm_key = key.key
             self._new_key_recipients = [record.update.key for record in self.alive_members()]
         start_time = time.perf_counter()
-        self._send_command(self._linked)
+        self._send_command(self._linked_peers)
 
         members_before_rollback = self.alive_members() if command.name == ROLLBACK else []
 
@@ -241,7 +243,7 @@ class SwarmClient:
         def is_done() -> bool:
             if may_lose_links or time.perf_counter() > start_time + POLL_INTERVAL_S:
                 self._dial_unconfirmed(unconfirmed_members())
-            return not unconfirmed_members() or not (self._linked or may_lose_links)
+            return not unconfirmed_members() or not (self._linked_peers or may_lose_links)
 
         self._wait(is_done, within_s, poll_members=True)
         return unconfirmed_members()
@@ -253,19 +255,19 @@ class SwarmClient:
         refusals: dict[bytes, LinkRefused] = {}
         for addresses, key in endpoints:
             self._dialed_for_links.add(key)
-            self._dials.dial(key, addresses)
+            self._dialer.dial(key, addresses)
         slowest_s = max((meeting_points_timeout_s(addresses) for addresses, _ in endpoints), default=0.0)
         deadline = time.perf_counter() + WELCOME_TIMEOUT_S + slowest_s
-        while not self._linked and self._dials and time.perf_counter() < deadline:
+        while not self._linked_peers and self._dialer and time.perf_counter() < deadline:
             for event in self._transport.poll(deadline - time.perf_counter()):
                 if isinstance(event, LinkRefused):
-                    if not self._dials.retry_if_refused(event):
+                    if not self._dialer.retry_if_refused(event):
                         refusals[event.peer] = event
                     continue
-                if isinstance(event, LinkUp) and not self._linked:
+                if isinstance(event, LinkUp) and not self._linked_peers:
                     self._on_welcome(event.peer)
                 self._on_event(event)
-        if not self._linked:
+        if not self._linked_peers:
             raise NetworkError(_failure_message(endpoints, refusals))
 
     def _dial_for_names(self, key: bytes) -> None:
@@ -276,12 +278,12 @@ class SwarmClient:
             and record.is_alive
             and record.update.address
             and key not in self._dialed_for_names
-            and key not in self._linked
+            and key not in self._linked_peers
         ):
             self._dialed_for_names.add(key)
             self._pending_name_dials.add(key)
             has_several_addresses = "," in record.update.address
-            self._dials.dial(key, record.update.address, NAMES_TIMEOUT_S if has_several_addresses else DIAL_TIMEOUT_S)
+            self._dialer.dial(key, record.update.address, NAMES_TIMEOUT_S if has_several_addresses else DIAL_TIMEOUT_S)
 
     def _on_welcome(self, peer: bytes) -> None:
         """Learn the experiment and the owner's public key from the member's welcome. Raises NetworkError."""
@@ -290,7 +292,7 @@ class SwarmClient:
             raise NetworkError("the member that accepted the connection is no longer reachable; try again")
         self.experiment = spec.from_canonical(welcome.spec)
         self.swarm = SwarmName(self.experiment.hash, self._swarm_id or swarm_id(welcome.swarm_key))
-        self._key = welcome.swarm_key
+        self._swarm_key = welcome.swarm_key
         self._verify = verifier(self.experiment.owner, self.swarm)
         self._transport.become_member(welcome.swarm_key, welcome.spec)
 
@@ -315,11 +317,11 @@ class SwarmClient:
         return True
 
     def _on_event(self, event: WireEvent) -> None:
-        if self._dials.retry_if_refused(event):
+        if self._dialer.retry_if_refused(event):
             return
         match event:
             case LinkUp(peer=peer, greeting=greeting):
-                self._linked[peer] = None
+                self._linked_peers[peer] = None
                 self._pending_name_dials.discard(peer)
                 self.names.on_greeting(peer, greeting)
                 if greeting.supports(Feature.LISTS_GREETINGS):
@@ -327,7 +329,7 @@ class SwarmClient:
                 self._send((peer,), MembersRequest())
                 self._send_command((peer,))
             case LinkDown(peer=peer):
-                self._linked.pop(peer, None)
+                self._linked_peers.pop(peer, None)
                 self._peers_that_list_names.discard(peer)
             case LinkRefused(peer=peer):
                 self._pending_name_dials.discard(peer)
@@ -374,7 +376,7 @@ class SwarmClient:
             self._send([peer for peer in peers if peer in self._new_key_recipients], self._new_key)
 
     def _request_members(self) -> None:
-        self._send(self._linked, MembersRequest())
+        self._send(self._linked_peers, MembersRequest())
 
     def _dial_unconfirmed(self, unconfirmed: Iterable[MemberRecord]) -> None:
         """Dial some members that have not confirmed a command, to ask them directly.
@@ -382,11 +384,11 @@ class SwarmClient:
         Their confirmations may not yet have reached the members that we are linked with.
         """
         for record in unconfirmed:
-            if len(self._dials) >= CONCURRENT_DIALS_MAX or len(self._linked) >= LINKS_DIALED_MAX // 2:
+            if len(self._dialer) >= CONCURRENT_DIALS_MAX or len(self._linked_peers) >= LINKS_DIALED_MAX // 2:
                 return
             if record.update.address and record.update.key not in self._dialed_for_links:
                 self._dialed_for_links.add(record.update.key)
-                self._dials.dial(record.update.key, record.update.address)
+                self._dialer.dial(record.update.key, record.update.address)
 
     def _send(self, peers: Iterable[bytes], message: Message) -> None:
         frame = wire.encode_message(message)

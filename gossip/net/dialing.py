@@ -15,7 +15,7 @@ import zmq
 
 from gossip.errors import NetworkError, PeerError
 from gossip.net import tcp
-from gossip.net.attempts import Attempts, Detour
+from gossip.net.attempts import ConnectionAttempts, Detour
 from gossip.net.ledger import LinkMeter, message_bytes
 from gossip.net.security import MEMBER_PERMIT_S, HelloRefusal, Welcome, make_routing_id, parse_reply, rule_refusal
 from gossip.net.sockets import HANDSHAKE_FAILURES, LinkContext, Message, messages, monitor_events, queue
@@ -24,7 +24,7 @@ from gossip.net.ways import ConnectPlan
 from gossip.protocol.interface.routes import Route
 from gossip.protocol.interface.wire_events import (
     DIAL_TIMEOUT_S,
-    PUNCH_S,
+    PUNCH_DURATION_S,
     AddressTried,
     FramesDropped,
     LinkDown,
@@ -54,7 +54,7 @@ _FAILURE_REASON_BY_ROUTE_AND_STAGE = {
 Target = Future[list[str]] | ConnectPlan  # a pending lookup of IP addresses, or one specific way to connect
 
 
-class AddressProbe(Attempts):
+class AddressProbe(ConnectionAttempts):
     """Tests whether `peer` answers at `address`, by a handshake alone: no hello, no link. Raises ZMQError."""
 
     def __init__(
@@ -67,7 +67,7 @@ class AddressProbe(Attempts):
         self._error_code = "UNREACHABLE"  # the error code to report if the probe gets no further
         self._lookup = None if isinstance(target, ConnectPlan) else target
         if isinstance(target, ConnectPlan):
-            self.deadline = now + PUNCH_S if target.route is Route.PUNCHED else self._final_deadline
+            self.deadline = now + PUNCH_DURATION_S if target.route is Route.PUNCHED else self._final_deadline
             try:
                 self.connect_with(target)
             except zmq.ZMQError:
@@ -100,7 +100,7 @@ class AddressProbe(Attempts):
         return AddressTried(self.peer, self.address, self._error_code)
 
 
-class DialedLink(Attempts):
+class DialedLink(ConnectionAttempts):
     """One outgoing link, from the dial to its end."""
 
     def __init__(
@@ -235,8 +235,8 @@ class DialedLink(Attempts):
 
     def _dial_with_plan(self, plan: ConnectPlan, now: float) -> None:
         if plan.route is Route.PUNCHED:
-            self._connect_s = PUNCH_S
-            self._welcome_deadline += PUNCH_S
+            self._connect_s = PUNCH_DURATION_S
+            self._welcome_deadline += PUNCH_DURATION_S
         self.connect_with(plan)
         self._queue_hello(now)
 

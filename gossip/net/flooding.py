@@ -93,21 +93,21 @@ class FloodGuard:
     """Tracks the CPU time that each key and address wastes, and blocks those that exceed their budget."""
 
     def __init__(self) -> None:
-        self._keys = _LeakyBuckets(KEY_BURST_S, KEY_REFILL_RATE)
-        self._addresses = _LeakyBuckets(ADDRESS_BURST_S, ADDRESS_REFILL_RATE)
+        self._key_buckets = _LeakyBuckets(KEY_BURST_S, KEY_REFILL_RATE)
+        self._address_buckets = _LeakyBuckets(ADDRESS_BURST_S, ADDRESS_REFILL_RATE)
         self._charges: defaultdict[bytes, _Charges] = defaultdict(_Charges)  # by key, since the last `peers_to_cut_off`
         self._network_by_key: dict[bytes, str] = {}  # the source address of each key's latest link
-        self._penalties: dict[bytes, _KeyBlock] = {}
+        self._key_blocks: dict[bytes, _KeyBlock] = {}
         self._blocked_until: dict[str, float] = {}  # the time at which each address is unblocked
 
     def allows_link(self, host: str, now: float) -> bool:
         """Charge the IP address `host` for a new connection. Return False if the connection must be closed at once."""
         network = rate_limit_network(host)
-        if self._addresses.is_over_limit(network, now):
+        if self._address_buckets.is_over_limit(network, now):
             self._blocked_until[network] = now + ADDRESS_BLOCK_S
             _forget_oldest(self._blocked_until)
             return False
-        self._addresses.add(network, LINK_COST_S, now)
+        self._address_buckets.add(network, LINK_COST_S, now)
         return True
 
     def blocked_networks(self, now: float) -> list[str]:
@@ -130,23 +130,23 @@ class FloodGuard:
         cut_off_events = []
         for peer, charges in self._charges.items():
             if peer in self._network_by_key:
-                self._addresses.add(self._network_by_key[peer], charges.seconds, now)
-            self._keys.add(peer, charges.seconds + charges.links * KEY_LINK_COST_S, now)
-            if self._keys.is_over_limit(peer, now) and not self.blocked_seconds_left(peer, now):
+                self._address_buckets.add(self._network_by_key[peer], charges.seconds, now)
+            self._key_buckets.add(peer, charges.seconds + charges.links * KEY_LINK_COST_S, now)
+            if self._key_buckets.is_over_limit(peer, now) and not self.blocked_seconds_left(peer, now):
                 cut_off_events.append(
                     PeerCutOff(peer, f"it floods this node: {charges.cause}", self._block_key(peer, now))
                 )
         self._charges.clear()
         return cut_off_events
 
-    def may_enter(self, peer: bytes, host: str, now: float) -> bool:
+    def allows_key(self, peer: bytes, host: str, now: float) -> bool:
         """Record a connection from the IP address `host`, authenticated as `peer`.
 
         Return False if the key is blocked.
         """
         network = rate_limit_network(host)
         if self.blocked_seconds_left(peer, now):
-            self._addresses.add(network, BLOCKED_KEY_COST_S, now)
+            self._address_buckets.add(network, BLOCKED_KEY_COST_S, now)
             return False
         self._network_by_key.pop(peer, None)
         self._network_by_key[peer] = network
@@ -156,15 +156,15 @@ class FloodGuard:
 
     def blocked_seconds_left(self, peer: bytes, now: float) -> float:
         """Return the seconds for which this key remains blocked; 0 if it is not blocked."""
-        block = self._penalties.get(peer)
+        block = self._key_blocks.get(peer)
         return max(0.0, block.until - now) if block is not None else 0.0
 
     def _block_key(self, peer: bytes, now: float) -> float:
-        previous = self._penalties.pop(peer, None)
+        previous = self._key_blocks.pop(peer, None)
         is_repeat_offence = previous is not None and now < previous.until + KEY_BLOCK_MAX_S
         seconds = min(KEY_BLOCK_MAX_S, 2 * previous.seconds) if previous and is_repeat_offence else KEY_BLOCK_FIRST_S
-        self._penalties[peer] = _KeyBlock(now + seconds, seconds)
-        _forget_oldest(self._penalties)
+        self._key_blocks[peer] = _KeyBlock(now + seconds, seconds)
+        _forget_oldest(self._key_blocks)
         return seconds
 
 

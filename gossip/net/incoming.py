@@ -17,13 +17,13 @@ from gossip.net.answering import ConnectingAcceptor
 from gossip.net.listening import Listener
 from gossip.net.sockets import LinkContext
 from gossip.net.ways import ConnectPlan
-from gossip.protocol.interface.wire_events import REPLACED, FramesDropped, LinkDown, LinkUp, WireEvent
+from gossip.protocol.interface.wire_events import REPLACED_REASON, FramesDropped, LinkDown, LinkUp, WireEvent
 
 # The maximum number of incoming hole-punched and relayed links, open or still connecting. Each needs three sockets.
 CONNECTING_ACCEPTORS_MAX = 64
 
 
-class Incoming:
+class IncomingLinks:
     """Combines the listening socket and the per-peer sockets. One `Admission` authenticates all their peers."""
 
     def __init__(self, context: LinkContext) -> None:
@@ -42,7 +42,7 @@ class Incoming:
 
         `host` is the peer's IP address, for flood control. Returns a FramesDropped event if a limit is exceeded.
         """
-        if self.admission.refuses(peer, now):
+        if self.admission.is_banned_or_blocked(peer, now):
             return []
         if pending_punch := next(self._pending_punches(plan.address), None):
             pending_punch.extend_deadline(now)
@@ -74,7 +74,7 @@ class Incoming:
             if acceptor.socket in ready or acceptor.monitor in ready:
                 for event in acceptor.read(now):
                     if isinstance(event, LinkUp):
-                        yield from self._replace(event.peer, acceptor, now)
+                        yield from self._close_older_links(event.peer, acceptor, now)
                     yield event
             yield from acceptor.check_timers(now)
         for connector in [connector for connector in self._connectors if connector.is_over(now)]:
@@ -106,9 +106,9 @@ class Incoming:
             if connector.plan.is_punch_to(address) and not connector.has_hello
         )
 
-    def _replace(self, peer: bytes, newer: Acceptor, now: float) -> Iterator[WireEvent]:
+    def _close_older_links(self, peer: bytes, newer: Acceptor, now: float) -> Iterator[WireEvent]:
         """Close the peer's links at all acceptors except `newer`, which has just admitted it."""
         for older in self._acceptors():
             if older is not newer and older.is_up(peer):
                 older.hang_up(peer, now, LINGER_S)
-                yield LinkDown(peer, REPLACED)
+                yield LinkDown(peer, REPLACED_REASON)

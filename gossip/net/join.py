@@ -36,7 +36,7 @@ ADVICE = (
     ". If the members that this ticket names have left, ask one that trains now for a new ticket: `gossip ticket RUN`, "
     "or `swarm.ticket` in Python"
 )
-POINT_ADVICE = (
+MEETING_POINT_ADVICE = (
     "check that your own network does not block the meeting point's port; then tell whoever runs the meeting point, "
     "or start that member with --open-port and use its new ticket"
 )
@@ -173,7 +173,7 @@ def join_swarm(
         advice = f". To join, {NETWORK_ADVICE}"
     # every meeting point that could be dialed has failed
     elif any(seed.meeting_point_error_codes - {NO_NETWORK} == {POINT_FAILED} for seed in seeds.values()):
-        advice = f". To join, {POINT_ADVICE}"
+        advice = f". To join, {MEETING_POINT_ADVICE}"
     else:
         advice = advice_for([addresses for addresses, _ in ticket.seeds])
     details = "; ".join(dict.fromkeys(reasons)).replace("?; ", "? ")

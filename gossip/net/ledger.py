@@ -39,7 +39,7 @@ BYTES_PER_ACKNOWLEDGEMENT = 2 * PACKET_DATA_BYTES
 # Max. peers that are counted individually. A node that runs for months meets thousands of peers, and its final log
 # event lists every peer that is counted.
 PEERS_MAX = 256
-OTHERS = b""  # the key under which all further peers are counted
+OTHER_PEERS_KEY = b""  # the key under which all further peers are counted
 
 
 def frame_bytes(size: int) -> int:
@@ -104,7 +104,7 @@ class Ledger:
         `category` is more specific than the message's kind, for example "offer" or "answer".
         """
         has_room = peer in self._sent_to or len(self._sent_to) < PEERS_MAX
-        self._sent_to[peer if has_room else OTHERS][category] += wire_bytes
+        self._sent_to[peer if has_room else OTHER_PEERS_KEY][category] += wire_bytes
 
     def record_compression(self, part: str, raw: int, stored: int) -> None:
         """Count a payload section of `raw` bytes that lz4 compressed to `stored` bytes (equal if it did not shrink)."""

@@ -68,7 +68,7 @@ class Registered:
 
 
 @dataclass(frozen=True, slots=True)
-class Lost:
+class MeetingPointUnreachable:
     """The point cannot be reached. Reported once for each outage."""
 
     reason: str
@@ -108,7 +108,7 @@ class CallFailed:
     reason: str
 
 
-MeetingEvent = Registered | Lost | Introduced | RelayOffered | CallFailed
+MeetingEvent = Registered | MeetingPointUnreachable | Introduced | RelayOffered | CallFailed
 
 
 class _Request(NamedTuple):
@@ -257,7 +257,7 @@ class MeetingSession:
     def _on_lost(self, reason: str) -> None:
         if not self._has_reported_outage:
             self._has_reported_outage = True
-            self._report(Lost(reason))
+            self._report(MeetingPointUnreachable(reason))
         # Fail the pending requests only if this connection never got an answer. A server that did answer may just be
         # restarting, so the requests are kept and resent on the next connection.
         if not self._proof:

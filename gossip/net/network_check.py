@@ -25,7 +25,7 @@ from gossip.net.address_notes import ticket_note, vpn_note
 from gossip.net.address_turns import MEETING_POINT_TIMEOUT_S
 from gossip.net.calls import NO_NETWORK, POINT_FAILED
 from gossip.net.findings import BAD, OK, UNKNOWN, WARN, Finding
-from gossip.net.join import NETWORK_ADVICE, POINT_ADVICE, REGISTER_TIMEOUT_S, TRANSIENT_CODES
+from gossip.net.join import MEETING_POINT_ADVICE, NETWORK_ADVICE, REGISTER_TIMEOUT_S, TRANSIENT_CODES
 from gossip.net.ledger import Ledger, message_bytes
 from gossip.net.security import CLOCK_SKEW_S, OTHER_KEY_CODES, KeyPair
 from gossip.net.tickets import Ticket
@@ -216,7 +216,7 @@ def _no_member_finding(ticket: Ticket) -> Finding:
         return Finding("members", BAD, description, f"start its node with {REACHABILITY_ADVICE}")
     fix = "get a new ticket from a member that is still running: gossip ticket RUN"
     if meeting_points_in(addresses):
-        fix = f"if a line above says {POINT_FAILED}, {POINT_ADVICE}; else {fix}"
+        fix = f"if a line above says {POINT_FAILED}, {MEETING_POINT_ADVICE}; else {fix}"
     elif not all(map(is_loopback, addresses.split(","))):
         fix += f"; if it is behind a router, start it with {REACHABILITY_ADVICE}"
     return Finding("members", BAD, description, fix)

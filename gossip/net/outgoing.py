@@ -24,7 +24,7 @@ from gossip.net.attempts import Detour
 from gossip.net.calls import Accept, CallAction, Calls, Connect
 from gossip.net.credentials import Credentials
 from gossip.net.dialing import AddressProbe, DialedLink
-from gossip.net.incoming import Incoming
+from gossip.net.incoming import IncomingLinks
 from gossip.net.name_lookup import NameLookup
 from gossip.net.security import OTHER_KEY_CODES, Welcome
 from gossip.net.sockets import LinkContext
@@ -37,7 +37,7 @@ LINKS_DIALED_MAX = 64  # max. outgoing links; each needs three sockets and up to
 ADDRESS_PROBES_MAX = 8  # max. concurrent probes of other members' addresses
 
 
-class Outgoing:
+class OutgoingLinks:
     """Opens and tracks a node's outgoing links. Methods return immediate events; later ones come from `poll`.
 
     Args:
@@ -54,7 +54,7 @@ class Outgoing:
         self,
         context: LinkContext,
         *,
-        incoming: Incoming,
+        incoming: IncomingLinks,
         credentials: Credentials,
         detour: Detour | None,
         hello_for: Callable[[bytes], bytes],

@@ -297,7 +297,7 @@ REVOKED_REASON = (
 
 
 @dataclass(frozen=True, slots=True)
-class Admitted:
+class VerifiedHello:
     """The result of verifying a valid hello."""
 
     peer: bytes
@@ -319,7 +319,7 @@ class HelloVerifier:
     file_hash: bytes = NO_SPEC
     backbone: str = ""  # the experiment's pretrained backbone, named in BAD_SPEC refusals
 
-    def verify(self, frame: bytes, peer: bytes) -> Admitted | HelloRefusal:
+    def verify(self, frame: bytes, peer: bytes) -> VerifiedHello | HelloRefusal:
         """Check a hello from `peer`, the public key that CURVE has authenticated for the link."""
         try:
             hello = parse_hello(frame)
@@ -341,7 +341,7 @@ class HelloVerifier:
                 f"experiment {hello.spec_hash.hex()} is not this swarm's {self.spec_hash.hex()}{backbone_note}; "
                 "join without a spec and the swarm sends its own",
             )
-        return Admitted(peer, hello.address, hello.spec_hash != self.spec_hash, swarm_key)
+        return VerifiedHello(peer, hello.address, hello.spec_hash != self.spec_hash, swarm_key)
 
     def _matching_swarm_key(self, hello: Hello, peer: bytes) -> bytes | HelloRefusal:
         """Return the swarm's key that the hello's permit was made with, if that admits `peer`."""

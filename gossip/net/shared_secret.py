@@ -14,7 +14,7 @@ import secrets
 from pathlib import Path
 
 from gossip.errors import NetworkError
-from gossip.identity.key_files import BYTES_MAX, create_secret
+from gossip.identity.key_files import KEY_FILE_BYTES_MAX, create_secret
 from gossip.identity.owner import OwnerKey
 from gossip.net.security import KeyPair
 from gossip.net.tcp import checked_addresses
@@ -72,7 +72,7 @@ def read_shared_secret(path: Path, *, may_create: bool) -> SharedSecret:
         with contextlib.suppress(FileExistsError):
             create_secret(path, "", secrets.token_bytes(32))
     try:
-        text = decode(path.read_bytes()[:BYTES_MAX]).strip()
+        text = decode(path.read_bytes()[:KEY_FILE_BYTES_MAX]).strip()
     except OSError as error:
         raise NetworkError(f"{path}: cannot read the secret ({error.strerror}); all nodes need this file") from error
     except ValueError:

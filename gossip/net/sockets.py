@@ -17,7 +17,7 @@ from gossip.protocol.interface.messages import (
     BODY_BYTES_MAX,
     CONTROL_BYTES_MAX,
     HEADER_BYTES_MAX,
-    QUEUE_MESSAGES,
+    SEND_QUEUE_MESSAGES_MAX,
     Greeting,
 )
 from gossip.protocol.interface.wire_events import FramesDropped, FramesReceived
@@ -43,7 +43,7 @@ _OPTIONS = {
     zmq.RECONNECT_IVL: -1,
     # An encrypted frame is 33 bytes longer than its content. libzmq closes a link that sends a larger one.
     zmq.MAXMSGSIZE: BODY_BYTES_MAX + 64,
-    zmq.SNDHWM: QUEUE_MESSAGES,
+    zmq.SNDHWM: SEND_QUEUE_MESSAGES_MAX,
     # The receive queue has no limit, because libzmq 4.3.5 aborts the process if a link with a full receive queue is
     # reset and a heartbeat is due (its issue 4364). `tcp.BacklogGuard` limits the bytes instead.
     zmq.RCVHWM: 0,

@@ -18,12 +18,12 @@ from gossip.errors import NetworkError
 from gossip.net.ledger import HEARTBEAT_BYTES
 from gossip.platforms.forks import close_in_forks
 from gossip.platforms.network import bytes_received, end_zmq_connection
-from gossip.protocol.interface.messages import BODY_BYTES_MAX, CONTROL_BYTES_MAX, QUEUE_MESSAGES
+from gossip.protocol.interface.messages import BODY_BYTES_MAX, CONTROL_BYTES_MAX, SEND_QUEUE_MESSAGES_MAX
 from gossip.spec.addresses import ADDRESS_EXPECTED, ADVERTISE_EXPECTED, are_addresses, is_address
 
 # Max. bytes that one connection may have received but not yet delivered to us. It equals the capacity of the sender's
 # queue. For comparison, our largest message is 1 MiB, and the kernel's buffer is 6 MiB by default.
-BACKLOG_BYTES_MAX = QUEUE_MESSAGES * BODY_BYTES_MAX
+BACKLOG_BYTES_MAX = SEND_QUEUE_MESSAGES_MAX * BODY_BYTES_MAX
 CHECK_EVERY_S = 0.25  # interval between two backlog checks of a connection
 
 IPAddress = ipaddress.IPv4Address | ipaddress.IPv6Address

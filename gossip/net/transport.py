@@ -27,12 +27,12 @@ from gossip.net import tcp, wire
 from gossip.net.accepting import LINGER_S
 from gossip.net.credentials import Credentials
 from gossip.net.dialing import Detour
-from gossip.net.incoming import Incoming
+from gossip.net.incoming import IncomingLinks
 from gossip.net.interfaces import reachable_hosts
 from gossip.net.ledger import Ledger, message_bytes
 from gossip.net.listening import Listener
 from gossip.net.outgoing import LINKS_DIALED_MAX as LINKS_DIALED_MAX
-from gossip.net.outgoing import Outgoing
+from gossip.net.outgoing import OutgoingLinks
 from gossip.net.security import (
     FixedKeys,
     HelloVerifier,
@@ -55,9 +55,9 @@ from gossip.protocol.interface.wire_events import (
 )
 from gossip.spec import without_owner
 from gossip.spec.addresses import MEETING_POINTS_MAX, NONE, join_addresses, normalise_addresses, with_meeting_points
-from gossip.spec.experiment import backbone_in
+from gossip.spec.experiment import backbone_name_in
 
-ADDRESSES_EVERY_S = 10.0  # interval between checks whether this machine's addresses have changed
+ADDRESS_CHECK_INTERVAL_S = 10.0  # interval between checks whether this machine's addresses have changed
 WAIT_S_MAX = 1.0  # longest wait in `poll`: connections are checked, and heartbeats recorded, at least this often
 
 
@@ -114,8 +114,8 @@ class ZmqTransport:
 
         greeting = Greeting(version=__version__, name=name, rule=rule, codec=codec)
         self._context = LinkContext(keys, greeting, ledger, traffic_kind)
-        self._incoming = Incoming(self._context)
-        self._outgoing = Outgoing(
+        self._incoming = IncomingLinks(self._context)
+        self._outgoing = OutgoingLinks(
             self._context,
             incoming=self._incoming,
             credentials=self._credentials,
@@ -124,7 +124,7 @@ class ZmqTransport:
             is_up=self.is_up,
             wake=self.wake,
         )
-        self._links_up: Counter[bytes] = Counter()  # the number of open links to each peer
+        self._link_counts: Counter[bytes] = Counter()  # the number of open links to each peer
         self._pending_events: list[WireEvent] = []
         self._drops_since_poll: Counter[tuple[bytes | None, str]] = Counter()
         self._callback_by_fd: dict[int, Callable[[], object]] = {}
@@ -158,7 +158,7 @@ class ZmqTransport:
         self._credentials.keys = keys
         file_hash = spec_hash(without_owner(self._spec))
         verifier = HelloVerifier(
-            keys, self.key, spec_hash(self._spec), self._wall_clock, file_hash, backbone_in(self._spec)
+            keys, self.key, spec_hash(self._spec), self._wall_clock, file_hash, backbone_name_in(self._spec)
         )
         self._incoming.admission.admit(verifier, self._spec)
 
@@ -168,7 +168,7 @@ class ZmqTransport:
         if self._advertises_listener:
             self._local_address = self._listener_addresses(listener)
             self.address = self._advertised_address()
-            self._next_address_check_at = self._clock() + ADDRESSES_EVERY_S
+            self._next_address_check_at = self._clock() + ADDRESS_CHECK_INTERVAL_S
         self.endpoint = f"tcp://{listener.host}:{listener.port}"
 
     def register_at(self, points: Sequence[str]) -> None:
@@ -211,7 +211,7 @@ class ZmqTransport:
 
         A member that does not know the latest swarm key is dialed again with an earlier key, which takes up to 3 s
         more. Through a meeting point, each of the point's answers adds a round trip (4 s at most), and hole punching up
-        to PUNCH_S. No event follows if `peer` is linked or already being dialed.
+        to PUNCH_DURATION_S. No event follows if `peer` is linked or already being dialed.
 
         Args:
             peer: The peer's public key.
@@ -304,7 +304,7 @@ class ZmqTransport:
         self.hang_up(peer)
 
     def is_up(self, peer: bytes) -> bool:
-        return self._links_up[peer] > 0
+        return self._link_counts[peer] > 0
 
     def welcome_from(self, peer: bytes) -> Welcome | None:
         """Return the welcome that `peer` answered our dial with, if that link is still there."""
@@ -318,13 +318,13 @@ class ZmqTransport:
         for event in events:
             match event:
                 case LinkUp(peer=peer):
-                    self._links_up[peer] += 1
-                    if self._links_up[peer] == 1:
+                    self._link_counts[peer] += 1
+                    if self._link_counts[peer] == 1:
                         self._pending_events.append(event)
                 case LinkDown(peer=peer):
-                    self._links_up[peer] -= 1
-                    if not self._links_up[peer]:
-                        del self._links_up[peer]
+                    self._link_counts[peer] -= 1
+                    if not self._link_counts[peer]:
+                        del self._link_counts[peer]
                         self._pending_events.append(event)
                 case FramesDropped(peer=source, code=code, count=count):
                     self._drops_since_poll[source, code] += count
@@ -340,11 +340,11 @@ class ZmqTransport:
     def _end_links(self, peer: bytes, linger_s: float, reason: str) -> None:
         self._outgoing.hang_up(peer, self._clock(), linger_s)
         self._incoming.hang_up(peer, self._clock(), linger_s)
-        if self._links_up.pop(peer, 0):
+        if self._link_counts.pop(peer, 0):
             self._pending_events.append(LinkDown(peer, reason))
 
     def _check_addresses(self, now: float) -> None:
-        self._next_address_check_at = now + ADDRESSES_EVERY_S
+        self._next_address_check_at = now + ADDRESS_CHECK_INTERVAL_S
         if self._incoming.listener is not None and self._advertises_listener:
             local_address = self._listener_addresses(self._incoming.listener)
             # an offline machine has only loopback; keep the old address then

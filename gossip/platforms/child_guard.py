@@ -125,7 +125,7 @@ def _exit_on_eof(pipe: int) -> None:
     os._exit(KILLED + signal.SIGTERM)
 
 
-def _guard(argv: list[str]) -> int:
+def _run_guard(argv: list[str]) -> int:
     """Run the command to its end, or until the pipe closes. Returns the exit status."""
     pass_through = argv[0] == PASS_THROUGH
     # Start watching the pipe before the command starts, so that the command is always guarded.
@@ -150,4 +150,4 @@ def _guard(argv: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(_guard(sys.argv[1:]))
+    sys.exit(_run_guard(sys.argv[1:]))

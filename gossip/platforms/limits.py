@@ -37,7 +37,7 @@ _MEMORY_FILES = {
     1: ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file"),
     2: ("memory.max", "memory.current", "inactive_file"),
 }
-Group = tuple[Path, int]  # a group's folder, and the version of its files: 1 or 2
+ControlGroup = tuple[Path, int]  # a group's folder, and the version of its files: 1 or 2
 
 
 def thread_time() -> float:
@@ -127,7 +127,7 @@ def memory_limit_bytes(root: Path = ROOT) -> int:
     return min([total, *(int(limit) for limit in limits if limit.isdigit())])
 
 
-class Cores:
+class CoreAllocator:
     """Divides the machine's cores equally among its training nodes. Entering the context registers this process.
 
     A node renames its process to gossip-node (visible in `top`), and counts the processes with that name. This needs no
@@ -150,7 +150,7 @@ class Cores:
         self._threads = 1
         self._next_count_at = 0.0
 
-    def __enter__(self) -> Cores:
+    def __enter__(self) -> CoreAllocator:
         if sys.platform == "win32":
             if event := next(filter(None, map(windows.create_event, _event_names(self._process_name))), None):
                 self._registration.callback(windows.close, event)
@@ -231,7 +231,7 @@ def _free_memory_in_cgroups(root: Path) -> Iterator[int]:
             yield max(0, int(limit) - max(0, int(usage or 0) - int(cache)))
 
 
-def _groups(root: Path, controller: str) -> Iterator[Group]:
+def _groups(root: Path, controller: str) -> Iterator[ControlGroup]:
     """Yield this process's control group and its visible ancestors, if the system has control groups."""
     cgroup_paths: dict[str, PurePosixPath] = {}  # by controller; "" for version 2
     for line in _read_text(root / "proc/self/cgroup").splitlines():

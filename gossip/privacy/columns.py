@@ -22,7 +22,7 @@ from gossip.data.sources.column import TableColumn, normalise_category
 from gossip.data.sources.features import (
     CATEGORIES_MAX,
     MISSING_SHARE,
-    date_names,
+    date_feature_names,
 )
 from gossip.data.sources.scaling import Column
 from gossip.data.sources.source import Source
@@ -58,7 +58,7 @@ def private_columns(source: Source, mechanism: Mechanism, delta: float) -> tuple
         if field.type == "number":
             features += _numeric_features(title, column.numbers(field), column_mechanism)
         elif field.type == "date":
-            days, month, weekday, hour = date_names(title, field.order)
+            days, month, weekday, hour = date_feature_names(title, field.order)
             day_features = _numeric_features(days, column.dates(field).days, column_mechanism)
             if day_features and day_features[0][1:] != UNKNOWN_RANGE:  # [1:] is the feature's (low, high)
                 features += [day_features[0], (month, 1.0, 12.0), (weekday, 1.0, 7.0), (hour, 0.0, 24.0)]

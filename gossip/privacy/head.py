@@ -16,7 +16,7 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from gossip.data.chunks import are_bounded, decode_chunk_samples
+from gossip.data.chunks import are_values_in_range, decode_chunk_samples
 from gossip.data.recipes import Recipe
 from gossip.models.interface import parameter_slots
 from gossip.models.model import Model
@@ -89,6 +89,6 @@ def _margins(model: Model, parameters: NDArray[np.float32], samples: Samples) ->
 def _decode_samples(parcel: bytes, recipe: Recipe) -> Samples | None:
     """Decode a member's serialised samples. Return None if they are empty or invalid."""
     images, labels = decode_chunk_samples(parcel, recipe.shape, recipe.dtype)
-    if not len(labels) or labels.max() >= len(recipe.classes) or not are_bounded(images):
+    if not len(labels) or labels.max() >= len(recipe.classes) or not are_values_in_range(images):
         return None
     return images.reshape(len(labels), -1).astype(np.float64), labels.astype(np.intp)

@@ -64,7 +64,7 @@ class Fingerprint(msgspec.Struct, frozen=True):
     titles: frozenset[bytes] = frozenset()  # hashes of the column names
     groups: frozenset[bytes] = frozenset()  # hashes of the identifiers of patients or objects
 
-    def equal_samples(self, other: Fingerprint) -> int:
+    def count_equal_samples(self, other: Fingerprint) -> int:
         """Count the samples that both data sets have, with repeats."""
         return max((Counter(self.rows) & Counter(other.rows)).total(), len(self.samples & other.samples))
 
@@ -85,7 +85,9 @@ class Fingerprint(msgspec.Struct, frozen=True):
             if len(hashes & other_hashes) > CHANCE_MATCHES * (CHANCE_MATCHES + repeats):
                 return True
         rows = min(row_count, other_row_count)
-        return self.equal_samples(other) > min(max(self.by_chance, other.by_chance), CHANCE_MATCH_SHARE_MAX * rows)
+        return self.count_equal_samples(other) > min(
+            max(self.by_chance, other.by_chance), CHANCE_MATCH_SHARE_MAX * rows
+        )
 
 
 def _mostly_shared(hashes: frozenset[bytes], other_hashes: frozenset[bytes]) -> bool:

@@ -27,7 +27,7 @@ from gossip.errors import DataError
 from gossip.privacy import class_sums, ledger, rows
 from gossip.privacy.gaussian import Budget, Mechanism
 from gossip.privacy.ledger import Release
-from gossip.privacy.synthesis import one_per_group, synthesize
+from gossip.privacy.synthesis import one_sample_per_group, synthesize
 
 ACCURACY_LOSS_WARNING = 5.0  # warn if a release is expected to cost this many accuracy points
 CANCEL_WINDOW_S = 10  # how long a user at a terminal has to cancel after a warning
@@ -118,7 +118,7 @@ def make_or_reuse_release(request: Request, notify: Callable[[str], object]) -> 
             if has_same_groups or fingerprint.overlaps(release.data):
                 earlier_releases.append(release)
             else:
-                coincidental_matches += fingerprint.equal_samples(release.data)
+                coincidental_matches += fingerprint.count_equal_samples(release.data)
         reusable_release = next(
             (release for release in earlier_releases if _is_reusable(release, request, fingerprint)), None
         )
@@ -208,7 +208,7 @@ def _make_release(request: Request, fingerprint: ledger.Fingerprint) -> Release:
         group=request.group,
     )
     category_delta = request.budget.category_delta if release.has_own_columns else 0.0
-    source = one_per_group(request.source) if request.group else request.source
+    source = one_sample_per_group(request.source) if request.group else request.source
     try:
         columns, (features, labels) = synthesize(source, request.classes, mechanism, category_delta)
     except DataError as error:
@@ -224,7 +224,7 @@ def _make_release(request: Request, fingerprint: ledger.Fingerprint) -> Release:
 
 def _warn_before_release(request: Request, notify: Callable[[str], object]) -> None:
     """Warn if the release will cost much accuracy, or if delta is too large for so many samples."""
-    source = one_per_group(request.source) if request.group else request.source
+    source = one_sample_per_group(request.source) if request.group else request.source
     budget = request.budget
     unit = "groups" if request.group else "samples"
     if request.group:

@@ -20,7 +20,7 @@ from gossip.privacy.class_sums import Samples
 from gossip.privacy.gaussian import Floats, Mechanism, class_counts, sum_rows_by_group
 from gossip.privacy.mixture import sample_private_mixture
 from gossip.protocol.interface.class_balance import needs_weights
-from gossip.util.table_scale import REACH
+from gossip.util.table_scale import OUTLIER_MARGIN
 
 # Shares of the budget for the class counts and the mixture. The network gets the rest.
 COUNTS_SHARE = 0.02
@@ -61,8 +61,9 @@ def synthetic_rows(real: Samples, classes: int, mechanism: Mechanism, random: np
         (rows, labels), counts, ROWS, mechanism.split_off(share), random
     )
     order = random.permutation(len(mixture_rows))
-    # Scaled features lie at most REACH outside the range 0 to 1, so clip the synthetic rows to the same bounds.
-    mixture_rows = np.clip(mixture_rows[order], -REACH, 1 + REACH)
+    # Scaled features lie at most OUTLIER_MARGIN outside the range 0 to 1, so clip the synthetic rows to the same
+    # bounds.
+    mixture_rows = np.clip(mixture_rows[order], -OUTLIER_MARGIN, 1 + OUTLIER_MARGIN)
     mixture_labels = mixture_labels[order]
     if len(present_classes) > 1:
         whiten = _whitening((mixture_rows, mixture_labels), len(present_classes))

@@ -33,7 +33,7 @@ FEATURES_MAX = 1_024
 COVARIANCES_MAX = 30_000_000
 
 
-def one_per_group(source: Source) -> Source:
+def one_sample_per_group(source: Source) -> Source:
     """Keep one sample of each group, so that the per-sample privacy guarantee covers entire groups.
 
     The sample is chosen by a hash of its content. Keeping k samples per group would need k times as much noise, which

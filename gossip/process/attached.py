@@ -25,7 +25,7 @@ class AttachedProcesses:
     def __init__(self) -> None:
         self._selector = selectors.DefaultSelector()
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
-        self._unread: dict[str, bytes] = {}
+        self._partial_lines: dict[str, bytes] = {}
 
     def start(
         self, name: str, argv: Sequence[str], errors: Path, threads: int, *, own_session: bool = False
@@ -68,7 +68,7 @@ class AttachedProcesses:
             name = key.data
             reader = cast(PipeReader, key.fileobj)
             data = reader.read()
-            *lines, self._unread[name] = (self._unread.get(name, b"") + data).split(b"\n")
+            *lines, self._partial_lines[name] = (self._partial_lines.get(name, b"") + data).split(b"\n")
             for line in lines:
                 yield name, line
             if not data:

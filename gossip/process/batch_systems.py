@@ -48,7 +48,7 @@ class System(NamedTuple):
     is_leave_repeated: bool  # whether to repeat `leave`, since a node misses the signal during its start-up
     cancel: tuple[str, ...]  # ends the job, with SIGKILL after a short delay
     requeue: tuple[str, ...]  # puts a running job back into the queue; () if only administrators may do that
-    takes_arrays: bool  # whether to submit many nodes as one job array
+    uses_job_arrays: bool  # whether to submit many nodes as one job array
     jobs: Callable[[str], list[BatchJob]]  # lists the jobs with a given name
     errors: tuple[tuple[str, str, str], ...]  # (pattern in the error output, MachineError code, advice)
     run: tuple[str, ...]  # runs a job in the foreground, which ends with this command; () if unsupported
@@ -68,7 +68,7 @@ def list_batch_jobs(system: str, name: str) -> dict[int, BatchJob]:
 def compute_node_address(system: str, host: str) -> str:
     """Return the network address of a compute node. Slurm may have an address besides the host name."""
     if system == "slurm":
-        output = run_batch_command("slurm", ["scontrol", "--oneliner", "show", "node", host], is_strict=False)
+        output = run_batch_command("slurm", ["scontrol", "--oneliner", "show", "node", host], raises_on_failure=False)
         if match := re.search(r"\bNodeAddr=(\S+)", output):
             return match[1]
     return host
@@ -78,12 +78,12 @@ def run_for_jobs(system: str, argv: Sequence[str], jobs: Sequence[BatchJob]) -> 
     """Run a batch command on these jobs. A failing exit status is ignored, since some jobs may have ended already."""
     for start in range(0, len(jobs), JOB_IDS_PER_COMMAND_MAX):
         run_batch_command(
-            system, [*argv, *(job.id for job in jobs[start : start + JOB_IDS_PER_COMMAND_MAX])], is_strict=False
+            system, [*argv, *(job.id for job in jobs[start : start + JOB_IDS_PER_COMMAND_MAX])], raises_on_failure=False
         )
 
 
 def run_batch_command(
-    system: str, argv: Sequence[str], stdin_text: str = "", folder: Path | None = None, is_strict: bool = True
+    system: str, argv: Sequence[str], stdin_text: str = "", folder: Path | None = None, raises_on_failure: bool = True
 ) -> str:
     """Run a command of the batch system and return its standard output.
 
@@ -92,7 +92,7 @@ def run_batch_command(
         argv: The command and its arguments.
         stdin_text: Its standard input.
         folder: Its working directory.
-        is_strict: If false, return the output even if the exit status is not zero.
+        raises_on_failure: If false, return the output even if the exit status is not zero.
 
     Raises:
         MachineError: If the command is missing, times out or fails.
@@ -113,7 +113,7 @@ def run_batch_command(
         raise MachineError(
             "queue is down", f"{argv[0]} there gave no answer in {BATCH_COMMAND_TIMEOUT_S:.0f} s; try again"
         ) from error
-    if result.returncode and is_strict:
+    if result.returncode and raises_on_failure:
         raise batch_error(system, argv[0], result.stderr or result.stdout)
     return result.stdout
 
@@ -181,7 +181,10 @@ def _is_enclosing_job(name: str, job_id: str) -> bool:
     if os.environ.get(system.job_id_variable) != job_id:
         return False
     with contextlib.suppress(MachineError):
-        return system.is_running.search(run_batch_command(name, [*system.state, job_id], is_strict=False)) is not None
+        return (
+            system.is_running.search(run_batch_command(name, [*system.state, job_id], raises_on_failure=False))
+            is not None
+        )
     return False
 
 
@@ -245,7 +248,7 @@ def _pbs_jobs(name: str) -> list[BatchJob]:
     for start in range(0, len(ids), JOB_IDS_PER_COMMAND_MAX):  # -t: the jobs of an array one by one
         jobs += parse_pbs_jobs(
             run_batch_command(
-                "pbs", ["qstat", "-t", "-f", *ids[start : start + JOB_IDS_PER_COMMAND_MAX]], is_strict=False
+                "pbs", ["qstat", "-t", "-f", *ids[start : start + JOB_IDS_PER_COMMAND_MAX]], raises_on_failure=False
             ),
             name,
         )
@@ -313,7 +316,7 @@ SYSTEMS = {
         is_leave_repeated=False,
         cancel=("scancel", "--quiet"),
         requeue=("scontrol", "requeue"),
-        takes_arrays=True,
+        uses_job_arrays=True,
         jobs=_slurm_jobs,
         errors=SLURM_ERRORS,
         run=("srun", "--unbuffered"),
@@ -336,7 +339,7 @@ SYSTEMS = {
         cancel=("qdel",),
         requeue=(),
         # The syntax differs between Torque and PBS Professional, which also rejects arrays of one job.
-        takes_arrays=False,
+        uses_job_arrays=False,
         jobs=_pbs_jobs,
         errors=PBS_ERRORS,
         run=(),

@@ -20,7 +20,7 @@ from gossip.platforms.processes import ask_to_stop, boot_id, kill_process, proce
 POLL_EVERY_S = 0.1  # how often `wait_until` checks its condition
 SHORT_COMMAND_TIMEOUT_S = 30.0  # default timeout of `run_checked`
 LOG_TAIL_BYTES = 16_384  # how much of the end of a log `last_lines` reads
-THREAD_LIMITS = ("NUMBA_NUM_THREADS", "OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
+THREAD_LIMIT_VARIABLES = ("NUMBA_NUM_THREADS", "OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
 
 
 def start_in_background(
@@ -47,7 +47,7 @@ def start_in_background(
 
 def env_with_thread_limit(count: int) -> dict[str, str]:
     """Return a copy of the environment that limits numerical libraries to `count` threads."""
-    return {**os.environ, **dict.fromkeys(THREAD_LIMITS, str(count))}
+    return {**os.environ, **dict.fromkeys(THREAD_LIMIT_VARIABLES, str(count))}
 
 
 # -- Identifying a process ----------------------------------------------------------------------------

@@ -20,17 +20,17 @@ import time
 from collections.abc import Sequence
 from typing import IO
 
-GRACE_S = 15  # time that a command gets to save its work after SIGTERM
-SILENCE_S = 30  # the connection counts as dead after this long without a heartbeat
-ALIVE = "alive"  # the text of a heartbeat line
+SIGTERM_GRACE_S = 15  # time that a command gets to save its work after SIGTERM
+HEARTBEAT_TIMEOUT_S = 30  # the connection counts as dead after this long without a heartbeat
+HEARTBEAT = "alive"  # the text of a heartbeat line
 HEARTBEAT_EVERY_S = 5.0
-# After a connection is lost, wait this long to be sure that the remote command has ended. It exceeds SILENCE_S +
-# GRACE_S.
+# After a connection is lost, wait this long to be sure that the remote command has ended. It exceeds
+# HEARTBEAT_TIMEOUT_S + SIGTERM_GRACE_S.
 REMOTE_EXIT_WAIT_S = 50.0
 SSH_ERROR_STATUS = 255  # ssh's exit status for its own errors
 CONNECT_MAX_S = 15.0  # if ssh fails sooner than this, it never connected
 
-# The supervisor script. Its arguments are the heartbeat to expect on standard input (ALIVE, or "" for none), the
+# The supervisor script. Its arguments are the heartbeat to expect on standard input (HEARTBEAT, or "" for none), the
 # working directory (or ""), and the command. It is one line without single quotes, so that every login shell accepts it
 # as one argument. It has fallbacks for a shell without `read -t` and for a system without setsid.
 _SUPERVISOR_SCRIPT = (
@@ -39,13 +39,13 @@ _SUPERVISOR_SCRIPT = (
     'if command -v setsid >/dev/null; then setsid "$@" 3<&- & else set -m; "$@" 3<&- & set +m; fi; job=$!; '
     "exec >/dev/null 2>&1; "
     'if [ "$word" ]; then '
-    f'limit=; if echo | (read -t 1 line); then limit="-t {SILENCE_S}"; fi; '
+    f'limit=; if echo | (read -t 1 line); then limit="-t {HEARTBEAT_TIMEOUT_S}"; fi; '
     '(while read $limit line <&3 && [ "$line" = "$word" ]; do :; done; '
     # Repeat the signal, since the shell may have missed it just before it began to wait.
     "while kill -s TERM $$; do sleep 1; done) & reader=$!; fi; "
     'status=143; [ "$stopping" ] || { wait $job; status=$?; }; '
     'if [ "$stopping" ]; then trap "" TERM; kill -s TERM -- "-$job"; '
-    f'left={GRACE_S}; while kill -s 0 -- "-$job" && [ $left -gt 0 ]; do sleep 1; left=$((left - 1)); done; fi; '
+    f'left={SIGTERM_GRACE_S}; while kill -s 0 -- "-$job" && [ $left -gt 0 ]; do sleep 1; left=$((left - 1)); done; fi; '
     'kill -s KILL -- "-$job"; [ -z "$reader" ] || kill $reader; exit $status'
 )
 # Prefer bash, because Debian's sh cannot read with a timeout.
@@ -65,7 +65,7 @@ def supervised_shell_line(folder: str, command: str) -> str:
         command: The command line, already quoted.
     """
     folder = folder or "''"
-    return f"exec sh -c '{_CHOOSE_SHELL}' sh '{_SUPERVISOR_SCRIPT}' gossip {ALIVE} {folder} {command}"
+    return f"exec sh -c '{_CHOOSE_SHELL}' sh '{_SUPERVISOR_SCRIPT}' gossip {HEARTBEAT} {folder} {command}"
 
 
 # -- The local wrapper around ssh -----------------------------------------------------------------------
@@ -94,7 +94,7 @@ def main(argv: Sequence[str]) -> int:
 def _send_heartbeats(ssh_stdin: IO[bytes], stop_requested: threading.Event) -> None:
     with contextlib.suppress(OSError):  # ssh has ended
         while not stop_requested.wait(HEARTBEAT_EVERY_S):
-            ssh_stdin.write(f"{ALIVE}\n".encode())
+            ssh_stdin.write(f"{HEARTBEAT}\n".encode())
             ssh_stdin.flush()
         ssh_stdin.write(b"end\n")
         ssh_stdin.flush()

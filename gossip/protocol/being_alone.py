@@ -20,13 +20,13 @@ from gossip.protocol.interface.messages import Phase
 from gossip.protocol.members.membership import Membership
 from gossip.protocol.settings import NodeSettings
 
-ALONE_S = 600.0  # how long a member without peers waits for a peer to return
+WAIT_FOR_PEER_MAX_S = 600.0  # how long a member without peers waits for a peer to return
 # A member that has ended its run can make us end ours (`have_others_ended`). It does not count if we last heard from it
 # more than this long before our last exchange.
 ENDED_MEMBER_AGE_MAX_S = 60.0
 # If a member leaves and its last exchange is older than this, it reverts its latest steps, because it may have lost its
 # peers without noticing.
-CUT_OFF_S = 1.0
+RECENT_EXCHANGE_S = 1.0
 
 
 class SoloTrainingGuard:
@@ -95,8 +95,8 @@ class SoloTrainingGuard:
             return [ev.Emit("alone", {"has_trained": has_trained or self.guards_model})]
         return []
 
-    def has_waited_enough(self, now: float) -> bool:
-        return self._alone_since is not None and now > self._alone_since + ALONE_S
+    def has_wait_timed_out(self, now: float) -> bool:
+        return self._alone_since is not None and now > self._alone_since + WAIT_FOR_PEER_MAX_S
 
     def revert_to_common_model(self) -> list[ev.Effect]:
         """Reverts our steps since the last exchanges. Training must have stopped."""
@@ -104,4 +104,4 @@ class SoloTrainingGuard:
 
     def on_leaving(self, now: float) -> list[ev.Effect]:
         """Reverts to the common model before this member saves and leaves, unless it has just exchanged."""
-        return self.revert_to_common_model() if now > self.averaged_at + CUT_OFF_S else []
+        return self.revert_to_common_model() if now > self.averaged_at + RECENT_EXCHANGE_S else []

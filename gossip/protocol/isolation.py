@@ -19,12 +19,12 @@ from gossip.protocol.connections.network_partition import DEATH_WINDOW_S
 from gossip.protocol.ending.stopping import has_ended
 from gossip.protocol.interface.events import Effect, Emit
 from gossip.protocol.interface.messages import Phase, State
-from gossip.protocol.members.member import TRAINED, Member
+from gossip.protocol.members.member import PHASES_WITH_MODEL, Member
 from gossip.protocol.members.membership import Membership
 
 # Time without a link before a node counts as cut off. The delay avoids false alarms while a link is being replaced, or
 # while several nodes are being stopped together.
-GRACE_S = 1.0
+CUT_OFF_DELAY_S = 1.0
 # If our last peers have ended the run, we try for this long to reach another member before we end the run too.
 END_WITH_PEERS_AFTER_S = 5.0
 
@@ -45,7 +45,7 @@ class Isolation:
         self._unlinked_since = math.inf  # when the last link was lost
 
     def next_deadline(self) -> float:
-        return math.inf if self._membership.cut_off_from else self._unlinked_since + GRACE_S
+        return math.inf if self._membership.cut_off_from else self._unlinked_since + CUT_OFF_DELAY_S
 
     def has_run_ended(self, now: float) -> bool:
         """Return whether our last neighbours have ended the run, and no other link has opened since."""
@@ -80,7 +80,7 @@ class Isolation:
             return []
         unreachable_count = self._unreachable_count(now)
         self._unlinked_since = min(self._unlinked_since, now) if unreachable_count else math.inf
-        if now < self._unlinked_since + GRACE_S:
+        if now < self._unlinked_since + CUT_OFF_DELAY_S:
             return []
         self._membership.set_cut_off(unreachable_count)
         return [Emit("cut_off", {"members": unreachable_count})]
@@ -125,4 +125,4 @@ def _count_if_any_has_model(members: list[Member]) -> int:
 
     If any member has a model, the members that were still joining count too: they may have downloaded it by now.
     """
-    return len(members) if any(member.status.phase in TRAINED for member in members) else 0
+    return len(members) if any(member.status.phase in PHASES_WITH_MODEL for member in members) else 0

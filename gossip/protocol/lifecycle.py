@@ -16,14 +16,14 @@ from dataclasses import dataclass
 
 from gossip.protocol.being_alone import SoloTrainingGuard
 from gossip.protocol.connections.links import Links
-from gossip.protocol.ending.final_averaging import FinalAveraging, exchanges_for
+from gossip.protocol.ending.final_averaging import FinalAveraging, exchanges_per_model
 from gossip.protocol.ending.final_eval import FinalEvaluation
 from gossip.protocol.ending.stopping import has_ended
 from gossip.protocol.exchanging.ignored_members import IgnoredMembers
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import MembersRequest, Phase
 from gossip.protocol.isolation import Isolation
-from gossip.protocol.members.member import TRAINED
+from gossip.protocol.members.member import PHASES_WITH_MODEL
 from gossip.protocol.members.membership import Membership
 from gossip.protocol.newcomers.joining import RUN_ENDED_DURING_DOWNLOAD, Joiner
 from gossip.protocol.newcomers.resuming import Resuming, Source
@@ -35,8 +35,8 @@ from gossip.protocol.settings import NodeSettings
 
 NON_FINITE_LOSS_ADVICE = "a smaller learning rate may help"
 THE_RUN_IS_OVER = "the run is over"  # followed by the reason
-OLD_TICKET = "the owner has banned a member since this node's ticket was made; join again with a new ticket"
-ROLLED_BACK = "the owner has taken the swarm back to an earlier state"
+OLD_TICKET_REASON = "the owner has banned a member since this node's ticket was made; join again with a new ticket"
+ROLLBACK_REASON = "the owner has taken the swarm back to an earlier state"
 OTHERS_LEFT = "the others have left"
 LAST_COMMON_MODEL_NOTE = "the saved model is the last one that this node had in common with them"
 RAMP_STEPS = 16  # warm-up steps after a download. They are needed because the download does not include Adam's moments
@@ -67,7 +67,7 @@ class Lifecycle:
         # Users restart their PyTorch loops independently, from checkpoints of any age. Such a node must therefore
         # compare its progress with the first peer that reports, however late that is.
         self.resuming = Resuming(self.progress, waits_for_report=settings.has_own_optimizer)
-        exchanges = exchanges_for(settings.parameters, settings.last_bits)
+        exchanges = exchanges_per_model(settings.parameters, settings.last_bits)
         self.final_averaging = FinalAveraging(membership, exchanges, settings.is_streamed)
         self.final_evaluation = FinalEvaluation(membership)
         # Tracks the members that are ignored because their models are outliers. This node may be one of them.
@@ -103,7 +103,7 @@ class Lifecycle:
     @property
     def can_share_model(self) -> bool:
         """Whether this node can exchange, and serve its state to newcomers."""
-        return self.phase in TRAINED
+        return self.phase in PHASES_WITH_MODEL
 
     def next_deadline(self) -> float:
         return min(
@@ -170,12 +170,12 @@ class Lifecycle:
         self.joiner = self._new_joiner()
         progress_estimate = self.progress.clock.median_peer_estimate() or self.progress.estimated_progress
         log_event = ev.Emit(
-            event, {"step": self.last_report.steps, "progress": round(self.progress.share(progress_estimate), 4)}
+            event, {"step": self.last_report.steps, "progress": round(self.progress.fraction_at(progress_estimate), 4)}
         )
         return [
             log_event,
             *self._stop_training_for_download(now),
-            ev.TakeFragments(),
+            ev.BeginModelDownload(),
             *self.joiner.on_tick(now, self.links.up),
         ]
 
@@ -306,7 +306,7 @@ class Lifecycle:
 
     def _train(self, now: float) -> list[ev.Effect]:
         if self._waiting_for_peers_since is not None:
-            self.progress.clock.on_missed(now - self._waiting_for_peers_since)
+            self.progress.clock.record_frozen_time(now - self._waiting_for_peers_since)
             self._waiting_for_peers_since = None
         self.progress.resume(now)
         self._set_phase(Phase.TRAINING)
@@ -341,7 +341,7 @@ class Lifecycle:
             effects += self._begin_final_averaging(now) if self.progress.is_over else self._train_or_pause(now)
         if self.phase == Phase.PAUSED:
             effects += self.alone.on_tick(now, self._has_trained)
-            if self._has_trained and self.alone.has_waited_enough(now):
+            if self._has_trained and self.alone.has_wait_timed_out(now):
                 reason = f"{OTHERS_LEFT}; {LAST_COMMON_MODEL_NOTE}" if self.alone.guards_model else OTHERS_LEFT
                 return effects + self.finish(reason, now)
         if self.phase == Phase.TRAINING and self.progress.is_cooling_down and not self._has_reported_cooldown:
@@ -353,11 +353,11 @@ class Lifecycle:
         if has_run_ended and not self.has_state:
             give_up_reason = RUN_ENDED_DURING_DOWNLOAD
         can_fall_back = (self.settings.resumed or self.ignored.is_ignored) and not self.has_state
-        if can_fall_back and (give_up_reason or self.resuming.is_left_alone(bool(self.links.up), now)):
+        if can_fall_back and (give_up_reason or self.resuming.is_unlinked_too_long(bool(self.links.up), now)):
             return effects + self._keep_own_state(now)
         if not give_up_reason:
             return effects
-        return effects + self.finish(OLD_TICKET if self._has_old_ticket else give_up_reason, now)
+        return effects + self.finish(OLD_TICKET_REASON if self._has_old_ticket else give_up_reason, now)
 
     def on_final_averaging_done(self, now: float) -> list[ev.Effect]:
         """Finish after the final averaging. A node with its own held-out samples evaluates the result first."""
@@ -390,7 +390,7 @@ class Lifecycle:
         has_any_state = self.has_state or bool(self.joiner.donors)
         return has_any_state and self.phase != Phase.DONE and not self.settings.has_own_optimizer
 
-    def start_over(self, now: float) -> list[ev.Effect]:
+    def restart_for_rollback(self, now: float) -> list[ev.Effect]:
         """Shut down in order to restart from an earlier checkpoint. Meanwhile, peers see this node as JOINING."""
         effects: list[ev.Effect] = [ev.StopTraining()] if self.phase == Phase.TRAINING else []
         self.progress.stop(now)
@@ -399,7 +399,7 @@ class Lifecycle:
         )
         effects += self.membership.broadcast_updates(self.links.up)
         self.phase = Phase.DONE
-        return [*effects, ev.Emit("rolled_back", {"step": self.last_report.steps}), ev.Finish(ROLLED_BACK)]
+        return [*effects, ev.Emit("rolled_back", {"step": self.last_report.steps}), ev.Finish(ROLLBACK_REASON)]
 
     def _begin_final_averaging(self, now: float) -> list[ev.Effect]:
         needs_swarm_model = self.ignored.is_ignored and not self.final_averaging.would_download()

@@ -23,7 +23,7 @@ from gossip.protocol.chunks.shared_samples import SharedSamples
 from gossip.protocol.chunks.transfer import ChunkTransfer
 from gossip.protocol.connections.links import LINKS_MAX, Links
 from gossip.protocol.ending.early_stopping import CommonEvaluation
-from gossip.protocol.ending.final_averaging import FINE_BITS, exchanges_for, is_link_slow
+from gossip.protocol.ending.final_averaging import FINE_BITS, exchanges_per_model, is_link_slow
 from gossip.protocol.exchanging.batch_size import BatchSize
 from gossip.protocol.exchanging.exchange import OPEN_MAX, Exchanges
 from gossip.protocol.exchanging.offer_credit import OfferCredit
@@ -195,7 +195,7 @@ class Node:
             self.pacing.on_input(event, now)
         effects = self._handlers[kind](event, now)
         self.pacing.on_effects(effects, now)
-        return effects + self._exchange_if_due(now) if self.pacing.is_wanted else effects
+        return effects + self._exchange_if_due(now) if self.pacing.wants_exchange else effects
 
     def start(self, now: float) -> list[ev.Effect]:
         """Returns the initial effects: start training immediately, or dial the members through which to join."""
@@ -234,7 +234,7 @@ class Node:
         if ban := self.commands.ban_of(event.peer):  # the peer was offline when it was banned, so tell it now
             return [ev.Send(event.peer, ban), ShutOut(event.peer)]
         self.greetings.on_link_up(event.peer, event.greeting)
-        self.progress.early.on_link_up(event)
+        self.progress.early_stopper.on_link_up(event)
         # Send the peer up-to-date progress, which a joining PyTorch loop needs for its learning rate schedule before
         # its first step.
         if self.settings.has_own_optimizer:
@@ -261,7 +261,7 @@ class Node:
         effects += self.links.on_link_down(event.peer, now, event.reason)
         effects += self.exchanges.on_link_down(event.peer) + self.lifecycle.check_links(now)
         self.greetings.on_link_down(event.peer)
-        self.progress.early.on_link_down(event.peer)
+        self.progress.early_stopper.on_link_down(event.peer)
         self.commands.on_link_down(event.peer)
         self.keys.on_link_down(event.peer)
         self.donor.on_link_down(event.peer)
@@ -328,7 +328,7 @@ class Node:
                 is_busy = self.pacing.is_link_busy(now)
                 return self.work.on_request(peer, request, step_s, is_busy, now)
             case msg.GreetingsRequest():
-                return [ev.Send(peer, self.greetings.listed(self.vouching.peer_records))]
+                return [ev.Send(peer, self.greetings.build_reply(self.vouching.peer_records))]
             case msg.ThanksRequest():
                 return self.vouching.on_request(peer, now)
             case msg.Thanks() as thanks:
@@ -340,7 +340,7 @@ class Node:
             case msg.Refusal(msg.PayloadKind.FRAGMENT, number, code, others):
                 effects = self._on_updates(peer, others, now)
                 effects += self.joiner.on_refusal(peer, number, code, others, now, linked)
-                return effects + self.links.seek(self.joiner.peers_to_dial(now, linked), now)
+                return effects + self.links.connect_to_members(self.joiner.peers_to_dial(now, linked), now)
         return []
 
     def _on_updates(self, peer: bytes, updates: tuple[msg.Update, ...], now: float) -> list[ev.Effect]:
@@ -359,7 +359,7 @@ class Node:
         if header.kind == msg.PayloadKind.OFFER:
             # Answers to offers could use up the whole upload cap and starve a newcomer's download. So while a newcomer
             # waits for fragments, refuse offers as soon as the token bucket is overdrawn at all.
-            in_debt = self.pacing.bucket.is_in_debt(now, is_deep=not self.donor.has_waiting_newcomer(now))
+            in_debt = self.pacing.bucket.is_in_debt(now, beyond_capacity=not self.donor.has_waiting_newcomer(now))
             # In the final averaging, two nodes that offer each other the whole model simultaneously would swap their
             # models instead of averaging them. So the node with the lower key refuses the other node's offer.
             has_priority = self.phase == Phase.SETTLING and self.settings.key < peer
@@ -395,11 +395,11 @@ class Node:
         effects = self.commands.on_command(peer, command, now, self.links.up)
         if not is_new:
             return effects
-        self.checkpoint_timing.soon(now)
+        self.checkpoint_timing.request_urgent_save(now)
         if self.settings.key in self.membership.banned:
             return [*effects, *self.lifecycle.finish(BANNED, now)]
         if command.name == ROLLBACK and self.lifecycle.must_roll_back:
-            return effects + self.lifecycle.start_over(now)
+            return effects + self.lifecycle.restart_for_rollback(now)
         if command.name == BAN:
             effects += self.links.shut_out(bytes.fromhex(command.value))
         return [*effects, *self.lifecycle.apply_commands(now), *self.membership.broadcast_updates(self.links.up)]
@@ -451,7 +451,7 @@ class Node:
         pacing = self.pacing
         pace = pacing.decision
         has_same_optimizer = self._has_same_optimizer(peer)
-        share = pacing.share_with(peer)
+        share = pacing.share_to_offer(peer)
         projects_momentum = self.settings.average_momentum != "off" and not pace.with_momentum
         sends_projections = self.greetings.supports(peer, msg.Feature.PROJECTIONS) and (
             share < 1.0 or projects_momentum
@@ -480,7 +480,7 @@ class Node:
             return []
         # On a slow connection, the model is averaged in *pieces*, which are small offers. Otherwise each offer holds
         # the fraction 1.0 of the model. In both cases, `begin` gets 0.0 as the time between two exchanges.
-        if not averaging.is_in_pieces:
+        if not averaging.averages_in_pieces:
             return exchanges.begin(
                 peer, 1.0, 0.0, now, slots=min(OPEN_MAX, averaging.exchanges), bits=self._final_averaging_bits
             )
@@ -490,7 +490,7 @@ class Node:
             else self.settings.bits
         )
         slots = self.pacing.decision.slots
-        default_share = self.pacing.share_with(peer) * self.settings.bits / bits
+        default_share = self.pacing.share_to_offer(peer) * self.settings.bits / bits
         if len(exchanges.open_partners()) >= slots:
             return []
         share = averaging.piece(default_share, exchanges.share_in_flight)
@@ -513,7 +513,7 @@ class Node:
         A small model gets more bits if the members' models may still be far apart, which makes the quantisation coarse.
         That is the case with non-IID data, and in a user's PyTorch loop, whose learning rate need not decay.
         """
-        is_small = exchanges_for(self.settings.parameters, FINE_BITS) == 1
+        is_small = exchanges_per_model(self.settings.parameters, FINE_BITS) == 1
         may_models_differ_widely = self.lifecycle.last_report.is_non_iid or self.settings.has_own_optimizer
         return FINE_BITS if may_models_differ_widely and is_small else self.settings.last_bits
 
@@ -546,7 +546,7 @@ class Node:
         if (
             peer is not None
             and self.phase == Phase.SETTLING
-            and (share == 1.0 or self.lifecycle.final_averaging.is_in_pieces)
+            and (share == 1.0 or self.lifecycle.final_averaging.averages_in_pieces)
         ):
             self.lifecycle.final_averaging.on_exchanged(peer, event, now)
         effects = self.exchanges.on_mixed(event, now)
@@ -569,7 +569,7 @@ class Node:
             self.scores.on_evaluated(event.scores, is_last=is_final_evaluation)
         accuracy = self.scores.accuracy()
         if event.common is not None:
-            self.progress.early.on_evaluation(CommonEvaluation(*event.common, self.lifecycle.last_report.steps))
+            self.progress.early_stopper.on_evaluation(CommonEvaluation(*event.common, self.lifecycle.last_report.steps))
         balanced = event.balanced if accuracy is None else balanced_if_skewed(self.scores.by_class().values())
         self.progress.on_evaluation(event.accuracy if accuracy is None else accuracy, now, balanced)
         effects = self.reports.on_evaluated(event)
@@ -587,9 +587,9 @@ class Node:
         effects += self.membership.on_tick(now, self.links.up)
         effects += self.exchanges.on_tick(now)
         effects += self.joiner.on_tick(now, self.links.up)
-        effects += self.links.seek(self.joiner.peers_to_dial(now, self.links.up), now)
+        effects += self.links.connect_to_members(self.joiner.peers_to_dial(now, self.links.up), now)
         effects += self.chunks.on_tick(now, self.links.up)
-        effects += self.links.seek(self.chunks.peers_to_dial(now), now)
+        effects += self.links.connect_to_members(self.chunks.peers_to_dial(now), now)
         effects += self.shared.on_tick(now)
         effects += self.lifecycle.on_tick(now)
         if self.phase == Phase.DONE:
@@ -598,7 +598,7 @@ class Node:
             effects += self.scores.send_remaining(self.links.up)
             if self.lifecycle.final_evaluation.is_over(now) and self.scores.has_sent_all:
                 return effects + self.lifecycle.on_final_averaging_done(now)
-        elif self.lifecycle.final_averaging.exchange_is_due(now):
+        elif self.lifecycle.final_averaging.is_exchange_check_due(now):
             supports_pieces = partial(self.greetings.supports, feature=msg.Feature.ENDS_IN_PIECES)
             self.lifecycle.final_averaging.decide_on_pieces(all(map(supports_pieces, self.links.up)))
             if self.lifecycle.final_averaging.is_over(self.links.up, now):

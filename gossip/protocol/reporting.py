@@ -56,7 +56,7 @@ class Reports:
         loss = report.loss if math.isfinite(report.loss) else 0.0
         peers = {
             "links": len(self.links.up),
-            "relayed_links": self.links.relayed,
+            "relayed_links": self.links.relayed_count,
             "members": self.membership.reachable_count + 1,
         }
         byte_counts = {"bytes_sent": traffic.bytes_sent, "bytes_received": traffic.bytes_received}

@@ -32,7 +32,7 @@ SAME_PEER_WEIGHT = 0.3
 # forever for a slow partner.
 OUT_OF_TURN_WEIGHT_MIN = 0.03
 STATISTICS_WEIGHT = 0.01  # weight of blocks with running statistics
-WEIGHT_MIN = 0.03  # lower bound on sqrt(v) / mean(sqrt(v)), so that every block is offered eventually
+GRADIENT_WEIGHT_MIN = 0.03  # lower bound on sqrt(v) / mean(sqrt(v)), so that every block is offered eventually
 
 
 def peer_tag(peer: bytes) -> int:
@@ -46,7 +46,7 @@ class Candidates(NamedTuple):
     squares: Floats  # float32[n], the sum of Adam's second moments, or of the squared momentum; 0 without either
     is_same_peer: NDArray[np.bool_]  # the block was last averaged with the peer that will get the offer
     is_turn: NDArray[np.bool_]  # that peer is the block's next partner, and we are the side that offers it
-    out_of_turn: float = 1.0  # the weight of the blocks for which `is_turn` is false
+    out_of_turn_weight: float = 1.0  # the weight of the blocks for which `is_turn` is false
     has_statistics: NDArray[np.bool_] | np.bool_ = np.False_  # the block holds running statistics
 
     @classmethod
@@ -85,11 +85,11 @@ class Candidates(NamedTuple):
 
     def weights(self) -> Floats:
         """Return each block's weight: float32[n], all positive."""
-        weights = np.where(self.is_turn, np.float32(1), np.float32(self.out_of_turn))
+        weights = np.where(self.is_turn, np.float32(1), np.float32(self.out_of_turn_weight))
         weights[self.is_same_peer] *= SAME_PEER_WEIGHT
         weights[self.has_statistics] *= STATISTICS_WEIGHT
         has_gradient = (self.squares > 0) & (self.squares < np.inf) & ~self.has_statistics
         if has_gradient.any():
             gradient_norms = np.sqrt(self.squares[has_gradient])
-            weights[has_gradient] *= np.maximum(gradient_norms / gradient_norms.mean(), WEIGHT_MIN)
+            weights[has_gradient] *= np.maximum(gradient_norms / gradient_norms.mean(), GRADIENT_WEIGHT_MIN)
         return weights

@@ -26,19 +26,19 @@ CODES_PER_OCTAVE = 8
 _VALUE_OF_CODE = np.exp2((np.arange(256, dtype=np.float32) - 255) / CODES_PER_OCTAVE)
 
 
-def encode(squares: Floats, group: Group) -> bytes:
+def encode(second_moments: Floats, group: Group) -> bytes:
     """Encode the row and column means of a group's second moments in `group.factor_bytes` bytes.
 
-    `squares` is the flat vector of the whole model's second moments.
+    `second_moments` is the flat vector of the whole model's second moments.
     """
 
-    return b"".join(_encode_means(matrix.mean(axis)) for matrix in _matrices(squares, group) for axis in (1, 0))
+    return b"".join(_encode_means(matrix.mean(axis)) for matrix in _matrices(second_moments, group) for axis in (1, 0))
 
 
-def average(squares: Floats, group: Group, factors: bytes) -> None:
-    """Average `squares` in place with a peer's encoded factors. Any bytes of the right length are valid."""
+def average(second_moments: Floats, group: Group, factors: bytes) -> None:
+    """Average `second_moments` in place with a peer's encoded factors. Any bytes of the right length are valid."""
     codes = np.frombuffer(factors, np.uint8)
-    for matrix in _matrices(squares, group):
+    for matrix in _matrices(second_moments, group):
         row_codes, column_codes, codes = np.split(codes, [len(matrix), sum(matrix.shape)])
         if row_codes.any():
             rows = _VALUE_OF_CODE[row_codes]
@@ -47,9 +47,9 @@ def average(squares: Floats, group: Group, factors: bytes) -> None:
             matrix *= np.float32(0.5)
 
 
-def _matrices(squares: Floats, group: Group) -> Iterator[Floats]:
+def _matrices(second_moments: Floats, group: Group) -> Iterator[Floats]:
     for start, rows, columns, _ in group.shapes.tolist():
-        yield squares[group.span][start : start + rows * columns].reshape(rows, columns)
+        yield second_moments[group.span][start : start + rows * columns].reshape(rows, columns)
 
 
 def _encode_means(means: Floats) -> bytes:

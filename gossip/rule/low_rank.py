@@ -35,7 +35,7 @@ from gossip.rule.layout import Floats
 
 # The parameter count of the largest model that uses low-rank averaging. In a larger model, tensors would be projected
 # hardly more often than their blocks are exchanged.
-MODEL_MAX = 4 * PARAMETERS_MAX
+LOW_RANK_PARAMETERS_MAX = 4 * PARAMETERS_MAX
 ROUNDING_TOLERANCE = 1.05  # rounding to 8 bits may take a clipped update's norm this far beyond its limit
 
 
@@ -179,7 +179,7 @@ class LowRank:
             subspace.add(momentum, self._limit_momentum_update(momentum, own_projections, -answer.momentum_part))
         return True
 
-    def fits_all(self, rank: int) -> bool:
+    def every_tensor_fits(self, rank: int) -> bool:
         """Return whether every tensor is small enough for an offer."""
         sizes = ((tensor.rows * tensor.columns, tensor.offer_bytes(rank)) for tensor in self._tensors)
         return all(values <= PARAMETERS_MAX and size <= BYTES_MAX for values, size in sizes)

@@ -30,13 +30,13 @@ from gossip.spec import Experiment
 from gossip.spec.sections import NodeSpec
 from gossip.util.atomic_files import write_atomically
 
-EVERY_S = 600.0  # minimum time between two backups
+BACKUP_EVERY_S = 600.0  # minimum time between two backups
 COMMAND_TIMEOUT_S = 600.0
 KILL_WAIT_S = 0.5  # how long to wait for a killed command to exit
 SHUTDOWN_TIMEOUT_S = 4.0  # time allowed for the final backup after a stop request, since a user is waiting
 SHUTDOWN_TIMEOUT_MIN_S = 1.0  # the final backup gets at least this long, even if saving the node's files was slow
 POLL_EVERY_S = 0.1  # how often the wait for the last backup checks whether the node was told to stop
-FOLDER = "backup"  # the subfolder of the run in which the model file for a backup command is written
+COMMAND_INPUT_FOLDER = "backup"  # the subfolder of the run in which the model file for a backup command is written
 ERROR_CHARS_MAX = 300  # a command's error message is truncated to this length
 
 # Called after each backup with an error message, or with "" on success.
@@ -46,7 +46,7 @@ StopRequestTime = Callable[[], float | None]
 
 
 class Backup:
-    """Makes the backups of one run, one at a time, at most one every EVERY_S."""
+    """Makes the backups of one run, one at a time, at most one every BACKUP_EVERY_S."""
 
     def __init__(
         self, target: str, run: RunFolder, experiment: Experiment, model: Model, folder_name: str, on_done: DoneCallback
@@ -72,10 +72,10 @@ class Backup:
     def on_checkpoint(self, path: Path, now: float) -> None:
         """Back up a newly written checkpoint if a backup is due. `now` is the monotonic time in seconds."""
         if now >= self._due_at and not self._is_busy.is_set():
-            self._due_at = now + EVERY_S
+            self._due_at = now + BACKUP_EVERY_S
             self._enqueue(path)
 
-    def last(self, path: Path, stop_requested_at: StopRequestTime = lambda: None) -> str:
+    def back_up_at_exit(self, path: Path, stop_requested_at: StopRequestTime = lambda: None) -> str:
         """Make the final backup when the node exits, and wait for it for up to COMMAND_TIMEOUT_S.
 
         Args:
@@ -115,7 +115,7 @@ class Backup:
             try:
                 self._back_up(read_checkpoint(path))
             except (GossipError, OSError, ValueError) as error:
-                if not self._is_aborted:  # `last` reports aborted backups
+                if not self._is_aborted:  # `back_up_at_exit` reports aborted backups
                     self._on_done(str(error))
             else:
                 self._on_done("")
@@ -124,7 +124,7 @@ class Backup:
     def _back_up(self, checkpoint: Checkpoint) -> None:
         x = checkpoint.arrays["x"]  # the model's flat parameter vector
         if "{file}" in self._target:
-            copy = RunFolder(self._run.path / FOLDER)  # not the run's own model file, which may be newer
+            copy = RunFolder(self._run.path / COMMAND_INPUT_FOLDER)  # not the run's own model file, which may be newer
             copy.save_model(self._model, x, self._experiment)
             self._run_command(copy.model)
             return
@@ -144,8 +144,8 @@ class Backup:
         """Run the command without a shell, {file} replaced by `file`. Raises SpecError with its last error line."""
         argv = [word.replace("{file}", str(file)) for word in shell.split(self._target)]
         with ChildGuard() as guard:  # however this process ends, the command and its child processes end with it
-            # `last` sets `_is_aborted`, then closes the guard. This thread stores the guard, then reads `_is_aborted`.
-            # In any interleaving, the command is therefore either killed or never started.
+            # `back_up_at_exit` sets `_is_aborted`, then closes the guard. This thread stores the guard, then reads
+            # `_is_aborted`. In any interleaving, the command is therefore either killed or never started.
             self._guard = guard
             if self._is_aborted:
                 raise SpecError(f"{argv[0]}: not started, because the node is shutting down")

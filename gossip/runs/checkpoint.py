@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 FORMAT = "gossip-checkpoint-1"
 # The number of most recent checkpoints that are always kept.
-KEPT = 2
+NEWEST_KEPT_COUNT = 2
 # The maximum number of older checkpoints that are kept in addition. With one save a minute, they cover at least 34
 # hours, and each checkpoint is at most three times as old as the next newer checkpoint.
 OLDER_MAX = 12
@@ -63,7 +63,7 @@ class Checkpoints:
     """The checkpoints of one run, in a folder of their own."""
 
     def __init__(self, folder: Path, older_max: int = 0) -> None:
-        """Keep the newest KEPT checkpoints, and up to `older_max` older ones at growing intervals."""
+        """Keep the newest NEWEST_KEPT_COUNT checkpoints, and up to `older_max` older ones at growing intervals."""
         self.folder = folder
         self._older_max = older_max
 
@@ -90,13 +90,13 @@ class Checkpoints:
         header = _header(buffers, notes_json, digest.hexdigest())
         parts = itertools.chain((header,), _pieces(buffers, digest))
         write_parts_atomically(path, parts, lambda: _header(buffers, notes_json, digest.hexdigest()))
-        self._prune([old for old in self.paths() if old != path][KEPT - 1 :])
+        self._prune([old for old in self.paths() if old != path][NEWEST_KEPT_COUNT - 1 :])
         return path
 
-    def forget_older(self) -> None:
-        """Delete all but the KEPT most recent checkpoints. Call this when the run has ended."""
+    def delete_older_checkpoints(self) -> None:
+        """Delete all but the NEWEST_KEPT_COUNT most recent checkpoints. Call this when the run has ended."""
         self._older_max = 0
-        self._prune(self.paths()[KEPT:])
+        self._prune(self.paths()[NEWEST_KEPT_COUNT:])
 
     def _prune(self, older: list[Path]) -> None:
         """Apply the retention policy to `older`, which is sorted newest first."""
@@ -144,7 +144,8 @@ class Checkpoints:
     def set_aside(self, newer_than: int) -> None:
         """Rename the checkpoints after step `newer_than`, which `load` refused.
 
-        Otherwise they would count among the KEPT newest files, and valid checkpoints would be deleted instead.
+        Otherwise they would count among the NEWEST_KEPT_COUNT newest files, and valid checkpoints would be deleted
+        instead.
         """
         for path in self.paths():
             if step_of(path) > newer_than:
@@ -154,9 +155,9 @@ class Checkpoints:
     def remove_temporary_files(self) -> None:
         """Delete the temporary files of processes that were killed while they wrote. Call it with the run's lock held.
 
-        Files that `set_aside` renamed are deleted too, once there are KEPT valid checkpoints again.
+        Files that `set_aside` renamed are deleted too, once there are NEWEST_KEPT_COUNT valid checkpoints again.
         """
-        has_enough = len(self.paths()) >= KEPT
+        has_enough = len(self.paths()) >= NEWEST_KEPT_COUNT
         for path in self._files():
             if path.name.startswith(".checkpoint-") or (has_enough and path.suffix == ".damaged"):
                 path.unlink(missing_ok=True)

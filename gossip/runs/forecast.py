@@ -14,7 +14,7 @@ from gossip.history import RunHistory
 
 # Keyed by whether the data are IID. Each row has the progress, then the minimum, median and maximum ratio of final to
 # current error rate over 17 runs, with a margin. With non-IID data, a node's error rate stays high until the end.
-FACTORS: dict[bool, tuple[tuple[float, float, float, float], ...]] = {
+ERROR_RATE_FACTORS: dict[bool, tuple[tuple[float, float, float, float], ...]] = {
     True: (
         (0.1, 0.10, 0.18, 0.30),
         (0.25, 0.17, 0.35, 0.55),
@@ -71,8 +71,8 @@ def forecast(log: RunHistory, is_iid: bool = True) -> dict[str, Any] | None:
 
 
 def factors_at(progress: float, is_iid: bool) -> tuple[float, float, float]:
-    """Interpolate FACTORS linearly at `progress`."""
-    rows = FACTORS[is_iid]
+    """Interpolate ERROR_RATE_FACTORS linearly at `progress`."""
+    rows = ERROR_RATE_FACTORS[is_iid]
     after = min(len(rows) - 1, bisect.bisect_left(rows, (progress,)))
     if after == 0:
         return rows[0][1:]

@@ -27,7 +27,9 @@ from gossip.runs.many_photos import cached_features, read_all
 from gossip.runs.trained_model import TrainedModel
 from gossip.spec.own_data import is_prepared
 
-NO_PHOTOS = "photos cannot be shown, because this machine has only their features; use the machine that prepared them"
+NO_PHOTOS_MESSAGE = (
+    "photos cannot be shown, because this machine has only their features; use the machine that prepared them"
+)
 # An error message lists at most this many classes.
 CLASSES_SHOWN = 20
 

@@ -21,11 +21,11 @@ from gossip.util.atomic_files import write_atomically
 
 DEPTH_MAX = 3
 # A run counts as stopped if it has logged no event for this long.
-SILENT_S = 15.0
+STOPPED_AFTER_SILENCE_S = 15.0
 PREPARATION_MAX_S = 900.0  # how long a run may prepare its data before it must log an event
 ANNOTATIONS_FILE = "board.json"  # the user's tags and note for a run
 EVENT_LOG_NAMES = [path.name for path in (*older_files(Path("events.jsonl")), Path("events.jsonl"))]
-FINDING = b'"event":"finding"'  # marks a health warning in the event log
+FINDING_EVENT_MARKER = b'"event":"finding"'  # marks a health warning in the event log
 
 
 class Listing:
@@ -59,7 +59,7 @@ class Listing:
         """Return the id of the queue job that started a run, or "". It is as recent as the last call of `rows`."""
         return next((job for job, run in self._run_by_job.items() if run == name), "")
 
-    def shown_as(self, name: str) -> str:
+    def listed_id(self, name: str) -> str:
         """Return the id under which `name` is listed. A queue job is listed under the run that it trains."""
         return self._run_by_job.get(name, name)
 
@@ -85,7 +85,10 @@ class Listing:
             if stat.st_size < offset:  # the inode was reused by a new file
                 offset = count = 0
             if stat.st_size > offset:
-                self._finding_counts[key] = stat.st_size, count + _count(FINDING, file, offset, stat.st_size)
+                self._finding_counts[key] = (
+                    stat.st_size,
+                    count + _count(FINDING_EVENT_MARKER, file, offset, stat.st_size),
+                )
         except (OSError, ValueError):  # ValueError: the log was just replaced by a shorter file
             return 0
         return self._finding_counts.get(key, (0, 0))[1]
@@ -176,4 +179,4 @@ def _with_current_state(row: Row) -> Row:
     # "last" is the modification time of the event log, and "noted" is the modification time of run.json.
     if not row["last"] and not row["command"]:
         return row | {"state": "preparing" if now - row["noted"] < PREPARATION_MAX_S else "stopped"}
-    return row | {"state": "running" if now - row["last"] < SILENT_S else "stopped"}
+    return row | {"state": "running" if now - row["last"] < STOPPED_AFTER_SILENCE_S else "stopped"}

@@ -14,7 +14,7 @@ from gossip.net.ledger import Ledger
 from gossip.protocol.node import Node
 from gossip.protocol.run_state.scores import Counts, Scores
 from gossip.runs.class_report import class_report
-from gossip.runs.own_errors import worse_notes, worse_on_own
+from gossip.runs.own_errors import worse_class_warnings, worse_on_own
 
 __all__ = ["accuracy_note", "has_model", "member_data_metrics", "node_result", "pooled_accuracy_fields"]
 
@@ -132,7 +132,7 @@ def member_data_metrics(
           other samples of the class were evaluated ("in_part").
         - "worse_on_own": The classes with far lower accuracy on this member's samples than on the others'.
     """
-    counts = scores.final(withheld_counts)
+    counts = scores.final_counts(withheld_counts)
     missing = scores.missing()
     tested = counts or local_classes
     untested = {}
@@ -143,7 +143,7 @@ def member_data_metrics(
     fields = pooled_accuracy_fields(counts, classes, own_accuracy) if counts else {}
     worse_classes = worse_on_own(withheld_counts or scores.own_counts(), counts, classes) if counts else {}
     if worse_classes:
-        fields["class_report"]["notes"] += worse_notes(worse_classes)
+        fields["class_report"]["notes"] += worse_class_warnings(worse_classes)
     return fields | {
         "accuracy_of": "common_model" if counts else "own_copy",
         "untested": untested,

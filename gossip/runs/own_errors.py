@@ -43,7 +43,7 @@ def worse_on_own(local: Counts, pooled: Counts, classes: Sequence[str]) -> Worse
     return worse_classes
 
 
-def worse_notes(worse_classes: WorseClasses) -> list[str]:
+def worse_class_warnings(worse_classes: WorseClasses) -> list[str]:
     """Return warnings for the user about the classes in `worse_classes`."""
     if not worse_classes:
         return []

@@ -33,13 +33,13 @@ COLUMN_MESSAGES: dict[Kind, str] = {
 class Prediction(tuple[list[str], NDArray[np.float32]]):
     """The pair (predicted class of each sample, probabilities as float32[n, classes]).
 
-    `differences` lists how a table's rows differ from the training data. `is_of_members` is true if several nodes
-    (members) trained the model, each on its own table. In that case, the model records only the value ranges of the
-    first member's table.
+    `differences` lists how a table's rows differ from the training data. `is_trained_on_member_tables` is true if
+    several nodes (members) trained the model, each on its own table. In that case, the model records only the value
+    ranges of the first member's table.
     """
 
     differences: Sequence[Difference] = ()
-    is_of_members = False
+    is_trained_on_member_tables = False
 
     @property
     def problems(self) -> list[list[str]]:
@@ -75,7 +75,7 @@ class Prediction(tuple[list[str], NDArray[np.float32]]):
                 f"  {difference.column}: {problem} ({len(difference.rows):,} row{plural}{cells}; row{plural} {rows}); "
                 f"{explanation.format(difference.expected)}"
             )
-        if self.is_of_members and any(
+        if self.is_trained_on_member_tables and any(
             difference.kind in ("another unit", "far out of range") for difference in self.differences
         ):
             lines.append(

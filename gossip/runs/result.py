@@ -28,7 +28,7 @@ from gossip.training.building import build_experiment_model
 from gossip.training.trainer import Trainer
 
 # Traffic is reported by message kind. This kind is used for nodes that ended without reporting such a breakdown.
-UNSORTED = "unsorted"
+UNKNOWN_KIND = "unsorted"
 
 # Models count as diverged if their average is this much less accurate than the worst of them. After the nodes have
 # averaged their models at the end of a run, the accuracies are normally within one percentage point.
@@ -166,11 +166,11 @@ def _node_result(history: NodeHistory, started_at: float) -> dict[str, Any]:
 
 
 def _bytes_by_kind(histories: Sequence[NodeHistory]) -> dict[str, dict[str, int]]:
-    """Sum the traffic by message kind. Killed nodes report no kinds, so their bytes count as UNSORTED."""
+    """Sum the traffic by message kind. Killed nodes report no kinds, so their bytes count as UNKNOWN_KIND."""
     totals: dict[str, Counter[str]] = {}
     for history in histories:
         unsorted = {direction: history.metrics.get(f"bytes_{direction}", 0) for direction in ("sent", "received")}
-        by_kind = history.result["bytes_by_kind"] if history.result else {UNSORTED: unsorted}
+        by_kind = history.result["bytes_by_kind"] if history.result else {UNKNOWN_KIND: unsorted}
         for kind, by_direction in by_kind.items():
             totals.setdefault(kind, Counter()).update(by_direction)
     return {kind: dict(count) for kind, count in sorted(totals.items())}

@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from gossip.history import GONE, REAL_TIME_MIN_S, RunHistory, accuracy_note, result_accuracy
+from gossip.history import EARLY_EXIT_OUTCOMES, REAL_TIME_MIN_S, RunHistory, accuracy_note, result_accuracy
 from gossip.platforms.files import read_file
 
 RESULT_DELAY_MAX_S = 3.0  # maximum time between a node's last event and the result in run.json
@@ -112,7 +112,7 @@ def _outcome(metadata: Mapping[str, Any], result: Mapping[str, Any], newer_log: 
 
 def _is_paused(log: RunHistory) -> bool:
     """Return whether all live nodes are paused. Waiting for each other before the first step does not count."""
-    states = {node.state for node in log.nodes.values() if node.end not in GONE}
+    states = {node.state for node in log.nodes.values() if node.end not in EARLY_EXIT_OUTCOMES}
     return states == {"paused"} and any(node.status.get("samples") for node in log.nodes.values())
 
 

@@ -25,7 +25,7 @@ from gossip.data.recipes import Recipe, find_recipe
 from gossip.data.sources.differences import Difference
 from gossip.data.sources.features import source_title
 from gossip.data.sources.from_frame import extract_columns
-from gossip.data.sources.new_rows import new_columns, new_rows, resolve_titles
+from gossip.data.sources.new_rows import encode_new_columns, new_rows, resolve_titles
 from gossip.data.sources.picture_files import is_picture
 from gossip.data.sources.scaling import Column, quantise_features
 from gossip.data.sources.source import DataDiagnostics
@@ -150,7 +150,7 @@ class TrainedModel:
         probabilities = (exponentials / exponentials.sum(axis=1, keepdims=True)).astype(np.float32)
         prediction = Prediction(([self.classes[label] for label in probabilities.argmax(axis=1)], probabilities))
         prediction.differences = differences
-        prediction.is_of_members = self.recipe is not None and self.recipe.is_own
+        prediction.is_trained_on_member_tables = self.recipe is not None and self.recipe.is_own
         if warn and differences:
             warnings.warn("\n".join(prediction.report()), DataWarning, stacklevel=2)
         return prediction
@@ -217,7 +217,7 @@ class TrainedModel:
         inputs = [*inputs] if isinstance(inputs, Iterator) else inputs
         headers, column_values = extract_columns(inputs)
         if headers:  # named columns may be in any order, and extra columns are allowed
-            return new_columns(
+            return encode_new_columns(
                 resolve_titles(headers, titles),
                 column_values,
                 self.columns,

@@ -41,10 +41,12 @@ class ExchangeAudit:
     """The audit of one swarm. Keeps a copy of the model for each offer, and for each answer until it is applied."""
 
     def __init__(self) -> None:
-        self.mixed = 0  # number of answers applied
+        self.answers_applied = 0  # number of answers applied
         self.names: dict[bytes, str] = {}  # node names by public key
         self.liars: dict[str, None] = {}  # nodes that falsify answers, whose answers are not checked
-        self.answered: dict[Exchange, str] = {}  # the sender of each applied answer; the caller removes entries
+        self.responder_by_exchange: dict[
+            Exchange, str
+        ] = {}  # the sender of each applied answer; the caller removes entries
         self.one_sided: set[Exchange] = set()  # exchanges whose responder rates the offerer's model as worse
         # The blocks that the responder held at low precision.
         self.coarse_blocks_by_exchange: dict[Exchange, NDArray[np.int64]] = {}
@@ -112,8 +114,8 @@ class ExchangeAudit:
             is_partial: Whether the replica reports that it dropped part of the update.
         """
         peer_update = self._responder_updates.pop((exchange, peer), None)
-        self.answered[exchange] = peer
-        self.mixed += 1
+        self.responder_by_exchange[exchange] = peer
+        self.answers_applied += 1
         if peer in self.liars:
             return
         if peer_update is None:
@@ -191,7 +193,7 @@ class AuditedStages(EffectStages):
                 replica.answers_not_fully_applied > partial_answers_before,
             )
             return value
-        if replica.policy.gives_full_update(effect.peer):
+        if replica.policy.should_send_full_update(effect.peer):
             audit.one_sided.add((peer, exchange_id))
         audit.coarse_blocks_by_exchange[peer, exchange_id] = replica.coarse_blocks()
         value = stage.work(value)

@@ -92,7 +92,7 @@ class RandomTrainer(LazyTrainer):
 
 
 # The trainer class for each kind of free rider. The kind "watched" trains only for a few steps after each audit.
-LAZY: dict[str, type[LazyTrainer]] = {
+FREE_RIDER_TRAINERS: dict[str, type[LazyTrainer]] = {
     "lazy": LazyTrainer,
     "watched": AfterAuditTrainer,
     "pausing": PausingTrainer,

@@ -50,7 +50,7 @@ class SimPeers:
     @property
     def ends_by_download(self) -> bool:
         """Whether the final averaging works by downloading the peers' models instead of by pairwise exchanges."""
-        return self._node.node.lifecycle.final_averaging.by_download
+        return self._node.node.lifecycle.final_averaging.averages_by_download
 
     def progress_given_own_steps(self, steps: int) -> float:
         """Return the run's progress, from 0 to 1, given this node's exact step count."""

@@ -13,10 +13,10 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from gossip.net.ledger import Ledger
-from gossip.protocol.exchanging.pacing import first_period, report_is_due
+from gossip.protocol.exchanging.pacing import initial_report_period, report_is_due
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import Command
-from gossip.protocol.run_state.commands import is_undone
+from gossip.protocol.run_state.commands import is_rolled_back
 from gossip.sim.world import World
 
 Deliver = Callable[[ev.Input], None]
@@ -76,7 +76,7 @@ class Disk:
         valid_checkpoints = [
             checkpoint
             for checkpoint in self.checkpoints or ()
-            if not is_undone(checkpoint.saved_at, checkpoint.protocol_state["commands"], commands)
+            if not is_rolled_back(checkpoint.saved_at, checkpoint.protocol_state["commands"], commands)
         ]
         newest = valid_checkpoints[-1] if valid_checkpoints else Disk()
         self.steps = newest.steps
@@ -112,7 +112,7 @@ class IdleWorkers:
     def __init__(self, world: World, machine: Machine, every_steps: int, batch: int) -> None:
         self._disk = machine.disk
         self._world = world
-        self._every_steps = first_period(every_steps)
+        self._every_steps = initial_report_period(every_steps)
         self._initial_batch = self._batch = batch
         self._timing = machine.timing
         self._deliver = machine.deliver
@@ -140,11 +140,11 @@ class IdleWorkers:
             case ev.SetBatch(batch):
                 self._batch = batch
             case _:
-                result = self._answer_to(effect)
+                result = self._dummy_result(effect)
                 if result is not None:
                     self._answer(result, self._timing.task_duration_s(effect))
 
-    def _answer_to(self, effect: ev.Effect) -> ev.Input | None:
+    def _dummy_result(self, effect: ev.Effect) -> ev.Input | None:
         """Return the dummy result of an effect, or None if the effect has no result."""
         match effect:
             case ev.PickBlocks(exchange_id, fraction):

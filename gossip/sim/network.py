@@ -22,12 +22,12 @@ from gossip.net.ledger import (
     LinkMeter,
     message_bytes,
 )
-from gossip.protocol.interface.messages import QUEUE_MESSAGES
+from gossip.protocol.interface.messages import SEND_QUEUE_MESSAGES_MAX
 from gossip.protocol.interface.routes import Route
 from gossip.protocol.interface.wire_events import (
     DIAL_TIMEOUT_S,
-    PUNCH_S,
-    REPLACED,
+    PUNCH_DURATION_S,
+    REPLACED_REASON,
     AddressTried,
     FramesReceived,
     LinkDown,
@@ -214,7 +214,7 @@ class Network:
         self._world.after(3 * self._delay_s(key, peer), arrive)
 
     def punch(self, key: bytes, peer: bytes, address: str, dials: bool) -> None:
-        """Start hole punching. A link opens if both ends target each other's source address within PUNCH_S.
+        """Start hole punching. A link opens if both ends target each other's source address within PUNCH_DURATION_S.
 
         `dials` is true for exactly one of the two ends, which becomes the link's dialer.
         """
@@ -242,7 +242,7 @@ class Network:
                     host.deliver(LinkRefused(peer, address, "UNREACHABLE", f"nobody answers at {address}"))
 
         self._world.after(3 * self._delay_s(key, peer), arrive)
-        self._world.after(PUNCH_S, give_up)
+        self._world.after(PUNCH_DURATION_S, give_up)
 
     def try_address(self, key: bytes, peer: bytes, address: str) -> None:
         def arrive() -> None:
@@ -265,7 +265,7 @@ class Network:
         """Queue a message for `peer`. Return False if there is no link or its queue is full."""
         sender = self._hosts.get(key)
         link = sender.links.get(peer) if sender is not None else None
-        if sender is None or link is None or sender.uplink.queued_messages(link) >= QUEUE_MESSAGES:
+        if sender is None or link is None or sender.uplink.queued_messages(link) >= SEND_QUEUE_MESSAGES_MAX:
             return False
         if key in self.tamper_hooks:
             frames = self.tamper_hooks[key](frames)
@@ -364,7 +364,7 @@ class Network:
             return  # the peer's own dial was quicker: one link is enough
         for local, remote, old_link in ((key, peer, dialer_link), (peer, key, listener_link)):
             if old_link is not None:
-                self._drop_link(local, remote, old_link, REPLACED)
+                self._drop_link(local, remote, old_link, REPLACED_REASON)
         now = self._world.now()
         is_between_regions = (
             self.host_profiles.get(key, DEFAULT_PROFILE).region != self.host_profiles.get(peer, DEFAULT_PROFILE).region

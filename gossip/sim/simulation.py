@@ -43,7 +43,7 @@ from gossip.sim.routers import Router
 from gossip.sim.swarm import SimNode, SimSwarm
 from gossip.sim.tuning import DEFAULT_TUNING, Tuning
 from gossip.sim.user_loops import UserLoops
-from gossip.sim.workloads import ANSWER_BYTES, OFFER_BYTES, WORKLOADS, Training
+from gossip.sim.workloads import ANSWER_BYTES_PER_PARAMETER, OFFER_BYTES_PER_PARAMETER, WORKLOADS, Training
 from gossip.spec import Experiment
 from gossip.spec.run_settings import run_settings
 from gossip.training.warmup import warm_up
@@ -162,11 +162,14 @@ class Simulation:
         warm_up(console.on_warm_up)
         self.workload = loops or WORKLOADS[plan.workload](experiment, plan.tuning.policy)
         if not plan.evaluates_nodes and isinstance(self.workload, Training):
-            self.workload.evaluated_max = QUICK_EVALUATION_SAMPLES
+            self.workload.evaluation_samples_max = QUICK_EVALUATION_SAMPLES
         check_memory(self.workload.node_bytes, plan.nodes)
         parameters = self.workload.parameters
         step_s = plan.step_s or modelled_step_s(experiment, parameters)
-        offer_bytes, answer_bytes = round(OFFER_BYTES * parameters), round(ANSWER_BYTES * parameters)
+        offer_bytes, answer_bytes = (
+            round(OFFER_BYTES_PER_PARAMETER * parameters),
+            round(ANSWER_BYTES_PER_PARAMETER * parameters),
+        )
         if codec.bits:
             offer_bytes = answer_bytes = round(codec.bits / 8 * parameters)
         self.timing = Timing(
@@ -183,7 +186,7 @@ class Simulation:
         if loops is not None:
             settings = replace(settings, **loops.settings)
         self.swarm = SimSwarm(plan.seed, settings.for_codec(codec.bits), plan.conditions.network())
-        self.swarm.events_kept = 0  # keep no events in memory, since they are written to events.jsonl
+        self.swarm.max_events_per_node = 0  # keep no events in memory, since they are written to events.jsonl
         self.swarm.on_event = self._record
         self.swarm.on_end = self._on_end
         console.view.now = self.swarm.world.now
@@ -230,8 +233,8 @@ class Simulation:
             else:
                 world.after(self._rng.uniform(0, JOIN_WINDOW_S), self._join)
         if plan.together:
-            self.swarm.share_membership()
-            world.after(SHARE_STATUS_AFTER_S, self.swarm.share_membership)
+            self.swarm.fill_member_tables()
+            world.after(SHARE_STATUS_AFTER_S, self.swarm.fill_member_tables)
         for partition in plan.conditions.partitions:
             world.after(partition.at_s, partial(self._start_partition, partition))
         self._schedule_crash()

@@ -29,7 +29,7 @@ from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import Message, State, Status
 from gossip.protocol.interface.wire_events import FramesReceived, WireEvent
 from gossip.protocol.invariants import check
-from gossip.protocol.lifecycle import ROLLED_BACK
+from gossip.protocol.lifecycle import ROLLBACK_REASON
 from gossip.protocol.members.member import Member
 from gossip.protocol.newcomers.resuming import Resumed
 from gossip.protocol.node import Node
@@ -122,7 +122,7 @@ class SimSwarm:
         self.on_event: Callable[[str, str, dict[str, Any]], None] = lambda name, event, fields: None
         self.on_end: Callable[[SimNode], None] = lambda node: None  # called when a node has left in an orderly way
         self.chunks = NO_CHUNKS  # the data set of the nodes that are started from now on
-        self.events_kept: int | None = None  # number of events to keep for each node; None keeps all
+        self.max_events_per_node: int | None = None  # number of events to keep for each node; None keeps all
         self.checks_invariants = True  # whether invariants are checked after every event
         self.owner = OwnerKey(hashlib.sha256(f"{seed} owner".encode()).digest())
 
@@ -151,7 +151,7 @@ class SimSwarm:
         disk = Disk(belongs_to_founder=not seeds)
         return self._start(name, endpoints, timing or Timing(), make_workers, disk, offset_s, keys)
 
-    def share_membership(self) -> None:
+    def fill_member_tables(self) -> None:
         """Fill every node's member table with all other nodes and their progress, as minutes of gossip would."""
         updates = [node.node.membership.own_update() for node in self.alive()]
         for node in self.alive():
@@ -210,7 +210,7 @@ class SimSwarm:
         address = self.address_of(name)
         rng = random.Random(int.from_bytes(key[:8], "big") + incarnation)
         workers_factory = make_workers or self._idle_workers
-        events: deque[tuple[float, str, dict[str, Any]]] = deque(maxlen=self.events_kept)
+        events: deque[tuple[float, str, dict[str, Any]]] = deque(maxlen=self.max_events_per_node)
         ledger = Ledger()
         ledger.restore(disk.protocol_state.get("ledger", {}) if ledger_state is None else ledger_state)
         node: SimNode
@@ -338,7 +338,7 @@ class SimSwarm:
             check(node.node)
         if node.engine.finished is not None:
             node.alive = False
-            if node.engine.finished != ROLLED_BACK:
+            if node.engine.finished != ROLLBACK_REASON:
                 self.on_end(node)
             self.world.after(0.5, self._end, node)  # leave time for its last messages to be sent
             return
@@ -364,7 +364,7 @@ class SimSwarm:
         if self.nodes[node.name] is not node:  # it has been restarted meanwhile
             return
         self.network.crash(node.key)
-        if node.engine.finished == ROLLED_BACK:
+        if node.engine.finished == ROLLBACK_REASON:
             node.disk.roll_back(node.node.commands.all)
             self.restart(node.name, timing=node.machine.timing)
 

@@ -169,7 +169,7 @@ class _Trial:
             nodes=len(swarm.nodes),
             faults=dict(sorted(self._faults.items())),
             virtual_s=swarm.world.now(),
-            exchanges=self._audit.mixed,
+            exchanges=self._audit.answers_applied,
             half_finished=self._audit.half_finished,
             drift=drift,
             kept_apart=was_kept_apart_by_defence,
@@ -342,7 +342,7 @@ class _Trial:
                 f"{STOP_TIMEOUT_S:.0f} s after the run is stopped, all nodes must have left",
             )
         warned = any("final averaging" in str(warning.message) for warning in caught)
-        if all(node.node.lifecycle.final_averaging.by_download for node in members):
+        if all(node.node.lifecycle.final_averaging.averages_by_download for node in members):
             first, *others = (self._models[node.name] for node in members)
             require(warned or all(np.array_equal(first, x) for x in others), "all nodes end with the same model")
             require(
@@ -357,7 +357,9 @@ class _Trial:
     def _on_event(self, name: str, event: str, fields: dict[str, object]) -> None:
         """Check that answers come from the right peer, and that dead members return with a new incarnation."""
         if event == "exchange_mixed":
-            responder = self._swarm.key_of(self._audit.answered.pop((name, int(str(fields["id"]))))).hex()[:8]
+            responder = self._swarm.key_of(self._audit.responder_by_exchange.pop((name, int(str(fields["id"]))))).hex()[
+                :8
+            ]
             require(responder == fields["peer"], f"{name} must apply only its partner's answer, {fields}")
         if event not in ("member_dead", "member_alive") or name not in self._swarm.nodes:
             return

@@ -63,19 +63,23 @@ class UserLoops(Workload):
         make_loop: Creates the loop of the node with this number. All loops must have the same model and kind of
             optimizer.
         policy: The update rule, and the thresholds for rejecting harmful updates.
-        draws_curves: Whether to evaluate the models during the run, for learning curves, and not only at its end.
+        evaluates_during_run: Whether to evaluate the models during the run, for learning curves, and not only at its
+            end.
     """
 
     def __init__(
-        self, make_loop: Callable[[int], UserLoop], policy: PolicyConfig = DEFAULT_POLICY, draws_curves: bool = False
+        self,
+        make_loop: Callable[[int], UserLoop],
+        policy: PolicyConfig = DEFAULT_POLICY,
+        evaluates_during_run: bool = False,
     ) -> None:
         self._make_loop = make_loop
         self._policy = policy
-        self._draws_curves = draws_curves
+        self._draws_curves = evaluates_during_run
         self._prebuilt_loops = {0: make_loop(0)}
         self.model = model = self._prebuilt_loops[0].model
-        self.parameters = model.form.blocks * BLOCK
-        self.fragments = fragment_count(model.form.blocks)
+        self.parameters = model.storage_format.blocks * BLOCK
+        self.fragments = fragment_count(model.storage_format.blocks)
         # With Adam, the user's loop holds four model-sized vectors. The node adds six more, or one more if the model is
         # streamed.
         self.node_bytes = 4 * self.parameters * (5 if model.is_streamed else 10)
@@ -132,13 +136,19 @@ class LoopWorkers(StagedWorkers):
     """Simulates the user's and the trainer's threads on one core, so that exchanges delay the next step."""
 
     def __init__(
-        self, world: World, machine: Machine, trainer: LoopTrainer, loop: UserLoop, peers: SimPeers, draws_curves: bool
+        self,
+        world: World,
+        machine: Machine,
+        trainer: LoopTrainer,
+        loop: UserLoop,
+        peers: SimPeers,
+        evaluates_during_run: bool,
     ) -> None:
         super().__init__(world, machine, trainer, ExchangeSpec().initial_every_steps)
         self.trainer = trainer
         self._loop = loop
         self._peers = peers
-        self._draws_curves = draws_curves
+        self._draws_curves = evaluates_during_run
         self._hooks = loop.hook(trainer.step_controls, trainer.sync.on_step)
         self._finish_task: Waits[None] | None = None  # the final averaging of the models, once training has ended
         self._calls_without_update = 0

@@ -11,7 +11,7 @@ import math
 from dataclasses import replace
 from typing import Any
 
-from gossip.protocol.exchanging.pacing import first_period
+from gossip.protocol.exchanging.pacing import initial_report_period
 from gossip.protocol.interface import events as ev
 from gossip.sim.machine import Machine
 from gossip.sim.world import World
@@ -29,7 +29,7 @@ class StagedWorkers:
         self._deliver = machine.deliver
         self.stages = EffectStages(trainer, machine.ledger.record_compression)
         self._cpu = trainer.exchange_cpu
-        trainer.period = first_period(every_steps)
+        trainer.period = initial_report_period(every_steps)
         self._generation = 0  # incremented on each start and stop, to cancel steps that are already scheduled
         self._exchange_delay_s = 0.0  # CPU time that exchanges have taken since the last step began
         self._ready_at = 0.0  # when the latest result is delivered

@@ -35,8 +35,8 @@ from gossip.training.trainer import PROBE_SAMPLES, NewReplica, Trainer
 
 # Body sizes in an exchange of the whole model, in bytes per parameter. Measured with mnist-mlp: 52,060 and 21,144 bytes
 # for 101,770 parameters.
-OFFER_BYTES = 0.5115
-ANSWER_BYTES = 0.2078
+OFFER_BYTES_PER_PARAMETER = 0.5115
+ANSWER_BYTES_PER_PARAMETER = 0.2078
 # Maximum number of parameters of the quadratic model. With a quarter as many, the codec estimates its quantisation
 # ranges from too few blocks. Peers then fail to decode an eighth of the blocks, and traffic rises by a quarter.
 STAND_IN_PARAMETERS_MAX = 256 * BLOCK
@@ -96,7 +96,7 @@ class Training(Workload):
         self._experiment = experiment
         self._policy = policy
         self._trainers: dict[str, Trainer] = {}
-        self.evaluated_max = PROBE_SAMPLES  # held-out samples in a node's evaluations during the run
+        self.evaluation_samples_max = PROBE_SAMPLES  # held-out samples in a node's evaluations during the run
         # Totals over the nodes that have ended. `exchanges` counts the completed exchanges that they started.
         # `one_sided` counts updates that a node rejected as harmful but its peer kept, which changes the sum of the two
         # models.
@@ -117,7 +117,7 @@ class Training(Workload):
     ) -> Trainer:
         """Create and register the trainer of one node. A bad member passes its own data set or replica."""
         trainer = self._trainers[machine.name] = self._build_trainer(shard, order_seed, dataset, new_replica)
-        trainer.evaluated_max = self.evaluated_max
+        trainer.evaluation_samples_max = self.evaluation_samples_max
         return trainer
 
     def end(self, machine: Machine, *, has_swarm_model: bool, on_all_samples: bool) -> WorkloadResult:

@@ -258,7 +258,7 @@ def without_owner(canonical: bytes) -> bytes:
         return canonical
 
 
-def backbone_in(canonical: bytes) -> str:
+def backbone_name_in(canonical: bytes) -> str:
     """Return the name of a canonical form's backbone; "" for none, and for text that cannot be read."""
     try:
         return str(parse_json(canonical)["model"]["backbone"])[:NAME_MAX]

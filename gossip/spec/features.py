@@ -51,13 +51,15 @@ class Features:
             msgspec.json.encode((recipe, train_indices.tolist(), test_indices.tolist()))
         ).digest()
         # The job that computes the features and writes them as a data set.
-        self.work = Preparation(with_backbone(self._images, self._backbone), recipe.name, fingerprint, classes=classes)
+        self.preparation = Preparation(
+            with_backbone(self._images, self._backbone), recipe.name, fingerprint, classes=classes
+        )
 
     def seconds(self) -> float:
         """Estimate the time to compute the uncached features. This does not need the backbone's weights."""
         return expected_seconds(self._images, self._backbone)
 
-    def experiment_on(self, prepared: Prepared) -> Experiment:
+    def experiment_for_prepared(self, prepared: Prepared) -> Experiment:
         """Return the experiment that trains on the prepared features."""
         experiment = self._experiment.on_features(prepared.recipe, str(prepared.folder / RECIPE))
         # data_dir pointed to the images, which are no longer needed.
@@ -92,7 +94,7 @@ def with_features(
             "images to train on, and "
             f"{subset.test_samples:,} of {full_set.test_samples:,} held out"
         )
-    return features.experiment_on(features.work.result(say, report))
+    return features.experiment_for_prepared(features.preparation.result(say, report))
 
 
 def _stratified_indices(labels: NDArray[np.uint16], count: int, classes: int, seed: int) -> NDArray[np.int64]:

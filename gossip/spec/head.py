@@ -27,7 +27,7 @@ BYTES_PER_PARAMETER = 0.8  # the traffic of one exchange, both directions togeth
 EVERY_STEPS_MIN, EVERY_STEPS_MAX = 2, 8
 # Each class receives 1 / classes of the gradient, so more classes need a higher learning rate and less weight decay.
 # With higher learning rates than these, the models of nodes that have one class each drift apart.
-RATE_PER_CLASS, RATE_MIN, RATE_MAX = 0.002, 0.01, 0.1
+LEARNING_RATE_PER_CLASS, LEARNING_RATE_MIN, LEARNING_RATE_MAX = 0.002, 0.01, 0.1
 # The weight decay is min(DECAY_MAX, DECAY_TIMES_CLASSES / classes, DECAY_TIMES_PHOTOS / photos). Few photos need strong
 # decay, because the head would otherwise stay dominated by its random initial weights.
 DECAY_TIMES_CLASSES = 0.4
@@ -48,7 +48,7 @@ def suggested_head(recipe: Recipe, nodes: int) -> dict[str, dict[str, Any]]:
     train = {
         "samples": max(nodes * STEPS * BATCH, EPOCHS * photos),
         "batch": BATCH,
-        "learning_rate": round(min(max(RATE_PER_CLASS * classes, RATE_MIN), RATE_MAX), 3),
+        "learning_rate": round(min(max(LEARNING_RATE_PER_CLASS * classes, LEARNING_RATE_MIN), LEARNING_RATE_MAX), 3),
         "weight_decay": float(f"{min(DECAY_MAX, DECAY_TIMES_CLASSES / classes, DECAY_TIMES_PHOTOS / photos):.2g}"),
         "warmup": 0.1,
     }
@@ -60,6 +60,6 @@ def suggested_head(recipe: Recipe, nodes: int) -> dict[str, dict[str, Any]]:
     }
 
 
-def timing_for_local_data(has_time: bool) -> dict[str, Any]:
-    """Return the [train] timing for nodes with their own photos. `has_time` means that the user set a duration."""
-    return {"steps_per_s": LOCAL_DATA_STEPS_PER_S} | ({} if has_time else LOCAL_DATA_TIMING)
+def timing_for_local_data(has_time_limit: bool) -> dict[str, Any]:
+    """Return the [train] timing for nodes with their own photos. `has_time_limit` means a duration was set."""
+    return {"steps_per_s": LOCAL_DATA_STEPS_PER_S} | ({} if has_time_limit else LOCAL_DATA_TIMING)

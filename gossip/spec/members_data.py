@@ -239,7 +239,7 @@ def begin_with(
         "early_stop_after": "" if time else EARLY_STOP_AFTER,
     }
     if recipe.backbone:
-        settings["train"] |= timing_for_local_data(has_time=bool(time))
+        settings["train"] |= timing_for_local_data(has_time_limit=bool(time))
     if has_unknown_scale(columns):
         settings["train"]["weight_decay"] /= UNKNOWN_SCALE_DECAY_DIVISOR
     settings["train"].pop("class_weights", None)  # with the default, "auto", each member decides from its own data

@@ -106,8 +106,8 @@ def are_photos(source: Source) -> bool:
 
 def expected_seconds(source: Source, backbone: Backbone) -> float:
     """Estimate the seconds needed to compute the uncached features on all cores, without loading the backbone."""
-    indices = source.sampled(SAMPLE_SIZE)
-    uncached = sum(map(_Features(source.reader, backbone).is_new, indices))
+    indices = source.evenly_spaced_indices(SAMPLE_SIZE)
+    uncached = sum(map(_Features(source.reader, backbone).is_uncached, indices))
     return uncached / len(indices) * len(source.items) * backbone.gflop / (gflops() * available_cores())
 
 
@@ -120,7 +120,7 @@ def forecast_of_features(source: Source) -> str:
     count = len(source.items)
     assert photos is not None
     sampled_indices = range(0, count, -(-count // CACHE_LOOKUPS_MAX))
-    uncached = [index for index in sampled_indices if photos.is_new(index)]
+    uncached = [index for index in sampled_indices if photos.is_uncached(index)]
     if not uncached:
         return f"{count:,} photos; reading their {photos.backbone} features from the cache"
     photos.load()
@@ -156,7 +156,7 @@ def gflops() -> float:
 def with_backbone(source: Source, backbone: Backbone) -> Source:
     """Return a source that yields each photo's backbone features instead of its pixels. The features are cached."""
     reader = _Features(source.reader, backbone)
-    photos = Photos(source.reader, backbone.name, backbone.sha256, reader.load, reader.is_new)
+    photos = Photos(source.reader, backbone.name, backbone.sha256, reader.load, reader.is_uncached)
     return replace(source, reader=reader, dtype="float32", photos=photos)
 
 
@@ -175,7 +175,7 @@ class _Features:
         except DataError as error:
             raise GossipError(str(error)) from error
 
-    def is_new(self, index: int) -> bool:
+    def is_uncached(self, index: int) -> bool:
         """Return whether a photo is readable and its features are not cached."""
         try:
             return self._cache.get(self.content(index)) is None

@@ -23,12 +23,12 @@ from gossip.errors import SpecError, cause
 from gossip.identity.owner import SwarmName
 from gossip.observe import write_atomically
 from gossip.platforms.files import read_file
-from gossip.protocol.interface.messages import HELPERS_MAX, Thanks
+from gossip.protocol.interface.messages import CONTRIBUTORS_MAX, Thanks
 from gossip.protocol.node import Node
 
 NAME = "thanks.json"
 FORMAT = 1
-PURPOSE = b"gossip thanks key 1"  # the label with which the signing key is derived from the node's key
+SIGNING_KEY_LABEL = b"gossip thanks key 1"  # the label with which the signing key is derived from the node's key
 # The shortest and the longest interval between two writes. In between, the interval is a quarter of the elapsed time. A
 # node that is killed loses at most one interval of its observations, and the other members' reports still cover that
 # time.
@@ -59,7 +59,7 @@ class Signer:
         """Create a signer.
 
         Args:
-            secret: 32 bytes derived from the node's secret key with PURPOSE.
+            secret: 32 bytes derived from the node's secret key with SIGNING_KEY_LABEL.
             member: The node's public key.
             swarm: The swarm that the signatures are valid for.
         """
@@ -112,7 +112,7 @@ class RecordWriter:
         own_report = node.vouching.thanks()
         peer_reports = self._restored_reports | node.vouching.peer_records
         peer_reports.pop(self._signer.member, None)
-        latest_reports = list(peer_reports.items())[-HELPERS_MAX:]
+        latest_reports = list(peer_reports.items())[-CONTRIBUTORS_MAX:]
         return lambda: self._write(own_report, latest_reports)
 
     def _write(self, own_report: Thanks, peer_reports: list[tuple[bytes, Thanks]]) -> None:

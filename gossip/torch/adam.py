@@ -32,24 +32,24 @@ class Moments(NamedTuple):
         stored = self.state[self.keys[1]]
         return not stored.is_floating_point() or type(stored).dequantize is not torch.Tensor.dequantize
 
-    def means(self) -> torch.Tensor:
+    def first_moments(self) -> torch.Tensor:
         """Return the first moments."""
         return self._read(0)
 
-    def squares(self) -> torch.Tensor:
+    def second_moments(self) -> torch.Tensor:
         """Return the second moments: the optimizer's own tensor, or a float32 copy if that is quantized."""
         return self._read(1)
 
-    def bound(self) -> float | torch.Tensor:
+    def lower_bound_factor(self) -> float | torch.Tensor:
         """Return the factor c of the lower bound: second moment >= c * first moment ** 2."""
         return second_moment_bound(self.group, self.state)
 
-    def quantize(self, squares: torch.Tensor) -> None:
+    def store_quantized(self, squares: torch.Tensor) -> None:
         """Quantize `squares`, and store them as the optimizer's second moments.
 
         They may be a few steps old, so they are first clamped to the lower bound that the current first moments imply.
         """
-        squares = squares.clamp(min=self.means().square() * self.bound())
+        squares = squares.clamp(min=self.first_moments().square() * self.lower_bound_factor())
         stored = self.state[self.keys[1]]
         if stored.is_floating_point():
             stored.copy_(squares)

@@ -13,7 +13,7 @@ from torch import nn
 
 from gossip.loop.sketches import are_near, sketch
 from gossip.protocol.interface.messages import BUFFER_SKETCH_BYTES_MAX
-from gossip.torch.parameters import STATISTICS, sketch_sample
+from gossip.torch.parameters import RUNNING_STATISTIC_NAMES, sketch_sample
 
 # The size of the sketch of one group of buffers. Differing buffers go undetected in about 1 of 4,000 cases.
 GROUP_BYTES = 6
@@ -37,7 +37,7 @@ class Buffers:
         for name, buffer in model.named_buffers():
             is_counter = buffer.numel() == 1 and not buffer.is_floating_point()
             owner = modules[name.rpartition(".")[0]]
-            is_exchanged = name.endswith(STATISTICS) or name in shared_buffers
+            is_exchanged = name.endswith(RUNNING_STATISTIC_NAMES) or name in shared_buffers
             if not (is_exchanged or is_counter or IGNORED_BUFFERS.search(name) or _is_loss_or_metric(owner)):
                 names_by_pattern.setdefault(re.sub(r"[0-9]+", "#", name), []).append(name)
         self._groups: list[list[str]] = [

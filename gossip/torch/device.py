@@ -141,9 +141,9 @@ class TorchModel:
         for tensor, part, part_values in _parts_with_values(self._locate(blocks, self._squares), change):
             moments = self._moments[self._values(part.tensor)]
             if part.tensor not in bound_factors:
-                bound_factors[part.tensor] = moments.bound()
-            means = part.read(moments.means().data, torch.empty_like(part_values))
-            self._add(tensor, part, part_values, lower_bound=means.square_().mul_(bound_factors[part.tensor]))
+                bound_factors[part.tensor] = moments.lower_bound_factor()
+            first_moments = part.read(moments.first_moments().data, torch.empty_like(part_values))
+            self._add(tensor, part, part_values, lower_bound=first_moments.square_().mul_(bound_factors[part.tensor]))
 
     def write(self, blocks: Blocks, values: Vector) -> None:
         located_parts = self._locate(blocks, self._values)
@@ -175,7 +175,7 @@ class TorchModel:
         parameter = self._tensors.all()[index]
         if index >= self._trained_count or parameter not in self._moments:
             return None
-        return self._moments[parameter].squares()
+        return self._moments[parameter].second_moments()
 
     def _locate(self, blocks: Blocks, lookup: TensorLookup) -> list[tuple[torch.Tensor, Part]]:
         """Return (tensor, part) pairs for these blocks, skipping missing tensors. Autograd does not see writes."""

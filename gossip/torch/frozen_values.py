@@ -13,7 +13,7 @@ from contextlib import nullcontext
 import numpy as np
 import torch
 
-from gossip.loop.fingerprint import FLOATS, PROJECTIONS, FrozenTensor
+from gossip.loop.fingerprint import FLOAT_STORAGE, PROJECTIONS, FrozenTensor
 from gossip.loop.sketches import MAGNITUDE_MAX, MAGNITUDE_MIN
 
 # Tensors are sketched in segments, so that one changed row of an embedding stands out from rounding errors.
@@ -29,7 +29,7 @@ CONVERTED_VALUES_MAX = 1 << 22  # values that are converted to float32 at a time
 PLAIN_TYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 
 
-def is_unused(name: str) -> bool:
+def is_replaced_by_peft(name: str) -> bool:
     """Return whether a frozen parameter is an original that PEFT has replaced by a trained copy, such as a head."""
     return ".original_module." in name
 
@@ -49,7 +49,7 @@ def frozen_tensors(model: torch.nn.Module) -> dict[str, FrozenTensor]:
     return {
         name: frozen_tensor(parameter)
         for name, parameter in parameters
-        if not (parameter.requires_grad or is_unused(name))
+        if not (parameter.requires_grad or is_replaced_by_peft(name))
     }
 
 
@@ -57,16 +57,16 @@ def frozen_tensor(tensor: torch.Tensor) -> FrozenTensor:
     """Describe how a tensor is stored, and sketch its values in a single pass."""
     storage = storage_name(tensor)
     device = tensor.device.type
-    segments_max = SEGMENTS_MAX if storage == FLOATS else QUANTIZED_SEGMENTS_MAX
+    segments_max = SEGMENTS_MAX if storage == FLOAT_STORAGE else QUANTIZED_SEGMENTS_MAX
     with torch.autocast(device, enabled=False) if torch.amp.is_autocast_available(device) else nullcontext():
         rows = [_sketch(segment) for part in stored_tensors(tensor) for segment in _segments(part, segments_max)]
     return FrozenTensor(storage, b"".join(row.cpu().numpy().astype("<f4").tobytes() for row in rows))
 
 
 def storage_name(tensor: torch.Tensor) -> str:
-    """Return FLOATS for an ordinary tensor, and otherwise the name of its quantization."""
+    """Return FLOAT_STORAGE for an ordinary tensor, and otherwise the name of its quantization."""
     if tensor.dtype in PLAIN_TYPES and not hasattr(tensor, "__tensor_flatten__"):
-        return FLOATS
+        return FLOAT_STORAGE
     if type(tensor) in (torch.Tensor, torch.nn.Parameter):
         return str(tensor.dtype).removeprefix("torch.")
     return f"{type(tensor).__name__} {getattr(tensor, 'quant_type', '')}".strip()

@@ -152,7 +152,7 @@ def trainer_callback(
                 )
 
         def _advance_schedule(self, schedule: Any, state: Any) -> None:
-            if self.swarm is not None and self._membership.is_behind(state.global_step, state.max_steps):
+            if self.swarm is not None and self._membership.has_fallen_behind_swarm(state.global_step, state.max_steps):
                 with self._membership.advancing_schedules([schedule]):
                     advance_schedule(schedule, self.swarm.progress, self._planned_steps)
 

@@ -22,7 +22,7 @@ from gossip.rule import Rule
 from gossip.torch.optimizers import Optimizers, unwrap_optimizers
 from gossip.torch.ranks import Ranks
 from gossip.torch.rendezvous import find_process_group
-from gossip.torch.settings import Same
+from gossip.torch.settings import SameSettings
 from gossip.torch.swarm import ManuallyCountedOptimizers, Swarm
 from gossip.torch.trained_values import TrainedValues
 
@@ -55,7 +55,7 @@ def join(
     shared_buffers: Sequence[str] = (),
     rule: Rule | None = None,
     private_steps: int | None = None,
-    same: Same = None,
+    same: SameSettings = None,
 ) -> Swarm:
     """Join a swarm and load its parameters into the model, or start a new swarm.
 

@@ -199,7 +199,7 @@ class GossipCallback(Callback):
             return
         steps = epochs.steps if 0 < epochs.steps < math.inf else swarm.total_steps
         progress = swarm.progress
-        if not self._membership.is_behind(self._steps, steps):
+        if not self._membership.has_fallen_behind_swarm(self._steps, steps):
             return
         if batches:
             epochs.sync_with_swarm(progress, swarm.members, batches)

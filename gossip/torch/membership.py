@@ -71,7 +71,7 @@ class Membership:
         self._saved_counters: list[tuple[Any, dict[str, int]]] = []
         self._saved_rates: list[tuple[dict[str, Any], Any]] = []  # each parameter group with its rate at that time
         self._unshard_callbacks: list[Callable[[], None]] = []
-        self._mean: contextlib.ExitStack | None = None  # closing it restores the local model
+        self._mean_context: contextlib.ExitStack | None = None  # closing it restores the local model
         self._lock = threading.Lock()  # `leave` may be called by a LoopWatch too
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -156,7 +156,7 @@ class Membership:
             for scheduler in schedulers:  # trainers log `_last_lr`
                 scheduler._last_lr = [group["lr"] * 1 for group in scheduler.optimizer.param_groups]
 
-    def is_behind(self, steps_done: int, planned_steps: int) -> bool:
+    def has_fallen_behind_swarm(self, steps_done: int, planned_steps: int) -> bool:
         """Return whether the swarm has ever been ahead of the trainer's steps. Until then, schedules are untouched."""
         self._is_behind |= self.swarm is not None and self.swarm.progress * planned_steps > steps_done + 0.5
         return self._is_behind
@@ -170,18 +170,18 @@ class Membership:
 
     def load_mean(self) -> None:
         """Load the members' mean for evaluation and saving, until `restore_local_model` is called."""
-        if self.swarm is not None and self._mean is None:
-            self._mean = contextlib.ExitStack()
-            self._mean.enter_context(self.swarm.mean())
+        if self.swarm is not None and self._mean_context is None:
+            self._mean_context = contextlib.ExitStack()
+            self._mean_context.enter_context(self.swarm.mean())
 
     def restore_local_model(self) -> None:
-        if self._mean is not None:
-            self._mean.close()
-            self._mean = None
+        if self._mean_context is not None:
+            self._mean_context.close()
+            self._mean_context = None
 
     def discard_local_model(self) -> None:
         """Drop the saved local model, because the trainer has loaded another one that must stay."""
-        self._mean = None
+        self._mean_context = None
 
     def metrics(self) -> dict[str, float]:
         """Return the swarm's metrics for the trainer's loggers."""

@@ -80,12 +80,12 @@ def stepping_optimizer(optimizer: Optimizer) -> Optimizer:
     return optimizer
 
 
-def is_capturing() -> bool:
+def is_capturing_cuda_graph() -> bool:
     """Whether this thread is capturing a CUDA graph: operations are then recorded and not run, and waits are errors."""
     return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
 
 
-def after_steps(optimizer: Optimizer, call: Callable[[], None]) -> ExitStack:
+def call_after_each_step(optimizer: Optimizer, call: Callable[[], None]) -> ExitStack:
     """Call `call` once after each step, until the returned stack is closed.
 
     PyTorch runs step hooks twice if a subclass's `step` calls `super().step`, but `call` still runs only once. It does
@@ -95,7 +95,7 @@ def after_steps(optimizer: Optimizer, call: Callable[[], None]) -> ExitStack:
 
     def before(*_: Any) -> None:
         nonlocal is_due
-        is_due = not is_capturing()
+        is_due = not is_capturing_cuda_graph()
 
     def after(*_: Any) -> None:
         nonlocal is_due

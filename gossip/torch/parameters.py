@@ -22,8 +22,8 @@ from torch.optim import SGD, Optimizer
 
 from gossip.codec.projections import Tensor
 from gossip.errors import SpecError
-from gossip.loop.fingerprint import FLOATS
-from gossip.loop.frozen_part import DIGEST, FrozenPart
+from gossip.loop.fingerprint import FLOAT_STORAGE
+from gossip.loop.frozen_part import DIGEST_PREFIX, FrozenPart
 from gossip.loop.limits import is_streamed
 from gossip.loop.mirror import Vector
 from gossip.loop.sketches import sketch
@@ -32,13 +32,13 @@ from gossip.protocol.interface.messages import FROZEN_SKETCH_BYTES_MAX, UNFROZEN
 from gossip.rule import Rule
 from gossip.torch.adam import Moments, adam_moments, find_adam_optimizers
 from gossip.torch.device import TorchModel
-from gossip.torch.frozen_values import is_unused, storage_name, stored_tensors
+from gossip.torch.frozen_values import is_replaced_by_peft, storage_name, stored_tensors
 from gossip.torch.optimizers import Optimizers, parameter_owners, unwrap_optimizers
 from gossip.torch.side_effects import evaluate
 from gossip.torch.tensors import Rows, Tensors
 from gossip.torch.trained_values import TrainedValues
 
-STATISTICS = ("running_mean", "running_var")  # buffers that training changes
+RUNNING_STATISTIC_NAMES = ("running_mean", "running_var")  # buffers that training changes
 SAMPLE_SIZE = 1024  # values of a tensor that enter its digest or sketch
 # The size limit of a model's description. It is part of the run's settings, which must fit into one 64 KiB message.
 NAMES_BYTES_MAX = 30_000
@@ -88,10 +88,12 @@ def user_model(
             f"shared_buffers={shared_buffers!r}: expected a list of names from model.named_buffers(), of buffers with "
             "floating-point numbers; give all members the same values in other buffers"
         )
-    buffers = [name for name, _ in model.named_buffers() if name.endswith(STATISTICS) or name in shared_buffers]
+    buffers = [
+        name for name, _ in model.named_buffers() if name.endswith(RUNNING_STATISTIC_NAMES) or name in shared_buffers
+    ]
     builder = _ModelBuilder(model, unwrap_optimizers(optimizer), loss, parameters, buffers, trained, rule, values)
     frozen = [parameter for name, parameter in parameters.items() if name not in trained]
-    names = (*builder.description(), *([DIGEST + _digest(frozen)] if frozen else []))
+    names = (*builder.description(), *([DIGEST_PREFIX + _digest(frozen)] if frozen else []))
     return replace(builder, names=names).build(0)  # 0: no frozen parameter has been unfrozen yet
 
 
@@ -134,7 +136,7 @@ class _ModelBuilder:
             builder = replace(self, parameters=internal, trained=self.trained - external)
             digest = self.names[len(self.description()) :]
             return replace(builder, names=(*builder.description(), *digest)).with_layout(names, unfrozen)
-        if not names[-1].startswith(DIGEST):
+        if not names[-1].startswith(DIGEST_PREFIX):
             return None
         swarm_trained = frozenset(line.rpartition(" ")[0] for line in names).intersection(self.parameters)
         for builder in replace(self, names=names), replace(self, names=names, trained=swarm_trained):
@@ -178,10 +180,12 @@ class _ModelBuilder:
         norms = _running_variances(spans)
         uses_streaming = is_streamed(tensors.size, self.rule)
         used_frozen = [
-            tensor for name, tensor in self.parameters.items() if tensor in still_frozen and not is_unused(name)
+            tensor
+            for name, tensor in self.parameters.items()
+            if tensor in still_frozen and not is_replaced_by_peft(name)
         ]
         has_rounded_frozen_weights = any(
-            tensor.dtype == torch.float16 or storage_name(tensor) != FLOATS for tensor in still_frozen
+            tensor.dtype == torch.float16 or storage_name(tensor) != FLOAT_STORAGE for tensor in still_frozen
         )
         frozen_sketch = b""
         if still_frozen:
@@ -197,11 +201,11 @@ class _ModelBuilder:
             momentum_coefficient=coefficient,
             second_moments=_second_moments(adams, trained) if adams and not uses_streaming else None,
             loss=None if self.loss is None else functools.partial(evaluate, self.model, self.loss),
-            shared_buffers=[span for name, span in spans.items() if not name.endswith(STATISTICS)],
+            shared_buffers=[span for name, span in spans.items() if not name.endswith(RUNNING_STATISTIC_NAMES)],
             frozen=FrozenPart(
                 unfrozen=unfrozen,
                 full_mask=(1 << bit_count) - 1,
-                newly_trained=lambda: sum(
+                newly_trained_mask=lambda: sum(
                     {bit for tensor, bit in still_frozen.items() if tensor.requires_grad or tensor in changed}
                 ),
                 sketch=frozen_sketch,
@@ -212,7 +216,7 @@ class _ModelBuilder:
             is_bfloat16=all(tensor.dtype == torch.bfloat16 for tensor in tensors.all()),
             device=TorchModel(tensors, len(trained), adams, norms) if uses_streaming else None,
             with_layout=self.with_layout,
-            first_invalid=lambda: self._first_invalid(tensors.all()),
+            first_non_finite_tensor=lambda: self._first_invalid(tensors.all()),
         )
 
     def _first_invalid(self, exchanged: Sequence[torch.Tensor]) -> str:
@@ -298,7 +302,7 @@ def _second_moments(adams: Sequence[Optimizer], trained: Sequence[nn.Parameter])
         second_moments = []
         moments_by_parameter = adam_moments(adams, with_quantized=True)
         for index, parameter in enumerate(trained):
-            squares = moments_by_parameter[parameter].squares() if parameter in moments_by_parameter else None
+            squares = moments_by_parameter[parameter].second_moments() if parameter in moments_by_parameter else None
             if squares is not None:
                 placeholders.pop(index, None)
             elif index not in placeholders:
@@ -310,7 +314,7 @@ def _second_moments(adams: Sequence[Optimizer], trained: Sequence[nn.Parameter])
         # The state is empty if the user has reset the optimizer.
         if rows.tensor in placeholders or not (moments := moments_by_parameter[trained[rows.tensor]]).state:
             return None
-        return rows.of(moments.means()).float().square().mul_(moments.bound())
+        return rows.of(moments.first_moments()).float().square().mul_(moments.lower_bound_factor())
 
     def store(index: int) -> None:
         if (
@@ -318,7 +322,7 @@ def _second_moments(adams: Sequence[Optimizer], trained: Sequence[nn.Parameter])
             and (moments := moments_by_parameter[trained[index]]).state
             and moments.is_quantized
         ):
-            moments.quantize(tensors.all()[index])
+            moments.store_quantized(tensors.all()[index])
 
     tensors = Tensors(find, lower_bound=lower_bound, on_change=store)
     return tensors

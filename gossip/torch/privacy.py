@@ -23,8 +23,8 @@ from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.optim import Optimizer
 
 from gossip.errors import SpecError
-from gossip.torch.optimizers import after_steps, parameter_owners, stepping_optimizer
-from gossip.torch.parameters import STATISTICS
+from gossip.torch.optimizers import call_after_each_step, parameter_owners, stepping_optimizer
+from gossip.torch.parameters import RUNNING_STATISTIC_NAMES
 from gossip.util.atomic_files import write_atomically
 
 STEP_COUNT_FILE = "private.steps"  # in the run folder
@@ -84,7 +84,7 @@ class Privacy:
     """Guards a member's private steps. It is inactive until Opacus wraps an optimizer, before or after `begin`."""
 
     def __init__(
-        self, model: nn.Module, optimizers: Sequence[Optimizer], shared_buffers: Sequence[str], planned: int | None
+        self, model: nn.Module, optimizers: Sequence[Optimizer], shared_buffers: Sequence[str], step_limit: int | None
     ) -> None:
         """Detect Opacus, and validate the step limit.
 
@@ -92,12 +92,12 @@ class Privacy:
             model: The unwrapped module.
             optimizers: The unwrapped optimizers.
             shared_buffers: Must be empty with Opacus, because buffers get no noise.
-            planned: The most steps that this member may make in the run, or None for no limit.
+            step_limit: The most steps that this member may make in the run, or None for no limit.
 
         Raises:
-            SpecError: If `planned` is invalid or is given without Opacus, or if buffers are shared with Opacus.
+            SpecError: If `step_limit` is invalid or is given without Opacus, or if buffers are shared with Opacus.
         """
-        self.planned = planned  # the step limit, which `join` calls `private_steps`
+        self.step_limit = step_limit  # the step limit, which `join` calls `private_steps`
         self._shared_buffers = shared_buffers
         self._spent_steps = dict.fromkeys(map(stepping_optimizer, optimizers), 0)
         self._probe_parameters: list[nn.Parameter] = []  # the first trained parameter of each optimizer
@@ -106,17 +106,19 @@ class Privacy:
             self._probe_parameters += trained[:1]
         # Each probe parameter's `summed_grad` at the last check. False stands for a missing attribute.
         self._summed_grads: list[object] = [False] * len(self._probe_parameters)
-        names = [name.rpartition(".")[0] for name, _ in model.named_buffers() if name.endswith(STATISTICS)]
+        names = [name.rpartition(".")[0] for name, _ in model.named_buffers() if name.endswith(RUNNING_STATISTIC_NAMES)]
         self._norm_layer_names = {model.get_submodule(name): name for name in names}
         self._optimizers_by_wrapper: dict[Any, Optimizer] = {}  # the keys are DPOptimizers
         self._noised_optimizers: set[Optimizer] = set()  # optimizers whose current step has had noise added
         self._issued_warnings: set[str] = set()
         self._hooks = ExitStack()
-        self.is_on = False  # whether Opacus has been detected
+        self.uses_opacus = False  # whether Opacus has been detected
         self._initial_wrappers = self._new_wrappers() if self._summed_grads_changed() else {}
-        if planned is not None and (type(planned) is not int or planned < 1):
-            raise SpecError(f"private_steps={planned!r}: expected a whole number from 1, such as epochs * len(loader)")
-        if planned and not self.is_on:
+        if step_limit is not None and (type(step_limit) is not int or step_limit < 1):
+            raise SpecError(
+                f"private_steps={step_limit!r}: expected a whole number from 1, such as epochs * len(loader)"
+            )
+        if step_limit and not self.uses_opacus:
             raise SpecError("private_steps: expected an optimizer of Opacus; call make_private first, then join")
 
     @property
@@ -124,8 +126,8 @@ class Privacy:
         return max(self._spent_steps.values())
 
     @property
-    def is_spent(self) -> bool:
-        return self.planned is not None and self.spent >= self.planned
+    def is_budget_spent(self) -> bool:
+        return self.step_limit is not None and self.spent >= self.step_limit
 
     def begin(
         self, folder: Path, steps: int, notify: Callable[[str], object], on_batch: Callable[[], None]
@@ -138,17 +140,19 @@ class Privacy:
         self._spent_steps = dict.fromkeys(self._spent_steps, self._file.read(default=steps))
         for optimizer in self._spent_steps:
             self._hooks.enter_context(optimizer.register_step_pre_hook(torch.compiler.disable(self._before_step)))
-            self._hooks.enter_context(after_steps(optimizer, partial(self._noised_optimizers.discard, optimizer)))
+            self._hooks.enter_context(
+                call_after_each_step(optimizer, partial(self._noised_optimizers.discard, optimizer))
+            )
         self._watch(self._initial_wrappers, "")
         return self._hooks
 
-    def check(self) -> bool:
+    def detect_opacus(self) -> bool:
         """Check again for Opacus, and return whether this member trains with it."""
-        if not self.is_on and self._summed_grads_changed():
+        if not self.uses_opacus and self._summed_grads_changed():
             self._watch(self._new_wrappers(), "from now on ")
             for norm in self._norm_layer_names:
                 self._before_forward(norm)
-        return self.is_on
+        return self.uses_opacus
 
     def warn(self, text: str) -> None:
         if text not in self._issued_warnings:
@@ -179,7 +183,7 @@ class Privacy:
             for optimizer in self._spent_steps
             if wrapper.param_groups is optimizer.param_groups
         }
-        self.is_on |= bool(wrappers)
+        self.uses_opacus |= bool(wrappers)
         if wrappers and self._shared_buffers:
             raise SpecError(
                 "shared_buffers would be sent without Opacus's noise; let all members join without shared_buffers"
@@ -191,7 +195,9 @@ class Privacy:
     def _watch(self, wrappers: dict[Any, Optimizer], start_text: str) -> None:
         """Intercept the steps of these DPOptimizers. `start_text`, "from now on " or "", goes into the notice."""
         if wrappers and not self._optimizers_by_wrapper:
-            remaining = f"{max(0, self.planned - self.spent):,} more steps" if self.planned else "the steps of its loop"
+            remaining = (
+                f"{max(0, self.step_limit - self.spent):,} more steps" if self.step_limit else "the steps of its loop"
+            )
             self._notify(
                 f"with Opacus, this member {start_text}sends noised updates for {remaining}, "
                 "and no losses or accuracies"
@@ -199,7 +205,7 @@ class Privacy:
             # Use a global hook, because a hook on a layer would be inherited by deep copies of the model.
             if self._norm_layer_names:
                 self._hooks.enter_context(register_module_forward_pre_hook(self._before_forward))
-            if self.spent and not self.planned:
+            if self.spent and not self.step_limit:
                 self.warn(f"this member has spent {self.spent:,} steps before; limit the total with private_steps=")
         self._optimizers_by_wrapper |= wrappers
         for wrapper in wrappers:
@@ -209,7 +215,7 @@ class Privacy:
     def _pre_step(self, wrapper: Any, pre_step: Callable[..., bool], *args: Any, **kwargs: Any) -> bool:
         """Wrap Opacus's `pre_step`, which clips, adds noise and updates the accountant. False skips the step."""
         self._on_batch()
-        if self.planned and self._spent_steps[self._optimizers_by_wrapper[wrapper]] >= self.planned:
+        if self.step_limit and self._spent_steps[self._optimizers_by_wrapper[wrapper]] >= self.step_limit:
             wrapper._check_skip_next_step()  # BatchMemoryManager queues an entry for each batch
             return False
         if is_noised := pre_step(*args, **kwargs):
@@ -231,7 +237,7 @@ class Privacy:
 
     def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
         known_wrappers = set(self._optimizers_by_wrapper)
-        if optimizer in self._noised_optimizers or not self.check():
+        if optimizer in self._noised_optimizers or not self.detect_opacus():
             return
         if optimizer not in self._optimizers_by_wrapper.values():
             self.warn(f"Opacus does not wrap this {type(optimizer).__name__}, so its steps must use no private data")
@@ -242,14 +248,14 @@ class Privacy:
             for wrapper, inner in self._optimizers_by_wrapper.items()
             if inner is optimizer and wrapper not in known_wrappers
         ]
-        if not new_wrappers or new_wrappers[0].params[0].summed_grad is None or self.is_spent:
+        if not new_wrappers or new_wrappers[0].params[0].summed_grad is None or self.is_budget_spent:
             raise SpecError(
                 "this step has no noise, or exceeds private_steps; use the optimizer that make_private returns"
             )
         self._count_step(new_wrappers[0])
 
     def _before_forward(self, layer: nn.Module, *_: Any) -> None:
-        if self.is_on and layer.training and layer in self._norm_layer_names:
+        if self.uses_opacus and layer.training and layer in self._norm_layer_names:
             raise SpecError(
                 f"layer {self._norm_layer_names[layer]} would send running statistics of private data without noise; "
                 "keep it in evaluation mode, or let all members replace it with GroupNorm"

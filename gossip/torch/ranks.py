@@ -84,7 +84,7 @@ class Ranks:
         self.is_first = self._rank == 0  # only this rank communicates with other members
         self._rendezvous = Rendezvous(group)
         self._joint_mean_timeout_s = JOINT_MEAN_TIMEOUT_S
-        self._rendezvous.expect_all("join")
+        self._rendezvous.wait_for_all_ranks("join")
         self._run_and_broadcast(lambda _: setattr(self, "_member", join()))
         on_step = self.step if counts_steps else None
         self._hooks = hook_steps(model, optimizer, lambda: self._controls, on_step, renormalise, self.is_first)
@@ -100,7 +100,7 @@ class Ranks:
 
     def wait_for_end(self) -> None:
         """Wait for the end of the run without making steps. All ranks must call this."""
-        self._rendezvous.expect_all("swarm.wait_for_end()")
+        self._rendezvous.wait_for_all_ranks("swarm.wait_for_end()")
         waits = iter(()) if self._member is None else self._member._serve_until_end()
         is_done = False
 
@@ -123,9 +123,9 @@ class Ranks:
     @contextmanager
     def mean(self, within_s: float = MEAN_WITHIN_S) -> Iterator[int]:
         """Load the members' mean temporarily, like `Swarm.mean`. Either all ranks call this, or only the first."""
-        is_joint = self._rendezvous.is_joint("swarm.mean()", self._joint_mean_timeout_s)
-        self._joint_mean_timeout_s = JOINT_MEAN_TIMEOUT_S if is_joint else JOINT_MEAN_SHORT_TIMEOUT_S
-        if not is_joint:
+        is_called_by_all = self._rendezvous.is_called_by_all("swarm.mean()", self._joint_mean_timeout_s)
+        self._joint_mean_timeout_s = JOINT_MEAN_TIMEOUT_S if is_called_by_all else JOINT_MEAN_SHORT_TIMEOUT_S
+        if not is_called_by_all:
             if not self.is_first:
                 warnings.warn(
                     "the first rank has entered swarm.mean() without the other ranks, so this rank holds the member's "
@@ -158,7 +158,7 @@ class Ranks:
     ) -> None:
         self._hooks.close()
         if exc_type is None:
-            self._rendezvous.expect_all("the end of the `with` block")
+            self._rendezvous.wait_for_all_ranks("the end of the `with` block")
             self._run_and_broadcast(lambda member: member.__exit__(None, None, None))
             if self.is_over and self._broadcast_object(self._values.copies.were_updated):
                 self._values.copies.on_final_model()

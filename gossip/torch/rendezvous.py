@@ -59,7 +59,7 @@ class Rendezvous:
         self._steps += 1
         self._calls.clear()
 
-    def expect_all(self, call: str) -> str:
+    def wait_for_all_ranks(self, call: str) -> str:
         """Wait for the other ranks, and warn after WARN_AFTER_S. Returns the call's key in the store."""
         key = self._arrive(call)
         if not self._wait_for_all(key, WARN_AFTER_S):
@@ -70,14 +70,14 @@ class Rendezvous:
             )
         return key
 
-    def is_joint(self, call: str, timeout_s: float) -> bool:
+    def is_called_by_all(self, call: str, timeout_s: float) -> bool:
         """Return whether all ranks make this call before the first rank times out. All callers get the same result."""
         if not self._is_first:
-            return bool(self._store.get(f"{self.expect_all(call)} is joint") == b"True")
+            return bool(self._store.get(f"{self.wait_for_all_ranks(call)} is joint") == b"True")
         key = self._arrive(call)
-        is_joint = self._wait_for_all(key, timeout_s)
-        self._store.set(f"{key} is joint", str(is_joint))
-        return is_joint
+        is_called_by_all = self._wait_for_all(key, timeout_s)
+        self._store.set(f"{key} is joint", str(is_called_by_all))
+        return is_called_by_all
 
     def _arrive(self, call: str) -> str:
         self._calls[call] += 1

@@ -25,7 +25,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from torch.overrides import TorchFunctionMode
 
 from gossip.kernels.norm import D_MAX, R_MAX
-from gossip.torch.optimizers import is_capturing
+from gossip.torch.optimizers import is_capturing_cuda_graph
 
 BATCH_NORM_ARGUMENTS = ("running_mean", "running_var", "weight", "bias", "training", "momentum", "eps")
 
@@ -105,7 +105,7 @@ def _renormalised_class(cls: Any) -> Any:
     has_standard_forward = cls.forward is _BatchNorm.forward
 
     def forward(layer: Any, *args: Any, **kwargs: Any) -> Any:
-        if not _updates_running_statistics(layer) or (not torch.compiler.is_compiling() and is_capturing()):
+        if not _updates_running_statistics(layer) or (not torch.compiler.is_compiling() and is_capturing_cuda_graph()):
             return cls.forward(layer, *args, **kwargs)
         # Handle a standard layer directly, because older versions of torch.compile cannot trace `_InterceptBatchNorm`.
         if has_standard_forward and args and isinstance(args[0], torch.Tensor):

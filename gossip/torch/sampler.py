@@ -14,7 +14,7 @@ from torch.utils.data import Sampler
 from gossip.errors import SpecError
 from gossip.protocol.chunks.readers import Readers
 
-PARTS = 256  # sample i belongs to part i % PARTS, and whole parts are assigned to members
+PART_COUNT = 256  # sample i belongs to part i % PART_COUNT, and whole parts are assigned to members
 
 
 class SwarmSampler(Sampler[int]):
@@ -55,7 +55,7 @@ class SwarmSampler(Sampler[int]):
         self._members = members
         self._rank = rank
         self._ranks = ranks
-        self._readers = Readers(min(PARTS, len(data)))  # assigns the parts to members
+        self._readers = Readers(min(PART_COUNT, len(data)))  # assigns the parts to members
         self._parts: list[int] = []  # this member's parts in the current epoch
         self._shuffle_seed = ""
         self._position = 0  # indices yielded in the current epoch
@@ -74,7 +74,7 @@ class SwarmSampler(Sampler[int]):
             self._shuffle_seed = f"{self._key().hex()} {self.epoch}"
             self._position = 0
         self._is_resuming = False
-        indices = [index for part in self._parts for index in range(part, self._count, min(PARTS, self._count))]
+        indices = [index for part in self._parts for index in range(part, self._count, min(PART_COUNT, self._count))]
         random.Random(self._shuffle_seed).shuffle(indices)
         rank_indices = indices[self._rank :: self._ranks][: self._length(self._parts)]
         while self._position < len(rank_indices):
@@ -100,12 +100,12 @@ class SwarmSampler(Sampler[int]):
         if members is not self._cached_members:
             self._cached_members = members
             self._cached_parts = frozenset(self._assigned_parts())
-        return index % min(PARTS, self._count) in self._cached_parts
+        return index % min(PART_COUNT, self._count) in self._cached_parts
 
     def _assigned_parts(self) -> list[int]:
         self._readers.set_weights(dict.fromkeys(self._members(), 1.0))
-        return self._readers.chunks_assigned_to(self._key(), range(min(PARTS, self._count)))
+        return self._readers.chunks_assigned_to(self._key(), range(min(PART_COUNT, self._count)))
 
     def _length(self, parts: Sequence[int]) -> int:
         """Return how many indices each of this member's processes gets."""
-        return sum(len(range(part, self._count, min(PARTS, self._count))) for part in parts) // self._ranks
+        return sum(len(range(part, self._count, min(PART_COUNT, self._count))) for part in parts) // self._ranks

@@ -24,7 +24,7 @@ def loaded_progress(optimizer: Optimizer) -> SavedProgress | None:
     return None if text is None else SavedProgress.from_text(text)
 
 
-def save_progress(optimizer: Optimizer, saved: Callable[[], SavedMember | None]) -> ExitStack:
+def add_progress_to_state_dicts(optimizer: Optimizer, saved: Callable[[], SavedMember | None]) -> ExitStack:
     """Add the progress to every state_dict that the optimizer returns.
 
     Args:
@@ -46,6 +46,6 @@ def save_progress(optimizer: Optimizer, saved: Callable[[], SavedMember | None])
     return hooks
 
 
-def keep_progress(optimizer: Optimizer, member: SavedMember) -> None:
+def store_progress_in_optimizer(optimizer: Optimizer, member: SavedMember) -> None:
     """Leave the progress in the optimizer, for a checkpoint that is written after the member has left."""
     optimizer.param_groups[0][KEY] = SavedProgress.of(member).text()

@@ -12,7 +12,7 @@ import torch
 from torch.optim import Optimizer
 
 from gossip.errors import SpecError
-from gossip.torch.optimizers import is_capturing
+from gossip.torch.optimizers import is_capturing_cuda_graph
 
 
 def require_rates(optimizer: Optimizer) -> None:
@@ -63,7 +63,7 @@ class ScaledRate:
 
 
 def _as_hook(call: Callable[[], None]) -> Any:
-    return torch.compiler.disable(lambda *_: None if is_capturing() else call())
+    return torch.compiler.disable(lambda *_: None if is_capturing_cuda_graph() else call())
 
 
 def set_rate(group: dict[str, Any], rate: Any) -> None:

@@ -65,9 +65,9 @@ def _measure_input(model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, An
     if torch.compiler.is_compiling() or (on_rms := _callbacks_by_module.pop(model, None)) is None:
         return
     inputs = args[0] if args else kwargs.get("pixel_values")
-    is_capturing = torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
+    is_capturing_cuda_graph = torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
     rms = 0.0
-    if isinstance(inputs, torch.Tensor) and inputs.is_floating_point() and not is_capturing:
+    if isinstance(inputs, torch.Tensor) and inputs.is_floating_point() and not is_capturing_cuda_graph:
         with suppress(RuntimeError):  # raised for sparse tensors, nested tensors, and tensors inside vmap
             rms = float(inputs.detach().float().square().mean().sqrt())
     on_rms(rms)

@@ -64,10 +64,10 @@ class WithPreprocessor:
     preprocessor: Any
 
 
-Same = Mapping[str, Any] | WithPreprocessor | None
+SameSettings = Mapping[str, Any] | WithPreprocessor | None
 
 
-def collect_settings(model: nn.Module, same: Same = None) -> dict[str, Any]:
+def collect_settings(model: nn.Module, same: SameSettings = None) -> dict[str, Any]:
     """Collect what members must agree on, as plain JSON values by name.
 
     Args:

@@ -133,7 +133,7 @@ def simulate(
         return UserLoop(exchanged_model, hook, step, partial(_score, module, evaluate))
 
     def workload(policy: PolicyConfig) -> tuple[Experiment, UserLoops]:
-        loops = UserLoops(partial(make_loop, policy), policy, draws_curves=True)
+        loops = UserLoops(partial(make_loop, policy), policy, evaluates_during_run=True)
         torch.manual_seed(seed + 1)
         return loop_experiment(loops.model, steps, "torch-simulated", scaling), loops
 

@@ -28,17 +28,23 @@ from gossip.loop.node import LoopOptions
 from gossip.loop.saved_member import SavedMember
 from gossip.torch.buffers import Buffers
 from gossip.torch.frozen_values import frozen_tensors
-from gossip.torch.optimizers import Optimizers, after_steps, parameter_owners, stepping_optimizer, unwrap_optimizers
+from gossip.torch.optimizers import (
+    Optimizers,
+    call_after_each_step,
+    parameter_owners,
+    stepping_optimizer,
+    unwrap_optimizers,
+)
 from gossip.torch.overwrites import DownloadGuard
 from gossip.torch.parameters import user_model
 from gossip.torch.privacy import Privacy
 from gossip.torch.rendezvous import find_process_group
 from gossip.torch.renormalisation import Renormalisation
 from gossip.torch.sampler import SwarmSampler
-from gossip.torch.saved_progress import keep_progress, loaded_progress, save_progress
+from gossip.torch.saved_progress import add_progress_to_state_dicts, loaded_progress, store_progress_in_optimizer
 from gossip.torch.scaled_rate import ScaledRate, require_rates
 from gossip.torch.scales import current_rate, optimizer_scales, watch_inputs
-from gossip.torch.settings import Same, collect_settings
+from gossip.torch.settings import SameSettings, collect_settings
 from gossip.torch.tensors import Tensors
 from gossip.torch.trained_values import TrainedValues
 
@@ -98,10 +104,10 @@ def hook_steps(
         for opt in optimizers:  # `controls()[0]` is the learning rate factor
             hooks.callback(ScaledRate(stepping_optimizer(opt), lambda: controls()[0]).remove)
         if on_step is not None:
-            hooks.enter_context(after_steps(optimizers[-1], on_step))
+            hooks.enter_context(call_after_each_step(optimizers[-1], on_step))
         if renormalise:
             for opt in optimizers:
-                hooks.enter_context(after_steps(opt, partial(update_layers, opt)))
+                hooks.enter_context(call_after_each_step(opt, partial(update_layers, opt)))
         return hooks.pop_all()
 
 
@@ -142,7 +148,7 @@ class Swarm(LoopMember):
         is_rank: bool = False,
         private_steps: int | None = None,
         values: TrainedValues | None = None,
-        same: Same = None,
+        same: SameSettings = None,
     ) -> None:
         """Join or start a swarm; see `join` for the arguments.
 
@@ -170,9 +176,9 @@ class Swarm(LoopMember):
         def guarded_loss() -> Any:
             # The loss decides which donors' models are accepted, so peers could learn about private data from that
             # choice. Check on every call, because Opacus may be added after joining.
-            return 0.0 if loss is None or privacy.is_on else loss()
+            return 0.0 if loss is None or privacy.uses_opacus else loss()
 
-        donor_loss = None if loss is None or privacy.is_on else guarded_loss
+        donor_loss = None if loss is None or privacy.uses_opacus else guarded_loss
         exchanged_model = user_model(model, optimizers, donor_loss, shared_buffers, options.rule, self._values)
         self._download_guard = DownloadGuard(model.parameters())
         self._has_stepped = False
@@ -203,7 +209,7 @@ class Swarm(LoopMember):
             on_step = self.step if counts_steps else None
             self._hooks = ExitStack() if is_rank else hook_steps(model, optimizer, controls, on_step, renormalise)
             self._hooks.enter_context(privacy_hooks)
-            self._hooks.enter_context(save_progress(optimizers[0], self.saved))
+            self._hooks.enter_context(add_progress_to_state_dicts(optimizers[0], self.saved))
             if not isinstance(model, jit.ScriptModule):  # TorchScript modules do not support hooks
                 self._hooks.callback(watch_inputs(model, self._on_inputs))
                 self._hooks.enter_context(model.register_load_state_dict_post_hook(_warn_on_load_state_dict))
@@ -213,12 +219,12 @@ class Swarm(LoopMember):
     @property
     def is_over(self) -> bool:
         """True when the run has ended, or this member has made its `private_steps`."""
-        return self._privacy.is_spent or super().is_over
+        return self._privacy.is_budget_spent or super().is_over
 
     @property
     def is_private(self) -> bool:
         """Whether this member trains with Opacus."""
-        return self._privacy.is_on
+        return self._privacy.uses_opacus
 
     def log(self, *, loss: Any = None, accuracy: float | None = None) -> None:
         """Report this member's metrics to the swarm. With Opacus, nothing is reported.
@@ -227,11 +233,11 @@ class Swarm(LoopMember):
             loss: The training loss, as a number or a tensor. It is read about once a second.
             accuracy: The accuracy, from 0 to 1.
         """
-        if not self._privacy.check():
+        if not self._privacy.detect_opacus():
             super().log(loss=loss, accuracy=accuracy)
 
     def _on_inputs(self, size: float) -> None:
-        if not self._privacy.check():
+        if not self._privacy.detect_opacus():
             self._scales.on_inputs(size)
             self._next_comparison_at = 0.0
 
@@ -265,7 +271,7 @@ class Swarm(LoopMember):
         # different pretrained weights.
         self._values.frozen.check()
         return msgspec.structs.replace(  # `unfrozen` is a bit mask of tensors, in hexadecimal
-            member, unfrozen=f"{int(member.unfrozen, 16) | self._model.frozen.newly_trained():x}"
+            member, unfrozen=f"{int(member.unfrozen, 16) | self._model.frozen.newly_trained_mask():x}"
         )
 
     def _after_step(self) -> None:
@@ -285,7 +291,7 @@ class Swarm(LoopMember):
         for warning in self._scales.warnings(status.scales for status in self._node.others):
             self._node.notify(warning)
         if local_sketch := self._buffers.sketch():
-            self._node.set_status(buffer_sketch=b"" if self._privacy.check() else local_sketch)
+            self._node.set_status(buffer_sketch=b"" if self._privacy.detect_opacus() else local_sketch)
             if new_warning := self._buffers.new_warning(
                 local_sketch, (status.buffer_sketch for status in self._node.others)
             ):
@@ -312,7 +318,7 @@ class Swarm(LoopMember):
 
     def sampler(self, data: Sized) -> SwarmSampler:
         """Return a sampler for a DataLoader, which shards a dataset among the current members."""
-        if self._privacy.check():
+        if self._privacy.detect_opacus():
             self._privacy.warn("other members know which samples swarm.sampler picks; use Opacus's Poisson sampling")
         return SwarmSampler(data, lambda: self._node.key, lambda: self._node.members)
 
@@ -326,9 +332,9 @@ class Swarm(LoopMember):
             # A private member that has no steps left to make keeps serving its peers until the run ends.
             if (
                 exc_type is None
-                and privacy.is_on
+                and privacy.uses_opacus
                 and not self._has_several_ranks
-                and (privacy.is_spent or not privacy.planned)
+                and (privacy.is_budget_spent or not privacy.step_limit)
             ):
                 wait_for(self._serve_until_end(ignore_idle=True))
         except BaseException as interruption:
@@ -340,4 +346,4 @@ class Swarm(LoopMember):
                 self._values.copies.on_final_model()
             if self.saved_on_exit is not None:
                 _departed_members[self.model] = self.saved_on_exit
-                keep_progress(self._optimizers[0], self.saved_on_exit)
+                store_progress_in_optimizer(self._optimizers[0], self.saved_on_exit)

@@ -169,7 +169,7 @@ class Judge:
             return "unclear", "its loss has changed too much in its latest steps; try again later"
         comparison = self._compare(steps, work, comparable, config.sampled_steps, claims.progress)
         if not comparison.are_losses_genuine:
-            comparison = self._compare(steps, work, comparable, config.sampled_steps_in_doubt, claims.progress)
+            comparison = self._compare(steps, work, comparable, config.second_round_steps, claims.progress)
         measurements |= {
             "steps_computed": len(comparison.step_indices),
             "loss_correlation": round(comparison.correlation, 3),
@@ -331,7 +331,9 @@ def _reason_for_doubt(work: Work, claims: Claims, config: AuditConfig) -> str:
     training_s = float(work.batches[-required_steps:].sum(dtype=np.int64)) / claims.samples_per_s
     if claims.answer_s > config.answer_time_share_max * training_s:
         return f"it took {claims.answer_s:.1f} s to answer, for steps that took {training_s:.1f} s; try again later"
-    ahead_max = config.ahead_s_max * claims.samples_per_s + config.ahead_steps_max * int(work.batches[-1])
+    ahead_max = config.evidence_lead_s_max * claims.samples_per_s + config.evidence_lead_steps_max * int(
+        work.batches[-1]
+    )
     if work.samples > claims.samples + ahead_max:
         return f"its evidence covers {work.samples:,} samples, but it has reported only {claims.samples:,} to the swarm"
     return ""

@@ -99,7 +99,7 @@ class Batches:
         source = self._dataset.train_images
         # The indices are in range, so mode "clip" changes none of them. It avoids the temporary copy of mode "raise".
         self._dataset.train_labels.take(indices, 0, labels, "clip")
-        if self._augmentation.is_none:
+        if self._augmentation.is_disabled:
             source.take(indices, 0, images, "clip")
         else:
             augmentation = self._augmentation
@@ -109,7 +109,7 @@ class Batches:
             augment(
                 source,
                 indices,
-                augmentation.is_flipped,
+                augmentation.has_random_flip,
                 augmentation.margin,
                 self._padding_pixel,
                 self._seed,

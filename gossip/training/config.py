@@ -175,7 +175,7 @@ class AuditConfig:
     sampled_steps: int = 512
     # Steps that are recomputed in a second round, if the first does not confirm the work. A higher value costs time. A
     # lower value leaves cheaters "unclear" for more audits.
-    sampled_steps_in_doubt: int = 1_536
+    second_round_steps: int = 1_536
     # Steps are drawn from this most recent fraction of the member's steps, or from up to half in a short run. A higher
     # value includes steps of a very different model, whose losses correlate less. A lower value checks less of the
     # work.
@@ -241,11 +241,11 @@ class AuditConfig:
     # step, so in that time a cheater can compute at most a quarter of these steps' losses. A higher value lets it
     # compute more of them when asked. A lower value leaves members on slow connections "unclear".
     answer_time_share_max: float = 1 / 12
-    # The evidence may be ahead of the member's last status report by `ahead_s_max` seconds plus `ahead_steps_max`
-    # steps. A higher value lets a member understate its speed, to gain time for the answer. A lower value gives the
-    # verdict "unclear" if a member's status reports are delayed.
-    ahead_s_max: float = 60.0
-    ahead_steps_max: int = 100
+    # The evidence may be ahead of the member's last status report by `evidence_lead_s_max` seconds plus
+    # `evidence_lead_steps_max` steps. A higher value lets a member understate its speed, to gain time for the answer. A
+    # lower value gives the verdict "unclear" if a member's status reports are delayed.
+    evidence_lead_s_max: float = 60.0
+    evidence_lead_steps_max: int = 100
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -261,11 +261,11 @@ class RangeTestConfig:
     # The loss has also diverged when it has lost this fraction of its improvement. Once a network's units have
     # died, its loss stays at a level that may never reach `diverged_loss_ratio`. The trade-off is the same as for
     # that ratio.
-    gain_lost_share_max: float = 0.75
+    lost_improvement_share_max: float = 0.75
     # Smallest decrease of the loss that counts as learning, as a fraction of the first loss.
-    # `gain_lost_share_max` applies only once the loss has fallen twice as far. A higher value gives no
+    # `lost_improvement_share_max` applies only once the loss has fallen twice as far. A higher value gives no
     # suggestion for models that learn slowly. A lower value suggests rates based on noise.
-    gain_share_min: float = 0.05
+    relative_improvement_min: float = 0.05
     # Standard deviation of the Gaussian that smooths the loss curve, in units of log10(learning rate). A higher value
     # blurs the steepest point. A lower value mistakes noise for the steepest point.
     smoothing_decades: float = 0.1
@@ -303,4 +303,4 @@ class RetentionConfig:
     average_weight: float = 0.1
 
 
-RETENTION = RetentionConfig()
+RETENTION_DEFAULTS = RetentionConfig()

@@ -32,7 +32,7 @@ from gossip.mixing.replica import Incoming, Outgoing
 from gossip.mixing.statistics import MixStatistics
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import FragmentRequest, Purpose, fingerprint_index
-from gossip.training.interface import NodeTrainer, Retaining, TrainerState, WorkerThread
+from gossip.training.interface import ClassRetainingTrainer, NodeTrainer, TrainerState, WorkerThread
 
 # Size of the largest trainer state that is copied before it is written to disk. A larger state is written directly
 # while training goes on. Copying it would take three more model-sized vectors, and stall training for a second with 125
@@ -98,7 +98,7 @@ class EffectStages:
             ev.LoadFragment: self._load_fragment,
             ev.CompareDonors: lambda e: [Stage(trainer.loss_thread, lambda _: trainer.compare_donors(e.donors))],
             ev.AcceptFragments: lambda e: [self._store_thread_stage(self._accept_fragments)],
-            ev.TakeFragments: lambda e: [self._trainer_thread_stage(trainer.transfer.begin)],
+            ev.BeginModelDownload: lambda e: [self._trainer_thread_stage(trainer.transfer.begin)],
             ev.DropFragments: lambda e: [self._trainer_thread_stage(trainer.transfer.drop)],
             ev.SaveCheckpoint: self._save_checkpoint,
             ev.SetProgress: lambda e: [
@@ -111,10 +111,10 @@ class EffectStages:
             ev.SetBatch: lambda e: [self._trainer_thread_stage(lambda: setattr(trainer, "batch", e.batch))],
             ev.SetPeriod: lambda e: [self._trainer_thread_stage(lambda: setattr(trainer, "period", e.every_steps))],
             ev.Evaluate: self._evaluate,
-            ev.TakeShared: lambda e: [self._trainer_thread_stage(lambda: trainer.add_shared_samples(e.parcel))],
+            ev.AddSharedSamples: lambda e: [self._trainer_thread_stage(lambda: trainer.add_shared_samples(e.parcel))],
             ev.PrepareAuditEvidence: self._prepare_audit_evidence,
         }
-        if isinstance(trainer, Retaining):
+        if isinstance(trainer, ClassRetainingTrainer):
             self._chains[ev.TakeSnapshot] = lambda e: [self._trainer_thread_stage(trainer.take_snapshot)]
             self._chains[ev.RetainClasses] = lambda e: [self._trainer_thread_stage(lambda: trainer.retain(e.labels))]
 

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from gossip.models.interface import Evaluation
 from gossip.training.config import HEALTH_DEFAULTS, HealthConfig
-from gossip.training.loss_watch import Finding, LossWatch, far_above_best
+from gossip.training.loss_watch import Finding, LossWatch, far_above_best_finding
 
 # The minimum and maximum number of earlier checks over which a layer's median gradient is computed.
 GRADIENT_HISTORY_MIN, GRADIENT_HISTORY_MAX = 5, 21
@@ -133,15 +133,17 @@ class Health:
         has_many_classes = self._chance_loss > math.log(self._config.few_classes)
         return has_many_classes and evaluation.accuracy < self._chance_accuracy + noise
 
-    def before(self, step: int, x: NDArray[np.float32]) -> list[NDArray[np.float32]] | None:
+    def weights_before_step(self, step: int, x: NDArray[np.float32]) -> list[NDArray[np.float32]] | None:
         """Copy a sample of the weights before a step, for `on_step`. Return None if this step is not checked."""
         is_due = (step + 1) % self._config.layer_check_every_steps == 0
         return [x[layer.part].copy() for layer in self._layers] if is_due else None
 
-    def on_step(self, before: list[NDArray[np.float32]], x: NDArray[np.float32], gradient: NDArray[np.float32]) -> None:
+    def on_step(
+        self, weights_before_step: list[NDArray[np.float32]], x: NDArray[np.float32], gradient: NDArray[np.float32]
+    ) -> None:
         """Check the layers after a step. gradient: float32, as long as x."""
         gradients = [_rms(gradient[layer.part]) for layer in self._layers]
-        for layer, weights, gradient_rms in zip(self._layers, before, gradients, strict=True):
+        for layer, weights, gradient_rms in zip(self._layers, weights_before_step, gradients, strict=True):
             self._check_layer(layer, _rms(weights), gradient_rms, _rms(x[layer.part] - weights), max(gradients))
 
     def on_event(self, name: str, fields: Mapping[str, Any]) -> None:
@@ -191,7 +193,7 @@ class Health:
         has_collapsed = (
             has_forgotten and train_loss > config.relapse_share * self._chance_loss and self._losses.is_non_iid
         )
-        self._report_if_confirmed(has_collapsed, "", far_above_best(self._step, loss, self._best_held_out_loss))
+        self._report_if_confirmed(has_collapsed, "", far_above_best_finding(self._step, loss, self._best_held_out_loss))
         self._compare_data(train_loss, highest_held_out_loss)
 
     def _end_interval(self, held_out: float) -> tuple[float, float] | None:
@@ -319,7 +321,7 @@ class Health:
         ))  # fmt: skip
         layer.gradients = [*layer.gradients, gradient][-GRADIENT_HISTORY_MAX:]
 
-    def on_harmful(self, members: Iterable[bytes]) -> None:
+    def report_harmful_members(self, members: Iterable[bytes]) -> None:
         """Report, once each, members whose updates make the model worse."""
         for name in sorted(member.hex()[:8] for member in members):
             if name not in self._reported:

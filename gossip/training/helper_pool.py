@@ -29,14 +29,14 @@ HELPERS_MAX = 8  # additional helpers would be idle while the longest steps fini
 LAST_KERNEL_BY_STEP: dict[str, Any] = {
     "a step": step.loss_and_grad,
     "exchanges": absmax.dequantise,
-    "a shared step": step.loss_and_grad_together,
+    "a shared step": step.loss_and_grad_in_team,
     "an evaluation": step.evaluate,
     "optimizers": optimizer.clip,
     "augmentation": augment.augment,
     "threads": denormals.flush_denormals,
 }
 # These warm-up steps reuse functions that "a step" compiles, so they wait for it.
-AFTER_TRAINING_STEP = ("a shared step", "an evaluation")
+STEPS_AFTER_TRAINING_STEP = ("a shared step", "an evaluation")
 
 
 class Helpers:
@@ -108,13 +108,13 @@ class Helpers:
 
     def _may_start(self, name: str) -> bool:
         unfinished = {*self._waiting_steps, *self._running_steps}
-        if name in AFTER_TRAINING_STEP:
+        if name in STEPS_AFTER_TRAINING_STEP:
             return "a step" not in unfinished
         # "a step" waits for the common kernels, which are the steps that LAST_KERNEL_BY_STEP does not list.
         return name != "a step" or unfinished <= LAST_KERNEL_BY_STEP.keys()
 
 
-def missing() -> list[str]:
+def uncached_steps() -> list[str]:
     """Return the warm-up steps whose kernels are not yet cached for this processor."""
     return [
         *uncached_functions(),

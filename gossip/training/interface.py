@@ -138,7 +138,7 @@ class NodeTrainer(Protocol):
 
 
 @runtime_checkable
-class Retaining(Protocol):
+class ClassRetainingTrainer(Protocol):
     """A trainer that can keep its model from forgetting the classes of members that have left (retention.py).
 
     A user's loop cannot do this, because the library does not control its loss.

@@ -79,7 +79,7 @@ class LossWatch:
     def on_loss(self, step: int, loss: float, rate_share: float = 1.0) -> list[Finding]:
         """Record a loss, and return any new findings. `rate_share` is the learning rate divided by its peak."""
         if not math.isfinite(loss):
-            return self._report_once(not_finite(step, loss))
+            return self._report_once(non_finite_loss_finding(step, loss))
         config = self._config
         count = self.totals[0] + 1
         self.totals = count, self.totals[1] + loss
@@ -148,7 +148,7 @@ class LossWatch:
             return self._report_once(_stays_high_finding(step, step - high.since_step, self.mean, self._best_loss))
         if self.mean > config.above_chance_ratio * self._chance_loss:
             return self._report_once(_above_chance_finding(step, self.mean, self._chance_loss))
-        return self._report_once(far_above_best(step, self.mean, self._best_loss))
+        return self._report_once(far_above_best_finding(step, self.mean, self._best_loss))
 
     def _check_progress(self, step: int) -> list[Finding]:
         steps = min(self.totals[0], self._full_steps / MEAN_RATE_SHARE)
@@ -163,7 +163,7 @@ class LossWatch:
         return [finding]
 
 
-def not_finite(step: int, loss: float) -> Finding:
+def non_finite_loss_finding(step: int, loss: float) -> Finding:
     return Finding(
         "not finite",
         f"the loss became {loss} at step {step:,}",
@@ -173,7 +173,7 @@ def not_finite(step: int, loss: float) -> Finding:
     )
 
 
-def above_start(step: int, mean: float, first: float) -> Finding:
+def loss_above_start_finding(step: int, mean: float, first: float) -> Finding:
     return Finding(
         "loss above its start",
         f"the loss is {mean:.3g} at step {step:,}, and began at {first:.3g}",
@@ -182,7 +182,7 @@ def above_start(step: int, mean: float, first: float) -> Finding:
     )
 
 
-def far_above_best(step: int, mean: float, best: float) -> Finding:
+def far_above_best_finding(step: int, mean: float, best: float) -> Finding:
     return Finding(
         "loss far above its best",
         f"the loss is {mean:.3g} at step {step:,}, and was {best:.3g}",

@@ -37,14 +37,14 @@ MUON_SIDE_MAX = 512  # limit on a matrix's shorter side; the cost grows with its
 # Number of parameters that a transform updates in one go, which takes about 5 ms. The trainer handles exchanges between
 # two such parts. An uninterrupted step over 125 million parameters takes 0.2 s, and each of an exchange's three stages
 # would have to wait for such a step (analysis/bench/large.py measures two such nodes on a link of 100 Mbit/s).
-PART = 1 << 22
+PART_PARAMETERS_MAX = 1 << 22
 
 
 class Step(NamedTuple):
     """The inputs of one optimizer step. A transform may change x and gradient."""
 
     segments: NDArray[np.void]  # (start, end, kind) ranges of x; the dtype is gossip.kernels.optimizer.SEGMENT
-    parts: list[NDArray[np.void]]  # the same parameters except Muon's, at most PART at a time
+    parts: list[NDArray[np.void]]  # the same parameters except Muon's, at most PART_PARAMETERS_MAX at a time
     serve_exchanges: Callable[[], None]  # called between parts; may change x
     x: Vector
     gradient: Vector
@@ -186,11 +186,11 @@ def remove_slots(segments: NDArray[np.void], slots: Sequence[Slot]) -> NDArray[n
 
 
 def split_into_parts(segments: NDArray[np.void]) -> list[NDArray[np.void]]:
-    """Split the segments into parts of at most PART parameters, in the same order; one part for most models."""
-    if sum(int(row["end"] - row["start"]) for row in segments) <= PART:
+    """Split the segments into parts of at most PART_PARAMETERS_MAX parameters, in order. Most models have one."""
+    if sum(int(row["end"] - row["start"]) for row in segments) <= PART_PARAMETERS_MAX:
         return [segments]
     parts: list[list[tuple[int, int, int]]] = [[]]
-    capacity = PART
+    capacity = PART_PARAMETERS_MAX
     for start, end, kind in segments.tolist():
         while start < end:
             count = min(capacity, end - start)
@@ -199,7 +199,7 @@ def split_into_parts(segments: NDArray[np.void]) -> list[NDArray[np.void]]:
             capacity = capacity - count
             if capacity == 0:
                 parts = [*parts, []]
-                capacity = PART
+                capacity = PART_PARAMETERS_MAX
     return [np.array(rows, segments.dtype) for rows in parts if rows]
 
 

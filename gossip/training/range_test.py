@@ -80,7 +80,7 @@ def range_test(
 
 def _losses(trainer: Trainer, rates: Sequence[float]) -> Iterator[float]:
     # Move the trainer to the peak of its schedule, where each step uses `learning_rate` unscaled by warm-up or decay.
-    trainer.progress = trainer.peak_at
+    trainer.progress = trainer.peak_rate_progress
     for rate in rates:
         trainer.learning_rate = rate
         yield trainer.step()
@@ -107,8 +107,8 @@ class _LossMonitor:
             self._first_loss = mean
         self._best_loss = min(self._best_loss, mean)
         improvement = self._first_loss - self._best_loss
-        has_learned = improvement > 2 * config.gain_share_min * self._first_loss
-        has_relapsed = has_learned and mean > self._best_loss + config.gain_lost_share_max * improvement
+        has_learned = improvement > 2 * config.relative_improvement_min * self._first_loss
+        has_relapsed = has_learned and mean > self._best_loss + config.lost_improvement_share_max * improvement
         return mean > config.diverged_loss_ratio * self._best_loss or has_relapsed
 
 
@@ -130,7 +130,7 @@ def suggest(curve: Curve, config: RangeTestConfig = RANGE_TEST_DEFAULTS) -> Sugg
     """Return a rate to train with, and the reason for it."""
     best_index = int(curve.smoothed.argmin())
     improvement = float(curve.smoothed[0] - curve.smoothed[best_index])
-    if best_index < 2 or improvement < config.gain_share_min * curve.smoothed[0]:
+    if best_index < 2 or improvement < config.relative_improvement_min * curve.smoothed[0]:
         return Suggestion(None, None, "the loss never fell: try more steps, a lower first rate, or another model")
     slopes = np.gradient(curve.smoothed, np.log10(curve.rates))[: best_index + 1]
     steepest = float(curve.rates[int(slopes.argmin())])

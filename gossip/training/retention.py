@@ -21,8 +21,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.kernels.optimizer import STATISTIC
-from gossip.models.interface import Classifying, FlatModel, Layered, model_segments
-from gossip.training.config import RETENTION, RetentionConfig
+from gossip.models.interface import FlatModel, HasLayerDiagnostics, HasOutputBiases, model_segments
+from gossip.training.config import RETENTION_DEFAULTS, RetentionConfig
 
 Vector = NDArray[np.float32]
 LOGIT_MASK_OFFSET = np.float32(30.0)  # lowers a logit so far that its probability is 0 in float32 sums
@@ -41,14 +41,14 @@ class Snapshot(NamedTuple):
 class Retention:
     """The classes that one trainer retains, and up to four copies of its model."""
 
-    def __init__(self, model: FlatModel, config: RetentionConfig = RETENTION, decay: float = 0.0) -> None:
+    def __init__(self, model: FlatModel, config: RetentionConfig = RETENTION_DEFAULTS, decay: float = 0.0) -> None:
         """`decay` is the weight decay that the optimizer adds to the gradient."""
         self._model = model
         self.config = config
         self._decay = np.float32(decay)
-        biases = model.output_biases if isinstance(model, Classifying) else None
+        biases = model.output_biases if isinstance(model, HasOutputBiases) else None
         self._biases = np.arange(0) if biases is None else np.arange(biases.start, biases.end)
-        layers = model.weights.values() if isinstance(model, Layered) else ()
+        layers = model.weights.values() if isinstance(model, HasLayerDiagnostics) else ()
         # The output layer's weights, unless they are frozen: a row for each class.
         self._output_weights = next((span for span in layers if biases is not None and span.stop == biases.start), None)
         self.labels = np.zeros(0, np.int64)  # the labels of the retained classes
@@ -82,7 +82,7 @@ class Retention:
         weight = np.float32(self.config.average_weight)
         mean, probabilities = self._average
         mean += weight * (x - mean)
-        if self._biases.size and isinstance(self._model, Classifying):
+        if self._biases.size and isinstance(self._model, HasOutputBiases):
             # The gradient of a class's bias is its mean probability minus its mean target. For a class that this node
             # lacks, that target comes only from label smoothing, so adding it back gives the probability.
             batch_probabilities = gradient[self._biases] + np.float32(self._model.smoothing / len(self._biases))
@@ -101,7 +101,7 @@ class Retention:
         if not labels:
             self._anchor = None
         elif has_new_class and snapshot is None:
-            self.start_over(x)
+            self.discard_snapshots(x)
         elif has_new_class and snapshot is not None:
             # Discard any newer snapshot, which may have been taken after the departure.
             self._anchor = self._latest_snapshot = snapshot
@@ -110,7 +110,7 @@ class Retention:
             return True
         return False
 
-    def start_over(self, x: Vector) -> None:
+    def discard_snapshots(self, x: Vector) -> None:
         """Discard the snapshots after the model was replaced, and make x the anchor."""
         self._confirmed_snapshot = self._latest_snapshot = self._average = None
         self._anchor = Snapshot(x.copy(), np.zeros(0, np.float32)) if self.labels.size else None
@@ -151,7 +151,7 @@ class Retention:
 
     def _calibration_gradient(self, x: Vector, images: NDArray[np.uint8], anchor_probabilities: Vector) -> Vector:
         """Return the bias gradient that moves the retained classes towards their mean probabilities at the anchor."""
-        assert isinstance(self._model, Classifying)
+        assert isinstance(self._model, HasOutputBiases)
         config = self.config
         logits = self._model.logits(x, images)
         exponentials = np.exp(logits - logits.max(1, keepdims=True))

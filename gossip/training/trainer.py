@@ -27,7 +27,7 @@ from numpy.typing import NDArray
 from gossip.codec.projections import Tensor
 from gossip.codec.work import PARAMETERS_MAX, Work, audited_parameters
 from gossip.data.arriving import ArrivingData, ChunkSampler
-from gossip.data.chunks import Inputs, are_bounded, decode_chunk_samples, dtype_of
+from gossip.data.chunks import Inputs, are_values_in_range, decode_chunk_samples, dtype_of
 from gossip.data.sampler import Sampler
 from gossip.data.store import Dataset
 from gossip.errors import DataError
@@ -39,11 +39,11 @@ from gossip.mixing.frozen import Frozen
 from gossip.mixing.replica import Replica
 from gossip.mixing.store import ParameterStore
 from gossip.models.interface import (
-    Diagnosing,
+    CanDiagnoseNonFiniteLoss,
     Evaluation,
     FlatModel,
-    Layered,
-    Renormalising,
+    HasLayerDiagnostics,
+    SupportsBatchRenormalisation,
     has_initial_weights,
     hidden_weight_slots,
     model_segments,
@@ -136,7 +136,7 @@ class Trainer:
         self.policy = self.replica.policy
         self.transfer = ModelTransfer(self.replica)
         self._renormalising_model = (
-            model if running_statistic_slices(model) and isinstance(model, Renormalising) else None
+            model if running_statistic_slices(model) and isinstance(model, SupportsBatchRenormalisation) else None
         )
         self.batch = spec.initial_batch
         self.batches = Batches(dataset, shard, spec.batch_max, order_seed, spec.augmentation, spec.class_weights)
@@ -172,29 +172,29 @@ class Trainer:
         is_weighted_table = self.batches.weights is not None and dataset.train_images.shape[1] == 1
         self._probe_size = WEIGHTED_TABLE_PROBE_SAMPLES if is_weighted_table else PROBE_SAMPLES
         self._choose_probe()
-        self.evaluated_max = self._probe_size  # upper limit on the number of samples in `evaluate_probe`
+        self.evaluation_samples_max = self._probe_size  # upper limit on the number of samples in `evaluate_probe`
         self.common: CommonSamples | None = None
-        self._shared = SharedSamples(model.classes if isinstance(model, Layered) else 0)
+        self._shared_samples = SharedSamples(model.classes if isinstance(model, HasLayerDiagnostics) else 0)
         images = dataset.train_images
         labels = dataset.train_labels
         if isinstance(shard, ChunkSampler):  # use the chunks that have arrived: each represents the whole data set
             self._use_common_samples(evenly_spaced_samples(images, labels, shard.round_indices()))
         elif dataset.is_own:  # private data: common samples are available only once peers have shared some
-            self._shared.add(images, labels, self.batches.resample_by_weight(shard))
+            self._shared_samples.add(images, labels, self.batches.resample_by_weight(shard))
         else:
             self._use_common_samples(
                 evenly_spaced_samples(images, labels, self.batches.resample_by_weight(np.arange(len(labels))))
             )
 
     def _new_health(self) -> Health:
-        if not isinstance(self.model, Layered):
+        if not isinstance(self.model, HasLayerDiagnostics):
             return Health({})
         has_images = self._dataset.train_images.shape[1] > 1
-        can_augment = has_images and self._spec.augmentation.is_none
+        can_augment = has_images and self._spec.augmentation.is_disabled
         return Health(self.model.weights, math.log(self.model.classes), self.evaluate_probe, can_augment=can_augment)
 
     @property
-    def peak_at(self) -> float:
+    def peak_rate_progress(self) -> float:
         """The progress at which the learning rate is at its peak."""
         return self._spec.warmup
 
@@ -209,7 +209,7 @@ class Trainer:
         if self.store.frozen.any and has_initial_weights(self.model):
             self.store.frozen.copy(self.model.init(self._seed), self.x, self.store.ref)
         if ramp_steps:  # the model was just downloaded, so our snapshots are stale
-            self.retention.start_over(self.x)
+            self.retention.discard_snapshots(self.x)
         self.policy.on_new_state()
         if ramp_steps:
             self._ramp_start_step = self.steps
@@ -276,12 +276,16 @@ class Trainer:
         self.health.on_loss(self.steps, loss, rate / self.learning_rate if rate else 0.0)
         if math.isfinite(loss):
             # Skip the layer checks at the start and end of the schedule, where updates are meant to be tiny.
-            before = self.health.before(self.steps, self.x) if rate > HEALTH_RATE_MIN * self.learning_rate else None
+            weights_before_step = (
+                self.health.weights_before_step(self.steps, self.x)
+                if rate > HEALTH_RATE_MIN * self.learning_rate
+                else None
+            )
             # Damp the step if the rate was scaled up for the number of members. Averaging their models removes gradient
             # noise, but does not prevent overshooting in steep directions.
             self.optimizer.step(self.x, self.gradient, rate, self.serve_exchanges, loss, 1 / max(1.0, self.rate_scale))
-            if before is not None and isinstance(self.model, Layered):
-                self.health.on_step(before, self.x, self.gradient)
+            if weights_before_step is not None and isinstance(self.model, HasLayerDiagnostics):
+                self.health.on_step(weights_before_step, self.x, self.gradient)
                 self.health.on_dead_relu_fractions(self.model.dead_relu_fractions())
         else:
             self._on_divergence(images, labels)
@@ -311,7 +315,7 @@ class Trainer:
     def retain(self, labels: tuple[int, ...]) -> None:
         """Protect these classes from being forgotten, except those for which we have own or shared samples."""
         self._absent_labels = labels
-        classes = self.model.classes if isinstance(self.model, Layered) else 0
+        classes = self.model.classes if isinstance(self.model, HasLayerDiagnostics) else 0
         absent = np.setdiff1d([label for label in labels if label < classes], self._dataset.train_labels)
         if self.retention.retain(absent.tolist(), self.x):
             if (momentum := self.optimizer.momentum) is not None:
@@ -328,7 +332,7 @@ class Trainer:
         # members have shared. The model memorises these, and relative to a loss near 0 even honest updates look
         # harmful.
         if not self._dataset.is_own:
-            self.health.on_harmful(self.policy.trust.distrusted)
+            self.health.report_harmful_members(self.policy.trust.distrusted)
 
     def _use_common_samples(self, samples: Samples) -> None:
         """Judge peers' updates on these samples from now on."""
@@ -343,7 +347,7 @@ class Trainer:
 
     def _on_divergence(self, images: Inputs, labels: NDArray[np.uint16]) -> None:
         """Find the layer that diverged, and fill x with NaN so that it cannot be exchanged, downloaded or saved."""
-        if isinstance(self.model, Diagnosing):
+        if isinstance(self.model, CanDiagnoseNonFiniteLoss):
             self.non_finite_layer = self.model.diagnose_non_finite(self.x, images, labels)
         self.x[: self.model.dim] = np.nan
 
@@ -367,8 +371,8 @@ class Trainer:
         """Evaluate on the probe, a small held-out subset that is fixed once enough samples have arrived."""
         if len(self._probe_labels) < min(self._probe_size, len(self._dataset.test_labels)):
             self._choose_probe()
-        images = self._probe_images[: self.evaluated_max]
-        labels = self._probe_labels[: self.evaluated_max]
+        images = self._probe_images[: self.evaluation_samples_max]
+        labels = self._probe_labels[: self.evaluation_samples_max]
         evaluation = _with_class_scores(self.model.evaluate(self.x, images, labels), labels)
         return evaluation if self._dataset.is_own and not self._dataset.is_given else replace(evaluation, scores=())
 
@@ -391,8 +395,8 @@ class Trainer:
             return evaluation
         # Evaluate the parameters as of their last exchange, because our steps since then favour our own classes.
         if self._dataset.is_own or self.policy.is_non_iid:
-            images = self._probe_images[: self.evaluated_max]
-            labels = self._probe_labels[: self.evaluated_max]
+            images = self._probe_images[: self.evaluation_samples_max]
+            labels = self._probe_labels[: self.evaluation_samples_max]
             stopping_evaluation = _with_class_scores(self.model.evaluate(self.store.ref, images, labels), labels)
         return replace(
             evaluation,
@@ -435,13 +439,18 @@ class Trainer:
         """
         own_images = self._dataset.train_images
         images, labels = decode_chunk_samples(parcel, own_images.shape[1:], dtype_of(own_images))
-        classes = self.model.classes if isinstance(self.model, Layered) else 0
-        if isinstance(self._dataset, Dataset) and len(labels) and labels.max() < classes and are_bounded(images):
+        classes = self.model.classes if isinstance(self.model, HasLayerDiagnostics) else 0
+        if (
+            isinstance(self._dataset, Dataset)
+            and len(labels)
+            and labels.max() < classes
+            and are_values_in_range(images)
+        ):
             self._dataset = self._dataset.with_extra_samples(images, labels)
             self.batches.take(self._dataset, len(labels))
             # Balance the classes as the sharing peer does in its training, or that peer's updates would seem harmful.
             rows = np.arange(len(labels))
-            self._shared.add(
+            self._shared_samples.add(
                 images, labels, rows if self._spec.class_weights == "none" else balance_if_skewed(rows, labels)
             )
             self.retain(self._absent_labels)
@@ -449,7 +458,7 @@ class Trainer:
             if (
                 self._dataset.is_own
                 and not self._dataset.is_given
-                and (common_samples := self._shared.representative_samples())
+                and (common_samples := self._shared_samples.representative_samples())
             ):
                 self._use_common_samples(common_samples)
 

@@ -25,7 +25,7 @@ from gossip.kernels.denormals import flush_denormals
 from gossip.mixing import warmup as exchanges
 from gossip.models.layers import resolve_layers
 from gossip.models.model import Model, build_model
-from gossip.training.helper_pool import Helpers, OnStep, helper_count, missing
+from gossip.training.helper_pool import Helpers, OnStep, helper_count, uncached_steps
 
 # Warm-up steps that call `shared` kernels, which must be compiled first.
 STEPS_USING_SHARED_KERNELS = ("a step", "a shared step", "an evaluation")
@@ -48,7 +48,7 @@ def warm_up(on_step: OnStep = lambda done, total, name: None) -> None:
 def compile_kernels(on_step: OnStep, while_compiling: Callable[[], object] = lambda: None) -> None:
     """Like `warm_up`, but always use helper processes for missing kernels, and call `while_compiling` as they run."""
     count = helper_count()
-    with Helpers(count, missing() if count else ()) as helpers:
+    with Helpers(count, uncached_steps() if count else ()) as helpers:
         while_compiling()
         helpers.wait(on_step)
     if helpers.total:

@@ -15,8 +15,8 @@ from pathlib import Path
 import numpy as np
 
 from gossip.codec.body import Encoded
-from gossip.codec.difference import BITS_MAX, EXACT, bits_for, decode_difference, encode_difference
-from gossip.codec.fragment import blocks_in
+from gossip.codec.difference import BITS_MAX, FLOAT32_BITS, bits_for, decode_difference, encode_difference
+from gossip.codec.fragment import blocks_in_fragment
 from gossip.codec.interface import Blocks, Vector
 from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
 from gossip.protocol.interface.messages import FragmentRequest, Purpose
@@ -33,11 +33,11 @@ FINE_BITS = 2
 FINAL_ERROR_PER_DISTANCE = 0.09
 
 
-def starting_weights(form: ModelStorageFormat, read: Read, folder: Path, layout: int) -> Snapshot:
+def starting_weights(storage_format: ModelStorageFormat, read: Read, folder: Path, layout: int) -> Snapshot:
     """Return the weights with which this member first joined. If the folder has none, save the current ones.
 
     Args:
-        form: The model's size and dtype.
+        storage_format: The model's size and dtype.
         read: Reads blocks of the model.
         folder: The member's run folder.
         layout: Identifies the parameter layout. Saved weights of any other layout are deleted.
@@ -48,7 +48,7 @@ def starting_weights(form: ModelStorageFormat, read: Read, folder: Path, layout:
     path = folder.absolute() / f"start-{layout:x}.weights"  # the user's loop may change its working directory
     for stale_path in {*path.parent.glob("start-*.weights")} - {path}:
         stale_path.unlink()
-    return Snapshot(form, read, path)
+    return Snapshot(storage_format, read, path)
 
 
 class Differences:
@@ -65,12 +65,12 @@ class Differences:
         self.start = start
         self.read = read
         self.is_coarse = is_coarse
-        self.digests = tuple(map(start.digest, start.form.fragments()))
+        self.digests = tuple(map(start.digest, start.storage_format.fragments()))
         self.final_distance = 0.0  # relative distance between members; if above 0, the final mean uses fewer bits
 
     def encode(self, request: FragmentRequest, x: Vector) -> Encoded:
         """Encode the requested fragment, given its finite values x, float32[n, BLOCK]."""
-        blocks = blocks_in(self.start.form.blocks, request.index)
+        blocks = blocks_in_fragment(self.start.storage_format.blocks, request.index)
         has_same_starting_weights = request.start == self.digests[request.index]
         # In the calls of `_encode`, True sends the difference from the starting weights, and False absolute values.
         if request.purpose == Purpose.FINAL:  # the models are downloaded for the mean at the end of the run
@@ -88,22 +88,22 @@ class Differences:
 
     def decode(self, blocks: Blocks, body: bytes) -> tuple[Vector, Vector]:
         """Return a fragment's values, float32[n, BLOCK], and each block's rms error. Raises PeerError if malformed."""
-        x, noise, is_from_start = decode_difference(body, blocks.size)
-        return x + self.start.read(blocks) if is_from_start else x, noise
+        x, noise, is_relative_to_initial = decode_difference(body, blocks.size)
+        return x + self.start.read(blocks) if is_relative_to_initial else x, noise
 
     def _encode(
-        self, blocks: Blocks, x: Vector, is_from_start: bool, extra_bits: int, allowed_error: float = 0.0
+        self, blocks: Blocks, x: Vector, is_relative_to_initial: bool, extra_bits: int, allowed_error: float = 0.0
     ) -> Encoded:
-        """Choose a bit width, and encode x or, if `is_from_start`, its difference from the starting weights.
+        """Choose a bit width, and encode x or, if `is_relative_to_initial`, its difference from the starting weights.
 
         `allowed_error`, a share of the weights' rms, may lower the width.
         """
         # Send buffers and huge values unrounded. Running variances in one block may differ by many orders of magnitude.
-        if blocks[-1] >= self.start.form.trained_blocks or np.abs(x).max() > MAGNITUDE_MAX / 2:
-            return encode_difference(x, EXACT, False)
-        values = x - self.start.read(blocks) if is_from_start else x
+        if blocks[-1] >= self.start.storage_format.trained_blocks or np.abs(x).max() > MAGNITUDE_MAX / 2:
+            return encode_difference(x, FLOAT32_BITS, False)
+        values = x - self.start.read(blocks) if is_relative_to_initial else x
         weight_rms = float(np.sqrt(np.median(np.einsum("ij,ij->i", x, x)) / BLOCK))
         bits = bits_for(values, RELATIVE_ERROR_MAX * weight_rms) + extra_bits
         if allowed_error:
             bits = min(bits, max(1 + extra_bits, bits_for(values, allowed_error * weight_rms)))
-        return encode_difference(values, min(BITS_MAX, bits), is_from_start)
+        return encode_difference(values, min(BITS_MAX, bits), is_relative_to_initial)

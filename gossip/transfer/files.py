@@ -18,7 +18,7 @@ from typing import IO, NamedTuple
 
 import numpy as np
 
-from gossip.codec.fragment import blocks_in, fragment_count
+from gossip.codec.fragment import blocks_in_fragment, fragment_count
 from gossip.codec.interface import Blocks, Vector
 from gossip.errors import SpecError, cause
 from gossip.kernels.blocks import BLOCK
@@ -38,18 +38,18 @@ class ModelStorageFormat(NamedTuple):
 
     def fragments(self) -> Iterator[Blocks]:
         """Yield the block indices of each fragment in turn."""
-        return (blocks_in(self.blocks, index) for index in range(fragment_count(self.blocks)))
+        return (blocks_in_fragment(self.blocks, index) for index in range(fragment_count(self.blocks)))
 
 
 class Snapshot:
     """A copy of a model's values in a file, as little-endian float32 or bfloat16. Any thread may read it."""
 
-    def __init__(self, form: ModelStorageFormat, read: Read, path: Path) -> None:
+    def __init__(self, storage_format: ModelStorageFormat, read: Read, path: Path) -> None:
         """Write the file, unless a complete one exists. Raises SpecError if it cannot be written."""
-        self.form = form
+        self.storage_format = storage_format
         self.path = path
-        self._item_bytes = 2 if form.is_bfloat16 else 4
-        size = form.blocks * BLOCK * self._item_bytes
+        self._item_bytes = 2 if storage_format.is_bfloat16 else 4
+        size = storage_format.blocks * BLOCK * self._item_bytes
         # True if the file has to be written now.
         self.is_new = not (path.exists() and path.stat().st_size == size)
         if not self.is_new:
@@ -61,7 +61,7 @@ class Snapshot:
                 f"{DISK_FULL_ADVICE}"
             )
         with _writing(path), path.open("wb") as file:
-            for blocks in form.fragments():
+            for blocks in storage_format.fragments():
                 # A bfloat16 value is the upper half of a float32 value.
                 words = read(blocks).view(np.uint32)
                 file.write((words >> 32 - 8 * self._item_bytes).astype(f"<u{self._item_bytes}").data)

@@ -23,7 +23,7 @@ from numpy.typing import NDArray
 
 from gossip.codec.body import Encoded
 from gossip.codec.difference import is_difference
-from gossip.codec.fragment import blocks_in, decode_fragment, encode_fragment, make_fragment
+from gossip.codec.fragment import blocks_in_fragment, decode_fragment, encode_fragment, make_fragment
 from gossip.codec.interface import Blocks, Vector
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.outliers import MAJORITY_MEMBERS_MIN, unrelated_models
@@ -39,7 +39,7 @@ Fragments = Iterable[tuple[Blocks, Vector]]
 COMPARED_FRAGMENTS = 8  # number of evenly spaced fragments on which models are compared before averaging
 
 
-class Received(NamedTuple):
+class DecodedFragment(NamedTuple):
     """A decoded fragment of n blocks."""
 
     values: Vector  # float32[n, BLOCK]
@@ -62,7 +62,7 @@ class ModelTransfer:
         self.is_final = False  # true once the model has stopped changing, so that it may be sent for the final mean
         self.served = 0  # number of fragments served
         self._expects_download = True  # every member starts as a newcomer
-        self._arrived: FragmentBuffer | None = None  # fragments, until they are accepted or dropped
+        self._received_fragments: FragmentBuffer | None = None  # fragments, until they are accepted or dropped
         self._donors: tuple[bytes, ...] = ()  # the donors of those fragments, best first; set by `compare_donors`
 
     @property
@@ -117,45 +117,45 @@ class ModelTransfer:
         self.served += 1
         return encoded
 
-    def decode(self, index: int, body: bytes) -> Received:
+    def decode(self, index: int, body: bytes) -> DecodedFragment:
         """Decode a fragment in either encoding. Raises PeerError if it is malformed."""
         if self.differences and is_difference(body):
             values, noise = self.differences.decode(self._blocks_in(index), body)
-            return Received(values, noise, np.zeros(noise.size, np.uint8), None)
+            return DecodedFragment(values, noise, np.zeros(noise.size, np.uint8), None)
         fragment = decode_fragment(body, self.replica.store.blocks, index)
         # The 8-bit levels are peak / 127 apart, and the rms error of rounding is that spacing / sqrt(12).
         noise = fragment.x_peaks / np.float32(127 * math.sqrt(12))
-        return Received(fragment.values, noise, fragment.range_codes, fragment.momentum)
+        return DecodedFragment(fragment.values, noise, fragment.range_codes, fragment.momentum)
 
     def _blocks_in(self, index: int) -> Blocks:
-        return blocks_in(self.replica.store.blocks, index)
+        return blocks_in_fragment(self.replica.store.blocks, index)
 
     # -- A newcomer's model --------------------------------------------------------------------------
 
     @property
     def is_loading(self) -> bool:
         """Whether some of the swarm's model has arrived, and is neither accepted nor dropped yet."""
-        return self._arrived is not None
+        return self._received_fragments is not None
 
     def begin(self) -> None:
         """Prepare for another download, after this member has fallen behind."""
         self.drop()
         self._expects_download = True
 
-    def keep(self, donor: bytes, index: int, body: bytes, is_audited: bool) -> None:
+    def keep(self, donor: bytes, index: int, body: bytes, keeps_all_copies: bool) -> None:
         """Store a fragment that `decode` has validated.
 
         Args:
             donor: The key of the peer that sent it.
             index: The fragment's index.
             body: The encoded fragment.
-            is_audited: Whether this fragment is fetched from several donors, to compare them. If so, every donor's copy
-                is kept; otherwise only the latest copy.
+            keeps_all_copies: Whether this fragment is fetched from several donors, to compare them. If so, every
+                donor's copy is kept; otherwise only the latest copy.
         """
         if not self._expects_download:  # the fragment arrived after the download ended
             return
-        self._arrived = self._arrived or self.new_fragment_buffer()
-        self._arrived.put(donor, index, body, replaces=not is_audited)
+        self._received_fragments = self._received_fragments or self.new_fragment_buffer()
+        self._received_fragments.put(donor, index, body, replaces=not keeps_all_copies)
 
     def compare_donors(
         self, donors: Sequence[bytes], model_loss: Callable[[Fragments], float] | None, untrained: Read
@@ -213,16 +213,18 @@ class ModelTransfer:
 
     def drop(self) -> None:
         """End the download, and forget what has arrived."""
-        if self._arrived is not None:
-            self._arrived.close()
-        self._arrived = None
+        if self._received_fragments is not None:
+            self._received_fragments.close()
+        self._received_fragments = None
         self._donors = ()
         self._expects_download = False
 
-    def _preferred_fragments(self, donors: Sequence[bytes]) -> Iterator[tuple[Blocks, Received | None]]:
+    def _preferred_fragments(self, donors: Sequence[bytes]) -> Iterator[tuple[Blocks, DecodedFragment | None]]:
         """Yield each fragment from the first of these donors that has sent it."""
         for index in range(self.replica.fragments):
-            bodies = (self._arrived.get(donor, index) for donor in donors) if self._arrived else ()
+            bodies = (
+                (self._received_fragments.get(donor, index) for donor in donors) if self._received_fragments else ()
+            )
             body = next(filter(None, bodies), None)
             yield self._blocks_in(index), None if body is None else self.decode(index, body)
 

@@ -20,7 +20,7 @@ from rich.table import Table
 from rich.text import Text
 
 from gossip.history import (
-    GONE,
+    EARLY_EXIT_OUTCOMES,
     LOCAL_MODELS_NOTE,
     Event,
     NodeHistory,
@@ -118,7 +118,7 @@ class SwarmView:
         """The highest held-out loss of any node, or None in views that do not show it."""
         return None
 
-    def worst_text(self) -> str:
+    def worst_metrics_text(self) -> str:
         """Format the worst node's metrics for the progress line."""
         return f"worst {self.accuracy_text(self.accuracy_min)}"
 
@@ -128,7 +128,7 @@ class SwarmView:
         samples_per_s = sum(row.metrics.get("samples_per_s", 0.0) for row in training_nodes)
         upload_rate = sum(row.per_s("bytes_sent") for row in training_nodes)
         return (
-            f"{self.progress:4.0%}  {format_count(len(training_nodes), 'node')} training  {self.worst_text()}  "
+            f"{self.progress:4.0%}  {format_count(len(training_nodes), 'node')} training  {self.worst_metrics_text()}  "
             f"{format_rate(samples_per_s)} {self.unit}/s  {upload_rate / 1000:,.0f} kB/s sent"
         )
 
@@ -206,7 +206,7 @@ def _cells(row: NodeHistory) -> list[Cell]:
     """Return a row's cells, one for each of COLUMNS."""
     metrics = row.metrics
     # "cut_off_from" is the number of members that an isolated node cannot reach.
-    state = "cut off" if metrics.get("cut_off_from") and row.end not in GONE else row.state
+    state = "cut off" if metrics.get("cut_off_from") and row.end not in EARLY_EXIT_OUTCOMES else row.state
     return [
         row.name,
         Text(state, style=COLOURS.get(state, "red")),

@@ -18,7 +18,7 @@ BACKGROUND = "white"
 TEXT_COLOUR = "#222222"
 ROWS_MAX = 200
 CAPTIONED_COLUMNS = 6
-CAPTIONED_TILE = 150  # the size in pixels of a captioned image, wide enough for its caption
+CAPTIONED_TILE_PIXELS = 150  # the size in pixels of a captioned image, wide enough for its caption
 LINE_HEIGHT = 17  # pixels from one line of a caption to the next
 NAME_SIZE, CAPTION_SIZE = 16, 13  # font sizes in pixels
 
@@ -100,7 +100,7 @@ def captioned_sheet(images: NDArray[np.uint8], captions: Sequence[Sequence[str]]
         images: uint8[n, height, width, 1 or 3].
         captions: The lines of text for each image.
     """
-    side = CAPTIONED_TILE
+    side = CAPTIONED_TILE_PIXELS
     lines = max(map(len, captions), default=0)
     columns = max(1, min(CAPTIONED_COLUMNS, len(images)))
     rows = -(-len(images) // columns)

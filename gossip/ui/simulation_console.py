@@ -62,7 +62,7 @@ class LoopsView(SimulationView):
     def accuracy_min(self) -> float | None:
         return min(self._metric_values("accuracy"), default=None)
 
-    def worst_text(self) -> str:
+    def worst_metrics_text(self) -> str:
         loss = self.loss_max
         accuracy = self.accuracy_min
         parts = [] if loss is None else [f"worst loss {loss:.4g}"]

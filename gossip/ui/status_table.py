@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from rich.console import Console, ConsoleOptions, RenderableType
 from rich.text import Text
 
-from gossip.history import COMPLETED, ENDS, GONE, abbreviate_names, accuracy_note, result_accuracy
+from gossip.history import COMPLETED, EARLY_EXIT_OUTCOMES, OUTCOMES, abbreviate_names, accuracy_note, result_accuracy
 from gossip.live.status import UNHEARD, UNREPORTED_VERSION, Report
 from gossip.protocol.interface.routes import parse_meeting_point
 from gossip.spec.units import duration
@@ -140,7 +140,7 @@ def _headlines_from_run_folder(report: Report) -> list[str]:
     swarm = report["swarm"]
     states = {node["state"] for node in report["nodes"]}
     state_text = "does not answer"
-    if states and states <= set(ENDS):
+    if states and states <= set(OUTCOMES):
         state_text = "is over" if states & {*COMPLETED} else "has stopped"
         if all(node.get("cut_off_from") for node in report["nodes"]):
             state_text += " here, cut off from the swarm"
@@ -169,9 +169,9 @@ def _cells(node: Report, when: str, is_banned: bool) -> list[Cell]:
     )
     if is_banned:
         state = "banned"
-    elif node.get("cut_off_from") and node["state"] not in (*GONE, "suspect", "dead", UNHEARD):
-        state = "was cut off" if when == "past" and node["state"] not in ENDS else "cut off"
-    elif node["state"] in ENDS:
+    elif node.get("cut_off_from") and node["state"] not in (*EARLY_EXIT_OUTCOMES, "suspect", "dead", UNHEARD):
+        state = "was cut off" if when == "past" and node["state"] not in OUTCOMES else "cut off"
+    elif node["state"] in OUTCOMES:
         state = node["state"]
     elif when == "past":
         state = f"was {state}"

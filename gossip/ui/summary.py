@@ -10,7 +10,7 @@ from typing import Any
 from gossip.history import NodeHistory, cut_off_note
 from gossip.runs import RunFolder
 from gossip.runs.class_report import class_lines
-from gossip.runs.result import UNSORTED
+from gossip.runs.result import UNKNOWN_KIND
 from gossip.spec import Experiment
 from gossip.ui.accuracy_plot import Curve, accuracy_picture, summary_curves
 from gossip.ui.console import SwarmConsole, format_count, format_percent, table_that_fits
@@ -119,7 +119,7 @@ def _format_traffic(bytes_by_kind: dict[str, dict[str, int]]) -> str:
     sent = {kind: count["sent"] for kind, count in bytes_by_kind.items() if count["sent"]}
     if not sent:
         return "nothing sent"
-    labels = {UNSORTED: "of nodes killed or failed"}
+    labels = {UNKNOWN_KIND: "of nodes killed or failed"}
     kinds = ", ".join(f"{labels.get(kind, kind)} {count / 1e6:.2f}" for kind, count in sent.items())
     lines = textwrap.wrap(kinds, 78, initial_indent="  ", subsequent_indent="  ")
     return "\n".join([f"{sum(sent.values()) / 1e6:.2f} MB sent in all:", *lines])

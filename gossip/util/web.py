@@ -67,7 +67,7 @@ def _fallback_tls_context() -> ssl.SSLContext | None:
     return context
 
 
-def describe_untrusted(error: ssl.SSLCertVerificationError) -> str:
+def describe_certificate_error(error: ssl.SSLCertVerificationError) -> str:
     """Say why a server's certificate was refused, and what to do if its issuer is unknown."""
     reason = f"its certificate is not trusted on this machine ({error.verify_message})"
     if error.verify_code not in _UNKNOWN_ISSUER_CODES:

@@ -18,7 +18,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossip.errors import InvariantError, SpecError
-from gossip.protocol.interface.messages import BODY_BYTES_MAX, QUEUE_MESSAGES
+from gossip.protocol.interface.messages import BODY_BYTES_MAX, SEND_QUEUE_MESSAGES_MAX
 from gossip.sim.conditions import PRESETS, Conditions
 from gossip.sim.quadratic import Quadratic, quadratic_data
 from gossip.spec import load
@@ -84,7 +84,11 @@ def test_ring_mean_averages_vectors_of_any_length(nodes: int, length: int) -> No
 
 def test_mailbox_delivers_long_and_many_messages_in_order() -> None:
     """A link limits the size of a payload and the length of its queue, so the mailbox must split and retry."""
-    messages = [bytes(range(256)) * (BODY_BYTES_MAX // 100), *(bytes([n]) * 9 for n in range(3 * QUEUE_MESSAGES)), b""]
+    messages = [
+        bytes(range(256)) * (BODY_BYTES_MAX // 100),
+        *(bytes([n]) * 9 for n in range(3 * SEND_QUEUE_MESSAGES_MAX)),
+        b"",
+    ]
     received: list[bytes] = []
 
     def coroutine(node: Node) -> NodeCoroutine:

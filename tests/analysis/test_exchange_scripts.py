@@ -91,7 +91,7 @@ def cross_region_fraction(rule: str) -> float:
     with regions.partner_rule(rule, region_by_key, 0.25):
         for number in range(8):
             swarm.add(f"n{number}")
-    swarm.share_membership()
+    swarm.fill_member_tables()
     swarm.run(6.0)
     is_remote = [
         region_by_short_key[fields["peer"]] != region_by_key[node.key]

@@ -12,7 +12,7 @@ from numpy.lib.stride_tricks import sliding_window_view
 from numpy.testing import assert_allclose
 
 from gossip.backbones.kernels import activations, compiling, depthwise, transformer
-from gossip.backbones.kernels.arrays import Scratch, aligned, with_padded_channels
+from gossip.backbones.kernels.arrays import Scratch, aligned_zeros, with_padded_channels
 from gossip.backbones.kernels.dense import BAND, PANEL, Dense
 from gossip.backbones.kernels.layers import Layer, normalised
 from gossip.backbones.kernels.windows import FirstConvolution
@@ -42,7 +42,7 @@ def sliding_windows(image: np.ndarray, size: int, stride: int, padding: int) -> 
 def test_activation_matches_formula_including_extreme_inputs(activation: int) -> None:
     x = np.r_[np.linspace(-10, 10, 2001), -1e30, -500, 500, 1e30].astype(np.float32)[:, None]
     identity = Dense(Layer(np.ones((1, 1), np.float32), np.zeros(1, np.float32)), activation)
-    actual = identity(x, aligned(len(x), identity.outputs))[:, :1]
+    actual = identity(x, aligned_zeros(len(x), identity.outputs))[:, :1]
     assert_allclose(actual, FORMULAS[activation](x.astype(float)), rtol=1e-6, atol=3e-6)
 
 
@@ -71,7 +71,7 @@ def test_the_first_convolution_pads_after_it_normalises(size: int, stride: int, 
         sliding_windows(normalised(pixels), size, stride, padding), layer.weight.transpose(1, 2, 3, 0), 3
     )
     convolution = FirstConvolution(layer, activations.LINEAR, stride=stride, padding=padding)
-    assert_allclose(convolution(pixels, aligned(*expected.shape)), expected + layer.bias, atol=2e-4)
+    assert_allclose(convolution(pixels, aligned_zeros(*expected.shape)), expected + layer.bias, atol=2e-4)
 
 
 @pytest.mark.slow
@@ -83,7 +83,7 @@ def test_a_depthwise_convolution_pads_with_zeros(size: int, stride: int, out_sid
     x = normal(0, side**2, 32)
     weight = normal(1, size, size, 32)
     bias = normal(2, 32)
-    out = aligned(out_side**2, 32)
+    out = aligned_zeros(out_side**2, 32)
     depthwise.depthwise(x, side, weight, bias, shape, activations.RELU, out)
     expected = (
         np.einsum("pcij,ijc->pc", sliding_windows(x.reshape(side, side, 32), size, stride, size // 2), weight) + bias
@@ -94,7 +94,7 @@ def test_a_depthwise_convolution_pads_with_zeros(size: int, stride: int, out_sid
 @pytest.mark.slow
 def test_channels_are_averaged_and_scaled() -> None:
     x = normal(0, 49, 48)
-    mean = aligned(1, 48)
+    mean = aligned_zeros(1, 48)
     expected = x * x.mean(0)
     depthwise.average(x, mean)
     depthwise.scale(x, mean)
@@ -106,7 +106,7 @@ def test_layer_norm_handles_large_mean_and_constant_row() -> None:
     x = normal(0, 3, 48)
     weight = normal(1, 48)
     bias = normal(2, 48)
-    out = aligned(3, 48)
+    out = aligned_zeros(3, 48)
     x[1] += 300
     x[2] = 1
     transformer.layer_norm(x, weight, bias, 1e-6, out)
@@ -121,7 +121,7 @@ def test_attention_matches_softmax_including_large_scores(count: int, gain: int)
     queries = gain * normal(0, count, 32)
     keys = normal(1, 37, 32)
     values = normal(2, 37, 32)
-    out = aligned(count, 32)
+    out = aligned_zeros(count, 32)
     scratch = np.full((37 + 16 + 1, PANEL), np.nan, np.float32)
     transformer.attend(queries, keys, values, 2, scratch, out)
     for head in (slice(0, 16), slice(16, 32)):
@@ -142,5 +142,5 @@ def test_scratch_arrays_are_thread_local() -> None:
 def test_kernel_cache_key_covers_both_source_folders() -> None:
     """With a key from gossip/kernels/ alone, stale machine code would survive an upgrade of these kernels."""
     file = transformer.attend._cache._cache_file
-    assert file._source_stamp == compiling.SOURCES != training_kernels.KERNEL_SOURCES_HASH
+    assert file._source_stamp == compiling.SOURCES_HASH != training_kernels.KERNEL_SOURCES_HASH
     assert Path(file._cache_path).is_dir()

@@ -28,7 +28,7 @@ from gossip.apps.board.app import application
 from gossip.apps.board.mistakes import mistakes_report
 from gossip.backbones import weights
 from gossip.backbones.catalog import BACKBONES
-from gossip.data.chunks import NAMES, RECIPE
+from gossip.data.chunks import HELD_OUT_NAMES_FILE, RECIPE
 from gossip.data.previews import PREVIEWS
 from gossip.data.store import recipe_cache_folder
 from gossip.errors import DataError, SpecError
@@ -176,7 +176,7 @@ def test_eval_mistakes_show_photos_or_explain_missing_previews(run: RunFolder, t
     page = mistakes_report(run.path)
     pixels = np.frombuffer(base64.b64decode(page["mistakes"][0]["pixels"]), np.uint8).reshape(page["shape"])
     assert pixels.mean(axis=(0, 1)).argmax() == 1 and not page["no_pictures"] and not page["is_of_table"]
-    for name in (PREVIEWS, NAMES):  # as on a node that got the features from a peer
+    for name in (PREVIEWS, HELD_OUT_NAMES_FILE):  # as on a node that got the features from a peer
         (recipe_cache_folder(run.experiment().recipe) / name).unlink()
     assert (
         "only their features" in gossip("eval", run.path, "--mistakes", sheet).output

@@ -119,7 +119,7 @@ def server(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[FakeHub]
     monkeypatch.setattr(socket, "getaddrinfo", only_loopback)
     monkeypatch.setattr(constants, "DOWNLOAD_CHUNK_SIZE", 100)
     close_session()  # an HTTP session caches the proxy settings from when it was created
-    monkeypatch.setattr(weights, "_UNCOPIED", {})
+    monkeypatch.setattr(weights, "_UNCACHED_FILES", {})
     monkeypatch.setitem(BACKBONES, TINY.name, TINY)
     monkeypatch.chdir(tmp_path)
     thread = threading.Thread(target=server.http.serve_forever, kwargs={"poll_interval": 0.002})

@@ -26,7 +26,7 @@ from gossip.mixing.frozen import Frozen
 from gossip.mixing.policy import ExchangePolicy
 from gossip.mixing.replica import Replica
 from gossip.mixing.update import Update
-from gossip.protocol.ending.final_averaging import exchanges_for
+from gossip.protocol.ending.final_averaging import exchanges_per_model
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import BODY_BYTES_MAX, Header, PayloadKind
 from gossip.protocol.settings import RunSettings
@@ -137,14 +137,14 @@ def test_compressor_blocks_fail_independently() -> None:
 def test_large_model_is_split_over_several_bodies(codec: Codec) -> None:
     """Each body must leave room for the block bitmap of the largest model.
 
-    `exchanges_for` must also plan enough bodies to average the whole model at the end of a run.
+    `exchanges_per_model` must also plan enough bodies to average the whole model at the end of a run.
     """
     i, j = pair(codec, blocks=4_000)
     j.policy.share = 0.7  # reject a random subset of the values, so that their bitmap cannot be compressed
     offer = i.offer()
     assert max(len(offer), len(j.answer(offer))) <= BODY_BYTES_MAX - MODEL_BLOCKS_MAX // 8
     settings = RunSettings(samples_total=1, every_steps=1, blocks=1, fragments=1).for_codec(codec.bits)
-    assert 100 <= exchanges_for(100 * i.last_offer.blocks.size * BLOCK, settings.last_bits) <= 120
+    assert 100 <= exchanges_per_model(100 * i.last_offer.blocks.size * BLOCK, settings.last_bits) <= 120
 
 
 @pytest.mark.parametrize(

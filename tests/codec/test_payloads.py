@@ -302,7 +302,7 @@ def replace_part(encoded: Encoded, body: bytes, kind: str, raw: bytes) -> bytes:
     offset = 0
     for part in encoded.parts:
         stored = body[offset : offset + 4 + part.wire_bytes]
-        out += join(Part(kind, raw, is_uniform=True)).body if part.kind == kind else stored
+        out += join(Part(kind, raw, is_incompressible=True)).body if part.kind == kind else stored
         offset += 4 + part.wire_bytes
     return out
 

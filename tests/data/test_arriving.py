@@ -67,7 +67,7 @@ def make_recipe(manifest: Manifest, *urls: str) -> Recipe:
 
 def make_sampler(data: ArrivingData, available: range, batch: int = 100, seed: int = 1) -> ChunkSampler:
     sampler = ChunkSampler(data, available, chunk_content, batch, seed)
-    sampler.on_planned = sampler.load
+    sampler.on_load_needed = sampler.load
     sampler.load()
     return sampler
 
@@ -104,7 +104,7 @@ def test_a_slow_disk_does_not_stop_training() -> None:
     """The round is repeated until the next one is in memory."""
     data = ArrivingData(make_manifest(30, 1), (0.5,), 1.0)
     sampler = make_sampler(data, range(30))
-    sampler.on_planned = lambda: None
+    sampler.on_load_needed = lambda: None
     first = set(count_draws(data, sampler, 8 * ROWS // 100 * 5))
     assert len(first) <= 16
     sampler.load()
@@ -137,7 +137,7 @@ def test_load_reports_deleted_chunks() -> None:
     sampler = ChunkSampler(data, range(30), lambda number: None if number in deleted else chunk_content(number), 100, 1)
     deleted |= set(range(0, 30, 2))
     reported: list[int] = []
-    sampler.on_planned = lambda: reported.extend(sampler.load())
+    sampler.on_load_needed = lambda: reported.extend(sampler.load())
     count_draws(data, sampler, 800)
     assert len(reported) == len(set(reported))
     assert set(reported) <= deleted

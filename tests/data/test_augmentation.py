@@ -9,7 +9,7 @@ from gossip.errors import SpecError
 
 
 def test_parse_augment_accepts_entries_in_any_order() -> None:
-    assert parse_augment([]).is_none
+    assert parse_augment([]).is_disabled
     assert parse_augment(["flip", "crop 4"]) == parse_augment(["crop 4", "flip"]) == Augmentation(True, 4)
 
 

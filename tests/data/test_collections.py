@@ -18,7 +18,7 @@ from written_files import tarred, write, zipped
 
 from gossip.cli import cli
 from gossip.data.chunks import damaged_chunks
-from gossip.data.sources.account import HIDDEN, NO_PICTURES, FileSummary, load_file_summary
+from gossip.data.sources.account import HIDDEN, NOT_PICTURES, FileSummary, load_file_summary
 from gossip.data.sources.opening import is_own_data, open_source, source_fingerprint
 from gossip.data.sources.picture_files import CANNOT_OPEN, OTHER_FORMATS, PLACEHOLDERS, RAW, VIDEOS
 from gossip.data.sources.preparing import DEFAULTS, VIDEO_FRAMES_WARNING, plan, prepare
@@ -88,7 +88,7 @@ def test_data_look_reports_files_by_detected_type(tmp_path: Path, monkeypatch: p
         output = CliRunner().invoke(cli, ["data", "look", "in", "--json"]).stdout
         summary = json.loads(output.splitlines()[-1])["files"]
         left_out = {entry["reason"]: entry["count"] for entry in summary["left_out"]}
-        assert left_out == {RAW: 2, OTHER_FORMATS: 2, PLACEHOLDERS: 2, VIDEOS: 1, NO_PICTURES: 1, HIDDEN: 2}
+        assert left_out == {RAW: 2, OTHER_FORMATS: 2, PLACEHOLDERS: 2, VIDEOS: 1, NOT_PICTURES: 1, HIDDEN: 2}
         assert "25 files found, 15 read, 10 left out" in output
         assert "not classes: 2 (bee, tulip)" in output
     before = source_fingerprint(root)

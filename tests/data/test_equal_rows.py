@@ -16,7 +16,7 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from gossip.data.chunks import NAMES
+from gossip.data.chunks import HELD_OUT_NAMES_FILE
 from gossip.data.recipes import Recipe
 from gossip.data.store import Dataset, load_dataset
 from gossip.spec.members_data import Own, begin_with, in_form
@@ -109,6 +109,6 @@ def test_swarm_of_an_earlier_version_splits_by_row_name(tmp_path: Path) -> None:
     for folder, ordered_rows in (("b", rows), ("c", rows[::-1])):
         (tmp_path / folder).mkdir()
         prepared = in_form(write_table(tmp_path / folder / "t.csv", ordered_rows), old_recipe)
-        names.append(re.findall(r"row \d+", (prepared.folder / NAMES).read_text()))
+        names.append(re.findall(r"row \d+", (prepared.folder / HELD_OUT_NAMES_FILE).read_text()))
     assert names[0]
     assert names[0] == names[1]

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from gossip.data.sources.from_frame import extract_columns, from_frame
-from gossip.data.sources.new_rows import new_columns
+from gossip.data.sources.new_rows import encode_new_columns
 from gossip.data.sources.opening import open_source
 from gossip.errors import DataError
 
@@ -43,7 +43,7 @@ def test_from_frame_matches_csv_export(tmp_path: Path) -> None:
     assert with_separate_labels.label == "kind"
     assert [item.label for item in with_separate_labels.items] == [item.label for item in expected.items]
     shape = expected.reader.shape(0)
-    encoded, _ = new_columns(*extract_columns(table.drop(columns="kind")), expected.columns, "rows", "float32")
+    encoded, _ = encode_new_columns(*extract_columns(table.drop(columns="kind")), expected.columns, "rows", "float32")
     for row in range(len(table)):
         pixels = expected.reader.pixels(row, shape, "pad")
         assert (with_label_column.reader.pixels(row, shape, "pad") == pixels).all()

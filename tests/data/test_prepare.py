@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from gossip.data.chunks import MANIFEST, NAMES, damaged_chunks
+from gossip.data.chunks import HELD_OUT_NAMES_FILE, MANIFEST, damaged_chunks
 from gossip.data.recipes import Recipe
 from gossip.data.sources import preparing
 from gossip.data.sources.arrays import from_arrays
@@ -185,12 +185,12 @@ def test_stale_or_missing_names_file_is_ignored(pictures: Path, tmp_path: Path) 
     """Earlier versions wrote no names file, and a killed process may leave one that does not match the manifest."""
     out = tmp_path / "out"
     recipe = prepare_folder(pictures, out)
-    names = (out / NAMES).read_bytes()
-    (out / NAMES).write_bytes(names.replace(recipe.files[0].sha256.encode(), b"0" * 64))
+    names = (out / HELD_OUT_NAMES_FILE).read_bytes()
+    (out / HELD_OUT_NAMES_FILE).write_bytes(names.replace(recipe.files[0].sha256.encode(), b"0" * 64))
     assert load_dataset(recipe, str(out)).test_names == ()
-    (out / NAMES).write_bytes(b"[1]")
+    (out / HELD_OUT_NAMES_FILE).write_bytes(b"[1]")
     assert load_dataset(recipe, str(out)).test_names == ()
-    (out / NAMES).unlink()
+    (out / HELD_OUT_NAMES_FILE).unlink()
     assert load_dataset(recipe, str(out)).test_names == ()
 
 

@@ -24,7 +24,7 @@ from loopback import closed_address
 from PIL import Image
 
 from gossip.data.glyphs import GENERATOR_VERSION
-from gossip.data.recipes import ROLES, UNZIPPED, Recipe, RecipeFile, find_recipe
+from gossip.data.recipes import ROLES, UNZIPPED_SIZE_AND_SHA256, Recipe, RecipeFile, find_recipe
 from gossip.data.store import load_dataset
 from gossip.errors import DataError
 
@@ -267,7 +267,9 @@ def test_files_are_recognised_by_content(
     for content in CONTENT.values():
         plain = gzip.decompress(content)
         monkeypatch.setitem(
-            UNZIPPED, hashlib.sha256(content).hexdigest(), (len(plain), hashlib.sha256(plain).hexdigest())
+            UNZIPPED_SIZE_AND_SHA256,
+            hashlib.sha256(content).hexdigest(),
+            (len(plain), hashlib.sha256(plain).hexdigest()),
         )
     folder = tmp_path / "given"
     folder.mkdir()
@@ -294,7 +296,9 @@ def test_other_data_set_with_the_same_file_names_is_reported(tmp_path: Path, mon
     """Fashion-MNIST has the same file names as MNIST, and users may have unzipped it."""
     plain = gzip.decompress(CONTENT["train_labels"])
     digest = hashlib.sha256(plain).hexdigest()
-    monkeypatch.setitem(UNZIPPED, hashlib.sha256(CONTENT["train_labels"]).hexdigest(), (len(plain), digest))
+    monkeypatch.setitem(
+        UNZIPPED_SIZE_AND_SHA256, hashlib.sha256(CONTENT["train_labels"]).hexdigest(), (len(plain), digest)
+    )
     write_files(tmp_path)
     (tmp_path / "train_labels.gz").unlink()
     for content, message in (

@@ -87,11 +87,11 @@ threading.Thread(target=server.serve_forever, daemon=True).start()
 os.environ["CLOUDSDK_API_ENDPOINT_OVERRIDES_COMPUTE"] = f"http://127.0.0.1:{server.server_port}/compute/v1/"
 
 from gossip.deploy.clouds import CLOUDS
-from gossip.deploy.rented.program import machines_at
+from gossip.deploy.rented.program import list_machines
 from gossip.deploy.ssh.failures import HostError
 
 try:
-    print(len(machines_at(CLOUDS["gcp"], {"place": "europe-west4-a", "swarm": "gossip-x", "type": "x"})), "machines")
+    print(len(list_machines(CLOUDS["gcp"], {"place": "europe-west4-a", "swarm": "gossip-x", "type": "x"})), "machines")
 except HostError as error:
     print(error)
 """

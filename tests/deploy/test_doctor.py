@@ -41,4 +41,4 @@ def test_low_soft_limit_on_open_files_matters_only_if_it_cannot_be_raised(
     monkeypatch: pytest.MonkeyPatch, hard_limit: int, is_enough: bool
 ) -> None:
     monkeypatch.setattr(doctor, "open_files_limits", lambda: (256, hard_limit))
-    assert (doctor._open_files() == doctor.Finding("open files", doctor.OK, "2048 at most")) is is_enough
+    assert (doctor._check_open_files() == doctor.Finding("open files", doctor.OK, "2048 at most")) is is_enough

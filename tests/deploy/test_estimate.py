@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from gossip.deploy.planning import estimate
-from gossip.deploy.planning.estimate import advice, lines, plan, size, trainer_threads
+from gossip.deploy.planning.estimate import advice, format_bytes, lines, plan, trainer_threads
 from gossip.spec import load
 
 FOLDER = Path(__file__).parents[2] / "deploy" / "experiments"
@@ -69,4 +69,4 @@ def test_shared_sample_is_advised_only_for_non_iid_data() -> None:
 
 
 def test_size_formats_bytes_with_units() -> None:
-    assert [size(count) for count in (12, 1_500, 2.5e6, 3e9)] == ["12 B", "1.5 kB", "2.5 MB", "3.0 GB"]
+    assert [format_bytes(count) for count in (12, 1_500, 2.5e6, 3e9)] == ["12 B", "1.5 kB", "2.5 MB", "3.0 GB"]

@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from gossip.deploy.clouds import CLOUDS
-from gossip.deploy.clouds.cloud import Notice
+from gossip.deploy.clouds.cloud import PreemptionEndpoint
 from gossip.deploy.rented import watchdog
 from gossip.deploy.rented.first_boot import boot_script
 from harness.live.processes import wait_until
@@ -78,7 +78,7 @@ def test_watchdog_stops_nodes_on_a_preemption_notice(
     """The notices are those of Amazon, Google and Azure. Nodes in other folders keep running."""
     node = start_fake_node(tmp_path / "ours")
     other = start_fake_node(tmp_path / "theirs")
-    notice = asdict(Notice(metadata, "terminate|TRUE|Preempt"))
+    notice = asdict(PreemptionEndpoint(metadata, "terminate|TRUE|Preempt"))
     settings = {"folder": str(tmp_path / "ours"), "ends_at": time.time() + 1e6, "idle_s": 0.2, "powers_off": True}
     try:
         thread, power_offs = start_watchdog(settings | {"notice": notice}, monkeypatch)
@@ -101,7 +101,7 @@ def test_metadata_request_bypasses_the_proxy(metadata: str, monkeypatch: pytest.
         dead_proxy.bind(("127.0.0.1", 0))  # bound but not listening, so connections are refused
         monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{dead_proxy.getsockname()[1]}")
         monkeypatch.setenv("no_proxy", "")
-        assert watchdog.is_preempted(asdict(Notice(metadata, "TRUE")))
+        assert watchdog.is_preempted(asdict(PreemptionEndpoint(metadata, "TRUE")))
 
 
 def test_watchdog_powers_off_when_the_rental_expires(
@@ -110,7 +110,7 @@ def test_watchdog_powers_off_when_the_rental_expires(
     """The watchdog acts 60 s before the rental expires, so that the nodes have time to save."""
     node = start_fake_node(tmp_path / "ours")
     settings = {"folder": str(tmp_path), "ends_at": time.time() + 59, "idle_s": 0, "powers_off": True}
-    thread, power_offs = start_watchdog(settings | {"notice": asdict(Notice(metadata, "."))}, monkeypatch)
+    thread, power_offs = start_watchdog(settings | {"notice": asdict(PreemptionEndpoint(metadata, "."))}, monkeypatch)
     thread.join(20)
     assert power_offs == ["off"] and node.wait(1) != 0
 

@@ -90,8 +90,8 @@ def test_large_swarm_starts_a_few_nodes_at_a_time(make_launcher: MakeLauncher, m
 
     Only five of them were then ready after two minutes.
     """
-    monkeypatch.setattr(local, "STARTING_MIN", 2)
-    monkeypatch.setattr(local, "STARTING_PER_CORE", 0)
+    monkeypatch.setattr(local, "CONCURRENT_STARTS_MIN", 2)
+    monkeypatch.setattr(local, "CONCURRENT_STARTS_PER_CORE", 0)
     launcher = make_launcher(
         script(TICKET_EVENT, waits=True), *[script(waits=True)] * 3, script(status=1), script(waits=True)
     )

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from gossip.deploy.ssh.measuring import ROUNDS_MAX, rounds, traffic
+from gossip.deploy.ssh.measuring import ROUNDS_MAX, round_robin_schedule, traffic_warning
 from gossip.deploy.ssh.remote import measuring as probe
 from gossip.deploy.ssh.remote import program
 
@@ -122,7 +122,7 @@ def test_listener_uses_another_port_if_nodes_occupy_the_planned_ports() -> None:
 @pytest.mark.parametrize("count", [2, 3, 7, 12])
 def test_rounds_contain_every_pair_once(count: int) -> None:
     """No host may be in two pairs of a round, because they would share its bandwidth."""
-    schedule = rounds(count)
+    schedule = round_robin_schedule(count)
     for pairs in schedule:
         paired_hosts = [host for pair in pairs for host in pair]
         assert len(paired_hosts) == len(set(paired_hosts)) >= count - 1
@@ -132,15 +132,15 @@ def test_rounds_contain_every_pair_once(count: int) -> None:
 
 def test_rounds_sample_eleven_partners_among_forty_hosts() -> None:
     """Sampling from the 780 pairs keeps the time and each host's traffic the same as with twelve hosts."""
-    schedule = rounds(40)
+    schedule = round_robin_schedule(40)
     all_pairs = {frozenset(pair) for pairs in schedule for pair in pairs}
     assert len(schedule) == ROUNDS_MAX and len(all_pairs) == 220
     assert all(sum(host in pair for pair in all_pairs) == 11 for host in range(40))
-    assert traffic(40, 4.0).startswith(
+    assert traffic_warning(40, 4.0).startswith(
         "sends up to 44 MB from each host and as much to it, 1,760 MB in all, between 220 of 780"
     )
-    assert "next to nothing" in traffic(40, 0.0) and "next to nothing" in traffic(1, 4.0)
-    assert rounds(1) == []
+    assert "next to nothing" in traffic_warning(40, 0.0) and "next to nothing" in traffic_warning(1, 4.0)
+    assert round_robin_schedule(1) == []
 
 
 def test_remote_program_has_no_duplicate_names() -> None:

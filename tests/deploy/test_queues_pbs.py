@@ -143,7 +143,7 @@ def test_pbs_job_stops_before_its_limit_and_resubmits_itself(
     home: QueueHome, job: QueuedNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """PBS sends no warning before the time limit, and does not let users requeue a running job."""
-    with pytest.raises(SystemExit), job._time_limit():
+    with pytest.raises(SystemExit), job._leave_before_time_limit():
         time.sleep(20.0)
     monkeypatch.chdir(home.path)
     (home.path.parent / "bin" / "full").touch()  # the fake PBS leaves the resubmitted job pending

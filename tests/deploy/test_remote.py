@@ -159,7 +159,7 @@ fi
 @pytest.mark.slow
 def test_concurrent_logins_are_limited(connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """All logins may go through one jump host, whose sshd accepts only ten at once."""
-    monkeypatch.setattr(ssh_module, "CONNECTING_MAX", 2)
+    monkeypatch.setattr(ssh_module, "CONCURRENT_LOGINS_MAX", 2)
     monkeypatch.setattr(ssh_module, "LOGIN_SLOT_TIMEOUT_S", 60.0)  # on a busy machine a login takes seconds
     log = tmp_path / "logins"
     ssh = connect(f"echo 1 >> {log}; {sys.executable} -c ''; echo -1 >> {log}\n{RUN_LOCALLY}")

@@ -1,6 +1,6 @@
 """Tests the speed-up that `gossip plan` predicts from given costs.
 
-In a result, `times` is the speed-up over a single node. `cap` is each node's upload limit in bytes per second.
+In a result, `times` is the speed-up over a single node. `upload_cap` is each node's upload limit in bytes per second.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from gossip.commands.plan import plan as command
-from gossip.deploy.planning.estimate import lines, plan, size
+from gossip.deploy.planning.estimate import format_bytes, lines, plan
 from gossip.deploy.planning.measured import Measured
 from gossip.deploy.planning.speedup import estimate_speedup, speedup_lines, speedups
 from gossip.spec import load
@@ -33,7 +33,7 @@ LENET_COSTS = Measured(
 
 
 def test_speedup_and_samples_grow_with_diminishing_returns() -> None:
-    result = speedups(EXPERIMENT, LENET_COSTS, nodes=8, round_trip_s=0.001, cap=math.inf)
+    result = speedups(EXPERIMENT, LENET_COSTS, nodes=8, round_trip_s=0.001, upload_cap=math.inf)
     assert result is not None
     times, samples = ([entry[key] for entry in result["by_nodes"]] for key in ("times", "samples"))
     assert times == sorted(times) and 1.5 < times[0] < 2 and times[-1] < 8
@@ -43,21 +43,24 @@ def test_speedup_and_samples_grow_with_diminishing_returns() -> None:
 
 
 def test_speedup_is_lower_on_a_slow_connection_or_without_rate_scaling() -> None:
-    fast = estimate_speedup(EXPERIMENT, LENET_COSTS, nodes=8, round_trip_s=0.001, cap=math.inf)
-    slow = estimate_speedup(EXPERIMENT, LENET_COSTS, nodes=8, round_trip_s=0.001, cap=20_000)
+    fast = estimate_speedup(EXPERIMENT, LENET_COSTS, nodes=8, round_trip_s=0.001, upload_cap=math.inf)
+    slow = estimate_speedup(EXPERIMENT, LENET_COSTS, nodes=8, round_trip_s=0.001, upload_cap=20_000)
     unscaled = estimate_speedup(
-        load("mnist-lenet", {"train.scaling": "none"}), LENET_COSTS, nodes=8, round_trip_s=0.001, cap=math.inf
+        load("mnist-lenet", {"train.scaling": "none"}), LENET_COSTS, nodes=8, round_trip_s=0.001, upload_cap=math.inf
     )
     assert 1 < unscaled.times < slow.times < 0.8 * fast.times
-    assert estimate_speedup(EXPERIMENT, LENET_COSTS, nodes=8, round_trip_s=0.08, cap=math.inf).times < 0.8 * fast.times
+    assert (
+        estimate_speedup(EXPERIMENT, LENET_COSTS, nodes=8, round_trip_s=0.08, upload_cap=math.inf).times
+        < 0.8 * fast.times
+    )
     assert slow.bytes_sent / slow.seconds == pytest.approx(20_000, rel=0.15)
 
 
 def test_swarm_is_no_faster_with_almost_no_bandwidth_or_in_a_short_run() -> None:
     short = load("mnist-lenet", {"train.samples": 1_000})
     for result in (
-        speedups(EXPERIMENT, LENET_COSTS, nodes=8, round_trip_s=0.001, cap=125),
-        speedups(short, LENET_COSTS, nodes=8, round_trip_s=0.001, cap=math.inf),
+        speedups(EXPERIMENT, LENET_COSTS, nodes=8, round_trip_s=0.001, upload_cap=125),
+        speedups(short, LENET_COSTS, nodes=8, round_trip_s=0.001, upload_cap=math.inf),
     ):
         assert result is not None and result["times"] <= 1
         assert speedup_lines(result, "1 MB")[0].startswith("speed-up none")
@@ -71,13 +74,13 @@ def test_round_trip_option_accepts_a_unit(text: str) -> None:
 def test_smaller_model_distance_needs_fewer_bytes() -> None:
     close_models = msgspec.structs.replace(LENET_COSTS, distance=0.002)
     assert (
-        estimate_speedup(EXPERIMENT, close_models, nodes=8, round_trip_s=0.001, cap=math.inf).bytes_sent
-        < estimate_speedup(EXPERIMENT, LENET_COSTS, nodes=8, round_trip_s=0.001, cap=math.inf).bytes_sent / 4
+        estimate_speedup(EXPERIMENT, close_models, nodes=8, round_trip_s=0.001, upload_cap=math.inf).bytes_sent
+        < estimate_speedup(EXPERIMENT, LENET_COSTS, nodes=8, round_trip_s=0.001, upload_cap=math.inf).bytes_sent / 4
     )
 
 
 def test_no_speedup_estimate_for_non_iid_shards() -> None:
-    assert speedups(load("mnist-mlp"), LENET_COSTS, nodes=8, round_trip_s=0.001, cap=math.inf) is None
+    assert speedups(load("mnist-mlp"), LENET_COSTS, nodes=8, round_trip_s=0.001, upload_cap=math.inf) is None
 
 
 def test_plan_prints_the_speedup_from_its_measurements() -> None:
@@ -85,7 +88,7 @@ def test_plan_prints_the_speedup_from_its_measurements() -> None:
     result = plan(experiment, nodes=8, round_trip_s=0.0, seconds=0.3)
     text = lines(result)
     assert result["measured"]["distance"] > 0 and max(map(len, text)) <= 80
-    assert set(speedup_lines(result["speedup"], size(result["speedup"]["bytes_sent"]))) < set(text)
+    assert set(speedup_lines(result["speedup"], format_bytes(result["speedup"]["bytes_sent"]))) < set(text)
 
 
 def test_no_speedup_estimate_with_a_frozen_backbone() -> None:
@@ -96,7 +99,7 @@ def test_no_speedup_estimate_with_a_frozen_backbone() -> None:
             LENET_COSTS,
             nodes=8,
             round_trip_s=0.001,
-            cap=math.inf,
+            upload_cap=math.inf,
         )
         is None
     )

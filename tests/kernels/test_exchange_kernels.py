@@ -140,7 +140,7 @@ def test_answer_moves_the_responder_by_exactly_its_levels(seed: int, bits: int) 
     k, expected = reference_decode(before, codes, symbols, bits)
     sent, _ = reference_encode(x, codes, bits)
     was_misdecoded = (k != sent).any(1)
-    too_wide = codes > [ranges.range_code(max(size, median)) + ranges.REFUSE_CODES for size in old_ranges]
+    too_wide = codes > [ranges.range_code(max(size, median)) + ranges.CODE_EXCESS_MAX for size in old_ranges]
     assert np.array_equal(failed, was_misdecoded | too_wide), "only misdecoded or refused blocks must fail"
     expected[failed] = 0
     assert np.array_equal(levels.reshape(-1, BLOCK), expected)

@@ -1,8 +1,8 @@
 """Tests how quantisation ranges are encoded as one byte (a code), and how they adapt.
 
 A node sends blocks of quantised parameters to a partner, to average them. A block's range is the largest difference
-between the two nodes' values at which the partner can still decode the block. `large_share` is the fraction of values
-that differed by more than half the range. Its target is 0.001.
+between the two nodes' values at which the partner can still decode the block. `large_gap_fraction` is the fraction of
+values that differed by more than half the range. Its target is 0.001.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ def test_range_codes_round_trip_in_quarter_octaves() -> None:
 
 
 @pytest.mark.parametrize(
-    ("local_range", "peer_range", "large_share", "floor", "ceiling", "expected"),
+    ("local_range", "peer_range", "large_gap_fraction", "floor", "ceiling", "expected"),
     [
-        (1.0, 1.0, 0.001, 0.0, 9.0, 1.0),  # large_share is on target, so nothing changes
+        (1.0, 1.0, 0.001, 0.0, 9.0, 1.0),  # large_gap_fraction is on target, so nothing changes
         (1.0, 0.5, 0.001, 0.0, 9.0, 0.5**0.5),  # geometric mean
         (1.0, 0.3, 0.001, 0.0, 9.0, 1.0),  # the larger range wins if they differ more than threefold
         (1.0, 8.0, 0.5, 0.0, 9.0, 1.1),  # growth is capped at 1.1
@@ -35,8 +35,10 @@ def test_range_codes_round_trip_in_quarter_octaves() -> None:
         (1.0, 1.0, 0.5, 3.0, 1.05, 3.0),  # the floor overrides the ceiling
     ],
 )
-def test_next_range_follows_control_rules(local_range, peer_range, large_share, floor, ceiling, expected) -> None:
-    assert ranges.next_range(local_range, peer_range, large_share, floor, ceiling) == pytest.approx(expected)
+def test_next_range_follows_control_rules(
+    local_range, peer_range, large_gap_fraction, floor, ceiling, expected
+) -> None:
+    assert ranges.next_range(local_range, peer_range, large_gap_fraction, floor, ceiling) == pytest.approx(expected)
 
 
 def test_ranges_stay_within_encodable_limits() -> None:

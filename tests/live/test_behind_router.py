@@ -81,7 +81,7 @@ class FakeNetwork:
 
     def start(self, *seeds: str, advertise: str = "", **options: Any) -> BehindRouter:
         router = BehindRouter(self, NodeOptions(**options), NodeSpec(advertise=advertise))  # type: ignore[arg-type]
-        router.open(seeds, self.messages.append, begins=not seeds)
+        router.open(seeds, self.messages.append, founds_swarm=not seeds)
         return router
 
 
@@ -123,7 +123,7 @@ def test_port_that_opens_later_is_advertised_and_announced(network: FakeNetwork)
     network.refusal = "no route"
     options = NodeOptions(listen="0", open_port=True)
     with LiveNode(KeyPair.new(), options, machine_settings(options, None, joins=True), None) as live:
-        live._router.open([], network.messages.append, begins=False)
+        live._router.open([], network.messages.append, founds_swarm=False)
         assert network.open_ports and network.secret == live.transport.derived_secret(b"port mapping")
         for address, expected_message in ((EXTERNAL_ADDRESS, f"opened port {EXTERNAL_ADDRESS}"), ("", "lost its port")):
             network.on_change(address)
@@ -228,8 +228,8 @@ def test_router_options_accepts_one_or_several_meeting_points() -> None:
 
 
 def test_secret_ticket_includes_configured_meeting_points(tmp_path: Path) -> None:
-    read_secret_and_ticket(NodeOptions(secret_file=tmp_path / "secret"), begins=True)
+    read_secret_and_ticket(NodeOptions(secret_file=tmp_path / "secret"), founds_swarm=True)
     _, ticket = read_secret_and_ticket(
-        NodeOptions(secret_file=tmp_path / "secret", ticket="a:7700", meet=(POINT,)), begins=False
+        NodeOptions(secret_file=tmp_path / "secret", ticket="a:7700", meet=(POINT,)), founds_swarm=False
     )
     assert ticket is not None and ticket.seeds[0][0] == f"a:7700,{meeting_point_address(POINT)}"

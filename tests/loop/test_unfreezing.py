@@ -36,7 +36,7 @@ class Network:
     def as_user_model(self, names: tuple[str, ...] = (), unfrozen: int = 0) -> UserModel:
         weights = Weights(1_400 if unfrozen else 700)
         weights.w = self.w[: weights.size]
-        frozen = FrozenPart(unfrozen=unfrozen, full_mask=1, newly_trained=lambda: int(self.is_unfrozen))
+        frozen = FrozenPart(unfrozen=unfrozen, full_mask=1, newly_trained_mask=lambda: int(self.is_unfrozen))
         return model(weights, "w 700", "frozen parameters 0", frozen=frozen, with_layout=self.as_user_model)
 
 

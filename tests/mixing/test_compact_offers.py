@@ -131,6 +131,6 @@ def deflated(levels: bytes) -> bytes:
 )
 def test_a_malformed_compact_answer_is_refused(levels: bytes, reason: str) -> None:
     offered = OfferRecord(np.zeros(1, np.int32), np.full(1, 100, np.uint8), 4, with_momentum=False, is_compact=True)
-    body = join(Part("failed_bitmap", b"\0"), Part("ranges", b"d"), Part("levels", levels, is_uniform=True)).body
+    body = join(Part("failed_bitmap", b"\0"), Part("ranges", b"d"), Part("levels", levels, is_incompressible=True)).body
     with pytest.raises(PeerError, match=reason):
         decode_answer(body, offered)

@@ -25,7 +25,7 @@ from gossip.errors import InvariantError
 from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
 from gossip.kernels.momentum import BLOCK_BYTES
 from gossip.kernels.ranges import GROWTH_MAX, RANGE_CODE_MAX, RANGES
-from gossip.mixing.device_store import SLICE_OFFERS, DeviceStore
+from gossip.mixing.device_store import SLICE_TO_OFFER_RATIO, DeviceStore
 from gossip.mixing.outliers import Distance
 from gossip.mixing.replica import Incoming
 from gossip.mixing.statistics import MixStatistics
@@ -191,7 +191,7 @@ def test_device_store_slices_give_every_block_its_turn(new_device_store: NewStor
 
 def test_device_store_offers_moved_blocks_from_outside_the_current_slice(new_device_store: NewStore) -> None:
     """All moving blocks are in one of four slices, as with an output layer beside a large embedding."""
-    blocks = 8 * SLICE_OFFERS
+    blocks = 8 * SLICE_TO_OFFER_RATIO
     moved = np.arange(10)
     i, _ = pair(new_device_store, 1, 0.0, blocks=blocks)
     i.rows[moved] += np.random.default_rng(1).normal(0, 0.1, (moved.size, BLOCK)).astype(np.float32)

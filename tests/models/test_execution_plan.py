@@ -135,7 +135,7 @@ def test_live_tensors_are_never_overwritten_in_random_models(seed: int) -> None:
     owner_after_forward = owner.copy()
     write(steps[-1].output, table[-1]["output_grads_at"])
     for row, step in zip(table[::-1], reversed(steps), strict=True):
-        assert not step.learns or holds(step.output, row["output_grads_at"])
+        assert not step.is_trainable or holds(step.output, row["output_grads_at"])
         for prefix, tensor in (("other_", step.other), ("", step.source)):
             if tensor is not None and tensor.needs_grads:
                 offset = row[f"{prefix or 'input_'}grads_at"]

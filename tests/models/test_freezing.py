@@ -35,7 +35,7 @@ LABELS = np.random.default_rng(1).integers(0, 5, 40, np.uint8)
 @pytest.fixture(autouse=True)
 def _always_use_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     """Use several threads even for the short steps of these tests."""
-    monkeypatch.setattr("gossip.models.model.MULTITHREAD_PRODUCTS_MIN", 0)
+    monkeypatch.setattr("gossip.models.model.MULTITHREAD_MULTIPLICATIONS_MIN", 0)
 
 
 def model_with_frozen(*patterns: str, threads: int = 1) -> Model:

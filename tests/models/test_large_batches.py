@@ -39,7 +39,7 @@ def test_micro_batches_give_gradient_of_whole_batch(
     chain: str, batch: int, threads: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With 203 samples, each thread has several micro-batches. The smaller final micro-batch must get less weight."""
-    monkeypatch.setattr(models, "MULTITHREAD_PRODUCTS_MIN", 0)
+    monkeypatch.setattr(models, "MULTITHREAD_MULTIPLICATIONS_MIN", 0)
     monkeypatch.setattr(execution_plan, "L2_CACHE_FLOATS", 0)
     split_model = make_model(ARCHITECTURES[chain], SMALL, batch, threads)
     monkeypatch.setattr(execution_plan, "L2_CACHE_FLOATS", 2**40)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import pytest
 
 from gossip.errors import SpecError
-from gossip.models.layers import PRESETS, VALUES_MAX, preset_layers, resolve_layers, size
+from gossip.models.layers import ACTIVATIONS_MAX, PRESETS, preset_layers, resolve_layers, size
 
 MNIST = (28, 28, 1)
 
@@ -140,7 +140,7 @@ def test_normalisation_layers_count_weights_and_statistics() -> None:
 def test_activation_limit_applies_to_sum_over_layers() -> None:
     """A joining node gets its architecture from untrusted peers, who could exhaust its memory with many layers."""
     chain = ("conv 8 1x1",) * 255 + ("dense 10",)
-    assert 255 * size((224, 224, 8)) > VALUES_MAX
+    assert 255 * size((224, 224, 8)) > ACTIVATIONS_MAX
     with pytest.raises(SpecError, match="2\\^24"):
         resolve_layers(chain, (224, 224, 3), 10)
 

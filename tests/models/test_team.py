@@ -33,7 +33,7 @@ CLASSES = 5
 @pytest.fixture(autouse=True)
 def _always_use_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     """Use several threads even for the short steps of these tests."""
-    monkeypatch.setattr(models, "MULTITHREAD_PRODUCTS_MIN", 0)
+    monkeypatch.setattr(models, "MULTITHREAD_MULTIPLICATIONS_MIN", 0)
 
 
 def make_model(chain: str, threads: int) -> Model:
@@ -109,7 +109,7 @@ def test_helper_that_wakes_late_joins_next_step_once() -> None:
     model = make_model("dense", 3)
     assert model._team is not None
     shared = model._team._shared
-    shared.wakers[2] = LateSemaphore(shared.flags, step=2)
+    shared.wake_semaphores[2] = LateSemaphore(shared.flags, step=2)
     loss_and_gradient(model, 48)
     wait_while(lambda: not shared.flags[team.PARKED + 2])
     for threads in (2, *[3] * 20):

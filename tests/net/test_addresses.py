@@ -168,7 +168,7 @@ from loopback import LoopbackNode, connect, poll_until
 from gossip.live import transport
 from gossip.protocol.interface.wire_events import AddressChanged
 
-transport.ADDRESSES_EVERY_S = 0.0
+transport.ADDRESS_CHECK_INTERVAL_S = 0.0
 node, other = LoopbackNode(listens=False), LoopbackNode()
 node.listen("tcp://0.0.0.0:0")
 assert node.address.startswith("10.1.0.1:"), node.address

@@ -58,8 +58,8 @@ def route_punches_to_proxy(monkeypatch: pytest.MonkeyPatch, proxy: PunchProxy, s
         return ConnectPlan(Route.PUNCHED, proxy.addresses[1 if introduction.is_caller else 0], introduction.source_port)
 
     monkeypatch.setattr(calls, "_punch_plan", punch)
-    monkeypatch.setattr(dialing, "PUNCH_S", seconds)
-    monkeypatch.setattr(answering, "PUNCH_S", seconds)
+    monkeypatch.setattr(dialing, "PUNCH_DURATION_S", seconds)
+    monkeypatch.setattr(answering, "PUNCH_DURATION_S", seconds)
 
 
 def test_relayed_link_carries_messages_and_closes(make_node: MakeNode, point: MeetingPoint) -> None:
@@ -125,11 +125,11 @@ def test_relayed_flood_is_charged_to_caller_address(
     make_node: MakeNode, point: MeetingPoint, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If the relay's address were charged, one flooding peer would block all users of that relay."""
-    on_called = calls.Calls._on_called
+    on_called = calls.Calls._on_incoming_call
     monkeypatch.setattr(calls, "_punch_plan", lambda _: None)
     monkeypatch.setattr(
         calls.Calls,
-        "_on_called",
+        "_on_incoming_call",
         lambda self, point_address, event: on_called(
             self, point_address, dataclasses.replace(event, address="192.0.2.7:9")
         ),

@@ -10,7 +10,7 @@ import pytest
 from loopback import TIMEOUT_S, LoopbackNode, poll_until
 
 from gossip.net.ledger import Ledger, message_bytes
-from gossip.protocol.interface.messages import BODY_BYTES_MAX, QUEUE_MESSAGES
+from gossip.protocol.interface.messages import BODY_BYTES_MAX, SEND_QUEUE_MESSAGES_MAX
 from gossip.protocol.interface.wire_events import AddressTried, FramesReceived, LinkDown, LinkRefused, LinkUp, WireEvent
 from gossip.sim.network import HostProfile, Network, NetworkModel
 from gossip.sim.world import World
@@ -222,5 +222,5 @@ def test_send_fails_when_queue_is_full() -> None:
     queued = 0
     while send(a, b, b"header", body, kind="exchange"):
         queued += 1
-        assert queued < 8 * QUEUE_MESSAGES, "unbounded"
-    assert queued > QUEUE_MESSAGES / 2
+        assert queued < 8 * SEND_QUEUE_MESSAGES_MAX, "unbounded"
+    assert queued > SEND_QUEUE_MESSAGES_MAX / 2

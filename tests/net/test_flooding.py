@@ -18,7 +18,12 @@ from loopback import TIMEOUT_S, MakeNode, connect, poll_until
 from gossip.net import flooding, packet_filter, tcp
 from gossip.net.flooding import FloodGuard, rate_limit_network
 from gossip.net.ledger import message_bytes
-from gossip.protocol.interface.messages import BODY_BYTES_MAX, CONTROL_BYTES_MAX, HEADER_BYTES_MAX, QUEUE_MESSAGES
+from gossip.protocol.interface.messages import (
+    BODY_BYTES_MAX,
+    CONTROL_BYTES_MAX,
+    HEADER_BYTES_MAX,
+    SEND_QUEUE_MESSAGES_MAX,
+)
 from gossip.protocol.interface.wire_events import LinkDown, LinkRefused, PeerCutOff
 
 PEER = b"p" * 32
@@ -65,7 +70,7 @@ def test_peer_with_other_version_is_not_blocked() -> None:
 def test_messages_in_flight_at_hang_up_are_not_a_flood() -> None:
     guard = FloodGuard()
     size = message_bytes([bytes(HEADER_BYTES_MAX), bytes(BODY_BYTES_MAX)])
-    for _ in range(QUEUE_MESSAGES):
+    for _ in range(SEND_QUEUE_MESSAGES_MAX):
         guard.on_discarded_message(PEER, "NOT_ADMITTED", size, 2)
     assert not guard.peers_to_cut_off(0.0)
 
@@ -93,7 +98,7 @@ def test_key_is_admitted_after_block_expires() -> None:
     for _ in range(1_000):
         guard.on_backlog_overflow(PEER)
     guard.peers_to_cut_off(0.0)
-    assert guard.may_enter(PEER, HOST, flooding.KEY_BLOCK_FIRST_S)
+    assert guard.allows_key(PEER, HOST, flooding.KEY_BLOCK_FIRST_S)
     assert not guard.peers_to_cut_off(flooding.KEY_BLOCK_FIRST_S)
 
 
@@ -102,16 +107,16 @@ def test_forty_nodes_may_start_behind_one_address() -> None:
     guard = FloodGuard()
     for number in range(2 * 40):
         assert guard.allows_link(HOST, 0.0)
-        assert guard.may_enter(bytes([number]) * 32, HOST, 0.0)
+        assert guard.allows_key(bytes([number]) * 32, HOST, 0.0)
     assert not guard.peers_to_cut_off(0.0) and guard.allows_link(HOST, 0.0)
 
 
 def test_key_that_reconnects_rapidly_is_blocked() -> None:
     guard = FloodGuard()
-    blocked_after_s = seconds_until_blocked(guard, lambda: guard.may_enter(PEER, HOST, 0.0), per_s=20)
+    blocked_after_s = seconds_until_blocked(guard, lambda: guard.allows_key(PEER, HOST, 0.0), per_s=20)
     assert blocked_after_s is not None and blocked_after_s < 10
     guard = FloodGuard()
-    blocked_after_s = seconds_until_blocked(guard, lambda: guard.may_enter(PEER, HOST, 0.0), per_s=1)
+    blocked_after_s = seconds_until_blocked(guard, lambda: guard.allows_key(PEER, HOST, 0.0), per_s=1)
     assert blocked_after_s is None, "a node that restarts once a second is not blocked"
 
 
@@ -122,7 +127,7 @@ def test_address_limit_applies_across_keys() -> None:
     for number in range(60_000):
         now = number / 1_000
         if guard.allows_link(HOST, now):
-            assert guard.may_enter(number.to_bytes(32, "big"), HOST, now)
+            assert guard.allows_key(number.to_bytes(32, "big"), HOST, now)
             accepted += 1
         assert not guard.peers_to_cut_off(now)
     burst = flooding.ADDRESS_BURST_S / flooding.LINK_COST_S
@@ -137,7 +142,7 @@ def test_many_nodes_behind_one_address_join_despite_refused_offers() -> None:
     waiting = 500
     now = 0.0
     keys = [bytes([number]) * 32 for number in range(30)]
-    assert all(guard.may_enter(key, HOST, now) for key in keys)
+    assert all(guard.allows_key(key, HOST, now) for key in keys)
     while waiting and now < 180.0:
         waiting -= sum(guard.allows_link(HOST, now) for _ in range(waiting if now % 3 == 0 else 0))
         for key in keys:
@@ -150,10 +155,10 @@ def test_many_nodes_behind_one_address_join_despite_refused_offers() -> None:
 def test_tables_are_bounded() -> None:
     guard = FloodGuard()
     for number in range(flooding.TABLE_ENTRIES_MAX + 100):
-        guard.may_enter(number.to_bytes(32, "big"), f"10.0.{number // 256}.{number % 256}", 0.0)
+        guard.allows_key(number.to_bytes(32, "big"), f"10.0.{number // 256}.{number % 256}", 0.0)
         guard.on_backlog_overflow(number.to_bytes(32, "big"))
         guard.peers_to_cut_off(0.0)
-    tables = guard._penalties, guard._network_by_key, guard._keys._levels, guard._addresses._levels
+    tables = guard._key_blocks, guard._network_by_key, guard._key_buckets._levels, guard._address_buckets._levels
     assert [len(table) for table in tables] == [flooding.TABLE_ENTRIES_MAX] * 4
 
 
@@ -242,7 +247,7 @@ def test_connection_flood_blocks_address_temporarily(make_node: MakeNode, monkey
         pass
     poll_until(lambda: node._incoming.listener._ignored_networks == ["127.0.0.1"], node)  # type: ignore[union-attr]
     poll_until(lambda: not node._incoming.listener._ignored_networks, node)  # type: ignore[union-attr]
-    monkeypatch.setattr(guard, "_addresses", flooding._LeakyBuckets(1.0, 1.0))
+    monkeypatch.setattr(guard, "_address_buckets", flooding._LeakyBuckets(1.0, 1.0))
     connect(newcomer, node)
 
 

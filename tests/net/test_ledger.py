@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from gossip.net.ledger import (
     HEARTBEAT_BYTES,
-    OTHERS,
+    OTHER_PEERS_KEY,
     PACKET_DATA_BYTES,
     PACKET_HEADER_BYTES,
     PEERS_MAX,
@@ -68,7 +68,7 @@ def test_ledger_counts_bytes_per_peer() -> None:
     for number in range(PEERS_MAX + 5):
         ledger.record_sent_to(b"%d" % number, "membership", 1)
     assert len(ledger.sent_to()) == PEERS_MAX + 1
-    assert ledger.sent_to()[OTHERS] == {"membership": 6}
+    assert ledger.sent_to()[OTHER_PEERS_KEY] == {"membership": 6}
 
 
 def test_both_ends_record_same_handshake_bytes() -> None:

@@ -29,7 +29,14 @@ from gossip.net.meeting.limits import DEFAULTS, Rate
 from gossip.net.meeting.opening import relay_preamble
 from gossip.net.meeting.proof import Verifier, prove
 from gossip.net.meeting.server import MeetingPoint
-from gossip.net.meeting_session import CallFailed, Introduced, Lost, MeetingSession, Registered, RelayOffered
+from gossip.net.meeting_session import (
+    CallFailed,
+    Introduced,
+    MeetingPointUnreachable,
+    MeetingSession,
+    Registered,
+    RelayOffered,
+)
 from gossip.net.security import KeyPair
 from gossip.net.tcp import borrow_socket
 
@@ -250,7 +257,7 @@ def test_session_registers_again_after_server_restart(harness: Harness, monkeypa
     with MeetingPoint(0, "127.0.0.1") as first:
         harness.port = first.port
         node = harness.registered_node()
-    node.next(Lost)
+    node.next(MeetingPointUnreachable)
     node.session.call(bytes(32))
     failure = node.next(CallFailed)
     assert (failure.code, failure.reason.endswith("connection refused")) == ("UNREACHABLE", True)
@@ -428,7 +435,7 @@ def test_session_detects_unresponsive_server(harness: Harness, monkeypatch: pyte
     assert node.next(CallFailed).code == "UNREACHABLE"
     monkeypatch.setattr(client, "ANSWER_TIMEOUT_S", 0.02)
     raw_client.send(frames.KeepAlive())
-    assert node.next(Lost).reason == "it does not answer"
+    assert node.next(MeetingPointUnreachable).reason == "it does not answer"
 
 
 def test_dishonest_server_cannot_make_a_node_dial_without_limit(
@@ -443,7 +450,7 @@ def test_dishonest_server_cannot_make_a_node_dial_without_limit(
     raw_client.send(unsolicited, frames.RelayOffer(bytes(16)), *[dataclasses.replace(unsolicited, number=0)] * 50)
     raw_client.socket.sendall(b"nonsense")
     assert not any(node.next(Introduced).is_caller for _ in range(3))
-    assert "not a meeting point" in node.next(Lost).reason
+    assert "not a meeting point" in node.next(MeetingPointUnreachable).reason
 
 
 def test_port_in_use_error_names_port(harness: Harness) -> None:

@@ -13,7 +13,14 @@ from loopback import TIMEOUT_S, LoopbackNode, MakeNode, blackhole_address, close
 from gossip.net import answering, dialing, incoming, tcp
 from gossip.net.source_port import SourcePort
 from gossip.protocol.interface.routes import Route
-from gossip.protocol.interface.wire_events import REPLACED, FramesReceived, LinkDown, LinkRefused, LinkUp, PeerCutOff
+from gossip.protocol.interface.wire_events import (
+    REPLACED_REASON,
+    FramesReceived,
+    LinkDown,
+    LinkRefused,
+    LinkUp,
+    PeerCutOff,
+)
 
 
 @pytest.fixture(autouse=True)
@@ -33,8 +40,8 @@ def proxy(request: pytest.FixtureRequest) -> Iterator[PunchProxy]:
 
 
 def set_punch_timeout(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
-    monkeypatch.setattr(dialing, "PUNCH_S", seconds)
-    monkeypatch.setattr(answering, "PUNCH_S", seconds)
+    monkeypatch.setattr(dialing, "PUNCH_DURATION_S", seconds)
+    monkeypatch.setattr(answering, "PUNCH_DURATION_S", seconds)
 
 
 def begin_punch(a: LoopbackNode, b: LoopbackNode, proxy: PunchProxy) -> None:
@@ -168,7 +175,7 @@ def test_punched_link_replaces_older_link_with_same_key(make_node: MakeNode, pro
     connect(original, b)
     restarted = make_node(keys=original._context.keys)
     punch(restarted, b, proxy)
-    assert b.events_of_type(LinkDown) == [LinkDown(original.key, REPLACED)]
+    assert b.events_of_type(LinkDown) == [LinkDown(original.key, REPLACED_REASON)]
     assert [event.route for event in b.events_of_type(LinkUp)] == [Route.DIALED, Route.PUNCHED]
     b.send(original.key, [b"hello"], "membership")
     poll_until(lambda: restarted.events_of_type(FramesReceived), restarted, b)

@@ -16,12 +16,12 @@ from hypothesis import strategies as st
 from gossip.errors import NetworkError, PeerError
 from gossip.net import security
 from gossip.net.security import (
-    Admitted,
     FixedKeys,
     HelloRefusal,
     HelloVerifier,
     KeyPair,
     Permit,
+    VerifiedHello,
     Welcome,
     encode_refusal,
     encode_welcome,
@@ -53,7 +53,7 @@ def hello(permit: Permit | None = None, spec: bytes = b"", address: str = "") ->
     return make_hello(permit, DIALER, LISTENER, spec, address)
 
 
-def refusal_code(verdict: Admitted | HelloRefusal) -> str:
+def refusal_code(verdict: VerifiedHello | HelloRefusal) -> str:
     assert isinstance(verdict, HelloRefusal)
     assert verdict.reason
     return verdict.code
@@ -62,14 +62,16 @@ def refusal_code(verdict: Admitted | HelloRefusal) -> str:
 def test_valid_hello_is_admitted_and_fits_size_limit() -> None:
     address = "[2001:db8::7]:65535"
     verdict = verifier().verify(hello(address=address), DIALER)
-    assert verdict == Admitted(DIALER, address, wants_spec=True, swarm_key=SWARM_KEY)
+    assert verdict == VerifiedHello(DIALER, address, wants_spec=True, swarm_key=SWARM_KEY)
     longest = "a" * (ADDRESS_CHARS_MAX - 6) + ":65535"
     assert len(hello(address=longest)) <= security.HELLO_BYTES_MAX
     assert parse_hello(hello(address=longest)).address == longest
 
 
 def test_hello_with_matching_spec_does_not_request_it() -> None:
-    assert verifier().verify(hello(spec=SPEC), DIALER) == Admitted(DIALER, "", wants_spec=False, swarm_key=SWARM_KEY)
+    assert verifier().verify(hello(spec=SPEC), DIALER) == VerifiedHello(
+        DIALER, "", wants_spec=False, swarm_key=SWARM_KEY
+    )
 
 
 def test_hello_with_ownerless_spec_requests_full_spec() -> None:
@@ -79,10 +81,10 @@ def test_hello_with_ownerless_spec_requests_full_spec() -> None:
     hello_verifier = HelloVerifier(
         FixedKeys(SWARM_KEY), LISTENER, spec_hash(spec_with_owner), lambda: NOW, spec_hash(file_spec)
     )
-    assert hello_verifier.verify(hello(spec=file_spec), DIALER) == Admitted(
+    assert hello_verifier.verify(hello(spec=file_spec), DIALER) == VerifiedHello(
         DIALER, "", wants_spec=True, swarm_key=SWARM_KEY
     )
-    assert hello_verifier.verify(hello(spec=spec_with_owner), DIALER) == Admitted(
+    assert hello_verifier.verify(hello(spec=spec_with_owner), DIALER) == VerifiedHello(
         DIALER, "", wants_spec=False, swarm_key=SWARM_KEY
     )
     other = spec_with_owner.replace(b"0f0f", b"aaaa")
@@ -107,7 +109,7 @@ def test_permit_expiry_cannot_be_extended() -> None:
 
 def test_expiry_allows_one_minute_of_clock_skew() -> None:
     permit = mint_permit(SWARM_KEY, valid_for_s=60, now=NOW)
-    assert isinstance(verifier(NOW + 60 + 59).verify(hello(permit), DIALER), Admitted)
+    assert isinstance(verifier(NOW + 60 + 59).verify(hello(permit), DIALER), VerifiedHello)
     assert refusal_code(verifier(NOW + 60 + 61).verify(hello(permit), DIALER)) == "TICKET_EXPIRED"
 
 
@@ -152,7 +154,7 @@ def test_parsers_raise_only_peer_error(noise: bytes, is_prefixed: bool) -> None:
 def test_corrupted_hello_is_never_admitted(position: int, flip: int) -> None:
     frame = bytearray(hello(spec=SPEC))
     frame[position] ^= flip
-    assert not isinstance(verifier().verify(bytes(frame), DIALER), Admitted)
+    assert not isinstance(verifier().verify(bytes(frame), DIALER), VerifiedHello)
 
 
 def test_key_file_is_created_once_and_private(tmp_path: Path) -> None:

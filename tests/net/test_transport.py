@@ -25,9 +25,9 @@ from loopback import (
 )
 
 from gossip.net import dialing
-from gossip.net.attempts import Attempts, Detour
+from gossip.net.attempts import ConnectionAttempts, Detour
 from gossip.net.security import KeyPair
-from gossip.net.sockets import BODY_BYTES_MAX, CONTROL_BYTES_MAX, HEADER_BYTES_MAX, QUEUE_MESSAGES
+from gossip.net.sockets import BODY_BYTES_MAX, CONTROL_BYTES_MAX, HEADER_BYTES_MAX, SEND_QUEUE_MESSAGES_MAX
 from gossip.platforms.pipes import PipeReader
 from gossip.protocol.interface.wire_events import FramesDropped, FramesReceived, LinkDown, LinkRefused, LinkUp
 
@@ -67,7 +67,7 @@ def test_simultaneous_dials_report_one_link_up(make_node: MakeNode) -> None:
     a, b = make_node(), make_node()
     a.dial(b.key, b.address)
     b.dial(a.key, a.address)
-    poll_until(lambda: a._links_up[b.key] == 2 and b._links_up[a.key] == 2, a, b)
+    poll_until(lambda: a._link_counts[b.key] == 2 and b._link_counts[a.key] == 2, a, b)
     assert len(a.events_of_type(LinkUp)) == len(b.events_of_type(LinkUp)) == 1
 
     a.hang_up(b.key)
@@ -81,10 +81,10 @@ def test_peer_stays_up_when_one_of_two_links_closes(make_node: MakeNode) -> None
     a, b = make_node(), make_node()
     a.dial(b.key, b.address)
     b.dial(a.key, a.address)
-    poll_until(lambda: a._links_up[b.key] == 2 and b._links_up[a.key] == 2, a, b)
+    poll_until(lambda: a._link_counts[b.key] == 2 and b._link_counts[a.key] == 2, a, b)
     b._outgoing.hang_up(a.key, time.perf_counter(), 0)
-    b._links_up[a.key] -= 1
-    poll_until(lambda: a._links_up[b.key] == 1, a, b)
+    b._link_counts[a.key] -= 1
+    poll_until(lambda: a._link_counts[b.key] == 1, a, b)
     assert not a.events_of_type(LinkDown)
     for sender, receiver in ((a, b), (b, a)):
         assert sender.send(receiver.key, [b"still here"], "membership")
@@ -185,8 +185,8 @@ def test_send_queue_to_stalled_peer_is_bounded(make_node: MakeNode) -> None:
             if node.send(key, [b"h", body], "exchange"):
                 queued = queued + 1
                 stuck_since = time.perf_counter()
-            assert queued < 3 * QUEUE_MESSAGES
-    assert queued > QUEUE_MESSAGES / 2
+            assert queued < 3 * SEND_QUEUE_MESSAGES_MAX
+    assert queued > SEND_QUEUE_MESSAGES_MAX / 2
 
 
 BUSY_NODE_SCRIPT = """
@@ -284,7 +284,7 @@ def test_detour_gets_full_timeout_after_failed_direct_dial() -> None:
     detour = Detour(redirect)
     with link_context() as context:
         for _ in range(4):
-            attempts = Attempts(context, b"p" * 32, detour)
+            attempts = ConnectionAttempts(context, b"p" * 32, detour)
             attempts.begin([closed_address()])
             timeout_fractions.append(attempts.timeout_fraction)
             attempts.try_next()

@@ -42,9 +42,9 @@ def test_efficiency_cores_get_no_threads(
     monkeypatch.setattr(limits, "SYSCTL", ("echo", "\n".join(lines)))
     monkeypatch.setattr(limits, "available_cores", lambda: 15)
     monkeypatch.setattr(limits, "_efficiency_cores", limits._efficiency_cores.__wrapped__)
-    cores = limits.Cores("auto", "no-such-node")
+    cores = limits.CoreAllocator("auto", "no-such-node")
     assert cores.threads() == cores.max_threads() == expected
-    assert limits.Cores(15).threads() == 15
+    assert limits.CoreAllocator(15).threads() == 15
 
 
 def test_transport_raises_the_limit_on_open_files() -> None:
@@ -92,7 +92,7 @@ def test_python_without_root_certificates_uses_system_certificates(
     monkeypatch.setattr("gossip.platforms.NAME", "macOS")
     with pytest.raises(urllib.error.URLError) as refusal:
         fetch()
-    assert "Install Certificates.command" in web.describe_untrusted(refusal.value.reason)
+    assert "Install Certificates.command" in web.describe_certificate_error(refusal.value.reason)
     monkeypatch.setattr(web, "SYSTEM_CERTIFICATES", str(tmp_path / "cert"))
     assert fetch()
     # If the user has chosen a certificate file, the system's certificates must not be added.

@@ -27,7 +27,7 @@ from gossip.data.sources.stability import UnstableGuessError
 from gossip.errors import DataError, SpecError
 from gossip.privacy import ledger
 from gossip.privacy.gaussian import Budget
-from gossip.privacy.synthesis import one_per_group
+from gossip.privacy.synthesis import one_sample_per_group
 from gossip.runs import RunFolder
 from gossip.spec.members_data import Own, begin_with, check_before_joining, in_form
 from gossip.spec.private_data import read_guarantee
@@ -219,7 +219,7 @@ def test_one_per_group_ignores_row_number_column() -> None:
     chosen_samples = []
     for first in (1, 2):
         path = write_columns(row=range(first, first + 60), patient_id=[*range(20)] * 3, pulse=range(60))
-        chosen_samples.append(one_per_group(open_source(path)).cells()["pulse"])
+        chosen_samples.append(one_sample_per_group(open_source(path)).cells()["pulse"])
     assert chosen_samples[0] == chosen_samples[1]
 
 

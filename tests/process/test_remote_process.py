@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from gossip.process.remote_process import (
-    GRACE_S,
+    HEARTBEAT_TIMEOUT_S,
     REMOTE_EXIT_WAIT_S,
-    SILENCE_S,
+    SIGTERM_GRACE_S,
     SSH_ERROR_STATUS,
     supervised_shell_line,
 )
@@ -36,10 +36,10 @@ def tools(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     return folder
 
 
-def start(tools: Path, command: str, silence_s: int = SILENCE_S) -> subprocess.Popen[str]:
+def start(tools: Path, command: str, silence_s: int = HEARTBEAT_TIMEOUT_S) -> subprocess.Popen[str]:
     """Start a supervised command through a login shell, as sshd does."""
     line = supervised_shell_line(shlex.quote(str(tools.parent)), shlex.join(["sh", "-c", command]))
-    line = line.replace(f"-t {SILENCE_S}", f"-t {silence_s}")
+    line = line.replace(f"-t {HEARTBEAT_TIMEOUT_S}", f"-t {silence_s}")
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     return subprocess.Popen(["/bin/sh", "-c", line], env={"PATH": str(tools)}, text=True, **pipes)
 
@@ -76,7 +76,7 @@ def test_supervisor_stops_the_command_gracefully(tools: Path, trigger: str) -> N
 def test_lost_connection_is_reported_only_once_the_host_has_ended_the_command() -> None:
     """Otherwise `gossip queue` could start another job on the host while the previous command is still running."""
     # The wait after a lost connection must cover the host's heartbeat timeout and its grace period.
-    assert REMOTE_EXIT_WAIT_S > SILENCE_S + GRACE_S
+    assert REMOTE_EXIT_WAIT_S > HEARTBEAT_TIMEOUT_S + SIGTERM_GRACE_S
     code = "from gossip.process import remote_process as rp; rp.CONNECT_MAX_S, rp.REMOTE_EXIT_WAIT_S = 0, 0.3; "
     code += "import time; began = time.perf_counter(); "
     code += f"print(rp.main(['sh', '-c', 'exit {SSH_ERROR_STATUS}']), time.perf_counter() - began >= 0.3)"

@@ -14,7 +14,7 @@ from gossip.protocol.interface.messages import Command, Header, PayloadKind, Pha
 from gossip.protocol.interface.wire_events import LinkDown, LinkUp, ShutOut
 from gossip.protocol.newcomers.resuming import Resumed
 from gossip.protocol.node import Node
-from gossip.protocol.run_state.commands import BANNED, RESEND_MAX_S, checked_value
+from gossip.protocol.run_state.commands import BANNED, RESEND_MAX_S, parse_command_value
 from gossip.protocol.settings import NodeSettings
 
 # Public keys of the node under test and of three peers.
@@ -161,4 +161,4 @@ def test_many_bans_are_sent_to_newcomer_in_batches() -> None:
 @pytest.mark.parametrize("value", ["", "n1", A.hex()[:8], A.hex().upper(), A.hex() + "0"])
 def test_ban_requires_full_lowercase_hex_key(value: str) -> None:
     with pytest.raises(ValueError, match="expected a member's key, 64 hex digits"):
-        checked_value("ban", value)
+        parse_command_value("ban", value)

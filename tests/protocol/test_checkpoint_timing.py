@@ -30,12 +30,12 @@ def test_nothing_is_saved_before_training() -> None:
 def test_urgent_checkpoint_is_saved_immediately() -> None:
     """If another save is in progress, the urgent save starts after that save has finished."""
     timing = CheckpointTiming(60.0)
-    timing.soon(0.0)
+    timing.request_urgent_save(0.0)
     assert timing.next_deadline() == math.inf, "there is no state yet"
     timing.begin(100.0)
-    timing.soon(110.0)
+    timing.request_urgent_save(110.0)
     assert timing.on_tick(110.0, get_state) == [ev.SaveCheckpoint(get_state())]
-    timing.soon(111.0)
+    timing.request_urgent_save(111.0)
     assert [type(effect) for effect in timing.on_tick(111.0, get_state)] == [ev.Emit]
     timing.on_saved(SAVED)
     assert timing.on_tick(112.0, get_state) == [ev.SaveCheckpoint(get_state())]

@@ -22,7 +22,7 @@ from gossip.protocol.run_state.commands import (
     RESEND_S,
     Commands,
     SignatureCheckLimiter,
-    checked_value,
+    parse_command_value,
 )
 
 A, B, C = b"a" * 32, b"b" * 32, b"c" * 32
@@ -80,7 +80,7 @@ def test_invalid_command_is_ignored_and_logged() -> None:
 )  # fmt: skip
 def test_checked_value_rejects_invalid_values(name: str, value: str) -> None:
     with pytest.raises(ValueError, match="expected"):
-        checked_value(name, value)
+        parse_command_value(name, value)
 
 
 random_commands = st.builds(

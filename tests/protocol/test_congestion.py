@@ -12,7 +12,7 @@ from gossip.protocol.exchanging.congestion import (
     CongestionWindow,
     CongestionWindows,
 )
-from gossip.protocol.exchanging.queueing_delay import STAMPS, STAMPS_PER_S
+from gossip.protocol.exchanging.queueing_delay import TICKS_PER_S, TIMESTAMP_MODULUS
 
 # `ours_target_s` and `theirs_target_s` are the target queueing delays on our and on the peer's internet connection.
 CONFIG = DEFAULTS.congestion
@@ -23,9 +23,9 @@ SATURATED = (1e9, 1e9)
 
 def lags(outbound_s: float, inbound_s: float, clock_offset_s: float = 1_000.0) -> tuple[int, int]:
     """Return the raw one-way delays in ticks, for a peer whose clock is ahead by `clock_offset_s`."""
-    outbound_ticks = round((outbound_s + clock_offset_s) * STAMPS_PER_S)
-    inbound_ticks = round((inbound_s - clock_offset_s) * STAMPS_PER_S)
-    return outbound_ticks % STAMPS, inbound_ticks % STAMPS
+    outbound_ticks = round((outbound_s + clock_offset_s) * TICKS_PER_S)
+    inbound_ticks = round((inbound_s - clock_offset_s) * TICKS_PER_S)
+    return outbound_ticks % TIMESTAMP_MODULUS, inbound_ticks % TIMESTAMP_MODULUS
 
 
 def record_round_trips(
@@ -76,7 +76,7 @@ def test_only_the_window_of_the_congested_end_shrinks() -> None:
         record_round_trips(windows, A, outbound_s=0.05, inbound_s=0.05, count=4)
         record_round_trips(windows, A, 0.05 + outbound_s, 0.05 + inbound_s, at=2.0)
         assert (windows.local_window.bytes < 20_000) == bool(outbound_s)
-        assert (windows.with_peer(A).bytes < 20_000) == bool(inbound_s)
+        assert (windows.peer_window(A).bytes < 20_000) == bool(inbound_s)
 
 
 def test_congested_peer_does_not_limit_other_peers() -> None:
@@ -86,7 +86,7 @@ def test_congested_peer_does_not_limit_other_peers() -> None:
         record_round_trips(windows, peer, outbound_s=0.01, inbound_s=0.01, count=4)
     record_round_trips(windows, B, outbound_s=0.01, inbound_s=3 * CONFIG.theirs_target_s, at=2.0)
     record_round_trips(windows, A, outbound_s=0.01, inbound_s=0.01, at=2.0)
-    assert windows.with_peer(B).bytes == CONFIG.window_min_bytes and not windows.is_congested
+    assert windows.peer_window(B).bytes == CONFIG.window_min_bytes and not windows.is_congested
     assert windows.total_bytes > 400_000
 
 
@@ -94,10 +94,10 @@ def test_impossible_time_stamps_shrink_only_their_senders_window() -> None:
     """The timestamps from A imply one-way delays that add up to more than the round-trip time."""
     windows = CongestionWindows()
     for index in range(40):
-        windows.on_trip(A, (index * 7_919_000 % STAMPS, 5), 0.1, 10_000, SATURATED, index * 0.5)
+        windows.on_trip(A, (index * 7_919_000 % TIMESTAMP_MODULUS, 5), 0.1, 10_000, SATURATED, index * 0.5)
         windows.on_trip(B, lags(0.02, 0.02), round_trip_s=0.1, size=10_000, in_flight=SATURATED, now=index * 0.5)
-    assert windows.with_peer(A).bytes == CONFIG.window_min_bytes
-    assert windows.with_peer(B).bytes > 400_000 and windows.local_window.bytes > 400_000
+    assert windows.peer_window(A).bytes == CONFIG.window_min_bytes
+    assert windows.peer_window(B).bytes > 400_000 and windows.local_window.bytes > 400_000
 
 
 def test_reopened_link_starts_with_fresh_measurements() -> None:

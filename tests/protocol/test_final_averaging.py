@@ -17,13 +17,13 @@ from gossip.protocol.ending.dimension_exchange import ROUNDS_MIN, DimensionExcha
 from gossip.protocol.ending.final_averaging import (
     AVERAGING_TIMEOUT_S,
     EXCHANGE_EVERY_S,
-    EXCHANGES,
     EXCHANGES_MAX,
+    EXCHANGES_MIN,
     LINGER_S,
     NO_PARTNER_TIMEOUT_S,
     OVERDUE_S,
     FinalAveraging,
-    exchanges_for,
+    exchanges_per_model,
 )
 from gossip.protocol.interface.events import AnswerReady, Mixed
 from gossip.protocol.interface.messages import Phase, State, Status, Update
@@ -64,7 +64,7 @@ def test_all_members_average_in_pieces_if_one_link_is_slow(
     averaging = start_averaging(membership)
     membership.on_updates(A, (Update(A, "x:1", 0, State.ALIVE, Status(1, Phase.SETTLING, has_slow_link=is_slow)),), 0.0)
     averaging.decide_on_pieces(all_support)
-    assert averaging.is_in_pieces is (is_slow and all_support)
+    assert averaging.averages_in_pieces is (is_slow and all_support)
 
 
 def test_pieces_are_counted_before_plan_exists_and_extend_time_limit(membership: Membership) -> None:
@@ -90,7 +90,7 @@ def test_averaging_in_pieces_starts_after_timeout_if_a_member_keeps_training(mem
     receive_status(membership, A, Phase.SETTLING)
     receive_status(membership, B, Phase.TRAINING)
     assert not averaging.is_over([A, B], now=1.0) and not averaging.should_exchange(0.1, 0.5, 1.0)
-    for number in range(2 * EXCHANGES):
+    for number in range(2 * EXCHANGES_MIN):
         assert not averaging.is_over([A, B], after_timeout) and averaging.should_exchange(0.1, 0.5, after_timeout)
         averaging.on_exchanged(A, Mixed(number, blocks=10, failed=0, offered=0.5), after_timeout)
     assert averaging.is_over([A, B], after_timeout)
@@ -109,13 +109,13 @@ def test_exchanges_count_only_after_all_partners_stop_training(membership: Membe
     receive_status(membership, A, Phase.TRAINING)
     receive_status(membership, B, Phase.SETTLING)
     receive_status(membership, C, Phase.SETTLING)  # not linked, so partners are random instead of planned
-    complete_exchanges(averaging, EXCHANGES)
+    complete_exchanges(averaging, EXCHANGES_MIN)
     assert not averaging.is_over([A, B], now=1.0)
     receive_status(membership, A, Phase.SETTLING, sequence=2)
     assert not averaging.is_over([A, B], now=2.0)
-    complete_exchanges(averaging, EXCHANGES, blocks=84)
+    complete_exchanges(averaging, EXCHANGES_MIN, blocks=84)
     assert not averaging.is_over([A, B], now=3.0), "exchanges of a few leftover blocks do not count"
-    complete_exchanges(averaging, EXCHANGES - 1)
+    complete_exchanges(averaging, EXCHANGES_MIN - 1)
     assert not averaging.is_over([A, B], now=3.0)
     complete_exchanges(averaging, times=1)
     assert averaging.is_over([A, B], now=3.0)
@@ -128,7 +128,7 @@ def test_large_model_needs_proportionally_more_exchanges(membership: Membership)
     for peer in (A, B):
         receive_status(membership, peer, Phase.SETTLING)
     assert not averaging.is_over([A], now=0.0)  # without a link to everybody there is no plan
-    complete_exchanges(averaging, 70 * EXCHANGES - 1)
+    complete_exchanges(averaging, 70 * EXCHANGES_MIN - 1)
     assert not averaging.is_over([A], now=1.0)
     complete_exchanges(averaging, times=1)
     assert averaging.is_over([A], now=1.0)
@@ -140,7 +140,7 @@ def test_averaging_continues_while_models_are_far_apart(membership: Membership) 
     receive_status(membership, A, Phase.SETTLING)
     receive_status(membership, C, Phase.SETTLING)  # not linked
     assert not averaging.is_over([A], now=0.1)
-    complete_exchanges(averaging, EXCHANGES, distance=0.3)
+    complete_exchanges(averaging, EXCHANGES_MIN, distance=0.3)
     assert not averaging.is_over([A], now=0.2)
     for _ in range(EXCHANGES_MAX):
         averaging.on_mixed(distance=0.0, blocks=MODEL_BLOCKS, failed=MODEL_BLOCKS)
@@ -157,7 +157,7 @@ def test_averaging_continues_while_a_block_fails(membership: Membership) -> None
     receive_status(membership, A, Phase.SETTLING)
     receive_status(membership, C, Phase.SETTLING)  # not linked
     assert not averaging.is_over([A], now=0.1)
-    for _ in range(EXCHANGES):
+    for _ in range(EXCHANGES_MIN):
         averaging.on_mixed(distance=0.001, blocks=MODEL_BLOCKS, failed=1)
     assert not averaging.is_over([A], now=0.2)
     complete_exchanges(averaging, times=1)
@@ -200,9 +200,9 @@ def test_node_without_linked_partner_finishes_after_timeout(membership: Membersh
 def test_exchanges_are_due_at_a_steady_pace(membership: Membership) -> None:
     """Checks can be frequent because training has stopped, but are spaced so that peers have time to answer."""
     averaging = FinalAveraging(membership)
-    assert not averaging.exchange_is_due(1e9)
+    assert not averaging.is_exchange_check_due(1e9)
     averaging.begin(5.0)
-    assert averaging.exchange_is_due(5.0) and not averaging.exchange_is_due(5.0)
+    assert averaging.is_exchange_check_due(5.0) and not averaging.is_exchange_check_due(5.0)
     assert averaging.next_deadline() == 5.0 + EXCHANGE_EVERY_S
 
 
@@ -235,11 +235,11 @@ def test_dimension_exchange_reaches_the_mean(count: int) -> None:
     mean = sum(values.values()) / count
     spread = max(values.values())
     exchanges = 0
-    while pairs := [(key, plan.partner) for key, plan in plans.items() if plan.partner and plan.is_first]:
+    while pairs := [(key, plan.partner) for key, plan in plans.items() if plan.partner and plan.starts_exchange]:
         first = min(plans[key].round for key, _ in pairs)
         for key, partner in pairs:
             if plans[key].round == first:
-                assert plans[partner].partner == key and not plans[partner].is_first
+                assert plans[partner].partner == key and not plans[partner].starts_exchange
                 values[key] = values[partner] = (values[key] + values[partner]) / 2
                 for a, b in ((key, partner), (partner, key)) * 2:
                     plans[a].on_averaged(b)
@@ -253,12 +253,15 @@ def test_dimension_exchange_reaches_the_mean(count: int) -> None:
 
 def test_a_round_lasts_until_the_whole_model_is_averaged() -> None:
     """This model takes 71 exchanges per round. Exchanges with peers other than the partner do not count."""
-    plan = DimensionExchange(A, [B], exchanges=exchanges_for(125_000_000, bits=4))
+    plan = DimensionExchange(A, [B], exchanges=exchanges_per_model(125_000_000, bits=4))
     for number in range(ROUNDS_MIN * 71):
         assert plan.partner == B and plan.round == number // 71
         plan.on_averaged(A)
         plan.on_averaged(B)
-    assert plan.is_over and exchanges_for(parameters=0, bits=4) == exchanges_for(parameters=100_000, bits=8) == 1
+    assert (
+        plan.is_over
+        and exchanges_per_model(parameters=0, bits=4) == exchanges_per_model(parameters=100_000, bits=8) == 1
+    )
 
 
 def test_fully_linked_node_follows_dimension_exchange(membership: Membership) -> None:
@@ -289,7 +292,7 @@ def test_partners_become_random_when_planned_partner_is_lost(membership: Members
     assert averaging.partner == C
     assert not averaging.is_over([A, B], now=0.2)
     assert averaging.partner is None
-    complete_exchanges(averaging, EXCHANGES)
+    complete_exchanges(averaging, EXCHANGES_MIN)
     assert averaging.is_over([A, B], now=0.3)
 
 

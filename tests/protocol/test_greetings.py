@@ -42,7 +42,7 @@ def test_list_includes_disconnected_members_and_excludes_clients() -> None:
     assert not greetings.supports(CURRENT_MEMBER, Feature.IGNORES_UNKNOWN), (
         "the peer may reconnect with another version"
     )
-    assert greetings.listed({OLD_MEMBER: Thanks("Bert", ())}).members == (
+    assert greetings.build_reply({OLD_MEMBER: Thanks("Bert", ())}).members == (
         (CURRENT_MEMBER, "0.4.0", "Anna"),
         (OLD_MEMBER, "", "Bert"),
     )
@@ -55,4 +55,4 @@ def test_churn_does_not_evict_greeting_of_linked_member() -> None:
     for key in others:
         greetings.on_link_up(key, Greeting())
         greetings.on_link_down(key)
-    assert [key for key, _, _ in greetings.listed({}).members] == [*others[10:], CURRENT_MEMBER]
+    assert [key for key, _, _ in greetings.build_reply({}).members] == [*others[10:], CURRENT_MEMBER]

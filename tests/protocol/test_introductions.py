@@ -76,7 +76,7 @@ def test_a_member_is_out_of_reach_only_once_the_neighbours_have_answered() -> No
     add_member(links, A)
     add_member(links, B)
     assert not links.is_out_of_reach(A, now=0.0)
-    links.seek([A], now=0.0)
+    links.connect_to_members([A], now=0.0)
     assert not links.is_out_of_reach(A, now=0.1)
     links.on_introduction(C, msg.Neighbours((B,)), now=0.2)
     assert links.is_out_of_reach(A, now=0.2) and not links.is_out_of_reach(B, now=0.2)
@@ -143,14 +143,14 @@ def test_a_meeting_point_is_dialed_only_after_the_punch_has_failed() -> None:
     links = make_links()
     add_neighbour(links, C, "192.0.2.3:7")
     add_member(links, A, MEETING_POINT)
-    assert links.seek([A], now=0.0) == [ev.Send(C, msg.NeighboursRequest())]
+    assert links.connect_to_members([A], now=0.0) == [ev.Send(C, msg.NeighboursRequest())]
     links.on_introduction(C, msg.Neighbours((A,)), now=0.1)
-    assert links.seek([A], now=0.1) == [ev.Send(C, msg.IntroductionRequest(A))]
+    assert links.connect_to_members([A], now=0.1) == [ev.Send(C, msg.IntroductionRequest(A))]
     assert without_log_events(links.on_introduction(C, msg.Introduction(A, "192.0.2.1:5", dials=True), now=0.2)) == [
         ev.Punch(A, "192.0.2.1:5", dials=True)
     ]
     links.on_link_refused(A, "192.0.2.1:5", "UNREACHABLE", "", now=0.5)
-    assert links.seek([A], now=0.5) == [ev.Dial(A, MEETING_POINT)]
+    assert links.connect_to_members([A], now=0.5) == [ev.Dial(A, MEETING_POINT)]
 
 
 @pytest.mark.parametrize("route", [Route.PUNCHED, Route.RELAYED])

@@ -27,21 +27,21 @@ from gossip.protocol.interface.messages import (
 )
 from gossip.protocol.members.membership import Membership
 from gossip.protocol.newcomers.joining import (
-    ALONE_MAX_S,
-    ALONE_WITH_PART_MAX_S,
-    AUDITED,
+    AUDITED_FRAGMENT_COUNT,
     BACKOFF_FIRST_S,
     BACKOFF_MAX_S,
-    COPIES,
+    COPIES_PER_AUDITED_FRAGMENT,
+    NO_DONOR_MID_DOWNLOAD_TIMEOUT_S,
+    NO_DONOR_TIMEOUT_S,
+    PENDING_REQUESTS_MAX,
     REFETCHES_MAX,
     REPORT_EVERY_S,
     REPORT_FIRST_S,
     SECOND_COPY_TIMEOUT_S,
-    SLOW_S,
+    SLOW_FRAGMENT_S,
     SUSPECT_BACKOFF_S,
     TIMEOUT_FIRST_S,
     TIMEOUT_MIN_S,
-    WINDOW,
     Joiner,
 )
 from gossip.protocol.run_state.progress import RunProgress
@@ -117,8 +117,12 @@ def test_two_donors_get_full_request_window_after_first_fragment(joiner: Joiner)
     first = fragment_requests(joiner.on_tick(0.0, [A, B, C]))
     assert sorted(peer for peer, _ in first) == [A, B]
     requests = [request for peer, index in first for request in deliver_one(joiner, peer, index, [A, B, C], now=0.1)]
-    assert [sum(peer == donor for peer, _ in requests) for donor in (A, B, C)] == [WINDOW, WINDOW, 0]
-    assert len(set(requests)) == 2 * WINDOW
+    assert [sum(peer == donor for peer, _ in requests) for donor in (A, B, C)] == [
+        PENDING_REQUESTS_MAX,
+        PENDING_REQUESTS_MAX,
+        0,
+    ]
+    assert len(set(requests)) == 2 * PENDING_REQUESTS_MAX
 
 
 def test_donor_of_unknown_speed_gets_same_timeout_as_measured_donors(joiner: Joiner) -> None:
@@ -143,9 +147,14 @@ def test_audited_fragments_come_from_two_donors_and_others_from_one(joiner: Join
         effects = joiner.on_loaded(peer, index, now=0.1, linked=[A, B])
         pending_requests += fragment_requests(effects)
         requests += fragment_requests(effects)
-    assert len(requests) == len(set(requests)) == FRAGMENTS + AUDITED
-    assert len(audited_copies) == AUDITED * COPIES and len({index for index, _ in audited_copies}) == AUDITED
-    assert sorted(compared_donors(effects)) == [A, B] and sum(joiner.donors.values()) == FRAGMENTS + AUDITED
+    assert len(requests) == len(set(requests)) == FRAGMENTS + AUDITED_FRAGMENT_COUNT
+    assert (
+        len(audited_copies) == AUDITED_FRAGMENT_COUNT * COPIES_PER_AUDITED_FRAGMENT
+        and len({index for index, _ in audited_copies}) == AUDITED_FRAGMENT_COUNT
+    )
+    assert (
+        sorted(compared_donors(effects)) == [A, B] and sum(joiner.donors.values()) == FRAGMENTS + AUDITED_FRAGMENT_COUNT
+    )
     assert not joiner.is_done
     assert event_names(joiner.on_compared(good_comparison(A, B), 0.2, [A, B])) == ["donors_compared", "state_received"]
     assert joiner.is_done
@@ -181,7 +190,7 @@ def test_received_fragments_survive_loss_of_all_links(joiner: Joiner) -> None:
     new_requests = fragment_requests(joiner.on_tick(30.0, [A, B]))
     assert new_requests and not set(done).intersection(new_requests)
     assert compared_donors(deliver_all(joiner, new_requests, [A, B]))
-    assert sum(joiner.donors.values()) == FRAGMENTS + AUDITED
+    assert sum(joiner.donors.values()) == FRAGMENTS + AUDITED_FRAGMENT_COUNT
 
 
 def test_donor_is_backed_off_after_timeout(joiner: Joiner) -> None:
@@ -205,7 +214,7 @@ def test_timeout_adapts_to_fragment_interval(joiner: Joiner) -> None:
             joiner.on_fragment(peer, fragment(index), b"x", now)
             pending_requests += fragment_requests(joiner.on_loaded(peer, index, now, [A]))
         assert event_names(joiner.on_tick(now + 0.9 * timeout_s, [A])) == []
-        window = WINDOW if step_s < SLOW_S else 1
+        window = PENDING_REQUESTS_MAX if step_s < SLOW_FRAGMENT_S else 1
         assert event_names(joiner.on_tick(now + 1.1 * timeout_s, [A])) == ["fragment_lost"] * window
 
 
@@ -443,7 +452,7 @@ def run_until_give_up(joiner: Joiner, until_s: float) -> tuple[float, str, list[
 def test_joiner_without_donors_gives_up_after_timeout() -> None:
     """While it waits, the joiner periodically logs that it has no donor."""
     at, reason, report_times = run_until_give_up(make_joiner(member_update(C, Phase.JOINING)), until_s=200)
-    assert at == ALONE_MAX_S and "no live member" in reason
+    assert at == NO_DONOR_TIMEOUT_S and "no live member" in reason
     assert report_times == [REPORT_FIRST_S, REPORT_FIRST_S + REPORT_EVERY_S, REPORT_FIRST_S + 2 * REPORT_EVERY_S]
 
 
@@ -454,7 +463,7 @@ def test_joiner_with_partial_download_waits_longer(joiner: Joiner) -> None:
     joiner.on_loaded(peer, index, now=0.1, linked=[])
     for key in (A, B):
         joiner._membership.on_updates(key, (member_update(key, state=State.LEFT, sequence=9),), now=0.0)
-    assert run_until_give_up(joiner, until_s=1_000)[0] == ALONE_WITH_PART_MAX_S
+    assert run_until_give_up(joiner, until_s=1_000)[0] == NO_DONOR_MID_DOWNLOAD_TIMEOUT_S
 
 
 def test_download_starts_when_a_member_regains_its_model() -> None:
@@ -462,9 +471,9 @@ def test_download_starts_when_a_member_regains_its_model() -> None:
     joiner = make_joiner(member_update(A, Phase.JOINING))
     progress = RunProgress(joiner._membership, 10**9)
     joiner.on_tick(0.0, [A])
-    joiner._membership.on_updates(A, (member_update(A, sequence=2),), ALONE_MAX_S - 1)
-    assert fragment_requests(joiner.on_tick(ALONE_MAX_S - 1, [A]))
-    assert joiner.give_up_reason(progress, ALONE_MAX_S + 1) == ""
+    joiner._membership.on_updates(A, (member_update(A, sequence=2),), NO_DONOR_TIMEOUT_S - 1)
+    assert fragment_requests(joiner.on_tick(NO_DONOR_TIMEOUT_S - 1, [A]))
+    assert joiner.give_up_reason(progress, NO_DONOR_TIMEOUT_S + 1) == ""
 
 
 def test_joiner_gives_up_if_all_donors_are_distrusted() -> None:

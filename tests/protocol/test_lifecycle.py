@@ -15,7 +15,7 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossip.protocol.being_alone import ALONE_S
+from gossip.protocol.being_alone import WAIT_FOR_PEER_MAX_S
 from gossip.protocol.connections.links import Links
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import (
@@ -300,7 +300,7 @@ def test_restarted_node_stops_training_to_download_when_far_behind() -> None:
     )
     assert restarted.checkpoint_timing.next_deadline() == math.inf
     stop_index = effects.index(ev.StopTraining())
-    download_index = effects.index(ev.TakeFragments())
+    download_index = effects.index(ev.BeginModelDownload())
     request_index = next(n for n, e in enumerate(effects) if isinstance(e, ev.Send) and e.message == FragmentRequest(0))
     assert stop_index < download_index < request_index
     progress_estimate = restarted.progress.estimated_progress
@@ -360,7 +360,7 @@ def apply_input(harness: LifecycleHarness, name: str) -> None:
 
 
 def test_member_with_own_data_never_trains_alone() -> None:
-    """Training alone would make the model forget the peers' classes, so the member waits up to ALONE_S for a peer."""
+    """A member that trained alone would forget its peers' classes, so it waits up to WAIT_FOR_PEER_MAX_S."""
     harness = LifecycleHarness(has_own_data=True)
     assert harness.lifecycle.phase == Phase.PAUSED
     harness.receive_status(A, Phase.JOINING)
@@ -370,7 +370,7 @@ def test_member_with_own_data_never_trains_alone() -> None:
     harness.membership.on_updates(A, (departure,), harness.now)
     harness.record(harness.lifecycle.on_tick(harness.now))
     assert harness.lifecycle.phase == Phase.PAUSED
-    harness.record(harness.lifecycle.on_tick(harness.now + ALONE_S / 2))
+    harness.record(harness.lifecycle.on_tick(harness.now + WAIT_FOR_PEER_MAX_S / 2))
     assert harness.lifecycle.phase == Phase.PAUSED
-    harness.record(harness.lifecycle.on_tick(harness.now + 2 * ALONE_S))
+    harness.record(harness.lifecycle.on_tick(harness.now + 2 * WAIT_FOR_PEER_MAX_S))
     assert harness.lifecycle.phase == Phase.DONE

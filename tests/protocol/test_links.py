@@ -11,7 +11,14 @@ import random
 
 import pytest
 
-from gossip.protocol.connections.links import CHECK_EVERY_S, GRACE_S, LINKS_MAX, LINKS_WANTED, RETRY_MAX_S, Links
+from gossip.protocol.connections.links import (
+    CHECK_EVERY_S,
+    LINKS_MAX,
+    LINKS_WANTED,
+    RETRY_MAX_S,
+    SECOND_DIALER_DELAY_S,
+    Links,
+)
 from gossip.protocol.connections.room import LINKS_HARD_MAX
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import Parting, Phase, State, Status, Update
@@ -82,7 +89,7 @@ def test_lower_key_dials_first(links: Links) -> None:
     lower = b"a" * 32
     add_members(links, lower)
     assert dialed_peers(links.on_tick(0.0)) == []
-    assert dialed_peers(links.on_tick(GRACE_S)) == [lower]
+    assert dialed_peers(links.on_tick(SECOND_DIALER_DELAY_S)) == [lower]
     newcomer = Links(Membership(ME, "m:1", random.Random(1)), random.Random(2))
     add_members(newcomer, lower)
     assert dialed_peers(newcomer.on_tick(0.0)) == [lower]
@@ -180,15 +187,20 @@ def test_burst_of_newcomers_does_not_evict_links_in_use(links: Links) -> None:
 
 
 def test_seek_dials_beyond_wanted_number_of_links(links: Links) -> None:
-    """`seek` dials a needed member immediately, without waiting for a rotation. After a failure it backs off."""
+    """`connect_to_members` dials at once, without waiting for a rotation, and backs off after a failure."""
     for number in range(LINKS_WANTED):
         links.on_link_up(LinkUp(key(number), dialed=True, address=""), 0.0)
     needed = b"a" * 32
     add_members(links, needed)
     assert dialed_peers(links.on_tick(0.0)) == []
-    assert dialed_peers(links.seek([needed], now=0.0)) == [needed] and links.seek([needed], now=0.0) == []
+    assert (
+        dialed_peers(links.connect_to_members([needed], now=0.0)) == [needed]
+        and links.connect_to_members([needed], now=0.0) == []
+    )
     links.on_link_refused(needed, "x:1", "UNREACHABLE", "", now=1.0)
-    assert links.seek([needed], now=1.1) == [] and dialed_peers(links.seek([needed], now=60.0)) == [needed]
+    assert links.connect_to_members([needed], now=1.1) == [] and dialed_peers(
+        links.connect_to_members([needed], now=60.0)
+    ) == [needed]
 
 
 def test_a_peers_addresses_are_dialed_in_turn(links: Links) -> None:
@@ -259,9 +271,11 @@ def test_links_have_a_hard_limit(links: Links) -> None:
 def test_meeting_point_is_dialed_with_full_timeout(links: Links) -> None:
     """Rendezvous, hole punching and relaying take longer than a direct connection."""
     add_members(links, key(1), address=f"a:1,{meeting_point_address('point:7701')}")
-    assert links.seek([key(1)], now=0.0) == [ev.Dial(key(1), "a:1", connect_s=1.0)]
+    assert links.connect_to_members([key(1)], now=0.0) == [ev.Dial(key(1), "a:1", connect_s=1.0)]
     links.on_link_refused(key(1), "a:1", "UNREACHABLE", "", now=1.0)
-    assert links.seek([key(1)], now=1.0) == [ev.Dial(key(1), meeting_point_address("point:7701"), DIAL_TIMEOUT_S)]
+    assert links.connect_to_members([key(1)], now=1.0) == [
+        ev.Dial(key(1), meeting_point_address("point:7701"), DIAL_TIMEOUT_S)
+    ]
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ import pytest
 
 from gossip.protocol.interface.messages import State, Status, Update
 from gossip.protocol.members.member import Member
-from gossip.protocol.members.member_table import GONE_KEPT, KEPT_S, expired_keys
+from gossip.protocol.members.member_table import GONE_MEMBERS_KEPT, GONE_RETENTION_S, expired_keys
 from gossip.protocol.members.membership import MEMBERS_KNOWN_MAX, Membership
 from gossip.protocol.run_state.progress import RunProgress
 
@@ -20,12 +20,12 @@ def make_member(number: int, since: float = 0.0, state: State = State.DEAD) -> M
 
 
 def test_only_old_entries_beyond_the_limit_expire() -> None:
-    """A member expires KEPT_S seconds after it died or left, unless it is one of the last GONE_KEPT to do so."""
-    members = [make_member(n, since=float(n)) for n in range(GONE_KEPT + 10)]
+    """A member expires GONE_RETENTION_S after it died or left, unless it is among the last GONE_MEMBERS_KEPT."""
+    members = [make_member(n, since=float(n)) for n in range(GONE_MEMBERS_KEPT + 10)]
     members.append(make_member(9_999, since=-1.0, state=State.ALIVE))
-    assert expired_keys(members, KEPT_S) == []
-    assert sorted(expired_keys(members, KEPT_S + 5.0)) == [member.key for member in members[:5]]
-    assert len(expired_keys(members, 10 * KEPT_S)) == 10
+    assert expired_keys(members, GONE_RETENTION_S) == []
+    assert sorted(expired_keys(members, GONE_RETENTION_S + 5.0)) == [member.key for member in members[:5]]
+    assert len(expired_keys(members, 10 * GONE_RETENTION_S)) == 10
 
 
 @pytest.mark.slow
@@ -43,8 +43,8 @@ def test_full_member_table_evicts_departed_members() -> None:
         membership._change_state(membership.members[peer], State.LEFT, float(number), "said so itself")
     assert len(membership.members) <= MEMBERS_KNOWN_MAX
     before = progress.samples
-    membership.on_tick(10 * KEPT_S, [])
-    assert len(membership.members) == GONE_KEPT
+    membership.on_tick(10 * GONE_RETENTION_S, [])
+    assert len(membership.members) == GONE_MEMBERS_KEPT
     progress.advance(float(number), force=True)
     assert progress.samples >= before
 
@@ -55,7 +55,7 @@ def test_reports_do_not_restore_expired_members() -> None:
     Unknown members that are reported as alive are still added.
     """
     membership = Membership(ME, "m:1", random.Random(1))
-    for number in range(GONE_KEPT):
+    for number in range(GONE_MEMBERS_KEPT):
         member = make_member(number)
         membership.members[member.key] = member
     updates = [Update(b"l" * 32, "", 0, State.DEAD, Status()), Update(b"n" * 32, "", 0, State.ALIVE, Status())]

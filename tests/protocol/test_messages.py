@@ -43,7 +43,7 @@ UPDATE = msg.Update(KEY, "x:1", incarnation=0, state=msg.State.ALIVE, status=msg
         # U+202E reverses the text direction, so this name would be displayed as "Anna".
         lambda: msg.Thanks("", ((KEY, "\u202eannA", 1, 1, 1),)),
         lambda: msg.Thanks("", ((KEY, "", 1, -1, 1),)),
-        lambda: msg.Thanks("", ((KEY, "", 1, 1, 1),) * (msg.HELPERS_MAX + 1)),
+        lambda: msg.Thanks("", ((KEY, "", 1, 1, 1),) * (msg.CONTRIBUTORS_MAX + 1)),
         lambda: msg.Header(msg.PayloadKind.OFFER, incarnation=0, number=2**32, step=0),
         lambda: msg.Header(msg.PayloadKind.OFFER, incarnation=0, number=0, step=-1),
         lambda: msg.Header(msg.PayloadKind.OFFER, incarnation=0, number=0, step=0, sent_at=2**32),

@@ -9,7 +9,7 @@ from collections import Counter
 import pytest
 from test_links import ME, add_members, key, mark_dead, refuse_all_dials
 
-from gossip.protocol.connections.links import CHECK_EVERY_S, CONNECT_QUICKLY_S, Links
+from gossip.protocol.connections.links import CHECK_EVERY_S, SHORT_CONNECT_TIMEOUT_S, Links
 from gossip.protocol.connections.network_partition import REDIAL_DURATION_S
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import State
@@ -38,7 +38,7 @@ def test_unanswered_dial_does_not_delay_the_next(links: Links) -> None:
     mark_dead(links, *map(key, range(8)), now=1.0)
     effects = [effect for check in range(4) for effect in links.on_tick(1.0 + check * CHECK_EVERY_S)]
     quick_dials = [
-        effect for effect in effects if isinstance(effect, ev.Dial) and effect.connect_s == CONNECT_QUICKLY_S
+        effect for effect in effects if isinstance(effect, ev.Dial) and effect.connect_s == SHORT_CONNECT_TIMEOUT_S
     ]
     assert len(quick_dials) == len({dial.peer for dial in quick_dials}) == 4
 

@@ -17,7 +17,7 @@ from gossip.protocol.interface import events as ev
 from gossip.protocol.interface import messages as msg
 from gossip.protocol.interface.messages import Header, PayloadKind, Phase, State, Status, Update
 from gossip.protocol.interface.wire_events import LinkDown, LinkRefused, LinkUp
-from gossip.protocol.newcomers.donating import DIFFERENCES_MAX, JOINERS_MAX
+from gossip.protocol.newcomers.donating import JOINERS_MAX, PENDING_DIFFERENCES_MAX
 from gossip.protocol.newcomers.resuming import Resumed
 from gossip.protocol.node import Node, NodeSettings
 
@@ -73,14 +73,14 @@ def test_a_joiner_trains_once_its_state_is_complete() -> None:
 
 def test_invariants_hold_while_every_joiner_has_maximum_of_pending_fragment_requests() -> None:
     """Fragments that are sent as differences from the initial weights are small, so more of them may be pending."""
-    node = Node(replace(start_node().settings, fragments=DIFFERENCES_MAX), random.Random(1))
+    node = Node(replace(start_node().settings, fragments=PENDING_DIFFERENCES_MAX), random.Random(1))
     node.start(0.0)
     for number in range(JOINERS_MAX):
         joiner = bytes([number]) * 32
         connect_peer(node, joiner, Phase.JOINING)
-        for index in range(DIFFERENCES_MAX):
+        for index in range(PENDING_DIFFERENCES_MAX):
             node.handle(ev.MessageReceived(joiner, msg.FragmentRequest(index, start=b"digest")), now=0.0)
-    assert len(node.donor.serving) == JOINERS_MAX * DIFFERENCES_MAX
+    assert len(node.donor.serving) == JOINERS_MAX * PENDING_DIFFERENCES_MAX
     invariants.check(node)
 
 

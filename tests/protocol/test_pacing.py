@@ -20,8 +20,8 @@ from gossip.protocol.exchanging.frequency import (
     Measurements,
     decide,
 )
-from gossip.protocol.exchanging.momentum import ALWAYS
-from gossip.protocol.exchanging.pacing import Pacing, first_period
+from gossip.protocol.exchanging.momentum import UNLIMITED_STEPS
+from gossip.protocol.exchanging.pacing import Pacing, initial_report_period
 from gossip.protocol.interface.events import Emit, Mixed, PayloadReceived, PickBlocks, SendPayload, SetPeriod, StepsDone
 from gossip.protocol.interface.messages import Header, PayloadKind
 from gossip.protocol.node import NodeSettings
@@ -108,7 +108,7 @@ def test_values_fixed_by_experiment_are_kept() -> None:
     assert decide(slow, every_steps=32).every_steps == 32 and decide(slow, every_steps=1).every_steps == 1
     assert decide(replace(MLP, cap_bytes_per_s=125_000), blocks=0.05).blocks == 0.05
     assert decide(replace(MLP, step_cpu_s=0.05), blocks=0.25).every_steps == math.ceil(0.25 / MLP.share)
-    capped = replace(MLP, cap_bytes_per_s=125_000, momentum_steps_max=ALWAYS)
+    capped = replace(MLP, cap_bytes_per_s=125_000, momentum_steps_max=UNLIMITED_STEPS)
     assert decide(capped).with_momentum, "the setting 'on' applies even under an upload cap"
     assert "0.5 of the model, as the experiment says, would take 0.3 s" in decide(capped, blocks=0.5).why
 
@@ -175,7 +175,7 @@ def test_trainer_with_slow_steps_reports_more_often_than_it_exchanges() -> None:
 def test_trainer_reports_despite_very_long_exchange_interval() -> None:
     """Without the trainer's reports, the node would measure 0 samples/s, and the run would never end."""
     settings = {"every_steps": 100_000, "is_interval_auto": False}
-    assert first_period(100_000) * 0.5 < 10
+    assert initial_report_period(100_000) * 0.5 < 10
     assert SetPeriod(500) in make_pacing(Exchanges(), **settings).on_steps(
         StepsDone(steps=16, samples=512, loss=1.0, step_s=1e-3, longest_gap_s=1e-3), 0.016
     )
@@ -244,7 +244,7 @@ def test_oversized_answers_do_not_shrink_offers() -> None:
     pacing = make_pacing(exchanges, upload_bytes_per_s=125_000.0)
     full_offer_bytes = pacing._offer_bytes
     for number in range(1, 2_000):
-        share = pacing.share_with(PEER)
+        share = pacing.share_to_offer(PEER)
         pacing._on_answer(
             PayloadReceived(PEER, Header(PayloadKind.ANSWER, 0, number, 1), b"x" * 2**20),
             sent_at=0.0,
@@ -252,7 +252,7 @@ def test_oversized_answers_do_not_shrink_offers() -> None:
             now=1.0,
         )
         report_steps(pacing, step_s=0.03, seconds=0.6, begin_s=number)
-    assert pacing.share_with(PEER) > 0.05 and pacing._answer_bytes <= full_offer_bytes == pacing._offer_bytes
+    assert pacing.share_to_offer(PEER) > 0.05 and pacing._answer_bytes <= full_offer_bytes == pacing._offer_bytes
 
 
 def test_exchange_waits_until_token_bucket_refills() -> None:
@@ -272,14 +272,14 @@ def test_long_steps_leave_time_for_many_small_exchanges() -> None:
     pacing.decision = replace(pacing.decision, every_steps=2, blocks=0.01, is_bandwidth_limited=True)
     pacing.on_steps(StepsDone(steps=2, samples=64, loss=1.0, step_s=0.0, longest_gap_s=0.0), 0.0)
     started_count = 0
-    while pacing.is_wanted:
+    while pacing.wants_exchange:
         pacing.on_tried([PickBlocks(started_count, fraction=0.01, skip_in_flight=False, peer=PEER)], steps=2)
         started_count += 1
     assert started_count * 0.01 == pytest.approx(2 * MLP.share, abs=0.01), "the small exchanges add up to the request"
     pacing.measurements = replace(pacing.measurements, step_s=0.01)
-    pacing.is_wanted = True
+    pacing.wants_exchange = True
     pacing.on_tried([PickBlocks(started_count, fraction=0.01, skip_in_flight=False, peer=PEER)], steps=2)
-    assert not pacing.is_wanted, "with fast steps, only one exchange begins per period"
+    assert not pacing.wants_exchange, "with fast steps, only one exchange begins per period"
 
 
 @pytest.mark.parametrize(("setting", "expected"), [("auto", [2, 5, 8]), ("off", [])])
@@ -320,18 +320,18 @@ def test_projections_larger_than_an_exchange_do_not_shrink_offers_to_nothing() -
     pacing = make_pacing(exchanges, upload_bytes_per_s=12_500.0)
     for second in range(0, 100, 2):
         report_steps(pacing, step_s=0.03, seconds=1.5, begin_s=second)
-        (pick,) = exchanges.begin(PEER, pacing.share_with(PEER), 1.0, second)
+        (pick,) = exchanges.begin(PEER, pacing.share_to_offer(PEER), 1.0, second)
         pacing.on_effects(exchanges.on_offer_ready(pick.exchange_id, bytes(8_000), step=1, now=second), second)
         exchanges.on_unreadable(pick.exchange_id, "DECODE_FAILED")
-    assert pacing.share_with(PEER) > 0.01
+    assert pacing.share_to_offer(PEER) > 0.01
 
 
 def test_packet_train_is_three_small_concurrent_offers() -> None:
     pacing = make_pacing(Exchanges(), has_measured_link=False, parameters=10**7)
     shares = []
     report_steps(pacing, step_s=0.03, seconds=0.1)
-    while pacing.is_wanted:
-        shares.append(pacing.share_with(PEER))
+    while pacing.wants_exchange:
+        shares.append(pacing.share_to_offer(PEER))
         pacing.on_tried([PickBlocks(len(shares), shares[-1], skip_in_flight=True)], steps=10)
     offer_bytes = max(shares) * 10**7 / 2  # 4 bits per parameter
     assert len(shares) == pacing.slots == 3 and offer_bytes < 4_096

@@ -6,7 +6,14 @@ import random
 
 import pytest
 
-from gossip.protocol.exchanging.queueing_delay import PEERS_MAX, STAMPS, STAMPS_PER_S, QueueingDelay, lag, stamp
+from gossip.protocol.exchanging.queueing_delay import (
+    PEERS_MAX,
+    TICKS_PER_S,
+    TIMESTAMP_MODULUS,
+    QueueingDelay,
+    lag,
+    stamp,
+)
 
 PEERS = [bytes([number]) * 32 for number in range(5)]
 
@@ -32,7 +39,7 @@ class Peer:
         return queues.on_trip(self.key, outbound, inbound, now - sent_at, now)
 
 
-@pytest.mark.parametrize("ahead_s", [0.0, 1e7, -1e7, 2**32 / STAMPS_PER_S - 3.0, 12345.6789])
+@pytest.mark.parametrize("ahead_s", [0.0, 1e7, -1e7, 2**32 / TICKS_PER_S - 3.0, 12345.6789])
 def test_queue_is_attributed_to_correct_end(ahead_s: float) -> None:
     """This holds for any clock offset, including one near the point where stamps wrap around."""
     queues = QueueingDelay()
@@ -120,8 +127,20 @@ def test_arbitrary_stamps_give_delays_within_round_trip(seed: int) -> None:
     queues = QueueingDelay()
     for index in range(2_000):
         peer = rng.randrange(2 * PEERS_MAX).to_bytes(32, "big")
-        outbound = rng.choice([0, 1, STAMPS - 1, STAMPS // 2, rng.randrange(STAMPS), rng.randrange(3_000)])
-        inbound = rng.choice([0, STAMPS - outbound, rng.randrange(STAMPS), rng.randrange(3_000)]) % STAMPS
+        outbound = rng.choice(
+            [
+                0,
+                1,
+                TIMESTAMP_MODULUS - 1,
+                TIMESTAMP_MODULUS // 2,
+                rng.randrange(TIMESTAMP_MODULUS),
+                rng.randrange(3_000),
+            ]
+        )
+        inbound = (
+            rng.choice([0, TIMESTAMP_MODULUS - outbound, rng.randrange(TIMESTAMP_MODULUS), rng.randrange(3_000)])
+            % TIMESTAMP_MODULUS
+        )
         queues.on_trip(peer, outbound, inbound, rng.choice([0.0, 0.1, 1.0]), index * 0.01)
         assert 0 <= queues.local_delay_s(index * 0.01) <= 1.001
         assert 0 <= queues.remote_delay_s(peer) <= 1.001

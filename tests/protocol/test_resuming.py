@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from gossip.protocol.interface.messages import Phase, State, Status, Update
 from gossip.protocol.members.membership import Membership
-from gossip.protocol.newcomers.resuming import FAR_AHEAD, FIRST_REPORT_S, Resuming, Source
+from gossip.protocol.newcomers.resuming import FIRST_REPORT_TIMEOUT_S, PROGRESS_LAG_MAX, Resuming, Source
 from gossip.protocol.run_state.progress import RunProgress
 
 A, B = b"a" * 32, b"b" * 32
@@ -53,14 +53,18 @@ class RestartedNode:
 def node_training_alone() -> RestartedNode:
     """Return a restarted node that has heard from nobody, and has begun to train."""
     restarted = RestartedNode()
-    restarted.resuming.choose(FIRST_REPORT_S)
-    restarted.progress.begin(0, FIRST_REPORT_S)
+    restarted.resuming.choose(FIRST_REPORT_TIMEOUT_S)
+    restarted.progress.begin(0, FIRST_REPORT_TIMEOUT_S)
     return restarted
 
 
 def test_first_status_of_training_member_decides_source() -> None:
     """The model is downloaded only if that member is far ahead."""
-    for ahead, source in ((0.9 * FAR_AHEAD, Source.OWN), (1.1 * FAR_AHEAD, Source.SWARM), (-0.3, Source.OWN)):
+    for ahead, source in (
+        (0.9 * PROGRESS_LAG_MAX, Source.OWN),
+        (1.1 * PROGRESS_LAG_MAX, Source.SWARM),
+        (-0.3, Source.OWN),
+    ):
         restarted = RestartedNode()
         assert restarted.resuming.choose(0.0) == Source.UNDECIDED
         restarted.receive_status(A, Phase.TRAINING, samples=SAVED + round(ahead * TOTAL))
@@ -85,8 +89,8 @@ def test_own_state_is_used_when_no_seed_is_left_to_wait_for() -> None:
     restarted.resuming.on_refused(B, "b:2")
     assert restarted.resuming.choose(0.1) == Source.OWN
     silent = RestartedNode()
-    assert silent.resuming.choose(FIRST_REPORT_S - 0.1) == Source.UNDECIDED
-    assert silent.resuming.choose(FIRST_REPORT_S) == Source.OWN and silent.resuming.may_still_download
+    assert silent.resuming.choose(FIRST_REPORT_TIMEOUT_S - 0.1) == Source.UNDECIDED
+    assert silent.resuming.choose(FIRST_REPORT_TIMEOUT_S) == Source.OWN and silent.resuming.may_still_download
 
 
 def test_late_peer_report_triggers_download_only_soon_after_restart() -> None:
@@ -127,7 +131,7 @@ def test_at_least_one_of_jointly_restarted_nodes_keeps_its_state(saved: list[int
             peer, phase, samples = rng.choice(reports)
             restarted.receive_status(peer, phase, samples=samples)
         if restarted.source == Source.UNDECIDED:
-            restarted.source = restarted.resuming.choose(FIRST_REPORT_S if rng.random() < 0.3 else 0.0)
+            restarted.source = restarted.resuming.choose(FIRST_REPORT_TIMEOUT_S if rng.random() < 0.3 else 0.0)
             if restarted.source == Source.OWN:
                 restarted.progress.begin(0, now)
         elif restarted.source == Source.OWN and restarted.resuming.is_far_behind(before):

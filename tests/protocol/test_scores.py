@@ -92,7 +92,7 @@ def test_final_result_excludes_scores_of_local_models() -> None:
     receive_scores(membership, B, ((0, 5, 5), (1, 9, 9)))
     receive_scores(membership, C, ((2, 3, 4),), has_last_scores=True)
     scores.on_evaluated(((0, 8, 10),), is_last=True)
-    assert scores.final() == {0: (8, 10), 2: (3, 4)}
+    assert scores.final_counts() == {0: (8, 10), 2: (3, 4)}
     assert scores.missing() == {0: (5, 5), 1: (9, 9)}
 
 
@@ -115,7 +115,7 @@ def test_the_final_evaluation_waits_for_all_classes_of_a_member_that_has_many() 
         assert not evaluation.is_over(0.1) and receiver_scores.missing()
         receiver.on_updates(A, send.message.updates, now=0.1)
     assert evaluation.is_over(0.2) and sender_scores.has_sent_all
-    assert receiver_scores.final() == dict.fromkeys(labels, (1, 3)) and not receiver_scores.missing()
+    assert receiver_scores.final_counts() == dict.fromkeys(labels, (1, 3)) and not receiver_scores.missing()
 
 
 def test_scores_of_departed_members_survive_restart() -> None:

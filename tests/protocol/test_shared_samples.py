@@ -8,8 +8,14 @@ from gossip.protocol.chunks.shared_samples import (
     SharedSamples,
     parcel_digest,
 )
-from gossip.protocol.interface.events import Effect, Send, SendPayload, TakeShared
-from gossip.protocol.interface.messages import PIECE_BYTES, SHARED_BYTES_MAX, SHARED_MAX, SharedList, SharedRequest
+from gossip.protocol.interface.events import AddSharedSamples, Effect, Send, SendPayload
+from gossip.protocol.interface.messages import (
+    PIECE_BYTES,
+    SHARED_BYTES_MAX,
+    SHARING_MEMBERS_MAX,
+    SharedList,
+    SharedRequest,
+)
 
 A, B, C = (letter * 32 for letter in (b"a", b"b", b"c"))
 PARCEL = bytes(range(250)) * 400  # large enough to need four messages
@@ -25,7 +31,7 @@ class Chain:
 
     def deliver(self, sender: bytes, effects: list[Effect]) -> None:
         for effect in effects:
-            if isinstance(effect, TakeShared):
+            if isinstance(effect, AddSharedSamples):
                 self.received[sender].append(effect.parcel)
             elif isinstance(effect, SendPayload):
                 node = self.nodes[effect.peer]
@@ -66,7 +72,7 @@ def test_download_switches_source_and_rejects_wrong_digest() -> None:
     node.on_list(B, announcement, now=0.0)
     assert node.on_link_down(A, now=1.0) == [Send(B, SharedRequest(parcel_digest(PARCEL), offset=0))]
     effects = node.on_data(B, offset=0, body=parcel_digest(PARCEL) + b"0123456789", now=2.0, linked=[B])
-    assert not any(isinstance(effect, TakeShared | Send) for effect in effects)
+    assert not any(isinstance(effect, AddSharedSamples | Send) for effect in effects)
 
 
 def test_memory_is_bounded_despite_many_announced_parcels() -> None:
@@ -90,7 +96,7 @@ def test_reannouncing_parcels_with_larger_sizes_does_not_bypass_memory_limit() -
 
 def test_long_parcel_list_is_split_into_several_messages() -> None:
     """Parcels outlive their owners, so their number can exceed one message's limit, which must not crash the node."""
-    parcels = [b"%d" % number for number in range(SHARED_MAX + 1)]
+    parcels = [b"%d" % number for number in range(SHARING_MEMBERS_MAX + 1)]
     lists = [effect.message for effect in SharedSamples(parcels, incarnation=0).on_link_up(B)]
     assert [digest for message in lists for digest, _ in message.parcels] == list(map(parcel_digest, parcels))
 
@@ -100,5 +106,7 @@ def test_a_parcel_that_is_larger_than_listed_is_refused() -> None:
     node = SharedSamples((), incarnation=0)
     parcel = PARCEL[:PIECE_BYTES]
     node.on_list(A, SharedList(((parcel_digest(parcel), 1),)), now=0.0)
-    assert TakeShared(parcel) not in node.on_data(A, offset=0, body=parcel_digest(parcel) + parcel, now=0.0, linked=[A])
+    assert AddSharedSamples(parcel) not in node.on_data(
+        A, offset=0, body=parcel_digest(parcel) + parcel, now=0.0, linked=[A]
+    )
     assert node.on_link_up(B) == []

@@ -167,4 +167,4 @@ def test_next_group_cycles_through_tensors_and_skips_oversized_tensor() -> None:
     groups = [low_rank.next_group(2, 10**6) for _ in range(4)]
     # A group's key is (index of its first tensor, number of tensors, rank).
     assert [group and group.key for group in groups] == [(0, 2, 2), None, (3, 1, 2), (0, 2, 2)]
-    assert not low_rank.fits_all(2)
+    assert not low_rank.every_tensor_fits(2)

@@ -15,7 +15,7 @@ import pytest
 
 from gossip.models.model import build_model
 from gossip.runs import RunFolder, load_parameters
-from gossip.runs.backup import EVERY_S, SHUTDOWN_TIMEOUT_S, Backup
+from gossip.runs.backup import BACKUP_EVERY_S, SHUTDOWN_TIMEOUT_S, Backup
 from gossip.spec import load
 from gossip.spec.sections import NodeSpec
 
@@ -53,7 +53,7 @@ def test_folder_backup_is_a_readable_run_without_secrets(tmp_path: Path) -> None
     """A backup has the run's settings, metadata, model and newest checkpoint, but no keys or machine settings."""
     fixture = BackupFixture(tmp_path, str(tmp_path / "backup"))
     assert fixture.back_up(1, 0.0) == ""
-    assert fixture.back_up(2, EVERY_S) == ""
+    assert fixture.back_up(2, BACKUP_EVERY_S) == ""
     copy = RunFolder.open(tmp_path / "backup" / "run-node-00")
     assert copy.experiment().hash == EXPERIMENT.hash and load(copy.path / "spec.toml").hash == EXPERIMENT.hash
     assert (copy.load_model(MODEL) == 2).all()
@@ -67,8 +67,8 @@ def test_backups_are_rate_limited(tmp_path: Path) -> None:
     """The final backup is exempt from the limit."""
     fixture = BackupFixture(tmp_path, str(tmp_path / "backup"))
     assert fixture.back_up(1, 0.0) == ""
-    fixture.backup.on_checkpoint(fixture.save(2), EVERY_S - 1)
-    assert fixture.backup.last(fixture.save(3)) == ""
+    fixture.backup.on_checkpoint(fixture.save(2), BACKUP_EVERY_S - 1)
+    assert fixture.backup.back_up_at_exit(fixture.save(3)) == ""
     assert fixture.results.get(timeout=30) == "" and fixture.results.empty()
     assert (RunFolder(tmp_path / "backup" / "run-node-00").load_model(MODEL) == 3).all()
 
@@ -101,9 +101,11 @@ def test_aborted_command_leaves_no_process(tmp_path: Path) -> None:
     with pipe.open() as reader:
         assert reader.readline() == "ready\n"
         stop_requested_at = time.perf_counter() - SHUTDOWN_TIMEOUT_S
-        assert "it did not finish within" in fixture.backup.last(fixture.save(2), lambda: stop_requested_at)
+        assert "it did not finish within" in fixture.backup.back_up_at_exit(fixture.save(2), lambda: stop_requested_at)
         assert reader.read() == ""
-    assert fixture.results.empty(), "the timeout must be returned by `Backup.last`, not passed to the callback"
+    assert fixture.results.empty(), (
+        "the timeout must be returned by `Backup.back_up_at_exit`, not passed to the callback"
+    )
 
 
 @pytest.mark.slow
@@ -118,7 +120,7 @@ def test_stop_request_shortens_the_wait_for_the_final_backup(tmp_path: Path) -> 
         return poll_times[1] if len(poll_times) > 1 else None
 
     started_at = time.perf_counter()
-    assert "it did not finish within" in fixture.backup.last(fixture.save(1), stop_requested_at)
+    assert "it did not finish within" in fixture.backup.back_up_at_exit(fixture.save(1), stop_requested_at)
     assert time.perf_counter() - started_at < 30
 
 
@@ -134,7 +136,7 @@ def test_failed_command_reports_its_error(tmp_path: Path, target: str, message: 
     """The message is the last line of stderr, and later backups are still attempted."""
     fixture = BackupFixture(tmp_path, target)
     assert message in fixture.back_up(1, 0.0)
-    assert message in fixture.back_up(2, EVERY_S)
+    assert message in fixture.back_up(2, BACKUP_EVERY_S)
 
 
 @pytest.mark.posix("ENOTDIR")

@@ -33,7 +33,7 @@ from gossip.models.model import build_model
 from gossip.runs import checkpoint
 from gossip.runs.checkpoint import (
     HEADER_BYTES_MAX,
-    KEPT,
+    NEWEST_KEPT_COUNT,
     OLDER_MAX,
     Checkpoint,
     Checkpoints,
@@ -96,7 +96,7 @@ def test_retention_gaps_grow_with_age(tmp_path: Path) -> None:
         older = [saved[index] for index in select_retained([now - save_time for save_time in saved[:-1]], OLDER_MAX)]
         saved = [*older, *saved[-1:], now]
         ages = [now - save_time for save_time in saved]
-        assert len(saved) <= KEPT + OLDER_MAX and (ages[0] > 86_400 or ages[0] == now)
+        assert len(saved) <= NEWEST_KEPT_COUNT + OLDER_MAX and (ages[0] > 86_400 or ages[0] == now)
         assert all(a <= 3 * b for a, b in itertools.pairwise(ages[:-1]))
 
 
@@ -118,7 +118,7 @@ def test_a_live_node_keeps_older_checkpoints_until_the_run_is_over(tmp_path: Pat
         assert saved_at(path, read_notes(path)) == 7.0 * step
         pass_time_after(step, checkpoints)
     assert saved_steps(checkpoints) == [5, 4, 3, 1]
-    checkpoints.forget_older()
+    checkpoints.delete_older_checkpoints()
     assert saved_steps(checkpoints) == [5, 4]
 
 

@@ -19,7 +19,7 @@ from gossip.runs.listing import Listing, mark, shown_state
 
 pytestmark = pytest.mark.usefixtures("runs_stay_alive")
 # A warning's text has three parts: what was observed ("saw"), its likely cause ("means"), and advice ("try").
-FINDING = {"event": "finding", "kind": "no progress", "saw": "a", "means": "b", "try": "c"}
+FINDING_EVENT_MARKER = {"event": "finding", "kind": "no progress", "saw": "a", "means": "b", "try": "c"}
 
 
 def write_run(run: Path, *events: dict[str, Any], **metadata: Any) -> Path:
@@ -118,20 +118,22 @@ def test_restarted_node_is_shown_as_running(tmp_path: Path) -> None:
 
 def test_findings_are_counted_across_log_rotation(tmp_path: Path) -> None:
     """Each finding counts once, however the log grows."""
-    run = write_run(tmp_path / "a", FINDING, *[status()] * 1_000)
+    run = write_run(tmp_path / "a", FINDING_EVENT_MARKER, *[status()] * 1_000)
     listing = Listing(tmp_path)
     assert listing.rows()[0]["findings"] == 1
-    append_events(run / "events.jsonl", *[status()] * 5, FINDING)
+    append_events(run / "events.jsonl", *[status()] * 5, FINDING_EVENT_MARKER)
     assert listing.rows()[0]["findings"] == 2
     (run / "events.jsonl").replace(run / "events.1.jsonl")
-    append_events(run / "events.jsonl", status(), FINDING)
+    append_events(run / "events.jsonl", status(), FINDING_EVENT_MARKER)
     assert listing.rows()[0]["findings"] == 3 == Listing(tmp_path).rows()[0]["findings"]
 
 
 def test_long_history_keeps_its_findings(tmp_path: Path) -> None:
     """`RunHistory.moments` is a bounded list of notable events. Trimming it must drop other events before findings."""
     others = [{"event": "member_dead", "peer": "ab"}] * 10
-    run = write_run(tmp_path / "a", *[event for _ in range(TIMELINE_EVENTS_MAX // 4) for event in (FINDING, *others)])
+    run = write_run(
+        tmp_path / "a", *[event for _ in range(TIMELINE_EVENTS_MAX // 4) for event in (FINDING_EVENT_MARKER, *others)]
+    )
     log = RunHistory(run / "events.jsonl")
     log.update()
     assert sum(event["event"] == "finding" for event in log.moments) == TIMELINE_EVENTS_MAX // 4
@@ -151,7 +153,7 @@ def test_queue_job_is_merged_with_its_run(tmp_path: Path) -> None:
     write_run(runs / "x", status())
     (row,) = listing.rows()
     assert (row["id"], row["command"], row["state"], row["tags"]) == ("x", metadata["command"], "running", ["best"])
-    assert (listing.shown_as("gossip"), listing.job_of("x"), listing.row("x")["state"]) == ("x", "gossip", "running")
+    assert (listing.listed_id("gossip"), listing.job_of("x"), listing.row("x")["state"]) == ("x", "gossip", "running")
     write_run(job, job=metadata, result={"outcome": "failed", "why": "cancelled"})
     assert listing.rows()[0]["state"] == "cancelled", "the run itself wrote no result"
     write_run(runs / "x", nodes=[{"end": "failed"}])

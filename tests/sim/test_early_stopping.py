@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 import pytest
 
-from gossip.protocol.ending.early_stopping import CONVERGED, CommonEvaluation, is_plateau
+from gossip.protocol.ending.early_stopping import CONVERGED_REASON, CommonEvaluation, is_plateau
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.wire_events import LinkDown, LinkUp
 from gossip.sim.machine import IdleWorkers, Machine, Timing
@@ -30,10 +30,10 @@ class ScriptedLossWorkers(IdleWorkers):
         super().__init__(swarm.world, machine, swarm.settings.every_steps, swarm.settings.batch)
         self._loss = loss
 
-    def _answer_to(self, effect: ev.Effect) -> ev.Input | None:
+    def _dummy_result(self, effect: ev.Effect) -> ev.Input | None:
         if isinstance(effect, ev.Evaluate):
             return ev.Evaluated(accuracy=0.99, loss=0.01, samples=100, common=(0.8, self._loss(self._world.now())))
-        return super()._answer_to(effect)
+        return super()._dummy_result(effect)
 
 
 def flat_loss(now: float) -> float:
@@ -75,7 +75,7 @@ def test_flat_loss_stops_after_minimum_time_and_cooldown() -> None:
     # The cooldown adds a third to the time trained so far. "left_s" is its remaining duration.
     assert run_to_end(swarm) == pytest.approx(EARLY_STOP_AFTER_S * 4 / 3, abs=2)
     assert swarm.nodes["n1"].events_named("cooldown") == [{"left_s": pytest.approx(EARLY_STOP_AFTER_S / 3, abs=1.5)}]
-    assert all(CONVERGED in node.events_named("leaving")[0]["why"] for node in swarm.nodes.values())
+    assert all(CONVERGED_REASON in node.events_named("leaving")[0]["why"] for node in swarm.nodes.values())
 
 
 @pytest.mark.slow

@@ -14,7 +14,7 @@ from gossip.models.model import build_model
 from gossip.sim.machine import Machine, Timing
 from gossip.sim.swarm import SimSwarm, SwarmSettings
 from gossip.sim.workers import InlineWorkers
-from gossip.spec.head import DECAY_MAX, NORMALISATION, RATE_MIN, suggested_head
+from gossip.spec.head import DECAY_MAX, LEARNING_RATE_MIN, NORMALISATION, suggested_head
 from gossip.spec.sections import TrainSpec
 from gossip.training.trainer import Trainer
 
@@ -83,7 +83,7 @@ def test_head_remembers_departed_members_class_even_if_it_resembles_another_clas
     rows = means[labels] + rng.normal(size=(len(labels), 256))
     rows = (rows / np.linalg.norm(rows, axis=1, keepdims=True)).astype(np.float32).reshape(-1, *shape)
     model = build_model(resolve_layers(["dense classes"], shape, 4), *NORMALISATION)
-    spec = TrainSpec(learning_rate=RATE_MIN, weight_decay=DECAY_MAX)
+    spec = TrainSpec(learning_rate=LEARNING_RATE_MIN, weight_decay=DECAY_MAX)
     trainers = []
     for number, classes in enumerate([(0, 1), (2,), (3,)]):
         indices = np.flatnonzero(np.isin(labels[:80], classes))

@@ -12,7 +12,7 @@ from test_swarm import all_train, describe_swarm, start_swarm
 
 from gossip.protocol.ending.stopping import ENDED_BY_MAJORITY
 from gossip.protocol.interface.messages import Phase
-from gossip.protocol.isolation import END_WITH_PEERS_AFTER_S, GRACE_S
+from gossip.protocol.isolation import CUT_OFF_DELAY_S, END_WITH_PEERS_AFTER_S
 from gossip.protocol.newcomers.joining import RUN_ENDED_DURING_DOWNLOAD
 from gossip.runs.node_result import node_result
 from gossip.sim.swarm import SimNode, SimSwarm, SwarmSettings
@@ -52,7 +52,7 @@ def cut_off_nodes(swarm: SimSwarm) -> list[str]:
 def test_losing_the_hub_cuts_off_every_leaf(departure: str) -> None:
     swarm = star_swarm(6)
     getattr(swarm, departure)("hub")
-    swarm.run(GRACE_S + 0.5)
+    swarm.run(CUT_OFF_DELAY_S + 0.5)
     lost_members = 6 if departure == "kill" else 5
     assert [node.events_named("cut_off") for node in swarm.alive()] == [[{"members": lost_members}]] * 6
     swarm.run(1.5)
@@ -172,5 +172,5 @@ def test_nodes_that_are_stopped_together_are_not_cut_off() -> None:
     swarm = star_swarm(3)
     for name in list(swarm.nodes):
         swarm.stop(name)
-        swarm.run(GRACE_S / 4)
+        swarm.run(CUT_OFF_DELAY_S / 4)
     assert not cut_off_nodes(swarm)

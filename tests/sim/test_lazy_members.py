@@ -1,7 +1,7 @@
 """Tests that audits detect members that skip their training steps, and never accuse honest members.
 
 An *audit* recomputes some of a member's reported losses and one of its gradients. The verdict is "sound", "unsound" (an
-accusation) or "unclear". gossip/sim/lazy_members.py defines the kinds of cheating members in `LAZY`.
+accusation) or "unclear". gossip/sim/lazy_members.py defines the kinds of cheating members in `FREE_RIDER_TRAINERS`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from gossip.codec.work import decode_work, encode_work
 from gossip.data.store import load_dataset
 from gossip.mixing.replica import Replica
 from gossip.sim.bad_members import ATTACKS
-from gossip.sim.lazy_members import LAZY, CopyingTrainer
+from gossip.sim.lazy_members import FREE_RIDER_TRAINERS, CopyingTrainer
 from gossip.sim.machine import Machine, Timing
 from gossip.sim.swarm import SimSwarm
 from gossip.sim.workers import InlineWorkers
@@ -54,7 +54,7 @@ class AuditedSwarm:
         )
 
     def add(self, name: str, kind: str = "", step_s: float = 0.01, new_replica: NewReplica = Replica) -> None:
-        """Start a node. `kind` is a key of LAZY, or "" for an honest node."""
+        """Start a node. `kind` is a key of FREE_RIDER_TRAINERS, or "" for an honest node."""
         seeds = tuple(self.trainers)[:1]
         shard = len(self.trainers) % self.experiment.data.shards
 
@@ -70,7 +70,7 @@ class AuditedSwarm:
         dataset = self.training.dataset
         indices = experiment.indices_of(shard, dataset.train_labels)
         order_seed = int.from_bytes(self.swarm.key_of(name)[:4], "big")
-        trainer = (LAZY[kind] if kind else Trainer)(
+        trainer = (FREE_RIDER_TRAINERS[kind] if kind else Trainer)(
             experiment.train,
             experiment.seed,
             self.training.model,
@@ -119,7 +119,7 @@ def test_lazy_members_are_detected_within_20_audits() -> None:
     swarm = AuditedSwarm()
     for name, step_s in {"slow": 0.02, "usual": 0.01, "fast": 0.005}.items():
         swarm.add(name, step_s=step_s)
-    for kind in LAZY:
+    for kind in FREE_RIDER_TRAINERS:
         swarm.add(kind, kind)
     verdicts = swarm.audit_all()
     for name, member_verdicts in verdicts.items():
@@ -129,7 +129,7 @@ def test_lazy_members_are_detected_within_20_audits() -> None:
         for name, member_verdicts in verdicts.items()
         if any(verdict.outcome == "unsound" for verdict in member_verdicts)
     }
-    assert {"lazy", "watched", "copied", "random"} <= accused <= {*LAZY}
+    assert {"lazy", "watched", "copied", "random"} <= accused <= {*FREE_RIDER_TRAINERS}
     assert {verdicts[name][-1].outcome for name in ("usual", "fast")} == {"sound"}
 
 

@@ -12,7 +12,7 @@ import hashlib
 import pytest
 
 from gossip.protocol.interface.messages import Phase
-from gossip.protocol.lifecycle import OLD_TICKET
+from gossip.protocol.lifecycle import OLD_TICKET_REASON
 from gossip.protocol.run_state.commands import BANNED
 from gossip.protocol.run_state.swarm_keys import CLOCK_SKEW_S, KEY_PROOF_TIMEOUT_S
 from gossip.sim.swarm import FIRST_KEY, SWARM, SimNode, SimSwarm, SwarmSettings
@@ -70,7 +70,7 @@ def test_old_ticket_is_refused_and_new_ticket_accepted() -> None:
     assert swarm.run(30, lambda: newcomer.node.phase == Phase.TRAINING)
     swarm.run(60)
     assert {fields["code"] for fields in returning_node.events_named("link_refused")} == {"TICKET_REVOKED"}
-    assert not returning_node.events_named("link_up") and returning_node.engine.finished == OLD_TICKET
+    assert not returning_node.events_named("link_up") and returning_node.engine.finished == OLD_TICKET_REASON
     assert newcomer.node.keys.began and len(newcomer.node.links.up) == 4, (
         "the newcomer must learn which ban introduced the key, and keep all its links"
     )

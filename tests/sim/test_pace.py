@@ -170,8 +170,8 @@ def test_fast_peers_do_not_overload_a_slow_link(slow_count: int, fast_count: int
 class CountingWorkers(IdleWorkers):
     """Workers that report how many of mnist-mlp's 398 blocks each exchange contained."""
 
-    def _answer_to(self, effect: ev.Effect) -> ev.Input | None:
-        answer = super()._answer_to(effect)
+    def _dummy_result(self, effect: ev.Effect) -> ev.Input | None:
+        answer = super()._dummy_result(effect)
         if isinstance(effect, ev.Respond | ev.Apply):
             full_model_bytes = MLP_MESSAGE_SIZES["offer_bytes" if isinstance(effect, ev.Respond) else "answer_bytes"]
             return replace(answer, blocks=math.ceil(398 * len(effect.body) / full_model_bytes))

@@ -202,12 +202,12 @@ class _SlowToEvaluate(IdleWorkers):
 
     SECONDS = 0.2
 
-    def _answer_to(self, effect: ev.Effect) -> ev.Input | None:
+    def _dummy_result(self, effect: ev.Effect) -> ev.Input | None:
         is_evaluation = isinstance(effect, ev.Evaluate)
         return (
             ev.Evaluated(accuracy=0.5, loss=1.0, samples=1, seconds=self.SECONDS)
             if is_evaluation
-            else super()._answer_to(effect)
+            else super()._dummy_result(effect)
         )
 
 
@@ -226,9 +226,9 @@ class _ImprovingWorkers(IdleWorkers):
 
     evaluations = 0
 
-    def _answer_to(self, effect: ev.Effect) -> ev.Input | None:
+    def _dummy_result(self, effect: ev.Effect) -> ev.Input | None:
         if not isinstance(effect, ev.Evaluate):
-            return super()._answer_to(effect)
+            return super()._dummy_result(effect)
         self.evaluations += 1
         return ev.Evaluated(min(1.0, 0.5 + 0.05 * self.evaluations), 1.0, 1)
 

@@ -110,7 +110,10 @@ def test_swarm_in_which_all_can_be_dialed_needs_no_introduction() -> None:
     """If every node is reachable, ordinary dials are enough to open and replace links."""
     swarm = start_swarm(11, settings=SwarmSettings(every_steps=2_000))
     swarm.run(20)
-    assert not any(node.node.links.introductions.listed() or node.events_named("introduced") for node in swarm.alive())
+    assert not any(
+        node.node.links.introductions.introducible_members() or node.events_named("introduced")
+        for node in swarm.alive()
+    )
 
 
 @pytest.mark.slow

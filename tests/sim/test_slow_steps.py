@@ -191,10 +191,10 @@ class FinalAveragingCounter(IdleWorkers):
         self.has_stopped |= isinstance(effect, ev.StopTraining)
         super().submit(effect)
 
-    def _answer_to(self, effect: ev.Effect) -> ev.Input | None:
+    def _dummy_result(self, effect: ev.Effect) -> ev.Input | None:
         if self.has_stopped and isinstance(effect, ev.Respond | ev.Apply):
             self.final_exchanges += 1
-        return super()._answer_to(effect)
+        return super()._dummy_result(effect)
 
 
 @pytest.mark.parametrize(

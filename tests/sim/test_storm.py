@@ -38,7 +38,7 @@ class DownloadWorkers(IdleWorkers):
         if is_liar:
             self.FRAGMENT = CORRUPT_BYTE * 133_000
 
-    def _answer_to(self, effect: ev.Effect) -> ev.Input | None:
+    def _dummy_result(self, effect: ev.Effect) -> ev.Input | None:
         match effect:
             case ev.LoadFragment(peer, header, body, keep):  # `keep`: also keep earlier copies of this fragment
                 before = self._is_corrupt.get(header.number, {}) if keep else {}
@@ -50,7 +50,7 @@ class DownloadWorkers(IdleWorkers):
                     }
                 untrained_loss = 2.3
                 return ev.DonorsCompared(tuple(self._donor_loss(peer) for peer in donors), untrained_loss)
-        return super()._answer_to(effect)
+        return super()._dummy_result(effect)
 
     def _donor_loss(self, peer: bytes) -> ev.DonorLoss:
         """Return the loss with and without this donor's fragments. A single corrupt fragment ruins the model."""

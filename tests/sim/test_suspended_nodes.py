@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import pytest
 
-from gossip.protocol.being_alone import ALONE_S
+from gossip.protocol.being_alone import WAIT_FOR_PEER_MAX_S
 from gossip.protocol.interface.messages import Phase
 from gossip.sim.machine import IdleWorkers, Machine, Timing
 from gossip.sim.network import NetworkModel
@@ -102,7 +102,7 @@ def test_member_with_own_data_ends_when_its_only_peer_ends() -> None:
 def test_member_that_missed_final_averaging_reports_its_last_averaged_model() -> None:
     swarm = start_swarm("abc", time_s=20.0, has_local_holdout=True)
     swarm.pause("c", 60.0)
-    assert swarm.run(100 + ALONE_S, lambda: not swarm.alive())
+    assert swarm.run(100 + WAIT_FOR_PEER_MAX_S, lambda: not swarm.alive())
     assert "the last one that this node had in common" in swarm.nodes["c"].events_named("leaving")[0]["why"]
     assert "in common" not in swarm.nodes["a"].events_named("leaving")[0]["why"]
     assert not swarm.nodes["c"].node.membership.status.has_last_scores, (

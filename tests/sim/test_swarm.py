@@ -20,7 +20,7 @@ import pytest
 
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import Phase, State
-from gossip.protocol.newcomers.joining import AUDITED
+from gossip.protocol.newcomers.joining import AUDITED_FRAGMENT_COUNT
 from gossip.sim.machine import IdleWorkers, Machine, Timing
 from gossip.sim.network import NetworkModel
 from gossip.sim.swarm import SimNode, SimSwarm, SwarmSettings
@@ -292,7 +292,9 @@ def test_newcomer_survives_crash_of_a_donor() -> None:
     victim = next(iter(newcomer.node.joiner.donors))
     swarm.kill(next(node.name for node in swarm.alive() if node.key == victim))
     assert swarm.run(8, lambda: newcomer.node.phase == Phase.TRAINING), describe_swarm(swarm)
-    assert sum(newcomer.node.joiner.donors.values()) == 300 + AUDITED  # AUDITED fragments are fetched twice
+    assert (
+        sum(newcomer.node.joiner.donors.values()) == 300 + AUDITED_FRAGMENT_COUNT
+    )  # AUDITED_FRAGMENT_COUNT fragments are fetched twice
     assert newcomer.events_named("fragment_lost") and len(newcomer.events_named("state_received")[0]["donors"]) >= 2
 
 

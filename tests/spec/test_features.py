@@ -22,7 +22,7 @@ from gossip import spec
 from gossip.backbones.extractor import Extractor
 from gossip.cli import cli
 from gossip.data.store import load_dataset
-from gossip.deploy.doctor import _backbone, _data, memory_needed
+from gossip.deploy.doctor import _check_backbone, _check_data, memory_needed
 from gossip.errors import SpecError
 from gossip.spec.features import with_features
 from gossip.spec.members_data import Own, begin_with
@@ -132,7 +132,10 @@ def test_a_peer_cannot_make_a_node_compute_features() -> None:
 def test_plan_and_doctor_commands_do_not_compute_features() -> None:
     before = run("plan", str(SPEC_FILE), "--seconds", "0.1")
     assert before["features"]["photos"] == 30 and Network.calls == 0
-    assert memory_needed(spec.load(SPEC_FILE)) > memory_needed(None) and _backbone(spec.load(SPEC_FILE)).verdict == "ok"
+    assert (
+        memory_needed(spec.load(SPEC_FILE)) > memory_needed(None)
+        and _check_backbone(spec.load(SPEC_FILE)).verdict == "ok"
+    )
     with_features(spec.load(SPEC_FILE))
     after = run("plan", str(SPEC_FILE), "--seconds", "0.1")
     assert "features" not in after
@@ -149,7 +152,7 @@ def test_plan_and_doctor_accept_an_experiment_with_per_node_photos() -> None:
     assert run("plan", str(SPEC_FILE), "--data-dir", "mine", "--seconds", "0.1")["parameters"] == 3 * (
         TINY.features + 1
     )
-    assert "brings its own" in str(_data(spec.from_canonical(swarm.canonical())))
+    assert "brings its own" in str(_check_data(spec.from_canonical(swarm.canonical())))
 
 
 @pytest.mark.posix("gossip deploy")

@@ -9,9 +9,9 @@ from __future__ import annotations
 from gossip.net import wire
 from gossip.protocol.interface.events import Effect, Send, Vouch
 from gossip.protocol.interface.messages import (
+    CONTRIBUTORS_MAX,
     CONTROL_BYTES_MAX,
     COUNT_MAX,
-    HELPERS_MAX,
     NAME_CHARS_MAX,
     Thanks,
     ThanksRequest,
@@ -20,7 +20,7 @@ from gossip.protocol.run_state.vouching import (
     ANSWER_EVERY_S,
     CREDITED_GAP_MAX_S,
     FIRST_REQUEST_EXCHANGES,
-    UNANSWERED_MAX,
+    UNANSWERED_REQUESTS_MAX,
     Vouching,
 )
 
@@ -59,7 +59,7 @@ def test_report_requests_back_off() -> None:
     """Nodes older than 0.3.0 log each request as an error, so a peer that never answers is soon no longer asked."""
     vouching = Vouching()
     assert exchange(vouching, A, FIRST_REQUEST_EXCHANGES - 1) == []
-    assert exchange(vouching, A, 1_000, start_s=9.0) == [Send(A, ThanksRequest())] * UNANSWERED_MAX
+    assert exchange(vouching, A, 1_000, start_s=9.0) == [Send(A, ThanksRequest())] * UNANSWERED_REQUESTS_MAX
     request_count = 0
     for second in range(1_000):
         if vouching.on_exchanged(B, 0, MAX_RATE, float(second)):
@@ -105,12 +105,12 @@ def test_new_keys_do_not_evict_contributors() -> None:
     """The number of recorded peers is bounded, and the largest possible report still fits into a message."""
     vouching = Vouching()
     exchange(vouching, A, 3)
-    for number in range(2 * HELPERS_MAX):
+    for number in range(2 * CONTRIBUTORS_MAX):
         exchange(vouching, number.to_bytes(32, "big"), 1)
     helpers = vouching.thanks().helpers
-    assert len(helpers) == HELPERS_MAX and helpers[0][0] == A
+    assert len(helpers) == CONTRIBUTORS_MAX and helpers[0][0] == A
     name = "\U0001f600" * NAME_CHARS_MAX
-    longest = Thanks(name, ((A, name, COUNT_MAX, COUNT_MAX, COUNT_MAX),) * HELPERS_MAX, A, 2 * A)
+    longest = Thanks(name, ((A, name, COUNT_MAX, COUNT_MAX, COUNT_MAX),) * CONTRIBUTORS_MAX, A, 2 * A)
     frame = wire.encode_message(longest)
     assert len(frame) < CONTROL_BYTES_MAX and wire.decode_message(frame) == longest
 

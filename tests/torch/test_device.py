@@ -32,7 +32,7 @@ from gossip.mixing.second_moments import lower_bound_factor  # noqa: E402
 from gossip.rule import Rule  # noqa: E402
 from gossip.torch import join  # noqa: E402
 from gossip.torch.device import TorchModel  # noqa: E402
-from gossip.torch.optimizers import after_steps  # noqa: E402
+from gossip.torch.optimizers import call_after_each_step  # noqa: E402
 from gossip.torch.parameters import user_model  # noqa: E402
 from gossip.torch.renormalisation import Renormalisation  # noqa: E402
 from gossip.torch.scaled_rate import ScaledRate  # noqa: E402
@@ -416,7 +416,7 @@ def test_hooks_do_nothing_while_a_graph_is_captured(monkeypatch: pytest.MonkeyPa
     optimizer = torch.optim.SGD(layer.parameters(), 1.0)
     ScaledRate(optimizer, lambda: 2.0)
     Renormalisation(layer, announces=False).set_strength(1.0)
-    with after_steps(optimizer, lambda: steps.append(1)):
+    with call_after_each_step(optimizer, lambda: steps.append(1)):
         with monkeypatch.context() as capture:
             capture.setattr(torch.cuda, "is_initialized", lambda: True)
             capture.setattr(torch.cuda, "is_current_stream_capturing", lambda: True)

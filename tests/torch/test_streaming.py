@@ -69,7 +69,7 @@ class Member:
 
     def served_block(self) -> Any:
         """Return the first 256 weights as a downloading peer would get them now, or None if they are unavailable."""
-        return self.swarm._sync.whole.shared(np.zeros(1, np.int32))
+        return self.swarm._sync.whole.read_for_peer(np.zeros(1, np.int32))
 
     @property
     def is_streamed(self) -> bool:

@@ -247,6 +247,6 @@ def test_quantized_second_moments_are_averaged() -> None:
     mirror = Mirror(user_model(model, optimizer).second_moments, 512)
     mirror.copy[0] *= 5
     mirror.sync()
-    second_moments = adam.adam_moments([optimizer], with_quantized=True)[model.weight].squares().view(-1)
+    second_moments = adam.adam_moments([optimizer], with_quantized=True)[model.weight].second_moments().view(-1)
     assert second_moments[[0, 1, 299]].tolist() == pytest.approx([5, 1, 2])
     assert not adam.adam_moments([optimizer], with_quantized=False)

@@ -15,5 +15,5 @@ def download(newcomer: Trainer, donor: Trainer) -> None:
     for request in newcomer.transfer.requests(Purpose.JOIN):
         encoded = donor.transfer.encode(request)
         assert encoded is not None
-        newcomer.transfer.keep(b"d", request.index, encoded.body, is_audited=False)
+        newcomer.transfer.keep(b"d", request.index, encoded.body, keeps_all_copies=False)
     newcomer.compare_donors((b"d",))

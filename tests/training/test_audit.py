@@ -136,7 +136,7 @@ def test_work_that_could_be_computed_on_demand_is_unclear(work: Work) -> None:
     ("changes", "why"),
     [
         ({"comparable_steps_min": STEPS}, "too few to audit"),
-        ({"sampled_steps": 32, "sampled_steps_in_doubt": 32, "genuine_sigmas": 6.0}, "match its samples poorly"),
+        ({"sampled_steps": 32, "second_round_steps": 32, "genuine_sigmas": 6.0}, "match its samples poorly"),
     ],
 )
 def test_a_stricter_config_leaves_honest_work_unclear(work: Work, changes: dict[str, Any], why: str) -> None:

@@ -202,12 +202,12 @@ def test_layer_findings_name_the_layer() -> None:
     gradient = np.full(256, 0.1, np.float32)
     gradient[64:80] = 0.0
     health.on_loss(0, 2.3)
-    assert health.before(0, x) is None
-    before = health.before(HealthConfig().layer_check_every_steps - 1, x)
-    assert before is not None
+    assert health.weights_before_step(0, x) is None
+    weights_before_step = health.weights_before_step(HealthConfig().layer_check_every_steps - 1, x)
+    assert weights_before_step is not None
     x[:64] += 0.5
-    health.on_step(before, x, gradient)
-    health.on_step(before, x, gradient)
+    health.on_step(weights_before_step, x, gradient)
+    health.on_step(weights_before_step, x, gradient)
     findings = {}
     while not health.findings.empty():
         finding = health.findings.get()

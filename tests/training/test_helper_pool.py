@@ -53,7 +53,7 @@ def test_warm_up_steps_start_after_their_dependencies(tmp_path: Path) -> None:
     begin_index = log.index("begin a step")
     assert all(f"end {name}" in log[:begin_index] for name in SHARED)
     done = log.index("end a step")
-    assert all(f"begin {name}" in log[done:] for name in helper_pool.AFTER_TRAINING_STEP)
+    assert all(f"begin {name}" in log[done:] for name in helper_pool.STEPS_AFTER_TRAINING_STEP)
     assert sorted(log) == sorted(
         f"{event} {name}" for event in ("begin", "end") for name in (*SHARED, *helper_pool.LAST_KERNEL_BY_STEP)
     )
@@ -73,7 +73,7 @@ def test_no_step_is_missing_after_warm_up() -> None:
     warm_up()
     names: list[str] = []
     warm_up(lambda done, total, name: names.append(name))
-    assert helper_pool.missing() == []
+    assert helper_pool.uncached_steps() == []
     assert set(helper_pool.LAST_KERNEL_BY_STEP) <= set(names)
 
 

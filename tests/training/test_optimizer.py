@@ -188,7 +188,7 @@ def test_step_in_parts_equals_unsplit_step(spec: TrainSpec, part: int, monkeypat
     It does not run if there is only one part.
     """
     unsplit = Optimizer(spec, SEGMENTS, LENGTH)
-    monkeypatch.setattr(optimizers, "PART", part)
+    monkeypatch.setattr(optimizers, "PART_PARAMETERS_MAX", part)
     in_parts = Optimizer(spec, SEGMENTS, LENGTH)
     callbacks = []
     rng = np.random.default_rng(1)

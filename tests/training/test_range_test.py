@@ -83,14 +83,14 @@ def test_no_rate_is_suggested_if_the_loss_never_fell(losses: list[float]) -> Non
 class ScriptedTrainer:
     """A fake trainer that returns a fixed sequence of losses."""
 
-    peak_at = 0.03
+    peak_rate_progress = 0.03
 
     def __init__(self, losses: list[float]) -> None:
         self.progress = self.learning_rate = 0.0
         self._losses = iter(losses)
 
     def step(self) -> float:
-        assert self.progress == self.peak_at
+        assert self.progress == self.peak_rate_progress
         return next(self._losses)
 
 
@@ -112,7 +112,9 @@ def test_the_config_sets_what_counts_as_diverged_and_as_learning() -> None:
     for config, is_default in (RangeTestConfig(), True), (RangeTestConfig(diverged_loss_ratio=1.2), False):
         curve = range_test(ScriptedTrainer(losses), RATES[: len(losses)].tolist(), lambda done, loss: None, config)  # type: ignore[arg-type]
         assert (curve.diverged_at is None) == is_default
-    assert suggest(curve).rate is not None and suggest(curve, RangeTestConfig(gain_share_min=0.9)).rate is None
+    assert (
+        suggest(curve).rate is not None and suggest(curve, RangeTestConfig(relative_improvement_min=0.9)).rate is None
+    )
 
 
 @pytest.mark.parametrize(("lowest", "highest"), [(0.0, 1.0), (1.0, 0.1), (1e-3, math.inf), (math.nan, 1.0)])

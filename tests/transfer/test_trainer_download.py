@@ -46,13 +46,15 @@ def donor() -> Trainer:
     return make_trainer(1, steps=150)
 
 
-def send_half(donor: Trainer, newcomer: Trainer, half: int, peer: bytes, is_audited: bool, scale: float = 1.0) -> None:
+def send_half(
+    donor: Trainer, newcomer: Trainer, half: int, peer: bytes, keeps_all_copies: bool, scale: float = 1.0
+) -> None:
     """Send the fragments in `HALVES[half]` to the newcomer, with their values multiplied by `scale`."""
     for index in HALVES[half]:
         fragment = donor.replica.fragment(index)
         assert isinstance(fragment, Fragment)
         fragment.x_peaks[:] *= scale
-        newcomer.transfer.keep(peer, index, encode_fragment(fragment).body, is_audited)
+        newcomer.transfer.keep(peer, index, encode_fragment(fragment).body, keeps_all_copies)
 
 
 def losses_by_donor(comparison: DonorsCompared) -> dict[bytes, tuple[float, float]]:
@@ -64,8 +66,8 @@ def test_compare_donors_reports_the_accuracy_of_the_download(donor: Trainer) -> 
     """An honest download has about the accuracy that members report, and a corrupted one far less."""
     honest, corrupted = make_trainer(2), make_trainer(3)
     for half, peer in enumerate((A, B)):
-        send_half(donor, honest, half, peer, is_audited=False)
-        send_half(donor, corrupted, half, peer, is_audited=False, scale=0.0)
+        send_half(donor, honest, half, peer, keeps_all_copies=False)
+        send_half(donor, corrupted, half, peer, keeps_all_copies=False, scale=0.0)
     reported_accuracies = [donor.evaluate(full=False).accuracy] * 3
     assert honest.compare_donors((A, B)).accuracy == pytest.approx(reported_accuracies[0], abs=0.05)
     assert find_suspicious_donor(honest.compare_donors((A, B)), reported_accuracies) is None
@@ -76,7 +78,7 @@ def test_compare_donors_reports_the_accuracy_of_the_download(donor: Trainer) -> 
 def test_compare_donors_compiles_nothing(donor: Trainer) -> None:
     """Compiling a kernel would stall a newcomer on a new machine for seconds, while its donors wait."""
     newcomer = make_trainer(2)
-    send_half(donor, newcomer, 0, A, is_audited=True)
+    send_half(donor, newcomer, 0, A, keeps_all_copies=True)
     next(newcomer.evaluate_in_slices())
     compiled = list(step.evaluate.signatures)
     newcomer.compare_donors((A,))
@@ -87,11 +89,11 @@ def test_compare_donors_compiles_nothing(donor: Trainer) -> None:
 def test_malicious_donor_is_detected_by_the_loss_without_its_fragments(donor: Trainer, scale: float) -> None:
     """Only the malicious donor has sent the second half. Even untrained values in that half give a far lower loss."""
     newcomer = make_trainer(2)
-    send_half(donor, newcomer, 0, A, is_audited=False)
-    send_half(donor, newcomer, 1, B, is_audited=False, scale=scale)
+    send_half(donor, newcomer, 0, A, keeps_all_copies=False)
+    send_half(donor, newcomer, 1, B, keeps_all_copies=False, scale=scale)
     comparison = newcomer.compare_donors((A, B))
     assert distrusted_donors(comparison) == [B]
-    send_half(donor, newcomer, 1, A, is_audited=False)
+    send_half(donor, newcomer, 1, A, keeps_all_copies=False)
     assert distrusted_donors(newcomer.compare_donors((A,))) == []
     newcomer.accept_download()
     assert np.allclose(newcomer.x, donor.x, atol=0.02)
@@ -102,7 +104,7 @@ def test_single_donor_is_compared_with_the_untrained_model(donor: Trainer) -> No
     for scale, expected in ((1.0, []), (1_000.0, [A])):
         newcomer = make_trainer(2)
         for half in (0, 1):
-            send_half(donor, newcomer, half, A, is_audited=True, scale=scale)
+            send_half(donor, newcomer, half, A, keeps_all_copies=True, scale=scale)
         comparison = newcomer.compare_donors((A,))
         assert losses_by_donor(comparison)[A][1] == pytest.approx(comparison.untrained) and comparison.untrained > 2
         assert distrusted_donors(comparison) == expected
@@ -112,8 +114,8 @@ def test_accepted_download_has_the_better_donors_model_and_momentum(donor: Train
     """Two honest donors each send the whole model. Neither is distrusted, and the better model is loaded."""
     newcomer, other = make_trainer(2), make_trainer(3, steps=60)
     for half in (0, 1):
-        send_half(donor, newcomer, half, A, is_audited=True)
-        send_half(other, newcomer, half, B, is_audited=True)
+        send_half(donor, newcomer, half, A, keeps_all_copies=True)
+        send_half(other, newcomer, half, B, keeps_all_copies=True)
     comparison = newcomer.compare_donors((A, B))
     assert losses_by_donor(comparison)[A][0] < losses_by_donor(comparison)[B][0] < comparison.untrained
     assert distrusted_donors(comparison) == []
@@ -130,7 +132,7 @@ def test_checkpoint_holds_the_local_state_unless_a_download_was_accepted(donor: 
     restarted = make_trainer(2, steps=20)
     own_arrays = restarted.state().arrays
     for half in (0, 1):
-        send_half(donor, restarted, half, A, is_audited=True)
+        send_half(donor, restarted, half, A, keeps_all_copies=True)
     restarted.compare_donors((A,))
     if outcome == "accepted":
         restarted.accept_download()

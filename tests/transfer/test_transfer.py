@@ -65,14 +65,14 @@ class Endpoint:
         self.x += np.float32(progress) * TO_OPTIMUM
 
     def fetch(
-        self, donor: Endpoint, key: bytes, fragments: Iterable[int] = ALL_FRAGMENTS, is_audited: bool = False
+        self, donor: Endpoint, key: bytes, fragments: Iterable[int] = ALL_FRAGMENTS, keeps_all_copies: bool = False
     ) -> None:
         requests = self.transfer.requests(Purpose.JOIN)
         for index in fragments:
             request = requests[index] if self.asks_for_differences else FragmentRequest(index, b"", Purpose.JOIN)
             body = donor.transfer.encode(request).body
             assert is_difference(body) == self.asks_for_differences
-            self.transfer.keep(key, index, body, is_audited)
+            self.transfer.keep(key, index, body, keeps_all_copies)
 
     def compare(self, *donors: bytes) -> DonorsCompared:
         return self.transfer.compare_donors(donors, quadratic_loss, rows_reader(START))
@@ -133,7 +133,7 @@ def test_better_donor_wins_when_both_send_a_fragment(new_endpoint: NewEndpoint, 
     newcomer = new_endpoint(0.0)
     donors = {A: new_endpoint(1.0), B: new_endpoint(0.5)}
     for key in order:
-        newcomer.fetch(donors[key], key, is_audited=True)
+        newcomer.fetch(donors[key], key, keeps_all_copies=True)
     compared = newcomer.compare(*order)
     losses = losses_by_donor(compared)
     assert losses[A][0] == losses[B][1] < losses[B][0] == losses[A][1] < compared.untrained
@@ -171,7 +171,7 @@ def test_loss_without_the_only_donor_is_the_untrained_loss(
     new_endpoint: NewEndpoint, progress: float, expected: list[bytes]
 ) -> None:
     newcomer = new_endpoint(0.0)
-    newcomer.fetch(new_endpoint(progress), A, is_audited=True)
+    newcomer.fetch(new_endpoint(progress), A, keeps_all_copies=True)
     compared = newcomer.compare(A)
     assert losses_by_donor(compared)[A][1] == compared.untrained == pytest.approx(1.0)
     assert distrusted_donors(compared) == expected
@@ -184,7 +184,7 @@ def test_audited_copy_of_a_distrusted_donor_is_not_loaded(
     newcomer = new_endpoint(0.0)
     donors = {A: new_endpoint(1.0), B: new_endpoint(1_000.0)}
     for key in order:
-        newcomer.fetch(donors[key], key, is_audited=True)
+        newcomer.fetch(donors[key], key, keeps_all_copies=True)
     assert distrusted_donors(newcomer.compare(A, B)) == [B]
     newcomer.compare(A)
     newcomer.accept()
@@ -195,7 +195,7 @@ def test_dropped_download_leaves_the_local_model_unchanged(new_endpoint: NewEndp
     """After a download is dropped, neither its fragments nor fragments that arrive later may change the model."""
     restarted, liar = new_endpoint(0.3), new_endpoint(1_000.0)
     x, ranges = restarted.x.copy(), restarted.member.ranges.copy()
-    restarted.fetch(liar, A, FIRST_HALF, is_audited=True)
+    restarted.fetch(liar, A, FIRST_HALF, keeps_all_copies=True)
     restarted.compare(A)
     assert np.array_equal(restarted.x, x)
     restarted.transfer.drop()
@@ -210,10 +210,10 @@ def test_member_frees_its_fragments_and_serves_newcomers_again_after_a_download(
     new_endpoint: NewEndpoint, is_accepted: bool
 ) -> None:
     newcomer = new_endpoint(0.0)
-    newcomer.fetch(new_endpoint(1.0), A, is_audited=True)
+    newcomer.fetch(new_endpoint(1.0), A, keeps_all_copies=True)
     newcomer.compare(A)
     request = newcomer.transfer.requests(Purpose.JOIN)[0]
-    bodies = newcomer.transfer._arrived
+    bodies = newcomer.transfer._received_fragments
     assert newcomer.transfer.is_loading and newcomer.transfer.encode(request) is None
     if is_accepted:
         newcomer.accept()
@@ -255,7 +255,7 @@ def test_download_in_8_bits_includes_momentum_and_quantisation_ranges() -> None:
         donor.exchange_with(peer)
     sender, receiver = ModelTransfer(donor.replica), ModelTransfer(newcomer.replica)
     for request in receiver.requests(Purpose.JOIN):
-        receiver.keep(A, request.index, sender.encode(request).body, is_audited=False)
+        receiver.keep(A, request.index, sender.encode(request).body, keeps_all_copies=False)
     receiver.compare_donors([A], None, rows_reader(START))
     receiver.accept()
     # Rounding to 8 bits changes a value by at most 1/254 of the largest magnitude.

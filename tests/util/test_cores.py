@@ -13,7 +13,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from gossip.platforms.limits import Cores
+from gossip.platforms.limits import CoreAllocator
 from gossip.util import limits
 
 # Nodes find each other by process name. A unique name keeps unrelated nodes on this machine from being counted.
@@ -24,8 +24,8 @@ needs_linux = pytest.mark.skipif(not Path("/proc/self/comm").exists(), reason="n
 @contextmanager
 def another_node(**environment: str) -> Iterator[subprocess.Popen[str]]:
     """Start a process that counts as a node until it is killed."""
-    code = "import sys; from gossip.platforms.limits import Cores\n"
-    code += "with Cores('auto', sys.argv[1]): print('here', flush=True); sys.stdin.read()"
+    code = "import sys; from gossip.platforms.limits import CoreAllocator\n"
+    code += "with CoreAllocator('auto', sys.argv[1]): print('here', flush=True); sys.stdin.read()"
     argv = [sys.executable, "-c", code, NAME]
     with subprocess.Popen(
         argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=os.environ | environment
@@ -45,7 +45,7 @@ def _six_cores(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_node_alone_has_all_cores() -> None:
     original_name = Path("/proc/self/comm").read_text() if Path("/proc/self/comm").exists() else ""
-    with Cores("auto", NAME) as cores:
+    with CoreAllocator("auto", NAME) as cores:
         assert cores.threads() == 6
     assert not original_name or Path("/proc/self/comm").read_text() == original_name
 
@@ -53,7 +53,7 @@ def test_node_alone_has_all_cores() -> None:
 @needs_linux
 def test_cores_are_divided_among_running_nodes() -> None:
     """A killed node's cores become available even while it is still a zombie."""
-    with Cores("auto", NAME) as cores, another_node() as second:
+    with CoreAllocator("auto", NAME) as cores, another_node() as second:
         assert cores.threads() == 3
         with another_node():
             assert cores.threads() == 2
@@ -70,7 +70,7 @@ def test_cores_are_divided_without_a_shared_folder(tmp_path: Path) -> None:
     """
     (tmp_path / "runtime").mkdir()
     with (
-        Cores("auto", NAME) as cores,
+        CoreAllocator("auto", NAME) as cores,
         another_node(XDG_RUNTIME_DIR=str(tmp_path / "runtime")),
         another_node(XDG_RUNTIME_DIR="", TMPDIR=str(tmp_path)),
     ):
@@ -78,13 +78,13 @@ def test_cores_are_divided_without_a_shared_folder(tmp_path: Path) -> None:
 
 
 def test_explicit_thread_count_is_not_reduced() -> None:
-    with Cores(5, NAME) as cores, another_node():
+    with CoreAllocator(5, NAME) as cores, another_node():
         assert cores.threads() == 5
 
 
 def test_each_node_gets_at_least_one_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "training_cores", lambda: 1)
-    with Cores("auto", NAME) as cores, another_node():
+    with CoreAllocator("auto", NAME) as cores, another_node():
         assert cores.threads() == 1
 
 
@@ -96,5 +96,5 @@ def test_nodes_are_detected_by_command_line_without_procfs(tmp_path: Path, monke
     processes = [SimpleNamespace(pid=-1, info={"cmdline": argv}) for argv in (*commands, *other_commands)]
     monkeypatch.setattr("psutil.process_iter", lambda names: processes)
     monkeypatch.setattr(limits, "_OWN_NAME", tmp_path / "proc/self/comm")
-    with Cores("auto", NAME) as cores:
+    with CoreAllocator("auto", NAME) as cores:
         assert cores.threads() == 2

@@ -22,7 +22,7 @@ from gossip.apps.board import buttons, models
 from gossip.apps.board.access import RequireKeyMiddleware
 from gossip.apps.board.extractors import Extractors
 from gossip.apps.board.mistakes import BackgroundEvaluator
-from gossip.apps.board.run_state import ACTIVE_STATES, OpenRuns, log_texts, with_state
+from gossip.apps.board.run_state import ACTIVE_STATES, OpenRuns, log_tails, with_run_state
 from gossip.apps.queue.scheduler import ensure_scheduler
 from gossip.apps.queue.store import Store, queue_file
 from gossip.apps.volunteer.notice import read_status_line
@@ -31,7 +31,7 @@ from gossip.errors import GossipError, SpecError
 from gossip.observe import strict_json
 from gossip.runs.listing import Listing, mark, marks, shown_state
 
-PAGE = Path(__file__).parent / "page"  # the folder with the page's HTML, scripts and style sheet
+PAGE_FOLDER = Path(__file__).parent / "page"  # the folder with the page's HTML, scripts and style sheet
 LIVE_UPDATE_INTERVAL_S = 1.0
 # The maximum number of runs that one request may compare.
 COMPARED_RUNS_MAX = 20
@@ -63,11 +63,11 @@ class Board:
             Route("/api/queue", self._json_endpoint(self._queue)),
             Route("/api/job", self._json_endpoint(self._change_job), methods=["POST"]),
             Route("/draw.html", self._download_drawing_page),
-            Mount("/page", StaticFiles(directory=PAGE)),
+            Mount("/page", StaticFiles(directory=PAGE_FOLDER)),
         ]
 
     def _page(self, request: Request) -> Response:
-        return HTMLResponse((PAGE / "index.html").read_text(encoding="utf-8"))
+        return HTMLResponse((PAGE_FOLDER / "index.html").read_text(encoding="utf-8"))
 
     def _runs(self, params: dict[str, Any]) -> Any:
         rows = [row | {"state": shown_state(row)} for row in self._listing.rows()]
@@ -99,7 +99,7 @@ class Board:
 
     def _run_state(self, run: Path, name: str, since: float = 0.0) -> dict[str, Any]:
         row = self._listing.row(name)
-        return with_state(self._open_runs.refresh(run, since), shown_state(row), row["progress"])
+        return with_run_state(self._open_runs.refresh(run, since), shown_state(row), row["progress"])
 
     def _compare(self, params: dict[str, Any]) -> Any:
         """Return the curves of the runs in `ids`, which are separated by "|". Deleted runs get an empty list."""
@@ -112,7 +112,7 @@ class Board:
     def _log(self, params: dict[str, Any]) -> Any:
         run = self._folder(params)
         job = self._listing.job_of(params["id"])
-        return (log_texts(self._listing.folder / job) if job else {}) | log_texts(run)
+        return (log_tails(self._listing.folder / job) if job else {}) | log_tails(run)
 
     def _model(self, params: dict[str, Any]) -> Any:
         return models.serialize_model(self._folder(params))
@@ -154,7 +154,7 @@ class Board:
         folder = self._listing.folder.absolute()
         if not run or not Path(run).is_relative_to(folder):
             return ""
-        return self._listing.shown_as(Path(run).relative_to(folder).as_posix())
+        return self._listing.listed_id(Path(run).relative_to(folder).as_posix())
 
     def _change_job(self, params: dict[str, Any]) -> Any:
         with Store() as store:
@@ -223,7 +223,7 @@ class Board:
         except GossipError as error:
             return PlainTextResponse(str(error), 400)
         headers = {"Content-Disposition": 'attachment; filename="draw.html"'}
-        return HTMLResponse(models.saved_page(PAGE, browser_models), headers=headers)
+        return HTMLResponse(models.saved_page(PAGE_FOLDER, browser_models), headers=headers)
 
     def _folder(self, params: dict[str, Any]) -> Path:
         """Return the folder of the requested run, or raise SpecError if it does not exist."""

@@ -156,7 +156,7 @@ def mistakes_report(run: Path) -> dict[str, Any]:
     """
     from gossip.data.images import resize_pixels
     from gossip.data.store import find_local_file, load_dataset
-    from gossip.runs.held_out_photos import NO_PHOTOS, previews_of
+    from gossip.runs.held_out_photos import NO_PHOTOS_MESSAGE, previews_of
     from gossip.runs.mistakes import examine
     from gossip.runs.trained_model import open_checkpoint, open_model
     from gossip.spec.private_data import real_data
@@ -198,7 +198,7 @@ def mistakes_report(run: Path) -> dict[str, Any]:
         "shape": shape,
         "is_of_table": model.is_of_table,
         "backbone": model.backbone,
-        "no_pictures": f"{NO_PHOTOS.capitalize()}." if model.backbone and not all(pixels) else "",
+        "no_pictures": f"{NO_PHOTOS_MESSAGE.capitalize()}." if model.backbone and not all(pixels) else "",
         "mistakes": [
             mistake.to_json_dict(model.classes) | {"name": mistake.title, "pixels": picture}
             for mistake, picture in zip(evaluation.mistakes, pixels, strict=True)

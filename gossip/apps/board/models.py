@@ -12,7 +12,7 @@ from gossip.apps.board.extractors import Extractors
 from gossip.backbones.weights import is_available_locally
 from gossip.observe import strict_json
 from gossip.runs.trained_model import open_model
-from gossip.util.table_scale import REACH
+from gossip.util.table_scale import OUTLIER_MARGIN
 
 FLOAT32_PARAMETERS_MAX = 500_000  # larger models are sent as float16
 SCRIPTS = ("network.js", "picture.js", "draw.js")  # the drawing page needs these
@@ -62,7 +62,7 @@ def serialize_model(run: Path) -> dict[str, Any]:
         "is_of_table": model.is_of_table,  # whether the data is tabular
         "columns": model.columns,
         # How far a scaled table value may lie outside [0, 1]; see util/table_scale.py.
-        "reach": REACH if model_file.dtype == "float32" else 0,
+        "reach": OUTLIER_MARGIN if model_file.dtype == "float32" else 0,
         "bits": bits,
         "numbers": base64.b64encode(weights.tobytes()).decode(),
     }

@@ -16,7 +16,7 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
-from gossip.history import ENDS, Event, NodeHistory, RunHistory
+from gossip.history import OUTCOMES, Event, NodeHistory, RunHistory
 from gossip.platforms.limits import available_cores, available_memory, load_average
 from gossip.runs.forecast import forecast
 from gossip.runs.listing import has_iid_shards
@@ -73,14 +73,16 @@ def _state(log: RunHistory, since: float, is_iid: bool) -> dict[str, Any]:
     }
 
 
-def with_state(view: dict[str, Any], state: str, progress: float | None) -> dict[str, Any]:
+def with_run_state(view: dict[str, Any], state: str, progress: float | None) -> dict[str, Any]:
     """Add the run's state to a result of `OpenRuns.refresh`, and clear its live metrics if the run has ended.
 
     The log alone does not reveal the state: a job may have printed nothing, and a killed node does not log its end.
     """
     if state in ACTIVE_STATES:
         return view | {"state": state}
-    nodes = [node if node["state"] in ENDS else node | STOPPED_NODE_FIELDS | {"state": state} for node in view["nodes"]]
+    nodes = [
+        node if node["state"] in OUTCOMES else node | STOPPED_NODE_FIELDS | {"state": state} for node in view["nodes"]
+    ]
     return view | {
         "state": state,
         "forecast": None,
@@ -152,7 +154,7 @@ def _events_after(events: list[Event], since: float) -> list[Event]:
     return events[bisect.bisect_right(events, since, key=itemgetter("t")) :]
 
 
-def log_texts(run: Path) -> dict[str, str]:
+def log_tails(run: Path) -> dict[str, str]:
     """Return the tail of each of the run's log files, by relative path."""
     tails = {}
     for folder in (run, *sorted((run / "nodes").glob("*"))[:64]):

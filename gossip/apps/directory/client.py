@@ -26,10 +26,10 @@ import msgspec
 
 from gossip.apps.directory.contacts import Contact, read_contacts
 from gossip.apps.directory.entry import Entry
-from gossip.apps.directory.store import LIST, LIST_BYTES_MAX, EntryStore, verify_entries
+from gossip.apps.directory.store import LIST_BYTES_MAX, LIST_FILE_NAME, EntryStore, verify_entries
 from gossip.errors import NetworkError, SpecError, cause
 from gossip.util.text import parse_json
-from gossip.util.web import WebClient, describe_untrusted
+from gossip.util.web import WebClient, describe_certificate_error
 
 __all__ = ["Entry", "trainings"]
 
@@ -189,7 +189,7 @@ def _request(
     except (OSError, ValueError, http.client.HTTPException) as error:
         reason = getattr(error, "reason", error)
         if isinstance(reason, ssl.SSLCertVerificationError):
-            raise NetworkError(describe_untrusted(reason)) from error
+            raise NetworkError(describe_certificate_error(reason)) from error
         detail = cause(reason) if isinstance(reason, Exception) else reason
         raise NetworkError(f"cannot be reached ({detail}); is the address right?") from error
     if len(data) > max_bytes:
@@ -209,5 +209,5 @@ def _reason(error: urllib.error.HTTPError) -> str:
 def _url(address: str, key: str, run_id: str) -> str:
     parts = urlsplit(address)
     query = dict(parse_qsl(parts.query)) | ({"key": key} if key else {}) | ({"model_id": run_id} if run_id else {})
-    path = f"{parts.path.removesuffix('index.html').rstrip('/')}/{'members' if run_id else LIST}"
+    path = f"{parts.path.removesuffix('index.html').rstrip('/')}/{'members' if run_id else LIST_FILE_NAME}"
     return urlunsplit((parts.scheme, parts.netloc, path, urlencode(query), ""))

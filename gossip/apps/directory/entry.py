@@ -24,7 +24,7 @@ TITLE_MAX, DESCRIPTION_MAX = 120, 2_000  # characters
 VALID_MAX_S = 31 * 86_400.0  # the longest lifetime of an entry
 CLOCK_SKEW_MAX_S = 3_600.0  # the largest tolerated difference between two machines' clocks
 RATE_MAX = 1e12
-REMOVED = 0.0  # an entry with this `expires` withdraws the run's earlier entries
+TOMBSTONE_EXPIRY = 0.0  # an entry with this `expires` withdraws the run's earlier entries
 POINTS_MAX = 60  # enough for a thumbnail of the accuracy curve
 
 # Maps the keys of the JSON object "needs", a member's requirements, to the fields of Entry.
@@ -143,7 +143,7 @@ def experiment_digest(experiment: dict[str, Any]) -> str:
 
 def refuse_expired(entry: Entry, now: float) -> None:
     """Raise PeerError with the code "old" if the entry has expired."""
-    if REMOVED < entry.expires <= now:
+    if TOMBSTONE_EXPIRY < entry.expires <= now:
         raise PeerError("old", "its owner has not refreshed it in time by running gossip publish")
 
 

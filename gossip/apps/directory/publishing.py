@@ -20,8 +20,8 @@ from gossip.apps.directory.entry import (
     DESCRIPTION_MAX,
     POINTS_MAX,
     RATE_MAX,
-    REMOVED,
     TITLE_MAX,
+    TOMBSTONE_EXPIRY,
     DataFile,
     Entry,
     directory_entry_id,
@@ -95,7 +95,7 @@ class Publisher:
     def remove(self, destinations: Iterable[str]) -> Entry:
         """Replace the entry with a tombstone. This works even if no member is running. Raises GossipError."""
         empty = {"description": "", "ticket": "NONE", "memory_bytes": 0, "disk_bytes": 0, "members": 0, "until": None}
-        return self._sign_and_send(destinations, {}, expires=REMOVED, **empty)
+        return self._sign_and_send(destinations, {}, expires=TOMBSTONE_EXPIRY, **empty)
 
     def _sign_and_send(self, destinations: Iterable[str], experiment: dict[str, Any], **fields: Any) -> Entry:
         """Build an `Entry` from `fields`, sign it, and deliver it to all destinations."""

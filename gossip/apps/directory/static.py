@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 
 from gossip.apps.directory.page import page
-from gossip.apps.directory.store import LIST, Entries, open_entries_json
+from gossip.apps.directory.store import LIST_FILE_NAME, Entries, open_entries_json
 from gossip.errors import writing_to
 from gossip.observe import strict_json, write_atomically
 
@@ -29,7 +29,7 @@ def write(entries: Entries, folder: Path, now: float) -> int:
         f"configuration/{name}.json": extract_experiment(signed_entry.text)
         for name, signed_entry in open_entries.items()
     }
-    files[LIST] = open_entries_json(open_entries, now)
+    files[LIST_FILE_NAME] = open_entries_json(open_entries, now)
     files["index.html"] = page((signed_entry.entry for signed_entry in open_entries.values()), now).encode()
     for name, content in files.items():
         path = folder / name

@@ -20,7 +20,7 @@ from gossip.apps.directory.entry import ENTRY_BYTES_MAX, Entry, as_json, read_en
 from gossip.errors import PeerError, SpecError, cause
 from gossip.observe import write_atomically
 
-LIST = "list"
+LIST_FILE_NAME = "list"
 LIST_BYTES_MAX = 256 << 20  # 10,000 entries take about 40 MB
 FILES_MAX = 20_000  # anybody may submit entries to an open directory, so limit its disk use
 
@@ -81,7 +81,7 @@ class EntryStore:
         cached = self._files.get(file.name)
         if cached is not None and cached[0] == version:
             return cached
-        max_bytes = LIST_BYTES_MAX if file.name == LIST else ENTRY_BYTES_MAX
+        max_bytes = LIST_BYTES_MAX if file.name == LIST_FILE_NAME else ENTRY_BYTES_MAX
         try:
             if stat.st_size > max_bytes:
                 raise ValueError(f"{stat.st_size:,} bytes, expected {max_bytes:,} at most")
@@ -121,7 +121,7 @@ class EntryStore:
 
 
 def _may_hold_entries(file: os.DirEntry[str]) -> bool:
-    has_entry_name = file.name == LIST or (file.name.endswith(".json") and not file.name.startswith("."))
+    has_entry_name = file.name == LIST_FILE_NAME or (file.name.endswith(".json") and not file.name.startswith("."))
     return has_entry_name and file.is_file()
 
 

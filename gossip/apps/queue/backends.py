@@ -19,8 +19,8 @@ from gossip.platforms.child_guard import ChildGuard
 from gossip.process.batch_systems import SYSTEMS, run_batch_command
 from gossip.process.errors import MachineError
 from gossip.process.remote_process import (
-    GRACE_S,
     REMOTE_EXIT_WAIT_S,
+    SIGTERM_GRACE_S,
     ssh_with_heartbeats,
     supervised_command,
     supervised_shell_line,
@@ -52,7 +52,7 @@ class LocalBackend:
     def ask_to_end(self, job: Job, process: subprocess.Popen[bytes]) -> float:
         """Send the job's command SIGTERM. Returns how many seconds to wait for its end."""
         ChildGuard.ask_to_end(process)
-        return GRACE_S
+        return SIGTERM_GRACE_S
 
     def ensure_terminated(self, job: Job, after_grace: bool = False) -> None:
         """Terminate a job that may still be running although its local process is gone.
@@ -153,7 +153,7 @@ def _is_in_slurm(job: Job) -> bool:
 def _run_slurm_command(argv: list[str]) -> str:
     """Run a Slurm command and return its output, or "" if it fails."""
     with contextlib.suppress(MachineError):
-        return run_batch_command("slurm", argv, is_strict=False)
+        return run_batch_command("slurm", argv, raises_on_failure=False)
     return ""
 
 

@@ -29,7 +29,7 @@ class Output:
 
     def __init__(self, run: Path, name: str) -> None:
         """Open both files in the run's folder. Raises OSError on failure."""
-        self.last = ""  # the command's last non-empty output line
+        self.last_line = ""  # the command's last non-empty output line
         self._name = name
         self._log = (run / "output.log").open("ab", buffering=0)
         self._path = run / "events.jsonl"
@@ -41,7 +41,7 @@ class Output:
         self._partial_line = b""
         self._metric_lines = 0
         # The last printed step, its epoch, and the last printed epoch. Each is -1 until the command has printed it.
-        self._step = self._epoch_of_last_step = self._newest_epoch = -1.0
+        self._last_step = self._epoch_of_last_step = self._newest_epoch = -1.0
         self._step_offset = 0.0  # total steps of earlier epochs
         self._previous_line = ""
         self._events_written = 0
@@ -83,7 +83,7 @@ class Output:
     def _on_line(self, line: str) -> None:
         if not line.strip():
             return
-        self.last = line.strip()[:200]
+        self.last_line = line.strip()[:200]
         parsed = parse_metrics(line, self._previous_line)
         self._previous_line = line
         metrics = plottable_metrics(parsed)
@@ -103,11 +103,11 @@ class Output:
         If the program prints no steps, the number of lines with metrics is used.
         """
         if (step := parsed.get("step")) is not None:
-            if step < self._step and self._newest_epoch > self._epoch_of_last_step:
-                self._step_offset += self._step
-            self._step = step
+            if step < self._last_step and self._newest_epoch > self._epoch_of_last_step:
+                self._step_offset += self._last_step
+            self._last_step = step
             self._epoch_of_last_step = self._newest_epoch
-        return self._step_offset + self._step if self._step >= 0 else self._metric_lines
+        return self._step_offset + self._last_step if self._last_step >= 0 else self._metric_lines
 
     def _log_findings(self, findings: list[Finding]) -> None:
         for finding in findings:

@@ -12,7 +12,7 @@ import re
 from collections import deque
 from collections.abc import Mapping
 
-from gossip.training.loss_watch import Finding, above_start, not_finite
+from gossip.training.loss_watch import Finding, loss_above_start_finding, non_finite_loss_finding
 
 EMA_WEIGHT = 0.05  # weight of a new loss in the moving average, which spans about 20 losses
 BASELINE_LOSSES = 5  # the mean of this many initial losses is the baseline
@@ -34,7 +34,7 @@ class PrintedLosses:
 
     def __init__(self) -> None:
         self._count = 0
-        self._mean = 0.0
+        self._average_loss = 0.0
         self._baseline = 0.0
         self._high_means: deque[float] = deque(maxlen=HIGH_STREAK)  # averages since the loss has been too high
         self._non_finite_streak: list[
@@ -68,27 +68,27 @@ class PrintedLosses:
 
     def _report_non_finite(self) -> list[Finding]:
         step, loss = self._non_finite_streak[0]
-        return self._report_once(not_finite(int(step), loss))
+        return self._report_once(non_finite_loss_finding(int(step), loss))
 
     def _on_loss(self, step: int, loss: float) -> list[Finding]:
         self._loss_may_rise |= loss < 0  # a ratio to the baseline is meaningless for a loss that can be negative
         self._count += 1
         if self._count <= BASELINE_LOSSES:
-            self._mean += (loss - self._mean) / self._count
-            self._baseline = self._mean
+            self._average_loss += (loss - self._average_loss) / self._count
+            self._baseline = self._average_loss
             return []
-        self._mean += EMA_WEIGHT * (loss - self._mean)
-        if self._mean <= NORMAL_FACTOR * self._baseline:
+        self._average_loss += EMA_WEIGHT * (loss - self._average_loss)
+        if self._average_loss <= NORMAL_FACTOR * self._baseline:
             self._last_normal_index = self._count
-        if self._loss_may_rise or self._mean <= EXPLODED_FACTOR * self._baseline:
+        if self._loss_may_rise or self._average_loss <= EXPLODED_FACTOR * self._baseline:
             self._high_means.clear()
             return []
         if not self._high_means and self._count > self._last_normal_index + EXPLOSION_WINDOW:
             return []  # the loss rose too slowly to count as an explosion
-        self._high_means.append(self._mean)
-        if len(self._high_means) < HIGH_STREAK or self._mean < RECOVERY_RATIO * max(self._high_means):
+        self._high_means.append(self._average_loss)
+        if len(self._high_means) < HIGH_STREAK or self._average_loss < RECOVERY_RATIO * max(self._high_means):
             return []
-        return self._report_once(above_start(step, self._mean, self._baseline))
+        return self._report_once(loss_above_start_finding(step, self._average_loss, self._baseline))
 
     def _report_once(self, finding: Finding) -> list[Finding]:
         if finding.kind in self._reported_kinds:

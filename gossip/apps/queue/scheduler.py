@@ -57,7 +57,7 @@ class Capacity:
     gpus: int
 
     @classmethod
-    def this(cls) -> Capacity:
+    def of_this_machine(cls) -> Capacity:
         """Return the capacity of this machine."""
         return cls(available_cores(), memory_limit_bytes(), _count_gpus())
 
@@ -108,12 +108,12 @@ class Scheduler:
         self._backoff_until = 0.0
         self._last_scan = Scan((-1, -1))
 
-    def run(self, stays: bool = False) -> None:
-        """Schedule jobs until none is left, or with `stays` until the queue's file is deleted."""
+    def run(self, run_when_empty: bool = False) -> None:
+        """Schedule jobs until none is left, or with `run_when_empty` until the queue's file is deleted."""
         while not self._store.is_deleted():
             # Retry after temporary failures: a full disk, a locked database, or the process limit.
             with contextlib.suppress(sqlite3.OperationalError, OSError):
-                if not self.poll() and not stays:
+                if not self.poll() and not run_when_empty:
                     return
             time.sleep(POLL_EVERY_S)
 
@@ -130,11 +130,11 @@ class Scheduler:
         return self._last_scan.has_work
 
     def _scan(self) -> dict[int, Job]:
-        jobs = self._store.jobs(is_open=True)
+        jobs = self._store.jobs(open_only=True)
         for job in jobs:
             self._check_supervisor(job)
         if self._store.version() != self._last_scan.version:
-            jobs = self._store.jobs(is_open=True)
+            jobs = self._store.jobs(open_only=True)
         jobs_by_id = {job.id: job for job in jobs}
         full_backends = set()  # backends on which a job is waiting for capacity; later jobs must not overtake that job
         for job in jobs:
@@ -206,12 +206,12 @@ class Scheduler:
         elif get_backend(job.place).is_local:
             reason = unmet_requirement(job, self._machine)
         if reason:
-            self._store.refuse(job.id, reason)
+            self._store.mark_impossible(job.id, reason)
             jobs[job.id] = self._store.job(job.id)
             return False
         if _job_disk_bytes(job, "free") < job.disk:
             self._last_scan.disks[job.folder] = min(job.disk, self._last_scan.disks.get(job.folder, job.disk))
-            self._store.explain(job.id, f"starts once {job.disk / 1e9:.1f} GB of its disk are free")
+            self._store.set_waiting_reason(job.id, f"starts once {job.disk / 1e9:.1f} GB of its disk are free")
             return False
         return all(dependency.state == DONE for dependency in dependencies) and not _holds_resources(job)
 
@@ -318,11 +318,11 @@ def is_running() -> bool:
         return False
 
 
-def run_scheduler(stays: bool = False) -> bool:
+def run_scheduler(run_when_empty: bool = False) -> bool:
     """Run the scheduler in this process until the queue is empty.
 
     Args:
-        stays: Wait for any other scheduler to exit, then keep running even when the queue is empty.
+        run_when_empty: Wait for any other scheduler to exit, then keep running even when the queue is empty.
 
     Returns:
         False if another process is already scheduling, otherwise True.
@@ -330,11 +330,11 @@ def run_scheduler(stays: bool = False) -> bool:
     with Store() as store:
         while True:
             try:
-                lock = Lock(open_descriptor(_lock_file(), os.O_RDWR | os.O_CREAT, 0o600), wait=stays)
+                lock = Lock(open_descriptor(_lock_file(), os.O_RDWR | os.O_CREAT, 0o600), wait=run_when_empty)
             except BlockingIOError:
                 return False
             try:
-                Scheduler(store, Capacity.this()).run(stays)
+                Scheduler(store, Capacity.of_this_machine()).run(run_when_empty)
             finally:
                 lock.release()
             # Check for work again, because adding a job while we held the lock did not start another scheduler.
@@ -355,7 +355,7 @@ def ensure_scheduler() -> None:
 
 
 def _has_work(store: Store) -> bool:
-    return any(map(_is_open, store.jobs(is_open=True)))
+    return any(map(_is_open, store.jobs(open_only=True)))
 
 
 if __name__ == "__main__":

@@ -195,14 +195,14 @@ class Store:
         ).rows
         return json.loads(rows[0][0]) if rows else None
 
-    def jobs(self, is_open: bool = False) -> list[Job]:
+    def jobs(self, open_only: bool = False) -> list[Job]:
         """List the running jobs, then the waiting ones in order, then the ended ones, latest first.
 
         Args:
-            is_open: List only unfinished jobs, their dependencies, and jobs whose command is still shutting down.
+            open_only: List only unfinished jobs, their dependencies, and jobs whose command is still shutting down.
         """
-        rows = self._db.execute(f"select {COLUMNS} from jobs {OPEN_JOBS_FILTER if is_open else ''}").rows
-        return sorted(self._parse_cached(rows) if is_open else map(_job, rows), key=_sort_key)
+        rows = self._db.execute(f"select {COLUMNS} from jobs {OPEN_JOBS_FILTER if open_only else ''}").rows
+        return sorted(self._parse_cached(rows) if open_only else map(_job, rows), key=_sort_key)
 
     def _parse_cached(self, rows: list[sqlite3.Row]) -> list[Job]:
         """Parse rows into jobs, reusing unchanged ones, because the scheduler rereads them after every change."""
@@ -278,11 +278,11 @@ class Store:
         """Requeue a claimed job whose supervisor never started it."""
         self._update_if_in_state(job_id, (CLAIMED,), state=WAITING)
 
-    def refuse(self, job_id: int, why: str) -> None:
+    def mark_impossible(self, job_id: int, why: str) -> None:
         """Mark a waiting job as impossible to run."""
         self._update_if_in_state(job_id, (WAITING,), state=IMPOSSIBLE, why=why, ended=time.time())
 
-    def explain(self, job_id: int, why: str) -> None:
+    def set_waiting_reason(self, job_id: int, why: str) -> None:
         """Record why a job is still waiting."""
         if self.job(job_id).why != why:
             self._update_if_in_state(job_id, (WAITING,), why=why)

@@ -119,9 +119,13 @@ def _run(store: Store, job: Job, run: Path) -> tuple[str, int | None, str]:
     if reason:
         backend.ensure_terminated(job, after_grace=True)
         return {INTERRUPTED_REASON: INTERRUPTED, CANCELLED_REASON: CANCELLED}.get(reason, FAILED), None, reason
-    if status == NOT_FOUND and output.last.startswith("cannot be run"):
-        return FAILED, status, f"{job.command[0]}: {output.last}"
-    return (DONE, status, "") if status == 0 else (FAILED, status, f"exit status {status}: {output.last}".rstrip(": "))
+    if status == NOT_FOUND and output.last_line.startswith("cannot be run"):
+        return FAILED, status, f"{job.command[0]}: {output.last_line}"
+    return (
+        (DONE, status, "")
+        if status == 0
+        else (FAILED, status, f"exit status {status}: {output.last_line}".rstrip(": "))
+    )
 
 
 def _read_output_until_exit(

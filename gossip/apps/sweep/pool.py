@@ -33,9 +33,9 @@ class _Worker:
 
 @dataclass(slots=True)
 class Pool:
-    """Up to `size` workers, started on demand. Each first receives `shared`, the settings of all trials."""
+    """Up to `size` workers, started on demand. Each first receives `sweep_config`, the settings of all trials."""
 
-    shared: dict[str, Any]
+    sweep_config: dict[str, Any]
     size: int
     logs: Path  # the folder for the workers' standard error
     _started_count: int = 0
@@ -44,10 +44,10 @@ class Pool:
 
     @property
     def has_free_worker(self) -> bool:
-        return len(self.busy) < self.size
+        return len(self.running_trials) < self.size
 
     @property
-    def busy(self) -> list[Trial]:
+    def running_trials(self) -> list[Trial]:
         """The trials that are being trained."""
         return [worker.trial for worker in self._workers.values() if worker.trial is not None]
 
@@ -101,5 +101,5 @@ class Pool:
         except OSError as error:
             raise GossipError(f"{log}: cannot start a worker ({error.strerror})") from error
         worker = self._workers[name] = _Worker(process, log)
-        worker.send(self.shared)
+        worker.send(self.sweep_config)
         return worker

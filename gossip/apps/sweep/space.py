@@ -24,7 +24,7 @@ Point = dict[str, Any]
 """One combination of hyperparameter values, by key, such as {"train.batch": 64}."""
 
 POINTS_MAX = 10_000
-DIGITS = 3  # significant digits of drawn numbers; more would be meaningless, and tedious to type
+SIGNIFICANT_DIGITS = 3  # significant digits of drawn numbers; more would be meaningless, and tedious to type
 _NO_EFFECT = "changes nothing"
 # Keys that cannot be swept, and why. A trial is one node that trains alone, on all shards, for a fixed number of
 # samples.
@@ -59,7 +59,7 @@ class Range:
         value = math.exp(rng.uniform(math.log(self.low), math.log(self.high)))
         if self.is_integer:
             return round(value)
-        return min(self.high, max(self.low, float(f"{value:.{DIGITS}g}")))
+        return min(self.high, max(self.low, float(f"{value:.{SIGNIFICANT_DIGITS}g}")))
 
 
 Choices = dict[str, "list[Any] | Range"]

@@ -37,7 +37,7 @@ class Sweep:
     pool: Pool
     stop_early: bool = False
     on_change: Callable[[Sweep, TrialProgress | None], None] = lambda sweep, trial: None
-    stopped_by: int = 0  # the number of the signal that stopped the sweep, or 0
+    stop_signal: int = 0  # the number of the signal that stopped the sweep, or 0
     _progress: dict[str, TrialProgress] = field(default_factory=dict)  # the started trials, by trial key
     _waiting_trials: deque[Trial] = field(default_factory=deque)
 
@@ -51,27 +51,27 @@ class Sweep:
     @property
     def ended(self) -> int:
         """The number of trials that have ended."""
-        return len(self.trials) - len(self._waiting_trials) - len(self.pool.busy)
+        return len(self.trials) - len(self._waiting_trials) - len(self.pool.running_trials)
 
     @property
-    def unsaved(self) -> int:
+    def unsaved_count(self) -> int:
         """The number of trials without a record: they have not ended, or have failed."""
         return sum(trial.key not in self.folder.records for trial in self.trials)
 
     def running(self) -> list[TrialProgress]:
         """Return the trials that are being trained."""
-        return [self._progress[trial.key] for trial in self.pool.busy]
+        return [self._progress[trial.key] for trial in self.pool.running_trials]
 
     def standings(self) -> list[Row]:
         return ranking(self.rows, list(self._progress.values()))  # a copy: the table is drawn by another thread
 
     def result(self) -> dict[str, Any]:
         """Return the results as a dict for --json. "is_whole" says whether every trial has a saved result."""
-        experiment = self.folder.base.shared()
+        experiment = self.folder.base.common_experiment()
         rows = self.standings()
         return {
             "folder": str(self.folder.path),
-            "is_whole": not self.unsaved,
+            "is_whole": not self.unsaved_count,
             "best": rows[0].number if rows[0].state == "finished" else None,
             "rows": [asdict(row) for row in rows],
             "validation_samples": validation_size(experiment),
@@ -83,13 +83,13 @@ class Sweep:
         """Train all trials, or stop on SIGINT or SIGTERM. Trials that have not ended by then start again next time."""
         with on_signals(self._on_signal, signal.SIGINT, signal.SIGTERM):
             try:
-                while (self._waiting_trials or self.pool.busy) and not self.stopped_by:
+                while (self._waiting_trials or self.pool.running_trials) and not self.stop_signal:
                     while self._waiting_trials and self.pool.has_free_worker:
                         self._start_trial(self._waiting_trials.popleft())
                     for trial, message in self.pool.read(POLL_EVERY_S):
                         self._on_message(trial, message)
             finally:
-                for trial in self.pool.busy:  # interrupted trials are not saved
+                for trial in self.pool.running_trials:  # interrupted trials are not saved
                     del self._progress[trial.key]
                     self._waiting_trials.appendleft(trial)
                 self.pool.close()
@@ -137,4 +137,4 @@ class Sweep:
         self.on_change(self, progress)
 
     def _on_signal(self, signum: int, frame: object) -> None:
-        self.stopped_by = signum
+        self.stop_signal = signum

@@ -103,7 +103,7 @@ def read_sweep(
     base = BaseConfig(text, path, changes, settings.get("samples", 0), points[0])
     check_points(base, points)
     return SweepRequest(
-        base, points, base.shared().seed, settings.get("seeds", 1), bool(settings.get("stop_early")), note
+        base, points, base.common_experiment().seed, settings.get("seeds", 1), bool(settings.get("stop_early")), note
     )
 
 

@@ -38,7 +38,7 @@ class BaseConfig:
         seed_override = {} if seed is None else {"seed": seed}
         return parse(self.text, self.path, {**self.changes, **point, **seed_override})
 
-    def shared(self) -> Experiment:
+    def common_experiment(self) -> Experiment:
         """Return the first point's experiment, whose name, seed, data and classes all trials share."""
         return self.experiment(self.first)
 
@@ -54,7 +54,7 @@ class BaseConfig:
         Raises:
             GossipError: If computing the features fails.
         """
-        if not self.shared().lacks_features:
+        if not self.common_experiment().lacks_features:
             return self
         all_data = {"data.sample": ""} if "data.sample" in self.first else {}
         feature_experiment = compute_features(self.experiment({**self.first, **all_data}))
@@ -73,7 +73,7 @@ class BaseConfig:
 
         It covers the experiment, its data and the options, but neither the points nor the file's comments.
         """
-        experiment = self.shared()
+        experiment = self.common_experiment()
         # The description of the data, and the hash of the initial weights unless the sweep varies them.
         inputs = [
             msgspec.to_builtins(experiment.recipe),

@@ -44,7 +44,7 @@ def _serve() -> None:
     flush_denormals()
     sweep_config = messages.get()
     base = base_from_json(sweep_config["base"])
-    experiment = base.shared()  # the experiment whose data and seed all trials share
+    experiment = base.common_experiment()  # the experiment whose data and seed all trials share
     data_split: Split | None = None
     while True:
         trial = Trial(**messages.get())
@@ -57,9 +57,9 @@ def _serve() -> None:
 
 def _train(base: BaseConfig, trial: Trial, data_split: Split, stop_keys: list[str]) -> None:
     experiment = base.experiment(trial.point, trial.seed)
-    trainer = build_trial_trainer(experiment, data_split, base.shared().seed)
+    trainer = build_trial_trainer(experiment, data_split, base.common_experiment().seed)
     # Taken from the shared experiment, so that all trials are ranked by the same metric.
-    is_balanced = base.shared().train.class_weights == "balanced"
+    is_balanced = base.common_experiment().train.class_weights == "balanced"
 
     def report(result: TrialEvaluation | Outcome) -> None:
         _send(trial, asdict(result))

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from gossip.errors import SpecError
 
-EXPECTED = "two different times of day, such as 22-7 or 18:30-23"
+EXPECTED_FORMAT = "two different times of day, such as 22-7 or 18:30-23"
 _TIME = r"(\d{1,2})(?::(\d{2}))?"
 
 
@@ -35,4 +35,4 @@ def parse_hours(text: str) -> Hours:
             end = time.max if match[3] == "24" and not int(match[4] or 0) else time(int(match[3]), int(match[4] or 0))
             if begin != end:
                 return Hours(begin, end)
-    raise SpecError(f"{text!r}: expected {EXPECTED}")
+    raise SpecError(f"{text!r}: expected {EXPECTED_FORMAT}")

@@ -124,7 +124,7 @@ class RunStore:
     def run_path(self, run: OpenRun) -> Path:
         return self.path / run.id
 
-    def show_title(self, run: OpenRun) -> None:
+    def save_title_as_note(self, run: OpenRun) -> None:
         """Save the run's title as its note in the web dashboard, which would otherwise show only the run's id."""
         with contextlib.suppress(OSError):
             if not marks(self.run_path(run)).get("note"):

@@ -269,7 +269,7 @@ class Supervisor:
         if event["event"] == "prepared":
             self._next_report_at = time.perf_counter() + REPORT_AFTER_S
         elif event["event"] == "started":
-            self.store.show_title(self.node.run)
+            self.store.save_title_as_note(self.node.run)
             if not has_published_experiment(self.node.run, self.store.run_path(self.node.run)):
                 self.node.leave(WRONG_EXPERIMENT)
         elif event["event"] == "notice":

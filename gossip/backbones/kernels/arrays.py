@@ -11,12 +11,12 @@ from gossip.backbones.kernels.layers import Floats
 from gossip.kernels.lanes import LANES
 
 
-def padded(channels: int) -> int:
+def padded_channel_count(channels: int) -> int:
     """Round a number of channels up to a multiple of 16."""
     return -(-channels // LANES) * LANES
 
 
-def aligned(*shape: int) -> Floats:
+def aligned_zeros(*shape: int) -> Floats:
     """Return zeros that start at a cache line, followed by spare memory for one more SIMD vector."""
     size = math.prod(shape)
     memory = np.zeros(size + 2 * LANES, np.float32)
@@ -26,7 +26,7 @@ def aligned(*shape: int) -> Floats:
 
 def with_padded_channels(values: Floats) -> Floats:
     """Return an aligned copy whose last axis is padded."""
-    copy = aligned(*values.shape[:-1], padded(values.shape[-1]))
+    copy = aligned_zeros(*values.shape[:-1], padded_channel_count(values.shape[-1]))
     copy[..., : values.shape[-1]] = values
     return copy
 
@@ -41,5 +41,5 @@ class Scratch(threading.local):
         """Return an aligned, uninitialised array. Arrays of the same name may share their memory."""
         size = math.prod(shape)
         if name not in self._memory or self._memory[name].size < size:
-            self._memory[name] = aligned(size)
+            self._memory[name] = aligned_zeros(size)
         return self._memory[name][:size].reshape(shape)

@@ -10,7 +10,7 @@ from gossip.kernels.cache_folder import shared_folder
 
 _LOCAL_SOURCES = b"".join(path.read_bytes() for path in sorted(Path(__file__).parent.glob("*.py")))
 # The cache key: a hash of the source files in this folder and in gossip/kernels/.
-SOURCES = hashlib.sha256(compiling.KERNEL_SOURCES_HASH.encode() + _LOCAL_SOURCES).hexdigest()
+SOURCES_HASH = hashlib.sha256(compiling.KERNEL_SOURCES_HASH.encode() + _LOCAL_SOURCES).hexdigest()
 
 
 def kernel(function):
@@ -20,6 +20,6 @@ def kernel(function):
     """
     compiled = compiling.kernel(function)
     cache = compiled._cache
-    folder = shared_folder(SOURCES) or cache.cache_path
-    cache._cache_file = compiling.CacheFile(folder, cache._impl.filename_base, SOURCES)
+    folder = shared_folder(SOURCES_HASH) or cache.cache_path
+    cache._cache_file = compiling.CacheFile(folder, cache._impl.filename_base, SOURCES_HASH)
     return compiled

@@ -9,7 +9,7 @@ from __future__ import annotations
 import numpy as np
 
 from gossip.backbones.kernels.activations import LINEAR, activate
-from gossip.backbones.kernels.arrays import aligned, with_padded_channels
+from gossip.backbones.kernels.arrays import aligned_zeros, with_padded_channels
 from gossip.backbones.kernels.compiling import kernel
 from gossip.backbones.kernels.layers import Floats, Layer
 from gossip.kernels.lanes import LANES, add, at, load, prefetch, ptr_add, store
@@ -29,7 +29,7 @@ class Dense:
     def __init__(self, layer: Layer, activation: int = LINEAR) -> None:
         """Pack a layer's weights, float32[outputs, ...]. All axes but the first are flattened into inputs."""
         weight = layer.weight.reshape(len(layer.bias), -1)
-        self._panels = aligned(-(-len(weight) // PANEL), weight.shape[1], PANEL)
+        self._panels = aligned_zeros(-(-len(weight) // PANEL), weight.shape[1], PANEL)
         for number, panel in enumerate(self._panels):
             part = weight[number * PANEL : (number + 1) * PANEL]
             panel[:, : len(part)] = flush_tiny_weights(part).T

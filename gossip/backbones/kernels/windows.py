@@ -39,7 +39,7 @@ def _im2col(pixels, normalised_values, size, stride, image, windows):
     """Normalise the pixels into `image`, and copy each window to a row of `windows`.
 
     The copy moves whole SIMD vectors, and may run past the end of a row. So `image` and `windows` need the spare memory
-    that `aligned` leaves after them.
+    that `aligned_zeros` leaves after them.
     """
     side = len(image)
     padding = (side - len(pixels)) // 2

@@ -13,8 +13,8 @@ NAMES_SHOWN = 3  # example names per reason in the printed summary
 NAMES_KEPT = 100  # example names per reason in JSON
 # The reasons for leaving a file out, as they are shown to the user.
 HIDDEN = "hidden and system files"
-NO_PICTURES = "files that are not pictures"
-ROUTINE_REASONS = (HIDDEN, NO_PICTURES)  # these occur in most collections and need no warning
+NOT_PICTURES = "files that are not pictures"
+ROUTINE_REASONS = (HIDDEN, NOT_PICTURES)  # these occur in most collections and need no warning
 UNREADABLE = "pictures that cannot be read"
 
 

@@ -24,7 +24,7 @@ from gossip.data.sources.parts import HELD_OUT_BY_SPLIT
 from gossip.data.sources.plain_pickle import read_plain_pickle
 from gossip.data.sources.scaling import fit_and_scale, is_square_image_size
 from gossip.data.sources.source import Item, Pixels, Source
-from gossip.data.sources.trees import RATIO_MAX, Tree, read_at_most
+from gossip.data.sources.trees import COMPRESSION_RATIO_MAX, Tree, read_at_most
 from gossip.data.zips import ARCHIVE_READ_ERRORS
 from gossip.errors import DataError
 
@@ -241,11 +241,11 @@ def _idx_array(content: bytes, name: str) -> NDArray[Any]:
 
 def _decompress(content: bytes, name: str) -> bytes:
     """Decompress gzip data. Raises DataError if the compression ratio is implausible for images."""
-    maximum = max(DECOMPRESSED_BYTES_ALLOWED, RATIO_MAX * len(content))
+    maximum = max(DECOMPRESSED_BYTES_ALLOWED, COMPRESSION_RATIO_MAX * len(content))
     with gzip.GzipFile(fileobj=io.BytesIO(content)) as file:
         decompressed = read_at_most(cast("IO[bytes]", file), maximum + 1)
     if len(decompressed) > maximum:
-        raise DataError(f"{name}: unpacks to more than {RATIO_MAX} times its size; expected images")
+        raise DataError(f"{name}: unpacks to more than {COMPRESSION_RATIO_MAX} times its size; expected images")
     return decompressed
 
 

@@ -47,22 +47,22 @@ SCALES_OF_ZERO = ((1e-3, 4.0), (10.0, 1.5), (1e4, 1.5))
 Feature = tuple[str, NDArray[np.float64]]  # name, and a number for each row; NaN where it is missing
 
 
-def numeric_features(title: str, values: NDArray[np.float64], *, has_codes: bool = False) -> list[Feature]:
+def numeric_features(title: str, values: NDArray[np.float64], *, has_missing_codes: bool = False) -> list[Feature]:
     """Return the features of a column of numbers, float64[n] with NaN for missing ones.
 
-    `has_codes` means that the column has missing-value codes such as -999. An "is missing" feature is then always
-    added, so that the model can still recognise a real value that was mistaken for a code.
+    `has_missing_codes` means that the column has missing-value codes such as -999. An "is missing" feature is then
+    always added, so that the model can still recognise a real value that was mistaken for a code.
     """
     features = [(title, values)]
     finite_values = values[np.isfinite(values)]
     if formula := _long_tail_formula(title, finite_values):
         features.append((formula, _compute_numeric_feature(formula, title, values)))
-    if has_codes or len(finite_values) < (1 - MISSING_SHARE) * len(values):
+    if has_missing_codes or len(finite_values) < (1 - MISSING_SHARE) * len(values):
         features.append((f"{title} is missing", np.isnan(values).astype(np.float64)))
     return features
 
 
-def date_names(title: str, order: DateOrder | None) -> tuple[str, ...]:
+def date_feature_names(title: str, order: DateOrder | None) -> tuple[str, ...]:
     """Return the names of all features that a column of dates can have."""
     argument = f"{title} as {order}" if order else title
     return f"days({argument} - {EPOCH})", f"month({argument})", f"weekday({argument})", f"hour({argument})"
@@ -70,7 +70,7 @@ def date_names(title: str, order: DateOrder | None) -> tuple[str, ...]:
 
 def date_features(title: str, dates: Dates) -> list[Feature]:
     """Return the features of a date column, or [] if all dates are equal."""
-    candidates = {name: _compute_date_feature(name, dates) for name in date_names(title, dates.order)}
+    candidates = {name: _compute_date_feature(name, dates) for name in date_feature_names(title, dates.order)}
     features = [
         (name, values) for name, values in candidates.items() if len(np.unique(values[np.isfinite(values)])) > 1
     ]
@@ -138,7 +138,7 @@ def constant_column_features(title: str, cells: Sequence[str], number: float | N
         return []
     if (dates := parse_dates(cells)) is None:
         return [(f"{title} = {cells[0].strip()}", 1 - CONSTANT_HALF_WIDTH, 1 + CONSTANT_HALF_WIDTH)]
-    (days_feature, _, _, hour_feature) = date_names(title, dates.order)
+    (days_feature, _, _, hour_feature) = date_feature_names(title, dates.order)
     day = float(dates.days[0])
     return [(hour_feature, 0.0, 24.0) if np.isnan(day) else (days_feature, day - 365, day + 365)]
 

@@ -17,8 +17,8 @@ from gossip.data.class_names import canonical_spellings, same_class
 from gossip.data.sources.account import format_examples
 from gossip.data.sources.parts import (
     MONTH_OR_DAY,
+    folder_names_in_both_splits,
     have_common_subfolders,
-    in_both_splits,
     is_discard_folder,
     is_generic_name,
     is_held_out_name,
@@ -50,7 +50,7 @@ class Folders:
 
     def __init__(self, paths: Mapping[str, str], known_classes: Sequence[str] = ()) -> None:
         self._folder_by_picture = {name: path.rpartition("/")[0] for name, path in paths.items()}
-        self._sizes = Counter(self._folder_by_picture.values())  # the number of pictures in each folder
+        self._picture_counts = Counter(self._folder_by_picture.values())  # the number of pictures in each folder
         self._known_classes = known_classes
         # For each folder, the (level, name) components of its path that may still be its class. Throughout this class,
         # `components[0][1]` is thus the outermost candidate's name, and `components[0][0]` is its level.
@@ -60,12 +60,12 @@ class Folders:
                 for component in self._split_path(folder)
                 if not MONTH_OR_DAY.fullmatch(_path_prefix(component[0], folder))
             ]
-            for folder in self._sizes
+            for folder in self._picture_counts
         }
         self._is_held_out_by_folder: dict[str, bool] = {}
         self._skipped_names: dict[str, None] = {}
         self._dropped_folders: set[str] = set()
-        self._names_in_both_splits = in_both_splits(self._sizes)
+        self._names_in_both_splits = folder_names_in_both_splits(self._picture_counts)
         self._drop_trash_folders()
         while self._skip_split_level() or self._skip_containers():
             pass
@@ -145,7 +145,7 @@ class Folders:
         """Label the pictures by a --label value such as "folder:2". Level -1 is a picture's own folder."""
         levels = [*map(int, option.partition(":")[2].split("+"))]
         labels = {}
-        for folder in self._sizes:
+        for folder in self._picture_counts:
             if len(components := self._split_path(folder)) >= max(map(abs, levels)):
                 selected_components = [components[level - 1 if level > 0 else level] for level in levels]
                 labels[folder] = " ".join(name for _, name in selected_components)
@@ -160,7 +160,7 @@ class Folders:
         if not labels:
             raise DataError(
                 f"--label {option}: no picture is nested that deeply; "
-                f"the pictures are in {format_examples(self._sizes) or 'no folder'}"
+                f"the pictures are in {format_examples(self._picture_counts) or 'no folder'}"
             )
         classes = {label for folder, label in labels.items() if folder not in self._dropped_folders}
         trash_folders = (folder for folder in labels if folder in self._dropped_folders and labels[folder] in classes)
@@ -202,7 +202,7 @@ class Folders:
     def _items(self, labels: Mapping[str, str], diagnostics: DataDiagnostics) -> list[Item]:
         labels_by_parent: dict[str, list[str]] = {}
         for folder in sorted(
-            labels, key=lambda folder: (bool(self._is_held_out_by_folder.get(folder)), -self._sizes[folder])
+            labels, key=lambda folder: (bool(self._is_held_out_by_folder.get(folder)), -self._picture_counts[folder])
         ):
             components = self._components.get(folder)
             parent = _path_prefix(components[0][0] - 1 if components else -1, folder)
@@ -352,9 +352,9 @@ class Folders:
     def _are_most_pictures_nested(self) -> bool:
         """Whether each outermost folder has subfolders, and these hold nearly all pictures."""
         shallow_picture_count = sum(
-            self._sizes[folder] for folder, components in self._components.items() if len(components) == 1
+            self._picture_counts[folder] for folder, components in self._components.items() if len(components) == 1
         )
-        return all(self._subfolders().values()) and 10 * shallow_picture_count <= self._sizes.total()
+        return all(self._subfolders().values()) and 10 * shallow_picture_count <= self._picture_counts.total()
 
     def _are_non_class_folders(self, depth: int) -> bool:
         """Return whether the folders at `depth` are named after dates, devices or single objects.
@@ -363,7 +363,7 @@ class Folders:
         """
         sizes = Counter[str]()
         for folder, components in self._components.items():
-            sizes.update({name: self._sizes[folder] for _, name in components[depth : depth + 1]})
+            sizes.update({name: self._picture_counts[folder] for _, name in components[depth : depth + 1]})
         if (
             len(sizes) >= OBJECT_FOLDERS_MIN
             and max(sizes.values()) <= PICTURES_PER_OBJECT_MAX[depth]

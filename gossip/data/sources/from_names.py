@@ -21,13 +21,15 @@ DEVICE_PREFIX = re.compile(  # default file name prefixes of cameras, scanners a
 )
 
 
-def label_teachable_machine(names: Sequence[str], diagnostics: DataDiagnostics, *, is_packed: bool) -> list[Item]:
+def label_teachable_machine(
+    names: Sequence[str], diagnostics: DataDiagnostics, *, is_project_archive: bool
+) -> list[Item]:
     """Label the pictures of a Teachable Machine project. Returns [] unless most names have its format.
 
-    `is_packed` means that the pictures come from a project archive, in which a class name may contain a slash.
+    `is_project_archive` means that the pictures come from a project archive, in which a class name may contain a slash.
     """
     matches = {
-        name: TEACHABLE_MACHINE_NAME.fullmatch(name if is_packed else name.rpartition("/")[2])
+        name: TEACHABLE_MACHINE_NAME.fullmatch(name if is_project_archive else name.rpartition("/")[2])
         for name in names
         if "-!-" in name
     }

@@ -35,7 +35,7 @@ from gossip.data.sources.photo_schema import infer_photo_schema, is_in_test_fold
 from gossip.data.sources.picture_files import UNREADABLE_PHOTO_REASONS
 from gossip.data.sources.recognising import tables_by_content
 from gossip.data.sources.schema import Field, PhotoLayout, ReadOptions, Schema
-from gossip.data.sources.schema_inference import with_options
+from gossip.data.sources.schema_inference import apply_label_and_group_options
 from gossip.data.sources.source import DataDiagnostics, Item, Pictures, Source, natural_sorted
 from gossip.data.sources.stability import refuse_unstable
 from gossip.data.sources.table import columns_in_schema
@@ -106,7 +106,7 @@ def _label_by_schema(tree: Tree, path: Path, label: str, options: ReadOptions, t
         raise DataError(
             f'{path}: holds pictures, but no column of the schema has role = "file"; give the table\'s path'
         )
-    schema = labelling_report.table_schema = with_options(schema, path.name, label, options.group)
+    schema = labelling_report.table_schema = apply_label_and_group_options(schema, path.name, label, options.group)
     items: list[Item] = []
     for name in [table] if table else _label_table_candidates(tree.names, tree.pictures):
         try:
@@ -183,7 +183,7 @@ def _first_labelling(tree: Tree, path: Path, label: str, options: ReadOptions) -
             labelling_report = diagnostics
     if known_classes:
         diagnostics = DataDiagnostics()
-        paths = {name: tree.with_archive(name) for name in tree.pictures}
+        paths = {name: tree.path_including_archive(name) for name in tree.pictures}
         items = Folders(paths, known_classes).label_as_known(path.resolve().name, diagnostics)
         single_class_results.append((items, diagnostics, NOT_IN_CLASS_FOLDER))
         matching = [
@@ -208,7 +208,7 @@ def _strategies(tree: Tree, label: str, options: ReadOptions) -> Iterator[Strate
     """Yield the labelling strategies in order of preference."""
     pictures = tree.pictures
     known_classes = options.known_classes
-    names = {tree.with_archive(name): name for name in pictures}
+    names = {tree.path_including_archive(name): name for name in pictures}
     archive_paths = {name: path for path, name in names.items()}
     # An archive that contains folders is read as if it were unpacked. An archive without folders counts as one folder.
     have_folders = any("/" in name for name in pictures)
@@ -236,7 +236,7 @@ def _strategies(tree: Tree, label: str, options: ReadOptions) -> Iterator[Strate
     yield partial(_label_by_sidecar, tree, label), UNLABELLED
     tables = _label_table_candidates(tree.names, pictures)
     if not label:
-        yield by_name(label_teachable_machine, is_packed="manifest.json" in tree.sizes)
+        yield by_name(label_teachable_machine, is_project_archive="manifest.json" in tree.sizes)
         is_last_resort = not tables and not label_by_file_name(pictures, DataDiagnostics())
         yield partial(Folders(paths, known_classes).label, is_last_resort=is_last_resort), NOT_IN_CLASS_FOLDER
     yield by_tables(tables)

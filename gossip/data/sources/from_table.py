@@ -29,7 +29,7 @@ from gossip.data.sources.labels import (
 from gossip.data.sources.parts import HELD_OUT_BY_SPLIT, is_held_out_path
 from gossip.data.sources.picture_files import is_picture
 from gossip.data.sources.schema import Dialect, Field, ReadOptions, Role, Schema
-from gossip.data.sources.schema_inference import named_group
+from gossip.data.sources.schema_inference import resolve_group_option
 from gossip.data.sources.source import DIGITS_MAX, DataDiagnostics, Item
 from gossip.data.sources.spreadsheets import SUFFIXES as SPREADSHEETS
 from gossip.data.sources.table import unique_titles
@@ -138,7 +138,7 @@ def _label_candidate_pictures(
     label = "" if label_index is None else titles[label_index]
     split = next((title for title in titles if normalise_title(title) in SPLIT_TITLES), "")
     others = {title: cells for title, cells in columns.items() if title not in (titles[column], label, split)}
-    group = named_group(options.group, titles, label, table) if options.group else guess_group(others, labels)
+    group = resolve_group_option(options.group, titles, label, table) if options.group else guess_group(others, labels)
     roles: dict[str, Role] = {split: "split", group: "group", label: "label", titles[column]: "file"}
     fields = {title: Field(role=roles.get(title, "ignore")) for title in titles}
     schema = Schema(dialect=replace(dialect, header=any(headers)), columns=fields)

@@ -100,16 +100,17 @@ def _comparison_key(label: str) -> str:
     return text if len(text) > 1 else label
 
 
-def check_labels(labels: Sequence[str], title: str, table: str, *, are_known: bool) -> None:
+def check_labels(labels: Sequence[str], title: str, table: str, *, are_classes_known: bool) -> None:
     """Raise DataError if there are too many classes, or if the labels look like a regression target.
 
-    The second check is skipped with `are_known`, which means that an existing run or model has already set the classes.
+    The second check is skipped with `are_classes_known`, which means that an existing run or model has already set the
+    classes.
     """
     count = len(set(labels))
     if count > CLASSES_MAX:
         raise DataError(f"{table}: {title} has {count:,} classes; gossip learns {CLASSES_MAX:,} at most")
     problem = f"{table}: {title} has {count:,} different values in {len(labels):,} rows"
-    if count >= QUANTITY_VALUES_MIN and not are_known and _is_regression_target(TableColumn(labels), title):
+    if count >= QUANTITY_VALUES_MIN and not are_classes_known and _is_regression_target(TableColumn(labels), title):
         raise DataError(
             f"{problem}; that looks like a quantity, but gossip trains classifiers; add a column with a few ranges, "
             'such as low and high, and name it with --label NAME. If these numbers are classes, name the column "class"'

@@ -67,10 +67,10 @@ def new_rows(
         headers = titles
     else:  # the rows may include the label column, as UCI's adult.test does
         headers = placeholder_titles if set(titles) <= set(placeholder_titles) else []
-    return new_columns(headers, list(zip(*rows, strict=True)), columns, name, dtype, formats)
+    return encode_new_columns(headers, list(zip(*rows, strict=True)), columns, name, dtype, formats)
 
 
-def new_columns(
+def encode_new_columns(
     titles: Sequence[str],
     table: Sequence[Cells],
     columns: Sequence[Column],

@@ -26,7 +26,7 @@ from gossip.data.sources.numerals import MISSING
 from gossip.data.sources.parts import HELD_OUT_BY_SPLIT
 from gossip.data.sources.scaling import fit_and_scale, is_square_image_size
 from gossip.data.sources.schema import CORRECT_SCHEMA_ADVICE, INFER, Field, ReadOptions, Schema
-from gossip.data.sources.schema_inference import infer_schema, is_free_text, with_options
+from gossip.data.sources.schema_inference import apply_label_and_group_options, infer_schema, is_free_text
 from gossip.data.sources.source import DataDiagnostics, Item, Pixels, Source, natural_sorted
 from gossip.data.sources.table import Table, columns_in_schema, find_title
 from gossip.errors import DataError
@@ -59,7 +59,7 @@ def table_source(
         return _TableReader(columns, schema, name, options, diagnostics).source()
     if not options.schema.columns:
         raise DataError(f"{name}: a table, but the schema has no [columns]; run gossip data look to write a schema")
-    schema = with_options(options.schema, name, label, options.group)
+    schema = apply_label_and_group_options(options.schema, name, label, options.group)
     columns = {title: TableColumn(cells) for title, cells in columns_in_schema(table, schema, name).items()}
     unlisted = [title for title in table.by_title() if not find_title(title, columns) and f"{title} 1" not in columns]
     if options.is_private:
@@ -125,7 +125,7 @@ class _TableReader:
         rows, items = self._items()
         if not self._options.schema:
             labels = [item.label for item in items]
-            check_labels(labels, self._label, self._name, are_known=bool(self._options.known_columns))
+            check_labels(labels, self._label, self._name, are_classes_known=bool(self._options.known_columns))
             self._schema = replace(self._schema, classes=natural_sorted(set(labels)))
             if (pixels := self._pixels(rows)) is not None:
                 return Source(items, Pixels(as_pixels(pixels, self._name)), self._diagnostics)
@@ -227,7 +227,7 @@ class _TableReader:
         for title, field in self._fields.items():
             column = self._columns[title].with_rows(rows)
             if field.type == "number":
-                features = numeric_features(title, column.numbers(field), has_codes=bool(field.missing))
+                features = numeric_features(title, column.numbers(field), has_missing_codes=bool(field.missing))
                 losses.report_numbers(title, column, field, self._diagnostics)
                 losses.report_outliers(title, features, self._diagnostics)
             elif field.type == "date":

@@ -143,7 +143,7 @@ def is_held_out_name(name: str) -> bool | None:
     return SPLITS.get(words[0]) if len(words) == 1 else None
 
 
-def in_both_splits(folders: Collection[str]) -> set[str]:
+def folder_names_in_both_splits(folders: Collection[str]) -> set[str]:
     """Return the folder names that occur directly below both train and test, which are probably classes."""
     last_two_components = [folder.split("/")[-2:] for folder in folders if "/" in folder]
     train_names, test_names = (

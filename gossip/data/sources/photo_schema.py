@@ -34,7 +34,7 @@ def label_by_layout(tree: Tree, names: Sequence[str], layout: PhotoLayout, class
     Returns:
         One item per photo. Photos that match no class are omitted.
     """
-    folders = {name: _folders(tree.with_archive(name)) for name in names}
+    folders = {name: _folders(tree.path_including_archive(name)) for name in names}
     if layout.label == "filename":
         candidates = {
             item.name: [item.label] for item in label_by_file_name(names, DataDiagnostics(), is_requested=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 
-from gossip.data.sources.account import HIDDEN, NO_PICTURES
+from gossip.data.sources.account import HIDDEN, NOT_PICTURES
 from gossip.errors import DataError
 
 PICTURE_SUFFIXES = {
@@ -39,7 +39,7 @@ SUFFIXES = {
     PLACEHOLDERS: "icloud nextcloud owncloud cloud",
     VIDEOS: "mov mp4 m4v avi mkv webm mts 3gp mpg wmv",
     ARCHIVES: "zip tm tar tgz tbz2 txz rar 7z",
-    NO_PICTURES: "json txt cls xml xmp aae csv thm",  # sidecar files, which are not worth opening
+    NOT_PICTURES: "json txt cls xml xmp aae csv thm",  # sidecar files, which are not worth opening
 }
 SKIP_REASON_BY_SUFFIX = {suffix: reason for reason, suffixes in SUFFIXES.items() for suffix in suffixes.split()}
 SIGNATURES = {
@@ -68,7 +68,7 @@ def skip_reason(name: str, read: Callable[[str, int], bytes]) -> str:
     if is_picture(name):
         return ""
     suffix_reason = SKIP_REASON_BY_SUFFIX.get(name.rpartition(".")[2].lower(), "")
-    if suffix_reason in (NO_PICTURES, PLACEHOLDERS):
+    if suffix_reason in (NOT_PICTURES, PLACEHOLDERS):
         return suffix_reason
     try:
         head = read(name, HEAD_BYTES)
@@ -80,7 +80,7 @@ def skip_reason(name: str, read: Callable[[str, int], bytes]) -> str:
     return (
         suffix_reason
         or signature_skip_reason(head)
-        or (ARCHIVES if name.lower().endswith(ARCHIVE_SUFFIXES) else NO_PICTURES)
+        or (ARCHIVES if name.lower().endswith(ARCHIVE_SUFFIXES) else NOT_PICTURES)
     )
 
 

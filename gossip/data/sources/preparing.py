@@ -29,8 +29,8 @@ import msgspec
 import numpy as np
 
 from gossip.data.chunks import (
+    HELD_OUT_NAMES_FILE,
     MANIFEST,
-    NAMES,
     PARTS,
     Chunk,
     Inputs,
@@ -38,12 +38,12 @@ from gossip.data.chunks import (
     Part,
     chunk_name,
     decode_chunk_samples,
-    encoded_names,
+    encode_held_out_names,
     sample_bytes,
 )
 from gossip.data.images import Fit, Shape
 from gossip.data.previews import SHAPE as PREVIEW_SHAPE
-from gossip.data.previews import as_preview, write_previews
+from gossip.data.previews import encode_preview, write_previews
 from gossip.data.recipes import Dtype, Format, Recipe, RecipeFile
 from gossip.data.sources.account import FILE_SUMMARY_NAME, UNREADABLE
 from gossip.data.sources.copies import PAIRWISE_SAMPLES_MAX, DuplicateFinder, find_leaked_frames, is_duplicate_pair
@@ -127,7 +127,7 @@ class Plan:
     def seconds(self) -> float:
         """Estimate the preparation time, excluding any backbone, by decoding a few items."""
         start_time = time.perf_counter()
-        indices = self.source.sampled(TIMED_ITEMS)
+        indices = self.source.evenly_spaced_indices(TIMED_ITEMS)
         for index in indices:
             with contextlib.suppress(DataError, OSError):  # `prepare` reports both
                 self.source.reader.pixels(index, self.shape, self.options.fit)
@@ -182,13 +182,13 @@ def _classes(source: Source) -> tuple[str, ...]:
     return natural_sorted(source.schema.classes)
 
 
-def prepare(planned: Plan, folder: Path, name: str, report: Report = lambda done, total: None) -> Recipe:
+def prepare(layout: Plan, folder: Path, name: str, report: Report = lambda done, total: None) -> Recipe:
     """Write a data set to disk.
 
     Unreadable items and held-out duplicates of training pictures are skipped and added to the source's diagnostics.
 
     Args:
-        planned: The result of `plan`.
+        layout: The result of `plan`.
         folder: The output folder.
         name: The data set's name.
         report: A progress callback.
@@ -202,14 +202,14 @@ def prepare(planned: Plan, folder: Path, name: str, report: Report = lambda done
     pool = ThreadPoolExecutor(available_cores())
     try:
         (folder / "chunks").mkdir(parents=True, exist_ok=True)
-        _refuse_full_disk(planned, folder)
-        manifest, names = _write_chunks(planned, folder, pool, report)
-        file_summary = planned.source.diagnostics.file_summary(sum(chunk.samples for chunk in manifest.chunks))
+        _refuse_full_disk(layout, folder)
+        manifest, names = _write_chunks(layout, folder, pool, report)
+        file_summary = layout.source.diagnostics.file_summary(sum(chunk.samples for chunk in manifest.chunks))
         content = msgspec.json.format(msgspec.json.encode(manifest, order="sorted"), indent=1)
         write_atomically(
             folder / FILE_SUMMARY_NAME, json.dumps(msgspec.to_builtins(file_summary)).encode(), durable=False
         )
-        write_atomically(folder / NAMES, encoded_names(names, content), durable=False)
+        write_atomically(folder / HELD_OUT_NAMES_FILE, encode_held_out_names(names, content), durable=False)
         write_atomically(folder / MANIFEST, content, durable=False)
         (folder / JOURNAL).unlink(missing_ok=True)
         for half_written in (folder / "chunks").glob(".*"):  # left behind by a killed process
@@ -218,7 +218,7 @@ def prepare(planned: Plan, folder: Path, name: str, report: Report = lambda done
         raise DataError(f"{folder}: cannot be written ({cause(error)}); the finished chunks are kept") from error
     finally:
         pool.shutdown(cancel_futures=True)
-    return build_prepared_recipe(manifest, content, name, planned.options, planned.source.photos)
+    return build_prepared_recipe(manifest, content, name, layout.options, layout.source.photos)
 
 
 def build_prepared_recipe(
@@ -264,7 +264,7 @@ def _shape(source: Source, options: ImageOptions) -> Shape:
         raise DataError(f"{source.items[0].name}: not a readable picture, and neither are the others that were tried")
     if options.is_grey is None:
         channels = max(shape[2] for shape in shapes)
-        if channels == 3 and not source.columns and _are_greyscale(source, source.sampled(SAMPLED_ITEMS)):
+        if channels == 3 and not source.columns and _are_greyscale(source, source.evenly_spaced_indices(SAMPLED_ITEMS)):
             channels = 1
     else:
         channels = 1 if options.is_grey else 3
@@ -335,42 +335,42 @@ def _item_hash(source: Source, index: int) -> int:
     return int.from_bytes(hashlib.sha256(key).digest()[:4])
 
 
-def _refuse_full_disk(planned: Plan, folder: Path) -> None:
+def _refuse_full_disk(layout: Plan, folder: Path) -> None:
     free = shutil.disk_usage(folder).free
-    if planned.bytes > free:
+    if layout.bytes > free:
         raise DataError(
-            f"{folder}: {planned.bytes / 1e6:,.0f} MB are needed and {free / 1e6:,.0f} are free; make room, or choose "
+            f"{folder}: {layout.bytes / 1e6:,.0f} MB are needed and {free / 1e6:,.0f} are free; make room, or choose "
             "another folder or smaller images"
         )
 
 
-def _fingerprint(planned: Plan) -> str:
+def _fingerprint(layout: Plan) -> str:
     """Hash everything that determines the output files, except the pictures' content."""
     settings = (
-        planned.source.items,
-        planned.shape,
-        planned.dtype,
-        planned.options.fit,
-        [part for part, _ in planned.batches],
+        layout.source.items,
+        layout.shape,
+        layout.dtype,
+        layout.options.fit,
+        [part for part, _ in layout.batches],
     )
-    return hashlib.sha256(msgspec.json.encode((settings, planned.batches))).hexdigest()
+    return hashlib.sha256(msgspec.json.encode((settings, layout.batches))).hexdigest()
 
 
 # -- Writing ----------------------------------------------------------------------------------------------------------
 
 
-def _write_chunks(planned: Plan, folder: Path, pool: ThreadPoolExecutor, report: Report) -> tuple[Manifest, list[str]]:
+def _write_chunks(layout: Plan, folder: Path, pool: ThreadPoolExecutor, report: Report) -> tuple[Manifest, list[str]]:
     """Write all chunks, and return the manifest and the held-out samples' names. Raises DataError or OSError."""
-    source = planned.source
-    statistics = _Statistics(planned)
+    source = layout.source
+    statistics = _Statistics(layout)
     done = 0
-    journal = _Journal(folder, _fingerprint(planned))
+    journal = _Journal(folder, _fingerprint(layout))
     chunks: list[Chunk] = []
     indices_by_split: dict[Part, list[int]] = {part: [] for part in PARTS}
-    for index, batch in enumerate(_decode_batches(planned, journal, pool)):
-        part, item_indices = planned.batches[index]
+    for index, batch in enumerate(_decode_batches(layout, journal, pool)):
+        part, item_indices = layout.batches[index]
         if not isinstance(batch, DecodedBatch):
-            batch = _pack_batch(planned, item_indices, [*batch])
+            batch = _pack_batch(layout, item_indices, [*batch])
             journal.finish(index, len(chunks), batch)
         if batch.content:
             chunks.append(statistics.add(part, batch.content, batch.sha256))
@@ -380,9 +380,9 @@ def _write_chunks(planned: Plan, folder: Path, pool: ThreadPoolExecutor, report:
             item for position, item in enumerate(item_indices) if position not in batch.unreadable
         ]
         done += len(item_indices)
-        report(done, planned.samples)
+        report(done, layout.samples)
     if leaked := _find_leaked(source, indices_by_split, statistics.duplicate_finder.pairs(), pool):
-        chunks = _remove_leaked(leaked, chunks, folder, planned)
+        chunks = _remove_leaked(leaked, chunks, folder, layout)
         indices_by_split["test"] = [
             item for position, item in enumerate(indices_by_split["test"]) if position not in leaked
         ]
@@ -405,7 +405,7 @@ def _write_chunks(planned: Plan, folder: Path, pool: ThreadPoolExecutor, report:
 
 
 def _decode_batches(
-    planned: Plan, journal: _Journal, pool: ThreadPoolExecutor
+    layout: Plan, journal: _Journal, pool: ThreadPoolExecutor
 ) -> Iterator[DecodedBatch | Iterator[Inputs | str]]:
     """Yield each batch in order: from the journal if it is finished, or else as an iterator of images or errors.
 
@@ -414,24 +414,24 @@ def _decode_batches(
 
     def pixels(index: int) -> Inputs | str:
         try:
-            return planned.source.reader.pixels(index, planned.shape, planned.options.fit)
+            return layout.source.reader.pixels(index, layout.shape, layout.options.fit)
         except DataError as error:
             return str(error)
 
     pending: deque[DecodedBatch | Iterator[Inputs | str]] = deque()
-    for index, (_, item_indices) in enumerate(planned.batches):
+    for index, (_, item_indices) in enumerate(layout.batches):
         pending.append(journal.finished(index) or pool.map(pixels, item_indices))
         if len(pending) > PREFETCH_BATCHES:
             yield pending.popleft()
     yield from pending
 
 
-def _pack_batch(planned: Plan, item_indices: Sequence[int], results: Sequence[Inputs | str]) -> DecodedBatch:
+def _pack_batch(layout: Plan, item_indices: Sequence[int], results: Sequence[Inputs | str]) -> DecodedBatch:
     unreadable = {position: result for position, result in enumerate(results) if isinstance(result, str)}
     images = [result.tobytes() for result in results if not isinstance(result, str)]
-    class_indices = {label: index for index, label in enumerate(planned.classes)}
+    class_indices = {label: index for index, label in enumerate(layout.classes)}
     labels = [
-        class_indices[planned.source.items[item].label]
+        class_indices[layout.source.items[item].label]
         for position, item in enumerate(item_indices)
         if position not in unreadable
     ]
@@ -474,12 +474,12 @@ def _find_leaked(
     return {position - train_count for position in positions}
 
 
-def _remove_leaked(leaked: set[int], chunks: list[Chunk], folder: Path, planned: Plan) -> list[Chunk]:
+def _remove_leaked(leaked: set[int], chunks: list[Chunk], folder: Path, layout: Plan) -> list[Chunk]:
     """Rewrite the test chunks, which come last, without the samples at the `leaked` positions."""
     new_chunks = [chunk for chunk in chunks if chunk.part == "train"]
     first = 0
     for index in range(len(new_chunks), len(chunks)):
-        images, labels = decode_chunk_samples((folder / chunk_name(index)).read_bytes(), planned.shape, planned.dtype)
+        images, labels = decode_chunk_samples((folder / chunk_name(index)).read_bytes(), layout.shape, layout.dtype)
         (folder / chunk_name(index)).unlink()
         keep_mask = np.array([first + position not in leaked for position in range(len(labels))])
         first += len(labels)
@@ -492,7 +492,7 @@ def _remove_leaked(leaked: set[int], chunks: list[Chunk], folder: Path, planned:
 
 def _preview(photos: Reader, index: int) -> bytes:
     try:
-        return as_preview(photos.pixels(index, PREVIEW_SHAPE, "photo"))
+        return encode_preview(photos.pixels(index, PREVIEW_SHAPE, "photo"))
     except DataError:  # the photo was removed after its features were computed
         return b""
 
@@ -500,22 +500,22 @@ def _preview(photos: Reader, index: int) -> bytes:
 class _Statistics:
     """Accumulates the manifest's statistics and the duplicate candidates from the written chunks."""
 
-    def __init__(self, planned: Plan) -> None:
-        self._planned = planned
-        channels = planned.shape[2]
+    def __init__(self, layout: Plan) -> None:
+        self._layout = layout
+        channels = layout.shape[2]
         self._sums = [0] * channels
         self._sums_of_squares = [0] * channels
         self._pixel_count = 0
-        source = planned.source
-        self.are_photos = source.diagnostics.file_count and (source.photos or min(planned.shape[:2]) >= PHOTO_SIDE_MIN)
-        self.duplicate_finder = DuplicateFinder(is_exact=not self.are_photos or planned.samples > PAIRWISE_SAMPLES_MAX)
+        source = layout.source
+        self.are_photos = source.diagnostics.file_count and (source.photos or min(layout.shape[:2]) >= PHOTO_SIDE_MIN)
+        self.duplicate_finder = DuplicateFinder(is_exact=not self.are_photos or layout.samples > PAIRWISE_SAMPLES_MAX)
 
     def add(self, part: Part, content: bytes, sha256: str) -> Chunk:
-        images, labels = decode_chunk_samples(content, self._planned.shape, self._planned.dtype)
-        if not self._planned.source.columns:  # rows of a table are often equal by chance
+        images, labels = decode_chunk_samples(content, self._layout.shape, self._layout.dtype)
+        if not self._layout.source.columns:  # rows of a table are often equal by chance
             self.duplicate_finder.add(images)
         if part == "train":
-            flat = images.reshape(-1, self._planned.shape[2])
+            flat = images.reshape(-1, self._layout.shape[2])
             self._pixel_count += len(flat)
             for channel, values in enumerate(flat.T):  # integer sums are identical on every machine
                 if values.dtype == np.uint8:  # a histogram is faster
@@ -532,7 +532,7 @@ class _Statistics:
         if {chunk.part for chunk in chunks} != {*PARTS}:
             raise DataError("too few readable pictures are left to train on some and test with others")
         counts = {
-            part: Counter(self._planned.source.items[index].label for index in indices_by_split[part]) for part in PARTS
+            part: Counter(self._layout.source.items[index].label for index in indices_by_split[part]) for part in PARTS
         }
         mean = [total / self._pixel_count / 255 for total in self._sums]
         std = [
@@ -540,14 +540,14 @@ class _Statistics:
             for total, m in zip(self._sums_of_squares, mean, strict=True)
         ]
         return Manifest(
-            format=2 if self._planned.dtype == "float32" else 1,
-            shape=self._planned.shape,
-            classes=self._planned.classes,
-            counts={part: tuple(counts[part][name] for name in self._planned.classes) for part in PARTS},
+            format=2 if self._layout.dtype == "float32" else 1,
+            shape=self._layout.shape,
+            classes=self._layout.classes,
+            counts={part: tuple(counts[part][name] for name in self._layout.classes) for part in PARTS},
             mean=tuple(min(max(0.0, round(value, 4)), 1.0) for value in mean),
             std=tuple(min(max(0.01, round(value, 4)), 1.0) for value in std),
-            columns=self._planned.source.columns,
-            formats=self._planned.source.formats or msgspec.UNSET,
+            columns=self._layout.source.columns,
+            formats=self._layout.source.formats or msgspec.UNSET,
             chunks=tuple(chunks),
         )
 

@@ -1,11 +1,11 @@
 """Scales the columns of a table to float32 features: the middle 98 % of a column's values fill the range from 0 to 1.
 
 Values outside that range are compressed monotonically: a value t range widths beyond an end is mapped to
-t / (1 + t / REACH) beyond it. A model can thus distinguish ages 60 and 70 even if the original table ended at 40, while
-an outlier of 1e9 does no more harm than an outlier of 100.
+t / (1 + t / OUTLIER_MARGIN) beyond it. A model can thus distinguish ages 60 and 70 even if the original table ended at
+40, while an outlier of 1e9 does no more harm than an outlier of 100.
 
-The constant REACH is the furthest that a feature can lie outside [0, 1]. Rows are shaped like images, so that image
-models can train on them.
+The constant OUTLIER_MARGIN is the furthest that a feature can lie outside [0, 1]. Rows are shaped like images, so that
+image models can train on them.
 
 Data and models from versions before 0.4.0 use uint8 features instead, which are clipped to the range. The ONNX export
 (models/onnx.py) and the web dashboard (draw.js) implement the same two encodings.
@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 
 from gossip.data.chunks import Inputs
 from gossip.data.recipes import Dtype
-from gossip.util.table_scale import REACH, SCALED_VALUE_MAX
+from gossip.util.table_scale import OUTLIER_MARGIN, SCALED_VALUE_MAX
 
 SIDE_MAX = 1024  # maximum image width; a longer feature vector wraps into several image rows
 RANGE_PERCENTILES = (1, 99)  # the percentiles that are mapped to 0 and 1
@@ -85,11 +85,11 @@ def quantise_features(features: NDArray[np.floating]) -> NDArray[np.uint8]:
 def position_in_range(feature: float) -> float:
     """Undo the outlier compression: return the linear position in the range, whose ends are 0 and 1.
 
-    The result is infinite for a feature that lies REACH or more outside [0, 1].
+    The result is infinite for a feature that lies OUTLIER_MARGIN or more outside [0, 1].
     """
     clipped = min(max(feature, 0.0), 1.0)
     excess = feature - clipped
-    return clipped + (excess / (1 - abs(excess) / REACH) if abs(excess) < REACH else excess * inf)
+    return clipped + (excess / (1 - abs(excess) / OUTLIER_MARGIN) if abs(excess) < OUTLIER_MARGIN else excess * inf)
 
 
 def constant_from_range(low: float, high: float) -> float | None:
@@ -106,7 +106,7 @@ def _scale_column(values: NDArray[np.float64], low: float, high: float, dtype: D
         return quantise_features(positions)
     clipped = np.clip(positions, 0, 1)
     excess = positions - clipped
-    features = (clipped + excess / (1 + np.abs(excess) / REACH)).astype(np.float32)
+    features = (clipped + excess / (1 + np.abs(excess) / OUTLIER_MARGIN)).astype(np.float32)
     # These features may later be quantised to uint8, and rounding to float32 may move a value to the next uint8 level.
     # Nudge such values back, so that they get the same level as the float64 positions.
     level_error = quantise_features(positions).astype(np.int16) - quantise_features(features)

@@ -68,7 +68,7 @@ def infer_schema(
     return guesser.schema(), guesser.columns
 
 
-def with_options(schema: Schema, name: str, label: str, group: str) -> Schema:
+def apply_label_and_group_options(schema: Schema, name: str, label: str, group: str) -> Schema:
     """Apply --group to the user's schema. Raises DataError if `label` is not the schema's label column."""
     titles = list(schema.columns)
     if label and _title_for(label, titles, name) != schema.column_with("label"):
@@ -81,12 +81,12 @@ def with_options(schema: Schema, name: str, label: str, group: str) -> Schema:
     fields = dict(schema.columns)
     if previous := schema.column_with("group"):
         fields[previous] = replace(fields[previous], role="ignore")
-    if title := named_group(group, titles, schema.column_with("label"), name):
+    if title := resolve_group_option(group, titles, schema.column_with("label"), name):
         fields[title] = replace(fields[title], role="group")
     return replace(schema, columns=fields)
 
 
-def named_group(group: str, titles: Sequence[str], label: str, name: str) -> str:
+def resolve_group_option(group: str, titles: Sequence[str], label: str, name: str) -> str:
     """Return the title that --group names, or "" for none. Raises DataError if it is absent or the label."""
     if group in ("", NO_GROUP):
         return ""
@@ -253,7 +253,7 @@ class _Guesser:
 
     def _guess_group(self, label: str) -> str:
         if self._options.group:
-            return named_group(self._options.group, list(self.columns), label, self._name)
+            return resolve_group_option(self._options.group, list(self.columns), label, self._name)
         candidates = {
             title: self.columns[title]
             for title, field in self.fields.items()

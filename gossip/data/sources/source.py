@@ -183,14 +183,14 @@ class Photos(NamedTuple):
         backbone: The backbone's name.
         backbone_sha256: The backbone's checksum.
         load: Loads the backbone, downloading it if necessary.
-        is_new: Returns whether an item's features are missing from the cache.
+        is_uncached: Returns whether an item's features are missing from the cache.
     """
 
     reader: Reader
     backbone: str
     backbone_sha256: str
     load: Callable[[], None]
-    is_new: Callable[[int], bool]
+    is_uncached: Callable[[int], bool]
 
 
 @dataclass(frozen=True, eq=False)
@@ -231,14 +231,14 @@ class Source:
             return self.schema.columns
         return {name: Field(type="number") for name, _, _ in self.columns}
 
-    def sampled(self, count: int) -> range:
+    def evenly_spaced_indices(self, count: int) -> range:
         """Return about `count` evenly spaced item indices."""
         return range(0, len(self.items), max(1, len(self.items) // count))
 
     def shapes(self, count: int) -> list[Shape]:
         """Return the shapes of about `count` items. Unreadable items are skipped; `prepare` reports them."""
         shapes = []
-        for number in self.sampled(count):
+        for number in self.evenly_spaced_indices(count):
             with suppress(DataError):
                 shapes.append(self.reader.shape(number))
         return shapes

@@ -26,7 +26,7 @@ from gossip.data.sources.account import HIDDEN
 from gossip.data.sources.parts import is_held_out_path
 from gossip.data.sources.picture_files import ARCHIVE_SUFFIXES, CANNOT_OPEN, hidden_file_reason, skip_reason
 from gossip.data.sources.source import DataDiagnostics
-from gossip.data.zips import ARCHIVE_READ_ERRORS, ENCRYPTED, has_unknown_encoding, is_hidden
+from gossip.data.zips import ARCHIVE_READ_ERRORS, ENCRYPTED_FLAG, has_unknown_encoding, is_hidden
 from gossip.errors import DataError, cause
 from gossip.platforms.files import long_path, read_at
 from gossip.util.text import normalised
@@ -37,7 +37,7 @@ FILES_MAX = 5_000_000
 # The maximum length and folder depth of a path in an archive.
 NAME_CHARS_MAX = 1_024
 FOLDER_DEPTH_MAX = 64
-RATIO_MAX = 100  # guards against decompression bombs; pictures compress by a few percent, text tenfold
+COMPRESSION_RATIO_MAX = 100  # guards against decompression bombs; pictures compress by a few percent, text tenfold
 # Maps the magic bytes of a compressed file to the function that opens it.
 UNPACKERS: dict[bytes, Callable[[BinaryIO], Any]] = {b"\x1f\x8b": gzip.open, b"BZh": bz2.open, b"\xfd7zXZ": lzma.open}
 
@@ -86,7 +86,7 @@ class Tree(ABC):
         """Return `skipped` plus the files in hidden folders, which can be slow to list."""
         return self.skipped
 
-    def with_archive(self, name: str) -> str:
+    def path_including_archive(self, name: str) -> str:
         """Return a file's path with its enclosing archive included as a folder."""
         return name
 
@@ -134,7 +134,7 @@ def open_tree(path: Path, *, with_archives: bool = False) -> Tree:
     if isinstance(tree, FolderTree):
         return JoinedTree(tree, {name: _open_archive(tree.paths[name]) for name in archives})
     sizes = [tree.sizes[name] for name in archives]
-    if max(sizes) > FILE_BYTES_MAX or sum(sizes) > RATIO_MAX * path.stat().st_size:
+    if max(sizes) > FILE_BYTES_MAX or sum(sizes) > COMPRESSION_RATIO_MAX * path.stat().st_size:
         raise DataError(f"{path}: holds large archives, such as {archives[0]}; unpack it first")
     inner = {}
     for name in archives:
@@ -246,7 +246,7 @@ class ZipTree(Tree):
 
     def read(self, name: str, size: int = 0) -> bytes:
         member = self._members[name]
-        if member.flag_bits & ENCRYPTED:
+        if member.flag_bits & ENCRYPTED_FLAG:
             raise DataError(f"{name}: encrypted with a password; expected a zip file without one")
         try:
             with self._archive.open(member) as file:
@@ -329,7 +329,7 @@ class JoinedTree(Tree):
     def all_skipped(self) -> list[tuple[str, str]]:
         return self.skipped + self._outer.all_skipped()
 
-    def with_archive(self, name: str) -> str:
+    def path_including_archive(self, name: str) -> str:
         _, inner, archive = self._locations[name]
         return posixpath.join(archive, inner)
 
@@ -393,7 +393,7 @@ def _uncompressed(path: Path, file: BinaryIO) -> BinaryIO:
     opener = find_decompressor(magic)
     if opener is None:
         return file
-    limit = RATIO_MAX * os.fstat(file.fileno()).st_size
+    limit = COMPRESSION_RATIO_MAX * os.fstat(file.fileno()).st_size
     decompressed = cast("BinaryIO", tempfile.TemporaryFile())  # noqa: SIM115 - read until the process ends
     try:
         with file, opener(file) as packed:
@@ -404,6 +404,8 @@ def _uncompressed(path: Path, file: BinaryIO) -> BinaryIO:
             raise  # the archive is corrupt, which the caller reports
         raise DataError(f"{path}: cannot be unpacked in {tempfile.gettempdir()} ({error.strerror})") from error
     if decompressed.tell() > limit:
-        raise DataError(f"{path}: unpacks to more than {RATIO_MAX} times its size; expected an archive of pictures")
+        raise DataError(
+            f"{path}: unpacks to more than {COMPRESSION_RATIO_MAX} times its size; expected an archive of pictures"
+        )
     decompressed.seek(0)
     return decompressed

@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterator
 from typing import Any
 
-from gossip.deploy.clouds.cloud import Cloud, Notice, RentedMachine
+from gossip.deploy.clouds.cloud import Cloud, PreemptionEndpoint, RentedMachine
 
 
 def parse_machines(listing: Any) -> Iterator[RentedMachine]:
@@ -79,7 +79,7 @@ AWS = Cloud(
         (r"UnauthorizedOperation|AccessDenied", "no rights", "your account is not allowed to do that ({detail})"),
         (r"VPCIdNotSpecified|default VPC", "no network", "this region has no default VPC: aws ec2 create-default-vpc"),
     ),
-    preemption_notice=Notice(
+    preemption_notice=PreemptionEndpoint(
         "http://169.254.169.254/latest/meta-data/spot/instance-action",
         ".",  # matches any response body, because this URL exists only once a preemption is scheduled
         token_url="http://169.254.169.254/latest/api/token",

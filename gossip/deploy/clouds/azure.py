@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from datetime import datetime
 from typing import Any
 
-from gossip.deploy.clouds.cloud import Cloud, Notice, RentedMachine
+from gossip.deploy.clouds.cloud import Cloud, PreemptionEndpoint, RentedMachine
 
 
 def parse_machines(listing: Any) -> Iterator[RentedMachine]:
@@ -66,7 +66,7 @@ AZURE = Cloud(
         (r"vmSize|VM size", "no such type", "{place} has no {type}: az vm list-sizes --location {place}"),
         (r"AuthorizationFailed", "no rights", "your account is not allowed to do that ({detail})"),
     ),
-    preemption_notice=Notice(
+    preemption_notice=PreemptionEndpoint(
         "http://169.254.169.254/metadata/scheduledevents?api-version=2020-07-01",
         r'"EventType": *"(Preempt|Terminate)"',
         ("Metadata", "true"),

@@ -35,7 +35,7 @@ class RentedMachine:
 
 
 @dataclass(frozen=True, slots=True)
-class Notice:
+class PreemptionEndpoint:
     """The metadata URL at which a cloud announces preemption, and the pattern of that announcement."""
 
     url: str
@@ -86,7 +86,7 @@ class Cloud:
     # Pattern of "not found" for a machine, firewall rule or group; must not match a missing project.
     not_found_error: str
     errors: tuple[tuple[str, str, str], ...]  # (pattern, code, message); {detail} is the provider's error text
-    preemption_notice: Notice
+    preemption_notice: PreemptionEndpoint
     # Whether machines should power themselves off. True only if the cloud then deletes them and stops billing.
     powers_off: bool
     expiry_note: str  # tells the user what happens to a machine that is never deleted with `gossip deploy down`

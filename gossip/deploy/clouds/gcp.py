@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from gossip.deploy.clouds.cloud import Cloud, Notice, RentedMachine
+from gossip.deploy.clouds.cloud import Cloud, PreemptionEndpoint, RentedMachine
 
 
 def parse_machines(listing: Any) -> Iterator[RentedMachine]:
@@ -72,7 +72,7 @@ GCP = Cloud(
             "your account is not allowed to do that ({detail})",
         ),
     ),
-    preemption_notice=Notice(
+    preemption_notice=PreemptionEndpoint(
         "http://metadata.google.internal/computeMetadata/v1/instance/preempted", "TRUE", ("Metadata-Flavor", "Google")
     ),
     powers_off=False,

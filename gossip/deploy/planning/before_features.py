@@ -35,14 +35,14 @@ def data_to_measure_on(experiment: Experiment) -> tuple[Experiment, Dataset, dic
     if experiment.lacks_features:
         features = Features(experiment)
         recipe = experiment.recipe_trained_on
-        if (prepared := features.work.cached_result()) is None:
+        if (prepared := features.preparation.cached_result()) is None:
             photos = recipe.train_samples + recipe.test_samples
             pending = {"backbone": recipe.backbone, "photos": photos, "seconds": features.seconds()}
             stand_in = Dataset(
                 *_random_features(recipe, recipe.train_samples), *_random_features(recipe, recipe.test_samples)
             )
             return experiment.on_features(recipe, ""), stand_in, pending
-        experiment = features.experiment_on(prepared)
+        experiment = features.experiment_for_prepared(prepared)
     folder = experiment.node.data_dir
     if experiment.recipe.is_own and folder:  # the user's own photos or table: convert them as a node would
         folder = str(in_form(Own(data=Path(folder)), experiment.recipe).folder)

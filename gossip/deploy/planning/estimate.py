@@ -28,7 +28,7 @@ from gossip.observe import EVENTS_PER_S_MAX, FILE_BYTES_MAX, OLDER_KEPT
 from gossip.platforms.limits import available_cores, load_average, thread_time, training_cores
 from gossip.protocol.exchanging.exchange import OPEN_MAX
 from gossip.protocol.exchanging.rate_scale import ceiling
-from gossip.runs.checkpoint import KEPT
+from gossip.runs.checkpoint import NEWEST_KEPT_COUNT
 from gossip.spec import Experiment
 from gossip.spec.units import duration
 from gossip.training.building import build_experiment_model
@@ -73,7 +73,7 @@ def plan(
     experiment, dataset, features = data_to_measure_on(experiment)
     threads = trainer_threads(experiment, slots)
     model = build_experiment_model(experiment, threads)
-    trainers = [_trainer(experiment, model, dataset, index) for index in range(2)]
+    trainers = [_build_trainer(experiment, model, dataset, index) for index in range(2)]
     upload_cap = experiment.node.upload_bytes_per_s
     # Costs depend on the pace (how often and how much nodes exchange), and the pace depends on the costs. So measure at
     # an initial pace, predict the real pace, and measure again at that pace.
@@ -97,7 +97,7 @@ def plan(
     model_bytes = 4 * model.dim
     disk = {
         "data": 0 if experiment.recipe.is_chunked else sum(file.bytes for file in experiment.recipe.files),
-        "checkpoints": (KEPT + 1) * state_bytes,  # the retained checkpoints, plus the one being written
+        "checkpoints": (NEWEST_KEPT_COUNT + 1) * state_bytes,  # plus the one being written
         "model": model_bytes,
         "events_per_day": int(86_400 * EVENT_BYTES * min(3 * EVENTS_PER_S_MAX, 3 * traffic["exchanges_per_s"] + 2)),
         "events_max": (OLDER_KEPT + 1) * FILE_BYTES_MAX,  # the rotated event logs, plus the current log
@@ -143,7 +143,7 @@ def trainer_threads(experiment: Experiment, slots: int) -> int:
     return max(1, training_cores() // slots) if wanted == "auto" else wanted
 
 
-def _trainer(experiment: Experiment, model: Model, dataset: Dataset, index: int) -> Trainer:
+def _build_trainer(experiment: Experiment, model: Model, dataset: Dataset, index: int) -> Trainer:
     shards = experiment.data.shards
     indices = experiment.indices_of(index % shards, dataset.train_labels)
     return Trainer(experiment.train, experiment.seed, model, dataset, indices, order_seed=index)
@@ -282,7 +282,7 @@ def lines(estimate: dict[str, Any]) -> list[str]:
         f"         {timing['samples']:,} samples / ({nodes} x {timing['samples_per_s']:,.0f} samples/s);",
         f"         batch {batch} in {1e3 * measured['step_s']:.2f} ms + "
         f"{1e3 * measured['on_trainer_s']:.2f} ms exchange / {every_steps} steps",
-        f"traffic  {size(traffic['up_per_hour'])}/h up and as much down, each node "
+        f"traffic  {format_bytes(traffic['up_per_hour'])}/h up and as much down, each node "
         f"({8e-3 * traffic['up_per_s']:,.0f} kbit/s)",
         f"         {traffic['exchange_bytes']:,.0f} B (offer + answer) x "
         f"{traffic['exchanges_per_s']:.1f}/s + {traffic['membership']:,.0f} B/s membership",
@@ -290,7 +290,7 @@ def lines(estimate: dict[str, Any]) -> list[str]:
         f"an exchange every {every_steps} steps",
         f"         of {step_ms:.2f} ms offers {pace['blocks']:.0%} of the model"
         + ("; later in the run much less" if pace["slows_down"] else ""),
-        *(speedup_lines(speedup, size(speedup["bytes_sent"])) if speedup and nodes > 1 else []),
+        *(speedup_lines(speedup, format_bytes(speedup["bytes_sent"])) if speedup and nodes > 1 else []),
         *memory_and_disk_lines(estimate),
         *_busy_warning(measured),
         *(["", *estimate["advice"]] if estimate["advice"] else []),
@@ -302,16 +302,17 @@ def memory_and_disk_lines(estimate: dict[str, Any]) -> list[str]:
     memory = estimate["memory"]
     disk = estimate["disk"]
     return [
-        f"memory   {size(memory['total'])} a node",
-        f"         {size(memory['bare'])} Python and kernels + {size(memory['data'])} data + "
+        f"memory   {format_bytes(memory['total'])} a node",
+        f"         {format_bytes(memory['bare'])} Python and kernels + {format_bytes(memory['data'])} data + "
         f"{memory['per_parameter']:g} B x {estimate['parameters']:,}",
-        f"         (x, gradient, optimizer, ref: {size(memory['working'])}; checkpoint copy: "
-        f"{size(memory['checkpoint'])})",
-        f"         + {size(memory['exchanges'])} exchanges under way",
-        f"disk     {size(disk['total'])} a node at most",
-        f"         {size(disk['data'])} data + {size(disk['checkpoints'])} checkpoints (2, and one being written)",
-        f"         + {size(disk['model'])} model + events: {size(disk['events_per_day'])} a day, "
-        f"at most {size(disk['events_max'])}",
+        f"         (x, gradient, optimizer, ref: {format_bytes(memory['working'])}; checkpoint copy: "
+        f"{format_bytes(memory['checkpoint'])})",
+        f"         + {format_bytes(memory['exchanges'])} exchanges under way",
+        f"disk     {format_bytes(disk['total'])} a node at most",
+        f"         {format_bytes(disk['data'])} data + "
+        f"{format_bytes(disk['checkpoints'])} checkpoints (2, and one being written)",
+        f"         + {format_bytes(disk['model'])} model + events: {format_bytes(disk['events_per_day'])} a day, "
+        f"at most {format_bytes(disk['events_max'])}",
     ]
 
 
@@ -327,7 +328,7 @@ def _busy_warning(measured: dict[str, Any]) -> list[str]:
     ]
 
 
-def size(count: float) -> str:
+def format_bytes(count: float) -> str:
     """Format a number of bytes, such as "1.5 MB"."""
     for unit, name in ((1e9, "GB"), (1e6, "MB"), (1e3, "kB")):
         if count >= unit:

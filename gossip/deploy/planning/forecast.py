@@ -16,9 +16,9 @@ from gossip.deploy.planning.before_features import feature_lines
 from gossip.deploy.planning.estimate import (
     ROUND_TRIP_S,
     estimate_duration,
+    format_bytes,
     memory_and_disk_lines,
     samples_per_s,
-    size,
 )
 from gossip.deploy.planning.measured import HostFigures, MeasuredSwarm
 from gossip.deploy.planning.pace import predict_pace, predict_traffic
@@ -111,6 +111,6 @@ def lines_with_machines(estimate: dict[str, Any]) -> list[str]:
             f"an exchange every {machine['every_steps']} steps, {8e-3 * machine['up_per_s']:,.0f} kbit/s"
             for machine in machines
         ),
-        f"traffic  {size(estimate['traffic']['up_per_hour'])}/h up and as much down, each node on average",
+        f"traffic  {format_bytes(estimate['traffic']['up_per_hour'])}/h up and as much down, each node on average",
         *memory_and_disk_lines(estimate),
     ]

@@ -60,10 +60,12 @@ class Speedup:
     rate_scale: float
 
 
-def estimate_speedup(experiment: Experiment, costs: Measured, nodes: int, round_trip_s: float, cap: float) -> Speedup:
+def estimate_speedup(
+    experiment: Experiment, costs: Measured, nodes: int, round_trip_s: float, upload_cap: float
+) -> Speedup:
     """Estimate the speed-up over a single node that trains on `train.samples` samples.
 
-    `cap` is each node's upload limit in bytes per second.
+    `upload_cap` is each node's upload limit in bytes per second.
     """
     train = experiment.train
     single_node_steps = train.samples / train.initial_batch
@@ -74,7 +76,7 @@ def estimate_speedup(experiment: Experiment, costs: Measured, nodes: int, round_
     # During warm-up, nodes exchange as often as the peak learning rate requires.
     pacing_rates = [1.0 if point + 0.5 < train.warmup * SCHEDULE_POINTS else rate for point, rate in enumerate(rates)]
     points = [
-        _at_schedule_point(experiment, costs, nodes, round_trip_s, cap, *pair)
+        _at_schedule_point(experiment, costs, nodes, round_trip_s, upload_cap, *pair)
         for pair in zip(rates, pacing_rates, strict=True)
     ]
     scales, step_durations_s, step_bytes, averaged_fractions = zip(*points, strict=True)
@@ -94,7 +96,7 @@ def _at_schedule_point(
     costs: Measured,
     nodes: int,
     round_trip_s: float,
-    cap: float,
+    upload_cap: float,
     rate: float,
     pacing_rate: float,
 ) -> tuple[float, float, float, float]:
@@ -103,8 +105,8 @@ def _at_schedule_point(
     `rate` is the learning rate at this point of the schedule, and `pacing_rate` is the one that sets the frequency of
     exchanges. Both are fractions of the peak rate.
     """
-    pace = predict_pace(experiment, costs, round_trip_s, cap, share_wanted(costs, pacing_rate * ceiling(nodes)))
-    traffic = predict_traffic(costs, pace, nodes, cap, round_trip_s)
+    pace = predict_pace(experiment, costs, round_trip_s, upload_cap, share_wanted(costs, pacing_rate * ceiling(nodes)))
+    traffic = predict_traffic(costs, pace, nodes, upload_cap, round_trip_s)
     # A parameter can be in only one unanswered exchange at a time. A node therefore offers at most one whole model in
     # the time between an offer and its answer.
     exchanges_per_s = min(traffic["exchanges_per_s"], 1 / traffic["latency_s"] / pace.blocks)
@@ -132,7 +134,7 @@ def _solve_rate_scale(distance: float, nodes: int, config: ScalingConfig) -> flo
 
 
 def speedups(
-    experiment: Experiment, costs: Measured, nodes: int, round_trip_s: float, cap: float
+    experiment: Experiment, costs: Measured, nodes: int, round_trip_s: float, upload_cap: float
 ) -> dict[str, Any] | None:
     """Estimate the speed-up for `nodes` and for some other swarm sizes.
 
@@ -146,7 +148,7 @@ def speedups(
         return None
 
     def speedup_with(count: int) -> Speedup:
-        return estimate_speedup(experiment, costs, count, round_trip_s, cap)
+        return estimate_speedup(experiment, costs, count, round_trip_s, upload_cap)
 
     worthwhile_nodes = next(
         (n for n in range(1, NODES_MAX) if speedup_with(n + 1).times - speedup_with(n).times < MARGINAL_GAIN_MIN),

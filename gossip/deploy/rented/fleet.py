@@ -20,7 +20,7 @@ import msgspec
 
 from gossip.deploy.clouds import CLOUDS, RentedMachine
 from gossip.deploy.rented.first_boot import USER
-from gossip.deploy.rented.program import Accounts, machines_at, run
+from gossip.deploy.rented.program import Accounts, list_machines, run
 from gossip.deploy.rented.shutdown_timer import ShutdownTimers, time_of_day
 from gossip.deploy.ssh.deployment import Deployment, StateFolder
 from gossip.deploy.ssh.failures import HostError
@@ -49,7 +49,7 @@ class Fleet:
         self.deployment = deployment
         slug = re.sub(r"[^a-z0-9]+", "-", deployment.name.lower()).strip("-")
         # The label of all cloud resources. It is unique, because the hash includes the public key of the run's owner.
-        self.swarm = f"gossip-{slug}-{deployment.spec_hash[:8]}"
+        self.resource_label = f"gossip-{slug}-{deployment.spec_hash[:8]}"
         self.key = state.path / "ssh_key"
         self.host_key = state.path / "host_key"
         self.accounts = Accounts(state.path)
@@ -62,11 +62,11 @@ class Fleet:
 
     def machine_name(self, host: Host) -> str:
         """Return the machine's name at its cloud, which ends with the name of its first node."""
-        return f"{self.swarm}-{self.deployment.nodes_on(host)[0].name}"
+        return f"{self.resource_label}-{self.deployment.nodes_on(host)[0].name}"
 
     def template_values(self, place: str) -> dict[str, str]:
         """Return the placeholder values that all cloud commands need. `place` is a zone or region."""
-        return {"swarm": self.swarm, "place": place}
+        return {"swarm": self.resource_label, "place": place}
 
     # -- Listing machines ----------------------------------------------------------------------------
 
@@ -151,7 +151,7 @@ class Fleet:
 
         def list_place(place: Place) -> list[RentedMachine] | HostError:
             try:
-                instances = machines_at(CLOUDS[place[0]], self.template_values(place[1]))
+                instances = list_machines(CLOUDS[place[0]], self.template_values(place[1]))
                 if not instances:  # an empty listing may only mean that the user has switched accounts
                     self.accounts.check(*place)
                 return instances
@@ -186,7 +186,9 @@ class Fleet:
         for path in (self.key, self.host_key):
             if not path.exists():
                 try:
-                    run_checked("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", self.swarm, "-f", str(path))
+                    run_checked(
+                        "ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", self.resource_label, "-f", str(path)
+                    )
                 except OSError as error:
                     raise GossipError(f"{path}: ssh-keygen cannot make this key ({error})") from error
         key_type, public_key, *_ = self.host_key.with_suffix(".pub").read_text(encoding="utf-8").split()

@@ -69,7 +69,7 @@ def run(
     raise _explain_error(cloud, text, values)
 
 
-def machines_at(cloud: Cloud, values: Mapping[str, str]) -> list[RentedMachine]:
+def list_machines(cloud: Cloud, values: Mapping[str, str]) -> list[RentedMachine]:
     """Return a deployment's machines in one zone or region. Raises HostError if the listing may be incomplete."""
     result = _run_to_completion(cloud, build_command(cloud, cloud.list, values))
     if result.returncode and re.search(cloud.not_found_error, result.stderr):

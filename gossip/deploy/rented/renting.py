@@ -125,12 +125,12 @@ class Order:
         return "anything it had already created was deleted"
 
 
-def missing(fleet: Fleet, absent: dict[str, HostError]) -> list[Host]:
+def missing_hosts(fleet: Fleet, absent: dict[str, HostError]) -> list[Host]:
     """Return the hosts to rent: those whose cloud has confirmed that their machine does not exist."""
     return [host for host in fleet.hosts() if (error := absent.get(host.label)) and error.code == "gone"]
 
 
-def announce(fleet: Fleet, hosts: list[Host], console: Console) -> None:
+def print_rental_costs(fleet: Fleet, hosts: list[Host], console: Console) -> None:
     """Print the machines to be rented and their maximum cost. A price in the hostfile overrides the cloud's price."""
     hosts_by_rental_terms: dict[tuple[object, ...], list[Host]] = {}
     for host in hosts:

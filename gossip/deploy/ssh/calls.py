@@ -102,14 +102,14 @@ class Calls:
     def ask(self, hosts: Sequence[Host], action: str, **fields: Any) -> Outcome:
         """Send the same request to all these hosts, without showing progress."""
         call = partial(self.call, action=action, fields=fields, on_progress=lambda text: None)
-        return self.on_hosts(hosts, call, is_shown=False)
+        return self.on_hosts(hosts, call, shows_progress=False)
 
     def on_hosts(
         self,
         hosts: Sequence[Host],
         work: Callable[[Host], Any],
         *,
-        is_shown: bool = True,
+        shows_progress: bool = True,
         max_workers: int = PARALLEL_HOSTS_MAX,
     ) -> Outcome:
         """Call `work(host)` for all hosts in parallel, and collect the results and HostErrors.
@@ -119,7 +119,7 @@ class Calls:
         Args:
             hosts: The hosts.
             work: The function to call for each host.
-            is_shown: Show progress and failures in the progress table.
+            shows_progress: Show progress and failures in the progress table.
             max_workers: The most calls that run concurrently.
         """
         self._check_cancelled()
@@ -128,7 +128,7 @@ class Calls:
         with ThreadPoolExecutor(max_workers) as pool:
             try:
                 for host in hosts:
-                    if is_shown:
+                    if shows_progress:
                         self.table.set_progress(host.label, "")
                     pending[pool.submit(work, host)] = host.label
                 while pending:
@@ -139,7 +139,7 @@ class Calls:
                             outcome.answers[label] = future.result()
                         except HostError as error:
                             outcome.failures[label] = error
-                            if is_shown:
+                            if shows_progress:
                                 self.table.failed(label, str(error))
                     self._check_cancelled()
             except BaseException:

@@ -25,11 +25,11 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Any
 
-from gossip.deploy.ssh.failures import SHELL_STATUS, ClosedBeforeLoginError, HostError, explain_ssh_failure
+from gossip.deploy.ssh.failures import WRONG_SHELL_EXIT_STATUS, ClosedBeforeLoginError, HostError, explain_ssh_failure
 from gossip.deploy.ssh.hostfile import Host
 from gossip.deploy.ssh.remote import program
 from gossip.deploy.ssh.remote.files import COPY_BYTES, file_hash
-from gossip.deploy.ssh.remote.replies import MARK
+from gossip.deploy.ssh.remote.replies import REPLY_PREFIX
 from gossip.errors import GossipError, SpecError
 
 CONNECT_TIMEOUT_S = 10
@@ -38,7 +38,7 @@ ANSWER_TIMEOUT_S = 60.0  # a call fails after this long without a message; long 
 
 # The most logins in progress at one time. By default, sshd starts refusing connections when 10 are unauthenticated
 # (MaxStartups 10:30:100 in sshd_config(5)), and all connections through a jump host share that host's sshd.
-CONNECTING_MAX = 8
+CONCURRENT_LOGINS_MAX = 8
 # After waiting this long for a login slot, a connection proceeds without one. Logins that hold a slot for longer are
 # waiting for machines that are switched off, so they put no load on any sshd.
 LOGIN_SLOT_TIMEOUT_S = 3.0
@@ -116,7 +116,7 @@ class Ssh:
         self._command = command
         self._running_processes: set[subprocess.Popen[bytes]] = set()
         self._lock = threading.Lock()
-        self._login_slots = threading.BoundedSemaphore(CONNECTING_MAX)
+        self._login_slots = threading.BoundedSemaphore(CONCURRENT_LOGINS_MAX)
         self._is_closed = threading.Event()
         self._control_socket_folder = _socket_folder(options)
         self._program = program()
@@ -183,7 +183,9 @@ class Ssh:
         command: Sequence[str],
     ) -> dict[str, Any]:
         source = self._program
-        head = f"exit {SHELL_STATUS}\n{len(source)}\n".encode() + source + json.dumps(request).encode() + b"\n"
+        head = (
+            f"exit {WRONG_SHELL_EXIT_STATUS}\n{len(source)}\n".encode() + source + json.dumps(request).encode() + b"\n"
+        )
         with (
             self._login_slot() as login_slot,
             # Use a file: the background ssh process of a reusable connection would keep a pipe open.
@@ -204,7 +206,7 @@ class Ssh:
                     login_slot.close()
                     if uploads:
                         with stdin, contextlib.suppress(ConnectionError):
-                            _send(stdin, uploads, on_progress)
+                            _send_uploads(stdin, uploads, on_progress)
                 elif "answer" in message:
                     return message["answer"]
                 elif "error" in message:
@@ -297,7 +299,7 @@ class Ssh:
                 process.wait()
 
 
-def _send(stdin: socket.socket, uploads: Sequence[Upload], on_progress: ProgressCallback) -> None:
+def _send_uploads(stdin: socket.socket, uploads: Sequence[Upload], on_progress: ProgressCallback) -> None:
     total = sum(upload.path.stat().st_size for upload in uploads)
     sent = 0
     for upload in uploads:
@@ -311,9 +313,9 @@ def _send(stdin: socket.socket, uploads: Sequence[Upload], on_progress: Progress
 def _read_messages(stream: IO[bytes], other_output: deque[str]) -> Iterator[dict[str, Any]]:
     """Yield the messages of the host's program. Other output, such as a login's greeting, goes to `other_output`."""
     while line := stream.readline(1 << 20):
-        if line.startswith(MARK.encode()):
+        if line.startswith(REPLY_PREFIX.encode()):
             with contextlib.suppress(ValueError):
-                yield json.loads(line[len(MARK) :])
+                yield json.loads(line[len(REPLY_PREFIX) :])
         elif line.strip():
             other_output.append(line.decode(errors="replace"))
 

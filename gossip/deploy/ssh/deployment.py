@@ -260,7 +260,7 @@ class StateFolder:
         deadline = time.perf_counter() + timeout_s
         with writing_to(self.path, "set GOSSIP_DEPLOY_STATE to another folder"):
             self.path.mkdir(parents=True, exist_ok=True, mode=0o700)
-            while (lock := _lock(self.path)) is None:
+            while (lock := _try_lock(self.path)) is None:
                 if time.perf_counter() >= deadline:
                     raise SpecError(f"another command is using {self.name}; wait for it, then try again")
                 time.sleep(0.1)
@@ -275,7 +275,7 @@ class StateFolder:
         folder = self.path / "down"
         with contextlib.suppress(OSError):
             folder.mkdir(exist_ok=True)
-        lock = _lock(folder)
+        lock = _try_lock(folder)
         try:
             yield
         finally:
@@ -296,7 +296,7 @@ def experiment_file_texts(experiment: Experiment) -> dict[str, str]:
     return {"recipe.toml": spec.recipe_to_toml(experiment.recipe), "spec.toml": experiment.to_toml("recipe.toml")}
 
 
-def _lock(folder: Path) -> RunLock | None:
+def _try_lock(folder: Path) -> RunLock | None:
     """Acquire and return the folder's lock, or return None if another process holds it. Raises OSError."""
     try:
         return RunLock.take(folder)

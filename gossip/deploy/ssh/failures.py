@@ -10,7 +10,7 @@ from pathlib import Path
 from gossip.deploy.ssh.hostfile import Host
 from gossip.errors import GossipError
 
-SHELL_STATUS = 86  # exit status if a shell, instead of Python, read the program that connection.py sent
+WRONG_SHELL_EXIT_STATUS = 86  # exit status if a shell, instead of Python, read the program that connection.py sent
 
 # (pattern of ssh's error, code, explanation), tried in this order. The output may contain a jump host's greeting, so
 # the patterns are whole phrases of ssh, not single words. {detail} is the line that matched. `_placeholder_values`
@@ -79,8 +79,8 @@ def explain_ssh_failure(host: Host, python: str, status: int, text: str, options
     if status == 255:  # ssh itself failed, not the remote command
         return _connection_failure(host, lines, options)
     # fish parses its whole input before running any of it, so it reports a syntax error instead of exiting with
-    # SHELL_STATUS.
-    if status == SHELL_STATUS or any(line.startswith("fish: Expected") for line in lines):
+    # WRONG_SHELL_EXIT_STATUS.
+    if status == WRONG_SHELL_EXIT_STATUS or any(line.startswith("fish: Expected") for line in lines):
         return HostError(
             "shell",
             (

@@ -38,7 +38,7 @@ class _StopListeningError(Exception):
     """Raised in a data callback to end the ssh call that runs a listener, which would otherwise keep running."""
 
 
-def rounds(count: int, seed: int = 1) -> list[list[tuple[int, int]]]:
+def round_robin_schedule(count: int, seed: int = 1) -> list[list[tuple[int, int]]]:
     """Pair up `count` hosts in at most ROUNDS_MAX round-robin rounds. No host is in two pairs of one round.
 
     A complete schedule has every pair once. Hosts are shuffled first, so that a truncated schedule is a fair sample.
@@ -54,10 +54,10 @@ def rounds(count: int, seed: int = 1) -> list[list[tuple[int, int]]]:
     return schedule
 
 
-def traffic(hosts: int, megabytes: float) -> str:
+def traffic_warning(hosts: int, megabytes: float) -> str:
     """Describe how much traffic the measurement will cause, so that the user is warned before it begins."""
     partners = min(hosts - 1, ROUNDS_MAX)
-    pairs = sum(map(len, rounds(hosts)))
+    pairs = sum(map(len, round_robin_schedule(hosts)))
     if not (pairs and megabytes):
         return "sends next to nothing: bandwidth is not measured"
     return (
@@ -67,7 +67,7 @@ def traffic(hosts: int, megabytes: float) -> str:
     )
 
 
-class Measuring:
+class HostMeasurer:
     """Carries out `gossip deploy measure` on the hosts of one deployment."""
 
     def __init__(self, calls: Calls) -> None:
@@ -100,7 +100,7 @@ class Measuring:
             listening_hosts = [host for host in hosts if host.label in listeners.answers]
             self._measure_round_trips(listening_hosts, listeners, request["token"])
             timings = self._calls.on_hosts(listening_hosts, self._time_steps)
-            schedule = rounds(len(listening_hosts)) if flow_bytes else []
+            schedule = round_robin_schedule(len(listening_hosts)) if flow_bytes else []
             for round_number, pairs in enumerate(schedule, 1):
                 labels = [(listening_hosts[first].label, listening_hosts[second].label) for first, second in pairs]
                 self._measure_bandwidth(labels, request, f"measuring bandwidth, {round_number} of {len(schedule)}")
@@ -157,7 +157,7 @@ class Measuring:
             finally:
                 stop_listening.set()
 
-    def _addresses(self, host: Host, endpoint: dict[str, Any]) -> dict[str, Any]:
+    def _peer_addresses(self, host: Host, endpoint: dict[str, Any]) -> dict[str, Any]:
         """Return the addresses at which other hosts should try to reach this host.
 
         If running nodes occupy all planned ports, the listener uses another port, which a firewall may block. The first
@@ -179,7 +179,7 @@ class Measuring:
 
     def _measure_round_trips(self, hosts: Sequence[Host], listeners: Outcome, token: str) -> None:
         """Measure and record the round-trip time from every host to every other host."""
-        peers = [self._addresses(host, listeners.answers[host.label]) for host in hosts]
+        peers = [self._peer_addresses(host, listeners.answers[host.label]) for host in hosts]
 
         def dial(host: Host) -> dict[str, Any]:
             self._calls.table.set_progress(host.label, "measuring round trips")
@@ -224,7 +224,7 @@ class Measuring:
             return self._calls.call(host, "measure link", request | {"address": address})
 
         outcome = self._calls.on_hosts(
-            [self.deployment.host(label) for label in server_by_client], send, is_shown=False
+            [self.deployment.host(label) for label in server_by_client], send, shows_progress=False
         )
         for client, server in server_by_client.items():
             result = outcome.answers.get(client) or {"error": str(outcome.failures[client])}

@@ -17,8 +17,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from gossip.protocol.interface import messages as msg
-from gossip.protocol.interface.events import Effect, Emit, Send, SendPayload, TakeShared
-from gossip.protocol.interface.messages import DIGEST_BYTES, PIECE_BYTES, SHARED_BYTES_MAX, SHARED_MAX
+from gossip.protocol.interface.events import AddSharedSamples, Effect, Emit, Send, SendPayload
+from gossip.protocol.interface.messages import DIGEST_BYTES, PIECE_BYTES, SHARED_BYTES_MAX, SHARING_MEMBERS_MAX
 
 TOTAL_PARCEL_BYTES_MAX = 4 * SHARED_BYTES_MAX  # total size of the parcels that a node accepts
 REQUEST_TIMEOUT_S = 3.0  # a busy peer ignores requests, so the download is retried after this long
@@ -66,8 +66,8 @@ class SharedSamples:
     def on_link_up(self, peer: bytes) -> list[Effect]:
         digests = list(self._parcels)
         return [
-            Send(peer, self._list_message(digests[first : first + SHARED_MAX]))
-            for first in range(0, len(digests), SHARED_MAX)
+            Send(peer, self._list_message(digests[first : first + SHARING_MEMBERS_MAX]))
+            for first in range(0, len(digests), SHARING_MEMBERS_MAX)
         ]
 
     def on_link_down(self, peer: bytes, now: float) -> list[Effect]:
@@ -79,7 +79,7 @@ class SharedSamples:
         return self._start_next_download(now)
 
     def on_list(self, peer: bytes, message: msg.SharedList, now: float) -> list[Effect]:
-        if message.class_sums and (peer in self._sums_digests or len(self._sums_digests) < SHARED_MAX):
+        if message.class_sums and (peer in self._sums_digests or len(self._sums_digests) < SHARING_MEMBERS_MAX):
             self._sums_digests[peer] = message.class_sums
         for digest, size in message.parcels:
             growth = size - self._sizes.get(digest, 0)
@@ -118,7 +118,7 @@ class SharedSamples:
         del self._sources[digest]
         announcements: list[Effect] = [Send(other, self._list_message([digest])) for other in linked if other != peer]
         return [
-            TakeShared(parcel),
+            AddSharedSamples(parcel),
             Emit("shared_received", {"bytes": len(parcel)}),
             *announcements,
             *self._start_next_download(now),

@@ -41,7 +41,7 @@ CHECK_EVERY_S = 1.0  # interval at which chunks are reassigned and timeouts are 
 PEER_DOWNLOADS_MAX = 4  # maximum number of parallel chunk downloads from members, at most one per member
 WEB_DOWNLOADS_MAX = 3  # maximum number of parallel chunk downloads from web servers
 PENDING_PIECES_MAX = 8  # maximum number of pending piece requests per chunk, which allows 256 kB per round trip
-SERVING_MAX = 32  # maximum number of 32 kB pieces being read from disk for peers
+PIECE_READS_MAX = 32  # maximum number of 32 kB pieces being read from disk for peers
 THROTTLED_INTERVAL_S = 0.5  # minimum time between served pieces while our connection is busy; gives 64 kB/s
 PIECE_TIMEOUT_S = 15.0  # timeout for a source's next piece; even at 1 Mbit/s a piece arrives within 1 s
 # Wait before a source that refused or was late is asked again: doubles each time, up to the maximum.
@@ -100,7 +100,7 @@ class ChunkTransfer:
             membership, len(settings.sizes), settings.train_chunk_count, settings.are_divided
         )
         self.held = to_bitset(settings.held)  # bit set of the complete chunks on this machine
-        self._incoming: dict[int, _PeerDownload] = {}
+        self._peer_downloads: dict[int, _PeerDownload] = {}
         self._web_downloads = 0  # bit set of the chunks that are arriving from web servers
         self._stored_bytes = dict(settings.partial_bytes)  # chunk -> bytes stored so far
         # Arriving chunk -> the sources of its pieces. Data stored by an earlier process is attributed to WEB.
@@ -133,14 +133,14 @@ class ChunkTransfer:
         if self._arrived_at == -math.inf:
             self._arrived_at = now
         effects = self._assignment.update()
-        for chunk, incoming in list(self._incoming.items()):
+        for chunk, incoming in list(self._peer_downloads.items()):
             if incoming.progress_at + PIECE_TIMEOUT_S <= now:
                 effects += self._abandon_source(chunk, "late", now)
         return effects + self._request_chunks(now, linked)
 
     def peers_to_dial(self, now: float) -> list[bytes]:
         """Return members to dial because they may have a chunk that no neighbour or web server offers."""
-        unavailable = self.missing & ~self._held_by_neighbours() & ~to_bitset(self._incoming)
+        unavailable = self.missing & ~self._held_by_neighbours() & ~to_bitset(self._peer_downloads)
         if not unavailable or self._settings.has_urls:
             return []
         likely_holders = self._assignment.likely_holders_of(random_chunk(unavailable, self._rng))
@@ -160,7 +160,7 @@ class ChunkTransfer:
 
     def on_link_down(self, peer: bytes, now: float, linked: Iterable[bytes]) -> list[Effect]:
         self._sources.pop(peer, None)
-        lost = [chunk for chunk, incoming in self._incoming.items() if incoming.peer == peer]
+        lost = [chunk for chunk, incoming in self._peer_downloads.items() if incoming.peer == peer]
         effects = [effect for chunk in lost for effect in self._abandon_source(chunk, "link lost", now)]
         return effects + self._request_chunks(now, linked) if lost else effects
 
@@ -181,7 +181,9 @@ class ChunkTransfer:
         has_chunk = chunk == msg.MANIFEST or (chunk < len(self._settings.sizes) and self.held >> chunk & 1)
         if not self._settings.sizes or not has_chunk:
             return [self._refuse(peer, request_id, "NO_SUCH_CHUNK")]
-        if (is_busy and now - self._served_at < THROTTLED_INTERVAL_S) or len(self._pieces_being_read) >= SERVING_MAX:
+        if (is_busy and now - self._served_at < THROTTLED_INTERVAL_S) or len(
+            self._pieces_being_read
+        ) >= PIECE_READS_MAX:
             return [self._refuse(peer, request_id, "BUSY")]
         self._served_at = now
         self._pieces_being_read[peer, request_id] = None
@@ -233,7 +235,7 @@ class ChunkTransfer:
         linked = list(linked)
         was_web_download = bool(self._web_downloads >> chunk & 1)
         self._web_downloads &= ~(1 << chunk)
-        incoming = self._incoming.pop(chunk, None)
+        incoming = self._peer_downloads.pop(chunk, None)
         suppliers = self._suppliers.pop(chunk, {})
         self._stored_bytes.pop(chunk, None)
         if not event.why:  # `why` is the error text, which is empty on success
@@ -262,26 +264,26 @@ class ChunkTransfer:
 
     def _request_chunks(self, now: float, linked: Iterable[bytes]) -> list[Effect]:
         """Request missing chunks, up to the limits on concurrent downloads."""
-        missing = self.missing & ~self._web_downloads & ~to_bitset(self._incoming)
+        missing = self.missing & ~self._web_downloads & ~to_bitset(self._peer_downloads)
         if not missing or now < self._pause_until:
             return []
         effects: list[Effect] = []
-        busy = {incoming.peer for incoming in self._incoming.values()}
+        busy = {incoming.peer for incoming in self._peer_downloads.values()}
         rare_chunks = self._held_by_one_neighbour()
         trusted = (peer for peer in linked if peer in self._sources and peer not in self._distrusted_peers)
         candidates = [peer for peer in trusted if self._sources[peer].backoff.until <= now]
         for peer in self._rng.sample(candidates, len(candidates)):
             offered = self._sources[peer].held & missing
-            if offered and peer not in busy and len(self._incoming) < PEER_DOWNLOADS_MAX:
+            if offered and peer not in busy and len(self._peer_downloads) < PEER_DOWNLOADS_MAX:
                 chunk = random_chunk(offered & rare_chunks or offered, self._rng)
                 if not self._make_room(chunk, effects):
                     return effects
                 missing &= ~(1 << chunk)
-                incoming = self._incoming[chunk] = _PeerDownload(peer, self._stored_bytes.get(chunk, 0), now)
+                incoming = self._peer_downloads[chunk] = _PeerDownload(peer, self._stored_bytes.get(chunk, 0), now)
                 effects += self._request_pieces(chunk, incoming)
         if not self._settings.has_urls or now < self._web.backoff.until:
             return effects
-        has_timed_out = not self._incoming and now - self._arrived_at > NO_DATA_TIMEOUT_S
+        has_timed_out = not self._peer_downloads and now - self._arrived_at > NO_DATA_TIMEOUT_S
         if not has_timed_out:
             missing &= self._assignment.own & ~self._held_by_neighbours()
         while missing and self._web_downloads.bit_count() < WEB_DOWNLOADS_MAX:
@@ -306,14 +308,14 @@ class ChunkTransfer:
 
     def _find_request(self, peer: bytes, request_id: int) -> tuple[int, _PeerDownload] | None:
         """Return the arriving chunk that a request belongs to."""
-        for chunk, incoming in self._incoming.items():
+        for chunk, incoming in self._peer_downloads.items():
             if incoming.peer == peer and request_id in incoming.pending_requests:
                 return chunk, incoming
         return None
 
     def _abandon_source(self, chunk: int, reason: str, now: float) -> list[Effect]:
         """Back off from the chunk's current source. The received part is kept, so another source can resume."""
-        peer = self._incoming.pop(chunk).peer
+        peer = self._peer_downloads.pop(chunk).peer
         if peer in self._sources:
             self._sources[peer].backoff.fail(now, BACKOFF_MAX_S, self._rng)
         return [Emit("chunk_delayed", {"chunk": chunk, "peer": peer.hex()[:8], "why": reason})] if reason else []
@@ -361,7 +363,7 @@ class ChunkTransfer:
         if limit_bytes == math.inf:
             return True
         used_bytes = sum(
-            sizes[index] for index in iter_chunks(self.held | self._web_downloads | to_bitset(self._incoming))
+            sizes[index] for index in iter_chunks(self.held | self._web_downloads | to_bitset(self._peer_downloads))
         )
         evictable = to_bitset(
             chunk for chunk in iter_chunks(self.held & ~self._assignment.wanted) if self._is_held_by_reader(chunk)

@@ -25,7 +25,7 @@ from gossip.protocol.connections.targets import (
     Ip,
     Scope,
     is_forbidden,
-    is_numeric,
+    is_ip_and_port,
     is_private,
     network_scope,
     parse_ip_address,
@@ -34,7 +34,7 @@ from gossip.protocol.interface import messages as msg
 from gossip.protocol.interface.bookkeeping import Backoff
 from gossip.protocol.interface.events import Effect, Emit, Send
 from gossip.protocol.interface.routes import Route
-from gossip.protocol.interface.wire_events import DIAL_TIMEOUT_S, PUNCH_S, LinkUp, Punch
+from gossip.protocol.interface.wire_events import DIAL_TIMEOUT_S, PUNCH_DURATION_S, LinkUp, Punch
 from gossip.protocol.members.member import LINKS_FEW
 from gossip.protocol.members.membership import Membership
 
@@ -69,7 +69,7 @@ class _Neighbour:
     ip: Ip
     scope: Scope
     is_listening_port: bool  # whether we dialed the neighbour, and so see its listening port and not its source port
-    listed: tuple[bytes, ...] = ()  # members to which it can introduce us
+    introducible_members: tuple[bytes, ...] = ()  # members to which it can introduce us
     members_at_our_ip: tuple[bytes, ...] = ()  # members that the neighbour sees at the same IP address as us
     answer_due_at: float = -math.inf  # deadline of our pending request for its neighbour list
     list_backoff: Backoff = field(default_factory=lambda: Backoff(LIST_INTERVAL_FIRST_S))  # spaces our list requests
@@ -138,9 +138,9 @@ class Introductions:
     def is_punching(self, peer: bytes, address: str) -> bool:
         return peer in self._attempts and self._attempts[peer].address == address
 
-    def listed(self) -> set[bytes]:
+    def introducible_members(self) -> set[bytes]:
         """Return the members to which some neighbour can introduce us."""
-        return {peer for neighbour in self._neighbours.values() for peer in neighbour.listed}
+        return {peer for neighbour in self._neighbours.values() for peer in neighbour.introducible_members}
 
     def shares_our_router(self, peer: bytes) -> bool:
         """Return whether a neighbour sees `peer` at our IP address. Few routers allow hole punching in that case."""
@@ -154,7 +154,9 @@ class Introductions:
         neighbours = (neighbour for key, neighbour in self._neighbours.items() if self._membership.is_alive(key))
         if any(neighbour.list_backoff.until == -math.inf or now < neighbour.answer_due_at for neighbour in neighbours):
             return False
-        return peer not in self._attempts and peer not in self.listed() and not self.shares_our_router(peer)
+        return (
+            peer not in self._attempts and peer not in self.introducible_members() and not self.shares_our_router(peer)
+        )
 
     def may_reach(self, peer: bytes, now: float) -> bool:
         """Return whether an introduction to `peer` may still succeed.
@@ -166,7 +168,10 @@ class Introductions:
             return True
         if peer in self._backoff_by_failed_peer or now < self._next_request_at:
             return False
-        return any(peer in neighbour.listed or now < neighbour.answer_due_at for neighbour in self._neighbours.values())
+        return any(
+            peer in neighbour.introducible_members or now < neighbour.answer_due_at
+            for neighbour in self._neighbours.values()
+        )
 
     # -- Inputs --------------------------------------------------------------------------------------
 
@@ -242,13 +247,13 @@ class Introductions:
         effects: list[Effect] = []
         for peer, neighbour in self._neighbours.items():
             if now >= neighbour.list_backoff.until and self._membership.is_alive(peer):
-                neighbour.listed = ()
+                neighbour.introducible_members = ()
                 neighbour.answer_due_at = now + ANSWER_WITHIN_S
                 neighbour.list_backoff.fail(now, LIST_INTERVAL_MAX_S)
                 effects.append(Send(peer, msg.NeighboursRequest()))
         return effects
 
-    def draw(self, is_wanted: Callable[[bytes], bool], now: float) -> list[bytes]:
+    def shuffled_candidates(self, is_wanted: Callable[[bytes], bool], now: float) -> list[bytes]:
         """Return the wanted members to which we could be introduced now, in random order.
 
         Members with few links come last, because having few links suggests that their router prevents hole punching.
@@ -257,18 +262,22 @@ class Introductions:
             return []
         members = self._membership.members
         candidates = sorted(
-            peer for peer in self.listed() if peer in members and is_wanted(peer) and self._may_try_peer(peer, now)
+            peer
+            for peer in self.introducible_members()
+            if peer in members and is_wanted(peer) and self._may_try_peer(peer, now)
         )
         self._rng.shuffle(candidates)
         return sorted(
             candidates, key=lambda peer: (peer in self._backoff_by_failed_peer, members[peer].status.links <= LINKS_FEW)
         )
 
-    def ask_for(self, peer: bytes, now: float) -> list[Effect]:
+    def request_introduction(self, peer: bytes, now: float) -> list[Effect]:
         """Request an introduction to `peer`, if a neighbour lists it and the back-off and rate limits allow it."""
         if not self._may_try_peer(peer, now) or not self._may_request_introduction(now):
             return []
-        common_neighbours = [key for key, neighbour in self._neighbours.items() if peer in neighbour.listed]
+        common_neighbours = [
+            key for key, neighbour in self._neighbours.items() if peer in neighbour.introducible_members
+        ]
         candidates = [
             key
             for key in common_neighbours
@@ -298,7 +307,7 @@ class Introductions:
 
     def _on_list(self, peer: bytes, message: msg.Neighbours) -> None:
         neighbour = self._neighbours[peer]
-        neighbour.listed = message.members
+        neighbour.introducible_members = message.members
         neighbour.members_at_our_ip = message.at_your_ip
         neighbour.answer_due_at = -math.inf
         for wanted, attempt in list(self._attempts.items()):
@@ -369,14 +378,14 @@ class Introductions:
             return [Emit("introduction_refused", fields | {"code": refusal})]
         self._accepted_introductions.add(introducer, now)
         self._membership.late_refutations.has_nat_members = True
-        until = now + PUNCH_S + DIAL_TIMEOUT_S
+        until = now + PUNCH_DURATION_S + DIAL_TIMEOUT_S
         self._attempts[peer] = _Attempt(introducer, until, attempt is not None, message.address)
         return [Emit("introduced", fields), Punch(peer, message.address, message.dials)]
 
     def _refusal_code(self, introducer: bytes, message: msg.Introduction, now: float) -> str:
         if message.peer == self._membership.key or message.peer in self._membership.banned:
             return "NO_MEMBER"
-        if not is_numeric(message.address) or is_forbidden(message.address, self._own_addresses()):
+        if not is_ip_and_port(message.address) or is_forbidden(message.address, self._own_addresses()):
             return "CANNOT_DIAL"
         punches = sum(bool(attempt.address) for attempt in self._attempts.values())
         is_rate_limited = (

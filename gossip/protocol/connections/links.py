@@ -31,7 +31,7 @@ from gossip.protocol.interface.bookkeeping import Backoff, put_newest
 from gossip.protocol.interface.events import Dial, Effect, Emit, HangUp, Send
 from gossip.protocol.interface.messages import MembersRequest, Neighbours, Parting, State, Update
 from gossip.protocol.interface.routes import Route, direct_addresses_in, parse_meeting_point
-from gossip.protocol.interface.wire_events import DIAL_TIMEOUT_S, REPLACED, LinkUp, ShutOut
+from gossip.protocol.interface.wire_events import DIAL_TIMEOUT_S, REPLACED_REASON, LinkUp, ShutOut
 from gossip.protocol.members.member import LINKS_FEW
 from gossip.protocol.members.membership import Member, Membership
 
@@ -42,7 +42,7 @@ CHECK_EVERY_S = 0.5  # time between two checks whether to dial or to close a lin
 # If two nodes can reach each other, the node with the lower key dials first, and the other node waits this long.
 # Without this rule, every pair in a small swarm would open two connections. A node with fewer than LINKS_FEW links does
 # not wait, because a joining node needs a second member to download the model from.
-GRACE_S = 2.0
+SECOND_DIALER_DELAY_S = 2.0
 DIAL_CANDIDATES = 64  # size of the random sample of members from which peers to dial are chosen
 # Wait before a peer is dialed again after a failure: doubles each time, up to the maximum.
 RETRY_FIRST_S = 0.5
@@ -50,7 +50,7 @@ RETRY_MAX_S = 30.0
 LOST_PEER_DIAL_INTERVAL_S = 2.0  # time between two dials to lost peers, however many there are
 DEPARTED_SEED_RETRY_S = 180.0  # time between dials to a seed that has left, in case the seed is restarted
 # A short TCP connect timeout, used if the peer has another address to try or will be redialed soon.
-CONNECT_QUICKLY_S = 1.0
+SHORT_CONNECT_TIMEOUT_S = 1.0
 # A repeated refusal by the same peer is logged again only after this long.
 REFUSAL_LOG_INTERVAL_S = 600.0
 LOGGED_REFUSALS_MAX = 1_024
@@ -104,7 +104,7 @@ class Links:
         self._next_lost_peer_dial_at = 0.0
 
     @property
-    def relayed(self) -> int:
+    def relayed_count(self) -> int:
         """How many of our links a meeting point relays."""
         return sum(self._routes[peer] == Route.RELAYED for peer in self.up)
 
@@ -141,7 +141,7 @@ class Links:
         self._seeds[peer] = address
         return [] if peer in self.up or peer in self._dialing else [self._dial(peer, address)]
 
-    def seek(self, peers: Iterable[bytes], now: float) -> list[Effect]:
+    def connect_to_members(self, peers: Iterable[bytes], now: float) -> list[Effect]:
         """Connect to specific members, even if we have LINKS_WANTED links already. The back-off still applies."""
         effects: list[Effect] = []
         for peer in peers:
@@ -149,8 +149,8 @@ class Links:
             retry = self._retry.get(peer)
             if self._needs_introduction(peer):
                 effects += self.introductions.ask_for_lists(now)
-                effects += self.introductions.ask_for(peer, now)
-            address = self._addresses(member, now)
+                effects += self.introductions.request_introduction(peer, now)
+            address = self._addresses_to_dial(member, now)
             may_dial = retry is None or retry.wait_s == RETRY_FIRST_S or now >= retry.until
             if address and may_dial and self._may_be_dialed(peer):
                 effects.append(self._dial(peer, address))
@@ -208,7 +208,7 @@ class Links:
         self._back_off(peer, now)
         self._most_recent_peer = peer
         effects: list[Effect] = [Emit("link_down", {"peer": peer.hex()[:8], "reason": reason})]
-        return effects + self._duplicate_keys.on_replaced(peer, now) if reason == REPLACED else effects
+        return effects + self._duplicate_keys.on_replaced(peer, now) if reason == REPLACED_REASON else effects
 
     def is_disconnect_unexpected(self, peer: bytes) -> bool:
         """Return whether `peer` is linked and has not announced a disconnect. Call this before `on_link_down`."""
@@ -253,7 +253,7 @@ class Links:
             self._split_detection.on_tick(now, self.up) + self.reachability.on_tick(now) + self._partition.on_tick(now)
         )
         for peer, address in self._partition.next_to_dial(self._dialable_peers(self._partition.addresses()), now):
-            effects.append(self._dial(peer, address, CONNECT_QUICKLY_S))
+            effects.append(self._dial(peer, address, SHORT_CONNECT_TIMEOUT_S))
         if now >= self._next_lost_peer_dial_at:
             for peer, address in self._peers_due_for_dial(self._lost_peers(), now)[:1]:
                 self._next_lost_peer_dial_at = now + LOST_PEER_DIAL_INTERVAL_S
@@ -289,7 +289,7 @@ class Links:
         """
         if self.up or self._most_recent_peer is None or not self._membership.is_alive(self._most_recent_peer):
             return []
-        return self.seek([self._most_recent_peer], now) if self._any_needs_introduction() else []
+        return self.connect_to_members([self._most_recent_peer], now) if self._any_needs_introduction() else []
 
     def _any_needs_introduction(self) -> bool:
         return any(self._needs_introduction(member.key) for member in self._membership.members.alive())
@@ -304,9 +304,11 @@ class Links:
         avoids_full_peers = undialable_count > 0 and len(self.up) >= LINKS_FEW
         eligible = [m for m in sample if not (avoids_full_peers and now < self._full_until.get(m.key, now))]
         may_relay = missing_links > 0 and (len(self.up) < LINKS_FEW or not self.introductions.pending_count)
-        candidates = self._peers_due_for_dial(((m.key, self._addresses(m, now, may_relay)) for m in eligible), now)
+        candidates = self._peers_due_for_dial(
+            ((m.key, self._addresses_to_dial(m, now, may_relay)) for m in eligible), now
+        )
         # Prefer members to which we can be introduced if the dial fails.
-        if introducible := self.introductions.listed():
+        if introducible := self.introductions.introducible_members():
             candidates.sort(key=lambda entry: (self._needs_introduction(entry[0]), entry[0] not in introducible))
         count = max(0, missing_links - len(self._dialing))
         effects += [self._dial(peer, address) for peer, address in candidates[:count]]
@@ -318,8 +320,8 @@ class Links:
         if not count or not self._any_needs_introduction():
             return []
         effects = introductions.ask_for_lists(now)
-        for peer in introductions.draw(self._needs_introduction, now)[:count]:
-            request = introductions.ask_for(peer, now)
+        for peer in introductions.shuffled_candidates(self._needs_introduction, now)[:count]:
+            request = introductions.request_introduction(peer, now)
             if request and self._rotates_by_introduction:
                 self._rotates_by_introduction = False
                 self._replacement_peer = peer
@@ -347,10 +349,10 @@ class Links:
         has_public_address = any(candidate and not is_private(candidate) for candidate in addresses.split(","))
         return has_public_address or self.introductions.has_outside_neighbour
 
-    def _addresses(self, member: Member, now: float, may_relay: bool = True) -> str:
+    def _addresses_to_dial(self, member: Member, now: float, may_relay: bool = True) -> str:
         """Return the addresses at which to dial a member. Omit meeting points while an introduction may succeed."""
-        is_on_our_lan = member.first_address and self.introductions.shares_our_router(member.key)
-        addresses = member.first_address if is_on_our_lan else member.address
+        is_on_our_lan = member.original_addresses and self.introductions.shares_our_router(member.key)
+        addresses = member.original_addresses if is_on_our_lan else member.address
         direct = ",".join(direct_addresses_in(addresses))
         if direct == addresses or (may_relay and not self.introductions.may_reach(member.key, now)):
             return addresses
@@ -364,7 +366,7 @@ class Links:
         self._dialing[peer] = address
         if parse_meeting_point(address):
             return Dial(peer, address, DIAL_TIMEOUT_S)
-        return Dial(peer, address, CONNECT_QUICKLY_S if len(choices) > 1 else connect_s)
+        return Dial(peer, address, SHORT_CONNECT_TIMEOUT_S if len(choices) > 1 else connect_s)
 
     def _lost_peers(self) -> list[tuple[bytes, str]]:
         """Return (key, address) of dead members, which may only be unreachable, and of unknown or departed seeds."""
@@ -394,7 +396,7 @@ class Links:
         if self._membership.members.state_of(peer) == State.LEFT:
             return _Retry(DEPARTED_SEED_RETRY_S, until=now + DEPARTED_SEED_RETRY_S)
         peer_dials_first = bool(self._membership.address) and peer < self._membership.key and len(self.up) >= LINKS_FEW
-        return _Retry(RETRY_FIRST_S, until=now + (GRACE_S if peer_dials_first else 0.0))
+        return _Retry(RETRY_FIRST_S, until=now + (SECOND_DIALER_DELAY_S if peer_dials_first else 0.0))
 
     def _back_off(self, peer: bytes, now: float) -> None:
         """Delay the next dial to `peer` by exponential back-off.

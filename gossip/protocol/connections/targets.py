@@ -26,7 +26,7 @@ def parse_ip_address(address: str) -> Ip | None:
     return getattr(ip, "ipv4_mapped", None) or ip
 
 
-def is_numeric(address: str) -> bool:
+def is_ip_and_port(address: str) -> bool:
     """Return whether `address` is exactly IP:PORT. An IPv6 address must be in brackets and name no interface."""
     host, _, port = address.rpartition(":")
     if parse_ip_address(address) is None or not (port.isascii() and port.isdigit() and 0 < int(port) < 2**16):

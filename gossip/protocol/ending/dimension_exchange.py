@@ -57,7 +57,7 @@ class DimensionExchange:
         return self._keys[partner_rank] if partner_rank < len(self._keys) else None
 
     @property
-    def is_first(self) -> bool:
+    def starts_exchange(self) -> bool:
         """Whether this node, and not its partner, begins the exchange of this round."""
         return self.is_over or not (self._rank >> (self.round % self._dimensions)) & 1
 

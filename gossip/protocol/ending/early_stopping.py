@@ -25,7 +25,7 @@ from gossip.protocol.interface.wire_events import LinkUp
 from gossip.protocol.members.member import is_alive_with_model
 from gossip.protocol.members.membership import Membership
 
-CONVERGED = "the common model has stopped improving"
+CONVERGED_REASON = "the common model has stopped improving"
 COOLDOWN_SHARE = 1 / 3  # length of the cooldown, as a fraction of the run before it
 SPEED_UP_MIN = 2.0  # minimum speed-up of the schedule, for a cooldown that begins late in the run
 # A plateau is detected by comparing two windows: the latest quarter of the evaluations, and the quarter before it. Each

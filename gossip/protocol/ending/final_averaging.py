@@ -29,7 +29,7 @@ from gossip.protocol.interface.events import AnswerReady, Mixed
 from gossip.protocol.interface.messages import Phase, State
 from gossip.protocol.members.membership import Member, Membership, is_alive_with_model
 
-BODY_BYTES = 890_000  # maximum size of the parameters in one offer
+OFFER_BYTES_MAX = 890_000  # maximum size of the parameters in one offer
 FINE_BITS = 8  # bits per parameter if the usual quantisation is too coarse for the models to agree
 EXCHANGE_EVERY_S = 0.05  # interval at which a node checks whether to start an exchange
 # The mean time between the exchanges that a node starts, in round trips, and its maximum in seconds. Overlapping
@@ -42,7 +42,7 @@ SPACING_MAX_S = 0.5
 # If exchanges were small and frequent during training, one offer per node brings the accuracies of eight nodes within
 # 0.1 percentage points. The minimum is higher because a lost message would leave a node without any exchange. Nodes
 # that exchanged only every 32 steps are 0.3 points apart after two offers, and 0.1 points after ten.
-EXCHANGES = 2
+EXCHANGES_MIN = 2
 EXCHANGES_MAX = 10
 # Relative distance |x - y| / |x| below which two models agree. Non-IID data need a low threshold. Three members that
 # trained on different digits ended up to 5 points of accuracy apart with a threshold of 0.1, and still lost 1 point
@@ -91,8 +91,8 @@ class FinalAveraging:
         self.is_cut_short = False  # whether the time limit was reached before the models agreed
         # Whether the members download each other's models instead of exchanging. The trainer then computes the mean
         # (loop/means.py) and calls `release`.
-        self.by_download = is_streamed
-        self.is_in_pieces = False  # whether the members average in pieces, because a connection is slow
+        self.averages_by_download = is_streamed
+        self.averages_in_pieces = False  # whether the members average in pieces, because a connection is slow
         self._is_complete = False
         self._has_trainer_computed_mean = False  # whether `release` has been called
         self._averaged_at = -math.inf
@@ -139,7 +139,7 @@ class FinalAveraging:
         """Starts the final averaging. `step_s` is the duration of one of our training steps."""
         self.began_at = self._next_check_at = now
         statuses = [member.status for member in self._membership.alive() if is_alive_with_model(member)]
-        self.by_download = self.would_download()
+        self.averages_by_download = self.would_download()
         peer_step_times = [status.run_s / status.step for status in statuses if status.step > 0]
         self._step_s = max(step_s, min(PEER_STEP_RATIO_MAX * step_s, max(peer_step_times, default=0.0)))
 
@@ -147,7 +147,7 @@ class FinalAveraging:
         """Returns whether the current members would average by downloading each other's models, not by exchanges."""
         statuses = [member.status for member in self._membership.alive() if is_alive_with_model(member)]
         all_support_download = all(status.reads_differences for status in (self._membership.status, *statuses))
-        return self.by_download or (all_support_download and len(statuses) < DOWNLOADING_MEMBERS_MAX)
+        return self.averages_by_download or (all_support_download and len(statuses) < DOWNLOADING_MEMBERS_MAX)
 
     def release(self) -> None:
         """Allows this node to leave: the trainer has computed the mean, and no longer needs the other members."""
@@ -157,19 +157,19 @@ class FinalAveraging:
         """Switches to averaging in pieces if a member's link is slow. The choice is final once nobody trains."""
         if self._exchanges_at_training_end is None:
             statuses = (self._membership.status, *(member.status for member in self._membership.alive()))
-            self.is_in_pieces = all_support_pieces and any(status.has_slow_link for status in statuses)
+            self.averages_in_pieces = all_support_pieces and any(status.has_slow_link for status in statuses)
 
     def on_exchanged(self, peer: bytes, result: AnswerReady | Mixed, now: float) -> None:
         """Records the result of an exchange: a peer's offer that we answered, or our own final-averaging offer."""
         has_answered = isinstance(result, AnswerReady)
-        if self.is_in_pieces and self.has_begun:
+        if self.averages_in_pieces and self.has_begun:
             # `result.offered` is the fraction of the model in the offer, and `result.failed` counts its failed blocks.
             done_share = result.offered * (1 - (1 - FAILED_BLOCK_WEIGHT) * result.failed / result.blocks)
             self._on_piece(peer, done_share, now, has_answered)
             return
         if result.failed < result.blocks:
             self.on_averaged(peer, now, has_answered)
-        self.on_read(peer, result.blocks, result.failed)
+        self.record_failed_blocks(peer, result.blocks, result.failed)
         if not has_answered:
             self.on_mixed(result.distance, result.blocks, result.failed)
 
@@ -201,7 +201,7 @@ class FinalAveraging:
             if has_answered:
                 self._answered_at = now
 
-    def on_read(self, peer: bytes, blocks: int, failed: int) -> None:
+    def record_failed_blocks(self, peer: bytes, blocks: int, failed: int) -> None:
         """Records the number of failed blocks in an exchange with `peer`, whichever side began it.
 
         An offer can be decoded only if the two models are within its quantisation range, and these ranges shrink as the
@@ -235,7 +235,7 @@ class FinalAveraging:
         self._distance = distance if failed < FAILED_SHARE_MAX * blocks else math.inf
         self._has_failed_blocks = failed > RESIDUAL_FAILURES_MAX * blocks
 
-    def exchange_is_due(self, now: float) -> bool:
+    def is_exchange_check_due(self, now: float) -> bool:
         """Returns True once every EXCHANGE_EVERY_S. The caller should then call `is_over` and `should_exchange`."""
         if now < self._next_check_at:
             return False
@@ -244,20 +244,20 @@ class FinalAveraging:
 
     def should_exchange(self, round_trip_s: float, jitter: float, now: float) -> bool:
         """Returns whether an exchange should begin now. `jitter` is a random number in [0, 1)."""
-        if self.by_download or self._is_complete:
+        if self.averages_by_download or self._is_complete:
             return False
         spacing_s = min(SPACING_ROUND_TRIPS * round_trip_s, SPACING_MAX_S)
         self._round_trip_s = round_trip_s
         # Delay the first exchange, so that the other members can stop training and a plan can be made.
         if self._exchange_at is None:
             self._exchange_at = now + SPACING_MAX_S * (0.5 + jitter)
-        if self.is_in_pieces:
+        if self.averages_in_pieces:
             return self._is_piece_due(now)
         if self._plan:
             if self._round < self._plan.round:
                 self._round = self._plan.round
                 self._exchange_at += spacing_s
-            wait_s = 0.0 if self._plan.is_first else self._overdue_s
+            wait_s = 0.0 if self._plan.starts_exchange else self._overdue_s
             return not self._plan.is_over and now >= self._exchange_at + wait_s
         if now < self._exchange_at:
             return False
@@ -272,7 +272,7 @@ class FinalAveraging:
         if self._plan is None:
             return self._exchanges_at_training_end is not None
         is_overdue = now - max(self._averaged_at, self._exchange_at or 0.0) >= self._overdue_s
-        self._sends_offers = self._plan.is_first or self._sends_offers or is_overdue
+        self._sends_offers = self._plan.starts_exchange or self._sends_offers or is_overdue
         return self._sends_offers and not self._plan.is_over
 
     def piece(self, default_share: float, in_flight: float) -> float:
@@ -298,21 +298,21 @@ class FinalAveraging:
 
     def _do_models_agree(self, linked: Iterable[bytes], now: float) -> bool:
         """Returns whether all partners have stopped training and agree with our model, or waiting is pointless."""
-        if not self.has_begun or self.by_download:
+        if not self.has_begun or self.averages_by_download:
             return self.has_begun and self._has_trainer_computed_mean
         others = self._membership.alive()
         timeout_s = AVERAGING_TIMEOUT_S + self._step_s + TIMEOUT_PER_EXCHANGE_S * (self.exchanges - 1)
-        if self.is_in_pieces and self._plan:  # allow time to send the offers ourselves if the partner is silent
+        if self.averages_in_pieces and self._plan:  # allow time to send the offers ourselves if the partner is silent
             timeout_s += self._overdue_s
         if all(member.status.phase == Phase.DONE for member in others):
             return True
-        if self.is_in_pieces and self._exchanges_at_training_end is None and now - self.began_at > timeout_s:
+        if self.averages_in_pieces and self._exchanges_at_training_end is None and now - self.began_at > timeout_s:
             # Begin without the members that still train.
             self._exchanges_at_training_end = self._completed_exchanges
             self._averaged_at = now
         # If the model needs several exchanges, each successful exchange restarts the timeout. This cannot go on
         # forever, because a plan has a fixed number of exchanges.
-        needs_one_exchange = self.exchanges == 1 and not self.is_in_pieces
+        needs_one_exchange = self.exchanges == 1 and not self.averages_in_pieces
         if now - self.began_at > timeout_s and (needs_one_exchange or now - self._averaged_at > timeout_s):
             self.is_cut_short = (
                 bool(self._plan) or self.averaged < self.exchanges or self._distance >= AGREEMENT_DISTANCE
@@ -325,16 +325,16 @@ class FinalAveraging:
         self._no_partner_since = math.inf if partners else min(self._no_partner_since, now)
         if not partners:
             return now - self._no_partner_since >= NO_PARTNER_TIMEOUT_S
-        waits_for_training_partners = self._exchanges_at_training_end is None or not self.is_in_pieces
+        waits_for_training_partners = self._exchanges_at_training_end is None or not self.averages_in_pieces
         if waits_for_training_partners and any(member.status.phase != Phase.SETTLING for member in partners.values()):
             return False
         if self._exchanges_at_training_end is None:
             self._exchanges_at_training_end = self._completed_exchanges
             if len(partners) == sum(map(self._must_agree_with, others)) and not self._membership.status.is_ignored:
-                rounds = 1 if self.is_in_pieces else ROUNDS_MIN
+                rounds = 1 if self.averages_in_pieces else ROUNDS_MIN
                 self._plan = DimensionExchange(self._membership.key, partners, self.exchanges, rounds)
                 self._exchange_at = now
-        if self.is_in_pieces:
+        if self.averages_in_pieces:
             return self._are_pieces_done(partners, now)
         are_partners_decodable = self._undecodable_peers.isdisjoint(partners)
         if self._plan:
@@ -344,7 +344,7 @@ class FinalAveraging:
             if self._plan.is_over and self._plan.is_exact and self._distance < math.inf and are_partners_decodable:
                 return now - self._answered_at >= LINGER_S + 2 * self._round_trip_s
             self._plan = None
-        rounds = EXCHANGES if self._distance < AGREEMENT_DISTANCE and not self._has_failed_blocks else EXCHANGES_MAX
+        rounds = EXCHANGES_MIN if self._distance < AGREEMENT_DISTANCE and not self._has_failed_blocks else EXCHANGES_MAX
         rounds = rounds if are_partners_decodable else 2 * EXCHANGES_MAX
         return self._completed_exchanges - self._exchanges_at_training_end >= rounds * self.exchanges
 
@@ -367,7 +367,7 @@ class FinalAveraging:
             partner = self._plan.partner
             share = self._averaged_share_by_peer[partner]
             is_linked = partner in partners
-            if is_linked and share < (1.0 - ROUNDING_TOLERANCE if plan.is_first else ANSWERED_SHARE):
+            if is_linked and share < (1.0 - ROUNDING_TOLERANCE if plan.starts_exchange else ANSWERED_SHARE):
                 return False
             # A partner may have left because, by its own count of the pieces, the round was complete. So keep the plan
             # if most of the round was done.
@@ -378,14 +378,14 @@ class FinalAveraging:
         if self._plan and self._plan.is_exact:
             return now - self._answered_at >= LINGER_S + 2 * self._round_trip_s
         self._plan = None
-        return self._completed_exchanges - (self._exchanges_at_training_end or 0.0) >= EXCHANGES * self.exchanges
+        return self._completed_exchanges - (self._exchanges_at_training_end or 0.0) >= EXCHANGES_MIN * self.exchanges
 
 
 def is_link_slow(bytes_per_s: float, parameters: int, bits: int) -> bool:
     """Returns whether a link is too slow for offers of the whole model at `bits` per parameter."""
-    return min(BODY_BYTES, parameters * bits / 8) > SLOW_OFFER_S * bytes_per_s
+    return min(OFFER_BYTES_MAX, parameters * bits / 8) > SLOW_OFFER_S * bytes_per_s
 
 
-def exchanges_for(parameters: int, bits: int) -> int:
+def exchanges_per_model(parameters: int, bits: int) -> int:
     """Returns how many exchanges the whole model takes."""
-    return max(1, math.ceil(parameters * bits / 8 / BODY_BYTES))
+    return max(1, math.ceil(parameters * bits / 8 / OFFER_BYTES_MAX))

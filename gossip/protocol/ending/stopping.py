@@ -19,7 +19,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from gossip.protocol.interface.messages import Phase, State
-from gossip.protocol.members.member import TRAINED, Member, is_alive_with_model
+from gossip.protocol.members.member import PHASES_WITH_MODEL, Member, is_alive_with_model
 from gossip.protocol.members.membership import Membership
 
 ENDED_BY_MAJORITY = "most members have ended the run"
@@ -116,7 +116,7 @@ def _direct_vote(member: Member, now: float) -> bool | None:
     report = member.report
     if report is None or now - member.report_at > VOTE_TTL_S or member.state == State.DEAD:
         return None
-    if report.phase in TRAINED:
+    if report.phase in PHASES_WITH_MODEL:
         return report.wants_end or report.phase == Phase.SETTLING
     # A member that never trained has no vote, since one attacker could join and leave under any number of keys.
     return True if report.phase == Phase.DONE and report.wants_end and member.has_trained else None

@@ -120,7 +120,7 @@ class CongestionWindows:
     def peers(self) -> int:
         return len(self._peer_windows)
 
-    def with_peer(self, peer: bytes) -> CongestionWindow:
+    def peer_window(self, peer: bytes) -> CongestionWindow:
         """Return the window of that peer's connection."""
         return self._peer_windows.get(peer, self._default_window)
 

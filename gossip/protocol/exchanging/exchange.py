@@ -114,7 +114,7 @@ class Exchanges:
         return self.round_trip_s if trip is None else trip.mean_s
 
     @property
-    def share_preparing(self) -> float:
+    def share_being_encoded(self) -> float:
         """The total model fraction in offers that are being encoded. Their bytes are not counted as sent yet."""
         return sum(
             exchange.fraction for exchange in self._initiated.values() if not exchange.sent and not exchange.given_up

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 
 from gossip.protocol.exchanging.config import DEFAULTS, PaceConfig
 from gossip.protocol.exchanging.exchange import OPEN_MAX
-from gossip.protocol.exchanging.momentum import ALWAYS
+from gossip.protocol.exchanging.momentum import UNLIMITED_STEPS
 from gossip.protocol.interface.events import DEFAULT_EXCHANGE_SHARE
 
 OFFER_BYTES_MAX = 1_000_000  # maximum size of an offer
@@ -113,7 +113,9 @@ def decide(
     pace = _limit_to_window(pace, measurements, every_steps, blocks, config)
     # When bandwidth is the limit, all of it goes to parameters, unless the experiment asks for momentum.
     steps_max = (
-        0 if pace.is_bandwidth_limited and measurements.momentum_steps_max < ALWAYS else measurements.momentum_steps_max
+        0
+        if pace.is_bandwidth_limited and measurements.momentum_steps_max < UNLIMITED_STEPS
+        else measurements.momentum_steps_max
     )
     return replace(pace, with_momentum=pace.every_steps <= steps_max)
 

@@ -11,7 +11,7 @@ import sys
 
 from gossip.protocol.exchanging.config import DEFAULTS, PaceConfig
 
-ALWAYS = sys.maxsize  # a limit that no interval between exchanges exceeds, so momentum is always averaged
+UNLIMITED_STEPS = sys.maxsize  # a limit that no interval between exchanges exceeds, so momentum is always averaged
 MOMENTUM_COST = 1.5  # factor by which momentum enlarges an exchange: it adds 2 bits per value in each direction
 
 
@@ -28,7 +28,7 @@ def momentum_steps_max(
     """
     if momentum <= 0.0 or setting == "off" or (setting == "auto" and not scales_rate):
         return 0
-    return ALWAYS if setting == "on" else config.momentum_steps_max
+    return UNLIMITED_STEPS if setting == "on" else config.momentum_steps_max
 
 
 def momentum_setting_error(setting: str, momentum: float, optimizer: str = "sgd") -> str:

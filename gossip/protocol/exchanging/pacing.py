@@ -67,7 +67,7 @@ class PaceSettings(Protocol):
     thresholds: ExchangeConfig
 
 
-def first_period(every_steps: int) -> int:
+def initial_report_period(every_steps: int) -> int:
     """Returns the initial number of steps between the trainer's reports, used until the step time is known."""
     return min(every_steps, 16)
 
@@ -126,10 +126,10 @@ class Pacing:
         self._previous_cpu_s_and_count: tuple[float, int] | None = None
         self._cpu_per_exchange_s = 0.0
         self._was_link_measured = False  # whether the bandwidth was known at the last decision
-        self._report_period = first_period(settings.every_steps)  # steps between the trainer's reports
+        self._report_period = initial_report_period(settings.every_steps)  # steps between the trainer's reports
         self._last_exchange_step = 0
         self._exchanges_in_interval = 0  # exchanges started in the current interval of `every_steps` steps
-        self.is_wanted = False  # whether enough steps have passed for another exchange to start
+        self.wants_exchange = False  # whether enough steps have passed for another exchange to start
         self._reassess_at = -math.inf
         self._retry_at = math.inf
 
@@ -181,7 +181,7 @@ class Pacing:
     def on_steps(self, report: ev.StepsDone, now: float) -> list[Effect]:
         """Handles a report of the trainer: an exchange may be wanted now, and the pace may need a change."""
         if report.steps - self._last_exchange_step >= self.decision.every_steps:
-            self.is_wanted = True
+            self.wants_exchange = True
             self._exchanges_in_interval = 0
         if self.is_measuring_link and self._is_packet_train_overdue(now):
             self._sends_packet_train = False
@@ -241,23 +241,26 @@ class Pacing:
         if len(self._exchanges.open_partners()) >= self.slots:
             return False
         if self.bucket.has_cap:
-            reserved_bytes = self._exchanges.share_preparing * self._offer_bytes * self._momentum_cost
+            reserved_bytes = self._exchanges.share_being_encoded * self._offer_bytes * self._momentum_cost
             if self.bucket.balance(now) < reserved_bytes:
-                self._retry_at = max(now + RETRY_S, self.bucket.free_at(now, reserved_bytes))
+                self._retry_at = max(now + RETRY_S, self.bucket.time_when_available(now, reserved_bytes))
                 return False
         return True
 
     def is_link_busy(self, now: float) -> bool:
         """Returns whether sending anything else now would delay exchanges."""
-        return self.bucket.is_in_debt(now, is_deep=False) or self.windows.queues.local_delay_s(now) > self._busy_queue_s
+        return (
+            self.bucket.is_in_debt(now, beyond_capacity=False)
+            or self.windows.queues.local_delay_s(now) > self._busy_queue_s
+        )
 
-    def share_with(self, peer: bytes) -> float:
+    def share_to_offer(self, peer: bytes) -> float:
         """Returns the share of the model to offer to `peer` now.
 
         On a slow connection, the share adapts to the congestion windows immediately, not only at the next decision.
         """
         blocks = self.decision.blocks
-        window = self.windows.with_peer(peer)
+        window = self.windows.peer_window(peer)
         if self._fixed_blocks is not None:
             return blocks
         if self.is_measuring_link:
@@ -282,7 +285,10 @@ class Pacing:
         A peer that answers slowly is chosen less often, because the offered parameters cannot be offered to another
         peer in the meantime.
         """
-        if self._exchanges.share_in_flight_with(peer) * self._full_exchange_bytes >= self.windows.with_peer(peer).bytes:
+        if (
+            self._exchanges.share_in_flight_with(peer) * self._full_exchange_bytes
+            >= self.windows.peer_window(peer).bytes
+        ):
             return WEIGHT_MIN
         round_trip_s = self._exchanges.round_trip_with(peer)
         if round_trip_s * self.every_s <= 0:
@@ -296,12 +302,12 @@ class Pacing:
         exchanges small, further attempts follow immediately, until the small exchanges add up to one exchange of the
         desired size.
         """
-        self.is_wanted = False
+        self.wants_exchange = False
         for offer in (effect for effect in effects if isinstance(effect, ev.PickBlocks)):
             self._offers_since_moments = 0 if offer.with_momentum else self._offers_since_moments + 1
             self._last_exchange_step = steps
             self._exchanges_in_interval += 1
-            self.is_wanted = self._exchanges_in_interval < self._max_exchanges_per_interval()
+            self.wants_exchange = self._exchanges_in_interval < self._max_exchanges_per_interval()
         return effects
 
     def next_deadline(self) -> float:

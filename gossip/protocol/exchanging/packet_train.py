@@ -13,7 +13,7 @@ from __future__ import annotations
 from itertools import pairwise
 from typing import NamedTuple
 
-from gossip.protocol.exchanging.queueing_delay import signed_s
+from gossip.protocol.exchanging.queueing_delay import ticks_to_signed_s
 
 # Number of offers in the train. Three offers give two gaps, and the smaller gap is used, because jitter or a busy CPU
 # seldom widens both.
@@ -53,6 +53,6 @@ class PacketTrain:
 
 def _gap_s(earlier: Arrival, later: Arrival) -> float:
     """Returns the time between two arrivals; 0 unless the later offer has waited behind the earlier one."""
-    queued_s = signed_s(later.lag - earlier.lag)
+    queued_s = ticks_to_signed_s(later.lag - earlier.lag)
     gap_s = queued_s + later.sent_at - earlier.sent_at
     return gap_s if earlier.peer == later.peer and queued_s >= QUEUED_SHARE_MIN * gap_s > 0 else 0.0

@@ -24,26 +24,26 @@ from dataclasses import dataclass
 from gossip.protocol.exchanging.config import DEFAULTS, CongestionConfig
 from gossip.protocol.interface.bookkeeping import put_newest
 
-STAMPS_PER_S = 10_000  # timestamps count ticks of 0.1 ms
-STAMPS = 2**32  # timestamps wrap around at this value, every five days; only differences are used
-ROUNDING_ERROR_MAX_S = 2 / STAMPS_PER_S  # largest rounding error of two timestamps, in seconds
+TICKS_PER_S = 10_000  # timestamps count ticks of 0.1 ms
+TIMESTAMP_MODULUS = 2**32  # timestamps wrap around at this value, every five days; only differences are used
+ROUNDING_ERROR_MAX_S = 2 / TICKS_PER_S  # largest rounding error of two timestamps, in seconds
 
 PEERS_MAX = 64
 
 
 def stamp(now: float) -> int:
     """Converts our clock's time to the 32-bit timestamp that is sent in a header."""
-    return int(now * STAMPS_PER_S) % STAMPS
+    return int(now * TICKS_PER_S) % TIMESTAMP_MODULUS
 
 
 def lag(sent_at: int, now: float) -> int:
     """Returns the ticks from a peer's timestamp `sent_at` to `now`. The result includes the clock offset."""
-    return (stamp(now) - sent_at) % STAMPS
+    return (stamp(now) - sent_at) % TIMESTAMP_MODULUS
 
 
-def signed_s(ticks: int) -> float:
+def ticks_to_signed_s(ticks: int) -> float:
     """Converts a difference of timestamps to seconds. Values above half of the range wrap around to negative."""
-    return ((ticks + STAMPS // 2) % STAMPS - STAMPS // 2) / STAMPS_PER_S
+    return ((ticks + TIMESTAMP_MODULUS // 2) % TIMESTAMP_MODULUS - TIMESTAMP_MODULUS // 2) / TICKS_PER_S
 
 
 @dataclass(slots=True)
@@ -79,7 +79,7 @@ class _PeerDelays:
     def update(self, outbound: int, inbound: int, now: float) -> tuple[float, float]:
         """Returns the queueing delay in our connection and in the peer's, in seconds, from a round trip's delays."""
         outbound_s, inbound_s = (
-            signed_s(raw - first) for raw, first in zip((outbound, inbound), self.first, strict=True)
+            ticks_to_signed_s(raw - first) for raw, first in zip((outbound, inbound), self.first, strict=True)
         )
         self.min_round_trip_s = min(self.min_round_trip_s, outbound_s + inbound_s)
         outbound_min_s = self.outbound.update(outbound_s, now)
@@ -111,7 +111,7 @@ class QueueingDelay:
         Returns:
             False if the time stamps are impossible. The peer's measurements are then discarded.
         """
-        if not -ROUNDING_ERROR_MAX_S <= signed_s(outbound + inbound) <= round_trip_s + ROUNDING_ERROR_MAX_S:
+        if not -ROUNDING_ERROR_MAX_S <= ticks_to_signed_s(outbound + inbound) <= round_trip_s + ROUNDING_ERROR_MAX_S:
             self.forget(peer)
             return False
         delays = self._peers.get(peer) or _PeerDelays((outbound, inbound), self._config)

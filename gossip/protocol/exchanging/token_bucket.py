@@ -54,14 +54,16 @@ class TokenBucket:
         self._updated_at = now
         return self._balance
 
-    def free_at(self, now: float, required_bytes: float = 0.0) -> float:
+    def time_when_available(self, now: float, required_bytes: float = 0.0) -> float:
         """Returns when the bucket will hold `required_bytes` bytes, if nothing else is sent."""
         balance = self.balance(now) - required_bytes
         return now if balance >= 0 else now - balance / self._refill_bytes_per_s
 
-    def is_in_debt(self, now: float, *, is_deep: bool = True) -> bool:
-        """Returns whether the balance is negative; with `is_deep`, whether the debt exceeds the bucket's capacity."""
-        return self.has_cap and self.balance(now) < (-self.depth_s * self._refill_bytes_per_s if is_deep else 0.0)
+    def is_in_debt(self, now: float, *, beyond_capacity: bool = True) -> bool:
+        """Return whether the balance is negative, or with `beyond_capacity` whether the debt exceeds the capacity."""
+        return self.has_cap and self.balance(now) < (
+            -self.depth_s * self._refill_bytes_per_s if beyond_capacity else 0.0
+        )
 
     def spend(self, body_bytes: int, now: float) -> None:
         """Deducts a payload that is being sent."""

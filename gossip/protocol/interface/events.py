@@ -71,7 +71,7 @@ class AllAreReady:
 
 # Default fraction of the model that is exchanged per step. Used in estimates, and in simulations without a model.
 DEFAULT_EXCHANGE_SHARE = 0.05
-NON_IID_FROM = 0.5  # data are reported as non-IID if the estimated heterogeneity (0 to 1) is at least this value
+NON_IID_THRESHOLD = 0.5  # data are reported as non-IID if the estimated heterogeneity (0 to 1) is at least this value
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +97,7 @@ class StepsDone:
 
     @property
     def is_non_iid(self) -> bool:
-        return self.heterogeneity >= NON_IID_FROM
+        return self.heterogeneity >= NON_IID_THRESHOLD
 
 
 @dataclass(frozen=True, slots=True)
@@ -420,7 +420,7 @@ class CompareDonors:
 
 
 @dataclass(frozen=True, slots=True)
-class TakeFragments:
+class BeginModelDownload:
     """Prepare for a download of the swarm's model, and discard the fragments of any earlier download."""
 
 
@@ -447,7 +447,7 @@ class Evaluate:
 
 
 @dataclass(frozen=True, slots=True)
-class TakeShared:
+class AddSharedSamples:
     """Add samples shared by another member to the training data.
 
     `parcel` holds the serialised images, followed by their labels.
@@ -521,7 +521,7 @@ class Finish:
 Effect = (
     Dial | TryAddress | HangUp | ShutOut | Send | SendPayload | Vouch | StartTraining | StopTraining | SetProgress
     | SetLearningRate | SetRateScale | SetPeriod | SetBatch | PickBlocks | Respond | Apply | GiveUp | Forget
-    | ReadFragment | LoadFragment | CompareDonors | TakeFragments | AcceptFragments | DropFragments | Evaluate
-    | TakeShared | TakeSnapshot | RetainClasses
+    | ReadFragment | LoadFragment | CompareDonors | BeginModelDownload | AcceptFragments | DropFragments | Evaluate
+    | AddSharedSamples | TakeSnapshot | RetainClasses
     | SaveCheckpoint | PrepareAuditEvidence | MeasureTraffic | Emit | Finish | ChunkEffect | RevertToCommon | Punch
 )  # fmt: skip

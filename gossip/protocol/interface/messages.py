@@ -42,7 +42,7 @@ HEADER_BYTES_MAX = 256
 BODY_BYTES_MAX = 1 << 20
 # Length of a link's send queue. libzmq counts messages instead of bytes, so a link buffers at most this many bodies.
 # When the queue is full, `send` returns False. 32 lets a burst of small messages through.
-QUEUE_MESSAGES = 32
+SEND_QUEUE_MESSAGES_MAX = 32
 CHUNKS_MAX = 100_000  # maximum number of chunks in a data set
 # Size limits of the fields of `Status` that describe a user's model.
 UNFROZEN_BYTES_MAX = 64
@@ -53,12 +53,12 @@ SHORT_KEY_BYTES = 4  # length of the key prefix that identifies an ignored membe
 IGNORED_MAX = 6  # maximum number of ignored members that a status lists
 PIECE_BYTES = 1 << 15  # size of a piece. Sending one piece delays an exchange by 26 ms at 10 Mbit/s
 SHARED_BYTES_MAX = 16 << 20  # maximum size of a *parcel*, the serialised samples that one member shares
-SHARED_MAX = 224  # maximum number of members that share samples
+SHARING_MEMBERS_MAX = 224  # maximum number of members that share samples
 DIGEST_BYTES = 16
 START_DIGEST_BYTES = 8  # size of the digests in `FragmentRequest.start` and `Status.final_mean`
 # Maximum number of contributors in a Thanks message. At up to 226 bytes each, they fill 50,624 of the 65,536 bytes of a
 # control message.
-HELPERS_MAX = 224
+CONTRIBUTORS_MAX = 224
 NAME_CHARS_MAX = 40  # maximum length of a user's display name
 VERSION_CHARS_MAX = 16  # maximum length of a package version, such as 0.4.0
 # The update rule (averaging algorithm) and the codec that are assumed for nodes of version 0.4.0 and older, whose
@@ -455,7 +455,7 @@ class SharedList:
 
     def __post_init__(self) -> None:
         _require(len(self.class_sums) in (0, DIGEST_BYTES), "invalid digest or size of a parcel")
-        _require(len(self.parcels) <= SHARED_MAX, "too many parcels")
+        _require(len(self.parcels) <= SHARING_MEMBERS_MAX, "too many parcels")
         for digest, size in self.parcels:
             _require(len(digest) == DIGEST_BYTES and 0 < size <= SHARED_BYTES_MAX, "invalid digest or size of a parcel")
 
@@ -505,7 +505,7 @@ class Thanks:
     signature: bytes = b""  # made with the key `signer`, so that third parties can verify the statement later
 
     def __post_init__(self) -> None:
-        _require(len(self.helpers) <= HELPERS_MAX, "too many helpers")
+        _require(len(self.helpers) <= CONTRIBUTORS_MAX, "too many helpers")
         _require(len(self.signer) in (0, KEY_BYTES), f"a key has {KEY_BYTES} bytes")
         _require(len(self.signature) in (0, SIGNATURE_BYTES), f"a signature has {SIGNATURE_BYTES} bytes")
         _require(is_name(self.name) and all(is_name(helper[1]) for helper in self.helpers), "not a name")

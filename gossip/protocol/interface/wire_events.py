@@ -11,11 +11,11 @@ from dataclasses import dataclass, field
 from gossip.protocol.interface.messages import Greeting
 from gossip.protocol.interface.routes import Route
 
-REPLACED = "replaced by a newer connection"  # reason of a LinkDown: the same key has connected again
+REPLACED_REASON = "replaced by a newer connection"  # reason of a LinkDown: the same key has connected again
 # Time allowed from the start of a dial until the handshake is complete. It is short enough that a user who joins with
 # wrong credentials or a dead address sees an error within 5 s.
 DIAL_TIMEOUT_S = 3.0
-PUNCH_S = 1.5  # how long both ends of a Punch try to connect
+PUNCH_DURATION_S = 1.5  # how long both ends of a Punch try to connect
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +31,7 @@ class Dial:
 class Punch:
     """Effect: open a link by TCP simultaneous open, while `peer` does the same towards us.
 
-    The node for which `dials` is true starts the handshake, and gets LinkUp or LinkRefused within PUNCH_S +
+    The node for which `dials` is true starts the handshake, and gets LinkUp or LinkRefused within PUNCH_DURATION_S +
     DIAL_TIMEOUT_S. The other node gets LinkUp on success, and no input on failure.
     """
 

@@ -34,7 +34,7 @@ class PeerGreetings:
         if greeting is not None and peer in self._membership.members:  # greetings of clients are not kept
             put_newest(self._disconnected, peer, greeting, GREETINGS_MAX)
 
-    def listed(self, thanks: Mapping[bytes, Thanks]) -> Greetings:
+    def build_reply(self, thanks: Mapping[bytes, Thanks]) -> Greetings:
         """Build the reply to a GreetingsRequest.
 
         Args:

@@ -47,7 +47,7 @@ class LateRefutations:
         lost = [(self._members.get(peer), self._reconnecting_leaves.pop(peer)[1]) for peer in overdue]
         return [(member, reason) for member, reason in lost if member is not None and member.state == State.ALIVE]
 
-    def ask(self, now: float, linked: Iterable[bytes]) -> list[Effect]:
+    def request_refutations(self, now: float, linked: Iterable[bytes]) -> list[Effect]:
         """Send our longest-standing suspicions to a few connected peers, which may have received a refutation."""
         if not self._may_miss_refutations():
             return []
@@ -62,7 +62,7 @@ class LateRefutations:
             Send(peer, News(suspects)) for peer in self._rng.sample(candidates, min(INDIRECT_PROBES, len(candidates)))
         ]
 
-    def correct(self, peer: bytes, updates: Sequence[Update]) -> list[Effect]:
+    def send_missed_refutations(self, peer: bytes, updates: Sequence[Update]) -> list[Effect]:
         """Tell `peer` of the refutations that it has missed."""
         if not self._may_miss_refutations():
             return []

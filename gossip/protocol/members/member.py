@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from gossip.protocol.interface.messages import SCORES_MAX, Phase, Score, State, Status, Update
 from gossip.protocol.interface.routes import direct_addresses_in
 
-TRAINED = (Phase.TRAINING, Phase.PAUSED, Phase.SETTLING)  # the phases in which a member has the swarm's model
+PHASES_WITH_MODEL = (Phase.TRAINING, Phase.PAUSED, Phase.SETTLING)  # the phases in which a member has the swarm's model
 # If a member has at most this many links, its peers avoid closing them. A threshold of 1 would not be safe: two peers
 # may close their links at the same time, or the second link may lead to an equally isolated node behind the same
 # router.
@@ -36,10 +36,10 @@ class Member:
     sends_left: int = 0  # how many more times we will gossip the member's latest change of state
     report: Status | None = None  # the last first-hand status; None if the member left before the end of the run
     report_at: float = 0.0  # when `report` arrived
-    has_trained: bool = False  # whether any first-hand status had a phase in TRAINED
+    has_trained: bool = False  # whether any first-hand status had a phase in PHASES_WITH_MODEL
     # The member's original addresses, if it has stopped advertising some as unreachable. Nodes on the same LAN can
     # still dial them.
-    first_address: str = ""
+    original_addresses: str = ""
     cached_update: Update | None = None  # cached result of `update()`
 
     def __post_init__(self) -> None:
@@ -54,10 +54,10 @@ class Member:
     def set_address(self, address: str) -> None:
         """Update the member's comma-separated addresses. "" means that nobody can dial it."""
         if address != self.address:
-            original = self.first_address or self.address
+            original = self.original_addresses or self.address
             is_withdrawal = not address or set(address.split(",")) < set(original.split(","))
             self.address = address
-            self.first_address = original if is_withdrawal else ""
+            self.original_addresses = original if is_withdrawal else ""
 
     def record_status(self, update: Update, now: float, first_hand: bool) -> bool:
         """Store the status in `update` if it is first-hand or newer than the stored status.
@@ -80,7 +80,7 @@ class Member:
         has_left_before_end = update.state == State.LEFT and update.status.phase != Phase.DONE
         self.report = None if has_left_before_end else update.status
         self.report_at = now
-        self.has_trained |= update.status.phase in TRAINED
+        self.has_trained |= update.status.phase in PHASES_WITH_MODEL
 
     def update(self) -> Update:
         """Return the record (`Update`) that describes this member in gossip messages."""
@@ -123,7 +123,7 @@ class ReportedScores:
 
 def is_alive_with_model(member: Member) -> bool:
     """Return whether the member is alive and has the swarm's model, so that it can average and serve that model."""
-    return member.state <= State.SUSPECT and member.status.phase in TRAINED
+    return member.state <= State.SUSPECT and member.status.phase in PHASES_WITH_MODEL
 
 
 def is_leaf(address: str, status: Status) -> bool:

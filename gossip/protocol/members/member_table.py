@@ -21,9 +21,9 @@ from gossip.protocol.members.member import Member, ReportedScores
 ENDING_PHASES = (Phase.SETTLING, Phase.DONE)
 # Gone members stay in the table for three reasons: their samples still count towards the run's progress, they may
 # return, and peers that believe them alive must be corrected. To bound the table, a gone member is dropped after
-# KEPT_S, unless it is among the GONE_KEPT most recently gone members.
-GONE_KEPT = 1_024
-KEPT_S = 3_600.0
+# GONE_RETENTION_S, unless it is among the GONE_MEMBERS_KEPT most recently gone members.
+GONE_MEMBERS_KEPT = 1_024
+GONE_RETENTION_S = 3_600.0
 
 
 class MemberTable(dict[bytes, Member]):
@@ -202,7 +202,7 @@ class PendingChanges:
 def expired_keys(members: Iterable[Member], now: float, room_for: int = 0) -> list[bytes]:
     """Return the keys of the dead and departed members that can be dropped from the table.
 
-    These are the members beyond the newest GONE_KEPT that have been gone for longer than KEPT_S.
+    These are the members beyond the newest GONE_MEMBERS_KEPT that have been gone for longer than GONE_RETENTION_S.
 
     Args:
         members: All members in the table.
@@ -210,5 +210,5 @@ def expired_keys(members: Iterable[Member], now: float, room_for: int = 0) -> li
         room_for: The minimum number of keys to return. The oldest gone members are included early if necessary.
     """
     gone = sorted((member for member in members if not member.is_alive), key=lambda member: (-member.since, member.key))
-    old = [member.key for member in gone[GONE_KEPT:] if now - member.since > KEPT_S]
+    old = [member.key for member in gone[GONE_MEMBERS_KEPT:] if now - member.since > GONE_RETENTION_S]
     return old if len(old) >= room_for else [member.key for member in gone[-room_for:]]

@@ -24,7 +24,7 @@ from gossip.protocol.interface.events import Effect, Emit, Send
 from gossip.protocol.interface.messages import UPDATES_MAX, Phase, State, Status, Update
 from gossip.protocol.members.late_refutations import LateRefutations
 from gossip.protocol.members.member import Member, is_alive_with_model, is_leaf
-from gossip.protocol.members.member_table import GONE_KEPT, MemberTable, expired_keys
+from gossip.protocol.members.member_table import GONE_MEMBERS_KEPT, MemberTable, expired_keys
 from gossip.protocol.members.probes import (
     INDIRECT_PROBES,
     PROBE_INTERVAL_S,
@@ -201,11 +201,11 @@ class Membership:
             effects += self._suspect_silent_members(now)
             for leaf, reason in self.late_refutations.take_overdue_leaves(now):
                 effects += self._suspect(leaf, now, reason)
-            effects += self.late_refutations.ask(now, linked)
+            effects += self.late_refutations.request_refutations(now, linked)
             # Add jitter: probes of different nodes detect a crash sooner if they are spread out in time.
             self._next_probe_at = now + PROBE_INTERVAL_S * self._rng.uniform(0.8, 1.0)
             effects += self._probe_next(now, linked)
-            self._make_room(now)
+            self._drop_expired_members(now)
         if self._has_new_suspicion:
             self._has_new_suspicion = False
             effects += self.broadcast_updates(linked)
@@ -295,7 +295,7 @@ class Membership:
                 effects += self._add_member(update, now, first_hand=update.key == peer)
             else:
                 effects += self._merge(self.members[update.key], update, now, first_hand=update.key == peer)
-        effects += self.late_refutations.correct(peer, updates)
+        effects += self.late_refutations.send_missed_refutations(peer, updates)
         has_left = any(update.key == peer and update.state == State.LEFT for update in updates)
         return effects if has_left else effects + self._on_contact(peer, now)
 
@@ -347,10 +347,14 @@ class Membership:
         return [Emit("refuted", {"said": State(update.state).name.lower(), "incarnation": self.incarnation})]
 
     def _add_member(self, update: Update, now: float, first_hand: bool) -> list[Effect]:
-        if update.state >= State.DEAD and not first_hand and len(self.members) - self.members.alive_count >= GONE_KEPT:
+        if (
+            update.state >= State.DEAD
+            and not first_hand
+            and len(self.members) - self.members.alive_count >= GONE_MEMBERS_KEPT
+        ):
             return []  # we probably dropped this long-gone member already, so do not add it again
         if len(self.members) >= MEMBERS_KNOWN_MAX:
-            self._make_room(now, room_for=1)
+            self._drop_expired_members(now, room_for=1)
         if len(self.members) >= MEMBERS_KNOWN_MAX:
             return [Emit("members_full", {"peer": update.key.hex()[:8]})]
         # Members that are dead or have left are added too, because their samples count towards the progress.
@@ -428,8 +432,8 @@ class Membership:
         for suspect in self.members.suspects.values():
             suspect.since += late_s
 
-    def _make_room(self, now: float, room_for: int = 0) -> None:
-        for key in expired_keys(self.members.values(), now, room_for) if len(self.members) > GONE_KEPT else ():
+    def _drop_expired_members(self, now: float, room_for: int = 0) -> None:
+        for key in expired_keys(self.members.values(), now, room_for) if len(self.members) > GONE_MEMBERS_KEPT else ():
             del self.members[key]
 
     def _suspect_silent_members(self, now: float) -> list[Effect]:

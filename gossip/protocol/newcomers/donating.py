@@ -20,14 +20,14 @@ from gossip.protocol.interface.messages import FragmentRequest, Header, PayloadK
 from gossip.protocol.members.membership import Membership, is_alive_with_model
 
 JOINERS_MAX = 4  # maximum number of newcomers that are served concurrently; each occupies a *slot*
-# Maximum number of fragments being prepared for one newcomer (this matches joining.WINDOW), and for all newcomers. A
-# fragment has at most 133,600 bytes, so these limits bound the memory to 1.6 MB.
+# Maximum number of fragments being prepared for one newcomer (this matches joining.PENDING_REQUESTS_MAX), and for all
+# newcomers. A fragment has at most 133,600 bytes, so these limits bound the memory to 1.6 MB.
 SERVING_PER_JOINER_MAX = 3
 SERVING_MAX = JOINERS_MAX * SERVING_PER_JOINER_MAX
 # Replaces SERVING_PER_JOINER_MAX if fragments are sent as differences from the initial weights. Such fragments may be
 # as small as 9 kB.
-DIFFERENCES_MAX = 16
-SERVING_DIFFERENCES_MAX = JOINERS_MAX * DIFFERENCES_MAX  # replaces SERVING_MAX for such fragments
+PENDING_DIFFERENCES_MAX = 16
+SERVING_DIFFERENCES_MAX = JOINERS_MAX * PENDING_DIFFERENCES_MAX  # replaces SERVING_MAX for such fragments
 SLOT_IDLE_S = 5.0  # a newcomer loses its slot after this long without a request, or as soon as it starts training
 SUGGESTED_DONORS_MAX = 4  # maximum number of other donors that a refusal suggests
 
@@ -69,7 +69,7 @@ class Donor:
             return [self._refuse(peer, index, "NO_SUCH_FRAGMENT" if is_ready else "NOT_READY")]
         self._release_idle_slots(now)
         has_slot = peer in self._asked_at or len(self._asked_at) < JOINERS_MAX
-        per_peer_limit = DIFFERENCES_MAX if start else SERVING_PER_JOINER_MAX
+        per_peer_limit = PENDING_DIFFERENCES_MAX if start else SERVING_PER_JOINER_MAX
         total_limit = SERVING_DIFFERENCES_MAX if start else SERVING_MAX
         if (
             in_debt

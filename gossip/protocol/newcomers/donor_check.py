@@ -13,8 +13,8 @@ from gossip.protocol.interface.events import DonorLoss, DonorsCompared
 from gossip.protocol.run_state.clock import REPORTS_FOR_MEDIAN_MIN
 from gossip.protocol.run_state.contributions import lower_median
 
-# A loss is clearly worse than a baseline if it exceeds WORSE_FACTOR * baseline + WORSE_LOSS. The offset matters when
-# losses are small. Honest nodes of a non-IID swarm differ a lot: with three classes each, one node's model had a
+# A loss is clearly worse than a baseline if it exceeds WORSE_FACTOR * baseline + WORSE_LOSS_MARGIN. The offset matters
+# when losses are small. Honest nodes of a non-IID swarm differ a lot: with three classes each, one node's model had a
 # loss of 4.28 and another's 0.54, where an untrained model had 2.4.
 #
 # The values were tested with analysis/donor_comparison.py on 380 joins, half of them in the first fifth of a run.
@@ -24,7 +24,7 @@ from gossip.protocol.run_state.contributions import lower_median
 # downloaded from two donors in full. If neither donor is rejected, the copy with the lower loss is kept, which was the
 # bad copy in 23 cases.
 WORSE_FACTOR = 8.0
-WORSE_LOSS = 1.0
+WORSE_LOSS_MARGIN = 1.0
 # Replaces WORSE_FACTOR if losses are measured on the joining node's private data. On a class that the swarm has never
 # seen, an honest model is confidently wrong, and its loss is about the size of its logits, roughly 20. A model scaled
 # by 100 is still detected.
@@ -37,8 +37,8 @@ ERROR_RATE_MARGIN = 0.05
 
 
 def is_clearly_worse(loss: float, baseline: float, factor: float = WORSE_FACTOR) -> bool:
-    """Return whether `loss` is not finite, or exceeds factor * baseline + WORSE_LOSS for a finite baseline."""
-    return not math.isfinite(loss) or (math.isfinite(baseline) and loss > factor * baseline + WORSE_LOSS)
+    """Return whether `loss` is not finite, or exceeds factor * baseline + WORSE_LOSS_MARGIN for a finite baseline."""
+    return not math.isfinite(loss) or (math.isfinite(baseline) and loss > factor * baseline + WORSE_LOSS_MARGIN)
 
 
 def distrusted_donors(comparison: DonorsCompared) -> list[bytes]:

@@ -29,18 +29,22 @@ from gossip.protocol.interface.bookkeeping import Backoff, SmoothedTime
 from gossip.protocol.interface.events import CompareDonors, DonorsCompared, Effect, Emit, LoadFragment, Send
 from gossip.protocol.interface.messages import FragmentRequest, Header, MembersRequest, Update
 from gossip.protocol.members.membership import Membership, is_alive_with_model
-from gossip.protocol.newcomers.donating import DIFFERENCES_MAX
+from gossip.protocol.newcomers.donating import PENDING_DIFFERENCES_MAX
 from gossip.protocol.newcomers.donor_check import distrusted_donors, find_suspicious_donor
 from gossip.protocol.run_state.progress import RunProgress
 
 PARALLEL_DONORS = 2  # number of donors that are used in parallel
-WINDOW = 3  # maximum number of pending requests per donor: enough to hide the latency without a long queue at the donor
+PENDING_REQUESTS_MAX = (
+    3  # maximum number of pending requests per donor: enough to hide the latency without a long queue at the donor
+)
 # Fragments that are sent as differences from the initial weights are small, so more requests may be pending, up to this
 # many bytes.
 PENDING_BYTES_MAX = 250_000
-SLOW_S = 0.3  # a donor that takes longer per fragment gets one request at a time
-AUDITED = 2  # number of fragments that are requested from COPIES donors each, to compare the donors
-COPIES = 2
+SLOW_FRAGMENT_S = 0.3  # a donor that takes longer per fragment gets one request at a time
+AUDITED_FRAGMENT_COUNT = (
+    2  # number of fragments that are requested from COPIES_PER_AUDITED_FRAGMENT donors each, to compare the donors
+)
+COPIES_PER_AUDITED_FRAGMENT = 2
 SECOND_COPY_TIMEOUT_S = 10.0  # how long to wait for the second copy of an audited fragment if its donor is busy
 REFETCHES_MAX = 4  # how often a suspicious donor's part is fetched again; after that the state is accepted as it is
 SUSPECT_BACKOFF_S = 20.0  # time until a suspicious donor may be asked again, in case no other donor remains
@@ -62,8 +66,8 @@ MEMBER_LIST_INTERVAL_MAX_S = 10.0
 # The download is abandoned after this long without any live member that has a state. One minute is enough for a crashed
 # member to restart from its checkpoint. If some fragments have already arrived, the wait is longer, since the cause may
 # be a network partition.
-ALONE_MAX_S = 60.0
-ALONE_WITH_PART_MAX_S = 600.0
+NO_DONOR_TIMEOUT_S = 60.0
+NO_DONOR_MID_DOWNLOAD_TIMEOUT_S = 600.0
 # While there is no donor, a `no_donor` event is logged after REPORT_FIRST_S, and then every REPORT_EVERY_S.
 REPORT_FIRST_S = 5.0
 REPORT_EVERY_S = 20.0
@@ -80,7 +84,7 @@ class _DonorRecord:
     interval: SmoothedTime = field(default_factory=SmoothedTime)  # time between two fragments from this donor
     backoff: Backoff = field(default_factory=lambda: Backoff(BACKOFF_FIRST_S))
     is_distrusted: bool = False
-    window: int = WINDOW
+    window: int = PENDING_REQUESTS_MAX
 
     def on_fragment(self, asked_at: float, now: float) -> None:
         """Update the timeout and reset the back-off after a fragment has arrived."""
@@ -119,7 +123,7 @@ class Joiner:
         self._is_out_of_reach = is_out_of_reach
         self._membership = membership
         self._rng = rng
-        self._audited_fragments = sorted(rng.sample(range(fragments), min(AUDITED, fragments)))
+        self._audited_fragments = sorted(rng.sample(range(fragments), min(AUDITED_FRAGMENT_COUNT, fragments)))
         self._unrequested_fragments = deque(index for index in range(fragments) if index not in self._audited_fragments)
         # For each fragment, the donors from which a copy of it has arrived.
         self._copies: list[list[bytes]] = [[] for _ in range(fragments)]
@@ -164,7 +168,7 @@ class Joiner:
             return RUN_ENDED_DURING_DOWNLOAD
         has_some_fragments = self._missing_count < len(self._copies)
         no_donor_s = now - self._no_donor_since
-        if no_donor_s < (ALONE_WITH_PART_MAX_S if has_some_fragments else ALONE_MAX_S):
+        if no_donor_s < (NO_DONOR_MID_DOWNLOAD_TIMEOUT_S if has_some_fragments else NO_DONOR_TIMEOUT_S):
             return ""
         distrusted = sum(record.is_distrusted for record in self._donor_records.values())
         if distrusted:
@@ -227,8 +231,10 @@ class Joiner:
             effects += self._give_up(peer, older, "a later fragment arrived first")
             record.on_fragment(record.requests.pop(index), now)
             if self._digests:
-                window_limit = min(PENDING_BYTES_MAX / max(1, len(body)), SLOW_S / max(1e-6, record.interval.mean_s))
-                record.window = max(WINDOW, min(DIFFERENCES_MAX, int(window_limit)))
+                window_limit = min(
+                    PENDING_BYTES_MAX / max(1, len(body)), SLOW_FRAGMENT_S / max(1e-6, record.interval.mean_s)
+                )
+                record.window = max(PENDING_REQUESTS_MAX, min(PENDING_DIFFERENCES_MAX, int(window_limit)))
         if not (was_asked or is_late) or not self._needs_fragment(peer, index):
             return [*effects, Emit("fragment_dropped", {"peer": peer.hex()[:8], "index": index})]
         if is_late and index in self._unrequested_fragments:
@@ -305,7 +311,9 @@ class Joiner:
         if not distrusted:
             self.is_done = True
             donors = {peer.hex()[:8]: count for peer, count in self.donors.items()}
-            audited = [index for index in self._audited_fragments if len(self._copies[index]) == COPIES]
+            audited = [
+                index for index in self._audited_fragments if len(self._copies[index]) == COPIES_PER_AUDITED_FRAGMENT
+            ]
             return [*effects, Emit("state_received", {"donors": donors, "audited": len(audited)})]
         for entry in comparison.losses:
             if entry.peer in distrusted:
@@ -363,14 +371,14 @@ class Joiner:
         """Return whether to ask `peer` for a copy of this audited fragment, counting copies already requested."""
         pending_donors = [donor for donor, record in self._donor_records.items() if index in record.requests]
         return (
-            len(pending_donors) + self._copy_count(index) < COPIES
+            len(pending_donors) + self._copy_count(index) < COPIES_PER_AUDITED_FRAGMENT
             and peer not in pending_donors
             and self._needs_fragment(peer, index)
         )
 
     def _needs_fragment(self, peer: bytes, index: int) -> bool:
         has_copy = peer in self._copies[index] or (peer, index) in self._fragments_being_loaded
-        copies_needed = COPIES if index in self._audited_fragments else 1
+        copies_needed = COPIES_PER_AUDITED_FRAGMENT if index in self._audited_fragments else 1
         return not self._is_comparing and not has_copy and self._copy_count(index) < copies_needed
 
     def _copy_count(self, index: int) -> int:
@@ -386,12 +394,12 @@ class Joiner:
         self._rng.shuffle(others)
         donors = ([peer for peer in candidates if peer in active_donors] + others)[:PARALLEL_DONORS]
         effects: list[Effect] = []
-        for turn in range(DIFFERENCES_MAX * len(donors)):
+        for turn in range(PENDING_DIFFERENCES_MAX * len(donors)):
             donor = donors[turn % len(donors)]
             record = self._donor_records.setdefault(donor, _DonorRecord())
             # Send a new donor a single request, to see whether it serves us. A slow donor also gets one request at a
             # time, because a queue of fragments would delay its liveness probes.
-            window = record.window if 0 < record.interval.mean_s < SLOW_S else 1
+            window = record.window if 0 < record.interval.mean_s < SLOW_FRAGMENT_S else 1
             if len(record.requests) < window and self._has_fragment_to_request_from(donor):
                 copies = [index for index in self._audited_fragments if self._wants_copy(donor, index)]
                 index = copies[0] if copies else self._unrequested_fragments.popleft()
@@ -420,7 +428,9 @@ class Joiner:
             self._complete_since = math.inf
             return self._request_fragments(now, linked)
         self._complete_since = min(self._complete_since, now)
-        fragments_lacking_copy = [index for index in self._audited_fragments if len(self._copies[index]) < COPIES]
+        fragments_lacking_copy = [
+            index for index in self._audited_fragments if len(self._copies[index]) < COPIES_PER_AUDITED_FRAGMENT
+        ]
         members = self._membership.members if fragments_lacking_copy else ()
         others = (peer for peer in members if self._can_donate(peer) and not self._is_out_of_reach(peer, now))
         has_second_donor = any(peer not in self._copies[index] for peer in others for index in fragments_lacking_copy)

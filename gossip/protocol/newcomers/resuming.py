@@ -6,7 +6,7 @@ estimate in its checkpoint. If the swarm is only slightly ahead, or no member an
 the swarm is far ahead, the node downloads the state, but keeps its identity and counters.
 
 Peers may become reachable only later. A node that has kept its checkpoint therefore goes on comparing until it has
-trained for the fraction FAR_AHEAD of the run.
+trained for the fraction PROGRESS_LAG_MAX of the run.
 
 Nodes that restart together cannot all end up waiting to download from each other. A node downloads only if its peers'
 estimate is ahead of its own estimate from before their message, so the node with the newest checkpoint always trains.
@@ -22,8 +22,8 @@ from typing import Any
 
 from gossip.protocol.run_state.progress import RunProgress
 
-FIRST_REPORT_S = 2.0  # longest wait for a message from a member that trains
-FAR_AHEAD = 0.02  # download the swarm's state if it is ahead by more than this fraction of the run
+FIRST_REPORT_TIMEOUT_S = 2.0  # longest wait for a message from a member that trains
+PROGRESS_LAG_MAX = 0.02  # download the swarm's state if it is ahead by more than this fraction of the run
 NO_LINK_TIMEOUT_S = 10.0  # after this long without a link, the node abandons the download and uses its checkpoint
 
 
@@ -70,7 +70,7 @@ class Resuming:
         """Start waiting for answers from `seeds`, the members being dialed, as (key, comma-separated addresses)."""
         self._awaited_seeds = {peer: addresses.split(",") for peer, addresses in seeds}
         self._checkpoint_estimate = self._progress.estimated_progress
-        self._deadline = now + FIRST_REPORT_S if self._awaited_seeds else math.inf
+        self._deadline = now + FIRST_REPORT_TIMEOUT_S if self._awaited_seeds else math.inf
         self.may_still_download = True
 
     def on_refused(self, peer: bytes, address: str) -> None:
@@ -105,7 +105,7 @@ class Resuming:
         self._waits_for_report &= swarm_estimate is None
         return swarm_estimate is not None and self._is_far_ahead(swarm_estimate, estimated_progress)
 
-    def is_left_alone(self, has_links: bool, now: float) -> bool:
+    def is_unlinked_too_long(self, has_links: bool, now: float) -> bool:
         """Return whether a node that waits for the swarm's state has had no link for NO_LINK_TIMEOUT_S."""
         self._unlinked_since = math.inf if has_links else min(self._unlinked_since, now)
         return now - self._unlinked_since > NO_LINK_TIMEOUT_S
@@ -115,4 +115,4 @@ class Resuming:
         self.may_still_download = self._waits_for_report
 
     def _is_far_ahead(self, ahead: tuple[float, float], behind: tuple[float, float]) -> bool:
-        return self._progress.share(ahead) - self._progress.share(behind) > FAR_AHEAD
+        return self._progress.fraction_at(ahead) - self._progress.fraction_at(behind) > PROGRESS_LAG_MAX

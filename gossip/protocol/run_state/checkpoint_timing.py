@@ -45,7 +45,7 @@ class CheckpointTiming:
         """Stop saving until `begin` is called again. Call this while the node's model is incomplete."""
         self._due_at = math.inf
 
-    def soon(self, now: float) -> None:
+    def request_urgent_save(self, now: float) -> None:
         """Save at the next tick, unless saving is suspended.
 
         Used for changes that must survive a crash of all nodes.

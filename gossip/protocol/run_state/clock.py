@@ -216,7 +216,7 @@ class ProgressEstimator:
 
     def on_steps(self, own_samples: int, now: float, step_samples: float = 0.0) -> None:
         """Records our trainer's total sample count. `step_samples` is the number per step, or 0 if unknown."""
-        self.speed.on_count(own_samples, now, step_samples)
+        self.speed.on_sample_count(own_samples, now, step_samples)
 
     def stop(self) -> None:
         """Records that this node has stopped training."""
@@ -245,9 +245,9 @@ class ProgressEstimator:
         self._contributions.on_stall(seconds)
         self._membership.members.on_stall(seconds)
         if self._paused_at is None:
-            self.on_missed(seconds)
+            self.record_frozen_time(seconds)
 
-    def on_missed(self, seconds: float) -> None:
+    def record_frozen_time(self, seconds: float) -> None:
         """Records that peers may have trained for `seconds` while our estimate was frozen."""
         self._frozen_s += seconds
 
@@ -278,7 +278,7 @@ class ProgressEstimator:
     def _advance_samples(self, peers: list[Member], elapsed_s: float, now: float) -> None:
         """Recomputes the sample total from all members' counts, and corrects it towards the peers' median."""
         own_samples = self.speed.samples - self._own_samples_at_start
-        unreported_samples = self.speed.since_report(now) if self._is_stepping else 0
+        unreported_samples = self.speed.samples_since_report(now) if self._is_stepping else 0
         swarm_per_s = self.speed.per_s(now) if self._is_stepping else 0.0
         self._contributions.count(elapsed_s, now)
         total = own_samples + self._contributions.samples  # includes members known only from our checkpoint

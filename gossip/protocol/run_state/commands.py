@@ -46,7 +46,7 @@ STOPPED = "stopped by the owner"
 BANNED = "the owner has banned this node from the swarm"
 
 
-def checked_value(name: str, value: str) -> float:
+def parse_command_value(name: str, value: str) -> float:
     """Validate a command, and return its numeric value, or 0 if it has none.
 
     Raises:
@@ -85,7 +85,7 @@ def register_of(command: Command) -> str:
     return f"{register} {command.value}" if register in (BAN, ROLLBACK) else register
 
 
-def is_undone(saved_at: float, saved_commands: Mapping[str, Sequence[Any]], commands: Iterable[Command]) -> bool:
+def is_rolled_back(saved_at: float, saved_commands: Mapping[str, Sequence[Any]], commands: Iterable[Command]) -> bool:
     """Return whether a checkpoint was written in a part of the run that a rollback has undone.
 
     Args:
@@ -95,7 +95,7 @@ def is_undone(saved_at: float, saved_commands: Mapping[str, Sequence[Any]], comm
     """
     # A saved command is a list that starts with its sequence number (see `Commands.state_dict`).
     return any(
-        saved_at > checked_value(ROLLBACK, command.value)
+        saved_at > parse_command_value(ROLLBACK, command.value)
         for command in commands
         if command.name == ROLLBACK and saved_commands.get(register_of(command), (0,))[0] < command.sequence
     )
@@ -238,7 +238,7 @@ class Commands:
     def _ignore_reason(self, command: Command) -> str:
         """Return why `command` is ignored, or "" if it takes effect."""
         try:
-            checked_value(command.name, command.value)
+            parse_command_value(command.name, command.value)
         except ValueError as error:
             return str(error)
         current = self._registers.get(register_of(command))
@@ -257,7 +257,7 @@ class Commands:
     def _command_value_in(self, register: str) -> float | None:
         if register not in self._registers:
             return None
-        return checked_value(self._registers[register].name, self._registers[register].value)
+        return parse_command_value(self._registers[register].name, self._registers[register].value)
 
 
 def _sort_key(command: Command) -> tuple[int, str, str]:

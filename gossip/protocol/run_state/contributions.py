@@ -41,9 +41,9 @@ SLACK_S = 30.0
 class _Entry:
     """The contribution of one other member to our progress estimate."""
 
-    base: float  # the member's sample count when we started to count it
+    baseline_samples: float  # the member's sample count when we started to count it
     median_samples_at_start: float  # the value of `Contributions._median_samples` at that time
-    credited: float = 0.0  # reported samples beyond `base` that we have accepted; never decreases
+    credited: float = 0.0  # reported samples beyond `baseline_samples` that we have accepted; never decreases
     is_run_time_in_sync: bool = True  # whether the member's first-hand run time agrees with our run time
     # The contribution at time `at`: `credited` plus the samples extrapolated since the last status.
     counted: float = 0.0
@@ -79,7 +79,7 @@ class Contributions:
         # Time during which the median speed was unknown. Once the speed is known, the samples for this time are added
         # to `_median_samples`.
         self._unknown_speed_s = 0.0
-        self._begun_at = 0.0
+        self._counting_started_at = 0.0
 
     @property
     def has_unchecked_claims(self) -> bool:
@@ -93,7 +93,7 @@ class Contributions:
         for entry in self._entries.values():
             entry.freeze(now)
         self._recompute_totals()
-        self._begun_at = now
+        self._counting_started_at = now
         # Recount every member at the next update.
         self._membership.members.changed = dict.fromkeys(self._membership.members)
 
@@ -106,8 +106,8 @@ class Contributions:
         self._dropped_samples = 0.0
         for member in self._membership.members.values():
             extrapolated = self.age_s(member, now) * self.plausible_rate(member)
-            base = member.status.samples + extrapolated if self._is_plausible(member) else 0.0
-            self._entries[member.key] = _Entry(base, self._median_samples, at=now)
+            baseline_samples = member.status.samples + extrapolated if self._is_plausible(member) else 0.0
+            self._entries[member.key] = _Entry(baseline_samples, self._median_samples, at=now)
         self.begin(now)
 
     def set_median_speed(self, median_per_s: float, elapsed_s: float, is_stepping: bool) -> None:
@@ -192,7 +192,9 @@ class Contributions:
 
     def _trained_before_start(self, member: Member, now: float) -> bool:
         """Returns whether a newly discovered member was already training before we began to count."""
-        samples_since_start = (now - self._begun_at) * self.plausible_rate(member) + SLACK_S * self.median_per_s
+        samples_since_start = (now - self._counting_started_at) * self.plausible_rate(
+            member
+        ) + SLACK_S * self.median_per_s
         return member.status.samples > samples_since_start and self._is_plausible(member)
 
     # -- One member ------------------------------------------------------------------------------------
@@ -210,8 +212,8 @@ class Contributions:
             return  # its total is checked and counted later, once the median speed is known
         if entry is None:
             # Samples from before we began to count are already included in the progress estimate's initial value.
-            base = float(member.status.samples) if self._trained_before_start(member, now) else 0.0
-            entry = self._entries[key] = _Entry(base, self._median_samples_before, at=now)
+            baseline_samples = float(member.status.samples) if self._trained_before_start(member, now) else 0.0
+            entry = self._entries[key] = _Entry(baseline_samples, self._median_samples_before, at=now)
         if member.is_first_hand:
             entry.is_run_time_in_sync = (
                 abs(member.status.run_s + now - member.heard_at - self.run_s) < RUN_TIME_TOLERANCE_S
@@ -220,7 +222,7 @@ class Contributions:
 
     def _credit(self, entry: _Entry, member: Member, now: float) -> None:
         """Credits the claimed samples if they are plausible. Otherwise the member is credited at the median speed."""
-        claimed = member.status.samples - entry.base
+        claimed = member.status.samples - entry.baseline_samples
         per_s = self.plausible_rate(member)
         limit = (
             PLAUSIBLE_SPEED_FACTOR * (self._median_samples - entry.median_samples_at_start)
@@ -255,7 +257,7 @@ class Contributions:
     def state_dict(self) -> dict[str, Any]:
         """Returns the state for a checkpoint. The stored key "ordinary" holds the samples of a median node."""
         entries = {
-            key.hex(): [e.base, e.median_samples_at_start, e.credited, e.is_run_time_in_sync, e.counted]
+            key.hex(): [e.baseline_samples, e.median_samples_at_start, e.credited, e.is_run_time_in_sync, e.counted]
             for key, e in self._entries.items()
         }
         return {"ordinary": self._median_samples, "entries": entries}

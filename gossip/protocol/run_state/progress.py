@@ -14,7 +14,7 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from gossip.protocol.ending.early_stopping import CONVERGED, EarlyStopping
+from gossip.protocol.ending.early_stopping import CONVERGED_REASON, EarlyStopping
 from gossip.protocol.ending.stopping import ENDED_BY_MAJORITY, Stopping
 from gossip.protocol.interface.messages import Phase
 from gossip.protocol.members.member import is_stepping
@@ -43,7 +43,7 @@ class RunProgress:
         self._time_s = time_s
         self.clock = ProgressEstimator(membership)  # estimates the swarm's sample total and the run time
         self._stopping = Stopping(membership, target_accuracy, plateau)
-        self.early = EarlyStopping(membership, early_stop_after_s)
+        self.early_stopper = EarlyStopping(membership, early_stop_after_s)
         self._evaluations = 0  # number of evaluations that have become due so far
         self._end_reason = ""
         self._has_stopped = False
@@ -65,11 +65,11 @@ class RunProgress:
 
         The estimate extrapolates our own samples, so it can reach 1 before the last steps if our trainer stalls.
         """
-        return self.share(self.estimated_progress)
+        return self.fraction_at(self.estimated_progress)
 
     def fraction_given_own_samples(self, own_samples: int) -> float:
         """Returns the progress, given this node's exact sample count. The result is exact if there are no peers."""
-        return self.share((self.clock.total_given_own_samples(own_samples), self.clock.run_s))
+        return self.fraction_at((self.clock.total_given_own_samples(own_samples), self.clock.run_s))
 
     @property
     def training_members(self) -> int:
@@ -78,31 +78,31 @@ class RunProgress:
 
     def fraction_for_samples(self, samples: int) -> float:
         """Returns by how much `fraction` grows if each training member, including us, processes `samples` samples."""
-        return self.early.speed_up * self.training_members * samples / self.samples_total
+        return self.early_stopper.speed_up * self.training_members * samples / self.samples_total
 
     def fraction_for_seconds(self, seconds: float, now: float) -> float:
         """Returns by how much `fraction` grows in `seconds`, assuming that the current speed stays constant."""
         per_s = max(self.clock.samples_per_s(now) / self.samples_total, 1 / self._time_s)
-        return seconds * per_s * self.early.speed_up
+        return seconds * per_s * self.early_stopper.speed_up
 
     @property
     def estimated_progress(self) -> tuple[float, float]:
         """The current estimate of (samples of all members, run time in seconds)."""
         return self.clock.samples, self.clock.run_s
 
-    def share(self, estimated_progress: tuple[float, float]) -> float:
+    def fraction_at(self, estimated_progress: tuple[float, float]) -> float:
         """Returns the progress that corresponds to (samples, run time in seconds), under the run's current limits."""
-        return self.early.progress_at(self._fraction_of_limit(estimated_progress))
+        return self.early_stopper.progress_at(self._fraction_of_limit(estimated_progress))
 
     @property
     def is_cooling_down(self) -> bool:
         """Whether the swarm's model has stopped improving, so that the run will end early."""
-        return self.early.is_cooling_down
+        return self.early_stopper.is_cooling_down
 
     @property
     def end(self) -> str:
         """Why the run is over, in a few words; "" while it goes on."""
-        return CONVERGED if self._end_reason == ENDED_BY_MAJORITY and self.is_cooling_down else self._end_reason
+        return CONVERGED_REASON if self._end_reason == ENDED_BY_MAJORITY and self.is_cooling_down else self._end_reason
 
     @property
     def is_over(self) -> bool:
@@ -130,7 +130,7 @@ class RunProgress:
     def on_steps(self, own_samples: int, now: float, step_samples: float = 0.0) -> None:
         """Records our trainer's total sample count, and the number of samples per step."""
         self.clock.on_steps(own_samples, now, step_samples)
-        estimated_fraction = self.share((self.clock.extrapolated_samples(now), self.clock.run_s))
+        estimated_fraction = self.fraction_at((self.clock.extrapolated_samples(now), self.clock.run_s))
         # Update the progress immediately after a long step, or if an evaluation or the end of the run is due. Waiting
         # for the regular update would make a very short run, such as one second, end noticeably late.
         is_due = int(estimated_fraction * EVALUATIONS) > self._evaluations or (
@@ -185,12 +185,12 @@ class RunProgress:
     def state_dict(self) -> dict[str, Any]:
         """Returns the state to checkpoint, as plain JSON. The stored key "looks" counts evaluations."""
         state = {"stopping": self._stopping.state_dict(), "looks": self._evaluations}
-        return self.clock.state_dict() | self.early.state_dict() | state
+        return self.clock.state_dict() | self.early_stopper.state_dict() | state
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Restores `state`, before `begin`. Raises KeyError, TypeError or ValueError if it is malformed."""
         self.clock.restore(state)
-        self.early.restore(state)
+        self.early_stopper.restore(state)
         self._stopping.restore(state["stopping"])
         self._evaluations = int(state["looks"])
 
@@ -211,7 +211,7 @@ class RunProgress:
 
     def _check_end(self, now: float) -> None:
         if self.clock.has_begun and not self._has_stopped:
-            self.early.count(self._fraction_of_limit(self.estimated_progress), self.run_s, now)
+            self.early_stopper.count(self._fraction_of_limit(self.estimated_progress), self.run_s, now)
         # Once training has started, an end reason is final. Before that, it is recomputed at every call, because a
         # joining node's information may still change.
         if self._ends_with_peers:
@@ -224,7 +224,7 @@ class RunProgress:
             elif self.clock.run_s >= self._time_s:
                 self._end_reason = f"its time limit of {self._time_s:g} s has passed"
             elif self.is_cooling_down and self.fraction >= 1.0:
-                self._end_reason = CONVERGED
+                self._end_reason = CONVERGED_REASON
             else:
                 self._end_reason = self._stopping.end_reason(include_own_vote=self.clock.has_begun, now=now)
         self.publish(now)

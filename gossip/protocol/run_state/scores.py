@@ -15,14 +15,16 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from gossip.protocol.interface.events import Effect
-from gossip.protocol.interface.messages import QUEUE_MESSAGES, SCORES_MAX, Score
+from gossip.protocol.interface.messages import SCORES_MAX, SEND_QUEUE_MESSAGES_MAX, Score
 from gossip.protocol.members.member import Member, ReportedScores
 from gossip.protocol.members.membership import Membership
 
 Counts = dict[int, tuple[int, int]]
 """Maps each class to (correct predictions, held-out samples)."""
 
-STATUSES_PER_BURST = QUEUE_MESSAGES // 2  # maximum number of statuses per burst; they must fit in the send queue
+STATUSES_PER_BURST = (
+    SEND_QUEUE_MESSAGES_MAX // 2
+)  # maximum number of statuses per burst; they must fit in the send queue
 
 
 class Scores:
@@ -83,7 +85,7 @@ class Scores:
         samples = sum(count for _, count in counts)
         return sum(correct for correct, _ in counts) / samples if samples else None
 
-    def final(self, withheld_counts: Counts | None = None) -> Counts:
+    def final_counts(self, withheld_counts: Counts | None = None) -> Counts:
         """Return the counts for the common model, or {} until this node has evaluated it too.
 
         Args:
@@ -97,7 +99,7 @@ class Scores:
         return _sum_by_class([own_rows, *(scores.final_rows.values() for _, scores in self.others())])
 
     def missing(self) -> Counts:
-        """Return the latest counts that `final` lacks, from members that left, crashed or reported too late."""
+        """Return the latest counts that `final_counts` lacks, from members that left, crashed or reported too late."""
         rows = [
             [row for label, row in scores.rows.items() if not (self._is_final and label in scores.final_rows)]
             for _, scores in self.others()
@@ -105,7 +107,7 @@ class Scores:
         return _sum_by_class([*rows, *self._results_only_in_checkpoint().values()])
 
     def own_counts(self) -> Counts:
-        """Return this member's latest counts. After the final evaluation, `final` includes them too."""
+        """Return this member's latest counts. After the final evaluation, `final_counts` includes them too."""
         return _sum_by_class([self._own_scores])
 
     def own_classes(self) -> dict[int, None]:

@@ -29,7 +29,7 @@ class Speed:
         self._report_interval_s = 0.0
         self._reports = deque([(now, samples)])
 
-    def on_count(self, samples: int, now: float, step_samples: float = 0.0) -> None:
+    def on_sample_count(self, samples: int, now: float, step_samples: float = 0.0) -> None:
         """Records the trainer's total sample count. `step_samples` is the number per step, or 0 if unknown."""
         self.is_measured = True
         self._step_samples = step_samples
@@ -63,7 +63,7 @@ class Speed:
         is_silent = now - self._last_report_at > max(WINDOW_S, 2 * elapsed_s)
         return (self.samples - start_samples) / (now - start_time if is_silent else elapsed_s)
 
-    def since_report(self, now: float) -> float:
+    def samples_since_report(self, now: float) -> float:
         """Returns an estimate of the samples in the steps that have finished since the last report.
 
         The estimate covers at most one reporting interval, and excludes the step in progress. It is therefore 0 for a

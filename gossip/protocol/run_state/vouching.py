@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from gossip.protocol.interface.events import Effect, Send, Vouch
-from gossip.protocol.interface.messages import COUNT_MAX, HELPERS_MAX, Helper, Thanks, ThanksRequest
+from gossip.protocol.interface.messages import CONTRIBUTORS_MAX, COUNT_MAX, Helper, Thanks, ThanksRequest
 
 # A peer's records are first requested after this many exchanges, to skip peers that stay only briefly.
 FIRST_REQUEST_EXCHANGES = 4
@@ -27,7 +27,7 @@ FIRST_REQUEST_EXCHANGES = 4
 REQUEST_GROWTH_FACTOR = 1.25
 # Stop asking a peer after this many unanswered requests. Versions before 0.3.0 do not support the request, and log an
 # error each time.
-UNANSWERED_MAX = 2
+UNANSWERED_REQUESTS_MAX = 2
 ANSWER_EVERY_S = 5.0  # minimum time between answers to the same peer: an answer can take 50 kB
 ASK_EVERY_S = 2 * ANSWER_EVERY_S  # long enough that the peer does not ignore our next request
 CREDITED_GAP_MAX_S = 600.0  # a longer gap between two exchanges is not credited as contributed time
@@ -90,7 +90,7 @@ class Vouching:
             record.claimed = claimed
             record.claimed_at = now
         is_due = (is_last or record.exchanges >= record.next_request_exchanges) and now >= record.asked_at + ASK_EVERY_S
-        if not is_due or record.unanswered >= UNANSWERED_MAX:
+        if not is_due or record.unanswered >= UNANSWERED_REQUESTS_MAX:
             return []
         record.next_request_exchanges = REQUEST_GROWTH_FACTOR * record.exchanges
         record.asked_at = now
@@ -126,7 +126,7 @@ class Vouching:
 
     def _add_peer(self, peer: bytes) -> _PeerRecord:
         """Create the record of a new peer. If the table is full, drop the peer with the fewest exchanges."""
-        if len(self._peers) >= HELPERS_MAX:
+        if len(self._peers) >= CONTRIBUTORS_MAX:
             least_active = min(self._peers, key=lambda key: self._peers[key].exchanges)
             del self._peers[least_active]
             self.peer_records.pop(least_active, None)

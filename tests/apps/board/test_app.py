@@ -20,7 +20,7 @@ from starlette.requests import Request
 from starlette.testclient import TestClient
 
 from gossip.apps.board.access import CSRF_HEADER, board_key
-from gossip.apps.board.app import PAGE, Board, application
+from gossip.apps.board.app import PAGE_FOLDER, Board, application
 from gossip.apps.board.watch import Watch, apprise_notifier
 from gossip.apps.queue.store import Store
 from gossip.apps.volunteer.notice import write_status_line
@@ -163,7 +163,7 @@ def test_notes_and_tags_are_stored_verbatim(client: TestClient, tmp_path: Path) 
 
 def test_page_is_small_and_self_contained() -> None:
     """The page's files total under 150 kB, and load nothing from other servers."""
-    files = [path for path in PAGE.iterdir() if path.is_file()]
+    files = [path for path in PAGE_FOLDER.iterdir() if path.is_file()]
     assert sum(path.stat().st_size for path in files) < 150_000
     for path in files:
         if path.suffix in (".html", ".css") or path.name in (

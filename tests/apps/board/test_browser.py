@@ -29,7 +29,7 @@ from starlette.testclient import TestClient
 from tiny_backbone import install
 
 from gossip.apps.board.access import CSRF_HEADER
-from gossip.apps.board.app import PAGE, application
+from gossip.apps.board.app import PAGE_FOLDER, application
 from gossip.apps.board.mistakes import mistakes_report
 from gossip.apps.board.models import serialize_model
 from gossip.apps.directory.page import page as directory_page
@@ -224,7 +224,7 @@ def test_mean_curve_drops_dead_node_but_keeps_its_bytes(browser: Any) -> None:
     """A dead node's last accuracy must not lower the rest of the run's curve."""
     page = browser.new_page()
     for name in ("parts.js", "runs.js"):
-        page.add_script_tag(path=PAGE / name)
+        page.add_script_tag(path=PAGE_FOLDER / name)
     long, short = (
         {"figure": "accuracy", "t": t, "step": t, "samples": t, "bytes_sent": t, "y": [y] * len(t)}
         for t, y in ((list(range(101)), 1.0), (list(range(21)), 0.0))
@@ -249,7 +249,7 @@ def test_browser_inference_matches_kernels(preset: str, browser: Any, tmp_path: 
     image = rng.integers(0, 255, shape, np.uint8)
     _, [expected] = open_model(path).predict(image)
     page = browser.new_page()
-    page.add_script_tag(path=PAGE / "network.js")
+    page.add_script_tag(path=PAGE_FOLDER / "network.js")
     probabilities = page.evaluate(
         "([model, pixels]) => Network.open(model)(pixels)",
         [json.loads(json.dumps(serialize_model(path))), image.ravel().tolist()],

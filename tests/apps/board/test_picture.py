@@ -14,7 +14,7 @@ from PIL import Image, ImageDraw
 from starlette.testclient import TestClient
 
 from gossip.apps.board.access import CSRF_HEADER
-from gossip.apps.board.app import PAGE, application
+from gossip.apps.board.app import PAGE_FOLDER, application
 from gossip.apps.board.models import serialize_model
 from gossip.commands.evaluate import predict_image
 from gossip.data.images import Fit, read_image
@@ -43,7 +43,7 @@ def page() -> Any:
         browser = driver.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
         page = browser.new_page()
         for name in ("network.js", "picture.js", "draw.js"):
-            page.add_script_tag(path=PAGE / name)
+            page.add_script_tag(path=PAGE_FOLDER / name)
         yield page
         browser.close()
 

@@ -19,7 +19,7 @@ from entries import HOUR, KEY, OTHER_KEY, entry, signed_bytes, signed_dict, writ
 from starlette.testclient import TestClient
 
 from gossip.apps.directory.app import OPENAPI, application
-from gossip.apps.directory.entry import REMOVED, directory_entry_id
+from gossip.apps.directory.entry import TOMBSTONE_EXPIRY, directory_entry_id
 from gossip.apps.directory.page import page
 from gossip.apps.directory.store import EntryStore
 
@@ -129,7 +129,11 @@ def test_removed_entry_cannot_be_replayed(tmp_path: Path) -> None:
     """Resending the earlier entry must fail, and the removal must survive a restart."""
     client = make_client(tmp_path)
     now = time.time()
-    for submitted_entry, status in ((entry(now), 201), (entry(now + 1, expires=REMOVED), 201), (entry(now), 400)):
+    for submitted_entry, status in (
+        (entry(now), 201),
+        (entry(now + 1, expires=TOMBSTONE_EXPIRY), 201),
+        (entry(now), 400),
+    ):
         assert client.post("/list", content=signed_bytes(submitted_entry)).status_code == status
     assert client.get("/list").json() == make_client(tmp_path).get("/list").json() == []
 

@@ -25,7 +25,7 @@ from gossip.apps.directory.app import application
 from gossip.apps.directory.client import contacts, send, trainings
 from gossip.apps.directory.static import write
 from gossip.apps.directory.store import EntryStore
-from gossip.commands.options import listener
+from gossip.commands.options import open_listening_socket
 from gossip.errors import NetworkError, SpecError
 
 
@@ -35,7 +35,7 @@ def serve_directory(folder: Path, key: str = "") -> Iterator[str]:
     store = EntryStore(folder)
     store.rescan(time.time())
     server = uvicorn.Server(uvicorn.Config(application(store, key), log_level="error"))
-    with listener("127.0.0.1", 0) as server_socket:
+    with open_listening_socket("127.0.0.1", 0) as server_socket:
         thread = threading.Thread(target=server.run, kwargs={"sockets": [server_socket]})
         thread.start()
         try:

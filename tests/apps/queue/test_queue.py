@@ -217,7 +217,7 @@ def test_unchanged_queue_is_not_rescanned(queue: QueueHarness, monkeypatch: pyte
     """Scanning 10,000 jobs at every poll would take half a core."""
     scans: list[bool] = []
     jobs = Store.jobs
-    monkeypatch.setattr(Store, "jobs", lambda store, is_open=False: scans.append(is_open) or jobs(store, is_open))
+    monkeypatch.setattr(Store, "jobs", lambda store, open_only=False: scans.append(open_only) or jobs(store, open_only))
     first, *_ = [queue.add(cores=4) for _ in range(3)]
     assert queue.scheduler.poll() and queue.scheduler.poll()
     scans.clear()
@@ -247,7 +247,7 @@ def test_job_that_has_not_changed_is_not_read_again(queue: QueueHarness) -> None
     """All open jobs are listed after every change, so unchanged ones come from a cache."""
     unchanged_id = queue.add()
     changed_id = queue.add()
-    before = {job.id: job for job in queue.store.jobs(is_open=True)}
+    before = {job.id: job for job in queue.store.jobs(open_only=True)}
     queue.store.set_priority(changed_id, 3)
-    after = {job.id: job for job in queue.store.jobs(is_open=True)}
+    after = {job.id: job for job in queue.store.jobs(open_only=True)}
     assert after[unchanged_id] is before[unchanged_id] and after[changed_id].priority == 3

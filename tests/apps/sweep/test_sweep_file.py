@@ -31,10 +31,10 @@ def read(tmp_path: Path, *grid: str, sweep: str = "", **options: Any) -> SweepRe
 def test_options_override_the_sweep_file(tmp_path: Path) -> None:
     request = read(tmp_path, sweep=SWEEP)
     assert len(request.points) == 2 and request.seeds == 2 and request.seed == 4
-    assert request.base.shared().data.sample == "10%"
+    assert request.base.common_experiment().data.sample == "10%"
     wider = read(tmp_path, "train.batch=16,64", sweep=SWEEP, seeds=1, sample=500, stop_early=True)
     assert len(wider.points) == 4 and (wider.seeds, wider.stop_early) == (1, True)
-    assert wider.base.shared().data.sample == 500
+    assert wider.base.common_experiment().data.sample == 500
     assert len(read(tmp_path, "train.batch=16,64,128", sweep='spec = "../small.toml"').points) == 3
 
 

@@ -33,7 +33,7 @@ class WithoutTurnWeight(Rule):
 
     def offer(self, state: State, drift: Floats) -> Floats:
         assert state.candidates is not None
-        return drift * state.candidates._replace(out_of_turn=1.0).weights()
+        return drift * state.candidates._replace(out_of_turn_weight=1.0).weights()
 
 
 class WithoutMomentumSchedule(Rule):

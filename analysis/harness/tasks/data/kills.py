@@ -17,7 +17,7 @@ from pathlib import Path
 from gossip.data.chunk_files import ChunkFiles
 from gossip.data.chunks import parse_manifest
 from gossip.data.recipes import read_recipe
-from gossip.data.store import obtain, recipe_cache_folder
+from gossip.data.store import find_or_download, recipe_cache_folder
 from harness.grid import Row
 from harness.live.lab import TIMEOUT_S, GossipProcess, Lab, function_command
 from harness.tasks.data.arrival import publish
@@ -89,7 +89,7 @@ class SlowHandler(http.server.SimpleHTTPRequestHandler):
 
 def download_all() -> None:
     recipe = read_recipe(Path("web.toml"))
-    content, path = obtain(recipe, recipe.files[0], "")
+    content, path = find_or_download(recipe, recipe.files[0], "")
     manifest = parse_manifest(content, path)
     files = ChunkFiles(recipe, manifest, content, [recipe_cache_folder(recipe)])
     print("downloading", flush=True)

@@ -12,7 +12,7 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
-from gossip.process.processes import THREAD_LIMITS
+from gossip.process.processes import THREAD_LIMIT_VARIABLES
 
 STOP_MARGIN_S = 120  # a node is told to leave this long before its job's time limit
 STOP_MARGIN_FRACTION = 0.25  # for short jobs, STOP_MARGIN_S is capped at this fraction of the time limit
@@ -52,7 +52,7 @@ def job_script(
     lines += ["", "umask 077  # the JSON line below contains the swarm's secret"]
     if not is_slurm:
         lines.append('cd "${PBS_O_WORKDIR:-.}" || exit 1')
-    lines.append(f"export {' '.join(f'{name}=1' for name in THREAD_LIMITS)}  # gossip has threads of its own")
+    lines.append(f"export {' '.join(f'{name}=1' for name in THREAD_LIMIT_VARIABLES)}  # gossip has threads of its own")
     python = swarm["python"]
     if is_submitted_manually:
         lines += [f"{python} -P -c 'import gossip.deploy.ssh.remote' || {{", *MISSING_GOSSIP_LINES, "}"]

@@ -134,7 +134,7 @@ def _write_jobs_config(home: QueueHome, request: dict, node_configs: dict[int, d
 
 def _submit(home: QueueHome, swarm: dict, numbers: list) -> None:
     system = SYSTEMS[home.system]
-    for submission in [numbers] if system.takes_arrays else [[number] for number in numbers]:
+    for submission in [numbers] if system.uses_job_arrays else [[number] for number in numbers]:
         run_batch_command(home.system, system.submit, job_script(swarm, submission, "nodes/n%a/job.log"), home.path)
 
 

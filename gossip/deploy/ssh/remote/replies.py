@@ -1,6 +1,7 @@
 """Messages to the deploying machine: progress, heartbeats, and one answer or error.
 
-Each message is a line that begins with MARK, so that the output of a login script is not mistaken for a message.
+Each message is a line that begins with REPLY_PREFIX, so that the output of a login script is not mistaken for a
+message.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import select
 import sys
 import time
 
-MARK = "@gossip "
+REPLY_PREFIX = "@gossip "
 HEARTBEAT_S = 10.0  # interval between heartbeats; the deploying machine gives up after a minute of silence
 
 
@@ -22,7 +23,7 @@ def send_reply(**fields: object) -> None:
     A lost connection is ignored, so that an installation in progress completes and need not be repeated.
     """
     with contextlib.suppress(OSError):
-        sys.stdout.write("\n" + MARK + json.dumps(fields) + "\n")
+        sys.stdout.write("\n" + REPLY_PREFIX + json.dumps(fields) + "\n")
         sys.stdout.flush()
 
 
