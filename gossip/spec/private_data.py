@@ -161,8 +161,8 @@ def check_public_names(source: Source, declared_classes: Sequence[str], name: st
     if rare_classes:
         raise DataError(
             f"{name}: class names are public, and these have fewer than {PUBLIC_NAME_ROWS_MIN} samples: "
-            f"{', '.join(rare_classes[:20])}; correct or remove those samples, or declare the names with gossip node "
-            "--classes"
+            f"{', '.join(rare_classes[:20])}; correct or remove those samples, or declare the names with "
+            "--schema or gossip node --classes"
         )
 
 

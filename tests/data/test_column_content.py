@@ -211,3 +211,45 @@ def test_new_rows_read_indian_grouping_as_the_training_schema_did(setting: str, 
     table = [["pay", "age"], ["1,20,000", "150"], [equivalent_cell, "150"], ["45,000", "150"]]
     rows, _ = new_rows(table, source.columns, "new", formats=source.formats)
     np.testing.assert_array_equal(rows[0], rows[1])
+
+
+@pytest.mark.parametrize("unit", ["", " g"])
+def test_points_among_three_digit_integers_separate_thousands(unit: str) -> None:
+    grams = list(range(700, 4200, 37))
+    assert parse_column([f"{weight:_}{unit}".replace("_", ".") for weight in grams]).tolist() == grams
+
+
+@pytest.mark.parametrize("integers", [[1, 2, 3, 4, 5, 6], [999] * 6], ids=["similar values", "a code"])
+def test_three_decimals_beside_integers_stay_decimals(integers: list[int]) -> None:
+    decimals = [1.001 + n / 10 for n in range(50)]
+    assert parse_column([f"{value:.3f}" for value in decimals] + integers)[:50] == pytest.approx(decimals)
+
+
+def test_column_with_both_decimal_marks_is_read_whole() -> None:
+    cells = [f"{number}{'.,'[number % 5 > 2]}5" for number in NUMBERS]
+    assert parse_column(cells).tolist() == [number + 0.5 for number in NUMBERS]
+
+
+def test_high_and_low_flags_are_not_units() -> None:
+    cells = [f"{number}{' L' if number < 120 else ' H' if number > 170 else ''}" for number in NUMBERS]
+    assert parse_column(cells).tolist() == NUMBERS
+
+
+@pytest.mark.parametrize(("last_site", "classes"), [("Total", 2), ("south", 3)])
+def test_row_of_totals_is_left_out(last_site: str, classes: int) -> None:
+    source = open_source(
+        write_columns(site=["north"] * 100 + [last_site], age=[*NUMBERS, 14_950], label=["ill", "well"] * 50 + [100])
+    )
+    assert len({item.label for item in source.items}) == classes
+    assert ("totals or averages" in " ".join(source.diagnostics.lines())) == (classes == 2)
+
+
+def test_category_called_total_is_kept_in_the_last_row() -> None:
+    assert len(open_source(write_columns(resection=["partial", "total"] * 50, age=NUMBERS)).items) == 100
+
+
+def test_lower_line_of_a_two_line_header_names_the_columns() -> None:
+    rows = [f"{number},{number / 2},{'ab'[number % 2]},{('ill', 'well')[number > 150]}" for number in NUMBERS]
+    Path("t.csv").write_text("\n".join(["Demographics,,Stay,Result", "age,weight,ward,label", *rows]))
+    source = open_source(Path("t.csv"))
+    assert (list(source.fields), len(source.items)) == (["age", "weight", "ward", "label"], 100)

@@ -47,6 +47,7 @@ def groups_by_split(source: Source, classes: tuple[str, ...] = ()) -> tuple[set[
         ("ID", "{}"),
         ("patient_ref", "2025000000000000{:02}"),
         ("tag_id", "{}"),
+        ("Chart #", "1{:03}"),
         ("who", "P{:04}"),
     ],
 )
@@ -131,3 +132,29 @@ def test_nearly_constant_label_is_no_evidence_of_groups() -> None:
     """With a single row of the second class, the rows that share a course number agree on the label by coincidence."""
     path = write_columns(course_num=[*range(50), *range(51)], price=range(101), label=["autumn"] * 100 + ["spring"])
     assert not open_source(path).schema.column_with("group")
+
+
+@pytest.mark.parametrize(
+    ("title", "cells", "warning"),
+    [
+        ("chart", [1000 + 17 * (row // 5) for row in range(300)], "may identify a patient"),
+        ("patient_id", ["" if row % 5 else f"P{row // 5:03}" for row in range(300)], "only in its first row"),
+        ("sample_id", [f"P{row // 5:03}-{row % 5}" for row in range(300)], "codes may begin with a patient"),
+    ],
+    ids=["integers with an unknown title", "merged cells", "numbered samples"],
+)
+def test_identifier_that_cannot_be_split_by_gets_a_warning(title: str, cells: list[object], warning: str) -> None:
+    def report(rows_per_label: int) -> str:
+        labels = [("ill", "well")[row // rows_per_label % 2] for row in range(300)]
+        path = write_columns(**{title: cells}, pulse=[row / 7 for row in range(300)], label=labels)
+        return " ".join(open_source(path).diagnostics.lines())
+
+    assert warning in report(rows_per_label=5)
+    assert warning not in report(rows_per_label=1)
+
+
+@pytest.mark.parametrize("first_cell", ["40", "<40"])
+def test_measurement_that_decides_the_label_is_no_identifier(first_cell: str) -> None:
+    weights = [40 + row % 60 for row in range(300)]
+    source = open_source(write_columns(weight=[first_cell, *weights[1:]], label=[weight > 70 for weight in weights]))
+    assert "may identify" not in " ".join(source.diagnostics.lines())

@@ -153,3 +153,11 @@ def test_prepared_table_preserves_distinct_values(tmp_path: Path) -> None:
     prepared = plan_preparation(tmp_path / "t.csv", folder=tmp_path / "out").run()
     data = load_dataset(prepared.recipe, str(prepared.folder))
     assert len(np.unique(np.concatenate([data.train_images, data.test_images]))) == 1_000
+
+
+@pytest.mark.parametrize(
+    ("low", "high", "value"), [(1100, 4100, 3400), (1.1, 4.1, 3.4), (0, 4100, 3.4)], ids=["grams", "kg", "from 0"]
+)
+def test_ambiguous_point_without_any_comma_is_read_by_the_model_range(low: float, high: float, value: float) -> None:
+    inputs, _ = new_rows([["weight"], ["3.400"]], [("weight", low, high)], "t")
+    assert inputs.flat[0] == pytest.approx((value - low) / (high - low))

@@ -16,8 +16,10 @@ from numpy.typing import NDArray
 
 from gossip.data.sources.column import TableColumn
 from gossip.data.sources.numerals import (
+    ABNORMAL_FLAGS,
     INDIAN_GROUPING,
     PARSED_SHARE_MIN,
+    has_thousands_points,
     number_in_other_unit,
     parse_numbers,
     split_quantity,
@@ -56,8 +58,10 @@ def infer_fields(columns: Mapping[str, TableColumn]) -> dict[str, Field]:
 
 def infer_field(column: TableColumn) -> Field:
     """Guess one column's type and notation. `with_missing_codes` adds numbers that stand for missing values."""
-    if column.plain_floats is not None:
-        return NUMBER if isinstance(column.cells, np.ndarray) or np.isfinite(column.plain_floats).any() else CATEGORY
+    if isinstance(column.cells, np.ndarray):
+        return NUMBER
+    if column.plain_floats is not None and not has_thousands_points(column.cells):
+        return NUMBER if np.isfinite(column.plain_floats).any() else CATEGORY
     if not any(re.search(r"\d", cell) for cell in column.counts):
         return CATEGORY
     filled_count = column.counts.total()
@@ -118,7 +122,9 @@ def _with_unit_and_marks(column: TableColumn, field: Field) -> Field:
     # In a column such as 950, 1.2k, 3M, the "k" must not become the unit, or 950 would be read as 950k. Setting `marks`
     # handles these suffixes instead.
     is_multiplier = unit != "m" and conversion_factor(unit, "") and (len(units) > 1 or _count_readable(column, field))
-    if units[unit] >= EVIDENCE_ROWS and not is_multiplier:
+    # H alone may mean hours, and L litres. Together they flag high and low results, which `marks` handles too.
+    is_flag = unit in ABNORMAL_FLAGS and len(ABNORMAL_FLAGS & units.keys()) > 1
+    if units[unit] >= EVIDENCE_ROWS and not (is_multiplier or is_flag):
         field = replace(field, unit=unit)
     with_marks = replace(field, marks=True)
     readable_count_min = _count_readable(column, field) + EVIDENCE_ROWS

@@ -11,11 +11,13 @@ import hashlib
 import re
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
+from itertools import accumulate, pairwise
 
 import numpy as np
+from numpy.typing import NDArray
 
 from gossip.data.sources.column import TableColumn, normalise_category
-from gossip.data.sources.schema import NO_GROUP, ReadOptions
+from gossip.data.sources.schema import NO_GROUP, Field, ReadOptions
 from gossip.data.sources.source import HELD_OUT_SHARE, DataDiagnostics, Item
 from gossip.data.sources.table import title_words
 from gossip.errors import DataError
@@ -55,6 +57,8 @@ CATEGORY_WORDS = {
     "source", "channel", "diagnosis", "treatment", "drug", "year", "month", "week", "day", "species", "genre", "job",
 }  # fmt: skip
 SERIAL_CODE = re.compile(r"[a-z]{1,8}[-_ ]?0\d{2,}|[0-9a-f-]{16,}")  # P007, or a hash
+NUMBERED_CODE = re.compile(r"(\S{1,40})[-_./]\w{1,8}")  # P007-2 or P007_left
+SAMPLED_ROWS = 5_000  # the first rows, which are enough to recognise groups that only get a warning
 GROUPS_MIN = 5
 # The number of groups needed if the column's title does not clearly name an individual.
 GROUPS_MIN_WITHOUT_TITLE = 20
@@ -99,21 +103,55 @@ def may_be_group(column: TableColumn, labels: Sequence[str]) -> bool:
             if last_label.get(cell) == label:
                 agreements += 1
             last_label[cell] = label
-    chance_agreement = sum((count / len(labels)) ** 2 for count in Counter(labels).values())
+    chance_agreement = _chance_agreement(labels)
     if (rows - groups) * (1 - chance_agreement) < EXPECTED_DISAGREEMENTS_MIN:
         return False
     return agreements / (rows - groups) - chance_agreement > LABEL_AGREEMENT_MIN * (1 - chance_agreement)
 
 
-def needs_group_warning(title: str, column: TableColumn, labels: Sequence[str]) -> bool:
+def needs_group_warning(title: str, column: TableColumn, field: Field, labels: Sequence[str]) -> bool:
     """Return whether a column that `guess_group` has not chosen deserves a warning."""
     words = title_words(title)
     if not CATEGORY_WORDS.isdisjoint(words):
         return False
     if words[-1:] == ["id"]:
         return GROUPS_MIN_WITHOUT_TITLE <= len(column.counts) <= column.counts.total() / 2
-    is_candidate = column.plain_floats is None or not INDIVIDUAL_WORDS.isdisjoint(words)
-    return is_candidate and may_be_group(column, labels)
+    if field.type == "number" and INDIVIDUAL_WORDS.isdisjoint(words):
+        return _are_arbitrary_integers(column.numbers(field)[:SAMPLED_ROWS], labels) and may_be_group(column, labels)
+    return may_be_group(column, labels)
+
+
+def _are_arbitrary_integers(values: NDArray[np.float64], labels: Sequence[str]) -> bool:
+    """Return whether the values are integers whose order says little about the label.
+
+    A measurement that decides the label also has one label for each value, but neighbouring values share that label.
+    """
+    numbers, first_rows = np.unique(np.nan_to_num(values), return_index=True)
+    if len(numbers) < GROUPS_MIN_WITHOUT_TITLE or (numbers % 1).any():
+        return False
+    ordered_labels = [labels[row] for row in first_rows.tolist()]
+    changes = sum(first != second for first, second in pairwise(ordered_labels))
+    return 2 * changes > len(numbers) * (1 - _chance_agreement(ordered_labels))
+
+
+def _chance_agreement(labels: Sequence[str]) -> float:
+    """Return the probability that two labels drawn at random are equal."""
+    return sum((count / len(labels)) ** 2 for count in Counter(labels).values())
+
+
+def has_group_prefixes(column: TableColumn, labels: Sequence[str]) -> bool:
+    """Return whether unique codes begin with a group's identifier, as P007-1 and P007-2 do."""
+    matches = [NUMBERED_CODE.fullmatch(cell) for cell in column.text[:SAMPLED_ROWS]]
+    return may_be_group(TableColumn([match[1] if match else "" for match in matches]), labels[:SAMPLED_ROWS])
+
+
+def names_only_first_rows(title: str, column: TableColumn, labels: Sequence[str]) -> bool:
+    """Return whether an identifier stands only in each group's first row, as when merged cells are exported."""
+    words = title_words(title)
+    if (ID_WORDS | INDIVIDUAL_WORDS).isdisjoint(words) or 2 * column.counts.total() > len(labels):
+        return False
+    filled_down = accumulate(column.text, lambda above, cell: cell if cell in column.counts else above)
+    return not has_repeats(column) and may_be_group(TableColumn(list(filled_down)), labels)
 
 
 def _is_repeated_identifier(title: str, column: TableColumn, labels: Sequence[str]) -> bool:
@@ -192,7 +230,11 @@ def resolve_group_splits(
             f"samples without a {title}, not trained on because their group cannot be protected", *ungrouped
         )
     else:
-        diagnostics.add(f"samples without a {title}, each taken as a group of its own", *ungrouped)
+        diagnostics.add(
+            f"samples without a {title}, each taken as a group of its own (if they belong to other groups, the "
+            "accuracy is too high)",
+            *ungrouped,
+        )
     return [
         item._replace(is_held_out=is_held_out(item.group)) if item.group in leaking_groups else item for item in items
     ]

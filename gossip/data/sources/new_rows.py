@@ -21,14 +21,14 @@ from gossip.data.sources.differences import Difference, differences
 from gossip.data.sources.features import compute_named_features, source_titles
 from gossip.data.sources.field_inference import NUMBER, infer_fields
 from gossip.data.sources.labels import normalise_title
-from gossip.data.sources.numerals import INDIAN_GROUPING_MIN
+from gossip.data.sources.numerals import INDIAN_GROUPING_MIN, has_ambiguous_points
 from gossip.data.sources.scaling import Column, scale_rows
 from gossip.data.sources.schema import Field
 from gossip.data.sources.spreadsheets import HEADER_SEARCH_ROWS
 from gossip.data.sources.table import find_title, split_named_compounds, unique_titles
 from gossip.data.sources.text_table import Rows
 from gossip.errors import DataError
-from gossip.util.column_format import ColumnFormat
+from gossip.util.column_format import ColumnFormat, DecimalMark
 
 PLACEHOLDER_TITLE = re.compile(r"(column |_|f)?\d+")  # what gossip, namedtuple, NumPy and pandas call unnamed columns
 
@@ -145,19 +145,29 @@ def number_fields(
         # been trained with these cells as missing values, so they must stay missing, and are reported.
         if has_commas and max(abs(low), abs(high)) > INDIAN_GROUPING_MIN:
             field = replace(field, grouping="indian")
-        comma_field = replace(field, decimal=",")
-        if has_commas and column.decimal_mark == ",":
-            field = comma_field
-        elif "," in (model_format.decimal, inferred.get(title, NUMBER).decimal) and not column.decimal_mark:
-            values_with_point = column.numbers(field)
-            values_with_comma = column.numbers(comma_field)
-            differs = values_with_point != values_with_comma
-            if _orders_of_magnitude_outside(values_with_comma[differs], low, high) <= _orders_of_magnitude_outside(
-                values_with_point[differs], low, high
-            ):
-                field = comma_field
+        expects_comma = "," in (model_format.decimal, inferred.get(title, NUMBER).decimal)
+        if has_commas or expects_comma or has_ambiguous_points(column.text):
+            field = replace(
+                field, decimal=column.decimal_mark or _fitting_mark(column, field, low, high, expects_comma)
+            )
         fields[title] = field
     return fields
+
+
+def _fitting_mark(column: TableColumn, field: Field, low: float, high: float, expects_comma: bool) -> DecimalMark:
+    """Choose the decimal mark of a column whose cells allow both, by the model's range from `low` to `high`.
+
+    `expects_comma` means that the model or the table's other columns have decimal commas.
+    """
+    values_with_point = column.numbers(field)
+    values_with_comma = column.numbers(replace(field, decimal=","))
+    differs = values_with_point != values_with_comma
+    point_misfit = _orders_of_magnitude_outside(values_with_point[differs], low, high)
+    comma_misfit = _orders_of_magnitude_outside(values_with_comma[differs], low, high)
+    if expects_comma:
+        return "," if comma_misfit <= point_misfit else "."
+    # 3.400 is 3400 only if 3.4 is far below the range. A range that begins at 0 allows both.
+    return "," if low > 0 and point_misfit > 1 + comma_misfit else "."
 
 
 def _orders_of_magnitude_outside(values: NDArray[np.float64], low: float, high: float) -> float:

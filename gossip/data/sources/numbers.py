@@ -9,6 +9,7 @@ label, split) per sample, and a reader for the samples.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import repeat
 
@@ -34,6 +35,7 @@ from gossip.util.column_format import ColumnFormat
 from gossip.util.text import join_first_names
 
 Mask = NDArray[np.bool_]
+SUMMARY_TITLE = re.compile(r"((grand )?totals?|totale|sum|summe|suma|gesamt|average|mean|median|mittelwert):?", re.I)
 
 
 def table_source(
@@ -163,6 +165,8 @@ class _TableReader:
 
         cells = self._text_cells(self._label)
         leave_out(~self._rows_with_features(), "without numbers")
+        if not (self._options.schema or self._options.is_private):
+            leave_out(self._summary_rows(), "that hold totals or averages")
         unlabelled = {cell for cell in set(cells) if cell.strip().casefold() in UNLABELLED} - set(self._schema.classes)
         leave_out(_is_among(cells, unlabelled), "without a label")
         if self._options.schema:
@@ -191,6 +195,18 @@ class _TableReader:
 
     def _text_cells(self, title: str) -> Sequence[str]:
         return self._columns[title].words(self._schema.columns[title])
+
+    def _summary_rows(self) -> Mask:
+        """Mark the last rows if they begin with a word such as "Total" that occurs nowhere else in that column."""
+        is_summary = np.zeros(self._row_count, bool)
+        cells = next(iter(self._columns.values())).cells
+        if isinstance(cells, np.ndarray):
+            return is_summary
+        for row in reversed(range(self._row_count)):
+            if not SUMMARY_TITLE.fullmatch(cells[row]) or cells.index(cells[row]) < row:
+                break
+            is_summary[row] = True
+        return is_summary
 
     def _rows_with_features(self) -> Mask:
         """Mark the rows that have a readable feature. This excludes a row of units, or a remark below the table."""

@@ -8,8 +8,9 @@ from __future__ import annotations
 import math
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
+from statistics import median
 
 import numpy as np
 from numpy.typing import NDArray
@@ -49,6 +50,10 @@ COMMA_DECIMAL_NUMBER = re.compile(rf"[+-]?(\d+|[1-9]\d{{0,2}}(\.\d{{3}})+|(?=,\d
 INDIAN_GROUPING = re.compile(r"(?<![\d,])(?<!\d\.)[1-9]\d?(?:,\d\d){1,8},\d{3}(?!,?\d)")
 INDIAN_GROUPING_MIN = 100_000  # smaller numbers are written as in English
 DIGIT_GROUPS = re.compile(r"(?<=\d)[ '’](?=\d{3}(?!\d))")  # 1 234 567 and 1'234'567
+THOUSANDS_POINTS = re.compile(r"[+-]?[1-9]\d{0,2}(\.\d{3})+")  # 3.219, which may also be a decimal number
+# The distinct integers that a column needs to show what the point in 3.219 means. Fewer may be missing-value codes.
+INTEGERS_MIN = 5
+ABNORMAL_FLAGS = {"H", "L", "HH", "LL", "↑", "↓"}  # laboratories put these after a high or low result
 # Annotations that can be stripped from a number. Before it: a bound (<5), an estimate (ca. 5), or Excel's text prefix
 # ('5). After it: a footnote (5*), a tolerance (5 ± 1) or a remark in brackets.
 MARKS = re.compile(
@@ -78,7 +83,8 @@ def parse_numbers(
         cells: The text of a column.
         decimal: The decimal mark. The other mark may separate thousands.
         unit: The unit of the result, and of cells that name none.
-        marks: Whether to ignore the MARKS around a number.
+        marks: Whether to ignore MARKS and ABNORMAL_FLAGS, and to read a number that is valid only with the other
+            decimal mark, such as 80,4 among numbers like 80.4.
 
     Returns:
         float64[n], with NaN for missing, unreadable and infinite numbers.
@@ -122,16 +128,14 @@ def unreadable_cells(cells: Sequence[str], is_nan: NDArray[np.bool_]) -> list[st
 
 
 def guess_decimal_mark(counts: Mapping[str, int]) -> DecimalMark | None:
-    """Return the decimal mark under which more cells parse, or None for a tie, as for 4.300.
+    """Return the decimal mark under which more cells parse, or None if the cells do not show it, as for 4.300.
 
     `counts` maps each distinct cell to its number of rows.
     """
     comma_minus_point_rows = 0
     for cell, count in counts.items():
         if "," in cell or "." in cell:
-            number = _normalise(cell)
-            if not number[-1:].isdecimal() or not number[:1].isdecimal():
-                number, _ = split_quantity(cell, marks=True)[-1]
+            number = _bare_number(cell)
             if COMMA_DECIMAL_NUMBER.fullmatch(number):
                 comma_minus_point_rows += count
             if POINT_DECIMAL_NUMBER.fullmatch(number):
@@ -139,8 +143,35 @@ def guess_decimal_mark(counts: Mapping[str, int]) -> DecimalMark | None:
             if abs(comma_minus_point_rows) > DECISIVE_ROW_MARGIN:
                 break
     if not comma_minus_point_rows:
-        return None
+        return "," if has_thousands_points(counts) else None
     return "," if comma_minus_point_rows > 0 else "."
+
+
+def has_ambiguous_points(cells: Iterable[str]) -> bool:
+    """Return whether some cells have a point, and all of these points could separate thousands, as in 3.219."""
+    matches = (THOUSANDS_POINTS.fullmatch(_bare_number(cell)) for cell in cells if "." in cell)
+    return bool(next(matches, None)) and all(matches)
+
+
+def has_thousands_points(cells: Collection[str]) -> bool:
+    """Return whether a column's points separate thousands, judged by its other numbers: 3.219 among 850 is 3219."""
+    if not has_ambiguous_points(cells):
+        return False
+    numbers = set(map(_bare_number, cells))
+    integers = [float(number) for number in numbers if number.isdecimal()]
+    if len(integers) < INTEGERS_MIN or max(integers) >= 1000:
+        return False
+    as_thousands = median(abs(_parse_number(number, ",")) for number in numbers if THOUSANDS_POINTS.fullmatch(number))
+    # The two readings differ by a factor of 1,000. Choose the one that is nearer on a logarithmic scale.
+    return as_thousands < math.sqrt(1000) * median(integers)
+
+
+def _bare_number(cell: str) -> str:
+    """Return the text of a cell's number, without its unit and marks."""
+    number = _normalise(cell)
+    if number[-1:].isdecimal() and number[:1].isdecimal():
+        return number
+    return split_quantity(cell, marks=True)[-1][0]
 
 
 def split_quantity(cell: str, marks: bool) -> list[tuple[str, str]]:
@@ -178,7 +209,12 @@ def _parse_cell(cell: str, decimal: DecimalMark, unit: str, marks: bool) -> floa
     total = 0.0
     for number, cell_unit in split_quantity(cell, marks):
         factor = conversion_factor(cell_unit, unit) if cell_unit else 1.0
-        total += _parse_number(number, decimal) * (factor or math.nan)
+        value = _parse_number(number, decimal)
+        if marks and factor is None and cell_unit in ABNORMAL_FLAGS:
+            factor = 1.0
+        if marks and math.isnan(value):
+            value = _parse_number(number, "," if decimal == "." else ".")
+        total += value * (factor or math.nan)
     return total
 
 

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from gossip.data.sources.column import LONG_INTEGER, Cells
 from gossip.data.sources.dialects import ARFF, SNIFFED_ROWS, guess_separator
-from gossip.data.sources.numerals import MISSING
+from gossip.data.sources.numerals import MISSING, has_thousands_points
 from gossip.data.sources.schema import Dialect, Schema
 from gossip.data.sources.table import Table, unique_titles
 from gossip.data.sources.text_table import CELL_PADDING, is_header_row
@@ -77,6 +77,7 @@ def read_columns(data: bytes, schema: Schema | None = None) -> Table | None:
     is_text = (column_flags & kernels.HAS_TEXT != 0) | (column_flags & kernels.HAS_NUMBERS == 0) | ~is_unambiguous
     # Columns of very long integers are IDs, which float64 could round to the same value.
     is_text |= (numbers[:, : min(rows, SNIFFED_ROWS)] >= LONG_INTEGER).mean(axis=1) > 0.5
+    is_text |= [has_thousands_points([row[n] for row in sample_rows if n < len(row)]) for n in range(len(names))]
     if schema:
         fields = [schema.columns.get(title) for title in unique_titles(names if has_header else [""] * len(names))]
         is_text |= [not field or (field.type, field.decimal) != ("number", chr(decimal_byte)) for field in fields]

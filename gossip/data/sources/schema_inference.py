@@ -21,7 +21,13 @@ from numpy.typing import NDArray
 
 from gossip.data.sources.column import TableColumn, normalise_category
 from gossip.data.sources.field_inference import EVIDENCE_ROWS, infer_fields, with_missing_codes
-from gossip.data.sources.groups import guess_group, has_repeats, needs_group_warning
+from gossip.data.sources.groups import (
+    guess_group,
+    has_group_prefixes,
+    has_repeats,
+    names_only_first_rows,
+    needs_group_warning,
+)
 from gossip.data.sources.labels import SPLIT_TITLES, label_column, normalise_title, unify_label_spellings
 from gossip.data.sources.numerals import PARSED_SHARE_MIN
 from gossip.data.sources.parts import HELD_OUT_BY_SPLIT
@@ -263,12 +269,33 @@ class _Guesser:
         labels = self.columns[label].text
         if group := guess_group(candidates, labels):
             return group
-        self._diagnostics.add(
-            "columns that may identify a patient or object; if they do, the accuracy is too high "
-            "without --group COLUMN",
-            *(title for title, column in candidates.items() if needs_group_warning(title, column, labels)),
-        )
+        self._warn_of_groups(candidates, labels)
         return ""
+
+    def _warn_of_groups(self, candidates: Columns, labels: Sequence[str]) -> None:
+        """Name the columns that suggest groups, but are too doubtful or incomplete to split by."""
+        for title, column in self.columns.items():
+            field = self.fields[title]
+            if field.type not in ("number", "category"):
+                continue
+            if title in candidates and needs_group_warning(title, column, field, labels):
+                self._diagnostics.add(
+                    "columns that may identify a patient or object; if they do, the accuracy is too high "
+                    "without --group COLUMN",
+                    title,
+                )
+            elif names_only_first_rows(title, column, labels):
+                self._diagnostics.add(
+                    "columns that may name a patient or object only in its first row; if they do, the accuracy is "
+                    "too high until you fill in the other rows",
+                    title,
+                )
+            elif (field.role, field.type) == ("ignore", "category") and has_group_prefixes(column, labels):
+                self._diagnostics.add(
+                    "columns whose codes may begin with a patient or object; if they do, the accuracy is too high "
+                    "until you give that part a column, and name it with --group COLUMN",
+                    title,
+                )
 
 
 def _refuse_unstable_guesses(table: Table, name: str, label: str, options: ReadOptions) -> None:

@@ -78,8 +78,8 @@ def _comparison_key(title: str) -> str:
 
 
 def title_words(title: str) -> list[str]:
-    """Split a title into lower-case words: patient and id for PatientID."""
-    return re.findall(r"[^\W\d_]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", title).casefold())
+    """Split a title into lower-case words: patient and id for PatientID, and chart and no for "Chart #"."""
+    return re.findall(r"[^\W\d_]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", re.sub("[#№]", " no ", title)).casefold())
 
 
 def columns_in_schema(table: Table, schema: Schema, name: str) -> dict[str, Cells]:

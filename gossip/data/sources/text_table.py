@@ -12,7 +12,7 @@ import heapq
 import io
 import re
 from collections.abc import Iterable, Sequence
-from itertools import chain, islice
+from itertools import chain, islice, pairwise
 
 from msgspec.structs import replace
 
@@ -26,7 +26,7 @@ from gossip.data.sources.dialects import (
 )
 from gossip.data.sources.json_table import json_records, refuse_sparse_table, rows_from_json, rows_from_records
 from gossip.data.sources.labels import normalise_title
-from gossip.data.sources.numerals import is_number
+from gossip.data.sources.numerals import MISSING, is_number
 from gossip.data.sources.schema import MIXED_ENCODING, Dialect, Schema
 from gossip.data.sources.source import DataDiagnostics
 from gossip.data.sources.spreadsheets import HEADER_SEARCH_ROWS, SPREADSHEET_MAGIC, read_spreadsheet
@@ -125,6 +125,8 @@ def guess_header(rows: Rows, dialect: Dialect = Dialect(), label: str = "") -> T
     headers = [""] * width
     for index, row in enumerate(rows[:HEADER_SEARCH_ROWS]):
         if sum(map(bool, row)) > max(1, width // 2):  # a row with fewer filled cells is a caption
+            if _groups_titles_below(row, rows[index + 1 : index + SNIFFED_ROWS]):
+                continue
             if (label and not is_number(label) and label in row) or is_header_row(
                 row, rows[index + 1 : index + SNIFFED_ROWS]
             ):
@@ -132,6 +134,17 @@ def guess_header(rows: Rows, dialect: Dialect = Dialect(), label: str = "") -> T
             rows = rows[index + 1 :] if any(headers) else rows[index:]
             break
     return Table(headers, list(zip(*rows, strict=True)), replace(dialect, header=any(headers)))
+
+
+def _groups_titles_below(row: Sequence[str], next_rows: Rows) -> bool:
+    """Return whether a row is the upper line of a two-line header, whose merged cells each span several columns."""
+    has_merged_cells = any(left and not right for left, right in pairwise(row))
+    if not has_merged_cells or len(next_rows) < 2 or any(map(is_number, row)):
+        return False
+    titles, *samples = next_rows
+    # A row of units would repeat a unit or leave a cell empty, and a row of data would have numbers or missing values.
+    are_distinct_words = len({title.casefold() for title in titles} - MISSING) == len(titles)
+    return are_distinct_words and not any(map(is_number, titles)) and any(map(is_number, samples[0]))
 
 
 def read_rows(data: bytes, name: str, diagnostics: DataDiagnostics, column: str = "") -> Rows:
