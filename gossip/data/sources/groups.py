@@ -150,8 +150,8 @@ def names_only_first_rows(title: str, column: TableColumn, labels: Sequence[str]
     words = title_words(title)
     if (ID_WORDS | INDIVIDUAL_WORDS).isdisjoint(words) or 2 * column.counts.total() > len(labels):
         return False
-    filled_down = accumulate(column.text, lambda above, cell: cell if cell in column.counts else above)
-    return not has_repeats(column) and may_be_group(TableColumn(list(filled_down)), labels)
+    filled_down: list[str] = list(accumulate(column.text, lambda above, cell: cell if cell in column.counts else above))
+    return not has_repeats(column) and may_be_group(TableColumn(filled_down), labels)
 
 
 def _is_repeated_identifier(title: str, column: TableColumn, labels: Sequence[str]) -> bool:
