@@ -127,6 +127,12 @@ def rival_code(case: Case) -> list[str]:
     return shared + trainer + analysis_files("harness/tasks/bandwidth/convnet") + NON_IID_CODE
 
 
+def gossip_on_the_usual_budget(case: Case) -> Case | None:
+    """Return the case whose learning rate gossip uses on text with any budget and store, or None to tune `case`."""
+    usual = case | {"method": "gossip", "bits": 0.025}
+    return usual if case["task"] == "text" and case["method"].startswith("gossip") and case != usual else None
+
+
 def bandwidth_lines(task: str, steps: int, rates: Mapping[str, float]) -> dict[str, Case]:
     """Return one task's lines of the bandwidth table. `rates` holds each method's learning rate before tuning."""
 
@@ -238,6 +244,7 @@ BANDWIDTH = Benchmark(
     narrower_code=rival_code,
     may_have_gaps=True,
     tunes=["rate"],
+    tuned_like=gossip_on_the_usual_budget,
     heading="task, budget: method",
     lines=bandwidth_lines("text", 1200, TEXT_RATES) | bandwidth_lines("convnet", 1600, CONVNET_RATES),
     columns={
