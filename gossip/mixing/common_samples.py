@@ -17,7 +17,8 @@ from gossip.models.interface import FlatModel, running_statistic_slices
 
 SAMPLES_MAX = 256
 SHARED_SAMPLES_MIN = 128  # minimum number of shared samples for judging peers
-# The minimum number of peers that must share samples. A single peer would supply half of the common samples.
+# The minimum number of peers that must share samples. A single peer would supply half of the common samples, and could
+# choose them so that its harmful updates pass.
 SHARING_PEERS_MIN = 2
 
 Samples = tuple[NDArray[np.uint8], NDArray[np.uint16]]  # images, uint8[n, height, width, channels], and labels

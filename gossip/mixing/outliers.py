@@ -36,7 +36,8 @@ from gossip.kernels.blocks import BLOCK
 from gossip.mixing.config import PEERS_MAX, TrustConfig
 
 MAJORITY_MEMBERS_MIN = 3  # the smallest swarm in which a majority can outvote one member
-# A peer within this share of our weights' norm is never an outlier: an 8-bit download causes almost that much error.
+# A peer within this share of our weights' norm is never an outlier. A model that was downloaded from another member is
+# quantized to 8 bits, which causes almost that much error.
 ROUNDING_SHARE = 0.01
 # In a swarm of two, the peer is disputed only if its distance also exceeds this fraction of our weights' norm.
 # Comparing with drift alone is not enough, since a member that has learnt its own data hardly drifts.
@@ -44,14 +45,18 @@ DISPUTED_SHARE = 0.5
 DRIFT_RATIO = 2  # expected distance between two equally fast members, as a multiple of their drift
 RELATED_COSINE = 0.25  # models that share their initial weights and have exchanged stay above this cosine
 USUAL_PERIOD_STEPS = 25  # number of steps in which the whole model is averaged once, on a fast link
-# Speed ratio above which the limits grow linearly. Linear growth at lower ratios would let random weights pass.
+# Speed ratio above which the limits grow linearly. If they grew linearly at lower ratios too, they would be so wide
+# that a peer with random weights would not be detected.
 LINEAR_SPEED_RATIO = 6
 # Caps the widening of the limits for rare exchanges, so that a wrong learning rate is detected on any link and machine.
 RARE_EXCHANGE_FACTOR_MAX = 4
 
 
 class Distance(NamedTuple):
-    """The distance to a peer as measured from one update, as root mean squares over the parameters."""
+    """The distance to a peer as measured from one update, as root mean squares over the parameters.
+
+    The codec can decode a peer's block only if it is close to our own, so a failure shows that the block is far away.
+    """
 
     measured: float  # the distance in the blocks that could be decoded
     undecoded_share: float = 0.0  # the share of blocks that could not be decoded
@@ -59,7 +64,7 @@ class Distance(NamedTuple):
 
     @classmethod
     def of(cls, applied: Applied, is_judged: Mask) -> Distance | None:
-        """Measure the distance in the blocks marked by `is_judged`. Return None if none of them moved or failed."""
+        """Measure the distance where `is_judged` is true. Return None if no such block changed or failed to decode."""
         has_moved = applied.levels.any(1) & is_judged
         has_failed = applied.failed & is_judged
         moved_count = np.count_nonzero(has_moved)
@@ -96,8 +101,8 @@ class _Peer:
     distance: float = 0.0  # the larger of `mean` and the latest distance
     seen_at: int = 0  # the total count of accepted updates at the time of this peer's last update
     strikes: int = 0  # number of updates in which the peer was too far away, minus the number in which it was near
-    # Whether the peer is reported to the user. The flag stays set until no strikes are left, because a faulty member is
-    # briefly near after each download.
+    # Whether the peer is reported to the user. The flag stays set until no strikes are left, because a faulty member's
+    # model is briefly close to ours each time it downloads a healthy model.
     is_reported: bool = False
     steps: int = 0  # the peer's step count and ours, at its last update
     own_steps: int = 0
@@ -118,10 +123,10 @@ class Outliers:
         self.disputed: tuple[bytes, ...] = ()  # our only peer, if it is such an outlier; its updates are still accepted
         # Ignored peers that still report too high a learning rate; any thread may replace the collection. The distance
         # test alone would accept them again: after downloading the model, a member with a tenfold learning rate is no
-        # further away than an honest member with a class of its own.
+        # further away than an honest member that is the only one to train on some class.
         self.peers_with_excessive_rate: Collection[bytes] = ()
         self.peak = 0.0  # the largest typical distance so far
-        self.own_drift = 0.0  # how far our own steps take a block between two exchanges
+        self.own_drift = 0.0  # the RMS change of a block by our own training between two exchanges
         self.period = 0.0  # our steps between two exchanges of a block; set by the policy
         self._typical_distance = 0.0  # a moving average, so that a single update cannot set the peak
         self._config = config
@@ -179,8 +184,8 @@ class Outliers:
             self._count_strike(key, is_far, has_majority=bool(others))
         is_disputed = peer.is_reported and not others and (key in self.disputed or mean > DISPUTED_SHARE * own_norm())
         self.disputed = (key,) if is_disputed else ()
-        # If a distant peer is our only peer, it is ignored only until it is reported. A third member would have
-        # contacted us by then, so the swarm has two members, and neither can tell which of them is faulty.
+        # While a distant peer is our only known peer, reject its updates until it reaches the limit of strikes. If no
+        # third member has appeared in that time, accept them again: two members cannot tell which of them is faulty.
         return key not in self.ignored if peer.is_reported else not is_far
 
     def _update_typical_distance(self, current: float, others: list[_Peer]) -> float:

@@ -33,8 +33,8 @@ def test_a_grid_has_a_row_for_each_setting_with_the_mean_of_its_seeds() -> None:
 
 def test_donor_comparison_keeps_no_state_between_joins() -> None:
     """A lying donor in one join must not cause honest donors to be rejected in a later join."""
-    held_out, _, *lies = donor_comparison.measure_joins(donor_comparison.Swarm(SMALL, seed=1), joins=3)
-    assert held_out["refused"] == 0
+    honest_donors, _, *lies = donor_comparison.measure_joins(donor_comparison.Swarm(SMALL, seed=1), joins=3)
+    assert honest_donors["refused"] == 0
     assert lies[0] == {"lie": "x 1000", "caught": 1}  # the donor that scaled its model by 1000 was rejected
 
 

@@ -296,7 +296,7 @@ def test_restart_reports_saved_options() -> None:
 
 def test_sharing_warns_which_text_values_peers_see() -> None:
     Path("t.csv").write_text("age,site,label\n" + "".join(f"{n},north,{n % 2}\n" for n in range(20)))
-    assert "these words: site: north" in start("node t.csv --share 10%").output
+    assert "these category values: site: north" in start("node t.csv --share 10%").output
 
 
 def test_new_port_that_is_taken_is_refused() -> None:

@@ -1,6 +1,7 @@
 """Tests that a user's node keys derive from one identity, and that no two running nodes share a key.
 
-A swarm is the group of nodes (its members) that train one model together.
+A `Person` is a user's identity. Each of its nodes in a swarm gets a number, from which the node's secret key is
+derived. `NodeNumber` reserves such a number while the node runs.
 """
 
 from __future__ import annotations

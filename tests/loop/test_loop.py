@@ -385,7 +385,7 @@ def test_mean_includes_member_without_listening_port(tmp_path: Path) -> None:
 
 def test_member_reports_being_cut_off(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The only peer stops without announcing that it leaves."""
-    monkeypatch.setattr(isolation, "GRACE_S", 0.05)
+    monkeypatch.setattr(isolation, "CUT_OFF_DELAY_S", 0.05)
     notices: list[str] = []
     with LoopMember(model(Weights()), options(tmp_path / "a", on_notice=notices.append), 10**6, "a") as first:
         second = LoopMember(model(Weights()), options(tmp_path / "b", first.ticket), 0, "b")

@@ -63,7 +63,7 @@ def test_members_reconnect_after_unfreezing(
 
     `unfreezing` holds the indices of the members that unfreeze their parameters.
     """
-    monkeypatch.setattr(isolation, "GRACE_S", 0.0)  # report lost connections without delay, as after a slow restart
+    monkeypatch.setattr(isolation, "CUT_OFF_DELAY_S", 0.0)  # report lost connections at once, as after a slow restart
     networks = (Network(), Network())
     notices = []
     with LoopMember(

@@ -52,10 +52,10 @@ def test_momentum_is_not_sent_in_final_averaging(every_steps: int, expected: boo
         key=ME,
         address="m:1",
         seeds=(),
-        fragments=2,
+        fragments=2,  # the messages that a download of the model takes
         samples_total=1_000,
         every_steps=every_steps,
-        blocks=0.1,
+        blocks=0.1,  # the fraction of the model in each offer
         average_momentum="auto",
         scales_rate=True,
         momentum=0.9,
@@ -146,7 +146,7 @@ def test_compact_offers_and_second_moment_means_require_peer_support(peer_has_fe
     node = Node(NodeSettings(key=ME, address="m:1", seeds=(), **sizes, **adam), random.Random(1))
     node.start(0.0)
     connect_peer(node, A, has_second_moments=True)
-    old_features = (1 << Feature.ENDS_IN_PIECES) - 1  # only the features that predate ENDS_IN_PIECES
+    old_features = (1 << Feature.ENDS_IN_PIECES) - 1  # a bit mask of the protocol features of version 0.5.0
     node.greetings.on_link_up(A, Greeting(FEATURES if peer_has_feature else old_features))
     (pick,) = effects_of_type(
         node.handle(ev.StepsDone(steps=4, samples=256, loss=0.5, step_s=0.01, longest_gap_s=0.02), 1.0), ev.PickBlocks

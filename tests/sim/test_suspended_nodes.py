@@ -89,7 +89,7 @@ def test_isolated_member_adopts_swarms_run_time_on_reconnect() -> None:
 
 
 def test_member_with_own_data_ends_when_its_only_peer_ends() -> None:
-    """Normally a majority must end a run, but a member with private data also follows its only peer.
+    """A node normally stops once most members have finished. With private data, its only peer finishing is enough.
 
     The peer ends far too early here, as a node of version 0.3.0 does after a suspension.
     """

@@ -41,7 +41,7 @@ def paused_step(node: GossipProcess) -> int:
 
 
 @pytest.mark.slow
-def test_owner_pauses_resumes_slows_and_stops_a_swarm(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
+def test_owner_can_pause_resume_set_lr_and_stop(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
     """Each command is confirmed by every node; only the first node's run folder holds the key."""
     nodes = start_swarm(start_node, write_spec())
     first = nodes[0]

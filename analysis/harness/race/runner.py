@@ -35,8 +35,8 @@ LIMIT_S = 60.0
 POLL_EVERY_S = 0.2
 LAST_HOST = HOSTS - 1  # the host that a scenario slows down or kills
 HOST_MODULES = {
-    "gossip": "gossip_host",
-    "built-in": "built_in_host",
+    "gossip": "gossip_host",  # gossip around a PyTorch loop
+    "built-in": "built_in_host",  # gossip with its own Numba trainer
     "hivemind": "hivemind_host",
     "flower": "flower_host",
     "power-sgd": "pytorch_host",
@@ -70,6 +70,7 @@ def write_experiment(lab: Lab, scenario: Scenario, seed: int, rate: float) -> go
     keys = {name: value for name, value in MNIST_SPEC.items() if name != "model.preset"}
     keys |= {"seed": seed, "model.layers": LAYERS, "data.shards": HOSTS, "data.partition": scenario.split}
     keys |= {"train.batch": BATCH, "train.momentum": MOMENTUM, "train.learning_rate": rate, "train.warmup": 0.0}
+    # Deflated SGD damps the steepest directions of each gradient (docs/models.md). Only the built-in trainer has it.
     return gossip.experiment(lab.spec(keys | {"train.optimizer": "deflated"}))
 
 

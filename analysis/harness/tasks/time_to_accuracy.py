@@ -110,7 +110,10 @@ class RunSearch:
         self._rates: dict[Swarm, float] = {}
 
     def single_node_result(self, data: float) -> RunResult:
-        """Return the result of one node at its best learning rate. `data` scales both data set and run length."""
+        """Return the result of one node at its best learning rate.
+
+        The node holds the fraction `data` of the data set, and trains on the same fraction of the run's samples.
+        """
         return self._mean_result(Swarm(GOSSIP, 1, data), data)
 
     def shortest_run(self, accuracy: float, swarm: Swarm) -> RunResult | None:

@@ -27,7 +27,7 @@ from gossip.data.sources.numerals import (
 from gossip.data.sources.schema import Field
 from gossip.data.sources.units import conversion_factor
 
-# The number of rows needed to infer a unit, mark or code. These settings are sent to other participants in the run, so
+# The number of rows needed to infer a unit, mark or code. The inferred values are sent to peers, so
 # they should not reveal a single row.
 EVIDENCE_ROWS = 5
 CATEGORY_VALUES_MAX = 12  # columns with at most this many distinct cells, such as "36 months", can stay categorical
@@ -170,7 +170,10 @@ def _missing_codes_in_other_units(column: TableColumn, field: Field) -> list[str
 
 
 def _code_repeats_min(row_count: int) -> int:
-    """Return how often a value must occur to be a code. Rarer outliers do not move the 1st or 99th percentile."""
+    """Return how often a value must occur to be a code.
+
+    Columns are scaled by their 1st and 99th percentiles, so an outlier in fewer than 1 % of the rows does no harm.
+    """
     return min(EVIDENCE_ROWS, max(2, row_count // 100))
 
 
@@ -198,7 +201,7 @@ def _missing_codes(values: NDArray[np.float64]) -> list[float]:
                 gap > 1 or max(candidates) <= -99 or (gap > 0.1 and len(real_values) > CATEGORY_VALUES_MAX)
             )
             return is_far_from_real_values or (max(candidates) < 0 <= nearest and is_far_enough_if_negative)
-        # Any other code, such as 0 or -200, must be a whole number that is frequent enough to move the 1-99 % range.
+        # Any other code, such as 0 or -200, must be a whole number that occurs in more than 1 % of the rows.
         is_frequent_integer = candidates[0].is_integer() and count_of.get(candidates[0], 1) > len(sample) / 100
         return (
             is_frequent_integer

@@ -2,7 +2,8 @@
 
 Needs the git history and the packages of `make install-tests`; the release b17fee4 also downloads two pretrained
 networks (backbones). For a new release, add a function to `releases.py` and its commit to `archives.RELEASES`, and add
-what is new to `interface/`. Never regenerate existing files to make a test pass.
+its new commands, keys and events to the files in `interface/`. The stage "files" creates the test files, and the stage
+"answers" records the values that the release reads from them. Never regenerate existing files to make a test pass.
 """
 
 from __future__ import annotations
