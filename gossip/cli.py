@@ -404,5 +404,6 @@ def _report(result: dict[str, Any]) -> None:
     print_json(result)
     if failed := result["failed"]:
         raise GossipError(
-            f"{len(failed)} of {len(result['nodes'])} nodes failed: {', '.join(failed)}; more in {result['run']}/nodes/"
+            f"{len(failed)} of {len(result['nodes'])} nodes failed: {', '.join(failed)}; "
+            f"the logs are in {result['run']}/nodes/"
         )

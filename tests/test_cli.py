@@ -76,7 +76,7 @@ def test_train_fails_if_a_node_failed(monkeypatch: pytest.MonkeyPatch, tmp_path:
     """The JSON result is still printed first."""
     result = train_with_stub(monkeypatch, tmp_path, ["n1"])
     assert isinstance(result.exception, GossipError)
-    assert str(result.exception) == "1 of 2 nodes failed: n1; more in runs/small/nodes/"
+    assert str(result.exception) == "1 of 2 nodes failed: n1; the logs are in runs/small/nodes/"
     assert json.loads(result.stdout.splitlines()[-1])["failed"] == ["n1"]
 
 

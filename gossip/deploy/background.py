@@ -244,7 +244,7 @@ def find_running_node(name: str, under: Path = Path("runs")) -> RunFolder:
     if len(running) == 1:
         return RunFolder(running[0])
     if running:
-        raise SpecError(f"{under}/: {len(running)} nodes run there; say which: {', '.join(map(str, running))}")
+        raise SpecError(f"{under}/: {len(running)} nodes run there; name one of them: {', '.join(map(str, running))}")
     raise SpecError(f"no node runs under {under}/; expected a run's folder")
 
 

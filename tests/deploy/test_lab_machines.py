@@ -105,7 +105,7 @@ def test_up_reports_each_failing_host_and_starts_the_others(tmp_path: Path) -> N
             (unreachable, "cannot be reached"),
             (no_key.ip, "it accepts none of your keys"),
             (no_python.ip, "no no-such-python3 there"),
-            (full_disk.ip, "an environment takes 30; make room"),
+            (full_disk.ip, "an environment takes 30 MB; make room"),
             (healthy.ip, "n4 "),
         ):
             (line,) = [line for line in output.splitlines() if re.match(rf"{re.escape(host)}  (ok|failed): ", line)]

@@ -96,5 +96,5 @@ def test_measure_fails_if_gossip_is_not_installed(home: Path) -> None:
     """Each host gets a line of advice, and no empty measured.json is written."""
     result, report = measure(home, "lab1", "lab2")
     assert result.exit_code == 1 and not report
-    assert result.output.count("gossip is not installed there yet; up does that") == 2
+    assert result.output.count("gossip is not installed there yet; run gossip deploy up first") == 2
     assert not (home / "state" / "digits" / "measured.json").exists()

@@ -209,7 +209,7 @@ def test_up_rents_nothing_from_a_cloud_that_cannot_be_listed(user: User) -> None
     assert result.exit_code == 1 and "to rent" not in result.output
     for reason in ("a-0  failed: Google Cloud: you are not logged in", "1-1  failed: Amazon EC2: no such endpoint"):
         assert reason in result.output
-    assert "is not rented now; up rents one" in user.invoke("status").output
+    assert "is not rented now; run gossip deploy up to rent a machine" in user.invoke("status").output
     assert user.invoke("down").exit_code == 0
 
     user.set_state(refusals=[("^az ", "ERROR: Please run 'az login'")])
@@ -275,7 +275,7 @@ def test_order_that_failed_leaves_no_machine(user: User, order: str) -> None:
     assert any(line[:3] == ["az", "vm", "delete"] for line in user.state()["commands"])
     assert user.state()["machines"] == {}
     user.set_state(refusals=[(f"^az vm ({order}|delete)", "ERROR: (ServiceUnavailable) later")])
-    assert "the machine may be running anyway, without a shutdown time: run down" in " ".join(
+    assert "the machine may be running anyway, without a shutdown time: run gossip deploy down" in " ".join(
         user.invoke(*user.up).output.split()
     )
 

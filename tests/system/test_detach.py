@@ -42,7 +42,7 @@ def test_detached_node_trains_stops_and_resumes(start: Start, write_spec: WriteS
     assert founder["ticket"].encode() not in Path(f"/proc/{joiner['pid']}/cmdline").read_bytes()
     ambiguous_stop = start("stop")
     assert ambiguous_stop.wait() == 1
-    assert f"2 nodes run there; say which: {founder['run']}, runs/z" in ambiguous_stop.err.read_text()
+    assert f"2 nodes run there; name one of them: {founder['run']}, runs/z" in ambiguous_stop.err.read_text()
     assert start("stop", "runs/z", "--json").result(60)["result"]["outcome"] == "left"
     assert not is_running(joiner["pid"])
 

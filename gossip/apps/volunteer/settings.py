@@ -64,7 +64,9 @@ class Settings:
             name = "--traffic"
             traffic = parse_traffic_cap(self.traffic) if self.traffic else None
             if traffic is not None and traffic.bytes < CAP_MIN:
-                raise SpecError(f"{self.traffic!r}: joining alone can take more; expected {CAP_MIN / 1e6:g}MB at least")
+                raise SpecError(
+                    f"{self.traffic!r}: the first download can exceed that; expected {CAP_MIN / 1e6:g}MB at least"
+                )
             name = "--listen"
             if self.listen and not is_listenable(self.listen):
                 raise SpecError(f'{self.listen!r}: expected "none" or {ENDPOINT_EXPECTED}')

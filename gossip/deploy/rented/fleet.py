@@ -97,8 +97,7 @@ class Fleet:
                 reason = "is not rented now"
                 if host_place(host) in self.deployment.rented_at:
                     reason = "no longer exists: it was preempted, or its rental has expired"
-                # "up" is the command `gossip deploy up`.
-                absent[host.label] = HostError("gone", f"{reason}; up rents one")
+                absent[host.label] = HostError("gone", f"{reason}; run gossip deploy up to rent a machine")
                 self.deployment.hosts[position] = msgspec.structs.replace(host, ssh_options=())
             else:
                 self.deployment.hosts[position] = self._with_ssh_options(host, machine)

@@ -121,7 +121,7 @@ class Order:
         try:
             run(self.cloud, self.cloud.delete_by_name, self.values, ignored_error=self.cloud.not_found_error)
         except HostError as error:
-            return f"the machine may be running anyway, without a shutdown time: run down ({error})"
+            return f"the machine may be running anyway, without a shutdown time: run gossip deploy down ({error})"
         return "anything it had already created was deleted"
 
 

@@ -60,7 +60,7 @@ class Home:
         ((), "expected the address of a directory of runs, https://..., or a ticket"),
         (("localhost:8080",), "an address that begins with http://"),
         (("host.example",), "a directory on the web begins with https://"),
-        (("https://host.example/", "--traffic", "5kB/day"), "joining alone can take more"),
+        (("https://host.example/", "--traffic", "5kB/day"), "the first download can exceed that"),
         (("https://host.example/", "--listen", "here"), "--listen 'here': expected"),
         (("https://host.example/", "--listen", "none", "--open-port"), "need a node that listens"),
         (("birds",), "this is not a ticket"),

@@ -58,7 +58,7 @@ def install(home: Home, request: dict) -> dict:
         if free < needed:
             raise MachineError(
                 "disk full",
-                f"{free // 10**6} MB free at {home.path}, an environment takes {needed // 10**6}; make room",
+                f"{free // 10**6} MB free at {home.path}, an environment takes {needed // 10**6} MB; make room",
             )
         marker = home.env / "made-for.json"  # records which Python and options the environment was created with
         signature = json.dumps([sys.executable, sys.version, system_packages])

@@ -87,7 +87,7 @@ def _last_json_object(output: str) -> dict:
 
 def _require_gossip(home: Home) -> None:
     if not home.stamp.exists():  # the stamp file is written last, when the installation is complete
-        raise MachineError("not installed", "gossip is not installed there yet; up does that")
+        raise MachineError("not installed", "gossip is not installed there yet; run gossip deploy up first")
 
 
 # -- The server --------------------------------------------------------------------------------------
