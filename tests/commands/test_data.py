@@ -56,7 +56,7 @@ def test_prepare_is_reproducible_and_verify_detects_damage(pictures: Path) -> No
     reports = [json.loads(run(*args, name).stdout.splitlines()[-1]) for name in ("one", "two")]
     assert reports[0]["manifest_sha256"] == reports[1]["manifest_sha256"]
     assert (reports[0]["shape"], reports[0]["test_samples"]) == ([8, 10, 3], 20)
-    assert "all chunks are intact" in run("data", "verify", "one").stdout
+    assert "every chunk is as it was" in run("data", "verify", "one").stdout
     (Path("one") / "chunks" / "00000.bin").write_bytes(b"")
     failure = run("data", "verify", "one", status=1)
     assert isinstance(failure.exception, GossipError) and "00000.bin" in str(failure.exception)
@@ -91,5 +91,5 @@ def test_quoted_tilde_is_the_home_folder(pictures: Path, monkeypatch: pytest.Mon
         f"gossip train {shell.quote(pictures.parent / 'my set')}"
         in run("data", "prepare", "~/my shapes/", "--out", "~/my set").stdout
     )
-    assert "all chunks are intact" in run("data", "verify", "~/my set").stdout
+    assert "every chunk is as it was" in run("data", "verify", "~/my set").stdout
     assert (pictures.parent / "my set").is_dir() and not list(Path().iterdir())
