@@ -22,6 +22,11 @@ RATE_RATIO = 9.0
 # Input scales that differ by this factor cause a warning. Unnormalised pixels are at least 100 times too large, whereas
 # correctly normalised datasets differ only by a small factor.
 INPUT_RATIO = 16.0
+# Newcomers download the first member's model, so ignoring that member later cannot undo the harm of its mistake.
+RESTART_ADVICE = (
+    "If the mistake is on the member that started the swarm, the others have copied its spoilt model: "
+    "correct it, and start a new swarm with fresh=True"
+)
 
 
 class Scales:
@@ -55,7 +60,7 @@ class Scales:
             yield (
                 f"the learning rate is {2**self._log_rate:.2g} here, and {peer_value:.2g} on other members. "
                 "Check both for a typing error: too high a rate can spoil the model, and too low a rate "
-                "adds nothing to it"
+                f"adds nothing to it. {RESTART_ADVICE}"
             )
         inputs = [size for _, _, size, _ in peer_scales]
         if not self._has_warned_of_inputs and (
@@ -65,7 +70,7 @@ class Scales:
             yield (
                 f"the model's inputs have a root mean square of about {2**self._log_input_rms:g} here, "
                 f"and {peer_value:g} on other members. "
-                "One model cannot fit both scales: normalise the inputs in the same way everywhere"
+                f"One model cannot fit both scales: normalise the inputs in the same way everywhere. {RESTART_ADVICE}"
             )
 
 

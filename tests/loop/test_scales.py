@@ -47,3 +47,12 @@ def test_rate_is_too_high_only_until_it_is_corrected() -> None:
     mistyped = Scales("Adam", 0.1)
     assert is_rate_too_high(mistyped.encode(0.1), reference) and not is_rate_too_high(reference, mistyped.encode(0.1))
     assert not is_rate_too_high(mistyped.encode(0.01), reference) and not is_rate_too_high(b"", reference)
+
+
+def test_warnings_advise_a_new_swarm_if_the_first_member_is_at_fault() -> None:
+    faulty = Scales("SGD", 10.0)
+    faulty.on_inputs(128.0)
+    healthy = Scales("SGD", 0.1)
+    healthy.on_inputs(0.5)
+    rate_warning, input_warning = healthy.warnings([faulty.encode()])
+    assert "fresh=True" in rate_warning and "fresh=True" in input_warning
