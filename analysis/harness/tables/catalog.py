@@ -405,7 +405,6 @@ SLOW_LINK_RULE = Benchmark(
     module="harness.tasks.bandwidth.ablation",
     code=[*BANDWIDTH.code, *analysis_files("harness/tasks/bandwidth/ablation")],
     heading="switched off",
-    may_have_gaps=True,
     lines={
         off: {"off": off}
         for off in (
