@@ -11,7 +11,7 @@ import hashlib
 import re
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
-from itertools import accumulate, pairwise
+from itertools import pairwise
 
 import numpy as np
 from numpy.typing import NDArray
@@ -150,7 +150,10 @@ def names_only_first_rows(title: str, column: TableColumn, labels: Sequence[str]
     words = title_words(title)
     if (ID_WORDS | INDIVIDUAL_WORDS).isdisjoint(words) or 2 * column.counts.total() > len(labels):
         return False
-    filled_down: list[str] = list(accumulate(column.text, lambda above, cell: cell if cell in column.counts else above))
+    filled_down = list(column.text)
+    for row in range(1, len(filled_down)):
+        if filled_down[row] not in column.counts:
+            filled_down[row] = filled_down[row - 1]
     return not has_repeats(column) and may_be_group(TableColumn(filled_down), labels)
 
 
