@@ -8,16 +8,17 @@ reject harmful updates from peers.
         [--streamed] [--undefended] [--json]
 
 Simulates PyTorch loops that share no samples: an MLP on MNIST, or a convnet with batch normalisation on CIFAR-10. The
-last member has the fault, the unusual data and the unusual condition. `accuracy` is the lowest accuracy among the other
-members.
+*odd member* has the fault, the unusual data and the unusual condition. It is the last member, unless the condition says
+otherwise. `accuracy` is the lowest accuracy among the other members.
 
-    fault       absent: it does not take part; rate: 100 times the learning rate; raw: inputs from 0 to 255;
-                fixed: 100 times the learning rate, but corrected after a third of the run;
+    fault       absent: it does not take part; rate: 100 times the learning rate; low: a hundredth of it;
+                raw: inputs from 0 to 255; fixed: 100 times the learning rate, but corrected after a third of the run;
                 reset: loads random weights at 90 % of the run
     split       skewed: each member has most samples of some classes; disjoint: each class is on only one member;
-                lone: the last member has only two classes, which no other member has
+                lone: the odd member has only two classes, which no other member has
     condition   late: it joins after a third of the run; fast, slow: its steps are ten times faster or slower; link: all
-                uploads are limited to 0.025 bits per parameter and step
+                uploads are limited to 0.025 bits per parameter and step; first: it starts the swarm, and the others
+                join within 50 steps; second: it is the second member, and the last joins after a third of the run
 """
 
 from __future__ import annotations
@@ -40,15 +41,16 @@ from gossip.sim.conditions import Conditions
 from gossip.sim.tuning import Tuning
 from gossip.sim.user_loops import Score, UserLoop, UserLoops
 from gossip.torch.parameters import user_model
+from gossip.torch.scales import current_rate, optimizer_scales, watch_inputs
 from gossip.torch.swarm import hook_steps
 from harness.cli import ArgumentParser, Option, report, run_script
 from harness.grid import grid
 from harness.simulation import open_simulation
 from harness.workloads import cached_dataset
 
-FAULTS = ("none", "absent", "rate", "raw", "fixed", "reset")
+FAULTS = ("none", "absent", "rate", "low", "raw", "fixed", "reset")
 SPLITS = ("skewed", "iid", "disjoint", "lone")
-CONDITIONS = ("equal", "late", "fast", "slow", "link")
+CONDITIONS = ("equal", "late", "fast", "slow", "link", "first", "second")
 LEARNING_RATES = {"sgd": 0.03, "adamw": 0.001}
 BATCH = 32
 STEP_S = 0.02
@@ -71,6 +73,10 @@ class Run(NamedTuple):
     seed: int = 1
     streamed: bool = False
     undefended: bool = False
+
+    @property
+    def odd_member(self) -> int:
+        return {"first": 0, "second": 1}.get(self.condition, self.members - 1)
 
 
 def new_model(data: str) -> nn.Module:
@@ -97,24 +103,35 @@ class Member:
     """One training loop."""
 
     def __init__(self, run: Run, number: int) -> None:
-        torch.manual_seed(run.seed)
-        is_last = number == run.members - 1
+        # Members that start together need equal weights. Those that join download them.
+        torch.manual_seed(run.seed + (1000 * number if run.condition == "first" else 0))
+        is_odd = number == run.odd_member
         self._run = run
         self._data = cached_dataset(run.data)
         self._model = new_model(run.data)
-        self._fault = run.fault if is_last else "none"
+        self._fault = run.fault if is_odd else "none"
         self._calls = 0
-        # A slow member skips most calls. The last member is made "fast" by slowing down all others.
-        is_slow = run.condition == ("slow" if is_last else "fast")
+        # A slow member skips most calls. The odd member is made "fast" by slowing down all others.
+        is_slow = run.condition == ("slow" if is_odd else "fast")
         self._calls_per_step = SPEED_RATIO if is_slow else 1
         self._shard = np.flatnonzero(sample_owners(run) == number)
         self._rng = np.random.default_rng([run.seed, number])
         make_optimizer = partial(torch.optim.SGD, momentum=0.9) if run.optimizer == "sgd" else torch.optim.AdamW
-        self._optimizer = make_optimizer(self._model.parameters(), LEARNING_RATES[run.optimizer])
+        self._optimizer = make_optimizer(self._model.parameters(), self._rate_at(0.0))
+        self._scales = optimizer_scales(self._optimizer, has_trained=False)
+        watch_inputs(self._model, self._scales.on_inputs)
 
     def loop(self) -> UserLoop:
         hook = partial(hook_steps, self._model, self._optimizer, announces=False)
-        return UserLoop(user_model(self._model, self._optimizer, rule=Rule()), hook, self._step, self._evaluate)
+        model = user_model(self._model, self._optimizer, rule=Rule())
+        return UserLoop(model, hook, self._step, self._evaluate, self._encode_scales)
+
+    def _encode_scales(self) -> bytes:
+        return self._scales.encode(current_rate(self._optimizer))
+
+    def _rate_at(self, progress: float) -> float:
+        is_wrong = self._fault == "rate" or (self._fault == "fixed" and progress < 1 / 3)
+        return LEARNING_RATES[self._run.optimizer] * (100 if is_wrong else 0.01 if self._fault == "low" else 1)
 
     def _step(self, progress: float) -> None:
         self._calls += 1
@@ -123,8 +140,7 @@ class Member:
         if self._fault == "reset" and progress >= 0.9:
             self._model.load_state_dict(new_model(self._run.data).state_dict())
             self._fault = "none"
-        has_wrong_rate = self._fault == "rate" or (self._fault == "fixed" and progress < 1 / 3)
-        self._optimizer.param_groups[0]["lr"] = LEARNING_RATES[self._run.optimizer] * (100 if has_wrong_rate else 1)
+        self._optimizer.param_groups[0]["lr"] = self._rate_at(progress)
         batch = self._rng.choice(self._shard, BATCH)
         logits = self._logits(self._data.train_images[batch], 1 if self._fault == "raw" else 255)
         self._optimizer.zero_grad()
@@ -144,7 +160,7 @@ class Member:
 def figures(**fields: Any) -> dict[str, float]:
     """Measure one run for analysis/run.py, with accuracies in percent. `fields` are passed to `Run`.
 
-    "last_accuracy" is the last member's accuracy, and "warned" counts the members that reported a training problem.
+    "last_accuracy" is the odd member's accuracy, and "warned" counts the members that reported a training problem.
     """
     torch.set_num_threads(1)
     run = Run(**fields)
@@ -156,7 +172,7 @@ def figures(**fields: Any) -> dict[str, float]:
             upload_bytes_per_s=LINK_BITS_PER_PARAMETER_AND_STEP / 8 * loops.parameters / STEP_S + CONTROL_BYTES_PER_S
         )
         # The time at which the other members have made a third of the run's steps.
-        late_join_s = run.steps * STEP_S * nodes / (nodes - 1) / 3 if run.condition == "late" else None
+        late_join_s = run.steps * STEP_S * nodes / (nodes - 1) / 3 if run.condition in ("late", "second") else None
         with open_simulation(
             loop_experiment(loops.model, run.steps * nodes, "faults"),
             loops,
@@ -164,7 +180,7 @@ def figures(**fields: Any) -> dict[str, float]:
             seed=run.seed,
             conditions=slow_link if run.condition == "link" else Conditions(),
             step_s=STEP_S,
-            together=True,
+            together=run.condition != "first",
             last_joins_at_s=late_join_s,
             tuning=Tuning(policy=policy),
         ) as simulation:
@@ -175,8 +191,8 @@ def figures(**fields: Any) -> dict[str, float]:
         event["node"] for event in events if event["event"] == "finding" and event["kind"] != "link too slow"
     }
     return {
-        "accuracy": min(accuracies[: run.members - 1]),
-        "last_accuracy": accuracies[-1],
+        "accuracy": min(accuracy for number, accuracy in enumerate(accuracies) if number != run.odd_member),
+        "last_accuracy": accuracies[min(run.odd_member, nodes - 1)],
         "warned": len(warned_nodes),
         "seconds": result["virtual_s"],
     }

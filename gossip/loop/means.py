@@ -153,6 +153,10 @@ class FinalMean:
                 others = peers.statuses()
                 steps_by_member = {key: status.step for key, status in others.items()} | {peers.key: sync.steps}
                 ignored = ignored_members(others | {peers.key: peers.own_status()})
+                if not ignored and self._is_separated_pair(others):
+                    peers.notify("the two members' models are too far apart for a final mean, so each keeps its own")
+                    yield from peers.end_run()
+                    return
                 sources = [key for key in steps_by_member if steps_by_member[key] and key not in ignored]
                 sources = sorted(sources, key=lambda key: (-steps_by_member[key], key))[:MEAN_MODELS_MAX]
                 if others:
@@ -189,6 +193,13 @@ class FinalMean:
                 "`with` block, or need a newer gossip. To make the models equal, copy one member's model to the others",
                 stacklevel=6,
             )
+
+    def _is_separated_pair(self, others: dict[bytes, Status]) -> bool:
+        """Return whether we have a single peer, and either of us ignores the other."""
+        own_status = self._peers.own_status()
+        return len(others) == 1 and any(
+            own_status.is_ignoring(key) or status.is_ignoring(self._peers.key) for key, status in others.items()
+        )
 
     def _collect_fragments(self, fragment_buffer: FragmentBuffer, sources: list[bytes]) -> Waits[None]:
         """Fill `fragment_buffer` with the encoded models of `sources`, which may include this member."""

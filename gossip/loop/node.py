@@ -36,7 +36,6 @@ from gossip.loop.notices import Notices
 from gossip.loop.records import member_records
 from gossip.loop.resuming import read_folder_member
 from gossip.loop.saved_member import SavedMember, SavedProgress
-from gossip.loop.scales import is_rate_too_high
 from gossip.loop.trainer import LoopTrainer
 from gossip.net.address_notes import ticket_note
 from gossip.net.ledger import Ledger
@@ -74,6 +73,7 @@ class LoopOptions(NodeOptions):
     progress: SavedProgress | None = None  # the progress stored in the checkpoint that the model was loaded from
     rule: Rule = field(default_factory=Rule)
     fingerprint: Fingerprint = field(default_factory=Fingerprint)
+    scales: bytes = b""  # the loop's learning rate before its first step, as in `Status.scales`
 
 
 Wishes = LoopOptions  # a compatibility alias: the class had this name up to version 0.3.0
@@ -295,6 +295,7 @@ class BackgroundNode:
             stages = EffectStages(self._trainer, live.ledger.record_compression)
             stages.fingerprint = self._options.fingerprint.encode(self._frozen.names)
             settings = self._trainer.settings | self._resume_settings(live.ledger)
+            settings["scales"] = self._options.scales
             main_loop = MainLoop(
                 live, self._trainer, stages, live.observe, post_to_loop=self._trainer.sync.post, **settings
             )
@@ -374,12 +375,7 @@ class BackgroundNode:
             self._next_ticket_update_at = time.perf_counter() + TICKET_EVERY_S
             self._renew_ticket(node)
         self._notify_if_isolated(node.membership.cut_off_from)
-        self._trainer.policy.outliers.peers_with_excessive_rate = [
-            member.key
-            for member in alive
-            if member.key in node.lifecycle.ignored.keys
-            and is_rate_too_high(member.status.scales, node.membership.status.scales)
-        ]
+        self._trainer.policy.suspects = node.lifecycle.ignored.suspects()
         self._trainer.sync.is_alone = not node.links.up
         if node.lifecycle.last_report.steps != self._counted_steps:
             with self._count_changed:

@@ -19,12 +19,16 @@ LINEAR_SPEED_RATIO times as fast, the limits grow linearly with its speed.
 An outlier is still moved towards this node's model in each exchange, so it recovers once its fault is fixed. A swarm of
 two has no meaningful median. Each member then compares the distance with its own *drift*, the distance that its own
 steps cover between exchanges. It reports a distant peer as *disputed*, but still accepts that peer's updates.
+
+A *suspect* is a peer whose learning rate or inputs differ from ours by an order of magnitude
+(protocol/members/scales.py). It is an outlier once its distance exceeds half the norm of our weights, and is then
+ignored even in a swarm of two.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from statistics import median_low
 from typing import NamedTuple
@@ -40,7 +44,8 @@ MAJORITY_MEMBERS_MIN = 3  # the smallest swarm in which a majority can outvote o
 # quantized to 8 bits, which causes almost that much error.
 ROUNDING_SHARE = 0.01
 # In a swarm of two, the peer is disputed only if its distance also exceeds this fraction of our weights' norm.
-# Comparing with drift alone is not enough, since a member that has learnt its own data hardly drifts.
+# Comparing with drift alone is not enough, since a member that has learnt its own data hardly drifts. A suspect at this
+# distance is ignored.
 DISPUTED_SHARE = 0.5
 DRIFT_RATIO = 2  # expected distance between two equally fast members, as a multiple of their drift
 RELATED_COSINE = 0.25  # models that share their initial weights and have exchanged stay above this cosine
@@ -121,10 +126,6 @@ class Outliers:
     def __init__(self, config: TrustConfig) -> None:
         self.ignored: tuple[bytes, ...] = ()  # peers that have been outliers for many updates
         self.disputed: tuple[bytes, ...] = ()  # our only peer, if it is such an outlier; its updates are still accepted
-        # Ignored peers that still report too high a learning rate; any thread may replace the collection. The distance
-        # test alone would accept them again: after downloading the model, a member with a tenfold learning rate is no
-        # further away than an honest member that is the only one to train on some class.
-        self.peers_with_excessive_rate: Collection[bytes] = ()
         self.peak = 0.0  # the largest typical distance so far
         self.own_drift = 0.0  # the RMS change of a block by our own training between two exchanges
         self.period = 0.0  # our steps between two exchanges of a block; set by the policy
@@ -150,7 +151,14 @@ class Outliers:
         peer.steps = steps
         peer.own_steps = own_steps
 
-    def accepts(self, key: bytes, distance: Distance | None, own_norm: Callable[[], float], is_training: bool) -> bool:
+    def accepts(
+        self,
+        key: bytes,
+        distance: Distance | None,
+        own_norm: Callable[[], float],
+        is_training: bool,
+        is_suspect: bool = False,
+    ) -> bool:
         """Record an update, and return whether to accept it.
 
         Args:
@@ -158,6 +166,7 @@ class Outliers:
             distance: The distance that the update reveals, or None if it reveals none.
             own_norm: Computes the root mean square of our weights.
             is_training: False during the final averaging, whose distances are not added to the peer's record.
+            is_suspect: Whether the peer's learning rate or inputs could explain a large distance.
         """
         peer = self._peer(key)
         if distance is None or (key in self.ignored and not is_training):
@@ -167,12 +176,15 @@ class Outliers:
         current_distance = max(latest_distance, mean)
         others = self._baseline_peers(without=peer)
         typical_distance = self._update_typical_distance(current_distance, others)
-        is_far = (
-            self._is_far(peer, others, current_distance, latest_distance, typical_distance, own_norm, is_training)
-            or key in self.peers_with_excessive_rate
+        # An ignored suspect counts as far even when it is near. After downloading the model, a member with a tenfold
+        # learning rate is no further away than an honest member that is the only one to train on some class.
+        is_far_suspect = is_suspect and (key in self.ignored or latest_distance > DISPUTED_SHARE * own_norm())
+        is_far = is_far_suspect or self._is_far(
+            peer, others, current_distance, latest_distance, typical_distance, own_norm, is_training
         )
+        may_ignore = bool(others) or is_far_suspect or key in self.ignored
         if not is_training:
-            return not (is_far and others)
+            return not (is_far and may_ignore)
 
         peer.mean = mean
         peer.distance = current_distance
@@ -181,8 +193,10 @@ class Outliers:
         peer.seen_at = self._accepted_updates
         # If most blocks were not decoded, the distance is only a lower bound, which must not remove a strike.
         if is_far or distance.undecoded_share < 0.5:
-            self._count_strike(key, is_far, has_majority=bool(others))
-        is_disputed = peer.is_reported and not others and (key in self.disputed or mean > DISPUTED_SHARE * own_norm())
+            self._count_strike(key, is_far, may_ignore)
+        is_disputed = (
+            peer.is_reported and not may_ignore and (key in self.disputed or mean > DISPUTED_SHARE * own_norm())
+        )
         self.disputed = (key,) if is_disputed else ()
         # While a distant peer is our only known peer, reject its updates until it reaches the limit of strikes. If no
         # third member has appeared in that time, accept them again: two members cannot tell which of them is faulty.
@@ -250,13 +264,13 @@ class Outliers:
         # Reported peers are included: if they become the majority, it is we who are far from the swarm.
         return [other_peer for other_peer in active if other_peer is not without][: self._config.baseline_peers - 1]
 
-    def _count_strike(self, key: bytes, is_far: bool, has_majority: bool) -> None:
+    def _count_strike(self, key: bytes, is_far: bool, may_ignore: bool) -> None:
         peer = self._peers[key]
         strikes_max = self._config.report_from
         strikes_removed = 2 if peer.is_reported else 1  # a member that is fixed should not wait long
         peer.strikes = min(strikes_max, peer.strikes + 1) if is_far else max(0, peer.strikes - strikes_removed)
         peer.is_reported = peer.strikes > 0 if peer.is_reported else peer.strikes == strikes_max
-        if (peer.is_reported and has_majority) != (key in self.ignored):
+        if (peer.is_reported and may_ignore) != (key in self.ignored):
             self.ignored = tuple(sorted({*self.ignored} ^ {key}))  # add or remove this key
 
     def _geometric_average(self, mean: float, value: float) -> float:

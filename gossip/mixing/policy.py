@@ -12,7 +12,7 @@ receives only the part that the defence has accepted.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -50,6 +50,7 @@ class ExchangePolicy:
         self._rule = config.rule
         self.trust = Trust(config.trust, statistics)
         self.forget_distances()
+        self.suspects: Collection[bytes] = ()  # see outliers.py; any thread may replace the collection
         # Low-rank updates differ from block updates in norm and effect, so they have separate statistics.
         self._low_rank_trust = Trust(config.trust, statistics)
         self._has_common_samples = False
@@ -111,7 +112,7 @@ class ExchangePolicy:
 
     def is_near(self, peer: bytes, distance: Distance | None, own_norm: Callable[[], float]) -> bool:
         """Return whether a peer is near enough to accept its update. See `Outliers.accepts`."""
-        return self.outliers.accepts(peer, distance, own_norm, is_training=not self._is_paused)
+        return self.outliers.accepts(peer, distance, own_norm, not self._is_paused, is_suspect=peer in self.suspects)
 
     def are_projections_near(self, peer: bytes, peer_projections: Vector, own_projections: Vector) -> bool:
         """Return whether a peer's low-rank projections are near enough to ours to be averaged."""

@@ -146,6 +146,10 @@ class Lifecycle:
         return self._download_state(now) if trains_own_state and self.resuming.is_far_behind(estimated_progress) else []
 
     def on_donors_compared(self, event: ev.DonorsCompared, now: float) -> list[ev.Effect]:
+        # Only a member that has never trained still has its initial weights, with which the download was compared.
+        if not self.last_report.steps and (donor := self.joiner.diverged_donor(event)):
+            finding = self.ignored.on_download_declined(donor, event.growth)
+            return [finding, *self._keep_own_state(now, "the donor's model has diverged")]
         effects = self.joiner.on_compared(event, now, self.links.up)
         # No effects means that the comparison belongs to an abandoned download.
         if not effects or not self.joiner.is_done:
@@ -189,12 +193,12 @@ class Lifecycle:
         self._set_phase(Phase.JOINING)
         return [ev.StopTraining(), *self.membership.broadcast_updates(self.links.up)]
 
-    def _keep_own_state(self, now: float) -> list[ev.Effect]:
-        """Abandon the download because no donor is left, and resume training from the local state."""
+    def _keep_own_state(self, now: float, reason: str) -> list[ev.Effect]:
+        """Abandon the download, and train from the local state."""
         self.resuming.on_download_failed()
         self.source = Source.OWN
         self.joiner = self._new_joiner()
-        effects: list[ev.Effect] = [ev.Emit("state_given_up", {"why": "no donor is left"}), ev.DropFragments()]
+        effects: list[ev.Effect] = [ev.Emit("state_given_up", {"why": reason}), ev.DropFragments()]
         return effects + self._start_training(now, ramp_steps=0)
 
     def _new_joiner(self) -> Joiner:
@@ -354,7 +358,7 @@ class Lifecycle:
             give_up_reason = RUN_ENDED_DURING_DOWNLOAD
         can_fall_back = (self.settings.resumed or self.ignored.is_ignored) and not self.has_state
         if can_fall_back and (give_up_reason or self.resuming.is_unlinked_too_long(bool(self.links.up), now)):
-            return effects + self._keep_own_state(now)
+            return effects + self._keep_own_state(now, "no donor is left")
         if not give_up_reason:
             return effects
         return effects + self.finish(OLD_TICKET_REASON if self._has_old_ticket else give_up_reason, now)

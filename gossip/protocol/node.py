@@ -71,6 +71,8 @@ class Node:
         self.membership = Membership(settings.key, settings.address, rng, settings.incarnation)
         if settings.has_own_optimizer and settings.has_second_moments:
             self.membership.set_status(has_second_moments=True)
+        if settings.scales:
+            self.membership.set_status(scales=settings.scales)
         if settings.start_digests:
             self.membership.set_status(reads_differences=True)
         self.greetings = PeerGreetings(self.membership)

@@ -81,6 +81,7 @@ class Reports:
             "cut_off_from": self.membership.cut_off_from,  # number of unreachable members, if we have no link left
             "ignores": status.ignored_names,  # the members that we ignore because their models are outliers
             "is_ignored": status.is_ignored,
+            "disputes": status.disputes.hex(),
             "exchanges": self.exchanges.completed,
             "exchanges_failed": self.exchanges.failed,
             "exchanges_answered": self.exchanges.answered,

@@ -68,6 +68,10 @@ class SimPeers:
     def set_status(self, **fields: Any) -> None:
         self._node.node.membership.set_status(**fields)
 
+    def suspects(self) -> list[bytes]:
+        """See `IgnoredMembers.suspects`."""
+        return self._node.node.lifecycle.ignored.suspects()
+
     def end_run(self) -> Waits[bool]:
         """Let the node finish, and yield polling delays in seconds until it has left the swarm."""
         self._node.node.lifecycle.final_averaging.release()

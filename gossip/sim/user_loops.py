@@ -54,6 +54,7 @@ class UserLoop(NamedTuple):
     hook: Callable[[Callable[[], tuple[float, float]], Callable[[], None]], ExitStack]
     step: Callable[[float], object]  # trains on one batch; takes the run's progress, 0 to 1
     evaluate: Callable[[], Score]
+    scales: Callable[[], bytes] = bytes  # returns the loop's current `Status.scales`
 
 
 class UserLoops(Workload):
@@ -123,7 +124,10 @@ class UserLoops(Workload):
         folder = self._folder / machine.name
         folder.mkdir(exist_ok=True)
         trainer.open(folder)
-        self._swarm.settings_by_node[machine.name] = trainer.settings | {"has_own_optimizer": True}
+        self._swarm.settings_by_node[machine.name] = trainer.settings | {
+            "has_own_optimizer": True,
+            "scales": loop.scales(),
+        }
         peers = SimPeers(self._swarm, machine.name)
         self.running[machine.name] = LoopWorkers(world, machine, trainer, loop, peers, self._draws_curves)
         return self.running[machine.name]
@@ -162,6 +166,7 @@ class LoopWorkers(StagedWorkers):
         sync = self.trainer.sync
         if isinstance(effect, ev.StartTraining):
             self._generation += 1
+            self._compare_scales()
             trainer.begin(effect.ramp_steps)
             sync.sync_now()
             self._world.after(self._timing.step_s, self._step, self._generation)
@@ -195,6 +200,7 @@ class LoopWorkers(StagedWorkers):
         trainer = self.trainer
         steps_before = self.trainer.steps
         self._loop.step(self._peers.progress_given_own_steps(steps_before))
+        self._compare_scales()
         self._calls_without_update = 0 if trainer.steps > steps_before else self._calls_without_update + 1
         if self._calls_without_update > CALLS_WITHOUT_UPDATE_MAX:
             raise SpecError(
@@ -212,6 +218,11 @@ class LoopWorkers(StagedWorkers):
         duration_s = self._timing.step_s + self._exchange_delay_s
         self._exchange_delay_s = 0.0
         self._world.after(duration_s, self._step, generation)
+
+    def _compare_scales(self) -> None:
+        if scales := self._loop.scales():
+            self._peers.set_status(scales=scales)
+            self.trainer.policy.suspects = self._peers.suspects()
 
     def _report(self, report: ev.StepsDone) -> None:
         self._deliver(report)

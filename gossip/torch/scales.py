@@ -1,6 +1,6 @@
 """Measures a PyTorch loop's learning rate and the magnitude of its inputs.
 
-loop/scales.py compares both with the values of the swarm's other members, to warn about configuration mistakes.
+protocol/members/scales.py compares both with the values of the swarm's other members, to find configuration mistakes.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from gossip.loop.scales import Scales
+from gossip.protocol.members.scales import Scales
 
 # The callbacks are stored here and not in the hook, so that the model can still be copied and pickled.
 _callbacks_by_module: weakref.WeakKeyDictionary[nn.Module, Callable[[float], None]] = weakref.WeakKeyDictionary()

@@ -184,7 +184,8 @@ class Swarm(LoopMember):
         self._has_stepped = False
         self._unexchanged_count = 0  # trained tensors that are not exchanged, as of the last warning
         self._optimizers = optimizers
-        options = replace(options, progress=loaded_progress(optimizers[0]))
+        scales = optimizer_scales(stepping_optimizer(optimizers[0]), has_trained=False)
+        options = replace(options, progress=loaded_progress(optimizers[0]), scales=scales.encode())
         options = replace(options, fingerprint=Fingerprint(collect_settings(model, same), frozen_tensors(model)))
         super().__init__(
             exchanged_model, options, steps, name, previous_member=_departed_members.pop(model, None), scaling=scaling

@@ -36,7 +36,7 @@ from gossip.transfer.files import FragmentBuffer, Read
 # A whole model as a sequence of fragments. Each item holds block indices and their values, float32[n, BLOCK].
 Fragments = Iterable[tuple[Blocks, Vector]]
 
-COMPARED_FRAGMENTS = 8  # number of evenly spaced fragments on which models are compared before averaging
+COMPARED_FRAGMENTS = 8  # number of evenly spaced fragments on which models are compared
 
 
 class DecodedFragment(NamedTuple):
@@ -183,7 +183,22 @@ class ModelTransfer:
             losses.append(DonorLoss(donor, loss, loss_without))
         best = min(losses, key=lambda entry: entry.loss if math.isfinite(entry.loss) else math.inf).peer
         self._donors = best, *donors_except(best)
-        return DonorsCompared(tuple(losses), loss_untrained)
+        return DonorsCompared(tuple(losses), loss_untrained, growth=self._growth(untrained))
+
+    def _growth(self, own: Read) -> float:
+        """Return the norm of the downloaded weights over that of ours, without running statistics; 1 if ours are 0."""
+        downloaded_squares = own_squares = 0.0
+        for index in self._compared_fragments():
+            if (fragment := self._preferred_fragment(index, self._donors)) is not None:
+                blocks = self._blocks_in(index)
+                is_weight = ~self.replica.has_statistics[blocks]
+                downloaded_squares += np.square(fragment.values[is_weight], dtype=np.float64).sum()
+                own_squares += np.square(own(blocks)[is_weight], dtype=np.float64).sum()
+        return math.sqrt(downloaded_squares / own_squares) if own_squares else 1.0
+
+    def _compared_fragments(self) -> list[int]:
+        last = self.replica.fragments - 1
+        return sorted({last * n // (COMPARED_FRAGMENTS - 1) for n in range(COMPARED_FRAGMENTS)})
 
     def compared_model(self, untrained: Read) -> Fragments:
         """Return the model that `accept` would load. If two donors sent a fragment, the better donor's is used."""
@@ -222,11 +237,12 @@ class ModelTransfer:
     def _preferred_fragments(self, donors: Sequence[bytes]) -> Iterator[tuple[Blocks, DecodedFragment | None]]:
         """Yield each fragment from the first of these donors that has sent it."""
         for index in range(self.replica.fragments):
-            bodies = (
-                (self._received_fragments.get(donor, index) for donor in donors) if self._received_fragments else ()
-            )
-            body = next(filter(None, bodies), None)
-            yield self._blocks_in(index), None if body is None else self.decode(index, body)
+            yield self._blocks_in(index), self._preferred_fragment(index, donors)
+
+    def _preferred_fragment(self, index: int, donors: Sequence[bytes]) -> DecodedFragment | None:
+        bodies = (self._received_fragments.get(donor, index) for donor in donors) if self._received_fragments else ()
+        body = next(filter(None, bodies), None)
+        return None if body is None else self.decode(index, body)
 
     def _model_from_donors(self, donors: Sequence[bytes], untrained: Read) -> Fragments:
         read = self.differences.start.read if self.differences else untrained
@@ -251,10 +267,9 @@ class ModelTransfer:
             The keys of the outliers.
         """
         config = self.replica.policy.config.trust
-        last = self.replica.fragments - 1
         if not config.enabled or len(members) + len(local) < MAJORITY_MEMBERS_MIN:
             return []
-        indices = sorted({last * n // (COMPARED_FRAGMENTS - 1) for n in range(COMPARED_FRAGMENTS)})
+        indices = self._compared_fragments()
         samples = {key: np.concatenate([read(self._blocks_in(n)) for n in indices]) for key, read in local.items()}
         for key in members:
             samples[key] = np.concatenate([self.decode(n, bodies.get(key, n) or b"").values for n in indices])

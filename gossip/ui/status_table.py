@@ -93,12 +93,15 @@ def _swarm_notes(swarm: Report) -> Iterator[str]:
 
 
 def _ignored_node_notes(nodes: list[Report]) -> Iterator[str]:
-    """Yield a line for each node whose updates its peers reject."""
+    """Yield a line for each node whose updates its peers reject, and one if the only two nodes are far apart."""
     live_nodes = [node for node in nodes if node["state"] in ("alive", "suspect")]
     ignoring_nodes = [node for node in live_nodes if node.get("ignores")]
     for node in live_nodes:
         if names := [other["name"] for other in ignoring_nodes if node["key"][:8] in other["ignores"]]:
             yield f"{node['name']} is ignored by {abbreviate_names(names)}: its model is far from their models"
+    if len(live_nodes) == 2 and any(node.get("disputes") for node in live_nodes):
+        first, second = (node["name"] for node in live_nodes)
+        yield f"the models of {first} and {second} are far apart: check both members' learning rates and inputs"
 
 
 def _link_notes(nodes: list[Report]) -> Iterator[str]:

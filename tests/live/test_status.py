@@ -248,3 +248,11 @@ def test_report_lists_ignored_members(experiment: Experiment) -> None:
     report = live_status_report(client, {})
     assert [(node["ignores"], node["is_ignored"]) for node in report["nodes"]] == [(["62626262"], False), ([], True)]
     assert "62626262 is ignored by 61616161: its model is far from their models" in headlines(report)
+
+
+def test_report_says_that_two_members_are_far_apart(experiment: Experiment) -> None:
+    members = {A: member_record(phase=Phase.TRAINING, disputes=B[:4]), B: member_record(B, phase=Phase.TRAINING)}
+    attributes = {"members": members, "alive_members": members.values, "experiment": experiment, "names": MemberNames()}
+    client: Any = SimpleNamespace(banned=[], registers={}, **attributes)
+    report = live_status_report(client, {})
+    assert any(line.startswith("the models of 61616161 and 62626262 are far apart") for line in headlines(report))

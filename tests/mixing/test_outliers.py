@@ -110,10 +110,18 @@ def test_member_that_hardly_drifts_does_not_dispute_a_near_peer(outliers: Outlie
 
 def test_reported_peer_stays_ignored_while_its_learning_rate_is_too_high(outliers: Outliers) -> None:
     run_rounds(outliers, healthy=1, other=50)
-    outliers.peers_with_excessive_rate = [OTHER]
-    assert not any(run_rounds(outliers, healthy=1, other=4))
-    outliers.peers_with_excessive_rate = []
+    assert not any(outliers.accepts(OTHER, Distance(4), lambda: 1e3, True, is_suspect=True) for _ in range(30))
     assert run_rounds(outliers, healthy=1, other=4)[-1]
+
+
+@pytest.mark.parametrize(("distance", "is_ignored"), [(8, True), (1, False)])
+def test_only_peer_is_ignored_if_its_scales_explain_a_large_distance(
+    outliers: Outliers, distance: float, is_ignored: bool
+) -> None:
+    """We have made no step yet, so there is no drift to compare with."""
+    verdicts = {outliers.accepts(OTHER, Distance(distance), lambda: 10, True, is_suspect=True) for _ in range(30)}
+    assert verdicts == {not is_ignored} and bool(outliers.ignored) == is_ignored and not outliers.disputed
+    assert accepts(outliers, OTHER, distance, norm=10, is_training=False) != is_ignored
 
 
 def test_many_new_peers_neither_shift_the_median_nor_exceed_the_record_limit(outliers: Outliers) -> None:

@@ -6,6 +6,7 @@ The *final mean* is the average of the members' models at the end of a run.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ import pytest
 
 from gossip.loop.member import loop_experiment
 from gossip.observe import read_events
+from gossip.protocol.members.scales import Scales
 from gossip.sim.conditions import Conditions
 from gossip.sim.simulation import Plan, Simulation
 from gossip.sim.trial_members import ArrayLoop, Kind
@@ -28,12 +30,22 @@ class FaultyRun:
     """A simulated run in which the last member adds large noise to its model in each step.
 
     `faulty` is the (start, end) of the fault, as fractions of the run. An end above 1 means that the fault never stops.
+
+    If `rates` are given, members state these learning rates, and the noise is the first member's. That member starts
+    alone. The last one joins after a second, and the others earlier.
     """
 
     def __init__(
-        self, folder: Path, kind: Kind, faulty: tuple[float, float], members: int = 3, steps: int = 150
+        self,
+        folder: Path,
+        kind: Kind,
+        faulty: tuple[float, float],
+        members: int = 3,
+        steps: int = 150,
+        rates: tuple[float, ...] = (),
     ) -> None:
         self.loops = [ArrayLoop(kind, number) for number in range(members)]
+        faulty_number = 0 if rates else members - 1
         self.initial_loss = self.loss()
         rng = np.random.default_rng(1)
 
@@ -41,23 +53,25 @@ class FaultyRun:
             member = self.loops[number]
 
             def step(progress: float) -> None:
-                if number == members - 1 and faulty[0] <= progress < faulty[1]:
+                if number == faulty_number and faulty[0] <= progress < faulty[1]:
                     member.x += rng.standard_normal(member.x.size, np.float32)
                 member.loop.step(progress)
 
-            return member.loop._replace(step=step)
+            return member.loop._replace(step=step, scales=Scales("SGD", rates[number]).encode if rates else bytes)
 
         loops = UserLoops(make_loop)
         plan = Plan(nodes=members, seed=1, conditions=Conditions(), step_s=0.02, together=True)
+        if rates:
+            plan = replace(plan, together=False, last_joins_at_s=1.0)
         experiment = loop_experiment(loops.model, steps * members, "faulty")
         console = SimulationListener("faulty", None)
         simulation = Simulation(experiment, plan, run_dir=folder, console=console, loops=loops)
         simulation.run()
         self._events = list(read_events(simulation.run_folder.events))
-        self.faulty_id = simulation.swarm.key_of(f"n{members - 1}").hex()[:8]
+        self.faulty_id = simulation.swarm.key_of(f"n{faulty_number}").hex()[:8]
 
-    def loss(self) -> Any:
-        return self.loops[0].loop.evaluate().loss
+    def loss(self, number: int = 0) -> Any:
+        return self.loops[number].loop.evaluate().loss
 
     def events(self, name: str) -> list[dict[str, Any]]:
         return [event for event in self._events if event["event"] == name]
@@ -91,6 +105,28 @@ def test_final_mean_excludes_model_corrupted_in_last_steps(tmp_path: Path) -> No
 def test_both_members_of_a_diverging_pair_are_warned(tmp_path: Path) -> None:
     run = FaultyRun(tmp_path, Kind.SMALL, faulty=(0.0, 2.0), members=2)
     assert run.findings() == [("n0", "members far apart"), ("n1", "members far apart")]
+
+
+@for_each_model_size
+def test_newcomers_do_not_adopt_the_diverged_model_of_the_first_member(tmp_path: Path, kind: Kind) -> None:
+    run = FaultyRun(tmp_path, kind, faulty=(0.0, 2.0), rates=(10.0, 0.1, 0.1))
+    assert {("n1", "diverged model"), ("n0", "ignored by the others")} <= set(run.findings())
+    (download,) = (event for event in run.events("state_received") if event["node"] == "n2")
+    assert run.faulty_id not in download["donors"]
+    assert run.loss(1) < ArrayLoop(kind, 1).loop.evaluate().loss
+    assert np.std(run.loops[0].x - run.loops[1].x) < 0.05 * np.std(run.loops[1].x)
+
+
+@for_each_model_size
+def test_healthy_member_of_a_pair_keeps_its_model_if_the_rates_differ(tmp_path: Path, kind: Kind) -> None:
+    run = FaultyRun(tmp_path, kind, faulty=(0.0, 2.0), members=2, rates=(10.0, 0.1))
+    assert run.findings() == [("n0", "members far apart"), ("n1", "diverged model"), ("n1", "members far apart")]
+    assert run.loss(1) < ArrayLoop(kind, 1).loop.evaluate().loss
+
+
+def test_newcomer_with_too_low_a_rate_adopts_a_healthy_model(tmp_path: Path) -> None:
+    run = FaultyRun(tmp_path, Kind.SMALL, faulty=(0.0, 0.0), members=2, rates=(0.1, 0.001))
+    assert not run.findings() and run.events("state_received")
 
 
 def test_healthy_non_iid_members_raise_no_findings(tmp_path: Path) -> None:

@@ -457,13 +457,16 @@ FAULTS = Benchmark(
     name="faults",
     module="faults",
     code=SWARM_CODE + TORCH_CODE + analysis_files("bench/faults"),
-    heading="the third member",
+    heading="the faulty member",
     lines={
         "is absent": {"fault": "absent"},
         "has 100 times the learning rate": {"fault": "rate"},
         "the same, streamed": {"fault": "rate", "streamed": True},
         "has inputs from 0 to 255": {"fault": "raw"},
         "loads random weights at 90 %": {"fault": "reset"},
+        "starts the swarm, with 100 times the rate": {"fault": "rate", "condition": "first"},
+        "starts it, with inputs from 0 to 255": {"fault": "raw", "condition": "first"},
+        "has 100 times the rate, and at first one peer": {"fault": "rate", "condition": "second"},
     },
     columns={title: Column(task) for title, task in LOOP_TASKS.items()},
 )

@@ -3,7 +3,8 @@
 Each member lists the peers that it considers outliers in its *status*, the record that it gossips to the swarm. A
 member that most of its peers list is *ignored*: it does not serve its model to joining nodes, and is left out of all
 averages. If only two members exist, neither can be outvoted, so a large distance between them is only reported, as a
-*dispute*. A *finding* is a warning to the user.
+*dispute*. If their learning rates or inputs explain that distance (members/scales.py), they ignore each other instead.
+A *finding* is a warning to the user.
 
 Pairwise averaging cannot repair an ignored model, because its compressed messages can be decoded only by a node with a
 similar model. An ignored member therefore downloads the swarm's model: immediately, then periodically, and once more
@@ -19,8 +20,10 @@ from collections.abc import Collection, Iterable
 from gossip.protocol.interface.events import Effect, Emit, StepsDone
 from gossip.protocol.interface.messages import IGNORED_MAX, SHORT_KEY_BYTES, Status
 from gossip.protocol.members.membership import Membership, is_alive_with_model
+from gossip.protocol.members.scales import suspected_peers, with_normalised_inputs
 
 LIKELY_CAUSES = "a wrong learning rate, inputs that are not normalised, or weights that were loaded during the run"
+PAIR_REMEDY = "compare both members' learning rates and input normalisation, then correct and restart the wrong one"
 # Fraction of the run between two downloads; each download costs the healthy members bandwidth.
 PROGRESS_BETWEEN_DOWNLOADS = 0.2
 
@@ -41,6 +44,7 @@ class IgnoredMembers:
         self._membership = membership
         self._published_keys = b"", b""  # `ignores` and `disputes` in our status
         self._has_warned_of_dispute = False
+        self._has_declined_download = False
         self._progress_at_last_download = -math.inf  # set to +inf by the download at the end of the run
 
     def on_steps(self, report: StepsDone, linked: Collection[bytes]) -> list[Effect]:
@@ -50,7 +54,7 @@ class IgnoredMembers:
         peers = {key: members[key].status for key in linked if key in members and is_alive_with_model(members[key])}
         effects = self._on_votes(peers.values())
         if not self.is_ignored:  # if our own model is the outlier, every peer looks like an outlier to us
-            effects += self._on_outliers(report.ignored)
+            effects += self._on_outliers(report.ignored, is_pair=len(peers) == 1)
         disputed = [key for key in peers if key in report.disputed or peers[key].disputes == own_key[:SHORT_KEY_BYTES]]
         if disputed and len(peers) == 1 and not self._has_warned_of_dispute:
             self._has_warned_of_dispute = True
@@ -61,6 +65,28 @@ class IgnoredMembers:
         self._published_keys = short_keys
         self._membership.set_status(ignores=short_keys[0], disputes=short_keys[1], is_ignored=self.is_ignored)
         return effects + self._membership.broadcast_updates(linked)
+
+    def suspects(self) -> list[bytes]:
+        """Return the keys of the peers whose learning rates or inputs would explain a large distance from our model."""
+        scales = self._membership.status.scales
+        if not scales:
+            return []
+        peers = filter(is_alive_with_model, self._membership.members.values())
+        return suspected_peers(
+            with_normalised_inputs(scales) if self._has_declined_download else scales,
+            {peer.key: peer.status.scales for peer in peers},
+        )
+
+    def on_download_declined(self, donor: bytes, growth: float) -> Effect:
+        """Record that we keep our initial weights because those of `donor` have diverged, and return a finding."""
+        self._has_declined_download = True
+        return Emit.finding(
+            "diverged model",
+            f"the weights of member {_short_name(donor)} are {growth:,.0f} times as large as this member's initial "
+            "ones, and its learning rate or its inputs are far larger",
+            "its model has probably diverged, so this member starts from its own weights, and does not average with it",
+            PAIR_REMEDY,
+        )
 
     def try_start_download(self, progress: float, is_run_over: bool) -> bool:
         """Decide whether to download the swarm's model now, given the run's `progress` from 0 to 1."""
@@ -74,16 +100,18 @@ class IgnoredMembers:
         self._progress_at_last_download = math.inf if is_run_over else progress
         return True
 
-    def _on_outliers(self, keys: tuple[bytes, ...]) -> list[Effect]:
+    def _on_outliers(self, keys: tuple[bytes, ...], is_pair: bool) -> list[Effect]:
         previous = self.keys
         self.keys = keys
-        effects: list[Effect] = [_outlier_finding(key) for key in keys if key not in previous]
+        finding = _separation_finding if is_pair else _outlier_finding
+        effects: list[Effect] = [finding(key) for key in keys if key not in previous]
         return effects + [Emit("accepted_again", {"peer": _short_name(key)}) for key in previous if key not in keys]
 
     def _on_votes(self, peers: Collection[Status]) -> list[Effect]:
         own_key = self._membership.key
         if not self.is_ignored and is_outvoted(own_key, peers):
             self.is_ignored = True
+            self.keys = ()  # the majority has decided that our model is the outlier
             return [_still_ignored_finding() if self._may_have_stale_votes else _ignored_finding(own_key)]
         if peers and not _votes_against(own_key, peers):
             self._may_have_stale_votes = False
@@ -143,4 +171,13 @@ def _dispute_finding(key: bytes) -> Emit:
         f"this model and that of member {_short_name(key)} are much further apart than training explains",
         "two members cannot outvote each other, so they keep averaging, which may spoil both models",
         f"check both for {LIKELY_CAUSES}",
+    )
+
+
+def _separation_finding(key: bytes) -> Emit:
+    return Emit.finding(
+        "members far apart",
+        f"this model is far from that of member {_short_name(key)}, whose learning rate or inputs differ greatly",
+        "averaging would spoil the healthy model, so each member keeps its own",
+        PAIR_REMEDY,
     )

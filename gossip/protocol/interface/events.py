@@ -181,6 +181,7 @@ class DonorsCompared:
     untrained: float  # loss of the untrained model
     uses_local_data: bool = False  # the losses are on this node's local data, whose classes may be new to the swarm
     accuracy: float = -1.0  # current accuracy on held-out samples of the common data; -1 if there are too few
+    growth: float = 1.0  # the norm of the downloaded weights, as a multiple of the norm of this node's own weights
 
 
 @dataclass(frozen=True, slots=True)

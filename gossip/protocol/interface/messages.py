@@ -220,7 +220,7 @@ class Status:
     # exchange.
     disputes: bytes = b""
     is_ignored: bool = False  # most of the member's peers ignore the member
-    scales: bytes = b""  # approximate learning rate and input scale of a user's loop (loop/scales.py)
+    scales: bytes = b""  # approximate learning rate and input scale of a user's loop (members/scales.py)
 
     @property
     def ignored_names(self) -> list[str]:

@@ -11,6 +11,9 @@ comparison, the node stays in phase JOINING, and neither serves nor averages its
 less accurate than the members report, the most suspicious donor's fragments are downloaded again from other donors, up
 to REFETCHES_MAX times.
 
+A user's training loop prefers donors whose learning rate and inputs resemble its own (members/scales.py), since the
+others may have made a mistake that has spoilt their models.
+
 In order, a joining node reads its ticket (the swarm's addresses and secret), connects to a member, requests the member
 list, downloads the state, compares the donors, and starts training.
 """
@@ -29,6 +32,7 @@ from gossip.protocol.interface.bookkeeping import Backoff, SmoothedTime
 from gossip.protocol.interface.events import CompareDonors, DonorsCompared, Effect, Emit, LoadFragment, Send
 from gossip.protocol.interface.messages import FragmentRequest, Header, MembersRequest, Update
 from gossip.protocol.members.membership import Membership, is_alive_with_model
+from gossip.protocol.members.scales import do_scales_differ, has_diverged, is_larger, with_normalised_inputs
 from gossip.protocol.newcomers.donating import PENDING_DIFFERENCES_MAX
 from gossip.protocol.newcomers.donor_check import distrusted_donors, find_suspicious_donor
 from gossip.protocol.run_state.progress import RunProgress
@@ -132,6 +136,7 @@ class Joiner:
         self._late_requests: dict[tuple[bytes, int], bool] = {}
         self._donor_records: dict[bytes, _DonorRecord] = {}
         self._suggested_donors: tuple[bytes, ...] = ()
+        self._avoided_donors: set[bytes] = set()  # their scales differ from ours, and another donor's do not
         self._is_comparing = False
         self._refetches = 0
         # The members' accuracies when the first fragment arrived. Later values would be an unfair baseline, because the
@@ -289,6 +294,16 @@ class Joiner:
         effects = [effect for index in requests for effect in self._on_fragment_lost(peer, index, "link lost")]
         return effects + self._compare_donors_or_request_fragments(now, linked)
 
+    def diverged_donor(self, comparison: DonorsCompared) -> bytes | None:
+        """Return the only donor if its model has diverged, and no other member's scales are as large; else None."""
+        if not self._is_comparing or len(self.donors) != 1:
+            return None
+        (donor,) = self.donors
+        scales = with_normalised_inputs(self._membership.status.scales)
+        members = filter(is_alive_with_model, self._membership.members.values())
+        larger = {member.key: member.status.scales for member in members if is_larger(member.status.scales, scales)}
+        return donor if set(larger) == {donor} and has_diverged(larger[donor], scales, comparison.growth) else None
+
     def on_compared(self, comparison: DonorsCompared, now: float, linked: Iterable[bytes]) -> list[Effect]:
         if not self._is_comparing:
             return []
@@ -344,10 +359,24 @@ class Joiner:
         record = self._donor_records.get(peer)
         return self._can_donate(peer) and (record is None or record.backoff.until <= now)
 
+    def _avoid_donors_with_other_scales(self, now: float) -> None:
+        """Stop using donors whose scales differ from ours, and discard their fragments, if another donor is left."""
+        scales = with_normalised_inputs(self._membership.status.scales)
+        if not scales:
+            return
+        self._avoided_donors = set()
+        members = self._membership.members
+        donors = set(filter(self._can_donate, members))
+        differing = [key for key in members if key in donors and do_scales_differ(members[key].status.scales, scales)]
+        if differing and not all(self._is_out_of_reach(key, now) for key in donors.difference(differing)):
+            self._avoided_donors = set(differing)
+            for key in differing:
+                self._discard_fragments_from(key)
+
     def _can_donate(self, peer: bytes) -> bool:
         record = self._donor_records.get(peer)
         member = self._membership.members.get(peer)
-        if member is None or member.status.is_ignored:
+        if member is None or member.status.is_ignored or peer in self._avoided_donors:
             return False
         return is_alive_with_model(member) and (record is None or not record.is_distrusted)
 
@@ -424,6 +453,7 @@ class Joiner:
         """Start the comparison if all fragments are here, else request what is missing."""
         if self._is_comparing or self.is_done:
             return []
+        self._avoid_donors_with_other_scales(now)
         if self._fragments_being_loaded or self._missing_count:
             self._complete_since = math.inf
             return self._request_fragments(now, linked)
@@ -521,7 +551,7 @@ class Joiner:
             self._requeue(index)
             if not self._copies[index]:
                 self._missing_count += 1
-        self._complete_since = math.inf
+            self._complete_since = math.inf
         return len(discarded)
 
 

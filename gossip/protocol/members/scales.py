@@ -1,0 +1,148 @@
+"""Compares the *scales* of users' training loops: their learning rates, and the size of their inputs.
+
+A member whose scales differ from most peers' by an order of magnitude is warned. The checks on peers' updates may miss
+such a mistake. For example, Adam's steps have the same size whether pixels range from 0 to 1 or from 0 to 255. But the
+shared model will not fit the data of a member that scales its inputs differently.
+
+Scales also stand in for a majority while a swarm has only one or two members. A member with far too large scales makes
+its weights diverge within a few steps. A newcomer does not adopt such weights, and a peer does not average with them.
+"""
+
+from __future__ import annotations
+
+import math
+import struct
+import zlib
+from collections.abc import Iterable, Iterator, Mapping
+from statistics import median_low
+
+# A checksum of the optimizer's name, then log2 of each of the peak rate, the inputs' root mean square and the current
+# rate. Unknown values are NaN.
+SCALES_FORMAT = struct.Struct("<Heee")
+# Learning rates that differ by this factor cause a warning. A misplaced decimal point changes a rate by a factor of 10,
+# whereas adapting it to the batch size rarely changes it by more than 8.
+RATE_RATIO = 9.0
+# Input scales that differ by this factor cause a warning. Unnormalised pixels are at least 100 times too large, whereas
+# correctly normalised datasets differ only by a small factor.
+INPUT_RATIO = 16.0
+# A member with too high a rate has diverged once its weights are this many times as large as initial ones. An MLP and a
+# convnet grew at least sevenfold in ten steps at 100 times their usual rate, and then failed to learn at the usual one.
+DIVERGED_GROWTH = 6.0
+LOG_MAX = 128  # base-2 logarithms beyond float32's range are treated as unknown, like NaN
+
+
+class Scales:
+    """One member's learning rate and input scale. Each warning is given only once.
+
+    Args:
+        optimizer: The optimizer's name. Rates are compared only among members with the same one.
+        rate: The peak learning rate; 0 if it is unknown.
+    """
+
+    def __init__(self, optimizer: str, rate: float) -> None:
+        self._optimizer_checksum = zlib.crc32(optimizer.encode()) % 2**16
+        self._log_rate = _log2(rate)
+        self._log_input_rms = math.nan
+        self._has_warned_of_rate = self._has_warned_of_inputs = False
+
+    def on_inputs(self, input_rms: float) -> None:
+        """Record the root mean square of a batch. It is rounded to a power of 2 before peers see it."""
+        self._log_input_rms = round(_log2(input_rms), 0)
+
+    def encode(self, current_rate: float = 0.0) -> bytes:
+        """Serialise the scales for `Status.scales`. `current_rate` is the current learning rate, or 0 if unknown."""
+        return SCALES_FORMAT.pack(self._optimizer_checksum, self._log_rate, self._log_input_rms, _log2(current_rate))
+
+    def warnings(self, others: Iterable[bytes]) -> Iterator[str]:
+        """Compare with the peers' `Status.scales`, and yield the warnings that were not given before."""
+        peer_scales = [SCALES_FORMAT.unpack_from(encoded) for encoded in others if len(encoded) >= SCALES_FORMAT.size]
+        rates = [rate for optimizer, rate, *_ in peer_scales if optimizer == self._optimizer_checksum]
+        if not self._has_warned_of_rate and (peer_value := _deviating_peer_median(self._log_rate, rates, RATE_RATIO)):
+            self._has_warned_of_rate = True
+            yield (
+                f"the learning rate is {2**self._log_rate:.2g} here, and {peer_value:.2g} on other members. "
+                "Check both for a typing error: too high a rate can spoil the model, and too low a rate "
+                "adds nothing to it"
+            )
+        inputs = [size for _, _, size, _ in peer_scales]
+        if not self._has_warned_of_inputs and (
+            peer_value := _deviating_peer_median(self._log_input_rms, inputs, INPUT_RATIO)
+        ):
+            self._has_warned_of_inputs = True
+            yield (
+                f"the model's inputs have a root mean square of about {2**self._log_input_rms:g} here, "
+                f"and {peer_value:g} on other members. "
+                "One model cannot fit both scales: normalise the inputs in the same way everywhere"
+            )
+
+
+def is_larger(scales: bytes, other: bytes) -> bool:
+    """Return whether one `Status.scales` has a learning rate or inputs an order of magnitude above another's."""
+    return _has_higher_rate(scales, other) or _input_ratio(scales, other) >= INPUT_RATIO
+
+
+def do_scales_differ(first: bytes, second: bytes) -> bool:
+    """Return whether either `Status.scales` is an order of magnitude above the other."""
+    return is_larger(first, second) or is_larger(second, first)
+
+
+def with_normalised_inputs(scales: bytes) -> bytes:
+    """Return `scales` with inputs of size 1 if their size is unknown, as it is before a member's first step."""
+    if len(scales) < SCALES_FORMAT.size:
+        return scales
+    optimizer, peak_rate, inputs, rate = SCALES_FORMAT.unpack_from(scales)
+    return SCALES_FORMAT.pack(optimizer, peak_rate, 0.0 if math.isnan(inputs) else inputs, rate)
+
+
+def has_diverged(peer_scales: bytes, local_scales: bytes, growth: float) -> bool:
+    """Return whether a peer's scales have spoilt its model, whose weights are `growth` times as large as initial ones.
+
+    Neither sign is enough alone: weights also grow in a long healthy run, and the smaller scales may be the wrong ones.
+    A newcomer can only guess the size of its own inputs, so large inputs count only if the weights have grown as much.
+    """
+    if _has_higher_rate(peer_scales, local_scales):
+        return growth >= DIVERGED_GROWTH
+    return growth >= _input_ratio(peer_scales, with_normalised_inputs(local_scales)) >= INPUT_RATIO
+
+
+def suspected_peers(local_scales: bytes, peer_scales: Mapping[bytes, bytes]) -> list[bytes]:
+    """Return the keys of the peers whose scales would explain why their models are far from ours.
+
+    These are the peers with larger scales, unless they are a majority. In a swarm of two, either member may be the one
+    with the mistake, so a peer with smaller scales is suspected too.
+    """
+    is_suspected = do_scales_differ if len(peer_scales) == 1 else is_larger
+    keys = [key for key, scales in peer_scales.items() if is_suspected(scales, local_scales)]
+    return keys if 2 * len(keys) <= 1 + len(peer_scales) else []
+
+
+def _has_higher_rate(scales: bytes, other: bytes) -> bool:
+    """Compare the current rates, so that a correction counts, or the peak rates if a current one is unknown."""
+    if min(len(scales), len(other)) < SCALES_FORMAT.size:
+        return False
+    optimizer, peak_rate, _, rate = SCALES_FORMAT.unpack_from(scales)
+    other_optimizer, other_peak_rate, _, other_rate = SCALES_FORMAT.unpack_from(other)
+    log_ratio = peak_rate - other_peak_rate if math.isnan(rate - other_rate) else rate - other_rate
+    return bool(optimizer == other_optimizer and log_ratio >= math.log2(RATE_RATIO))
+
+
+def _input_ratio(scales: bytes, other: bytes) -> float:
+    """Return the ratio of two members' input sizes, or 1 if one of them is unknown."""
+    if min(len(scales), len(other)) < SCALES_FORMAT.size:
+        return 1.0
+    log_ratio = SCALES_FORMAT.unpack_from(scales)[2] - SCALES_FORMAT.unpack_from(other)[2]
+    return float(2**log_ratio) if abs(log_ratio) < LOG_MAX else 1.0
+
+
+def _deviating_peer_median(local_log: float, peer_logs: Iterable[float], ratio: float) -> float:
+    """Return the median of the peers' values that differ from the local value by a factor of at least `ratio`.
+
+    Returns 0 unless most peers differ that much. The first two arguments are base-2 logarithms, but the result is not.
+    """
+    finite_logs = [value for value in peer_logs if abs(value) < LOG_MAX]
+    deviating_logs = [value for value in finite_logs if abs(value - local_log) >= math.log2(ratio)]
+    return 2 ** median_low(deviating_logs) if 2 * len(deviating_logs) > len(finite_logs) else 0.0
+
+
+def _log2(value: float) -> float:
+    return math.log2(value) if 0.0 < value < math.inf else math.nan
