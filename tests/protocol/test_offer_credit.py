@@ -108,3 +108,11 @@ def test_no_offers_are_refused_in_small_swarm() -> None:
         dict.fromkeys(PEERS[:3], 20), dict.fromkeys(PEERS[:3], 1 / STEPS_PER_OFFER) | {PEERS[0]: 0.5}
     )
     assert counts[PEERS[0]] > 0.45 * SECONDS * 20
+
+
+def test_peer_that_floods_in_spite_of_refusals_gets_less_than_an_honest_one() -> None:
+    rates = dict.fromkeys(PEERS, 1 / STEPS_PER_OFFER) | {PEERS[0]: 10 / STEPS_PER_OFFER, PEERS[1]: 3 / STEPS_PER_OFFER}
+    counts = count_answered_offers(dict.fromkeys(PEERS, 20), rates)
+    fair_count = SECONDS * 20 / STEPS_PER_OFFER
+    assert counts[PEERS[0]] < 0.2 * fair_count
+    assert counts[PEERS[1]] > 0.8 * fair_count, "a peer that only exceeds the limit by half is still answered"

@@ -177,6 +177,9 @@ class CreditConfig:
     share_max: float = 2.0
     # Number of offers that a peer may send in a burst. Partners are chosen at random, so honest peers send bursts too.
     burst: float = 8.0
+    # The cost of a refused offer, relative to that of an answered one. A peer gets no answers while it sends more than
+    # `share_max / refusal_cost` times the median. A higher value shuts out honest peers that just exceed the limit.
+    refusal_cost: float = 0.5
     # No offer is refused until this many peers are known. With fewer peers, a single peer could determine the median.
     peers_min: int = 4
     # Number of steps over which a peer's offers are counted. A lower value adapts faster, but is noisier.

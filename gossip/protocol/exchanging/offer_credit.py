@@ -4,6 +4,9 @@ Each offer that we answer pulls our model towards the sender's model. Without a 
 offers would dominate training. A peer's allowance is a small multiple of the median number of offers per training step,
 so a peer that trains faster may send more offers. Offers beyond the allowance are refused with the code BUSY.
 
+A refused offer costs credit too. An honest peer backs off after a refusal, and soon has credit again. A peer that keeps
+flooding us never does, so it gains less influence than if it had kept to the limit.
+
 An unusually large offer counts as several offers, since it changes more of the model. Size is measured in *blocks* of
 256 parameters. Bytes would be a poor measure: an offer with coarse quantisation and no momentum changes the same
 parameters with a third of the bytes.
@@ -59,6 +62,8 @@ class OfferCredit:
         earned_credit = new_steps * config.share_max * statistics.median_low(rates) if has_enough_peers else new_steps
         peer.credit = min(config.burst, peer.credit + earned_credit)
         if peer.credit < 1.0:
+            if has_enough_peers and peer.credit > -config.burst:
+                peer.credit -= config.refusal_cost
             return False
         if has_enough_peers:
             peer.credit -= 1
