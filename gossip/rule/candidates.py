@@ -25,9 +25,6 @@ from numpy.typing import NDArray
 from gossip.protocol.interface.events import Turn
 from gossip.rule.layout import Floats
 
-# Weight of a block that was last averaged with the same peer. The two copies then differ only by their drift since that
-# time. Another peer's copy differs about three times as much, because older differences add to the drift.
-SAME_PEER_WEIGHT = 0.3
 # Lowest weight of a block whose next partner is a different peer. It is above 0, so that the block does not wait
 # forever for a slow partner.
 OUT_OF_TURN_WEIGHT_MIN = 0.03
@@ -86,7 +83,6 @@ class Candidates(NamedTuple):
     def weights(self) -> Floats:
         """Return each block's weight: float32[n], all positive."""
         weights = np.where(self.is_turn, np.float32(1), np.float32(self.out_of_turn_weight))
-        weights[self.is_same_peer] *= SAME_PEER_WEIGHT
         weights[self.has_statistics] *= STATISTICS_WEIGHT
         has_gradient = (self.squares > 0) & (self.squares < np.inf) & ~self.has_statistics
         if has_gradient.any():

@@ -108,16 +108,6 @@ def test_blocks_with_larger_gradients_are_offered_first(new_store: NewStore) -> 
     assert member.offer(1 / 3).blocks.tolist() == [1, 4, 7, 10]
 
 
-def test_offer_avoids_blocks_last_mixed_with_the_same_peer(new_store: NewStore) -> None:
-    i, j = pair(new_store)
-    first = i.offer(1 / 2, peer=j.key)
-    i.apply(j.respond(first)[0], peer=j.key)
-    assert i.exchange_with(Member(new_store, j.x, seed=5), 1 / 2).offerer.failed < BLOCKS // 2
-    # Change one value per block, so that even a sketch measures the same drift in every block.
-    i.rows[:, 0] += np.float32(0.5)
-    assert not set(i.offer(1 / 3, peer=j.key).blocks) & set(first.blocks)
-
-
 def test_exchanges_without_training_converge(new_store: NewStore) -> None:
     """As at the end of a run, the ranges shrink with the distance, down to the resolution of float32."""
     i, j = pair(new_store, seed=7)

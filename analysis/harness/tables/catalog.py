@@ -133,6 +133,12 @@ def gossip_on_the_usual_budget(case: Case) -> Case | None:
     return usual if case["task"] == "text" and case["method"].startswith("gossip") and case != usual else None
 
 
+def long_run_with_the_same_rate(case: Case) -> Case | None:
+    """Return the case of the long bandwidth table whose learning rate `case` uses, or None to tune `case`."""
+    tuned = case | ({"steps": 6480} if case["method"] == "alone" else {"method": "gossip"})
+    return None if case == tuned else tuned
+
+
 def bandwidth_lines(task: str, steps: int, rates: Mapping[str, float]) -> dict[str, Case]:
     """Return one task's lines of the bandwidth table. `rates` holds each method's learning rate before tuning."""
 
@@ -265,6 +271,7 @@ BANDWIDTH_LONG = Benchmark(
     narrower_code=rival_code,
     may_have_gaps=True,
     tunes=["rate"],
+    tuned_like=long_run_with_the_same_rate,
     heading="mixed texts",
     lines={
         label: IID | {"task": "text", "rate": 3e-3} | case
@@ -416,7 +423,6 @@ SLOW_LINK_RULE = Benchmark(
             "second-moments",
             "turns",
             "gradient-size",
-            "same-peer",
         )
     },
     columns={

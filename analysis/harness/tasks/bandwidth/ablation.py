@@ -20,14 +20,6 @@ from harness.tasks.bandwidth import comparison
 from harness.tasks.bandwidth.setting import Setting
 
 
-class WithoutPeerWeight(Rule):
-    """Scores blocks regardless of whether they were last exchanged with the same peer."""
-
-    def offer(self, state: State, drift: Floats) -> Floats:
-        assert state.candidates is not None
-        return drift * state.candidates._replace(is_same_peer=np.zeros(drift.size, np.bool_)).weights()
-
-
 class WithoutTurnWeight(Rule):
     """Scores all blocks alike, instead of favouring those that a rotating schedule assigns to this partner."""
 
@@ -70,7 +62,6 @@ RULE_WITHOUT = {
     "compact-offers": Rule(),  # this feature is outside of the rule, so it is patched out below
     "turns": WithoutTurnWeight(),
     "gradient-size": WithoutGradientWeight(),
-    "same-peer": WithoutPeerWeight(),
 }
 
 
