@@ -15,12 +15,14 @@ import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from gossip.loop.device_sync import DeviceSync
+from gossip.loop.jumps import JumpDetector
 from gossip.loop.means import FinalMean, MeanCounts, Peers, Waits, holding_mean
 from gossip.loop.model_sync import ModelSync
 from gossip.loop.steps import LoopSteps
@@ -85,6 +87,7 @@ class LoopTrainer:
         self._clock = clock
         self._reported_at_s = clock()
         self._step_times_s: deque[float] = deque(maxlen=STEP_TIME_WINDOW)
+        self._jumps = JumpDetector()
 
     # -- Whole models, on the user's thread ------------------------------------------------------------
 
@@ -170,6 +173,7 @@ class LoopTrainer:
     def begin(self, ramp_steps: int) -> None:
         """Allow the user's loop to step. `ramp_steps` is ignored, because the loop has its own schedule."""
         self.policy.on_new_state()
+        self._jumps = JumpDetector()
         self.sync.allow_steps()
 
     def advance(self) -> ev.StepsDone | None:
@@ -210,7 +214,10 @@ class LoopTrainer:
         self._reported_steps = steps
         self._reported_at_s = now
         self.sync.report_at = math.inf
-        return steps_done(self, self.loss, step_s, step_s)  # the wall time also serves as the CPU time
+        report = steps_done(self, self.loss, step_s, step_s)  # the wall time also serves as the CPU time
+        if self.policy.judges_by_distance and self._jumps.has_jumped(self.replica.store.rule_values):
+            return replace(report, has_jumped=True)
+        return report
 
     def set_progress(self, progress: float, per_step: float) -> None:
         """Update the progress estimate, and schedule a report halfway to the run's end.

@@ -250,6 +250,8 @@ class Lifecycle:
             ev.SetProgress(self.progress.fraction, self.progress.fraction_for_seconds(event.step_s, now))
         ]
         effects += self.ignored.on_steps(event, self.links.up)
+        if event.has_jumped and (finding := self.ignored.on_jump(self.progress.fraction, self.links.up)):
+            return effects + finding + self._download_state(now, "replacing_model")
         if not self.progress.is_over and self.ignored.try_start_download(self.progress.fraction, is_run_over=False):
             return effects + self._download_state(now, "replacing_model")
         is_evaluation_due = self.progress.evaluation_is_due()
@@ -356,8 +358,11 @@ class Lifecycle:
         give_up_reason = self.joiner.give_up_reason(self.progress, now, self.commands.is_stopped)
         if has_run_ended and not self.has_state:
             give_up_reason = RUN_ENDED_DURING_DOWNLOAD
-        can_fall_back = (self.settings.resumed or self.ignored.is_ignored) and not self.has_state
-        if can_fall_back and (give_up_reason or self.resuming.is_unlinked_too_long(bool(self.links.up), now)):
+        is_replacing_model = self.ignored.has_started_download and not self.has_state
+        can_fall_back = is_replacing_model or (self.settings.resumed and not self.has_state)
+        # If all members have replaced their weights at once, they would wait for each other's models.
+        has_no_donor = give_up_reason or (is_replacing_model and self.joiner.has_no_donor)
+        if can_fall_back and (has_no_donor or self.resuming.is_unlinked_too_long(bool(self.links.up), now)):
             return effects + self._keep_own_state(now, "no donor is left")
         if not give_up_reason:
             return effects

@@ -116,7 +116,7 @@ def _warn_on_load_state_dict(model: nn.Module, incompatible_keys: Any) -> None:
     if swarm is not None and len(swarm.keys) > 1:
         warnings.warn(
             "load_state_dict inside a swarm changes the weights that are averaged with peers: the other members' "
-            "models move towards the loaded weights, or the other members ignore this member. Load checkpoints before "
+            "models move towards the loaded weights, or this member downloads theirs again. Load checkpoints before "
             "calling join(), or after the `with` block",
             stacklevel=4,
         )

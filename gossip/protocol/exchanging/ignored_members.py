@@ -9,7 +9,8 @@ A *finding* is a warning to the user.
 Pairwise averaging cannot repair an ignored model, because its compressed messages can be decoded only by a node with a
 similar model. An ignored member therefore downloads the swarm's model: immediately, then periodically, and once more
 before the run ends. Once the cause of the divergence is fixed, the member's model stays close to the other models and
-its updates are accepted again.
+its updates are accepted again. A member whose loop has replaced its weights by unrelated ones downloads the model at
+once, without waiting to be ignored.
 """
 
 from __future__ import annotations
@@ -100,6 +101,20 @@ class IgnoredMembers:
         self._progress_at_last_download = math.inf if is_run_over else progress
         return True
 
+    def on_jump(self, progress: float, linked: Collection[bytes]) -> list[Effect]:
+        """Handle a replacement of our weights. Return a finding if we should download the swarm's model now."""
+        members = self._membership.members
+        has_donor = any(key in members and is_alive_with_model(members[key]) for key in linked)
+        if self.is_ignored or not has_donor or progress < self._progress_at_last_download + PROGRESS_BETWEEN_DOWNLOADS:
+            return []
+        self._progress_at_last_download = progress
+        return [_jump_finding()]
+
+    @property
+    def has_started_download(self) -> bool:
+        """Whether this member has ever begun to replace its model, because it was ignored or its weights had jumped."""
+        return self._progress_at_last_download > -math.inf
+
     def _on_outliers(self, keys: tuple[bytes, ...], is_pair: bool) -> list[Effect]:
         previous = self.keys
         self.keys = keys
@@ -153,6 +168,15 @@ def _ignored_finding(own_key: bytes) -> Emit:
         f"the other members ignore this member ({_short_name(own_key)}), because its model is far from their models",
         "this member's training does not affect the common model, and its model is periodically replaced by that model",
         f"check for {LIKELY_CAUSES}. Once that is fixed, this member is accepted again",
+    )
+
+
+def _jump_finding() -> Emit:
+    return Emit.finding(
+        "weights replaced",
+        "this member's weights have suddenly become unrelated to those that it had trained",
+        "they would spoil the others' models, so this member downloads the swarm's model again",
+        "load checkpoints before joining, do not reinitialise layers during the run, and check the learning rate",
     )
 
 

@@ -94,6 +94,7 @@ class StepsDone:
     # `disputed` peer is our only peer, so no majority can decide which of the two models is wrong.
     ignored: tuple[bytes, ...] = ()
     disputed: tuple[bytes, ...] = ()
+    has_jumped: bool = False  # a user's loop has just replaced its weights by unrelated ones (loop/jumps.py)
 
     @property
     def is_non_iid(self) -> bool:

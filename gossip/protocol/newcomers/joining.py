@@ -160,6 +160,11 @@ class Joiner:
         """The fraction of the fragments that have arrived, from 0 to 1."""
         return 1.0 - self._missing_count / max(1, len(self._copies))
 
+    @property
+    def has_no_donor(self) -> bool:
+        """Whether no live member could serve a state at the last check."""
+        return self._no_donor_since < math.inf
+
     def active_donors(self) -> list[bytes]:
         """Return the donors with open requests."""
         return [peer for peer, record in self._donor_records.items() if record.requests]
