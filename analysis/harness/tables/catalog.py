@@ -133,12 +133,6 @@ def gossip_on_the_usual_budget(case: Case) -> Case | None:
     return usual if case["task"] == "text" and case["method"].startswith("gossip") and case != usual else None
 
 
-def long_run_with_the_same_rate(case: Case) -> Case | None:
-    """Return the case of the long bandwidth table whose learning rate `case` uses, or None to tune `case`."""
-    tuned = case | ({"steps": 6480} if case["method"] == "alone" else {"method": "gossip"})
-    return None if case == tuned else tuned
-
-
 def bandwidth_lines(task: str, steps: int, rates: Mapping[str, float]) -> dict[str, Case]:
     """Return one task's lines of the bandwidth table. `rates` holds each method's learning rate before tuning."""
 
@@ -269,19 +263,13 @@ BANDWIDTH_LONG = Benchmark(
     module="harness.tasks.bandwidth.comparison",
     code=BANDWIDTH.code,
     narrower_code=rival_code,
-    may_have_gaps=True,
     tunes=["rate"],
-    tuned_like=long_run_with_the_same_rate,
     heading="mixed texts",
     lines={
         label: IID | {"task": "text", "rate": 3e-3} | case
         for label, case in {
-            **{BUDGETED_METHODS[m]: {"method": m, "steps": 3600, "bits": 0.025} for m in ("gossip", "gossip-streamed")},
-            "one machine": {"method": "alone", "steps": 3600},
-            **{
-                f"one machine, {n} times the steps": {"method": "alone", "steps": round(3600 * n)}
-                for n in (1.5, 1.8, 2)
-            },
+            "gossip": {"method": "gossip", "steps": 3600, "bits": 0.025},
+            "one machine, 1.8 times the steps": {"method": "alone", "steps": 6480},
         }.items()
     },
     columns={
@@ -468,11 +456,14 @@ FAULTS = Benchmark(
         "is absent": {"fault": "absent"},
         "has 100 times the learning rate": {"fault": "rate"},
         "the same, streamed": {"fault": "rate", "streamed": True},
+        "the same, without the defence": {"fault": "rate", "undefended": True},
         "has inputs from 0 to 255": {"fault": "raw"},
         "loads random weights at 90 %": {"fault": "reset"},
         "starts the swarm, with 100 times the rate": {"fault": "rate", "condition": "first"},
         "starts it, with inputs from 0 to 255": {"fault": "raw", "condition": "first"},
         "has 100 times the rate, and at first one peer": {"fault": "rate", "condition": "second"},
+        "is absent; 1,200 steps": {"fault": "absent", "steps": 1200},
+        "has 100 times the rate; 1,200 steps": {"fault": "rate", "steps": 1200},
     },
     columns={title: Column(task) for title, task in LOOP_TASKS.items()},
 )
