@@ -422,8 +422,12 @@ class Replica:
         return update, bool(share == 1.0)
 
     def _is_near(self, blocks: Blocks, applied: Applied, store_update: Update) -> bool:
-        """Return False if the peer is an outlier. Running statistics are excluded: they move further than weights."""
-        is_judged = ~self.has_statistics[blocks]
+        """Return False if the peer is an outlier.
+
+        Running statistics move further than weights, so they count only for a suspect (see outliers.py). They alone
+        reveal its unnormalised inputs, since batch normalisation hides these from the weights.
+        """
+        is_judged = ~self.has_statistics[blocks] | (store_update.peer in self.policy.suspects)
 
         def own_norm() -> float:
             """Return the magnitude of our weights in these blocks before the update.

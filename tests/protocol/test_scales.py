@@ -73,7 +73,12 @@ def test_peak_rates_are_compared_while_a_warmup_is_at_zero() -> None:
     ],
 )
 def test_model_has_diverged_only_if_both_scales_and_weights_say_so(peer: bytes, growth: float, expected: bool) -> None:
-    assert has_diverged(peer, encoded(0.1), growth) == expected
+    assert has_diverged(peer, encoded(0.1), growth, steps=100) == expected
+
+
+def test_long_run_at_a_higher_rate_has_not_diverged() -> None:
+    """The newcomer's rate may be the mistyped one, and must not cost the swarm its progress."""
+    assert not has_diverged(encoded(1.0), encoded(0.1), growth=10.0, steps=10_000)
 
 
 @pytest.mark.parametrize(

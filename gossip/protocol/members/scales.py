@@ -25,9 +25,12 @@ RATE_RATIO = 9.0
 # Input scales that differ by this factor cause a warning. Unnormalised pixels are at least 100 times too large, whereas
 # correctly normalised datasets differ only by a small factor.
 INPUT_RATIO = 16.0
-# A member with too high a rate has diverged once its weights are this many times as large as initial ones. An MLP and a
-# convnet grew at least sevenfold in ten steps at 100 times their usual rate, and then failed to learn at the usual one.
-DIVERGED_GROWTH = 6.0
+# A member with too high a rate has diverged if its weights are DIVERGED_GROWTH times as large as initial ones. At their
+# usual rates, an MLP and a convnet grew less than twofold in GROWTH_STEPS steps; at 100 times these rates, they grew
+# over sevenfold in ten steps. Healthy weights grow at most like a random walk, so later the limit rises with the root
+# of the steps.
+DIVERGED_GROWTH = 3.0
+GROWTH_STEPS = 200
 LOG_MAX = 128  # base-2 logarithms beyond float32's range are treated as unknown, like NaN
 
 
@@ -94,14 +97,14 @@ def with_normalised_inputs(scales: bytes) -> bytes:
     return SCALES_FORMAT.pack(optimizer, peak_rate, 0.0 if math.isnan(inputs) else inputs, rate)
 
 
-def has_diverged(peer_scales: bytes, local_scales: bytes, growth: float) -> bool:
-    """Return whether a peer's scales have spoilt its model, whose weights are `growth` times as large as initial ones.
+def has_diverged(peer_scales: bytes, local_scales: bytes, growth: float, steps: int) -> bool:
+    """Return whether a peer's scales have spoilt its model, whose weights have grown `growth`-fold in `steps` steps.
 
     Neither sign is enough alone: weights also grow in a long healthy run, and the smaller scales may be the wrong ones.
     A newcomer can only guess the size of its own inputs, so large inputs count only if the weights have grown as much.
     """
     if _has_higher_rate(peer_scales, local_scales):
-        return growth >= DIVERGED_GROWTH
+        return growth >= DIVERGED_GROWTH * math.sqrt(max(1.0, steps / GROWTH_STEPS))
     return growth >= _input_ratio(peer_scales, with_normalised_inputs(local_scales)) >= INPUT_RATIO
 
 

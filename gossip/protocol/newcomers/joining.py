@@ -306,8 +306,10 @@ class Joiner:
         (donor,) = self.donors
         scales = with_normalised_inputs(self._membership.status.scales)
         members = filter(is_alive_with_model, self._membership.members.values())
-        larger = {member.key: member.status.scales for member in members if is_larger(member.status.scales, scales)}
-        return donor if set(larger) == {donor} and has_diverged(larger[donor], scales, comparison.growth) else None
+        if [member.key for member in members if is_larger(member.status.scales, scales)] != [donor]:
+            return None
+        status = self._membership.members[donor].status
+        return donor if has_diverged(status.scales, scales, comparison.growth, status.step) else None
 
     def on_compared(self, comparison: DonorsCompared, now: float, linked: Iterable[bytes]) -> list[Effect]:
         if not self._is_comparing:
