@@ -197,7 +197,7 @@ class LoopMember:
         if not (peer_fingerprints := self._fetch_fingerprints(members[:FINGERPRINT_SOURCES_MAX])):
             self._node.notify(
                 "no member has sent its model's settings, so they were not compared; "
-                "gossip 0.5.0 does not send these settings"
+                "the link may be too slow, or the others may run gossip 0.5.0"
             )
         elif difference := next(filter(None, map(local_fingerprint.difference, peer_fingerprints)), ""):
             raise ModelMismatchError(names, names, difference)

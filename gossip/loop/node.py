@@ -319,6 +319,10 @@ class BackgroundNode:
             live.observe("finished", result)
             if result.get("cut_off_from") and engine.finished != RESTART_REASON:
                 self.notify("this member has ended cut off from the others, so its model is not the swarm's")
+            if not (engine.node.lifecycle.has_state or self._is_stopped or engine.finished == RESTART_REASON):
+                self.notify(
+                    f"this member never got the swarm's model, so its weights are not the swarm's: {engine.finished}"
+                )
             live.folder.note(result=result)
 
     def _open_trainer(self, folder: Path) -> bool:

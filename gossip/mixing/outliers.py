@@ -21,7 +21,7 @@ two has no meaningful median. Each member then compares the distance with its ow
 steps cover between exchanges. It reports a distant peer as *disputed*, but still accepts that peer's updates.
 
 A *suspect* is a peer whose learning rate or inputs differ from ours by an order of magnitude
-(protocol/members/scales.py). It is an outlier once its distance exceeds half the norm of our weights, and is then
+(protocol/members/scales.py). It is an outlier once its distance is nearly the norm of our weights, and is then
 ignored even in a swarm of two.
 """
 
@@ -37,6 +37,7 @@ import numpy as np
 
 from gossip.codec.interface import Applied, Mask, Vector
 from gossip.kernels.blocks import BLOCK
+from gossip.kernels.ranges import DRIFT_MULTIPLE
 from gossip.mixing.config import PEERS_MAX, TrustConfig
 
 MAJORITY_MEMBERS_MIN = 3  # the smallest swarm in which a majority can outvote one member
@@ -44,9 +45,11 @@ MAJORITY_MEMBERS_MIN = 3  # the smallest swarm in which a majority can outvote o
 # quantized to 8 bits, which causes almost that much error.
 ROUNDING_SHARE = 0.01
 # In a swarm of two, the peer is disputed only if its distance also exceeds this fraction of our weights' norm.
-# Comparing with drift alone is not enough, since a member that has learnt its own data hardly drifts. A suspect at this
-# distance is ignored.
+# Comparing with drift alone is not enough, since a member that has learnt its own data hardly drifts.
 DISPUTED_SHARE = 0.5
+# A suspect is an outlier beyond this fraction of our weights' norm. Unrelated and diverged models are at 1 or more. A
+# member with too low a rate merely lags, and must go on following its peer.
+SUSPECT_SHARE = 0.8
 DRIFT_RATIO = 2  # expected distance between two equally fast members, as a multiple of their drift
 RELATED_COSINE = 0.25  # models that share their initial weights and have exchanged stay above this cosine
 USUAL_PERIOD_STEPS = 25  # number of steps in which the whole model is averaged once, on a fast link
@@ -89,6 +92,15 @@ class Distance(NamedTuple):
                 applied.failure_levels * rms(applied.scales[has_failed]),
             )
         return cls(measured) if measured else None
+
+    @property
+    def certain(self) -> float:
+        """A cautious estimate, for decisions that no majority confirms.
+
+        A block is also left undecoded if the offer's range is too wide. A member that has trained alone makes such
+        offers at first, although its model is near, since a range is DRIFT_MULTIPLE times the block's drift.
+        """
+        return max(self.measured, self.undecoded_distance_min / DRIFT_MULTIPLE)
 
     def estimate(self, previous: float) -> float:
         """Estimate the distance over all blocks, assuming that undecoded ones are at least `previous` away.
@@ -178,11 +190,11 @@ class Outliers:
         typical_distance = self._update_typical_distance(current_distance, others)
         # An ignored suspect counts as far even when it is near. After downloading the model, a member with a tenfold
         # learning rate is no further away than an honest member that is the only one to train on some class.
-        is_far_suspect = is_suspect and (key in self.ignored or latest_distance > DISPUTED_SHARE * own_norm())
+        is_far_suspect = is_suspect and (key in self.ignored or distance.certain > SUSPECT_SHARE * own_norm())
         is_far = is_far_suspect or self._is_far(
             peer, others, current_distance, latest_distance, typical_distance, own_norm, is_training
         )
-        may_ignore = bool(others) or is_far_suspect or key in self.ignored
+        may_ignore = bool(others) or key in self.ignored or is_far_suspect
         if not is_training:
             return not (is_far and may_ignore)
 
@@ -195,7 +207,9 @@ class Outliers:
         if is_far or distance.undecoded_share < 0.5:
             self._count_strike(key, is_far, may_ignore)
         is_disputed = (
-            peer.is_reported and not may_ignore and (key in self.disputed or mean > DISPUTED_SHARE * own_norm())
+            peer.is_reported
+            and not may_ignore
+            and (key in self.disputed or min(mean, distance.certain) > DISPUTED_SHARE * own_norm())
         )
         self.disputed = (key,) if is_disputed else ()
         # While a distant peer is our only known peer, reject its updates until it reaches the limit of strikes. If no

@@ -17,6 +17,9 @@ Each v includes the previous momentum step. So if training keeps moving a block 
 amplified by 1 + mu + mu^2 + ... = 1 / (1 - mu). This factor does not depend on how often the block is averaged, or with
 which peers.
 
+A block that has moved further than its own norm takes no momentum step. Training does not do that, but a loop that
+reinitialises a layer does. Repeating such a movement would subtract the old weights again, and so negate the layer.
+
 Anchors are never sent. The partners' momentum steps are still averaged, because they are added to x before the
 exchange.
 """
@@ -50,7 +53,8 @@ class OuterMomentum:
     def step(self, blocks: Blocks, values: Floats, momentum: float) -> Floats:
         """Move the anchors of blocks that are about to be averaged, and return their outer step, float32[n, BLOCK].
 
-        The step is 0 for a block without an anchor. It uses the rounded anchors, so rounding errors do not accumulate.
+        The step is 0 for a block that has no anchor, or was replaced. It uses the rounded anchors, so rounding errors
+        do not accumulate.
 
         Args:
             blocks: Block indices, int32[n].
@@ -61,6 +65,8 @@ class OuterMomentum:
             self._levels = np.zeros((self._scales.size, BLOCK), np.int16)
         change = np.empty_like(values)
         anchors.step(self._levels, self._scales, LEVEL_MAX, blocks, values, float(momentum), change)
+        was_replaced = np.einsum("ij,ij->i", change, change) > momentum**2 * np.einsum("ij,ij->i", values, values)
+        change[was_replaced] = 0.0
         return change
 
     def on_update(

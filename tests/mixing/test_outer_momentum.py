@@ -77,6 +77,15 @@ def test_movements_below_the_anchors_resolution_add_up() -> None:
     assert total_change[0, 1:] == pytest.approx(0.5 * 200 * 2e-6, rel=0.05)
 
 
+def test_reinitialisation_of_a_block_is_not_repeated() -> None:
+    outer = OuterMomentum(2)
+    blocks = np.arange(2, dtype=np.int32)
+    trained, fresh = np.random.default_rng(1).standard_normal((2, BLOCK), np.float32)
+    outer.step(blocks, np.stack([trained, trained]), 0.5)
+    change = outer.step(blocks, np.stack([2 * trained, fresh / 3]), 0.5)
+    assert change[0] == pytest.approx(0.5 * trained, abs=1e-3) and not change[1].any()
+
+
 def test_exchange_averages_the_outer_step(new_store: NewStore) -> None:
     i, j = members(new_store, 2)
     for _ in range(4):

@@ -114,7 +114,7 @@ def test_reported_peer_stays_ignored_while_its_learning_rate_is_too_high(outlier
     assert run_rounds(outliers, healthy=1, other=4)[-1]
 
 
-@pytest.mark.parametrize(("distance", "is_ignored"), [(8, True), (1, False)])
+@pytest.mark.parametrize(("distance", "is_ignored"), [(10, True), (6, False)])
 def test_only_peer_is_ignored_if_its_scales_explain_a_large_distance(
     outliers: Outliers, distance: float, is_ignored: bool
 ) -> None:
@@ -137,3 +137,11 @@ def test_mean_leaves_out_an_unrelated_model_but_not_one_that_has_learnt_more() -
     assert unrelated_models(models | {b"c": unrelated}, CONFIG, 1.0) == [b"c"]
     assert not unrelated_models(models | {b"c": common + noise / 2}, CONFIG, 1.0)
     assert not unrelated_models({b"a": common, b"c": unrelated}, CONFIG, 1.0)
+
+
+def test_wide_first_offers_of_a_member_that_trained_alone_cause_no_dispute(outliers: Outliers) -> None:
+    outliers.on_own_drift(1e-4)
+    refused = Distance(measured=0.0, undecoded_share=1.0, undecoded_distance_min=3.0)
+    for _ in range(30):
+        outliers.accepts(OTHER, refused, lambda: 1.0, True, is_suspect=True)
+    assert not outliers.ignored and not outliers.disputed

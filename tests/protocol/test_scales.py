@@ -94,3 +94,13 @@ def test_larger_scales_are_suspected_in_a_minority_and_any_other_scales_in_a_pai
 
 def test_member_that_cannot_measure_its_inputs_suspects_nobody() -> None:
     assert not suspected_peers(encoded(0.1), {b"a": encoded(0.1, 128.0)})
+
+
+def test_warmup_of_a_newcomer_makes_nobody_a_suspect() -> None:
+    warming_up = Scales("SGD", 0.1).encode(0.001)
+    assert not suspected_peers(warming_up, {b"a": encoded(0.1)}) + suspected_peers(encoded(0.1), {b"a": warming_up})
+
+
+def test_ignored_peer_that_has_raised_its_rate_during_the_run_is_a_suspect() -> None:
+    peers = {b"a": Scales("SGD", 0.1).encode(10.0), b"b": encoded(0.1)}
+    assert suspected_peers(encoded(0.1), peers, ignored=[b"a"]) == [b"a"]

@@ -51,15 +51,12 @@ class IgnoredMembers:
     def on_steps(self, report: StepsDone, linked: Collection[bytes]) -> list[Effect]:
         """Publish the outliers that our trainer has found, and check whether the connected members ignore us."""
         members = self._membership.members
-        own_key = self._membership.key
         peers = {key: members[key].status for key in linked if key in members and is_alive_with_model(members[key])}
         effects = self._on_votes(peers.values())
         if not self.is_ignored:  # if our own model is the outlier, every peer looks like an outlier to us
-            effects += self._on_outliers(report.ignored, is_pair=len(peers) == 1)
-        disputed = [key for key in peers if key in report.disputed or peers[key].disputes == own_key[:SHORT_KEY_BYTES]]
-        if disputed and len(peers) == 1 and not self._has_warned_of_dispute:
-            self._has_warned_of_dispute = True
-            effects.append(_dispute_finding(disputed[0]))
+            effects += self._on_outliers(report.ignored, names_them=len(peers) > 1)
+            if len(peers) == 1 and not self._has_warned_of_dispute:
+                effects += self._check_only_peer(*peers.popitem(), report.disputed)
         short_keys = _short_keys(filter(self._membership.is_alive, self.keys)), _short_keys(report.disputed)
         if not effects and short_keys == self._published_keys:
             return []
@@ -76,6 +73,7 @@ class IgnoredMembers:
         return suspected_peers(
             with_normalised_inputs(scales) if self._has_declined_download else scales,
             {peer.key: peer.status.scales for peer in peers},
+            self.keys,
         )
 
     def on_download_declined(self, donor: bytes, growth: float) -> Effect:
@@ -115,11 +113,19 @@ class IgnoredMembers:
         """Whether this member has ever begun to replace its model, because it was ignored or its weights had jumped."""
         return self._progress_at_last_download > -math.inf
 
-    def _on_outliers(self, keys: tuple[bytes, ...], is_pair: bool) -> list[Effect]:
+    def _check_only_peer(self, key: bytes, status: Status, disputed: Collection[bytes]) -> list[Effect]:
+        """Return a finding if either member of a swarm of two finds the other's model too far away."""
+        own_key = self._membership.key
+        is_separated = key in self.keys or status.is_ignoring(own_key)
+        self._has_warned_of_dispute = is_separated or key in disputed or status.disputes == own_key[:SHORT_KEY_BYTES]
+        if not self._has_warned_of_dispute:
+            return []
+        return [_separation_finding(key) if is_separated else _dispute_finding(key)]
+
+    def _on_outliers(self, keys: tuple[bytes, ...], names_them: bool) -> list[Effect]:
         previous = self.keys
         self.keys = keys
-        finding = _separation_finding if is_pair else _outlier_finding
-        effects: list[Effect] = [finding(key) for key in keys if key not in previous]
+        effects: list[Effect] = [_outlier_finding(key) for key in keys if names_them and key not in previous]
         return effects + [Emit("accepted_again", {"peer": _short_name(key)}) for key in previous if key not in keys]
 
     def _on_votes(self, peers: Collection[Status]) -> list[Effect]:
@@ -201,7 +207,7 @@ def _dispute_finding(key: bytes) -> Emit:
 def _separation_finding(key: bytes) -> Emit:
     return Emit.finding(
         "members far apart",
-        f"this model is far from that of member {_short_name(key)}, whose learning rate or inputs differ greatly",
+        f"this model and that of member {_short_name(key)} have become unrelated",
         "averaging would spoil the healthy model, so each member keeps its own",
         PAIR_REMEDY,
     )

@@ -18,7 +18,9 @@ AVERAGINGS_RECOMMENDED = 8  # the number of averagings that the advice aims at
 # The link must be slow for this long before a warning, because the speed estimate is briefly too low after congestion
 # first occurs.
 SLOW_DURATION_S = 5.0
-WARNING_PROGRESS_MAX = 0.5  # after this fraction of the run, a warning would come too late to help
+# After this fraction of the run, a warning would come too late to help. A member that has just joined still gets one,
+# since it may prefer to leave, and not delay the final averaging.
+WARNING_PROGRESS_MAX = 0.5
 
 
 class SlowLinkWatch:
@@ -27,7 +29,7 @@ class SlowLinkWatch:
     def __init__(self, parameters: int) -> None:
         self._has_reported = False
         self._model_bytes = parameters * BITS_PER_PARAMETER / 8
-        self._slow_since = math.inf
+        self._slow_since = self._first_check_at = math.inf
 
     def check(self, bytes_per_s: float, run_s: float, progress: float, now: float) -> list[Effect]:
         """Return a warning event if the link has been too slow for a while.
@@ -40,7 +42,9 @@ class SlowLinkWatch:
         """
         is_slow = bytes_per_s * run_s < AVERAGINGS_MIN * self._model_bytes
         self._slow_since = min(self._slow_since, now) if is_slow else math.inf
-        if self._has_reported or now < self._slow_since + SLOW_DURATION_S or progress >= WARNING_PROGRESS_MAX:
+        self._first_check_at = min(self._first_check_at, now)
+        is_too_late = progress >= WARNING_PROGRESS_MAX and now > self._first_check_at + 2 * SLOW_DURATION_S
+        if self._has_reported or now < self._slow_since + SLOW_DURATION_S or is_too_late:
             return []
         averagings = bytes_per_s * run_s / self._model_bytes
         factor = math.ceil(AVERAGINGS_RECOMMENDED / averagings)

@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 import struct
 import zlib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from statistics import median_low
 
 # A checksum of the optimizer's name, then log2 of each of the peak rate, the inputs' root mean square and the current
@@ -60,10 +60,11 @@ class Scales:
         """Compare with the peers' `Status.scales`, and yield the warnings that were not given before."""
         peer_scales = [SCALES_FORMAT.unpack_from(encoded) for encoded in others if len(encoded) >= SCALES_FORMAT.size]
         rates = [rate for optimizer, rate, *_ in peer_scales if optimizer == self._optimizer_checksum]
+        whom = "the other member" if len(peer_scales) == 1 else "other members"
         if not self._has_warned_of_rate and (peer_value := _deviating_peer_median(self._log_rate, rates, RATE_RATIO)):
             self._has_warned_of_rate = True
             yield (
-                f"the learning rate is {2**self._log_rate:.2g} here, and {peer_value:.2g} on other members. "
+                f"the learning rate is {2**self._log_rate:.2g} here, and {peer_value:.2g} on {whom}. "
                 "Check both for a typing error: too high a rate can spoil the model, and too low a rate "
                 "adds nothing to it"
             )
@@ -74,7 +75,7 @@ class Scales:
             self._has_warned_of_inputs = True
             yield (
                 f"the model's inputs have a root mean square of about {2**self._log_input_rms:g} here, "
-                f"and {peer_value:g} on other members. "
+                f"and {peer_value:g} on {whom}. "
                 "One model cannot fit both scales: normalise the inputs in the same way everywhere"
             )
 
@@ -108,33 +109,54 @@ def has_diverged(peer_scales: bytes, local_scales: bytes, growth: float, steps: 
     return growth >= _input_ratio(peer_scales, with_normalised_inputs(local_scales)) >= INPUT_RATIO
 
 
-def suspected_peers(local_scales: bytes, peer_scales: Mapping[bytes, bytes]) -> list[bytes]:
+def suspected_peers(
+    local_scales: bytes, peer_scales: Mapping[bytes, bytes], ignored: Container[bytes] = ()
+) -> list[bytes]:
     """Return the keys of the peers whose scales would explain why their models are far from ours.
 
     These are the peers with larger scales, unless they are a majority. In a swarm of two, either member may be the one
-    with the mistake, so a peer with smaller scales is suspected too.
+    with the mistake, so a peer with smaller scales is suspected too. For a peer that we have `ignored` already, a high
+    current rate is enough, since its loop may have raised the rate during the run.
     """
     is_suspected = do_scales_differ if len(peer_scales) == 1 else is_larger
-    keys = [key for key, scales in peer_scales.items() if is_suspected(scales, local_scales)]
+    keys = [
+        key
+        for key, scales in peer_scales.items()
+        if is_suspected(scales, local_scales)
+        or (key in ignored and _rate_ratios(scales, local_scales)[1] >= RATE_RATIO)
+    ]
     return keys if 2 * len(keys) <= 1 + len(peer_scales) else []
 
 
 def _has_higher_rate(scales: bytes, other: bytes) -> bool:
-    """Compare the current rates, so that a correction counts, or the peak rates if a current one is unknown."""
+    """Return whether both the peak rate and, if it is known, the current rate are an order of magnitude higher.
+
+    The current rates alone differ that much during a newcomer's warm-up, and the peak rates still after a correction.
+    """
+    peak_ratio, current_ratio = _rate_ratios(scales, other)
+    return peak_ratio >= RATE_RATIO and not current_ratio < RATE_RATIO
+
+
+def _rate_ratios(scales: bytes, other: bytes) -> tuple[float, float]:
+    """Return the ratios of two members' peak rates and current rates; NaN if unknown, or if their optimizers differ."""
     if min(len(scales), len(other)) < SCALES_FORMAT.size:
-        return False
+        return math.nan, math.nan
     optimizer, peak_rate, _, rate = SCALES_FORMAT.unpack_from(scales)
     other_optimizer, other_peak_rate, _, other_rate = SCALES_FORMAT.unpack_from(other)
-    log_ratio = peak_rate - other_peak_rate if math.isnan(rate - other_rate) else rate - other_rate
-    return bool(optimizer == other_optimizer and log_ratio >= math.log2(RATE_RATIO))
+    if optimizer != other_optimizer:
+        return math.nan, math.nan
+    return _ratio(peak_rate, other_peak_rate), _ratio(rate, other_rate)
 
 
 def _input_ratio(scales: bytes, other: bytes) -> float:
-    """Return the ratio of two members' input sizes, or 1 if one of them is unknown."""
+    """Return the ratio of two members' input sizes; NaN if one of them is unknown."""
     if min(len(scales), len(other)) < SCALES_FORMAT.size:
-        return 1.0
-    log_ratio = SCALES_FORMAT.unpack_from(scales)[2] - SCALES_FORMAT.unpack_from(other)[2]
-    return float(2**log_ratio) if abs(log_ratio) < LOG_MAX else 1.0
+        return math.nan
+    return _ratio(SCALES_FORMAT.unpack_from(scales)[2], SCALES_FORMAT.unpack_from(other)[2])
+
+
+def _ratio(log: float, other_log: float) -> float:
+    return 2 ** (log - other_log) if abs(log - other_log) < LOG_MAX else math.nan
 
 
 def _deviating_peer_median(local_log: float, peer_logs: Iterable[float], ratio: float) -> float:
