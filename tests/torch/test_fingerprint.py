@@ -173,4 +173,4 @@ def test_both_members_are_warned_of_different_rates_and_input_scales(
         step_until(are_warned, first, second)
         with pytest.warns(match="load_state_dict inside a swarm"):
             model.load_state_dict(model.state_dict())
-    assert "is 0.0003 here, and 0.003 on other members" in "".join(printed) and not model._forward_pre_hooks
+    assert "is 0.0003 here, and 0.003 on the other member" in "".join(printed) and not model._forward_pre_hooks

@@ -462,8 +462,8 @@ FAULTS = Benchmark(
         "starts the swarm, with 100 times the rate": {"fault": "rate", "condition": "first"},
         "starts it, with inputs from 0 to 255": {"fault": "raw", "condition": "first"},
         "has 100 times the rate, and at first one peer": {"fault": "rate", "condition": "second"},
-        "is absent; 1,200 steps": {"fault": "absent", "steps": 1200},
-        "has 100 times the rate; 1,200 steps": {"fault": "rate", "steps": 1200},
+        "is absent; 1,200 steps": {"fault": "absent", "steps": 1200, "data": "mnist"},
+        "has 100 times the rate; 1,200 steps": {"fault": "rate", "steps": 1200, "data": "mnist"},
     },
     columns={title: Column(task) for title, task in LOOP_TASKS.items()},
 )

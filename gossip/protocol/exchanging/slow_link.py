@@ -1,7 +1,7 @@
 """Warns the user early if their internet link is too slow to benefit from the swarm, and suggests remedies.
 
 The criterion is how many times the bandwidth allows the whole model to be averaged with a peer during the run. With IID
-data, members that average only once or twice are about as accurate as a single machine (analysis/bench/bandwidth.py
+data, four members whose links allow 2.4 averagings end behind a single machine (analysis/bench/bandwidth.py
 --bits 0.005).
 """
 
@@ -13,7 +13,7 @@ from gossip.protocol.interface.events import Effect, Emit
 
 FINDING_KIND = "link too slow"
 BITS_PER_PARAMETER = 3.5  # bits that a node uploads per averaged parameter: the mean over a request and its reply
-AVERAGINGS_MIN = 2  # warn if the whole model can be averaged fewer times in a run
+AVERAGINGS_MIN = 3  # warn if the whole model can be averaged fewer times in a run
 AVERAGINGS_RECOMMENDED = 8  # the number of averagings that the advice aims at
 # The link must be slow for this long before a warning, because the speed estimate is briefly too low after congestion
 # first occurs.
