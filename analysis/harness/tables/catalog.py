@@ -242,7 +242,6 @@ BANDWIDTH = Benchmark(
         *NON_IID_CODE,
     ],
     narrower_code=rival_code,
-    may_have_gaps=True,
     tunes=["rate"],
     tuned_like=gossip_on_the_usual_budget,
     heading="task, budget: method",
