@@ -200,21 +200,30 @@ class Outliers:
 
         peer.mean = mean
         peer.distance = current_distance
-        if not is_far:
-            self._accepted_updates += 1
-        peer.seen_at = self._accepted_updates
-        # If most blocks were not decoded, the distance is only a lower bound, which must not remove a strike.
-        if is_far or distance.undecoded_share < 0.5:
-            self._count_strike(key, is_far, may_ignore)
-        is_disputed = (
-            peer.is_reported
-            and not may_ignore
-            and (key in self.disputed or min(mean, distance.certain) > DISPUTED_SHARE * own_norm())
-        )
-        self.disputed = (key,) if is_disputed else ()
+        self._record_verdict(key, distance, is_far, may_ignore)
+        self._update_dispute(key, distance, may_ignore, own_norm)
         # While a distant peer is our only known peer, reject its updates until it reaches the limit of strikes. If no
         # third member has appeared in that time, accept them again: two members cannot tell which of them is faulty.
         return key not in self.ignored if peer.is_reported else not is_far
+
+    def _record_verdict(self, key: bytes, distance: Distance, is_far: bool, may_ignore: bool) -> None:
+        """Mark the peer as active, and add or remove a strike."""
+        if not is_far:
+            self._accepted_updates += 1
+        self._peers[key].seen_at = self._accepted_updates
+        # If most blocks were not decoded, the distance is only a lower bound, which must not remove a strike.
+        if is_far or distance.undecoded_share < 0.5:
+            self._count_strike(key, is_far, may_ignore)
+
+    def _update_dispute(self, key: bytes, distance: Distance, may_ignore: bool, own_norm: Callable[[], float]) -> None:
+        """Dispute a reported peer that we may not ignore, once its distance is large compared with our weights."""
+        peer = self._peers[key]
+        is_disputed = (
+            peer.is_reported
+            and not may_ignore
+            and (key in self.disputed or min(peer.mean, distance.certain) > DISPUTED_SHARE * own_norm())
+        )
+        self.disputed = (key,) if is_disputed else ()
 
     def _update_typical_distance(self, current: float, others: list[_Peer]) -> float:
         """Return the median distance, or our own drift if that is larger, and update `peak` with it."""

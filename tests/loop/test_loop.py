@@ -190,6 +190,24 @@ def test_killed_member_resumes_with_its_key_and_steps(tmp_path: Path) -> None:
     thread.join(120.0)
 
 
+def test_newcomer_is_told_if_the_run_ends_before_its_download(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gossip.transfer.transfer.ModelTransfer.encode", lambda self, request: None)
+    monkeypatch.setattr("gossip.protocol.ending.final_averaging.AVERAGING_TIMEOUT_S", 0.0)
+    weights = Weights()
+    first = LoopMember(model(weights), options(tmp_path / "a"), 100, "numbers")
+
+    def train_once_the_newcomer_is_known() -> None:
+        wait_until(lambda: first._node._call(lambda engine: bool(engine.node.membership.members)))
+        train(first, weights, 1.0)
+
+    thread = threading.Thread(target=train_once_the_newcomer_is_known, daemon=True)
+    thread.start()
+    notices: list[str] = []
+    with LoopMember(model(Weights()), options(tmp_path / "b", first.ticket, on_notice=notices.append), 0, "numbers"):
+        thread.join(120.0)
+    assert any("never got the swarm's model" in notice for notice in notices), notices
+
+
 def test_a_newcomer_knows_the_progress_before_its_first_step(tmp_path: Path) -> None:
     """Otherwise the newcomer's learning rate schedule would start from the warm-up."""
     weights = Weights()

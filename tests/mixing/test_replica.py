@@ -508,15 +508,18 @@ def test_outlier_is_ignored_and_still_moves_towards_the_healthy_member(
     assert norm(outlier.x - healthy.x) < 0.7 * distance
 
 
-def test_distant_running_statistics_do_not_make_a_peer_an_outlier(new_store: NewStore) -> None:
+@pytest.mark.parametrize("is_suspect", [False, True])
+def test_distant_running_statistics_make_only_a_suspect_an_outlier(new_store: NewStore, is_suspect: bool) -> None:
     """With non-IID data, honest members' running statistics are much further apart than their weights."""
     i, j = pair(new_store, seed=3, movement=1e-4)
     add_near_peers(j)
+    j.replica.policy.suspects = [i.key] if is_suspect else []
     j.replica.has_statistics[0] = True
     i.rows[0] += np.random.default_rng(0).normal(0, 0.1, BLOCK).astype(np.float32)
     i.ranges[0] = j.ranges[0] = 0.8
-    stats = i.exchange_with(j).responder
-    assert stats.is_fully_accepted and stats.displacement_rms > 0.01
+    before = j.rows[0].copy()
+    assert i.exchange_with(j).responder.is_fully_accepted != is_suspect
+    assert (norm(j.rows[0] - before) > 0.1) != is_suspect
 
 
 @pytest.mark.parametrize("fraction", [1.0, 0.5])

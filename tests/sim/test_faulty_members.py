@@ -126,6 +126,8 @@ def test_healthy_member_of_a_pair_keeps_its_model_if_the_rates_differ(tmp_path: 
     run = FaultyRun(tmp_path, kind, faulty=(0.0, 2.0), members=2, rates=(10.0, 0.1))
     assert {("n0", "members far apart"), ("n1", "diverged model"), ("n1", "members far apart")} <= set(run.findings())
     assert run.loss(1) < ArrayLoop(kind, 1).loop.evaluate().loss
+    # A final mean of the two models would have made them equal.
+    assert not np.allclose(run.loops[0].x, run.loops[1].x, atol=0.01)
 
 
 def test_newcomer_with_too_low_a_rate_adopts_a_healthy_model(tmp_path: Path) -> None:

@@ -135,19 +135,26 @@ def test_newcomer_download_is_accurate_and_small_with_same_initial_weights(
 
 
 @pytest.mark.filterwarnings("error:the final averaging")
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_three_members_end_with_identical_models(make_member: MakeMember, dtype: Any) -> None:
+@pytest.mark.parametrize(
+    ("dtype", "is_link_slow", "error_max"),
+    # On a slow link, each model may be rounded to 3 bits. That changes it by 0.21 of its movement, and the mean of
+    # three models by 0.12.
+    [(torch.float32, False, 0.01), (torch.bfloat16, False, 0.01), (torch.float32, True, 0.2)],
+)
+def test_three_members_end_with_identical_models(
+    make_member: MakeMember, monkeypatch: pytest.MonkeyPatch, dtype: Any, is_link_slow: bool, error_max: float
+) -> None:
+    """The link's speed is prescribed, because a busy machine makes loopback seem slow."""
+    monkeypatch.setattr(Rule, "affordable_share", lambda self, state: 0.5 if is_link_slow else 1.0)
     first = make_member("a", dtype=dtype).join(steps=300)
     members = first, *(make_member(name, dtype=dtype).join(first.swarm.ticket) for name in "bc")
     for member in members:
         member.optimizer.param_groups[0]["lr"] = 3e-4
     finish(*members)
     mean = sum(member.weights_before_mean for member in members) / 3
-    moved = first.weights - first.initial_weights
-    assert (
-        all(member.weights.equal(first.weights) for member in members)
-        and (first.weights - mean).norm() < 0.2 * moved.norm()
-    )
+    movement = max((member.weights_before_mean - first.initial_weights).norm() for member in members)
+    assert all(member.weights.equal(first.weights) for member in members)
+    assert (first.weights - mean).norm() < error_max * movement
     assert not list(first.folder.glob("*.weights"))
 
 

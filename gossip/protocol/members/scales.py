@@ -15,10 +15,9 @@ import struct
 import zlib
 from collections.abc import Container, Iterable, Iterator, Mapping
 from statistics import median_low
+from typing import NamedTuple
 
-# A checksum of the optimizer's name, then log2 of each of the peak rate, the inputs' root mean square and the current
-# rate. Unknown values are NaN.
-SCALES_FORMAT = struct.Struct("<Heee")
+SCALES_FORMAT = struct.Struct("<Heee")  # the fields of `_Decoded`
 # Learning rates that differ by this factor cause a warning. A misplaced decimal point changes a rate by a factor of 10,
 # whereas adapting it to the batch size rarely changes it by more than 8.
 RATE_RATIO = 9.0
@@ -27,11 +26,25 @@ RATE_RATIO = 9.0
 INPUT_RATIO = 16.0
 # A member with too high a rate has diverged if its weights are DIVERGED_GROWTH times as large as initial ones. At their
 # usual rates, an MLP and a convnet grew less than twofold in GROWTH_STEPS steps; at 100 times these rates, they grew
-# over sevenfold in ten steps. Healthy weights grow at most like a random walk, so later the limit rises with the root
+# over fivefold in ten steps. Healthy weights grow at most like a random walk, so later the limit rises with the root
 # of the steps.
 DIVERGED_GROWTH = 3.0
 GROWTH_STEPS = 200
 LOG_MAX = 128  # base-2 logarithms beyond float32's range are treated as unknown, like NaN
+
+
+class _Decoded(NamedTuple):
+    """The contents of `Status.scales`. Logarithms have base 2, and unknown values are NaN."""
+
+    optimizer: int = -1  # a checksum of the optimizer's name
+    log_peak_rate: float = math.nan
+    log_input_rms: float = math.nan
+    log_current_rate: float = math.nan
+
+
+def _decode(scales: bytes) -> _Decoded:
+    """Parse `Status.scales`. All values are unknown for a member that has not stated them."""
+    return _Decoded(*SCALES_FORMAT.unpack_from(scales)) if len(scales) >= SCALES_FORMAT.size else _Decoded()
 
 
 class Scales:
@@ -58,8 +71,8 @@ class Scales:
 
     def warnings(self, others: Iterable[bytes]) -> Iterator[str]:
         """Compare with the peers' `Status.scales`, and yield the warnings that were not given before."""
-        peer_scales = [SCALES_FORMAT.unpack_from(encoded) for encoded in others if len(encoded) >= SCALES_FORMAT.size]
-        rates = [rate for optimizer, rate, *_ in peer_scales if optimizer == self._optimizer_checksum]
+        peer_scales = [_decode(encoded) for encoded in others if len(encoded) >= SCALES_FORMAT.size]
+        rates = [peer.log_peak_rate for peer in peer_scales if peer.optimizer == self._optimizer_checksum]
         whom = "the other member" if len(peer_scales) == 1 else "other members"
         if not self._has_warned_of_rate and (peer_value := _deviating_peer_median(self._log_rate, rates, RATE_RATIO)):
             self._has_warned_of_rate = True
@@ -68,7 +81,7 @@ class Scales:
                 "Check both for a typing error: too high a rate can spoil the model, and too low a rate "
                 "adds nothing to it"
             )
-        inputs = [size for _, _, size, _ in peer_scales]
+        inputs = [peer.log_input_rms for peer in peer_scales]
         if not self._has_warned_of_inputs and (
             peer_value := _deviating_peer_median(self._log_input_rms, inputs, INPUT_RATIO)
         ):
@@ -92,10 +105,10 @@ def do_scales_differ(first: bytes, second: bytes) -> bool:
 
 def with_normalised_inputs(scales: bytes) -> bytes:
     """Return `scales` with inputs of size 1 if their size is unknown, as it is before a member's first step."""
-    if len(scales) < SCALES_FORMAT.size:
+    decoded = _decode(scales)
+    if len(scales) < SCALES_FORMAT.size or not math.isnan(decoded.log_input_rms):
         return scales
-    optimizer, peak_rate, inputs, rate = SCALES_FORMAT.unpack_from(scales)
-    return SCALES_FORMAT.pack(optimizer, peak_rate, 0.0 if math.isnan(inputs) else inputs, rate)
+    return SCALES_FORMAT.pack(*decoded._replace(log_input_rms=0.0))
 
 
 def has_diverged(peer_scales: bytes, local_scales: bytes, growth: float, steps: int) -> bool:
@@ -139,20 +152,16 @@ def _has_higher_rate(scales: bytes, other: bytes) -> bool:
 
 def _rate_ratios(scales: bytes, other: bytes) -> tuple[float, float]:
     """Return the ratios of two members' peak rates and current rates; NaN if unknown, or if their optimizers differ."""
-    if min(len(scales), len(other)) < SCALES_FORMAT.size:
+    first = _decode(scales)
+    second = _decode(other)
+    if first.optimizer != second.optimizer:
         return math.nan, math.nan
-    optimizer, peak_rate, _, rate = SCALES_FORMAT.unpack_from(scales)
-    other_optimizer, other_peak_rate, _, other_rate = SCALES_FORMAT.unpack_from(other)
-    if optimizer != other_optimizer:
-        return math.nan, math.nan
-    return _ratio(peak_rate, other_peak_rate), _ratio(rate, other_rate)
+    return _ratio(first.log_peak_rate, second.log_peak_rate), _ratio(first.log_current_rate, second.log_current_rate)
 
 
 def _input_ratio(scales: bytes, other: bytes) -> float:
     """Return the ratio of two members' input sizes; NaN if one of them is unknown."""
-    if min(len(scales), len(other)) < SCALES_FORMAT.size:
-        return math.nan
-    return _ratio(SCALES_FORMAT.unpack_from(scales)[2], SCALES_FORMAT.unpack_from(other)[2])
+    return _ratio(_decode(scales).log_input_rms, _decode(other).log_input_rms)
 
 
 def _ratio(log: float, other_log: float) -> float:
