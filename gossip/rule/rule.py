@@ -10,7 +10,8 @@ cosine between recent and older updates, which is high if the data are non-IID. 
 `State`.
 
     heterogeneity   h = clip((rho - persistence_iid) / (persistence_full - persistence_iid), 0, 1)
-    separation      g = clip((3 distance / distance_full - 1) / 2, 0, 1), if the run lasts several periods
+    separation      g = clip((3 distance / ((1 - h) + h b) / distance_full - 1) / 2, 0, 1), if the run lasts several
+                    periods
     outer momentum  mu = min(outer_momentum max(g, clip((tau - 20) / 40, 0, 1)), k / (k + 3)), after k periods
                     r = 0.3 max(h, clip((tau - 20) / 40, 0, 1)) of each update is repeated, or 0.3 for Adam
     step            x += the optimizer's step, at ((1 - h) + h a b) c times its learning rate
@@ -159,10 +160,16 @@ class Rule:
         return _ramp(state.measured.persistence, self.persistence_iid, self.persistence_full)
 
     def separation(self, state: State) -> float:
-        """Return g: 0 if members stay close or hardly mix at all, up to 1 if they mix and are still far apart."""
+        """Return g: 0 if members stay close or hardly mix at all, up to 1 if they mix and are still far apart.
+
+        The distance is divided by the factor by which the rule has raised Adam's learning rate. Otherwise outer
+        momentum would react to the rule's own longer steps, and amplify the swarm's movement a second time.
+        """
         period = state.measured.recent_period
         periods = state.run_steps / period if 0 < period < math.inf else 0.0
         distance = state.distance * (FIRST_WINDOW_DISTANCE_FACTOR if state.measured.spread is None else 1)
+        h = self.heterogeneity(state)
+        distance /= (1 - h) + h * self._adam_rate_factor(state)
         return _ramp(distance, self.distance_full / 3, self.distance_full) * _ramp(periods, *RUN_LENGTH_RAMP_PERIODS)
 
     def momentum(self, state: State, progress: float) -> float:
@@ -251,8 +258,7 @@ class Rule:
         momentum = self.momentum(state, progress)
         iid_share = self.share_per_spread * (1 - momentum) * measured.spread if measured.spread else self.share_max
         rate = min(1.0, (1.0 - progress) / self.annealing) if self.annealing else 1.0
-        if state.layout.is_adam:
-            rate *= min(self.adam_rate, max(1.0, math.sqrt(self.adam_period / measured.period)))
+        rate *= self._adam_rate_factor(state)
         rate_reduction = max(momentum, min(self.outer_momentum, RATE_REDUCTION_MAX) * separation)
         rate_factor = math.sqrt(1 - rate_reduction) if state.layout.is_adam else 1 - rate_reduction
         wanted_rank = math.ceil(max(state.scale, 1 + effective_heterogeneity * (self.rank - 1)))
@@ -268,6 +274,12 @@ class Rule:
             outer_momentum=momentum,
             repeated_share=self._repeated_share(state, effective_heterogeneity),
         )
+
+    def _adam_rate_factor(self, state: State) -> float:
+        """Return b, the factor on Adam's learning rate with non-IID data. It is 1 for other optimizers."""
+        if not state.layout.is_adam:
+            return 1.0
+        return min(self.adam_rate, max(1.0, math.sqrt(self.adam_period / state.measured.period)))
 
     def _repeated_share(self, state: State, heterogeneity: float) -> float:
         """Return r, the fraction of an exchange's update that outer momentum repeats.

@@ -88,6 +88,17 @@ def test_outer_momentum_compensates_the_lower_rate_of_distant_members() -> None:
     assert Rule(outer_momentum=0).controls(state_at_distance(0.9), 0.5).rate == 1.0
 
 
+def test_distance_that_a_raised_adam_rate_explains_causes_no_outer_momentum() -> None:
+    state = simulate_updates(1.0)  # non-IID, with frequent exchanges
+    state.run_steps = 1000
+    state.distance = 0.39
+    controls = RULE.controls(state, 0.5)
+    assert (controls.rate, controls.outer_momentum) == (RULE.adam_rate, 0.0)
+    assert Rule(adam_rate=1).controls(state, 0.5).outer_momentum == RULE.outer_momentum
+    state.distance = 1.0
+    assert RULE.controls(state, 0.5).rate < 0.75 * RULE.adam_rate
+
+
 def test_outer_momentum_builds_up_gradually_while_the_rate_falls_immediately() -> None:
     state = state_at_distance(0.9)
     controls = [RULE.controls(state, periods * state.measured.period / state.run_steps) for periods in (0.5, 1.5, 3.5)]
