@@ -14,6 +14,8 @@ described.
     local, diloco     local SGD and DiLoCo, with the number of averaging rounds that best matches the budget
     sparse            SparseLoCo, with as many values as the budget allows
 
+`bits_sent` includes control traffic and the final averaging, so it exceeds --bits, most of all in short runs.
+
 With --live, the members of the text task are processes on loopback, whose steps are slowed to --step-s. If the reported
 `seconds` far exceed --steps times --step-s, the machine is too busy. Increase --step-s in that case: the budget per
 step stays the same.

@@ -274,7 +274,11 @@ class LoopMember:
                     return
                 else:
                     share = self._node.downloaded_share
-                    if not progress.should_continue(share, f"{share:.0%} of the swarm's model has been downloaded"):
+                    notice = (
+                        f"{share:.0%} of the swarm's model has been downloaded, "
+                        f"and the run is {self._node.progress:.0%} complete"
+                    )
+                    if not progress.should_continue(share, notice):
                         raise NetworkError(f"no part of the swarm's model has arrived for {FRAGMENT_TIMEOUT_S:.0f} s")
         except BaseException:  # including Ctrl-C, because the caller has no object with which to stop the node
             self._abort_join()

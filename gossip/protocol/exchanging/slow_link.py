@@ -13,6 +13,7 @@ from gossip.protocol.interface.events import Effect, Emit
 
 FINDING_KIND = "link too slow"
 BITS_PER_PARAMETER = 3.5  # bits that a node uploads per averaged parameter: the mean over a request and its reply
+DOWNLOAD_BITS = 8  # the most bits per parameter that a newcomer usually downloads
 AVERAGINGS_MIN = 3  # warn if the whole model can be averaged fewer times in a run
 AVERAGINGS_RECOMMENDED = 8  # the number of averagings that the advice aims at
 # The link must be slow for this long before a warning, because the speed estimate is briefly too low after congestion
@@ -50,7 +51,12 @@ class SlowLinkWatch:
         factor = math.ceil(AVERAGINGS_RECOMMENDED / averagings)
         speed = _format_speed(bytes_per_s)
         observation = f"at {speed}, this link averages the model only {averagings:.2g} times in the whole run"
-        consequence = "unless members have different data, they will hardly beat one machine alone"
+        download_share = DOWNLOAD_BITS / BITS_PER_PARAMETER / averagings
+        download_time = "the whole run" if download_share >= 1 else f"{download_share:.0%} of the run"
+        consequence = (
+            "members will hardly beat one machine that has all data, "
+            f"and sending the model to one newcomer may take {download_time}"
+        )
         advice = (
             f"an upload of {_format_speed(factor * bytes_per_s)}, a run {factor} times as long, "
             f"or 1/{factor} of the trained parameters, as with frozen layers or LoRA"
