@@ -102,7 +102,8 @@ def test_member_is_accepted_again_once_its_fault_is_gone(tmp_path: Path) -> None
 
 def test_final_mean_excludes_model_corrupted_in_last_steps(tmp_path: Path) -> None:
     run = FaultyRun(tmp_path, Kind.STREAMED, faulty=(0.95, 2.0))
-    assert not run.findings() and run.loss() < run.initial_loss
+    # The faulty member may notice the jump of its own weights, but its peers have had no time to report it.
+    assert set(run.findings()) <= {("n2", "weights replaced")} and run.loss() < run.initial_loss
     assert np.array_equal(run.loops[2].x, run.loops[0].x)
 
 
