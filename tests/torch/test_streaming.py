@@ -24,6 +24,7 @@ from gossip.codec import Float32  # noqa: E402
 from gossip.errors import GossipError  # noqa: E402
 from gossip.rule import Rule  # noqa: E402
 from gossip.torch import join  # noqa: E402
+from gossip.transfer.transfer import ModelTransfer  # noqa: E402
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.usefixtures("long_loop_timeouts")]
 MODEL_BYTES = 4 * 2**20
@@ -59,8 +60,6 @@ class Member:
         with self.swarm:
             while not self.swarm.is_over:
                 self.step(1)
-            self.swarm._sync.sync_now()  # apply the updates from the last averaging with peers
-            self.weights_before_mean = self.weights
 
     @property
     def snapshot_files(self) -> list[str]:
@@ -89,6 +88,15 @@ def make_member(request: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
         members.append(Member(tmp_path / name, seed, dtype))
         return members[-1]
 
+    def record_final_model(transfer: ModelTransfer) -> None:
+        """An exchange may still change the weights after the loop's last step, so they cannot be read earlier."""
+        for member in members:
+            if hasattr(member, "swarm") and member.swarm._trainer.transfer is transfer:
+                member.weights_before_mean = member.weights
+        on_final_model(transfer)
+
+    on_final_model = ModelTransfer.on_final_model
+    monkeypatch.setattr(ModelTransfer, "on_final_model", record_final_model)
     monkeypatch.setattr("gossip.loop.limits.STREAMED_ABOVE", 0 if request.param == "streamed" else 2**24)
     members: list[Member] = []
     yield make
