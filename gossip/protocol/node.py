@@ -442,12 +442,16 @@ class Node:
         peer = self._choose_partner(now, only=open_partners[0] if open_partners else None)
         return self.pacing.on_tried(self._offer(peer, now) if peer else [], self.lifecycle.last_report.steps)
 
-    def _choose_partner(self, now: float, only: bytes | None = None) -> bytes | None:
-        """Returns a random eligible partner, or None. With `only`, no other peer is considered."""
+    def _choose_partner(self, now: float, only: bytes | None = None, avoid: bytes | None = None) -> bytes | None:
+        """Returns a random eligible partner, or None.
+
+        With `only`, no other peer is considered. The peer `avoid` is chosen only if no other peer is free.
+        """
         candidates = [
             peer for peer in self.links.up if only in (None, peer) and not self.exchanges.is_backing_off(peer, now)
         ]
-        return self.partners.choose(candidates, self.exchanges.open_partners(), self.pacing.partner_weight)
+        busy = [*self.exchanges.open_partners(), *([avoid] if avoid else [])]
+        return self.partners.choose(candidates, busy, self.pacing.partner_weight)
 
     def _offer(self, peer: bytes, now: float) -> list[ev.Effect]:
         pacing = self.pacing
@@ -477,7 +481,7 @@ class Node:
     def _offer_for_final_mean(self, now: float) -> list[ev.Effect]:
         averaging = self.lifecycle.final_averaging
         exchanges = self.exchanges
-        peer = self._choose_partner(now, only=averaging.partner)
+        peer = self._choose_partner(now, only=averaging.partner, avoid=averaging.last_partner)
         if peer is None:
             return []
         # On a slow connection, the model is averaged in *pieces*, which are small offers. Otherwise each offer holds

@@ -283,6 +283,32 @@ def test_fully_linked_node_follows_dimension_exchange(membership: Membership) ->
     assert averaging.is_over([A], 0.4 + LINGER_S), "exchanges after the plan do not extend the wait"
 
 
+def test_first_planned_exchange_waits_until_the_partner_has_a_plan_too(membership: Membership) -> None:
+    """A partner without a plan would not count the exchange, and would make its later rounds out of order."""
+    averaging = start_averaging(membership)
+    receive_status(membership, b"z" * 32, Phase.SETTLING)
+    assert not averaging.is_over([b"z" * 32], now=1.0)
+    assert not averaging.should_exchange(round_trip_s=0.0, jitter=0.5, now=1.0)
+    assert averaging.should_exchange(round_trip_s=0.0, jitter=0.5, now=1.0 + EXCHANGE_EVERY_S)
+
+
+@pytest.mark.parametrize(("last_distance", "is_over"), [(0.01, True), (0.2, False)])
+def test_averaging_continues_if_the_plans_last_round_shows_different_models(
+    membership: Membership, last_distance: float, is_over: bool
+) -> None:
+    """Four nodes agree after two rounds, unless one of them stalled. The third round reveals that."""
+    averaging = start_averaging(membership)
+    for key in (A, B, C):
+        receive_status(membership, key, Phase.SETTLING)
+    for number, distance in enumerate((0.3, 0.3, last_distance)):
+        assert not averaging.is_over([A, B, C], now=0.1)
+        answer = AnswerReady(averaging.partner, number, b"", MODEL_BLOCKS, failed=0, distance=distance)
+        averaging.on_exchanged(answer.peer, answer, now=0.1)
+    assert averaging.is_over([A, B, C], now=1.0) is is_over
+    complete_exchanges(averaging, EXCHANGES_MIN)
+    assert averaging.is_over([A, B, C], now=1.1)
+
+
 def test_partners_become_random_when_planned_partner_is_lost(membership: Membership) -> None:
     """The plan depends on the members' ranks, on which they no longer agree once a member is lost."""
     averaging = start_averaging(membership)

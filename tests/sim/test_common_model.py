@@ -16,7 +16,9 @@ import pytest
 from gossip.data.store import Dataset
 from gossip.models.layers import resolve_layers
 from gossip.models.model import build_model
+from gossip.protocol.ending.final_averaging import FINE_BITS
 from gossip.protocol.interface.messages import Phase
+from gossip.protocol.node import Node
 from gossip.sim.machine import Machine, Timing
 from gossip.sim.network import NetworkModel
 from gossip.sim.swarm import SimSwarm, SwarmSettings
@@ -132,3 +134,19 @@ def test_early_stopping_waits_until_late_members_class_is_learnt() -> None:
     assert members.swarm.run(370, lambda: not members.swarm.alive())
     assert min(map(members.accuracy, "abc")) > 0.915
     assert all(trainer.progress > 0.99 for trainer in members.trainers.values()), "the learning rate has come down"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [2, 4, 6, 8])
+def test_four_members_that_rarely_exchanged_end_with_the_same_model(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Messages are faster than the members' checks, so one member may begin the planned rounds before its partner."""
+    monkeypatch.setattr(Node, "_final_averaging_bits", FINE_BITS)  # as in a run long enough to detect non-IID data
+    members = Members(gaussian_clusters(25), 0.02, is_own=False, seed=seed)
+    settings = replace(members.swarm.settings, every_steps=32, blocks=0.5, time_s=1.5)
+    members.swarm = SimSwarm(seed, settings, NetworkModel(delay_s=0.002, jitter_s=0.001))
+    for label, name in enumerate("abcd"):
+        members.add(name, range(label, label + 1))
+    assert members.swarm.run(20, lambda: not members.swarm.alive())
+    models = np.array([trainer.x for trainer in members.trainers.values()])
+    mean = models.mean(axis=0)
+    assert np.linalg.norm(models - mean, axis=1).max() < 0.015 * np.linalg.norm(mean)

@@ -126,11 +126,11 @@ def test_single_node_result_matches_eval_and_predict_works(
 
 @pytest.mark.slow
 def test_four_nodes_learn_all_digits_of_mnist_from_three_each(start: Start, mnist: str, tmp_path: Path) -> None:
-    """The tutorial's first experiment, with a twentieth of its samples."""
-    text, count = re.subn(r"(?m)^samples = [0-9_]+", "samples = 200_000", (EXPERIMENTS / "mnist-mlp.toml").read_text())
+    """The tutorial's first experiment, with a tenth of its samples."""
+    text, count = re.subn(r"(?m)^samples = [0-9_]+", "samples = 400_000", (EXPERIMENTS / "mnist-mlp.toml").read_text())
     assert count == 1
     (tmp_path / "short.toml").write_text(text)
-    result = start("train", "short.toml", "--nodes", 4, "--alone-steps", 200, "--json", GOSSIP_DATA=mnist).result(115)
+    result = start("train", "short.toml", "--nodes", 4, "--alone-steps", 200, "--json", GOSSIP_DATA=mnist).result(230)
     print({key: result[key] for key in ("accuracy_min", "accuracy_alone_max")})
     assert result["accuracy_min"] >= 0.85
     assert result["accuracy_alone_max"] <= 0.35

@@ -49,6 +49,11 @@ class DimensionExchange:
         return len(self._keys).bit_count() == 1
 
     @property
+    def is_repeating(self) -> bool:
+        """Whether this round repeats an earlier round's partner. In an exact plan, the models should agree by then."""
+        return self.round >= self._dimensions
+
+    @property
     def partner(self) -> bytes | None:
         """The partner of this round; None if there is none."""
         if self.is_over:

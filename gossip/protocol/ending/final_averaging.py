@@ -7,7 +7,8 @@ the receiver cannot decode its quantised values. Members in the final averaging 
 Without training, every exchange brings two models closer. For example, the four nodes of
 deploy/experiments/mnist-mlp.toml end at the same accuracy. If all members have stopped training and are fully
 connected, they follow a *plan* that gives each node one partner per round (dimension_exchange.py). Partners are random
-instead if some members still train, if connections are missing, or if a member of the plan has gone.
+instead if some members still train, if connections are missing, or if a member of the plan has gone. They also become
+random after a plan whose last round shows that the models still differ.
 
 An offer normally holds the whole model, or as much as fits in a message. On a slow connection, such an offer would
 delay liveness probes for many seconds, and several rounds would send as many bytes as a short run. So if any member's
@@ -115,6 +116,9 @@ class FinalAveraging:
         self._undecodable_peers: set[bytes] = set()
         self._plan: DimensionExchange | None = None  # None: partners are random
         self._round = 0  # the current round of the plan
+        self._has_plan_failed = False  # whether the models still differed when the plan should have made them equal
+        # Our latest partner. It now has our model, so the next random partner should be another member.
+        self.last_partner: bytes | None = None
         self._sends_offers = False  # whether this node sends the offers in the current round of pieces
         self._answered_at = -math.inf  # when we last answered an exchange of the plan
         self._round_trip_s = 0.0
@@ -168,6 +172,8 @@ class FinalAveraging:
             self._on_piece(peer, done_share, now, has_answered)
             return
         if result.failed < result.blocks:
+            if self._plan and peer == self._plan.partner and self._plan.is_repeating:
+                self._has_plan_failed = result.distance >= AGREEMENT_DISTANCE
             self.on_averaged(peer, now, has_answered)
         self.record_failed_blocks(peer, result.blocks, result.failed)
         if not has_answered:
@@ -195,6 +201,7 @@ class FinalAveraging:
         """Records an exchange with `peer` that changed our model. `has_answered` means that the peer began it."""
         if self.has_begun:
             self.averaged += 1
+            self.last_partner = peer
         if self._plan and peer == self._plan.partner:
             self._averaged_at = now
             self._plan.on_averaged(peer)
@@ -333,7 +340,9 @@ class FinalAveraging:
             if len(partners) == sum(map(self._must_agree_with, others)) and not self._membership.status.is_ignored:
                 rounds = 1 if self.averages_in_pieces else ROUNDS_MIN
                 self._plan = DimensionExchange(self._membership.key, partners, self.exchanges, rounds)
-                self._exchange_at = now
+                # The partner makes its plan at its next check. An earlier exchange would count only for us, and the
+                # partner's later rounds would then be out of order. Pieces count even without a plan.
+                self._exchange_at = now if self.averages_in_pieces else now + EXCHANGE_EVERY_S + self._round_trip_s
         if self.averages_in_pieces:
             return self._are_pieces_done(partners, now)
         are_partners_decodable = self._undecodable_peers.isdisjoint(partners)
@@ -341,7 +350,8 @@ class FinalAveraging:
             partner = partners.get(self._plan.partner or b"")
             if partner and partner.state == State.ALIVE:
                 return False
-            if self._plan.is_over and self._plan.is_exact and self._distance < math.inf and are_partners_decodable:
+            has_mean = self._plan.is_over and self._plan.is_exact and not self._has_plan_failed
+            if has_mean and self._distance < math.inf and are_partners_decodable:
                 return now - self._answered_at >= LINGER_S + 2 * self._round_trip_s
             self._plan = None
         rounds = EXCHANGES_MIN if self._distance < AGREEMENT_DISTANCE and not self._has_failed_blocks else EXCHANGES_MAX
