@@ -143,7 +143,8 @@ def test_run_ends_when_total_samples_of_all_members_reach_limit() -> None:
         and effects_of_type(effects, ev.StopTraining)
         and "settling" in event_names(effects)
     )
-    assert effects_of_type(node.handle(ev.Tick(), now=1.0), ev.PickBlocks)[0].fraction == 1.0
+    node.handle(ev.Tick(), now=1.0)  # plans the final averaging, which begins at the next check
+    assert effects_of_type(node.handle(ev.Tick(), now=1.1), ev.PickBlocks)[0].fraction == 1.0
     (finish,) = effects_of_type(node.handle(ev.Tick(), now=20.0), ev.Finish)
     assert finish.reason == "the run is over: all 1,000 samples have been trained on"
     assert node.phase == Phase.DONE and node.next_deadline() == math.inf
