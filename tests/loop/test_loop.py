@@ -12,6 +12,7 @@ from __future__ import annotations
 import itertools
 import os
 import queue
+import re
 import threading
 import time
 import warnings
@@ -47,6 +48,7 @@ from gossip.protocol.interface.wire_events import LinkDown
 from gossip.rule import Rule, State
 from gossip.runs.swarmfile import read_swarm_file
 from gossip.training.effect_stages import EffectStages
+from gossip.transfer.transfer import ModelTransfer
 from tests.loop.numbers import Weights, model, options
 
 pytestmark = pytest.mark.usefixtures("long_loop_timeouts")
@@ -206,6 +208,27 @@ def test_newcomer_is_told_if_the_run_ends_before_its_download(tmp_path: Path, mo
     with LoopMember(model(Weights()), options(tmp_path / "b", first.ticket, on_notice=notices.append), 0, "numbers"):
         thread.join(120.0)
     assert any("never got the swarm's model" in notice for notice in notices), notices
+
+
+def test_newcomer_sees_the_runs_progress_during_its_download(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a slow link, the run may be nearly over when the download is complete."""
+    weights = Weights()
+    first = LoopMember(model(weights), options(tmp_path / "a"), 100, "numbers")
+    for _ in range(30):
+        step(first, weights, 0.0)
+    first._node.wait_until_counted(30.0)
+    was_told = threading.Event()
+
+    def on_notice(notice: str) -> None:
+        if re.search(r"0% of the swarm's model has been downloaded, and the run is [1-9]\d% complete", notice):
+            was_told.set()
+
+    encode = ModelTransfer.encode
+    monkeypatch.setattr(ModelTransfer, "encode", lambda *args: encode(*args) if was_told.is_set() else None)
+    monkeypatch.setattr("gossip.loop.downloads.NOTICE_EVERY_S", 0.0)
+    with LoopMember(model(Weights()), options(tmp_path / "b", first.ticket, on_notice=on_notice), 0, "numbers"):
+        assert was_told.is_set()
+    first.__exit__(None, None, None)
 
 
 def test_a_newcomer_knows_the_progress_before_its_first_step(tmp_path: Path) -> None:

@@ -103,7 +103,8 @@ def test_member_is_accepted_again_once_its_fault_is_gone(tmp_path: Path) -> None
 def test_final_mean_excludes_model_corrupted_in_last_steps(tmp_path: Path) -> None:
     run = FaultyRun(tmp_path, Kind.STREAMED, faulty=(0.95, 2.0))
     # The faulty member may notice the jump of its own weights, but its peers have had no time to report it.
-    assert set(run.findings()) <= {("n2", "weights replaced")} and run.loss() < run.initial_loss
+    assert set(run.findings()) <= {("n2", "weights replaced")}
+    assert run.loss() < 0.65 * run.initial_loss  # 0.54 without the corrupted model, and 0.83 with it
     assert np.array_equal(run.loops[2].x, run.loops[0].x)
 
 
