@@ -322,7 +322,7 @@ def test_node_far_behind_downloads_the_swarms_model(start: Start, start_node: St
 @pytest.mark.slow
 def test_node_catches_up_with_a_swarm_that_answers_late(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
     """The only peer is suspended during the restart. The node trains alone until it learns that it is far behind."""
-    first = start_node(write_spec(train_time="100 s", **SETTINGS), name="first")
+    first = start_node(write_spec(train_samples=250_000, **SETTINGS), name="first")
     second = start_node("--join", first.ticket(), name="second")
     second.wait_for("exchange_mixed")
     wait_until(lambda: has_saved_members(first), 20.0, "the founder noted its members")
@@ -330,7 +330,9 @@ def test_node_catches_up_with_a_swarm_that_answers_late(start: Start, start_node
     kill(first)
     wait_for_progress(second, 0.05)
     second.interrupt(signal.SIGSTOP)
-    returning = start("node", "--run-dir", first.run, name="first", prefix=PACED)
+    # The node trains slowly, so that its peer answers before it has done 2% of the run. Beyond that point, it would
+    # keep its own model.
+    returning = start("node", "--run-dir", first.run, name="first", prefix=PACED, PACED_STEP_S="0.1")
     training_event = wait_for_new_event(returning, "training")
     second.interrupt(signal.SIGCONT)
     assert_caught_up(returning)

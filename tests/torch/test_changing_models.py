@@ -7,6 +7,7 @@ with which a process joins a swarm.
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 import warnings
@@ -78,18 +79,33 @@ def test_members_agree_when_unfreezing_at_different_times(tmp_path: Path) -> Non
     """
     first = join(pretrained(), tmp_path / "0", steps=1_200)
     members = [first, *(join(pretrained(), tmp_path / name, first.ticket) for name in "12")]
-    start = threading.Barrier(3)
+    barrier = threading.Barrier(3, timeout=120)
 
-    def train(swarm: Any, unfreezes_at: float) -> None:
-        start.wait()
+    def train_until(progress: float, swarm: Any) -> None:
+        while not swarm.is_over and swarm.progress < progress:
+            step(swarm)
+
+    def wait_for_restart(swarm: Any) -> None:
+        """Wait, without making steps, until the node has restarted to exchange the layer, and has found its peers."""
+        deadline = time.perf_counter() + 60
+        while not (swarm._model.frozen.unfrozen and swarm.members == 3):
+            assert time.perf_counter() < deadline
+            swarm.catch_up(1.0)
+            time.sleep(0.01)
+
+    def train(swarm: Any, unfreezes_at: float | None) -> None:
+        barrier.wait()
         with swarm:
-            while not swarm.is_over:
-                if swarm.progress >= unfreezes_at and not swarm.model[2].weight.requires_grad:
-                    unfreeze(swarm, 2)
-                step(swarm)
+            if unfreezes_at is not None:
+                train_until(unfreezes_at, swarm)
+                unfreeze(swarm, 2)
+            train_until(0.4, swarm)
+            wait_for_restart(swarm)
+            barrier.wait()  # otherwise one member could finish the run while the others restart
+            train_until(math.inf, swarm)
 
     with ThreadPoolExecutor(3) as pool:
-        list(pool.map(train, members, (0.1, 0.3, 2.0)))
+        list(pool.map(train, members, (0.1, 0.3, None)))
     before = pretrained()
     for member in members:
         moved = distance(member.model[2], before[2])

@@ -312,10 +312,13 @@ def test_lightning_schedule_ends_with_shared_run(tmp_path: Path, interval: str) 
     wrapper = torch.nn.ModuleDict({"model": other})  # gives the parameters the same names as in the LightningModule
     optimizer = torch.optim.AdamW(other.parameters(), lr=0.05)
     swarm = join(wrapper, optimizer, steps=640, listen="tcp://127.0.0.1:0", folder=tmp_path / "other")
+    has_trainer_begun = threading.Event()
 
     def train() -> None:
         with swarm:
             while not swarm.is_over:
+                if swarm._trainer.steps == 64:  # the trainer may join late, but must not miss the run
+                    has_trainer_begun.wait(60)
                 other(X, Y)["loss"].backward()
                 optimizer.step()
                 optimizer.zero_grad()
@@ -324,6 +327,7 @@ def test_lightning_schedule_ends_with_shared_run(tmp_path: Path, interval: str) 
     thread = threading.Thread(target=train)
     thread.start()
     module = lightning_module(lightning, schedule, interval)
+    module.on_train_batch_start = lambda *_: has_trainer_begun.set()
     callback = hooks.lightning_callback(swarm.ticket, listen="tcp://127.0.0.1:0", folder=tmp_path / "run")
     trainer = fit(lightning, module, tmp_path, [callback], max_epochs=40)
     thread.join(60)

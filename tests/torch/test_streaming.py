@@ -223,7 +223,11 @@ def test_mean_is_loaded_and_then_restored(make_member: MakeMember) -> None:
     assert other.weights.equal(other.initial_weights)
 
 
-def test_rejoining_member_downloads_difference_from_initial_weights(make_member: MakeMember) -> None:
+def test_rejoining_member_downloads_difference_from_initial_weights(
+    make_member: MakeMember, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # If the peer's report misses this timeout, `join` returns before the download.
+    monkeypatch.setattr("gossip.protocol.newcomers.resuming.FIRST_REPORT_TIMEOUT_S", 60.0)
     first = make_member("a").join(steps=100)
     other = make_member("b").join(first.swarm.ticket)
     with other.swarm:

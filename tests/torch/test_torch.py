@@ -536,6 +536,7 @@ def test_rerun_notebook_cell_rejoins_same_swarm(tmp_path: Path) -> None:
         join(torch.nn.Linear(2, 3), tmp_path / "a", steps=100_000)
 
 
+@pytest.mark.usefixtures("long_loop_timeouts")
 def test_finished_run_is_not_resumed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A loop that makes exactly the swarm's steps finishes the run, so the next `join` starts a new one."""
     monkeypatch.chdir(tmp_path)
