@@ -151,14 +151,15 @@ class FinalMean:
                 transfer.on_final_model()
                 yield from self._wait_for_peers("to stop training", lambda status: status.phase == Phase.SETTLING)
                 others = peers.statuses()
-                steps_by_member = {key: status.step for key, status in others.items()} | {peers.key: sync.steps}
-                ignored = ignored_members(others | {peers.key: peers.own_status()})
+                # Use our published step count, not the exact one, so that all members choose the same sources.
+                statuses = others | {peers.key: peers.own_status()}
+                ignored = ignored_members(statuses)
                 if not ignored and self._is_separated_pair(others):
                     peers.notify("the two members' models are too far apart for a final mean, so each keeps its own")
                     yield from peers.end_run()
                     return
-                sources = [key for key in steps_by_member if steps_by_member[key] and key not in ignored]
-                sources = sorted(sources, key=lambda key: (-steps_by_member[key], key))[:MEAN_MODELS_MAX]
+                sources = [key for key, status in statuses.items() if status.step and key not in ignored]
+                sources = sorted(sources, key=lambda key: (-statuses[key].step, key))[:MEAN_MODELS_MAX]
                 if others:
                     yield from self._collect_fragments(fragment_buffer, sources)
                 complete_members = sorted(key for key in sources if fragment_buffer.count(key) == len(self._requests))

@@ -12,6 +12,7 @@ import shutil
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -164,6 +165,20 @@ def test_three_members_end_with_identical_models(
     assert all(member.weights.equal(first.weights) for member in members)
     assert (first.weights - mean).norm() < error_max * movement
     assert not list(first.folder.glob("*.weights"))
+
+
+@only_streamed
+@pytest.mark.filterwarnings("error:the final averaging")
+def test_latecomer_whose_steps_were_not_reported_gets_the_same_mean(
+    make_member: MakeMember, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its peer leaves it out of the mean as a member without steps, so it must leave itself out too."""
+    first = make_member("a").join(steps=40)
+    late = make_member("b").join(first.swarm.ticket)
+    report = late.swarm._trainer._report
+    monkeypatch.setattr(late.swarm._trainer, "_report", lambda: replace(report(), steps=0, samples=0))
+    finish(first, late.step(3))
+    assert first.weights.equal(late.weights)
 
 
 def test_incomplete_final_averaging_warns(
