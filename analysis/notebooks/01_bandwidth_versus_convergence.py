@@ -112,9 +112,10 @@ def report(run: Run) -> None:
 # %% [markdown]
 # ## One run: yours, or an example
 #
-# To see your own run, open this notebook from `analysis/notebooks/` in Jupyter, set `RUN_FOLDER`, and run the first two
-# code cells. It takes the folder of a finished `gossip train`, `gossip node` or `gossip simulate`. A relative path
-# starts at the root of the repository. The later sections do not depend on it.
+# To see your own run, open this notebook: `pip install '.[analysis]' jupyterlab`, then `jupyter lab
+# analysis/notebooks`. Set `RUN_FOLDER`, and run the first two code cells. It takes the folder of a finished `gossip
+# train`, `gossip simulate` or `gossip node`; the last holds only that node's bytes and accuracy. A relative path starts
+# at the root of the repository. The later sections do not depend on it.
 
 # %%
 RUN_FOLDER = ""  # such as "runs/mnist"; leave it empty for the example
@@ -181,7 +182,8 @@ pyplot.show()
 # %% [markdown]
 # **What to see:** at equal bytes, small and frequent exchanges beat large and rare ones. With an exchange every 8 or 32
 # steps, a quarter of the model does at least as well as the whole model, for less than half the bytes. The whole model
-# is better only at 128 steps, where both results are poor.
+# is better only at 128 steps, where both results are poor. There the quarter leaves the models so far apart that the
+# final averaging needs extra rounds, which take most of the bytes.
 #
 # The automatic choice is not always the cheapest. A quarter of the model every 8 steps ends within a point of the
 # automatic run at 10 mbit/s above, for half its bytes.
@@ -190,8 +192,9 @@ pyplot.show()
 # ## Bit widths, and what lz4 saves
 #
 # `exchange.method` sets the bits per parameter in an offer to 3, 4 or 8. The default of 4 bits has two forms. A node
-# whose exchanges take less than 2 MB/s uses the *compact* form, which spends CPU time to save bytes. Otherwise it uses
-# the *plain* form, which one of these runs enforces. All of them exchange a quarter of the model every 8 steps.
+# that sends less than 2 MB/s uses the *compact* form. It sends only 3 of the bits, and parity bits from which the peer
+# recovers the fourth, for more CPU time. Otherwise a node uses the *plain* form, which one of these runs enforces. All
+# of them exchange a quarter of the model every 8 steps.
 
 # %% tags=["hide-input"]
 quarter = {"every_steps": 8, "blocks": 0.25}
@@ -225,8 +228,9 @@ pyplot.show()
 
 # %% [markdown]
 # **What to see:** all four runs end within a point of each other. On this task, 8 bits double the bytes of the compact
-# form and gain nothing, while 3 bits are the cheapest. The bits per parameter in the table include offers, answers,
-# headers and low-rank projections; sending float32 both ways would take 64.
+# form and gain nothing. Offers of 3 bits are the cheapest per parameter, but that run spends the saving on a longer
+# final averaging. The bits per parameter in the table include offers, answers, headers and low-rank projections;
+# sending float32 both ways would take 64.
 #
 # lz4 saves about an eighth of the traffic, except in the compact form. There it saves only about 3 %, because the
 # answers already have a Huffman code. The next table shows which parts of the messages lz4 shrinks in the plain 4-bit
@@ -269,7 +273,8 @@ print(text_table(("upload cap", "seconds", "speed-up", "MB sent by each node"), 
 
 # %% [markdown]
 # **What to see:** at 0.3 mbit/s, four nodes are only a little faster than one. At 3 mbit/s they are about twice as
-# fast. A cap of 10 mbit/s nearly doubles the bytes again, and saves hardly any more time.
+# fast. A cap of 10 mbit/s nearly doubles the bytes again, and saves hardly any more time. These nodes are equally fast,
+# unlike those in [Scaling and speed-up](02_scaling_and_speedup.ipynb).
 
 # %% [markdown]
 # ## Beside other methods
@@ -281,4 +286,4 @@ print(text_table(("upload cap", "seconds", "speed-up", "MB sent by each node"), 
 #
 # **What to see:** at equal bytes, gossip is within about half a point of local SGD with 4 bits: mostly behind it with
 # IID data, and mostly ahead with non-IID data. With frequent exchanges, both come within a point of all-reduce for
-# about a fiftieth of its bytes.
+# a fortieth of its bytes or less.

@@ -79,9 +79,9 @@ pyplot.show()
 
 # %% [markdown]
 # **What to see:** solid lines show the mean of the nodes and dashed lines the worst node; the calm run is grey. No
-# fault stops the swarm. Lost messages, churn and unequal speeds each cost about three points. Crashes come at random
+# fault stops the swarm. Lost messages, churn and unequal speeds each cost three to four points. Crashes come at random
 # times, and this short run happens to have only one. While the network is cut in two (shaded), the swarm falls behind.
-# It then catches up, and ends within a point of the calm run.
+# It then catches up, and ends within three points of the calm run.
 
 # %% [markdown]
 # ## Lost messages
@@ -105,5 +105,5 @@ pyplot.show()
 
 # %% [markdown]
 # **What to see:** an exchange needs two messages, so the share of failed exchanges is higher than that of lost
-# messages. With 40 % of the messages lost, three exchanges in five fail, and the worst node is about five points behind
-# the calm run. With 60 % lost, nearly nine in ten fail, and it is more than 25 points behind.
+# messages. With 40 % of the messages lost, two exchanges in three fail, and the worst node is about eleven points
+# behind the calm run. With 60 % lost, five in six fail, and it is more than 40 points behind.

@@ -73,7 +73,7 @@ pyplot.show()
 
 # %% [markdown]
 # **What to see:** the newcomer's curve begins at the level of the others, who needed over 15 seconds to get there.
-# Their accuracy keeps rising after it joins. The slower link only makes the shaded wait longer: about three seconds
+# Their accuracy keeps rising after it joins. The slower link only makes the shaded wait longer: about two seconds
 # instead of half a second.
 #
 # ## What joining costs
