@@ -82,7 +82,7 @@ def deploy() -> None:
       aws:eu-central-1 count=4 type=c7a.xlarge hours=2
       azure:westeurope count=4 type=Standard_D4as_v5 hours=2
 
-    Then train, and fetch the models before the hours are up:
+    Then train, and fetch the models as soon as the run ends:
 
     \b
       gossip deploy up mnist-mlp --hosts hosts   # asks before it rents

@@ -78,11 +78,12 @@ def headlines() -> str:
     speeds = [statistics.median(cell_values(SPEED, line, f"batch {n}")) for line in SPEED.lines for n in (32, 128)]
     gains = {line: median(LANGUAGE_MODEL, line, "share of the pooled gain, %") for line in LANGUAGE_MODEL.lines}
     sentences = [
-        "**Bytes.** On non-IID MNIST, eight simulated nodes reach "
+        "**Bytes.** Eight simulated nodes with different mixes of MNIST's digits reach an accuracy of "
         f"{accuracy_and_traffic('gossip, default settings')} sent by each. "
-        f"Uncompressed all-reduce reaches {accuracy_and_traffic('all-reduce, float32')}, "
-        f"and 4-bit DiLoCo {accuracy_and_traffic('DiLoCo, 4 bits, H = 16')}.",
-        "**Language models.** Three simulated members that fine-tune distilgpt2 on different texts get "
+        f"Averaging full gradients at every step reaches {accuracy_and_traffic('all-reduce, float32')}. "
+        "Our implementation of DiLoCo, another method for slow links, reaches "
+        f"{accuracy_and_traffic('DiLoCo, 4 bits, H = 16')}.",
+        "**Language models.** Three simulated members that fine-tune distilgpt2 with LoRA on different texts get "
         f"{gains['gossip']} % of the improvement in loss that pooling their texts would give, in one run of 500 steps.",
         "**Photos.** Ten simulated members with a pretrained backbone tell 102 classes apart with "
         f"{median(PRETRAINED, '`dinov2-small`', '10 members')} % accuracy. Pooling their photos gives "
