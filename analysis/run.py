@@ -69,7 +69,7 @@ def measure(
         try:
             for future in as_completed([workers.submit(measure_case, case) for case in group]):
                 new_rows = future.result()
-                last = new_rows[-1]
+                last = max(new_rows, key=lambda row: row.seed)  # a reported run, not one that tuned the rate
                 other_cases = [case for case in benchmark.cases() if case != last.case]
                 rows.write(
                     benchmark.name, [row for row in rows.read(benchmark.name) if row.case in other_cases] + new_rows
