@@ -22,7 +22,9 @@ if sys.platform != "win32":
     import resource
 
 SAMPLE_BYTES_MAX = 120_000  # maximum size of a mutated sample
-CPU_LIMIT_S = 4.0  # the most CPU time that parsing one input may take
+# The most CPU time that parsing one input may take. It detects hangs and superlinear work. The slowest ordinary case
+# reads a table five times, in up to 4 s on a slow, busy machine.
+CPU_LIMIT_S = 10.0
 MEMORY_LIMIT_BYTES = 160 << 20  # the most memory that parsing one input may take
 ERROR_CHARS = 2_000  # a longer error message counts as a failure
 # Extra threads would count against the memory limit.
