@@ -332,8 +332,8 @@ RESNET = Benchmark(
     may_have_gaps=True,
     heading="run",
     lines={
-        "eight nodes, IID, 40 epochs": IID | {"nodes": 8, "samples": 2_000_000},
-        "eight nodes, non-IID, 40 epochs": NON_IID | {"nodes": 8, "samples": 2_000_000},
+        "eight nodes, IID, 38 epochs": IID | {"nodes": 8, "samples": 1_900_000},
+        "eight nodes, non-IID, 38 epochs": NON_IID | {"nodes": 8, "samples": 1_900_000},
         "one node, 25 epochs": IID | {"nodes": 1, "samples": 1_250_000},
     },
     columns={
