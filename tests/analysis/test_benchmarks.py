@@ -133,7 +133,17 @@ def test_confirm_with_keep_rates_remeasures_a_changed_cell_without_tuning(toy: B
 
     sys.modules["toy"].figures = figures
     run.measure(toy, [{"best": 8, "rate": 1}], confirm=True, keep_rates=True)
-    assert set(calls) == {(41, 8), (42, 8), (43, 8)}
+    assert calls == [(41, 8), (42, 8), (43, 8)]
+    assert documents.cell_values(toy, "high", "all") == [0.0, 0.0, 0.0]
+
+
+def test_confirm_runs_each_seed_of_a_changed_untuned_cell_once(toy: Benchmark) -> None:
+    untuned, case = replace(toy, tunes=()), {"best": 8, "rate": 1}
+    run.measure(untuned, [case])
+    seeds = []
+    sys.modules["toy"].figures = lambda seed, rate, best: seeds.append(seed) or {"accuracy": 0.0}
+    run.measure(untuned, [case], confirm=True)
+    assert seeds == [41, 42, 43]
     assert documents.cell_values(toy, "high", "all") == [0.0, 0.0, 0.0]
 
 

@@ -160,14 +160,18 @@ class Benchmark:
                 best = max([best, best | {name: half}, best | {name: 2 * value}], key=score)
         return list(trials.values())
 
-    def measure_at_stored_rate(self, case: Case) -> list[Row]:
-        """Measure a case like `measure`, but reuse its stored learning rate and tuning rows if it has any."""
+    def measure_at_stored_rate(self, case: Case, finished_runs: Sequence[Row] = ()) -> list[Row]:
+        """Measure a case like `measure`, but reuse its stored learning rate and tuning rows if it has any.
+
+        The seeds of `finished_runs`, which the current code has measured at that rate, are not run again.
+        """
         stored_rows = [row for row in rows.read(self.name) if row.case == case]
         reported_runs = self.reported_rows(case, stored_rows)
         if not reported_runs:
             return self.measure(case)
         tuning_runs = [row for row in stored_rows if row not in reported_runs]
-        return [*tuning_runs, *(self.run(case, seed, reported_runs[0].tuned) for seed in self.seeds)]
+        missing_seeds = [seed for seed in self.seeds if all(row.seed != seed for row in finished_runs)]
+        return [*tuning_runs, *finished_runs, *(self.run(case, seed, reported_runs[0].tuned) for seed in missing_seeds)]
 
     def confirm(self, case: Case, keep_rate: bool = False) -> list[Row]:
         """Return a simulated case's stored rows, marked as current, if its first seed reproduces exactly.
@@ -181,4 +185,6 @@ class Benchmark:
             rerun = self.run(case, first.seed, first.tuned)
             if rerun.figures == first.figures:
                 return [replace(row, code=rerun.code, confirmed=rerun.commit) for row in stored_rows]
+            if keep_rate or not first.tuned:
+                return self.measure_at_stored_rate(case, [rerun])
         return self.measure_at_stored_rate(case) if keep_rate else self.measure(case)
