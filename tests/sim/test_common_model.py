@@ -17,6 +17,7 @@ from gossip.data.store import Dataset
 from gossip.models.layers import resolve_layers
 from gossip.models.model import build_model
 from gossip.protocol.ending.final_averaging import FINE_BITS
+from gossip.protocol.interface.events import Effect
 from gossip.protocol.interface.messages import Phase
 from gossip.protocol.node import Node
 from gossip.sim.machine import Machine, Timing
@@ -150,3 +151,28 @@ def test_four_members_that_rarely_exchanged_end_with_the_same_model(seed: int, m
     models = np.array([trainer.x for trainer in members.trainers.values()])
     mean = models.mean(axis=0)
     assert np.linalg.norm(models - mean, axis=1).max() < 0.015 * np.linalg.norm(mean)
+
+
+@pytest.mark.slow
+def test_random_partner_of_the_final_averaging_is_not_the_previous_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The previous partner already has the same model. Three members get random partners after their planned rounds."""
+    offer_for_final_mean = Node._offer_for_final_mean
+    pairs = []  # the previous and the next partner
+
+    def record_partners(node: Node, now: float) -> list[Effect]:
+        averaging = node.lifecycle.final_averaging
+        settling = [member for member in node.membership.alive() if member.status.phase == Phase.SETTLING]
+        is_free_to_choose = averaging.partner is None and len(settling) > 1 and not node.exchanges.open_partners()
+        effects = offer_for_final_mean(node, now)
+        if is_free_to_choose and averaging.last_partner:
+            pairs.extend((averaging.last_partner, partner) for partner in node.exchanges.open_partners())
+        return effects
+
+    monkeypatch.setattr(Node, "_offer_for_final_mean", record_partners)
+    for seed in range(1, 9):
+        members = Members(gaussian_clusters(25), 0.02, is_own=False, seed=seed, time_s=1.5)
+        for label, name in enumerate("abc"):
+            members.add(name, range(label, label + 1))
+        assert members.swarm.run(20, lambda swarm=members.swarm: not swarm.alive())
+    assert len(pairs) >= 10
+    assert sum(previous == following for previous, following in pairs) == 0
