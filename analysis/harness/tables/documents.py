@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from harness.cli import markdown_table
 from harness.tables import frontier_plot, rows
 from harness.tables.benchmark import Benchmark
-from harness.tables.catalog import BENCHMARKS, BYTES, LANGUAGE_MODEL, PRETRAINED, SPEED
+from harness.tables.catalog import BENCHMARKS, BYTES, LANGUAGE_MODEL, RESNET, SPEED
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -77,7 +77,13 @@ def headlines() -> str:
 
     speeds = [statistics.median(cell_values(SPEED, line, f"batch {n}")) for line in SPEED.lines for n in (32, 128)]
     gains = {line: median(LANGUAGE_MODEL, line, "share of the pooled gain, %") for line in LANGUAGE_MODEL.lines}
+    swarm, alone = "eight nodes, IID, 38 epochs", "one node, 25 epochs"
+    (swarm_s,), (alone_s,) = (cell_values(RESNET, line, "seconds") for line in (swarm, alone))
     sentences = [
+        "**Time.** Eight simulated nodes with links of 10 mbit/s train ResNet-20 on random shares of CIFAR-10 to "
+        f"{median(RESNET, swarm, 'accuracy, %')} % accuracy, and send {median(RESNET, swarm, 'MB')} MB each. "
+        f"One node takes {alone_s / swarm_s:.0f} times as long to reach {median(RESNET, alone, 'accuracy, %')} %. "
+        "Each figure is from one run.",
         "**Bytes.** Eight simulated nodes with different mixes of MNIST's digits reach an accuracy of "
         f"{accuracy_and_traffic('gossip, default settings')} sent by each. "
         f"Averaging full gradients at every step reaches {accuracy_and_traffic('all-reduce, float32')}. "
@@ -85,9 +91,6 @@ def headlines() -> str:
         f"{accuracy_and_traffic('DiLoCo, 4 bits, H = 16')}.",
         "**Language models.** Three simulated members that fine-tune distilgpt2 with LoRA on different texts get "
         f"{gains['gossip']} % of the improvement in loss that pooling their texts would give, in one run of 500 steps.",
-        "**Photos.** Ten simulated members with a pretrained backbone tell 102 classes apart with "
-        f"{median(PRETRAINED, '`dinov2-small`', '10 members')} % accuracy. Pooling their photos gives "
-        f"{median(PRETRAINED, '`dinov2-small`', 'logistic regression')} %.",
         f"**Speed.** On one CPU core, the built-in Numba trainer is {min(speeds):.1f} to {max(speeds):.1f} "
         "times as fast as PyTorch, over five models from an MLP to ResNet-20.",
     ]
