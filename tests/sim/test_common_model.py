@@ -16,8 +16,8 @@ import pytest
 from gossip.data.store import Dataset
 from gossip.models.layers import resolve_layers
 from gossip.models.model import build_model
-from gossip.protocol.ending.final_averaging import FINE_BITS
-from gossip.protocol.interface.events import Effect
+from gossip.protocol.ending.final_averaging import FINE_BITS, FinalAveraging
+from gossip.protocol.interface.events import AnswerReady, Effect, Mixed
 from gossip.protocol.interface.messages import Phase
 from gossip.protocol.node import Node
 from gossip.sim.machine import Machine, Timing
@@ -156,18 +156,26 @@ def test_four_members_that_rarely_exchanged_end_with_the_same_model(seed: int, m
 @pytest.mark.slow
 def test_random_partner_of_the_final_averaging_is_not_the_previous_one(monkeypatch: pytest.MonkeyPatch) -> None:
     """The previous partner already has the same model. Three members get random partners after their planned rounds."""
+    on_exchanged = FinalAveraging.on_exchanged
     offer_for_final_mean = Node._offer_for_final_mean
+    previous_partners: dict[FinalAveraging, bytes] = {}
     pairs = []  # the previous and the next partner
+
+    def record_exchange(averaging: FinalAveraging, peer: bytes, result: AnswerReady | Mixed, now: float) -> None:
+        if averaging.has_begun and result.failed < result.blocks:
+            previous_partners[averaging] = peer
+        on_exchanged(averaging, peer, result, now)
 
     def record_partners(node: Node, now: float) -> list[Effect]:
         averaging = node.lifecycle.final_averaging
         settling = [member for member in node.membership.alive() if member.status.phase == Phase.SETTLING]
         is_free_to_choose = averaging.partner is None and len(settling) > 1 and not node.exchanges.open_partners()
         effects = offer_for_final_mean(node, now)
-        if is_free_to_choose and averaging.last_partner:
-            pairs.extend((averaging.last_partner, partner) for partner in node.exchanges.open_partners())
+        if is_free_to_choose and averaging in previous_partners:
+            pairs.extend((previous_partners[averaging], partner) for partner in node.exchanges.open_partners())
         return effects
 
+    monkeypatch.setattr(FinalAveraging, "on_exchanged", record_exchange)
     monkeypatch.setattr(Node, "_offer_for_final_mean", record_partners)
     for seed in range(1, 9):
         members = Members(gaussian_clusters(25), 0.02, is_own=False, seed=seed, time_s=1.5)
