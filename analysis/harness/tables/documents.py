@@ -83,7 +83,7 @@ def headlines() -> str:
         "**Time.** Eight simulated nodes with links of 10 mbit/s train ResNet-20 on random shares of CIFAR-10 to "
         f"{median(RESNET, swarm, 'accuracy, %')} % accuracy, and send {median(RESNET, swarm, 'MB')} MB each. "
         f"One node takes {alone_s / swarm_s:.0f} times as long to reach {median(RESNET, alone, 'accuracy, %')} %. "
-        "Each was run once.",
+        "Each was run once. Real nodes gain less, because they also spend CPU time on checking updates.",
         "**Bytes.** Eight simulated nodes with different mixes of MNIST's digits reach an accuracy of "
         f"{accuracy_and_traffic('gossip, default settings')} sent by each. "
         f"Averaging full gradients at every step reaches {accuracy_and_traffic('all-reduce, float32')}. "
