@@ -43,7 +43,7 @@ def test_every_cell_was_measured_with_all_seeds_on_committed_code(table: Benchma
     stored_rows = rows.read(table.name)
     for case in table.cases():
         seeds = sorted(row.seed for row in table.reported_rows(case, stored_rows))
-        assert seeds == list(table.seeds) or (table.may_have_gaps and not seeds), case
+        assert seeds == list(table.seeds), case
     assert all(
         re.fullmatch("[0-9a-f]{8}", row.commit) and re.fullmatch("[0-9a-f]*", row.confirmed) for row in stored_rows
     )

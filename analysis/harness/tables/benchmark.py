@@ -85,7 +85,6 @@ class Benchmark:
     seeds: Sequence[int] = (41, 42, 43)
     # Returns the patterns for a case that depends on fewer files than `code`, and no patterns for other cases.
     narrower_code: Callable[[Case], Sequence[str]] | None = None
-    may_have_gaps: bool = False  # whether cells may be unmeasured, because the table is measured in parts
 
     def case(self, line: str, column: str) -> Case | None:
         """Return the arguments of a cell, or None if those of its line and its column conflict."""

@@ -329,7 +329,6 @@ RESNET = Benchmark(
     module="harness.tasks.resnet",
     code=[*SWARM_CODE, *analysis_files("harness/tasks/resnet"), "deploy/experiments/cifar10-resnet20-muon.toml"],
     seeds=(41,),
-    may_have_gaps=True,
     heading="run",
     lines={
         "eight nodes, IID, 38 epochs": IID | {"nodes": 8, "samples": 1_900_000},

@@ -78,11 +78,13 @@ def headlines() -> str:
     speeds = [statistics.median(cell_values(SPEED, line, f"batch {n}")) for line in SPEED.lines for n in (32, 128)]
     gains = {line: median(LANGUAGE_MODEL, line, "share of the pooled gain, %") for line in LANGUAGE_MODEL.lines}
     swarm, alone = "eight nodes, IID, 38 epochs", "one node, 25 epochs"
+    non_iid_swarm = "eight nodes, non-IID, 38 epochs"
     (swarm_s,), (alone_s,) = (cell_values(RESNET, line, "seconds") for line in (swarm, alone))
     sentences = [
         "**Time.** Eight simulated nodes with links of 10 mbit/s train ResNet-20 on random shares of CIFAR-10 to "
         f"{median(RESNET, swarm, 'accuracy, %')} % accuracy, and send {median(RESNET, swarm, 'MB')} MB each. "
         f"One node takes {alone_s / swarm_s:.0f} times as long to reach {median(RESNET, alone, 'accuracy, %')} %. "
+        f"With different mixes of classes, the eight reach {median(RESNET, non_iid_swarm, 'accuracy, %')} %. "
         "Each was run once. Real nodes gain less, because they also spend CPU time on checking updates.",
         "**Bytes.** Eight simulated nodes with different mixes of MNIST's digits reach an accuracy of "
         f"{accuracy_and_traffic('gossip, default settings')} sent by each. "
