@@ -10,6 +10,7 @@ import importlib
 import inspect
 import math
 import os
+import pickle
 import re
 import subprocess
 import sys
@@ -49,6 +50,11 @@ def test_every_cell_was_measured_with_all_seeds_on_committed_code(table: Benchma
     )
     for code in {table.source_patterns(case) for case in table.cases()}:
         assert any(path.match(table.module.replace(".", "/") + ".py") for path in rows.matching_files(code))
+
+
+@FOR_EACH_TABLE
+def test_benchmark_can_be_sent_to_a_worker_process(table: Benchmark) -> None:
+    assert pickle.loads(pickle.dumps(table)).cases() == table.cases()
 
 
 @pytest.mark.slow

@@ -67,6 +67,7 @@ class Benchmark:
     """A table whose cells are measured by calling `figures(seed=..., **case)` in `module`.
 
     A cell's case combines the arguments of its line and its column. The cell stays empty if they conflict.
+    Benchmarks are pickled for worker processes, so their functions must be defined at module level.
     """
 
     name: str

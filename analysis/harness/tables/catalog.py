@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from functools import partial
 
 import numpy as np
 
@@ -37,6 +38,7 @@ RIVALS_CODE = ROUNDS_CODE + analysis_files(
     *(f"harness/rivals/{n}" for n in ("choco", "mailbox", "methods", "ring", "runner", "swarm", "task"))
 )
 NON_IID_CODE = analysis_files("harness/tasks/non_iid/built_in", "harness/tasks/non_iid/setting")
+RACE_CODE = analysis_files("harness/race/*", "harness/live/torch_shards")
 MNIST_CODE = SWARM_CODE + analysis_files("bytes_to_accuracy")
 PHOTOS_CODE = [
     *SWARM_CODE,
@@ -106,9 +108,24 @@ def share_of_pooled_gain(row: Row, all_rows: Sequence[Row]) -> float:
     return 100 * (initial_loss - row.figures["loss"]) / (initial_loss - pooled.figures["loss"])
 
 
-def cost_to_target(metric: str) -> Callable[[Row, Sequence[Row]], float]:
-    """Return a column's function that gives a race's metric, or infinity if the race did not reach its target."""
-    return lambda row, all_rows: row.figures[metric] if row.figures["reached"] else math.inf
+def cost_to_target(metric: str, row: Row, all_rows: Sequence[Row]) -> float:
+    """Return a race's metric, or infinity if the race did not reach its target."""
+    return row.figures[metric] if row.figures["reached"] else math.inf
+
+
+def race_score(row: Row) -> float:
+    """Return a race's negated seconds, so that higher is better."""
+    return -row.figures["seconds"]
+
+
+def calm_race_for_churn(case: Case) -> Case | None:
+    """Return the calm race whose tuned settings a race with churn takes over, or None to tune `case`."""
+    return case | {"scenario": "calm"} if case["scenario"] == "churn" else None
+
+
+def race_rival_code(case: Case) -> list[str]:
+    """Return the source files that a rival's race depends on, or an empty list for gossip itself."""
+    return [] if case["method"] in ("gossip", "built-in") else RACE_CODE
 
 
 def rival_code(case: Case) -> list[str]:
@@ -157,17 +174,16 @@ RACE_METHODS: dict[str, Case] = {  # each with the settings from which its tunin
     "Flower": {"method": "flower", "rate": 0.1, "period": 128},
     "hivemind": {"method": "hivemind", "rate": 0.1, "period": 128},
 }
-RACE_CODE = analysis_files("harness/race/*", "harness/live/torch_shards")
 RACE = Benchmark(
     name="race",
     module="harness.race.runner",
     code=RACE_CODE + SWARM_CODE + TORCH_CODE,
-    narrower_code=lambda case: [] if case["method"] in ("gossip", "built-in") else RACE_CODE,
+    narrower_code=race_rival_code,
     kind="live",
     tunes=["rate", "period", "rank"],
     integer_settings=["period", "rank"],
-    score=lambda row: -row.figures["seconds"],
-    tuned_like=lambda case: case | {"scenario": "calm"} if case["scenario"] == "churn" else None,
+    score=race_score,
+    tuned_like=calm_race_for_churn,
     heading="scenario: method",
     lines={
         f"{scenario}: {label}": case | {"scenario": scenario}
@@ -175,8 +191,8 @@ RACE = Benchmark(
         for label, case in RACE_METHODS.items()
     },
     columns={
-        "seconds": Column({}, cost_to_target("seconds")),
-        "MB": Column({}, cost_to_target("MB")),
+        "seconds": Column({}, partial(cost_to_target, "seconds")),
+        "MB": Column({}, partial(cost_to_target, "MB")),
         "longest stall, s": Column({}, "stall", ".2f"),
         "CPU load, %": Column({}, "cpu", ".0f", False),
     },
