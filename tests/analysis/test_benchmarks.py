@@ -153,6 +153,12 @@ def test_confirm_runs_each_seed_of_a_changed_untuned_cell_once(toy: Benchmark) -
     assert documents.cell_values(toy, "high", "all") == [0.0, 0.0, 0.0]
 
 
+def test_table_names_only_the_machines_of_its_reported_runs(toy: Benchmark) -> None:
+    machines = {TUNING_SEED: "tuner", 41: "first", 42: "second", 43: "second"}
+    rows.write("toy", [msgspec.structs.replace(row, machine=machines[row.seed]) for row in rows.read("toy")])
+    assert documents.table(toy).endswith("; first and second.")
+
+
 def test_two_settings_are_tuned_for_the_score_of_the_benchmark(toy: Benchmark) -> None:
     sys.modules["toy"].figures = lambda seed, rate, period: {"seconds": abs(rate - 4) + abs(period - 16)}
     timed = replace(toy, tunes=["rate", "rank", "period"], score=lambda row: -row.figures["seconds"])

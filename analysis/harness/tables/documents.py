@@ -50,17 +50,17 @@ def cell(benchmark: Benchmark, line: str, column: str) -> str:
 
 def table(benchmark: Benchmark) -> str:
     """Return the benchmark's Markdown table, followed by the command, seeds, commit and machine that produced it."""
-    stored_rows = rows.read(benchmark.name)
+    reported_rows = [row for row in rows.read(benchmark.name) if row.seed in benchmark.seeds]  # without tuning runs
     # "kind" is live, simulated or computed. "confirmed" is a later commit that reproduced a row's metrics exactly.
     kinds, commits, confirmed, machines = (
-        " and ".join(sorted({getattr(row, name) for row in stored_rows} - {""}))
+        " and ".join(sorted({getattr(row, name) for row in reported_rows} - {""}))
         for name in ("kind", "commit", "confirmed", "machine")
     )
     if confirmed:
         commits += f", one seed reproduced exactly at {confirmed}"
     lines = [[line, *(cell(benchmark, line, column) for column in benchmark.columns)] for line in benchmark.lines]
     origin = f"{kinds}; seeds {', '.join(map(str, benchmark.seeds))}; commit {commits}; {machines}."
-    if not stored_rows:
+    if not reported_rows:
         origin = "not measured yet."
     command = f"`python analysis/run.py {benchmark.name}`"
     return f"{markdown_table([benchmark.heading, *benchmark.columns], lines)}\n\n{command}: {origin}"
