@@ -56,7 +56,7 @@ def test_nodes_that_only_dial_out_take_part_fully(start_node: Start, write_spec:
         wait_for_members(nodes, 4, 60)
         verdict = listening.wait_for("reachability", 60)
         assert (verdict["code"], verdict["address"]) == ("UNREACHABLE", f"{firewalled[1].ip}:7700")
-        assert f"others cannot dial this node at {firewalled[1].ip}:7700" in listening.out.read_text()
+        listening.wait_for_text(f"others cannot dial this node at {firewalled[1].ip}:7700")
         assert non_listening.wait_for("started")["address"] == ""
         for node in (non_listening, listening):
             node.wait_for("status", 60, lambda event: min(event["exchanges"], event["exchanges_answered"]) >= 3)
