@@ -36,7 +36,11 @@ PLOTS = (
     (RACE, "race.png", race_plot.figure),
     (BYTES, "frontier.png", documents.plot),
     (BANDWIDTH, "bandwidth.png", bandwidth_plot.figure),
-    (RESNET, "resnet.png", partial(curve_plot.figure, RESNET, "ResNet-20 on CIFAR-10", "seconds", "accuracy, %")),
+    (
+        RESNET,
+        "resnet.png",
+        partial(curve_plot.figure, RESNET, "ResNet-20 on CIFAR-10", "simulated seconds", "accuracy, %"),
+    ),
     (
         LANGUAGE_MODEL,
         "language-model.png",

@@ -115,7 +115,8 @@ def report(run: Run) -> None:
 # To see your own run, open this notebook: `pip install '.[analysis]' jupyterlab`, then `jupyter lab
 # analysis/notebooks`. Set `RUN_FOLDER`, and run the first two code cells. It takes the folder of a finished `gossip
 # train`, `gossip simulate` or `gossip node`; the last holds only that node's bytes and accuracy. A relative path starts
-# at the root of the repository. The later sections do not depend on it.
+# at the root of the repository. The bytes of nodes that were killed or failed are listed as `unsorted`. The later
+# sections do not depend on your run.
 
 # %%
 RUN_FOLDER = ""  # such as "runs/mnist"; leave it empty for the example

@@ -79,7 +79,7 @@ pyplot.show()
 
 # %% [markdown]
 # **What to see:** solid lines show the mean of the nodes and dashed lines the worst node; the calm run is grey. No
-# fault stops the swarm. Lost messages, churn and unequal speeds each cost three to four points. Crashes come at random
+# fault stops the swarm. Lost messages, churn and unequal speeds each cost 2.5 to 4 points. Crashes come at random
 # times, and this short run happens to have only one. While the network is cut in two (shaded), the swarm falls behind.
 # It then catches up, and ends within three points of the calm run.
 

@@ -63,6 +63,8 @@ def _draw_methods(panel: Axes, task: str, split: str) -> None:
         if qualities := _cells(task, method, f"{split}, loss or %"):
             x, x_range = _medians_and_error_bars(_cells(task, method, f"{split}, bits"))
             y, y_range = _medians_and_error_bars(qualities)
+            order = np.argsort(x)  # a larger budget does not always lead to more bits
+            x, y, x_range, y_range = (values[..., order] for values in (x, y, x_range, y_range))
             style = {"color": f"C{number}", "linewidth": 2.4 if method.startswith("gossip") else 1.2}
             panel.errorbar(x, y, y_range, x_range, marker="osD^v"[number], elinewidth=1, label=label, **style)
 

@@ -15,6 +15,7 @@ from harness.cli import markdown_table
 from harness.tables import frontier_plot, rows
 from harness.tables.benchmark import Benchmark
 from harness.tables.catalog import BENCHMARKS, BYTES, LANGUAGE_MODEL, RESNET, SPEED
+from harness.tasks.resnet import UPLOAD_CAP
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -48,12 +49,17 @@ def cell(benchmark: Benchmark, line: str, column: str) -> str:
     return format_median(cell_values(benchmark, line, column), definition.spec, definition.has_range)
 
 
+def _join_words(words: list[str]) -> str:
+    """Join words as in "a, b and c"."""
+    return " and ".join(filter(None, [", ".join(words[:-1]), *words[-1:]]))
+
+
 def table(benchmark: Benchmark) -> str:
     """Return the benchmark's Markdown table, followed by the command, seeds, commit and machine that produced it."""
     reported_rows = [row for row in rows.read(benchmark.name) if row.seed in benchmark.seeds]  # without tuning runs
     # "kind" is live, simulated or computed. "confirmed" is a later commit that reproduced a row's metrics exactly.
     kinds, commits, confirmed, machines = (
-        " and ".join(sorted({getattr(row, name) for row in reported_rows} - {""}))
+        _join_words(sorted({getattr(row, name) for row in reported_rows} - {""}))
         for name in ("kind", "commit", "confirmed", "machine")
     )
     if confirmed:
@@ -81,18 +87,20 @@ def headlines() -> str:
     non_iid_swarm = "eight nodes, non-IID, 38 epochs"
     (swarm_s,), (alone_s,) = (cell_values(RESNET, line, "seconds") for line in (swarm, alone))
     sentences = [
-        "**Time.** Eight simulated nodes with links of 10 mbit/s train ResNet-20 on random shares of CIFAR-10 to "
-        f"{median(RESNET, swarm, 'accuracy, %')} % accuracy, and send {median(RESNET, swarm, 'MB')} MB each. "
+        "**Time.** Eight simulated nodes train ResNet-20 on random shares of CIFAR-10, and the mean of their models "
+        f"reaches {median(RESNET, swarm, 'accuracy, %')} % accuracy. Each caps its upload at {UPLOAD_CAP} of a "
+        f"10 mbit/s link, and sends {median(RESNET, swarm, 'MB')} MB. "
         f"One node takes {alone_s / swarm_s:.0f} times as long to reach {median(RESNET, alone, 'accuracy, %')} %. "
         f"With different mixes of classes, the eight reach {median(RESNET, non_iid_swarm, 'accuracy, %')} %. "
-        "Each was run once. Real nodes gain less, because they also spend CPU time on checking updates.",
+        "Each was run once. Real nodes gain less, because they also spend CPU time on detecting bad updates.",
         "**Bytes.** Eight simulated nodes with different mixes of MNIST's digits reach an accuracy of "
         f"{accuracy_and_traffic('gossip, default settings')} sent by each. "
         f"Averaging full gradients at every step reaches {accuracy_and_traffic('all-reduce, float32')}. "
         "Our implementation of DiLoCo, another method for slow links, reaches "
         f"{accuracy_and_traffic('DiLoCo, 4 bits, H = 16')}.",
         "**Language models.** Three simulated members that fine-tune distilgpt2 with LoRA on different texts get "
-        f"{gains['gossip']} % of the improvement in loss that pooling their texts would give, in one run of 500 steps.",
+        f"{gains['gossip']} % of the improvement in loss that pooling their texts would give, in one run of about "
+        "500 steps.",
         f"**Speed.** On one CPU core, the built-in Numba trainer is {min(speeds):.1f} to {max(speeds):.1f} "
         "times as fast as PyTorch, over five models from an MLP to ResNet-20.",
     ]
