@@ -33,6 +33,7 @@ class Archive:
     name: str  # its path in the output folder
     sha256: str
     source: Path  # the folder with its pictures
+    example: str  # the path of one picture within `source`
     pictures: dict[str, Path]  # by their names in the zip file
 
 
@@ -42,7 +43,7 @@ def cifar10_archives(clone: Path) -> Iterator[Archive]:
     for file in recipe.files:
         subfolder = file.name.removesuffix(".zip")
         pictures = {f"{subfolder}/{path.name}": path for path in (clone / subfolder).glob("[0-9]*.jpg")}
-        yield Archive(f"{recipe.name}/{file.name}", file.sha256, clone / subfolder, pictures)
+        yield Archive(f"{recipe.name}/{file.name}", file.sha256, clone / subfolder, "0000.jpg", pictures)
 
 
 def caltech101_archive(classes: Path) -> Archive:
@@ -52,7 +53,8 @@ def caltech101_archive(classes: Path) -> Archive:
         for number in range(1, CALTECH101_PHOTOS_PER_CLASS + 1)
         for path in classes.glob(f"*/image_{number:04}.jpg")
     }
-    return Archive("caltech101-subset/101_ObjectCategories-first30.zip", CALTECH101_SHA256, classes, pictures)
+    name = "caltech101-subset/101_ObjectCategories-first30.zip"
+    return Archive(name, CALTECH101_SHA256, classes, "accordion/image_0001.jpg", pictures)
 
 
 def zip_bytes(files: dict[str, Path]) -> bytes:
@@ -68,10 +70,12 @@ def zip_bytes(files: dict[str, Path]) -> bytes:
 
 def pack(archive: Archive, out: Path) -> None:
     """Write the archive below `out`. Raises DataError, and writes nothing, if its pictures are missing or differ."""
+    advice = f"download them for {archive.name} as analysis/README.md says"
+    if not archive.pictures:
+        raise DataError(f"{archive.source}: found no pictures such as {archive.example}; check the path, or {advice}")
     content = zip_bytes(archive.pictures)
     if hashlib.sha256(content).hexdigest() != archive.sha256:
-        problem = "its pictures differ from the expected ones" if archive.pictures else "found no pictures"
-        raise DataError(f"{archive.source}: {problem}; download them for {archive.name} as analysis/README.md says")
+        raise DataError(f"{archive.source}: its pictures differ from the expected ones; {advice}")
     path = out / archive.name
     path.parent.mkdir(parents=True, exist_ok=True)
     write_atomically(path, content)
@@ -86,6 +90,8 @@ def main() -> None:
         caltech101=Option(None, "the folder with Caltech-101's 102 class folders", type=Path, metavar="FOLDER"),
     )
     options = parser.parse_args()
+    if options.out.is_file():
+        parser.error(f"{options.out} is a file: expected a folder for the zip files")
     archives = list(cifar10_archives(options.cifar10)) if options.cifar10 else []
     if options.caltech101:
         archives.append(caltech101_archive(options.caltech101))

@@ -46,9 +46,9 @@ def test_pictures_give_the_published_files(
     ("option", "picture", "problem"),
     [
         ("--cifar10", "train/airplane/0000.jpg", "airplane: its pictures differ"),
-        ("--cifar10", "inner/train/airplane/0000.jpg", "airplane: found no pictures"),
+        ("--cifar10", "inner/train/airplane/0000.jpg", "airplane: found no pictures such as 0000.jpg"),
         ("--caltech101", "accordion/image_0001.jpg", "download: its pictures differ"),
-        ("--caltech101", "inner/accordion/image_0001.jpg", "download: found no pictures"),
+        ("--caltech101", "inner/accordion/image_0001.jpg", "download: found no pictures such as accordion/"),
     ],
 )
 def test_other_pictures_are_refused(
@@ -60,3 +60,14 @@ def test_other_pictures_are_refused(
     with pytest.raises(SystemExit, match=problem):
         run_pack_data(monkeypatch, tmp_path / "out", option, tmp_path / "download")
     assert not (tmp_path / "out").exists()
+
+
+def test_output_must_be_a_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    out = tmp_path / "out"
+    out.write_text("keep this")
+    with pytest.raises(SystemExit):
+        run_pack_data(monkeypatch, out, "--cifar10", tmp_path)
+    assert "is a file: expected a folder" in capsys.readouterr().err
+    assert out.read_text() == "keep this"
