@@ -1,8 +1,8 @@
 """Kernels that store the reference values (anchors) for outer momentum (rule/outer_momentum.py).
 
-Outer momentum acts on the change of the parameters between two averaging steps. To measure that change, each block (256
-consecutive parameters) keeps an anchor: a copy of its earlier values, stored as integers with one scale per block. All
-kernels share these arguments:
+Outer momentum acts on the change of the parameters between two averaging steps. To measure that change, each block
+keeps an anchor: a copy of its earlier values, stored as integers with one scale per block. All kernels share these
+arguments:
 
     levels: int16[all blocks, BLOCK], the quantised anchors.
     scales: float32[all blocks], 0 for a block without an anchor.

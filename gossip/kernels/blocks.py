@@ -1,7 +1,7 @@
 """Basic operations on blocks, the units in which nodes send and average their models.
 
-A block is BLOCK consecutive values of the flat float32 parameter vector. The last block is padded with zeros. Sending
-individually selected parameters instead of blocks does not improve the model for the same number of bytes.
+The last block is padded with zeros. Sending individually selected parameters instead of blocks does not improve the
+model for the same number of bytes.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Kernels for an exchange, in which two nodes average parts of their models with two compressed messages.
 
-A block is 256 consecutive values of the model's flat parameter vector. The sender makes an offer, and its partner
-answers:
+An exchange calls four of them:
 
 1. `measure` (sender): compute how far each block has moved since it was last averaged ("mixed").
 2. `encode` (sender): quantise the offered blocks to a few bits per value, with a 16-bit checksum per block.
@@ -320,8 +319,7 @@ def apply(x, ref, rows, ranges, median, bits, blocks, codes, levels, answer_code
     A failed block was refused if our range is more than 8 times the peer's. That happens if our copy of the block has
     moved, since it was last mixed, by much more than the usual distance between two nodes' values. Our range then
     becomes the widest that the peer accepts. `ref` is also reset to `x`: the range's floor grows with |x - ref|, so it
-    would otherwise raise the range again. Without this reset, two of 300 simulated swarms had a node that no peer would
-    mix with.
+    would otherwise raise the range again. Without this reset, a node can be left with ranges that every peer refuses.
 
     Args:
         x, ref: float32[dim], updated in place.

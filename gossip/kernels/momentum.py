@@ -1,11 +1,10 @@
 """Quantises momentum to 2 bits: the scale of a block in one byte, and one of four levels for each coordinate.
 
-Nodes send their optimizer's momentum to peers in blocks of 256 values, to average ("mix") it. The scale S is the
-block's largest magnitude, rounded up, and the levels are -S, -S/3, S/3 and S. Sender and receiver draw the same random
-number u for every coordinate. The sender adds it before it rounds, and the receiver subtracts it (subtractive dither,
-Roberts 1962; Schuchman 1964). The received value is then unbiased, and its error always has a variance of step^2 / 12,
-where step is the distance between two levels. Stochastic rounding is also unbiased, but near 0, where most coordinates
-are, its variance is three times as large, which costs accuracy.
+The scale S is the block's largest magnitude, rounded up, and the levels are -S, -S/3, S/3 and S. Sender and receiver
+draw the same random number u for every coordinate. The sender adds it before it rounds, and the receiver subtracts it
+(subtractive dither, Roberts 1962; Schuchman 1964). The received value is then unbiased, and its error always has a
+variance of step^2 / 12, where step is the distance between two levels. Stochastic rounding is also unbiased, but near
+0, where most coordinates are, its variance is three times as large, which costs accuracy.
 
 The byte that encodes the scale is called the code. A block without momentum has code 0, and is not averaged.
 Coordinates that are exactly 0 (padding, dead units) are not averaged either. None of the four levels is 0, so averaging
@@ -88,8 +87,7 @@ def mix(momentum, blocks, key, codes, signs, outer):
 
     The result is clipped to the block's previous largest magnitude. Otherwise a peer that always announces 8 times our
     scale would multiply our momentum by 4.5 or more with every exchange. Exchanges can thus rotate and shrink momentum,
-    but only our own gradients increase its largest coordinate. In experiments with unquantised momentum, this clipping
-    did not reduce accuracy.
+    but only our own gradients increase its largest coordinate.
 
     Args:
         momentum: float32[dim].

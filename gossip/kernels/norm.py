@@ -20,8 +20,6 @@ Group normalisation is computed for each sample alone, so its `cache` has one va
 `layer_row` points to a record with the layer's sizes (table.py). `start` selects what a result is added to: ZEROS,
 BIASES, or the existing contents of the output (ADD). `finish` selects how the result is stored: unchanged (PLAIN),
 after a ReLU (RELU), or zeroed where the forward activation is not positive (MASKED, the backward pass of a ReLU).
-
-`@shared` compiles a function that only other kernels call. Its arguments are the types of the function's parameters.
 """
 
 from __future__ import annotations

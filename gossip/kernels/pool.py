@@ -5,8 +5,6 @@ to a record with the layer's sizes (table.py), in which `kernel` is the side of 
 
 In the backward passes, `start == ADD` accumulates into `input_grads` instead of overwriting it. `finish == MASKED` also
 applies the backward pass of a preceding ReLU, by zeroing the gradient where the input is not positive.
-
-`@shared` compiles a function that only other kernels call. Its arguments are the types of the function's parameters.
 """
 
 from __future__ import annotations

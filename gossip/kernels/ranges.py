@@ -1,8 +1,7 @@
-"""Adapts the quantisation range of each block (256 consecutive parameters) of the model.
+"""Adapts the quantisation range of each block of the model.
 
-In an exchange, two nodes average ("mix") some blocks. One node sends an offer with only the low bits of its quantised
-values, and its partner infers the high bits from its own values (exchange.py). A block's range is the largest
-difference between the two nodes' values at which the partner can still decode the block.
+An offer holds only the low bits of the quantised values, and the partner infers the high bits from its own values
+(exchange.py). That works only within the block's range.
 
 A range should be wide enough that decoding rarely fails, but no wider, because the quantisation step grows with the
 range. In messages, a range is encoded as one byte, called its code.

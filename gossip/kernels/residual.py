@@ -9,8 +9,6 @@ describe the shortcut tensor, and its `padding` is the first output channel to w
 `start` selects what a result is added to: ZEROS, BIASES, or the existing contents of the output (ADD). `finish` selects
 how the result is stored: unchanged (PLAIN), after a ReLU (RELU), or zeroed where the forward activation is not positive
 (MASKED, the backward pass of a ReLU).
-
-`@shared` compiles a function that only other kernels call. Its arguments are the types of the function's parameters.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Dot products and norms of a peer's model update, which mixing/trust.py uses to detect malicious peers.
 
-A block is 256 consecutive parameters. Updates are quantised: an update adds levels[n] * scales[n] to block blocks[n].
-`blocks` is int32[n], `levels` int8[n, BLOCK], and `scales` float32[n].
+An update is quantised, and adds levels[n] * scales[n] to block blocks[n]. The kernels receive `blocks` as int32[n],
+`levels` as int8[n, BLOCK], and `scales` as float32[n].
 """
 
 from __future__ import annotations

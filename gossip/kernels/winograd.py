@@ -27,8 +27,7 @@ m = 4 loses precision, because its matrices hold numbers up to 8. Relative to di
 models/winograd_accuracy.py measures this error before any m is used. tests/kernels/test_winograd.py has the command
 that prints the table.
 
-In the functions that call `fields(row)`, `row` points to a record with the layer's sizes (table.py). `@shared`
-compiles a function that only other kernels call. Its arguments are the types of the function's parameters.
+In the functions that call `fields(row)`, `row` points to a record with the layer's sizes (table.py).
 
 Samples are processed in groups of 16, with one sample in each lane of a SIMD vector. `start` selects what a result is
 added to: ZEROS, BIASES, or the existing contents of the output (ADD). `finish` selects how the result is stored:

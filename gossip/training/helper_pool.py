@@ -23,9 +23,9 @@ OnStep = Callable[[int, int, str], object]
 
 HELPER_BYTES = 500e6  # memory that a helper takes while it compiles
 HELPERS_MAX = 8  # additional helpers would be idle while the longest steps finish
-# The warm-up steps that run after the common kernels (marked `shared`) are compiled. Each display name maps to the last
-# kernel that the step compiles: if that kernel is cached, the step is done. "a step" compiles a training step, and "a
-# shared step" compiles its multithreaded version.
+# The warm-up steps that run after every `shared_function` is compiled. Each display name maps to the last kernel that
+# the step compiles: if that kernel is cached, the step is done. "a step" compiles a training step, and "a shared step"
+# compiles its multithreaded version.
 LAST_KERNEL_BY_STEP: dict[str, Any] = {
     "a step": step.loss_and_grad,
     "exchanges": absmax.dequantise,

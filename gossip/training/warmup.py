@@ -5,8 +5,8 @@ cache this takes a second. If kernels are missing, helper processes first compil
 core.
 
 Each *warm-up step* has a display name: "a step" compiles a training step, and "a shared step" compiles its
-multithreaded version. Unrelated to that name, kernels with the `shared` decorator are compiled once, and linked into
-the kernels that call them.
+multithreaded version. Unrelated to that name, a `shared_function` (kernels/compiling.py) is compiled once, and linked
+into the kernels that call it.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ from gossip.models.layers import resolve_layers
 from gossip.models.model import Model, build_model
 from gossip.training.helper_pool import Helpers, OnStep, helper_count, uncached_steps
 
-# Warm-up steps that call `shared` kernels, which must be compiled first.
+# Warm-up steps that call a `shared_function`, which must be compiled first.
 STEPS_USING_SHARED_KERNELS = ("a step", "a shared step", "an evaluation")
-# `shared` kernels that other `shared` kernels call. LLVM aborts the process if they are missing.
+# Each `shared_function` that another one calls. LLVM aborts the process if they are missing.
 KERNELS_CALLED_BY_SHARED_KERNELS = ("prefetch_pixel",)
 
 
