@@ -14,13 +14,20 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import cloudpickle
 import numpy as np
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
+from gossip.errors import MissingExtraError
 from gossip.protocol.members.member_table import MemberTable
 from gossip.sim.simulation import Simulation
 from gossip.util.atomic_files import write_atomically
+
+try:
+    import cloudpickle
+except ModuleNotFoundError as error:
+    raise MissingExtraError(
+        "saving a simulation needs cloudpickle, which is not installed: pip install 'gossip-sgd[analysis]'"
+    ) from error
 
 
 def save_simulation(simulation: Simulation, path: Path) -> None:

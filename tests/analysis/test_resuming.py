@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import numpy as np
@@ -10,11 +11,28 @@ import pytest
 import gossip
 from gossip.sim.conditions import PRESETS
 from harness.simulation import open_simulation
+from harness.tasks.resnet import last_edit_ns
+
+
+def test_only_an_edit_of_a_source_file_renames_a_saved_run(tmp_path: Path) -> None:
+    """Python and Numba write their caches beside the source while a run is under way."""
+    source, cache = tmp_path / "rule" / "rule.py", tmp_path / "rule" / "rule.pyc"
+    source.parent.mkdir()
+    for path in (source, cache):
+        path.touch()
+    before = last_edit_ns(tmp_path)
+    later_ns = before + 10**10
+    os.utime(cache, ns=(later_ns, later_ns))
+    assert last_edit_ns(tmp_path) == before
+    os.utime(source, ns=(later_ns, later_ns))
+    assert last_edit_ns(tmp_path) == last_edit_ns(source) == later_ns
 
 
 @pytest.mark.slow
 def test_twice_resumed_simulation_ends_with_identical_models(tmp_path: Path) -> None:
-    resuming = pytest.importorskip("harness.resuming")
+    pytest.importorskip("cloudpickle")
+    from harness import resuming
+
     experiment = gossip.experiment(
         {
             "data": {"recipe": "glyphs", "shards": 3},
