@@ -1,10 +1,13 @@
 """Runs the benchmarks of RESULTS.md, keeps their raw rows in results/, and rewrites the tables and headlines.
 
-    python analysis/run.py NAME ...     measure what is missing or older than the code; with --again, everything
+    python analysis/run.py NAME ...     measure what is missing or stale; with --again, everything
     python analysis/run.py              only rewrite the documents from the rows
-    python analysis/run.py --stale      list the tables and notebooks that are older than the code which they measure
-    python analysis/run.py --confirm    after a refactoring: keep the stale cells that one seed reproduces exactly
+    python analysis/run.py --stale      list the tables and notebooks of an older version
+    python analysis/run.py --confirm    give the current version to the stale cells that one seed reproduces exactly
     python analysis/run.py --repeat 3   run three random rows again, of NAME if given, and compare
+
+A cell of gossip is stale if another version measured it. A rival's cell is stale only if the rival's revision in
+harness/tables/revisions.py has changed.
 
 --only chooses cells by their arguments, as in `bandwidth --only task=text --only bits=0.025`. Cells without such an
 argument are left out, and several values of one argument are alternatives.
@@ -109,7 +112,7 @@ def main() -> None:
         again=Option(False, "also measure what is up to date"),
         confirm=Option(False, "keep cells that one seed reproduces; measure the others and live ones again"),
         keep_rates=Option(False, "do not tune learning rates again, which halves the time"),
-        stale=Option(False, "list outdated tables and notebooks; the exit status is 1 if there are any"),
+        stale=Option(False, "list stale tables and notebooks; the exit status is 1 if there are any"),
         repeat=Option(None, "rerun random rows; the exit status is 1 if one differs", type=int, metavar="ROWS"),
         only=Option([], "cells with this argument", action="append", nargs=None, metavar="ARGUMENT=VALUE"),
         processes=Option(0, "simulations at a time; 0 is one for each core"),

@@ -19,8 +19,9 @@ from typing import TYPE_CHECKING
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from notebooks.stored import FINGERPRINT_KEY, FOLDER, SOURCES, fingerprint
+from notebooks.stored import FOLDER, SOURCES, VERSION_KEY
 
+import gossip
 from gossip.errors import DataError, MissingExtraError
 from harness.cli import Argument, ArgumentParser, Option, run_script
 
@@ -48,8 +49,8 @@ def build(source: Path, folder: Path = FOLDER) -> Path:
     from nbclient import NotebookClient
 
     notebook = read_source(source)
-    if os.environ.get("GOSSIP_NOTEBOOKS") != "small":  # small runs get no fingerprint, so they always count as stale
-        notebook.metadata[FINGERPRINT_KEY] = fingerprint(source)
+    if os.environ.get("GOSSIP_NOTEBOOKS") != "small":  # small runs get no version, so they always count as stale
+        notebook.metadata[VERSION_KEY] = gossip.__version__
     client = NotebookClient(
         notebook,
         timeout=CELL_TIMEOUT_S,

@@ -1,8 +1,4 @@
-"""Tests that the documents match the stored results, and that run.py tunes, resumes and detects changed code.
-
-A benchmark is one table in the documents. A case holds the arguments of one cell. A row is the stored result of one
-case with one seed, and its `figures` are the measured metrics. A rate is a learning rate.
-"""
+"""Tests that the documents match the stored results, and that run.py tunes, resumes and finds stale cells."""
 
 from __future__ import annotations
 
@@ -12,7 +8,6 @@ import math
 import os
 import pickle
 import re
-import subprocess
 import sys
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from dataclasses import replace
@@ -24,8 +19,10 @@ import msgspec
 import pytest
 import run
 
+import gossip
 from gossip.errors import DataError
-from harness.tables import bandwidth_plot, catalog, documents, rows
+from harness.race.environments import REQUIREMENTS
+from harness.tables import bandwidth_plot, catalog, derived, documents, revisions, rows
 from harness.tables.benchmark import TUNING_SEED, Benchmark, Column, matches
 
 FOR_EACH_TABLE = pytest.mark.parametrize("table", catalog.BENCHMARKS.values(), ids=catalog.BENCHMARKS)
@@ -40,16 +37,26 @@ def test_a_document_agrees_with_the_rows(path: Path) -> None:
 
 
 @FOR_EACH_TABLE
-def test_every_cell_was_measured_with_all_seeds_on_committed_code(table: Benchmark) -> None:
+def test_every_cell_was_measured_with_all_seeds(table: Benchmark) -> None:
     stored_rows = rows.read(table.name)
     for case in table.cases():
         seeds = sorted(row.seed for row in table.reported_rows(case, stored_rows))
         assert seeds == list(table.seeds), case
-    assert all(
-        re.fullmatch("[0-9a-f]{8}", row.commit) and re.fullmatch("[0-9a-f]*", row.confirmed) for row in stored_rows
-    )
-    for code in {table.source_patterns(case) for case in table.cases()}:
-        assert any(path.match(table.module.replace(".", "/") + ".py") for path in rows.matching_files(code))
+    assert all(re.match(r"\d+\.\d+\.\d+", row.version) for row in stored_rows)
+    assert all(bool(row.rival_revision) == bool(revisions.rival_revision(row.case)) for row in stored_rows)
+
+
+def test_every_method_but_gossip_has_a_revision() -> None:
+    """A rival without one would be measured again for each version, and a misspelt name would do nothing."""
+    cases = [case for table in catalog.BENCHMARKS.values() for case in table.cases() if "method" in case]
+    rivals = {case["method"] for case in cases if not case["method"].startswith(("gossip", "built-in"))}
+    assert {method.partition("-H")[0] for method in rivals} == set(revisions.REVISIONS)
+
+
+def test_pinned_release_is_part_of_a_rivals_revision(monkeypatch: pytest.MonkeyPatch) -> None:
+    before = revisions.rival_revision({"method": "flower"})
+    monkeypatch.setitem(REQUIREMENTS, "flower", "flwr==99")
+    assert revisions.rival_revision({"method": "flower"}) != before
 
 
 @FOR_EACH_TABLE
@@ -58,33 +65,30 @@ def test_benchmark_can_be_sent_to_a_worker_process(table: Benchmark) -> None:
 
 
 @pytest.mark.slow
-@FOR_EACH_TABLE
-def test_benchmark_module_accepts_the_arguments_of_its_cases(table: Benchmark) -> None:
+def test_benchmark_modules_accept_the_arguments_of_their_cases() -> None:
     pytest.importorskip("peft")
-    signature = inspect.signature(importlib.import_module(table.module).figures)
-    assert all(signature.bind(seed=1, **case) for case in table.cases())
+    for table in catalog.BENCHMARKS.values():
+        signature = inspect.signature(importlib.import_module(table.module).figures)
+        assert all(signature.bind(seed=1, **case) for case in table.cases()), table.name
 
 
 @pytest.fixture
 def toy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Benchmark:
-    """Return a toy benchmark that has already been measured.
+    """Return a toy benchmark that version 1.0.0 has measured.
 
     Its accuracy is the seed minus the number of doublings between the learning rate and the best rate.
     """
 
-    def figures(seed: int, rate: float, best: float) -> dict[str, float]:
+    def figures(seed: int, rate: float, best: float, method: str = "gossip") -> dict[str, float]:
         return {"accuracy": seed - abs(math.log2(rate / best))}
 
     monkeypatch.setitem(sys.modules, "toy", SimpleNamespace(figures=figures))
     monkeypatch.setattr(run, "process_pool", lambda _: ThreadPoolExecutor(1))
-    for name in ("CHECKOUT", "FOLDER"):
-        monkeypatch.setattr(rows, name, tmp_path)
-    (tmp_path / "toy.py").write_text("RANK = 3")
+    monkeypatch.setattr(rows, "FOLDER", tmp_path)
+    monkeypatch.setattr(gossip, "__version__", "1.0.0")
     lines = {"high": {"best": 8}, "low": {"best": 0.25}}
     columns = {"all": Column({"rate": 1}), "some": Column({"rate": 1, "best": 8}, has_range=False)}
-    benchmark = Benchmark(
-        name="toy", module="toy", code=["*.py"], heading="", lines=lines, columns=columns, tunes=["rate"]
-    )
+    benchmark = Benchmark(name="toy", module="toy", heading="", lines=lines, columns=columns, tunes=["rate"])
     run.measure(benchmark, benchmark.stale_cases())
     return benchmark
 
@@ -95,31 +99,52 @@ def test_the_rate_is_tuned_on_a_seed_that_is_not_reported(toy: Benchmark) -> Non
     assert "| high | 42.0 (41.0 to 43.0) | 42.0 |\n| low | 42.0 (41.0 to 43.0) |  |" in documents.table(toy)
 
 
-@pytest.mark.parametrize(
-    ("code", "stale"), [('"""Why."""\nRANK = (3)  # why\ndef main(): pass', 0), ("RANK = 4", 2), ("RANK = '3'", 2)]
-)
-def test_only_changed_code_makes_a_table_stale(toy: Benchmark, tmp_path: Path, code: str, stale: int) -> None:
-    (tmp_path / "toy.py").write_text(code)
-    rows._normalised_source.cache_clear()
-    assert len(toy.stale_cases()) == stale
-
-
-@pytest.mark.parametrize(("kind", "confirmed"), [("simulated", {0.25}), ("live", set())])
-def test_confirm_keeps_only_exactly_reproduced_simulated_rows(
-    toy: Benchmark, tmp_path: Path, kind: rows.Kind, confirmed: set[float]
+def test_a_table_is_stale_until_the_new_version_has_measured_all_of_it(
+    toy: Benchmark, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    assert not toy.stale_cases()
+    monkeypatch.setattr(gossip, "__version__", "1.1.0")
+    assert documents.table(toy).endswith(f"toy`: simulated; version 1.0.0; seeds 41, 42, 43; {rows.machine()}.")
+    first, second = toy.stale_cases()
+    run.measure(toy, [first])
+    assert toy.stale_cases() == [second]
+    assert "; a mix of versions 1.0.0 and 1.1.0;" in documents.table(toy)
+    run.measure(toy, [second], keep_rates=True)
+    assert not toy.stale_cases()
+    assert "; version 1.1.0;" in documents.table(toy)
+
+
+def test_a_rival_is_stale_only_when_its_revision_changes(toy: Benchmark, monkeypatch: pytest.MonkeyPatch) -> None:
+    toy = replace(toy, lines={"ours": {"best": 8}, "theirs": {"best": 8, "method": "diloco4-H16"}})
+    ours, theirs = toy.cases()
+    run.measure(toy, [theirs])
+    monkeypatch.setattr(gossip, "__version__", "1.1.0")
+    assert toy.stale_cases() == [ours]
+    run.measure(toy, [ours])
+    assert "; version 1.1.0, rivals measured with 1.0.0;" in documents.table(toy)
+    monkeypatch.setitem(revisions.REVISIONS, "diloco4", revisions.REVISIONS["diloco4"] + 1)
+    assert toy.stale_cases() == [theirs]
+    run.measure(toy, [theirs], confirm=True)
+    assert not toy.stale_cases()
+    assert "; version 1.1.0;" in documents.table(toy)
+
+
+@pytest.mark.parametrize(("kind", "seeds_of_unchanged_cell"), [("simulated", {41}), ("live", {1, 41, 42, 43})])
+def test_confirm_keeps_only_exactly_reproduced_simulated_rows(
+    toy: Benchmark, monkeypatch: pytest.MonkeyPatch, kind: rows.Kind, seeds_of_unchanged_cell: set[int]
+) -> None:
+    seeds_by_best: dict[float, set[int]] = {8: set(), 0.25: set()}
+
     def figures(seed: int, rate: float, best: float) -> dict[str, float]:
+        seeds_by_best[best].add(seed)
         return {"accuracy": seed - abs(math.log2(rate / best)) + (0.001 if best == 8 else 0.0)}
 
     sys.modules["toy"].figures = figures
-    (tmp_path / "toy.py").write_text("RANK = 4")
-    rows._normalised_source.cache_clear()
+    monkeypatch.setattr(gossip, "__version__", "1.1.0")
     run.measure(replace(toy, kind=kind), toy.stale_cases(), confirm=True)
-    stored_rows = rows.read("toy")
     assert not toy.stale_cases()
-    assert {row.case["best"] for row in stored_rows if row.confirmed} == confirmed
+    assert seeds_by_best == {8: {1, 41, 42, 43}, 0.25: seeds_of_unchanged_cell}
     assert documents.cell_values(toy, "high", "all") == [41.001, 42.001, 43.001]
-    assert ("one seed reproduced" in documents.table(toy)) is bool(confirmed)
 
 
 def test_keep_rates_measures_only_the_reported_seeds(toy: Benchmark) -> None:
@@ -195,34 +220,22 @@ def test_repeat_detects_edited_rows(toy: Benchmark) -> None:
     assert not run.repeat([toy], 6)
 
 
-def test_missing_source_files_and_damaged_rows_raise_data_error(toy: Benchmark, tmp_path: Path) -> None:
-    (tmp_path / "toy.py").replace(tmp_path / "toy.jsonl")
-    with pytest.raises(DataError, match="expected measured code"):
-        toy.stale_cases()
+def test_damaged_rows_raise_data_error(toy: Benchmark, tmp_path: Path) -> None:
+    (tmp_path / "toy.jsonl").write_text("damaged")
     with pytest.raises(DataError, match=r"toy\.jsonl: expected a row"):
         rows.read("toy")
-
-
-@pytest.mark.not_under_wine("has no git")
-def test_commit_is_dirty_for_changed_code_but_not_for_new_rows(toy: Benchmark, tmp_path: Path) -> None:
-    assert rows.current_commit(toy.code) == "unknown"
-    for git_args in ("init", "add .", "-c user.name=a -c user.email=a@example.org commit --no-gpg-sign -m first"):
-        subprocess.run(["git", *git_args.split()], cwd=tmp_path, check=True, capture_output=True)
-    for name, is_dirty in (("toy.jsonl", False), ("toy.py", True)):
-        (tmp_path / name).write_text("1")
-        assert rows.current_commit(toy.code).endswith("-dirty") is is_dirty
 
 
 def test_a_speed_up_is_interpolated_and_never_extrapolated() -> None:
     def row(nodes: int, seconds: float, accuracy: float) -> rows.Row:
         case = {"nodes": nodes, "samples": seconds}
         figures = {"seconds": seconds, "accuracy": accuracy}
-        return rows.Row(case=case, tuned={}, seed=41, figures=figures, kind="simulated", commit="", code="", machine="")
+        return rows.Row(case=case, tuned={}, seed=41, figures=figures, kind="simulated", version="", machine="")
 
     single_node_rows = [row(1, 40, 60), row(1, 10, 40)]
-    assert catalog.speedup(row(8, 5, 50), single_node_rows) == pytest.approx(4)
+    assert derived.speedup(row(8, 5, 50), single_node_rows) == pytest.approx(4)
     with pytest.raises(ValueError, match="outside"):
-        catalog.speedup(row(8, 5, 61), single_node_rows)
+        derived.speedup(row(8, 5, 61), single_node_rows)
 
 
 @pytest.mark.parametrize(
@@ -239,22 +252,14 @@ def test_cells_are_chosen_by_their_arguments(only: str, count: int) -> None:
     assert sum(matches(case, only.split()) for case in catalog.BANDWIDTH.cases()) == count
 
 
-def test_case_with_its_own_source_list_is_not_stale_when_other_files_change(toy: Benchmark, tmp_path: Path) -> None:
-    (tmp_path / "rival.py").write_text("WIDTH = 2")
-    toy = replace(toy, narrower_code=lambda case: ["rival.py"] if case["best"] == 8 else [])
-    run.measure(toy, toy.cases())
-    (tmp_path / "toy.py").write_text("RANK = 4")
-    rows._normalised_source.cache_clear()
-    assert toy.stale_cases() == [{"best": 0.25, "rate": 1}]
-
-
+@pytest.mark.slow
 def test_partly_measured_table_is_plotted_at_the_bits_actually_sent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pytest.importorskip("matplotlib")
     monkeypatch.setattr(rows, "FOLDER", tmp_path)
     table = catalog.BANDWIDTH
-    origin = {"tuned": {}, "kind": "simulated", "commit": "", "code": "", "machine": ""}
+    origin = {"tuned": {}, "kind": "simulated", "version": "", "machine": ""}
     assert documents.table(table).endswith("not measured yet.")
     case = table.case("text, 0.025: gossip", "IID, MB")
     costs = {"bits": 0.04, "MB": 1, "seconds": 30}

@@ -1,4 +1,4 @@
-"""Tests that the notebooks run, and that outdated ones are found. The committed outputs need not be up to date."""
+"""Tests that the notebooks run, and that stale ones are found. The committed outputs need not be up to date."""
 
 from __future__ import annotations
 
@@ -13,39 +13,29 @@ from notebooks import build, stored
 
 import gossip
 from gossip.errors import DataError
-from harness.tables import rows
 
 each_notebook = pytest.mark.parametrize("source", stored.SOURCES, ids=lambda path: path.stem)
 
 
 @pytest.fixture
 def toy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Return the source of the only notebook of a checkout. It is up to date, and measures rule.py."""
+    """Return the source of the only notebook of a checkout."""
     source = tmp_path / "01_toy.py"
-    source.write_text("NODES = 4")
-    (tmp_path / "rule.py").write_text("RANK = 3")
-    monkeypatch.setattr(rows, "CHECKOUT", tmp_path)
     monkeypatch.setattr(stored, "SOURCES", [source])
-    monkeypatch.setattr(stored, "SWARM_CODE", ["rule.py"])
-    notebook = {"metadata": {stored.FINGERPRINT_KEY: stored.fingerprint(source)}}
-    source.with_suffix(".ipynb").write_text(json.dumps(notebook))
-    rows._normalised_source.cache_clear()
     return source
 
 
 @pytest.mark.parametrize(
-    ("name", "text", "is_stale"),
+    ("text", "is_stale"),
     [
-        ("01_toy.py", "# New prose.\nNODES = 4", False),
-        ("other.py", "RANK = 4", False),
-        ("01_toy.py", "NODES = 8", True),
-        ("rule.py", "RANK = 4", True),
-        ("01_toy.ipynb", '{"metadata": {}}', True),
-        ("01_toy.ipynb", "damaged", True),
+        (json.dumps({"metadata": {stored.VERSION_KEY: gossip.__version__}}), False),
+        (json.dumps({"metadata": {stored.VERSION_KEY: "0.1.0"}}), True),
+        ('{"metadata": {}}', True),
+        ("damaged", True),
     ],
 )
-def test_notebook_is_stale_unless_the_current_code_made_it(toy: Path, name: str, text: str, is_stale: bool) -> None:
-    toy.with_name(name).write_text(text)
+def test_notebook_is_stale_unless_this_version_made_it(toy: Path, text: str, is_stale: bool) -> None:
+    toy.with_suffix(".ipynb").write_text(text)
     assert stored.is_stale(toy) is is_stale
 
 
@@ -53,7 +43,6 @@ def test_notebook_is_stale_unless_the_current_code_made_it(toy: Path, name: str,
 def test_stale_option_lists_notebooks_unless_tables_are_named(
     toy: Path, names: list[str], output: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    toy.with_suffix(".ipynb").unlink()
     monkeypatch.setattr(run.Benchmark, "stale_cases", lambda _: [])
     monkeypatch.setattr(sys, "argv", ["run.py", "--stale", *names])
     with pytest.raises(SystemExit) as raised:
@@ -61,11 +50,7 @@ def test_stale_option_lists_notebooks_unless_tables_are_named(
     assert (capsys.readouterr().out, raised.value.code) == (output, 1 if output else 0)
 
 
-def test_extra_code_names_existing_notebooks_and_files() -> None:
-    assert set(stored.EXTRA_CODE) <= {source.stem for source in stored.SOURCES}
-    assert all(map(rows.matching_files, stored.EXTRA_CODE.values()))
-
-
+@pytest.mark.slow
 @each_notebook
 def test_committed_notebook_matches_its_source(source: Path) -> None:
     """After changing a source, run analysis/notebooks/build.py; --text is enough for prose."""
@@ -74,6 +59,7 @@ def test_committed_notebook_matches_its_source(source: Path) -> None:
     assert ["".join(cell["source"]) for cell in committed] == [cell.source for cell in build.read_source(source).cells]
 
 
+@pytest.mark.slow
 def test_text_update_keeps_outputs_and_refuses_changed_code(tmp_path: Path) -> None:
     pytest.importorskip("jupytext")
     source, target = (Path(shutil.copy(stored.SOURCES[0].with_suffix(end), tmp_path)) for end in (".py", ".ipynb"))
@@ -93,7 +79,7 @@ def small_notebooks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("GOSSIP_NOTEBOOKS", "small")
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.usefixtures("small_notebooks")
 @each_notebook
 def test_every_notebook_runs_and_draws(source: Path, tmp_path: Path) -> None:

@@ -14,7 +14,9 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+import gossip
 from harness.tables import rows
+from harness.tables.revisions import rival_revision
 from harness.tables.rows import Kind, Row
 
 Case = dict[str, Any]
@@ -22,9 +24,11 @@ TUNING_SEED = 1
 DOUBLINGS_MAX = 4  # how often tuning may double or halve a setting
 
 
-def code_fingerprint(code: Sequence[str]) -> str:
-    """Return the hash of the source files that match the glob patterns in `code`."""
-    return rows.fingerprint(rows.matching_files(code))
+def is_current(row: Row) -> bool:
+    """Return whether a row is of this version of gossip or, if it measures a rival, of that rival's revision."""
+    if revision := rival_revision(row.case):
+        return row.rival_revision == revision
+    return row.version == gossip.__version__
 
 
 def matches(case: Case, only: Sequence[str]) -> bool:
@@ -72,7 +76,6 @@ class Benchmark:
 
     name: str
     module: str
-    code: Sequence[str]  # glob patterns of the source files that the results depend on
     heading: str
     lines: Mapping[str, Case]
     columns: Mapping[str, Column]
@@ -84,8 +87,6 @@ class Benchmark:
     # Returns another case whose tuned settings a case takes over if they are stored, or None to tune the case itself.
     tuned_like: Callable[[Case], Case | None] | None = None
     seeds: Sequence[int] = (41, 42, 43)
-    # Returns the patterns for a case that depends on fewer files than `code`, and no patterns for other cases.
-    narrower_code: Callable[[Case], Sequence[str]] | None = None
 
     def case(self, line: str, column: str) -> Case | None:
         """Return the arguments of a cell, or None if those of its line and its column conflict."""
@@ -102,30 +103,23 @@ class Benchmark:
     def case_kind(self, case: Case) -> Kind:
         return "live" if case.get("method") == self.live_method else self.kind
 
-    def source_patterns(self, case: Case) -> tuple[str, ...]:
-        return tuple((self.narrower_code and self.narrower_code(case)) or self.code)
-
     def reported_rows(self, case: Case | None, stored_rows: Sequence[Row]) -> list[Row]:
         """Return the rows that a cell reports, without the rows that only tuned its learning rate."""
         return [row for row in stored_rows if row.case == case and row.seed in self.seeds]
 
     def stale_cases(self) -> list[Case]:
-        """Return the cases in which at least one seed has not been measured with the current code."""
-        current_hashes = {code: code_fingerprint(code) for code in set(map(self.source_patterns, self.cases()))}
-        current_rows = [
-            row for row in rows.read(self.name) if row.code == current_hashes.get(self.source_patterns(row.case))
-        ]
+        """Return the cases in which at least one seed has no current row."""
+        current_rows = list(filter(is_current, rows.read(self.name)))
         return [case for case in self.cases() if len(self.reported_rows(case, current_rows)) < len(self.seeds)]
 
     def run(self, case: Case, seed: int, tuned: dict[str, float]) -> Row:
         """Measure a case with one seed. The values in `tuned` override the case's arguments."""
-        code = self.source_patterns(case)
-        provenance = {"commit": rows.current_commit(code), "code": code_fingerprint(code), "machine": rows.machine()}
         metrics = importlib.import_module(self.module).figures(seed=seed, **case | tuned)
         gc.collect()  # reference cycles hold whole models
         curve = [(float(f"{x:.5g}"), float(f"{y:.5g}")) for x, y in metrics.pop("curve", ())]
         figures = {name: float(f"{value:.6g}") for name, value in metrics.items()}
         kind = self.case_kind(case)
+        provenance = {"version": gossip.__version__, "rival_revision": rival_revision(case), "machine": rows.machine()}
         return Row(case=case, tuned=tuned, seed=seed, figures=figures, curve=curve, kind=kind, **provenance)
 
     def measure(self, case: Case) -> list[Row]:
@@ -163,7 +157,7 @@ class Benchmark:
     def measure_at_stored_rate(self, case: Case, finished_runs: Sequence[Row] = ()) -> list[Row]:
         """Measure a case like `measure`, but reuse its stored learning rate and tuning rows if it has any.
 
-        The seeds of `finished_runs`, which the current code has measured at that rate, are not run again.
+        The seeds of `finished_runs`, which have just been measured at that rate, are not run again.
         """
         stored_rows = [row for row in rows.read(self.name) if row.case == case]
         reported_runs = self.reported_rows(case, stored_rows)
@@ -174,7 +168,7 @@ class Benchmark:
         return [*tuning_runs, *finished_runs, *(self.run(case, seed, reported_runs[0].tuned) for seed in missing_seeds)]
 
     def confirm(self, case: Case, keep_rate: bool = False) -> list[Row]:
-        """Return a simulated case's stored rows, marked as current, if its first seed reproduces exactly.
+        """Return a simulated case's stored rows, labelled as current, if its first seed reproduces exactly.
 
         Any other case is measured again. With `keep_rate`, its learning rate is not tuned again.
         """
@@ -184,7 +178,7 @@ class Benchmark:
             first = min(reported_runs, key=lambda row: row.seed)
             rerun = self.run(case, first.seed, first.tuned)
             if rerun.figures == first.figures:
-                return [replace(row, code=rerun.code, confirmed=rerun.commit) for row in stored_rows]
+                return [replace(row, version=rerun.version, rival_revision=rerun.rival_revision) for row in stored_rows]
             if keep_rate or not first.tuned:
                 return self.measure_at_stored_rate(case, [rerun])
         return self.measure_at_stored_rate(case) if keep_rate else self.measure(case)

@@ -1,52 +1,15 @@
-"""Lists the tables of RESULTS.md: their lines, their columns, and the source files that their results depend on."""
+"""Lists the tables of RESULTS.md: their lines, their columns, and how their cells are tuned."""
 
 from __future__ import annotations
 
-import math
-import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from functools import partial
 
-import numpy as np
-
 from gossip.sim.bad_members import ATTACKS
-from harness.tables.benchmark import TUNING_SEED, Benchmark, Case, Column
+from harness.tables.benchmark import Benchmark, Case, Column
+from harness.tables.derived import accuracy_change, cost_to_target, quality, share_of_pooled_gain, speedup
 from harness.tables.rows import Row
 from harness.tasks.untidy_tables import TASKS as UNTIDY_TASKS
-
-
-def packages(*names: str) -> list[str]:
-    """Return glob patterns for all source files of these subpackages of gossip."""
-    return [f"gossip/{name}/**/*.py" for name in names]
-
-
-def analysis_files(*names: str) -> list[str]:
-    """Return the paths of these modules in analysis/."""
-    return [f"analysis/{name}.py" for name in names]
-
-
-TRAINER_CODE = packages("kernels", "models", "training", "transfer", "rule")
-SWARM_CODE = [*TRAINER_CODE, *packages("codec", "mixing", "protocol", "sim"), "gossip/data/partition.py"]
-SWARM_CODE += [
-    "gossip/spec/sections.py",
-    "gossip/spec/run_settings.py",
-    *analysis_files("harness/simulation", "harness/workloads"),
-]
-TORCH_CODE = packages("loop", "torch")
-ROUNDS_CODE = analysis_files("harness/rivals/rounds", "harness/rivals/packing")
-RIVALS_CODE = ROUNDS_CODE + analysis_files(
-    *(f"harness/rivals/{n}" for n in ("choco", "mailbox", "methods", "ring", "runner", "swarm", "task"))
-)
-NON_IID_CODE = analysis_files("harness/tasks/non_iid/built_in", "harness/tasks/non_iid/setting")
-RACE_CODE = analysis_files("harness/race/*", "harness/live/torch_shards")
-MNIST_CODE = SWARM_CODE + analysis_files("bytes_to_accuracy")
-PHOTOS_CODE = [
-    *SWARM_CODE,
-    "gossip/spec/head.py",
-    *packages("backbones"),
-    *analysis_files("bench/pretrained", "harness/tasks/photos"),
-]
-PRIVACY_CODE = [*PHOTOS_CODE, "gossip/spec/own_data.py", *packages("privacy"), *analysis_files("harness/tasks/privacy")]
 
 IID = {"split": "iid"}
 NON_IID = {"split": "dirichlet(0.3)"}
@@ -62,57 +25,6 @@ TEXT_RATES = {"alone": 3e-3, "all-reduce": 6e-3} | dict.fromkeys(BUDGETED_METHOD
 CONVNET_RATES = {"alone": 0.02, "all-reduce": 0.04, "gossip": 0.02, "local": 0.04, "diloco": 0.04, "sparse": 0.08}
 
 
-def accuracy_change(row: Row, all_rows: Sequence[Row]) -> float:
-    """Return an ablation's change in accuracy, relative to the run with the same seed and nothing switched off."""
-    baseline = next(
-        other for other in all_rows if (other.case, other.seed) == (row.case | {"off": "nothing"}, row.seed)
-    )
-    return row.figures["accuracy"] - baseline.figures["accuracy"]
-
-
-def speedup(row: Row, all_rows: Sequence[Row]) -> float:
-    """Return how many times faster than a single node the row's run reached its accuracy.
-
-    Raises:
-        ValueError: If the single node's time would have to be extrapolated.
-    """
-    single_node_runs: dict[int, list[Row]] = {}
-    for other in all_rows:
-        if other.case["nodes"] == 1 and other.seed != TUNING_SEED:
-            single_node_runs.setdefault(other.case["samples"], []).append(other)
-    accuracies, seconds = (
-        [
-            statistics.median(other.figures[name] for other in single_node_runs[samples])
-            for samples in sorted(single_node_runs)
-        ]
-        for name in ("accuracy", "seconds")
-    )
-    if row.case["nodes"] == 1:
-        return 1.0
-    if not accuracies[0] <= row.figures["accuracy"] <= accuracies[-1]:
-        raise ValueError(f"{row.case}: the accuracy is outside those of one node; add a shorter or longer run of it")
-    return math.exp(np.interp(row.figures["accuracy"], accuracies, np.log(seconds))) / row.figures["seconds"]
-
-
-def quality(row: Row, all_rows: Sequence[Row]) -> float:
-    """Return the row's loss if it has one, and otherwise its accuracy."""
-    return row.figures["loss" if "loss" in row.figures else "accuracy"]
-
-
-def share_of_pooled_gain(row: Row, all_rows: Sequence[Row]) -> float:
-    """Return how far a run lowered the pretrained model's loss, in percent of how far pooled data lowered it."""
-    pooled = next((other for other in all_rows if (other.case["method"], other.seed) == ("pooled", row.seed)), None)
-    if pooled is None:  # that cell has not been measured yet
-        return math.nan
-    _, initial_loss = pooled.curve[0]
-    return 100 * (initial_loss - row.figures["loss"]) / (initial_loss - pooled.figures["loss"])
-
-
-def cost_to_target(metric: str, row: Row, all_rows: Sequence[Row]) -> float:
-    """Return a race's metric, or infinity if the race did not reach its target."""
-    return row.figures[metric] if row.figures["reached"] else math.inf
-
-
 def race_score(row: Row) -> float:
     """Return a race's negated seconds, so that higher is better."""
     return -row.figures["seconds"]
@@ -121,27 +33,6 @@ def race_score(row: Row) -> float:
 def calm_race_for_churn(case: Case) -> Case | None:
     """Return the calm race whose tuned settings a race with churn takes over, or None to tune `case`."""
     return case | {"scenario": "calm"} if case["scenario"] == "churn" else None
-
-
-def race_rival_code(case: Case) -> list[str]:
-    """Return the source files that a rival's race depends on, or an empty list for gossip itself."""
-    return [] if case["method"] in ("gossip", "built-in") else RACE_CODE
-
-
-def rival_code(case: Case) -> list[str]:
-    """Return the source files that a rival's bandwidth results depend on, or an empty list for gossip itself.
-
-    This keeps the rivals' rows valid when only gossip's algorithm changes.
-    """
-    if case["method"].startswith("gossip"):
-        return []
-    shared = ROUNDS_CODE + analysis_files(
-        "harness/rivals/sparse_loco", "harness/tasks/bandwidth/comparison", "harness/tasks/bandwidth/setting"
-    )
-    if case["task"] == "text":
-        return shared + analysis_files("harness/tasks/bandwidth/text")
-    trainer = [*packages("kernels", "models", "training"), "gossip/data/partition.py", "gossip/spec/sections.py"]
-    return shared + trainer + analysis_files("harness/tasks/bandwidth/convnet") + NON_IID_CODE
 
 
 def gossip_on_the_usual_budget(case: Case) -> Case | None:
@@ -177,8 +68,6 @@ RACE_METHODS: dict[str, Case] = {  # each with the settings from which its tunin
 RACE = Benchmark(
     name="race",
     module="harness.race.runner",
-    code=RACE_CODE + SWARM_CODE + TORCH_CODE,
-    narrower_code=race_rival_code,
     kind="live",
     tunes=["rate", "period", "rank"],
     integer_settings=["period", "rank"],
@@ -200,7 +89,6 @@ RACE = Benchmark(
 BYTES = Benchmark(
     name="bytes",
     module="bytes_to_accuracy",
-    code=MNIST_CODE + RIVALS_CODE,
     tunes=["rate"],
     heading="method",
     lines={
@@ -227,7 +115,6 @@ BYTES = Benchmark(
 CONDITIONS = Benchmark(
     name="conditions",
     module="bytes_to_accuracy",
-    code=MNIST_CODE + RIVALS_CODE,
     heading="non-IID, learning rate 0.1",
     lines={
         label: EIGHT_NODES | NON_IID | {"method": "gossip"} | changes
@@ -247,17 +134,6 @@ CONDITIONS = Benchmark(
 BANDWIDTH = Benchmark(
     name="bandwidth",
     module="harness.tasks.bandwidth.comparison",
-    code=[
-        *SWARM_CODE,
-        *TORCH_CODE,
-        *ROUNDS_CODE,
-        *analysis_files(
-            "harness/rivals/sparse_loco", "harness/tasks/bandwidth/comparison", "harness/tasks/bandwidth/setting"
-        ),
-        *analysis_files("harness/tasks/bandwidth/convnet", "harness/tasks/bandwidth/text"),
-        *NON_IID_CODE,
-    ],
-    narrower_code=rival_code,
     tunes=["rate"],
     tuned_like=gossip_on_the_usual_budget,
     heading="task, budget: method",
@@ -276,8 +152,6 @@ BANDWIDTH = Benchmark(
 BANDWIDTH_LONG = Benchmark(
     name="bandwidth-long",
     module="harness.tasks.bandwidth.comparison",
-    code=BANDWIDTH.code,
-    narrower_code=rival_code,
     tunes=["rate"],
     heading="mixed texts",
     lines={
@@ -297,7 +171,6 @@ BANDWIDTH_LONG = Benchmark(
 BANDWIDTH_LIVE = Benchmark(
     name="bandwidth-live",
     module="harness.tasks.bandwidth.live",
-    code=[*BANDWIDTH.code, *analysis_files("harness/tasks/bandwidth/live", "harness/live/torch_members")],
     kind="live",
     seeds=(41,),
     heading="live, 0.025 bits",
@@ -313,12 +186,6 @@ BANDWIDTH_LIVE = Benchmark(
 SPEEDUP = Benchmark(
     name="speed-up",
     module="harness.tasks.time_to_accuracy",
-    code=[
-        *SWARM_CODE,
-        *RIVALS_CODE,
-        *analysis_files("harness/tasks/time_to_accuracy"),
-        "analysis/experiments/lenet-cifar10.toml",
-    ],
     tunes=["rate"],
     heading="run, and its samples",
     lines={
@@ -343,7 +210,6 @@ SPEEDUP = Benchmark(
 RESNET = Benchmark(
     name="resnet",
     module="harness.tasks.resnet",
-    code=[*SWARM_CODE, *analysis_files("harness/tasks/resnet"), "deploy/experiments/cifar10-resnet20-muon.toml"],
     seeds=(41,),
     heading="run",
     lines={
@@ -361,11 +227,6 @@ RESNET = Benchmark(
 NON_IID_CLASSES = Benchmark(
     name="non-iid",
     module="non_iid",
-    code=SWARM_CODE
-    + TORCH_CODE
-    + ROUNDS_CODE
-    + analysis_files("bench/non_iid", "harness/tasks/non_iid/pytorch")
-    + NON_IID_CODE,
     tunes=["rate_factor"],
     heading="accuracy, %",
     lines={
@@ -390,7 +251,6 @@ NON_IID_CLASSES = Benchmark(
 RULE = Benchmark(
     name="rule-ablation",
     module="harness.tasks.non_iid.ablation",
-    code=SWARM_CODE + analysis_files("harness/tasks/non_iid/ablation") + NON_IID_CODE,
     heading="switched off",
     lines={
         **{off: {"off": off} for off in ("nothing", "heterogeneity", "low-rank")},
@@ -412,7 +272,6 @@ RULE = Benchmark(
 SLOW_LINK_RULE = Benchmark(
     name="slow-link-ablation",
     module="harness.tasks.bandwidth.ablation",
-    code=[*BANDWIDTH.code, *analysis_files("harness/tasks/bandwidth/ablation")],
     heading="switched off",
     lines={
         off: {"off": off}
@@ -435,7 +294,6 @@ SLOW_LINK_RULE = Benchmark(
 DEFENCE = Benchmark(
     name="defence-ablation",
     module="ablation",
-    code=MNIST_CODE + analysis_files("attacks", "ablation"),
     heading="switched off",
     lines={off: {"off": off} for off in ("nothing", "defence", "long-updates", "steady-harm", "persistence")},
     columns={
@@ -446,7 +304,6 @@ DEFENCE = Benchmark(
 ATTACKED = Benchmark(
     name="attacks",
     module="attacks",
-    code=MNIST_CODE + analysis_files("attacks"),
     heading="accuracy, %",
     lines={name: {"attack": name, "nodes": 10, "bad": 2} for name in ("none", *ATTACKS) if name != "donor"},
     columns={
@@ -464,7 +321,6 @@ LOOP_TASKS = {
 FAULTS = Benchmark(
     name="faults",
     module="faults",
-    code=SWARM_CODE + TORCH_CODE + analysis_files("bench/faults"),
     heading="the faulty member",
     lines={
         "is absent": {"fault": "absent"},
@@ -484,7 +340,6 @@ FAULTS = Benchmark(
 HEALTHY = Benchmark(
     name="healthy",
     module="faults",
-    code=FAULTS.code,
     heading="the third member",
     lines={
         f"{label}; {task}": LOOP_TASKS[task] | case
@@ -507,7 +362,6 @@ HEALTHY = Benchmark(
 SCALE = Benchmark(
     name="scale",
     module="scale_law",
-    code=packages("protocol", "sim") + analysis_files("scale_law"),
     heading="nodes",
     lines={f"{nodes:,}": {"nodes": nodes} for nodes in (10, 100, 300)},
     columns={
@@ -519,7 +373,6 @@ SCALE = Benchmark(
 SPEED = Benchmark(
     name="trainer",
     module="trainer",
-    code=TRAINER_CODE + analysis_files("bench/trainer", "harness/tasks/torch_reference", "harness/timing"),
     kind="live",
     heading="times as fast as PyTorch",
     lines={f"`{model}`": {"model": model} for model in ("mlp", "lenet", "cifar10-quick", "cifar", "resnet20")},
@@ -531,7 +384,6 @@ SPEED = Benchmark(
 LARGE = Benchmark(
     name="large-models",
     module="fine_tune",
-    code=SWARM_CODE + TORCH_CODE + ROUNDS_CODE + analysis_files("bench/fine_tune", "harness/tasks/fine_tuning"),
     live_method="gossip",
     heading="method",
     lines={
@@ -552,7 +404,6 @@ LARGE = Benchmark(
 LARGE_ON_A_BUDGET = Benchmark(
     name="large-models-capped",
     module="fine_tune",
-    code=LARGE.code,
     live_method="gossip",
     seeds=(41,),
     heading="200 steps",
@@ -569,7 +420,6 @@ LARGE_ON_A_BUDGET = Benchmark(
 LANGUAGE_MODEL = Benchmark(
     name="language-model",
     module="harness.tasks.language_model",
-    code=SWARM_CODE + TORCH_CODE + analysis_files("harness/tasks/language_model", "harness/tasks/fine_tuning"),
     seeds=(41,),
     heading="training",
     lines={
@@ -591,7 +441,6 @@ LANGUAGE_MODEL = Benchmark(
 PRETRAINED = Benchmark(
     name="photos",
     module="pretrained",
-    code=PHOTOS_CODE,
     heading="accuracy, %",
     lines={f"`{backbone}`": {"backbone": backbone} for backbone in ("dinov2-small", "mobilenetv3-large")},
     columns={
@@ -604,7 +453,6 @@ PRETRAINED = Benchmark(
 PRIVATE_PHOTOS = Benchmark(
     name="private-photos",
     module="harness.tasks.privacy",
-    code=PRIVACY_CODE,
     heading="accuracy, %",
     lines={"four members": {"part": "photos"}},
     columns={
@@ -617,7 +465,6 @@ KEEL_DATASETS = "twonorm mushroom magic penbased ring banana spambase segment ph
 PRIVATE_TABLES = Benchmark(
     name="private-tables",
     module="harness.tasks.privacy",
-    code=PRIVACY_CODE,
     heading="table",
     lines={table: {"part": "tables", "table": table} for table in KEEL_DATASETS.split()},
     columns={
@@ -629,12 +476,6 @@ PRIVATE_TABLES = Benchmark(
 UNTIDY_TABLES = Benchmark(
     name="untidy-tables",
     module="harness.tasks.untidy_tables",
-    code=[
-        *TRAINER_CODE,
-        *packages("data/sources"),
-        "gossip/spec/own_data.py",
-        *analysis_files("harness/tasks/untidy_tables"),
-    ],
     heading="table",
     lines={table: {"table": table} for table in UNTIDY_TASKS},
     columns={
@@ -646,7 +487,6 @@ UNTIDY_TABLES = Benchmark(
 PRIVATE_ATTACKS = Benchmark(
     name="private-attacks",
     module="harness.tasks.privacy",
-    code=PRIVACY_CODE,
     heading="test",
     lines={"training photos found, %": {"part": "attack"}, "audited epsilon, at least": {"part": "audit"}},
     columns={

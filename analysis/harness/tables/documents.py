@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 import re
 import statistics
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -49,25 +50,34 @@ def cell(benchmark: Benchmark, line: str, column: str) -> str:
     return format_median(cell_values(benchmark, line, column), definition.spec, definition.has_range)
 
 
-def _join_words(words: list[str]) -> str:
-    """Join words as in "a, b and c"."""
-    return " and ".join(filter(None, [", ".join(words[:-1]), *words[-1:]]))
+def _join_words(words: Iterable[str]) -> str:
+    """Join the distinct words as in "a, b and c"."""
+    *others, last = sorted(set(words))
+    return f"{', '.join(others)} and {last}" if others else last
+
+
+def _versions(reported_rows: Sequence[rows.Row]) -> str:
+    """Name the versions that measured gossip's rows, and those that measured the rivals' if they differ."""
+    own = {row.version for row in reported_rows if not row.rival_revision}
+    rivals = {row.version for row in reported_rows if row.rival_revision}
+    parts = []
+    if own:
+        parts.append(f"a mix of versions {_join_words(own)}" if len(own) > 1 else f"version {_join_words(own)}")
+    if rivals and rivals != own:
+        parts.append(f"rivals measured with {_join_words(rivals)}")
+    return ", ".join(parts)
 
 
 def table(benchmark: Benchmark) -> str:
-    """Return the benchmark's Markdown table, followed by the command, seeds, commit and machine that produced it."""
+    """Return the benchmark's Markdown table, followed by the command, version, seeds and machine that produced it."""
     reported_rows = [row for row in rows.read(benchmark.name) if row.seed in benchmark.seeds]  # without tuning runs
-    # "kind" is live, simulated or computed. "confirmed" is a later commit that reproduced a row's metrics exactly.
-    kinds, commits, confirmed, machines = (
-        _join_words(sorted({getattr(row, name) for row in reported_rows} - {""}))
-        for name in ("kind", "commit", "confirmed", "machine")
-    )
-    if confirmed:
-        commits += f", one seed reproduced exactly at {confirmed}"
     lines = [[line, *(cell(benchmark, line, column) for column in benchmark.columns)] for line in benchmark.lines]
-    origin = f"{kinds}; seeds {', '.join(map(str, benchmark.seeds))}; commit {commits}; {machines}."
-    if not reported_rows:
-        origin = "not measured yet."
+    origin = "not measured yet."
+    if reported_rows:
+        kinds = _join_words(row.kind for row in reported_rows)
+        seeds = ", ".join(map(str, benchmark.seeds))
+        machines = _join_words(row.machine for row in reported_rows)
+        origin = f"{kinds}; {_versions(reported_rows)}; seeds {seeds}; {machines}."
     command = f"`python analysis/run.py {benchmark.name}`"
     return f"{markdown_table([benchmark.heading, *benchmark.columns], lines)}\n\n{command}: {origin}"
 
