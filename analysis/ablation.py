@@ -1,7 +1,5 @@
 """Measures each heuristic of the defence against bad peers, by switching it off and comparing with the defaults.
 
-The defence is the set of checks that clip or reject harmful updates from peers.
-
 Each simulation of attacks.py runs twice with the same seed: once with the heuristic, and once without. Every heuristic
 is tried with IID data, with non-IID data, and in the scenarios that it is meant for. The output is the change in the
 honest members' mean accuracy (in points) and in their traffic when the heuristic is off. Lower accuracy or more traffic

@@ -1,8 +1,5 @@
 """Compares the settings and the results of finished runs, with one column per run.
 
-In an exchange, two nodes average part of their models: one sends an offer, and the other returns an answer. A block is
-256 consecutive parameters.
-
 The first rows are the settings that differ: keys of the experiment files, and conditions of simulations. The remaining
 rows are results: the accuracy of the worst node and of the averaged model, the training time, the bytes sent by all
 nodes, the completed exchanges, the fraction of exchanges that were lost or timed out, and the fraction of offered

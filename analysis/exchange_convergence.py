@@ -1,8 +1,5 @@
 """Which exchange settings bring every node of a non-IID run to a good model in the fewest steps?
 
-In an exchange, two nodes average part of their models: one sends an offer, and the other returns an answer. A block is
-256 consecutive parameters.
-
 Four nodes train an MLP on three of MNIST's ten classes each, so alone none of them passes 32 %. The nodes step one
 after another in one process. Low-rank projections and the checks for harmful updates are disabled. The main result is
 the final accuracy of the worst node. "distance" is the largest distance of a node's model from the mean model, relative
@@ -90,8 +87,8 @@ def measure(args: Namespace, steps: int, every: int, blocks: float, rate: float,
             trainer.progress = step / steps
             trainer.step()
             if (step + every * node // NODES) % every == 0:
-                # Skip blocks in flight once the round trip exceeds one exchange period. A limit of two periods is too
-                # high: exchanging all blocks every 4 steps, with a delay of 4, then gave an accuracy of 15 %.
+                # Skip blocks in flight once the round trip exceeds one exchange period. Otherwise stale values are
+                # averaged repeatedly, and training diverges.
                 exchanges.offer(replicas[node], blocks, step, skip_in_flight=2 * args.delay > every)
     exchanges.deliver(steps + 2 * args.delay)
     late_exchanges = exchanges.statistics[len(exchanges.statistics) // 4 :]

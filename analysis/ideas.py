@@ -1,8 +1,5 @@
 """Compares prototypes of alternative exchange schemes with the one that gossip uses, by accuracy and bytes sent.
 
-In an exchange, two nodes average part of their models: one sends an offer, and the other returns an answer. A block is
-256 consecutive parameters.
-
 Eight nodes train as in bytes_to_accuracy.py, in one process and without a network. Every 8th step (--every) a node
 picks a random peer, and both models immediately move halfway towards each other. Each scheme ("idea") determines which
 parameters move, with what precision, and how many bytes that would take. The accuracy is measured on the average of all

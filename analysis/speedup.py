@@ -1,7 +1,5 @@
 """Estimates the speed-up from more nodes, by simulating the time to an accuracy for several swarm and data sizes.
 
-A swarm is the group of nodes (its members) that train one model together.
-
     python analysis/speedup.py [SPEC] [--nodes 1 2 4 8] [--preset lan] [--step 20ms] [--out speedup.png] [--json]
         [--seeds 1 2 3] [--same-data] [--compare gossip-unscaled allreduce-free allreduce local-sgd-H32] [--keep FILE]
 

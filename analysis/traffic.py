@@ -1,8 +1,5 @@
 """Breaks down a run's network traffic by kind of message and by pair of nodes, and shows what compression saved.
 
-In an exchange, two nodes average part of their models: one sends an offer, and the other returns an answer. A block is
-256 consecutive parameters.
-
 The first table has all bytes of the sockets (above IP), by kind. The second table has the bytes from each node to each
 other node, without handshakes and heartbeats. The third table has the size of each payload component, before and after
 lz4 compression. Bits per parameter are the traffic of all exchanges, divided by the parameters that were offered in

@@ -1,8 +1,5 @@
 """Simulates hundreds of volunteers who are online for hours and away for days, and reports accuracy and traffic.
 
-A volunteer is a machine that donates compute time to somebody else's run. A swarm is the group of nodes (its members)
-that train one model together.
-
 Simulated nodes behind home routers (the preset "home") train MNIST, each on a shard of its own with class proportions
 drawn from Dirichlet(0.3). Only the owner's node, which started the run, is always online. A volunteer alternates
 between online and offline periods of random length, --online and --away hours on average, and resumes from its

@@ -1,7 +1,5 @@
 """Are the backbones' forward passes as fast as onnxruntime's, and how much memory do they need?
 
-A backbone is a frozen, pretrained network that turns images into features.
-
 onnxruntime runs the graph of `gossip export`, with all of its optimisations. gossip and onnxruntime are timed
 alternately on the same random pictures. "ratio" is the median of onnxruntime's time divided by gossip's time.
 

@@ -1,7 +1,5 @@
 """Measures how much a busy communication thread slows training, and how long that thread waits for the GIL.
 
-In an exchange, two nodes average part of their models: one sends an offer, and the other returns an answer.
-
 The trainer steps as in a node. A second thread works continuously. In each turn it encodes and decodes the messages
 of one exchange (without the optional low-rank projections), and sends them through a pair of zmq sockets over loopback.
 Both threads need the GIL, which a training step releases while its kernels run.

@@ -1,8 +1,5 @@
 """Measures the speed of the exchange kernels relative to memcpy, and the CPU time of an exchange for each side.
 
-In an exchange, two nodes average part of their models: one sends an offer, and the other returns an answer. A block is
-256 consecutive parameters.
-
 Speeds are GB/s of float32 that a kernel reads, in CPU time of one thread, with the whole model offered. The stages are:
 
     encode          measures how far each block has changed, quantises the values to a lattice, and packs the codes

@@ -1,7 +1,5 @@
 """What does it cost to prepare data, to train while it arrives, and to train on more than fits into memory?
 
-A chunk is one file of a prepared data set.
-
     prepare      The time that Pillow alone takes to decode and resize the pictures of GOSSIP_DATA/caltech101-subset to
                  128 x 128, with a thread per core, divided by the time of `gossip data prepare`. Both are timed
                  alternately, and the median ratio is reported.

@@ -1,7 +1,5 @@
 """Measures the CPU time that nodes spend on exchanges, when they choose the exchange rate automatically.
 
-In an exchange, two nodes average part of their models: one sends an offer, and the other returns an answer.
-
 Trains an experiment on this machine and reads the CPU time of each node about once a second, skipping the first quarter
 of the run. The CPU time of the network loop and of the socket threads comes from /proc. The time that worker threads
 spend on exchanges comes from the node's event log. Needs Linux.

@@ -1,7 +1,5 @@
 """Measures how fast a live swarm recovers from a partition and detects a crash, and whether training stalls.
 
-A swarm is the group of nodes (its members) that train one model together.
-
 One swarm goes through all failures in turn. Times are in seconds. The number in parentheses is the largest acceptable
 value on an idle machine.
 

@@ -1,7 +1,5 @@
 """Measures the loss, traffic, memory and CPU time of members that fine-tune a language model over slow links.
 
-A swarm is the group of nodes (its members) that train one model together.
-
     python analysis/bench/fine_tune.py [--lora] [--members 2] [--steps 40] [--lead 10] [--model 350m] [--bits 0.025]
 
 Each member is a process with one thread in a network namespace, so this needs root. As a baseline, each member times

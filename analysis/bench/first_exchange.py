@@ -1,8 +1,5 @@
 """Measures the time from starting `gossip volunteer` to its first exchange, and the time that it needs to stop.
 
-A volunteer is a machine that donates compute time to somebody else's run. In an exchange, two nodes average part of
-their models: one sends an offer, and the other returns an answer.
-
 The volunteer has no compiled kernels and no prepared data. MNIST's files are read from $GOSSIP_DATA, so their download
 (12 MB) is not timed. The volunteer is asked to leave while other programs take all cores. Everything runs on loopback.
 

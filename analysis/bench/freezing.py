@@ -1,8 +1,5 @@
 """Measures what freezing layers saves: bytes of a full exchange with momentum, and CPU time of a training step.
 
-In an exchange, two nodes average part of their models: one sends an offer, and the other returns an answer. A block is
-256 consecutive parameters.
-
 Each network is built twice, with and without frozen layers. The two versions train alternately on random images; the
 time is the median of the thread's CPU time. Then two nodes of each kind, which differ only in trained parameters,
 exchange all blocks. Low-rank projections are left out, because a real node also omits them when it offers all blocks

@@ -1,7 +1,5 @@
 """Do twelve volunteers on home links, each online half of the time, learn as much as twelve undisturbed ones?
 
-A volunteer is a machine that donates compute time to somebody else's run.
-
 Each volunteer runs in a network namespace. The run "calm" is undisturbed. In the run "home", uploads are limited to 1
 to 10 mbit/s, round trips take 200 ms, and every second volunteer accepts no connections (as behind NAT). Simulated
 users alternate between typing, which pauses training, and idling, for 20 to 60 s each. Four volunteers have traffic

@@ -1,9 +1,5 @@
 """Measures how soon nodes behind home routers (NAT) connect, and whether a reachable node carries their traffic.
 
-A swarm is the group of nodes (its members) that train one model together. In an exchange, two nodes average part of
-their models: one sends an offer, and the other returns an answer. A meeting point is a public rendezvous server that
-connects nodes behind NAT.
-
 For each kind of router, two nodes behind such routers start a swarm. They use --open-port if the router supports port
 mapping, and a meeting point (--meet) otherwise. A row has the route of their link (direct, hole-punched or relayed),
 and the seconds to the joiner's first exchange: both from its launch, which includes starting Python, and from its event

@@ -1,7 +1,5 @@
 """Compares a simulated swarm behind home routers (NAT) with one in which every node accepts connections.
 
-A swarm is the group of nodes (its members) that train one model together.
-
 seven   One reachable node and six nodes behind NAT, with three classes each. Reports the accuracy and the busiest
         node's share of the traffic, with and without killing the reachable node after 20 s.
 large   One reachable node; of the other nodes, one in five has a router with random ports. Reports the accuracy, and

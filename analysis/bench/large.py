@@ -1,8 +1,5 @@
 """Measures memory, exchange time and join time for two nodes with 125 million parameters on a 100 mbit/s link.
 
-In an exchange, two nodes average part of their models: one sends an offer, and the other returns an answer. A block is
-256 consecutive parameters.
-
     python analysis/bench/large.py [--parameters 125000000] [--json]
 
 Starts `gossip node` twice in network namespaces. Without root, both run on loopback under an upload cap. The model has

@@ -1,7 +1,5 @@
 """Validates the simulator, by running one experiment both on four machines with slow links and in virtual time.
 
-In an exchange, two nodes average part of their models: one sends an offer, and the other returns an answer.
-
 On an idle machine the bytes of an exchange and the exchanges per step should agree within 5 %, and the worst node's
 accuracy within 0.08. The second tolerance is wide because each node has only three classes: eight simulated runs ranged
 from 0.82 to 0.89. Needs Linux and root.

@@ -1,8 +1,5 @@
 """Compares the speed-up of live nodes with that of simulated ones. Steps are slowed, so that two cores suffice.
 
-A swarm is the group of nodes (its members) that train one model together. Live nodes are real processes, as opposed to
-simulated nodes.
-
     python analysis/bench/live_speedup.py SPEC --samples 170000 [--nodes 4] [--step 20ms] [--seeds 1 2 3]
 
 The swarm trains on --samples, live and simulated. Its speed-up is the time in which one simulated node reaches the same

@@ -1,7 +1,5 @@
 """Measures the accuracy lost when members hold different classes, with the built-in trainer and with PyTorch.
 
-A swarm is the group of nodes (its members) that train one model together.
-
 The task is a small convnet on CIFAR-10.
 
     python analysis/bench/non_iid.py [--trainers built-in torch] [--splits apart unusual dirichlet-8 dirichlet-16 iid]

@@ -1,8 +1,5 @@
 """Measures the accuracy and the cost of training a head on a pretrained backbone, on one node and in swarms.
 
-A swarm is the group of nodes (its members) that train one model together. A ticket is the secret text with which a node
-joins a run.
-
     python analysis/bench/pretrained.py [--data FOLDER] [--only PART ...] [--seeds 3] [--backbones NAME ...]
 
     accuracy   Caltech-101, 24 photos per class to train on and 6 held out, chosen at random: logistic regression with

@@ -1,7 +1,5 @@
 """Measures how nodes behind NAT connect through a meeting point, and the cost of hole-punched and relayed links.
 
-A meeting point is a public rendezvous server that connects nodes behind NAT.
-
 python analysis/bench/routes.py [--calls 5] [--rounds 36]
 
 First, one node connects to ("calls") another, for each pair of router kinds. Then the same messages are sent over each

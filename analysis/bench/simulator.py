@@ -1,8 +1,5 @@
 """Measures the simulator's speed, both for a thousand nodes without training and for swarms that train.
 
-A swarm is the group of nodes (its members) that train one model together. In an exchange, two nodes average part of
-their models: one sends an offer, and the other returns an answer.
-
 An event is one call of `Node.handle`, including the actions that it requests. Without training, each node starts one
 exchange and sends one liveness probe per second. The nodes know each other from the start, as they would after some
 minutes: what is timed is their normal operation, not a thousand joins. Seconds are CPU time of this process, which uses

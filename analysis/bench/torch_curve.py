@@ -1,8 +1,5 @@
 """Compares the loss and the traffic of gossip and its rivals, on four copies of a transformer in one process.
 
-In an exchange, two nodes average part of their models: one sends an offer, and the other returns an answer. A block is
-256 consecutive parameters. A rival is a baseline method with which gossip is compared.
-
     python analysis/bench/torch_curve.py [--json] [--text GOSSIP_DATA/text/tinyshakespeare.txt] [--steps 400]
         [--rates 0.001 0.002] [--split mixed parts] [--methods all-reduce-1 local-64 diloco-100 gossip-4-0.1 ...]
         [--beta2 0.999] [--nesterov 0]

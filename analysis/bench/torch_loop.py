@@ -1,8 +1,5 @@
 """Measures how much joining a swarm slows a PyTorch training loop.
 
-A swarm is the group of nodes (its members) that train one model together. A ticket is the secret text with which a node
-joins a run.
-
     python analysis/bench/torch_loop.py [--json] [--models small text] [--rounds 5] [--seconds 4]
 
 A peer process trains the same model throughout. Both use one thread. The measured loop cycles through four modes:

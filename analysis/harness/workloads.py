@@ -1,8 +1,4 @@
-"""Builds experiments, trainers and replicas for scripts that drive training directly, without a network.
-
-A replica is a node's copy of the model, with the code that averages it. A recipe describes a data set: its source,
-shape and classes.
-"""
+"""Builds experiments, trainers and replicas for scripts that drive training directly, without a network."""
 
 from collections.abc import Mapping, Sequence
 from functools import cache

@@ -1,7 +1,4 @@
-"""Tests the benchmark of data sets that are larger than memory.
-
-A chunk is one file of a prepared data set.
-"""
+"""Tests the benchmark of data sets that are larger than memory."""
 
 from __future__ import annotations
 

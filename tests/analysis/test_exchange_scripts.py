@@ -1,10 +1,4 @@
-"""Tests the scripts that evaluate alternative exchanges, partner choices and donor checks, on a few small nodes.
-
-In an exchange, two nodes average part of their models: one sends an offer, and the other returns an answer. A block is
-256 consecutive parameters.
-
-A donor is a node from which a joining node downloads the model.
-"""
+"""Tests the scripts that evaluate alternative exchanges, partner choices and donor checks, on a few small nodes."""
 
 import donor_comparison
 import exchange_convergence

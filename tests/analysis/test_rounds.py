@@ -1,7 +1,4 @@
-"""Tests that local SGD, DiLoCo, SCAFFOLD and SparseLoCo follow their papers, and keep to their byte budgets.
-
-A member is one worker, and a packing is a lossy compressor for vectors.
-"""
+"""Tests that local SGD, DiLoCo, SCAFFOLD and SparseLoCo follow their papers, and keep to their byte budgets."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Tests the scripts that analyse finished runs, on short lists of events and on small simulated runs.
-
-In an exchange, two nodes average part of their models: one sends an offer, and the other returns an answer.
-"""
+"""Tests the scripts that analyse finished runs, on short lists of events and on small simulated runs."""
 
 from __future__ import annotations
 

@@ -1,7 +1,5 @@
 """Floods a test's node, using a valid ticket: flooding_member.py TICKET KIND SECONDS [SOURCE].
 
-A ticket is the secret text with which a node joins a run.
-
 This program speaks valid ZeroMQ, but ignores gossip's rules after the handshake. It reconnects whenever the node
 disconnects it. At the end it prints one line of JSON: the connections opened ("links"), the handshakes that the node
 accepted ("welcomes"), and the bytes passed to ZeroMQ.

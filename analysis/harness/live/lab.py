@@ -1,8 +1,5 @@
 """Starts and watches the processes of a live benchmark, on loopback or in network namespaces.
 
-A swarm is the group of nodes (its members) that train one model together. Live nodes are real processes, as opposed to
-simulated nodes.
-
 Each process is wrapped in a `GossipProcess`, which reads a node's events and waits for them.
 """
 

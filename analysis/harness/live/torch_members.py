@@ -1,8 +1,4 @@
-"""Runs PyTorch training loops as the members of a live swarm, each in its own process.
-
-A swarm is the group of nodes (its members) that train one model together. A ticket is the secret text with which a node
-joins a run.
-"""
+"""Runs PyTorch training loops as the members of a live swarm, each in its own process."""
 
 from __future__ import annotations
 

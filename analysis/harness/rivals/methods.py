@@ -35,8 +35,7 @@ PERIODIC: dict[str, Callable[[Node, int], NodeCoroutine]] = {
     "fp32-pairs-H*": partial(pairwise_averaging, packing=FP32),
     "fp32-pairs-H*-m": partial(pairwise_averaging, packing=FP32, with_momentum=True),
     "int8-pairs-H*": partial(pairwise_averaging, packing=INT8),
-    # The consensus rates were chosen on mnist-mlp.toml with 8 nodes and 400 steps: from 0.2, 0.4, 0.7 and 1 for signs,
-    # and from 0.03, 0.06, 0.1 and 0.15 for top-k.
+    # The consensus rates are tuned for mnist-mlp.toml with 8 nodes and 400 steps.
     "choco-sign-H*": partial(choco, packing=SIGNS, consensus_rate=1.0),
     "choco-topk-H*": partial(choco, packing=TOP_K, consensus_rate=0.06),
     "noloco-H*": noloco,

@@ -1,7 +1,6 @@
 """Methods that train in synchronous rounds, on flat vectors, for any trainer and any transport.
 
-A member is one worker. After each round, the members average their updates, and an outer optimizer applies the mean to
-their common model.
+After each round, the members average their updates, and an outer optimizer applies the mean to their common model.
 
     local SGD (arXiv 1805.09767), or FedAvg (arXiv 1602.05629)   an outer learning rate of 1
     DiLoCo (arXiv 2311.08105)                                    Nesterov's momentum as the outer optimizer

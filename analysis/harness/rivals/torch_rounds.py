@@ -1,7 +1,6 @@
 """Runs the synchronous methods of rounds.py on PyTorch models, over gloo or within one process.
 
-These methods (all-reduce, local SGD, DiLoCo and SparseLoCo) are the baselines, or rivals, for gossip. A member is one
-worker, and a packing is a pair of functions that compress and decompress a vector.
+These methods (all-reduce, local SGD, DiLoCo and SparseLoCo) are the baselines, or rivals, for gossip.
 """
 
 from __future__ import annotations
