@@ -3,10 +3,6 @@
 `import gossip` exports these names. Nothing here writes to standard output or installs signal handlers: a
 KeyboardInterrupt stops all nodes that were started and propagates to the caller. Errors are raised as GossipError with
 a one-sentence message. docs/python.md has examples.
-
-A swarm is the group of nodes, called members, that train one model together. An experiment holds the settings of a
-training run. A ticket is the secret text with which a node joins a swarm. The owner holds the key that signs commands
-such as pause, stop and ban.
 """
 
 from __future__ import annotations

@@ -2,8 +2,7 @@
 
 Heavy imports happen inside the commands, so that --help is instant.
 
-A swarm is the group of nodes (its members) that train one model together. A ticket is the secret invitation string that
-a node needs to join a run. SPEC is an experiment file, which holds the settings of a run.
+SPEC is an experiment file, which holds the settings of a run.
 """
 
 from __future__ import annotations

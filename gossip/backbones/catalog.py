@@ -2,8 +2,6 @@
 
 To add one, add an entry to BACKBONES, and a module with a class that implements `extractor.Network`. For
 `gossip export` it also needs a graph: see `onnx_graph`.
-
-A backbone is a frozen, pretrained network that turns photos into feature vectors.
 """
 
 from __future__ import annotations

@@ -1,9 +1,5 @@
 """Encodes and decodes an answer, the second message of an exchange. It takes about 90 bytes per block at 4 bits.
 
-In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. The *offerer* sends its
-compressed values, and the *responder* answers with the update that it has added to its own model. A block's *range* is
-the largest difference between two nodes' values at which one node can still decode the other's.
-
 The update is quantised to small integers, called *levels*. Their magnitudes are sent as bit planes, followed by one
 sign bit for each non-zero level. The high planes are mostly 0, so lz4 compresses them well. If the offer used the
 compact format (offer.py), the levels are Huffman-coded instead. Blocks that the responder could not decode have no

@@ -1,7 +1,6 @@
 """Builds a codec from three pure NumPy functions. See `Float32` and examples/compressor.py for examples.
 
-In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. The *offerer* sends its
-values in an *offer*, and the *responder* returns the update in an *answer*. The messages have these parts:
+The messages of an exchange have these parts:
 
     offer:   codec's name, block bitmap, length, payload, [momentum]
     answer:  codec's name, failed bitmap, dropped bitmap, length, payload, [momentum]

@@ -1,7 +1,7 @@
 """Encodes fragments: the parts of a model download, each of which fits into one message.
 
-A fragment covers consecutive *blocks* of 256 parameters. It holds their values and momentum in 8 bits, and the codec's
-quantisation range for each block. A joining node may download each fragment from a different peer.
+A fragment covers consecutive blocks. It holds their values and momentum in 8 bits, and the codec's quantisation range
+for each block. A joining node may download each fragment from a different peer.
 """
 
 from __future__ import annotations

@@ -3,9 +3,6 @@
     offerer      offer ──►                                     ──► apply: x -= update, [policy], finish
     responder              respond: x += update, [policy], answer
 
-In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. One node sends its
-compressed values in an *offer*, and the peer returns the resulting update in an *answer*.
-
 A `Codec` is a stateless description that any number of nodes may share. It creates a `Coder` for each node, which holds
 that node's state and updates its flat parameter vector x. The caller (mixing/replica.py) chooses the blocks. At the
 points marked [policy], the caller may revert a part of the update that it considers harmful.

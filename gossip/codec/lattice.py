@@ -2,10 +2,6 @@
 
 The receiver restores the high bits by choosing the matching lattice point that is nearest to its own value.
 
-In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. One node sends its
-compressed values in an *offer*, and the peer returns the resulting update in an *answer*. A block's *range* is the
-largest difference between two nodes' values at which one node can still decode the other's.
-
 The arithmetic is in kernels/exchange.py, and the wire formats are in offer.py and answer.py.
 """
 

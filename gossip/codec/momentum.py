@@ -1,7 +1,6 @@
 """Encodes the optimizer state that nodes may send with their parameters: SGD's momentum or Adam's second moments.
 
-Both kinds are called *moments* here. A message body is a sequence of parts (body.py), and covers some *blocks* of 256
-parameters.
+Both kinds are called *moments* here. A message body is a sequence of parts (body.py), and covers some blocks.
 
 Momentum takes the last four parts of a body, and at most 65 bytes per block. Second moments take two parts: an empty
 marker, and then 8 bytes per block. A body without moments simply ends earlier, so no flag is needed. The length of each

@@ -1,8 +1,7 @@
 """Encodes an offer, the first half of an exchange: blocks of a node's parameters, to be averaged with a peer's.
 
-A *block* is 256 consecutive values of the model's flat parameter vector. Each value is sent as a *symbol*, the lowest
-bits of its quantised value (lattice.py). The peer, called the *responder*, replies with an *answer* (answer.py). A
-block's *range* is the largest difference between two nodes' values at which one node can still decode the other's.
+Each value is sent as a *symbol*, the lowest bits of its quantised value (lattice.py). The partner, called the
+*responder*, replies with an answer (answer.py).
 
 A block takes 131 bytes at 4 bits per parameter, and up to 65 more with momentum. A bitmap with one bit for each block
 of the model says which blocks are offered. The decoder infers the bits per parameter from the length of the symbols.

@@ -1,7 +1,6 @@
 """Encodes projections of weight matrices on a few directions, which nodes average (rule/low_rank.py).
 
-The projections are prepended to the two messages with which nodes average their parameters x, the *offer* and its
-*answer*:
+The projections are prepended to the offer and to its answer. x is the flat parameter vector:
 
     body      MARK, the projections' length as uint32, the projections, the codec's own body
     offer     HEADER, directions in 4 bits, projections of x in float32, projections of the momentum in 8 bits

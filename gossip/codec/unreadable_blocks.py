@@ -1,13 +1,9 @@
 """Finds blocks of the model that no peer can decode any more, and replaces them with a peer's values.
 
-In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. One node sends its
-compressed values in an *offer*, and the peer returns the resulting update in an *answer*. A block's *range* is the
-largest difference between two nodes' values at which one node can still decode the other's.
-
 While a node trains alone, a block can move further from the peers' values than the widest range that they accept. Every
-exchange of the block then fails. A single such block left one of 32 nodes at 23 % accuracy. A block counts as *lost*
-once LOST_AFTER_FAILURES different peers in a row have failed to decode it. The next offer then requests the peer's
-values, and the answer contains them in 8 bits.
+exchange of the block then fails, and a single such block can ruin the node's accuracy. A block counts as *lost* once
+LOST_AFTER_FAILURES different peers in a row have failed to decode it. The next offer then requests the peer's values,
+and the answer contains them in 8 bits.
 
 A successful exchange resets the block's count of failures, but the same peer cannot reset it twice in a row. Otherwise
 two nodes with the same diverged values would keep resetting each other's count.

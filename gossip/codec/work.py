@@ -1,7 +1,5 @@
 """Encodes a member's evidence for an audit: the losses of its latest steps, its parameters, and part of a gradient.
 
-In an *audit*, another machine checks that a member really made the training steps that it claims (training/audit.py).
-
 Parameters are sent with 24 of their 32 bits. That is a relative error of 1e-5, which hardly changes a gradient, and an
 audit of a million parameters takes 3.2 MB instead of 4.2.
 """

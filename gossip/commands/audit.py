@@ -1,8 +1,4 @@
-"""`gossip audit` checks whether members have performed the training steps that they claim.
-
-A member is one of the nodes that train a model together. A ticket is the secret invitation string that a node needs to
-join a run.
-"""
+"""`gossip audit` checks whether members have performed the training steps that they claim."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Starts a training node in the background (`gossip node --detach`), and stops a local node (`gossip stop`).
-
-A ticket is the secret invitation string that a node needs to join a run.
-"""
+"""Starts a training node in the background (`gossip node --detach`), and stops a local node (`gossip stop`)."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
 """`gossip data`: inspects a user's data, prepares them for training, and verifies a prepared data set.
 
-Preparing converts the data into shuffled files of fixed-size samples, called chunks. An experiment is the set of
-settings for a training run. A recipe describes a data set: its source, shape and classes.
+Preparing converts the data into shuffled chunks of fixed-size samples.
 """
 
 from __future__ import annotations

@@ -1,9 +1,6 @@
 """`gossip deploy` runs a swarm on cloud VMs, ssh hosts or a cluster.
 
 Each subcommand parses its options, calls one operation from gossip.deploy, and prints the result.
-
-A swarm is the group of nodes (its members) that train one model together. A run's owner is whoever holds the private
-key that signs commands such as pause and stop.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""`gossip directory` serves a list of runs that anybody can join, to browsers and to `gossip volunteer`.
-
-The list is called a directory, and each run in it is an entry. A meeting point is a publicly reachable host that
-connects nodes behind NAT routers.
-"""
+"""`gossip directory` serves a list of runs that anybody can join, to browsers and to `gossip volunteer`."""
 
 from __future__ import annotations
 

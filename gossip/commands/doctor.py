@@ -1,8 +1,4 @@
-"""`gossip doctor`: checks whether this machine and its network can run a node, and prints the findings.
-
-A node is one training process. A swarm is the group of nodes (its members) that train one model together. A ticket is
-the secret invitation string that a node needs to join a run.
-"""
+"""`gossip doctor`: checks whether this machine and its network can run a node, and prints the findings."""
 
 from __future__ import annotations
 

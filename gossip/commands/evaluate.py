@@ -1,7 +1,4 @@
-"""`gossip eval` and `gossip predict`: a model's held-out accuracy and confusion matrix, and its class for an image.
-
-A recipe describes a data set: its source, shape and classes.
-"""
+"""`gossip eval` and `gossip predict`: a model's held-out accuracy and confusion matrix, and its class for an image."""
 
 from __future__ import annotations
 

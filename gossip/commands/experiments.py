@@ -1,7 +1,6 @@
 """Resolves a command's SPEC|DATA argument and --backbone option to an experiment.
 
-An experiment holds the settings of a training run. The argument is either an experiment file (SPEC) or a path to the
-user's data (DATA). A backbone is a frozen, pretrained network that turns photos into features.
+The argument is either an experiment file (SPEC) or a path to the user's data (DATA).
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Finds the samples on which `gossip eval` evaluates a model, from its run, --recipe and --data-dir.
 
-A recipe describes a data set: its source, shape and classes. In some runs, each participant ("member") trains on its
-own private data and holds out a part of that data for testing.
+In some runs, each member trains on its own private data and holds out a part of that data for testing.
 """
 
 from __future__ import annotations

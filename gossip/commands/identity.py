@@ -1,7 +1,4 @@
-"""`gossip identity` shows or restores the user's recovery phrase, and sets their display name.
-
-A swarm is the group of nodes (its members) that train one model together. Each member is identified by a public key.
-"""
+"""`gossip identity` shows or restores the user's recovery phrase, and sets their display name."""
 
 from __future__ import annotations
 

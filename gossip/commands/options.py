@@ -1,8 +1,4 @@
-"""Helpers shared by commands: option declarations and parsers, a listening socket, and kernel compilation.
-
-A ticket is the secret invitation string that a node needs to join a run. A meeting point is a publicly reachable host
-that connects nodes behind NAT routers.
-"""
+"""Helpers shared by commands: option declarations and parsers, a listening socket, and kernel compilation."""
 
 from __future__ import annotations
 

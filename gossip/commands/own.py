@@ -1,8 +1,4 @@
-"""Options and prompts of `gossip node DATA`, for swarms whose members train on their own data.
-
-A swarm is the group of nodes (its members) that train one model together. With differential privacy, a member trains on
-a "release": synthetic samples generated from noised statistics of its data.
-"""
+"""Options and prompts of `gossip node DATA`, for swarms whose members train on their own data."""
 
 from __future__ import annotations
 

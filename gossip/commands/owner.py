@@ -1,9 +1,4 @@
-"""The owner's commands to a running swarm: `gossip pause`, `resume`, `stop`, `set`, `ban`; and `gossip owner-key`.
-
-A swarm is the group of nodes (its members) that train one model together. A run's owner is whoever holds the private
-key that signs commands such as pause and stop. A ticket is the secret invitation string that a node needs to join a
-run.
-"""
+"""The owner's commands to a running swarm: `gossip pause`, `resume`, `stop`, `set`, `ban`; and `gossip owner-key`."""
 
 from __future__ import annotations
 
@@ -133,8 +128,6 @@ def ban(where: str, member: str, key_file: Path | None) -> None:
     that this command prints.
 
     If the person runs several nodes, ban each one: nodes that joined before the ban remain members.
-
-    Members older than version 0.3.0 ignore bans.
 
     Example: gossip ban runs/mnist-mlp 3f9a01c2
     """

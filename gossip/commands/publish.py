@@ -1,8 +1,4 @@
-"""`gossip publish` lists an active run in directories, where volunteers can find and join it.
-
-A directory is a public listing of training runs that anybody can join. It holds one entry per run, signed by the run's
-owner. A ticket is the secret invitation string that a node needs to join a run.
-"""
+"""`gossip publish` lists an active run in directories, where volunteers can find and join it."""
 
 from __future__ import annotations
 

@@ -26,8 +26,6 @@ def rollback(run: str, to: str, yes: bool, key_file: Path | None) -> None:
     Use it after a faulty or malicious member has damaged the model, and ban that member first. RUN is the folder of a
     run on this machine. If RUN has no checkpoint from before TIME, the available checkpoints are listed.
 
-    Members older than version 0.3.0 ignore a rollback, so stop them first.
-
     Example: gossip rollback runs/mnist-mlp --to "20 min ago"
     """
     from gossip.live.find_swarm import find_swarm

@@ -1,8 +1,4 @@
-"""`gossip simulate`: runs an experiment on simulated machines, or random trials that test gossip itself.
-
-A swarm is the group of nodes (its members) that train one model together. In an exchange, two nodes average part of
-their weights.
-"""
+"""`gossip simulate`: runs an experiment on simulated machines, or random trials that test gossip itself."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""`gossip status` shows the state of the whole swarm, as known to the first member that answers.
-
-A swarm is the group of nodes (its members) that train one model together. A ticket is the secret invitation string that
-a node needs to join a run.
-"""
+"""`gossip status` shows the state of the whole swarm, as known to the first member that answers."""
 
 from __future__ import annotations
 

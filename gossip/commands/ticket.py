@@ -1,4 +1,4 @@
-"""`gossip ticket`: creates a ticket, the secret invitation string that other nodes need to join a run."""
+"""`gossip ticket`: creates a ticket, with which other nodes can join a run."""
 
 from __future__ import annotations
 

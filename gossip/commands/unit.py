@@ -1,7 +1,4 @@
-"""`gossip unit`: makes a systemd user unit that keeps a node running.
-
-A node is one training process. A ticket is the secret invitation string that a node needs to join a run.
-"""
+"""`gossip unit`: makes a systemd user unit that keeps a node running."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""`gossip volunteer`: donates this machine's spare compute to other people's training runs.
-
-A ticket is the secret invitation string that a node needs to join a run.
-"""
+"""`gossip volunteer`: donates this machine's spare compute to other people's training runs."""
 
 from __future__ import annotations
 

@@ -3,8 +3,6 @@
 The trainer never waits for the disk or the network. It trains on a *round*, a few chunks that are shuffled together,
 while the chunks of the next round are prefetched. If the prefetch is late, the trainer repeats the current round (data
 echoing, Choi et al. 2019, arXiv:1907.05550).
-
-A chunk is one file of preprocessed samples, and the manifest lists all chunks of a data set.
 """
 
 from __future__ import annotations

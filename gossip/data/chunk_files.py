@@ -1,8 +1,7 @@
 """Finds, reads, receives and deletes the local chunk files of one data set.
 
-A chunk is one file of preprocessed samples, and the manifest lists all chunks of a data set. Chunks are searched for in
-the manifest's folder and in the cache, and new chunks are written to the cache. A chunk's SHA-256 is verified when it
-is received or first read, so damaged content is never returned.
+Chunks are searched for in the manifest's folder and in the cache, and new chunks are written to the cache. A chunk's
+SHA-256 is verified when it is received or first read, so damaged content is never returned.
 
 Methods may be called from any thread, but two threads must not work on the same chunk at the same time.
 """

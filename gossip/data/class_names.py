@@ -1,9 +1,9 @@
 """Matches a user's labels to existing class names: Cat, cats and "cat " are one class, but CD4+ and CD4- are two.
 
-A swarm is a set of machines, called members, that train one model together. Each member names its own folders and
-labels, so these names must be matched to the swarm's classes. Names that differ in case, spaces or accents match. Names
-that differ in a symbol, a number or a negation are different classes. The user is asked about any other similar names.
-A class is suggested only if the difference looks like a typo, because opposites often share most of their letters.
+Each member names its own folders and labels, so these names must be matched to the swarm's classes. Names that differ
+in case, spaces or accents match. Names that differ in a symbol, a number or a negation are different classes. The user
+is asked about any other similar names. A class is suggested only if the difference looks like a typo, because opposites
+often share most of their letters.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ A recipe has only metadata: names, shapes, classes, hashes and URLs. This module
 `gossip` command reads a recipe. A node that joins a run receives the recipe from a peer as JSON, within the
 experiment's settings. All limits are therefore declared in the types, so that a received recipe is validated like a
 local file.
-
-A member is one participant in a run. A backbone is a frozen pretrained network that turns photos into features.
 """
 
 from __future__ import annotations

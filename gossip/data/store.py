@@ -1,14 +1,11 @@
 """Loads a data set: finds its files, downloads missing files, or generates the images.
 
-A recipe is the description of a data set: its shape, classes and files. All data from disk or the network is checked
-against the recipe's sizes and hashes before it is used. Nothing is ever unpickled.
+All data from disk or the network is checked against the recipe's sizes and hashes before it is used. Nothing is ever
+unpickled.
 
 The search order is `data_dir`, $GOSSIP_DATA, the cache, and the temporary folder that replaces an unwritable cache. In
 each of these folders, the subfolder with the recipe's name is searched too. If no file has the expected name, files
 with other names are compared by size and hash.
-
-A swarm is a set of machines, called members, that train one model together. A chunk is one file of preprocessed
-samples, and the manifest lists all chunks of a data set.
 """
 
 from __future__ import annotations

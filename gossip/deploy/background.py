@@ -1,9 +1,8 @@
-"""Starts a node (one training process) in the background, finds it again later, and stops it.
+"""Starts a node in the background, finds it again later, and stops it.
 
 The node is an ordinary `gossip node` process in a new session. Its output goes to a temporary file until the node has
 created its run folder RUN, and then to RUN/node.log. The node reports its start-up to the parent process through a
-pipe. The report includes a ticket: the secret text with which other nodes can join. Later commands find the process
-through RUN/node.pid (pidfile.py).
+pipe. The report includes a ticket. Later commands find the process through RUN/node.pid (pidfile.py).
 """
 
 from __future__ import annotations

@@ -31,7 +31,7 @@ from gossip.spec import Experiment
 
 LIBZMQ_MIN = (4, 3, 5)
 PYTHON_MIN = (3, 11)
-BASE_MEMORY_BYTES = 250e6  # memory of a node with a small model: 160 to 220 MB were measured
+BASE_MEMORY_BYTES = 250e6  # memory of a node with a small model: 160 to 220 MB
 # A running backbone (a frozen, pretrained feature extractor) needs about this many times the size of its weights: for
 # the weights file, for a copy rearranged for the kernels, and for the activations.
 BACKBONE_MEMORY_FACTOR = 3

@@ -1,8 +1,8 @@
-"""Runs a swarm (nodes that train one model together) on this machine, with one `gossip node` process per node.
+"""Runs a swarm on this machine, with one `gossip node` process per node.
 
 The launcher starts the processes, reads their events, and combines their results. It makes no training decisions. The
-first node issues a ticket, the secret text with which the other nodes join. If the launcher exits, the nodes leave the
-swarm gracefully and exit too. If the launcher kills a node, the other nodes have to detect the failure themselves.
+first node issues the ticket with which the other nodes join. If the launcher exits, the nodes leave the swarm
+gracefully and exit too. If the launcher kills a node, the other nodes have to detect the failure themselves.
 """
 
 from __future__ import annotations

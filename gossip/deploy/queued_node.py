@@ -1,10 +1,9 @@
-"""Runs one node (a training process) as a Slurm or PBS job.
+"""Runs one node as a Slurm or PBS job.
 
-The job script starts this module and passes it a `QueuedSwarm` as one line of JSON. The oldest running job creates
-("founds") the swarm, the group of nodes that train together, unless the swarm already exists outside the cluster. The
-other jobs join with a ticket, which holds members' addresses and a permit. When the job reaches its time limit or is
-preempted, the node leaves the swarm and saves a checkpoint, and the job is requeued. The node later resumes with the
-same identity key.
+The job script starts this module and passes it a `QueuedSwarm` as one line of JSON. The oldest running job founds the
+swarm, unless the swarm already exists outside the cluster. The other jobs join with a ticket. When the job reaches its
+time limit or is preempted, the node leaves the swarm and saves a checkpoint, and the job is requeued. The node later
+resumes with the same identity key.
 """
 
 from __future__ import annotations

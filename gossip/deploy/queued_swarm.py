@@ -2,9 +2,6 @@
 
 All jobs share one secret. From it they derive the swarm's key and each node's key pair, so every job knows the others'
 public keys. Addresses come from the batch system and, if the jobs share a file system, from their run folders.
-
-Each job runs one node of the swarm, the group of nodes that train together. A node joins with a ticket, which holds a
-permit and the addresses of some members ("seeds").
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """The swarm owner's Ed25519 key pair, which signs commands and entries in public directories of runs.
 
-A swarm is the group of nodes that train one model, and its spec is the experiment's settings. The spec holds the public
-key. The holder of the private key can pause, resume and stop the run, and change its learning rate and length, on all
-nodes and from anywhere. Every node checks the signature by itself. No node needs the private key, so it can be kept
-offline. Callers choose the file paths and do the networking.
+The experiment holds the public key. The holder of the private key can pause, resume and stop the run, and change its
+learning rate and length, on all nodes and from anywhere. Every node checks the signature by itself. No node needs the
+private key, so it can be kept offline. Callers choose the file paths and do the networking.
 """
 
 from __future__ import annotations

@@ -1,7 +1,5 @@
 """Stores a user's identity, and derives the keys of that user's nodes from it.
 
-A swarm is the group of nodes (its members) that train one model together.
-
 Every node needs its own key, because two running nodes with the same key evict each other from the swarm. So a key is
 derived from the identity, the swarm, and a number: 0 for the user's first node in that swarm, 1 for the second. If the
 disk is lost and the identity restored, numbering restarts at 0, so the first node gets the same key as before. Nobody

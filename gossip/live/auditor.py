@@ -1,7 +1,7 @@
 """Downloads evidence of members' training work, without joining their swarm. `gossip.training.audit` verifies it.
 
-An audit checks that a member really made the training steps that it claims. A member behind NAT is reached by hole
-punching, after an introducer (a member connected to both sides) has told each side the other's address.
+A member behind NAT is reached by hole punching, after an introducer (a member connected to both sides) has told each
+side the other's address.
 """
 
 from __future__ import annotations

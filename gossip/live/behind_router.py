@@ -1,8 +1,7 @@
 """Makes a node behind a NAT router reachable, by registering at meeting points and asking the router for a port.
 
-A meeting point is a public rendezvous and relay server. Failures are fatal only for the node that founds a swarm,
-because it would print a ticket (an invitation with its address) that nobody can use. Any other node can still dial out
-to the members, so it continues.
+Failures are fatal only for the node that founds a swarm, because it would print a ticket that nobody can use. Any other
+node can still dial out to the members, so it continues.
 """
 
 from __future__ import annotations

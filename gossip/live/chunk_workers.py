@@ -1,8 +1,8 @@
 """Reads, writes and downloads data set chunks for the engine: one thread for disk access, and one per download.
 
-A chunk is one file of samples, and a piece is the part of a chunk that fits into one message. The engine drives the
-node's protocol. It requests each operation with an `Effect` object, and receives the result as an event. A
-`ChunkChecked` event reports that a chunk has arrived or, if it carries an error message, that the chunk is unavailable.
+The engine drives the node's protocol. It requests each operation with an `Effect` object, and receives the result as an
+event. A `ChunkChecked` event reports that a chunk has arrived or, if it carries an error message, that the chunk is
+unavailable.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Finds a swarm's members from a command-line argument: a run's folder, a member's address, a ticket, or nothing.
 
-A ticket is an invitation string. It holds some members' addresses and a permit, which is an expiring credential derived
-from the swarm's secret key. That key is replaced whenever a member is banned.
+A ticket's permit is derived from the swarm's secret key, which is replaced whenever a member is banned.
 """
 
 from __future__ import annotations

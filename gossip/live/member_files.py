@@ -1,7 +1,4 @@
-"""Downloads the first data set files from other members, which a joining node needs before it can train.
-
-A data set consists of chunks (files of samples) and a manifest that lists them.
-"""
+"""Downloads the first data set files from other members, which a joining node needs before it can train."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
 """Runs one training node from start to end: sets up its keys, links, data and trainer, and saves its results.
 
-Members train either on a common data set, or each on its own local data (`options.own`, `OwnData`). A ticket is the
-invitation string with which a node joins. The launcher is the parent process that starts several nodes on one machine,
-and the core is the protocol's state machine.
+Members train either on a common data set, or each on its own local data (`options.own`, `OwnData`). The launcher is the
+parent process that starts several nodes on one machine, and the core is the protocol's state machine.
 """
 
 from __future__ import annotations

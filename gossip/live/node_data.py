@@ -1,8 +1,7 @@
 """Opens the data set of a live node, which is either loaded before training or arrives in chunks during it.
 
-A recipe describes a data set's source, shape and classes. A large data set consists of chunks (files of samples) and a
-manifest that lists them. If `recipe.is_own` is set, each member trains on its own local data instead. `Own` describes
-such data, and `in_form` converts them to the shape and classes of the swarm's recipe.
+If `recipe.is_own` is set, each member trains on its own local data instead. `Own` describes such data, and `in_form`
+converts them to the shape and classes of the swarm's recipe.
 """
 
 from __future__ import annotations

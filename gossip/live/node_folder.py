@@ -4,8 +4,7 @@ A run's folder holds the node's key, its checkpoints, and swarm.json, which has 
 the swarm. If the user names a folder, that run is resumed. Otherwise the node resumes the newest run under runs/ that
 matches the experiment, the ticket and the key, is not finished, and is not in use. This module opens no sockets.
 
-A ticket is the invitation string with which a node joins, and seeds are the members that it dials first. A node's
-incarnation number grows with each restart, so that peers can tell its new status from an outdated status.
+A node's incarnation number grows with each restart, so that peers can tell its new status from an outdated status.
 """
 
 from __future__ import annotations

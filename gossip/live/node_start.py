@@ -3,8 +3,7 @@
 `LiveNode` holds the start-up code that is shared by `gossip node` and users' own training loops. `open_transport`
 decides how a node reaches its peers. node_folder.py reads what an earlier start left in the run folder.
 
-A ticket is an invitation string that lists seeds, the members to dial first. A meeting point is a rendezvous server for
-nodes behind NAT. The incarnation number grows with each restart of a node.
+The incarnation number grows with each restart of a node.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Signs an owner's command, broadcasts it to a swarm, and reports which members have confirmed it.
 
-The owner is the user whose key may pause, stop or reconfigure a run. A ban replaces the swarm's shared secret key, and
-so invalidates all tickets (invitation strings) that were derived from it.
+A ban replaces the swarm's shared secret key, and so invalidates all tickets that were derived from it.
 """
 
 from __future__ import annotations

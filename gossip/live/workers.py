@@ -1,7 +1,7 @@
 """A node's three worker threads: for training, for encoding and decoding messages, and for writing to disk.
 
-The protocol engine requests work with `Effect` objects. One example is an exchange, in which two peers average a part
-of their models. Each effect is split into stages, and each stage runs on one thread.
+The protocol engine requests work with `Effect` objects. Each effect is split into stages, and each stage runs on one
+thread.
 
 The trainer's thread owns the parameters. Between two steps it runs the jobs in its mailbox (a queue). It blocks on the
 mailbox only while training is stopped or `train.steps_per_s` delays the next step. Exchange jobs can also run in the

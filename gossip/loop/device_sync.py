@@ -1,8 +1,8 @@
 """Applies peers' updates directly to the tensors of a model that is too large to copy (a "streamed" model).
 
-Peers average parts of their models in pairwise exchanges, each made of one request and one reply. Background threads
-encode and decode these messages, but do not access the tensors. They queue each read or write as a job, which the
-training loop's thread runs between two optimizer steps. An exchange therefore waits until the current step has ended.
+Background threads encode and decode offers and answers, but do not access the tensors. They queue each read or write as
+a job, which the training loop's thread runs between two optimizer steps. An exchange therefore waits until the current
+step has ended.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Downloads the complete models of several members of the swarm, in order to average them.
 
-A model is sent in fragments, one for each message. Requests use the existing connection (link) to a member. If there is
-none, the member is dialed, and is skipped if it cannot be reached.
+Requests use the existing link to a member. If there is none, the member is dialed, and is skipped if it cannot be
+reached.
 
 A joining member downloads its first model differently, because it needs each fragment from only one peer. See
 protocol/newcomers/joining.py.

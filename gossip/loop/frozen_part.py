@@ -4,9 +4,9 @@ The members of a swarm average one flat vector of their trained parameters. The 
 it. The swarm's settings describe the layout at the start of the run, and never change.
 
 A member that unfreezes parameters restarts its networking threads with a longer vector. It lists the added tensors in
-its status, the record that it publishes to its peers. Each peer adopts the new layout at its next step, even if it does
-not train these parameters yet. Message headers identify the layout, so vectors with different layouts are never
-averaged. Parameters that are frozen again stay in the vector.
+its status. Each peer adopts the new layout at its next step, even if it does not train these parameters yet. Message
+headers identify the layout, so vectors with different layouts are never averaged. Parameters that are frozen again stay
+in the vector.
 
 Frozen values are compared by a digest (an exact hash), or by a sketch (random projections, which tolerate rounding).
 """

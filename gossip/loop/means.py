@@ -7,9 +7,6 @@ averaged. It keeps serving downloads until all peers have published their hashes
 bytes arrive.
 
 Slow operations are generators that yield the seconds to wait, so the simulator can run them in virtual time.
-
-A fragment is the part of a model that one message of a download carries. A status is the small record of its state that
-each member publishes to its peers.
 """
 
 from __future__ import annotations

@@ -1,10 +1,5 @@
 """Defines `LoopMember`, through which a user's training loop takes part in a swarm.
 
-A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. A
-member's node is its networking part, which runs on background threads beside the user's training loop. A ticket is the
-secret string with which a process joins a swarm. A fragment is the part of a model that one message of a download
-carries. A streamed model is too large to keep a CPU copy of, so peers' updates are written directly to its tensors.
-
 A model's layout says which of its tensors are averaged. Its fingerprint summarises the settings and frozen weights that
 must be equal on all members.
 """

@@ -1,9 +1,6 @@
 """Lets the training loop's thread download peers' models over connections that belong to the networking thread.
 
-The networking thread runs the node, whose connections to peers are called links. A peer behind a NAT router cannot be
-dialed, so an existing link may be the only way to reach it.
-
-A fragment is the part of a model that one message of a download carries.
+A peer behind a NAT router cannot be dialed, so an existing link may be the only way to reach it.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """Keeps a float32 copy of the user's tensors in CPU memory, to which peers' updates can be added at any time.
 
-A sync adds the copy's changes to the tensors, and copies the sums back. It works on one bucket, a contiguous range of
-the flattened tensors, at a time. On a GPU, these transfers overlap with the loop's next steps. The copy may therefore
-be a few steps old. This is harmless: when two peers average (an exchange), one adds an update and the other subtracts
-the same update, so the sum of their models is preserved.
+A sync adds the copy's changes to the tensors, and copies the sums back. It works on one bucket at a time. On a GPU,
+these transfers overlap with the loop's next steps. The copy may therefore be a few steps old. This is harmless: in an
+exchange, one partner adds an update and the other subtracts the same update, so the sum of their models is preserved.
 """
 
 from __future__ import annotations

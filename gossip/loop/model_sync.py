@@ -4,9 +4,7 @@ Syncs run on the training loop's thread, and never wait for the network. They ha
 loop's time. One sync is required in each period, the number of steps between two exchanges. Extra syncs use the
 remaining budget, so that peers' updates reach the model sooner.
 
-In an exchange, two members of the swarm average a part of their models. The update rule is the algorithm that decides
-which parameters are averaged, and how far they move. It is applied to `x`. The trainer's thread is the background
-thread that reports the loop's steps.
+The update rule is applied to `x`. The trainer's thread is the background thread that reports the loop's steps.
 """
 
 from __future__ import annotations
@@ -162,8 +160,8 @@ class ModelSync(LoopSteps):
         """Block the user's next step. Called on the trainer's thread with the lock, which is released for a last sync.
 
         The averaging at the end of the run starts from x, so x must be a consistent snapshot. An ordinary sync is
-        spread over many steps, and leaves some parts of x older than others. Without the last sync, three members ended
-        at 51 to 64 % accuracy, although the exact mean of their models had 84 %.
+        spread over many steps, and leaves some parts of x older than others. The average of such mixed snapshots can be
+        far less accurate than the mean of the members' models.
         """
         if self.steps > self._completed_sync_start_step and self.may_step.is_set() and not self._has_left:
             self._last_sync_requested = True

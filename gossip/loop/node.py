@@ -1,9 +1,6 @@
 """Runs a node on a background thread beside the user's training loop.
 
-The node is the networking part of a swarm's member: it connects to peers, and averages the model with them. Its
-connections are called links, and the connected peers are its neighbours. A ticket is the secret string with which a
-process joins a swarm. It lists the addresses of some members, the seeds. A status is the small record of its state that
-each member publishes to its peers. A model's layout says which tensors are averaged.
+A model's layout says which tensors are averaged.
 """
 
 from __future__ import annotations

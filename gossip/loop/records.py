@@ -1,8 +1,4 @@
-"""Converts members' statuses to plain dicts, with the keys that `gossip status --json` uses.
-
-A member is one participant of the swarm. A status is the small record of its state that each member publishes to its
-peers.
-"""
+"""Converts members' statuses to plain dicts, with the keys that `gossip status --json` uses."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
 """Finds the run folder of an unfinished run, so that a restarted loop rejoins the same swarm.
 
 A notebook cell or script that runs again keeps its identity as a member of the swarm. Peers find it at its old address,
-and tickets (the secret strings for joining) that contain this address stay valid. The run folder holds the member's
-keys and known peers, but no model.
+and tickets that contain this address stay valid. The run folder holds the member's keys and known peers, but no model.
 """
 
 from __future__ import annotations

@@ -4,11 +4,9 @@ No other thread touches the user's tensors through their library: a GPU's driver
 device and autocast belong to one thread. A subclass brings the exchanges' updates to the tensors: through a copy of the
 model (model_sync.py), or in place (device_sync.py).
 
-In an exchange, two members of the swarm average a part of their models. A sync applies the resulting updates to the
-tensors. A member's node is its networking part, which runs on background threads beside the user's training loop. One
-of these threads, the trainer's thread, reports the loop's steps to the node once per period of several steps. The
-replica carries out the local model's exchanges, and the store holds the replica's parameters. The update rule is the
-algorithm that decides which parameters are averaged, and how far they move.
+A sync applies the exchanges' updates to the tensors. The trainer's thread, one of the node's background threads,
+reports the loop's steps to the node once per period of several steps. The replica carries out the local model's
+exchanges, and the store holds the replica's parameters.
 """
 
 from __future__ import annotations

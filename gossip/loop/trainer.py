@@ -1,10 +1,6 @@
 """Presents a user's loop to the node as a trainer (training/interface.py), whatever the size of its model.
 
 The user's thread makes the steps, as steps.py describes. The trainer's thread reports them to the node.
-
-A member's node is its networking part, which runs on background threads beside the user's training loop. A newcomer is
-a joining member, which downloads the current model from other members, its donors. A streamed model is too large to
-keep a CPU copy of, so peers' updates are written directly to its tensors.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Describes a user's model to the swarm, independently of the library that trains it.
-
-The members of a swarm average their models as one flat vector, which is divided into blocks of 256 values. A streamed
-model is too large to keep a CPU copy of, so peers' updates are written directly to its tensors.
-"""
+"""Describes a user's model to the swarm, independently of the library that trains it."""
 
 from __future__ import annotations
 

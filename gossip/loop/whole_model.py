@@ -3,9 +3,7 @@
 Background threads serve the downloads. They read tensors in CPU memory directly. For tensors on a GPU, they read a copy
 that the training loop's thread (the user's thread) has made.
 
-A block is 256 consecutive values of the flattened model. In an exchange, two members of the swarm average a part of
-their models. Exchanges normally work on a CPU copy of the model, the mirror. A streamed model is too large to keep a
-CPU copy of, so peers' updates are written directly to its tensors.
+Exchanges normally work on a CPU copy of the model, the mirror.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """A parameter store backed by one NumPy vector: the built-in trainer's parameters, or a copy of a user's model.
 
-In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. A block's *drift* is how far
-it has moved since it was last averaged. A *survey* measures the drift of many blocks, so that the node can choose which
-blocks to offer to a peer.
+A *survey* measures the drift of many blocks, so that the node can choose which blocks to offer to a peer.
 
 All blocks are always in memory, so `open` costs nothing. The store also keeps `ref`, the value of each parameter after
 its last exchange, which takes 4 bytes per parameter.

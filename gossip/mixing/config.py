@@ -2,10 +2,9 @@
 
 Each node chooses its own thresholds; none is part of the wire format. `analysis/ablation.py` can vary any of them.
 
-An *update* is the change to this node's model from averaging with a peer. *Common samples* are a small set of samples
-that represents the data of all nodes. A *trial* measures the loss on the common samples with and without an update. A
-peer's *persistence* is the cosine between its latest update and the mean of its earlier updates. The *baseline* of a
-statistic is its typical value among the peers that this node has known longest.
+A *trial* measures the loss on the common samples with and without an update. A peer's *persistence* is the cosine
+between its latest update and the mean of its earlier updates. The *baseline* of a statistic is its typical value among
+the peers that this node has known longest.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The interface between `DeviceStore` and the library that holds a large model. See torch/device.py for PyTorch.
 
-The model is treated as one flat vector, divided into *blocks* of 256 values, with the trainable values first. Arguments
-and results are NumPy arrays, and no other data move between the CPU and the device. `blocks` arguments are ascending
-block indices, int32[n] with n > 0. Padding that belongs to no tensor reads as 0, and is never written.
+The model is treated as one flat vector, divided into blocks, with the trainable values first. Arguments and results are
+NumPy arrays, and no other data move between the CPU and the device. `blocks` arguments are ascending block indices,
+int32[n] with n > 0. Padding that belongs to no tensor reads as 0, and is never written.
 
 Only the thread of the user's loop calls these methods, between two of its steps.
 """

@@ -1,8 +1,5 @@
 """A parameter store for a large model that stays in the user's tensors, perhaps on a GPU, and is never fully copied.
 
-In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. A block's *drift* is how far
-it has moved since it was last averaged.
-
 `open` fetches the blocks of one exchange in a single transfer, and adds their changes to the tensors on exit. To
 estimate drift without a second copy of the model, the store keeps a 32-byte count sketch of each block as it was when
 last averaged. Before each offer to a peer, a *survey* measures the drift in the next slice of the model. The offer then

@@ -1,8 +1,7 @@
 """Protects frozen parameters from being changed when nodes average their models.
 
-Nodes exchange their parameters in *blocks* of 256 consecutive values. A block that is entirely frozen is never sent. A
-block may also hold the end of a frozen layer and the start of a trainable layer. Such a block is exchanged, and its
-frozen values are restored afterwards, whatever the peer has sent.
+A block that is entirely frozen is never sent. A block may also hold the end of a frozen layer and the start of a
+trainable layer. Such a block is exchanged, and its frozen values are restored afterwards, whatever the peer has sent.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Detects peers whose models are far from all other models, for swarms that have no shared samples to test them on.
 
-In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. The resulting update reveals
-the distance between the two models. Let m be the typical distance: the median over this node's peers. A peer is an
-outlier, and its updates are ignored, if
+An exchange's update reveals the distance between the two models. Let m be the typical distance: the median over this
+node's peers. A peer is an outlier, and its updates are ignored, if
 
     its distance > outlier_ratio * (the largest m of the run),   or
     its distance > unrelated_ratio * m, and it also exceeds the norm of our weights, as for an unrelated model.

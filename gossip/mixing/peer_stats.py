@@ -1,8 +1,7 @@
 """Running statistics of each peer's updates, and the baseline that trust.py compares peers with.
 
-An *update* is the change to this node's model from averaging some *blocks* (runs of 256 parameters) with a peer.
-*Common samples* are a small set of samples that represents the data of all nodes. A *trial* measures the loss on these
-samples with and without an update. A peer's *persistence* is how consistently its updates point in the same direction.
+A *trial* measures the loss on the common samples with and without an update. A peer's *persistence* is how consistently
+its updates point in the same direction.
 """
 
 from __future__ import annotations

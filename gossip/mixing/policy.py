@@ -1,10 +1,6 @@
 """Connects one node's training to the update rule (gossip/rule) and to the defence (trust.py, outliers.py).
 
-In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. A *replica* is the object
-that carries out the exchanges of one node's model. The *update rule* decides which blocks to offer, and adjusts the
-learning rate. The *defence* is the set of checks that reject harmful updates from peers. *Common samples* are a small
-set of samples that represents the data of all nodes. The *final averaging* follows the last training step, and gives
-all nodes the same model.
+A *replica* is the object that carries out the exchanges of one node's model.
 
 Every trainer uses `ExchangePolicy`, through its `Replica`. The defence checks each update first, and the rule
 receives only the part that the defence has accepted.

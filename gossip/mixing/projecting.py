@@ -1,9 +1,8 @@
 """Adds low-rank averaging (rule/low_rank.py) to a node's exchanges, and limits the resulting updates.
 
-In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. One node sends its
-compressed values in an *offer*, and the peer returns the resulting update in an *answer*. Both messages may also carry
-*projections* of whole weight matrices on a few directions, so that the matrices are averaged along these directions
-too. The *factors* of Adam's second moments are their row and column means. `x` is the flat parameter vector.
+An offer and its answer may also carry *projections* of whole weight matrices on a few directions, so that the matrices
+are averaged along these directions too. The *factors* of Adam's second moments are their row and column means. `x` is
+the flat parameter vector.
 """
 
 from __future__ import annotations

@@ -1,8 +1,5 @@
 """Chooses the region of a large model that a node averages with a peer next.
 
-A *block* is 256 consecutive values of the model's flat parameter vector. An *offer* is the message that sends some
-blocks to a peer. A block's *drift* is how far it has moved since it was last averaged.
-
 Scoring all blocks for each offer would take too long, and an offer can address only SLICE_BLOCKS consecutive blocks.
 Visiting the regions in turn would be wasteful, because some gain little from averaging: most rows of an embedding
 hardly move. So a region is drawn with a probability proportional to its total drift, weighted as in rule/candidates.py.

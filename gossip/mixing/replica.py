@@ -1,7 +1,7 @@
 """Averages one node's model with the models of its peers, one pair of nodes at a time.
 
-The model is a flat vector `x`, divided into *blocks* of 256 values. In an *exchange*, two nodes average ("mix") some
-blocks with two messages, an *offer* and an *answer*. They call these methods, from left to right:
+The model is a flat vector `x`. In an exchange, two nodes average ("mix") some of its blocks. They call these methods,
+from left to right:
 
     offerer     offer, encode_offer ──►                                         ──► decode_answer, apply
     responder                           decode_offer, respond, encode_answer
@@ -12,7 +12,7 @@ change. Before averaging a block, each node applies its outer momentum to the bl
 
 Three components take part. The *codec* compresses the messages and computes the update. The *defence* rejects some or
 all of a harmful update. The *update rule* observes the accepted part, and scores the blocks for the next offer by their
-*drift*: how far they have moved since they were last averaged. policy.py runs the defence and the rule.
+drift. policy.py runs the defence and the rule.
 
 A message may also carry *moments* (SGD's momentum or Adam's second moments) and low-rank projections of the weight
 matrices (projecting.py). A node uses them only if the defence has accepted the blocks of the same message. Each node

@@ -1,11 +1,11 @@
 """Corrects the running variances of batch normalisation layers while members average them.
 
 Each member measures the variance within its own samples. If two members' means differ by d, the variance of their
-pooled samples exceeds the average of their variances by (d / 2)^2. Averaging the models (an *exchange*) moves each mean
-by d / 2, so each member adds the square of that movement to its variance. Adding this term is called *widening*. It
-preserves the sum of variance + mean**2 over all members, so every member ends with the variance of the pooled samples.
-Without it, members with different classes would end with variances many times too small, and with a model that predicts
-one class for every sample.
+pooled samples exceeds the average of their variances by (d / 2)^2. An exchange moves each mean by d / 2, so each member
+adds the square of that movement to its variance. Adding this term is called *widening*. It preserves the sum of
+variance + mean**2 over all members, so every member ends with the variance of the pooled samples. Without it, members
+with different classes would end with variances many times too small, and with a model that predicts one class for every
+sample.
 
 Exact averaging can at most halve a variance. Rounding can lower it further, since the quantisation step may exceed a
 small variance. A single variance that is far too small ruins the predictions, so no exchange may lower a variance below

@@ -1,8 +1,6 @@
 """Statistics of a node's exchanges: the outcome of one exchange, and running totals.
 
-In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. One node sends its
-compressed values in an *offer*, and the peer returns the resulting update in an *answer*. A block that was averaged
-successfully is called *mixed*.
+A block that was averaged successfully is called *mixed*.
 """
 
 from __future__ import annotations

@@ -3,9 +3,6 @@
     ArrayStore     the whole model as a NumPy vector, which its trainer changes in place
     DeviceStore    a large model that stays in the user's tensors; only one message's blocks are copied out at a time
 
-In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. A block's *drift* is how far
-it has moved since it was last averaged.
-
 The caller first *opens* the blocks that it needs. Both stores then present these blocks as rows of the float32 vectors
 `x` and `ref`, so the same kernels work on either store. A store only provides access: `Replica` makes all decisions.
 """

@@ -1,7 +1,6 @@
 """Limits a peer's influence on our model, based on the measured effect of its updates and never on its claims.
 
-An *update* is the change to our parameter vector x from averaging some *blocks* (runs of 256 parameters) with a peer.
-*Common samples* are a small set of samples that represents the data of all nodes. Three rules apply:
+Three rules apply to an update of our parameter vector x:
 
 1. Trials. We measure the loss on common samples with and without a suspect update. If the update raises the loss, it
    is reverted, and its peer is ignored for a while, each time for longer. An update is suspect if its norm is far above

@@ -1,7 +1,4 @@
-"""The update that one exchange makes to a model.
-
-In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models.
-"""
+"""The update that one exchange makes to a model."""
 
 from __future__ import annotations
 

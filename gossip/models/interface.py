@@ -3,8 +3,7 @@
 `gossip.models.model` builds such models from layers. Any other class with these methods can be trained by the same
 node: tests/sim/test_custom_model.py has an example in thirty lines of NumPy.
 
-`FlatModel` is required, and the other protocols are optional capabilities. A swarm is the group of nodes that train one
-model together.
+`FlatModel` is required, and the other protocols are optional capabilities.
 """
 
 from __future__ import annotations

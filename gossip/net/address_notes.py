@@ -1,6 +1,6 @@
 """Warnings to the user about the addresses that a node on this machine advertises.
 
-A ticket is the invitation string with which other nodes join. It lists these addresses.
+The node's tickets list these addresses.
 """
 
 from __future__ import annotations

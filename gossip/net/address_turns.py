@@ -1,7 +1,7 @@
 """Dials a member at each of its addresses in turn. Used by code that polls a transport without an `Engine`.
 
 A member behind NAT lists its private addresses first, which fail from outside its network. It lists its meeting points
-(rendezvous servers) last.
+last.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Connects peers through meeting points (rendezvous servers), in both directions.
+"""Connects peers through meeting points, in both directions.
 
 In a call, a node asks the meeting point for a peer, and the meeting point tells each side the other's address (an
 introduction). Both sides then try TCP hole punching, and fall back to relaying through the meeting point. This module

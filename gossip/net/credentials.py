@@ -1,7 +1,7 @@
 """Chooses the permit (an expiring credential) with which a node authenticates to a peer.
 
-A joining node uses the permit in its ticket, the invitation that it was given. A member derives permits from the
-swarm's secret key. A ban replaces that key, so a peer that missed the ban may accept only an earlier key.
+A joining node uses the permit in its ticket. A member derives permits from the swarm's secret key. A ban replaces that
+key, so a peer that missed the ban may accept only an earlier key.
 """
 
 from __future__ import annotations

@@ -23,9 +23,9 @@ MESSAGE_COST_S = 100e-6
 FRAME_COST_S = 2e-6
 BYTE_COST_S = 3e-9
 LINK_COST_S = 2e-3  # CPU seconds to accept a connection and answer its first message
-# A key's budget in CPU seconds: the burst size, and the refill per second. In simulated healthy swarms of up to 40
-# nodes, no key used more than 0.011 s. The burst must also cover honest messages that are still in flight when we close
-# a link: up to 32 messages of 1 MiB, which cost 0.1 s.
+# A key's budget in CPU seconds: the burst size, and the refill per second. In a healthy swarm of up to 40 nodes, a key
+# uses about 0.01 s at most. The burst must also cover honest messages that are still in flight when we close a link: up
+# to 32 messages of 1 MiB, which cost 0.1 s.
 KEY_BURST_S = 0.25
 KEY_REFILL_RATE = 0.01
 # Charged to a key for each new link. This allows a burst of 50 links, then two per second. Healthy peers open two links
@@ -33,7 +33,8 @@ KEY_REFILL_RATE = 0.01
 KEY_LINK_COST_S = 5e-3
 # An address's budget, which allows a burst of 250 links, then five per second. A hundred nodes that start together
 # behind one address open about a hundred links to the node that they join, within the first minute. Unlike a key, an
-# address is not blocked for longer after each offence. With growing blocks, 500 nodes took seven minutes to join.
+# address is not blocked for longer after each offence. Otherwise hundreds of nodes behind one address would take
+# minutes to join.
 ADDRESS_BURST_S = 0.5
 ADDRESS_REFILL_RATE = 0.01
 BLOCKED_KEY_COST_S = 5e-3  # charged to an address for each connection with a blocked key

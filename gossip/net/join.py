@@ -1,10 +1,10 @@
 """Joins a swarm with a ticket: dials the members that it lists (the seeds) until one of them admits this node.
 
-A ticket is an invitation string, and may be all that a joining node has. The node sends a hello message, and the seed
-replies with a welcome that contains the swarm's secret key and, if needed, the experiment's settings. The protocol
-engine is created afterwards, so it can rely on having both.
+A ticket may be all that a joining node has. The node sends a hello message, and the seed replies with a welcome that
+contains the swarm's secret key and, if needed, the experiment's settings. The protocol engine is created afterwards, so
+it can rely on having both.
 
-A seed behind NAT is dialed through a meeting point (a rendezvous server).
+A seed behind NAT is dialed through a meeting point.
 """
 
 from __future__ import annotations

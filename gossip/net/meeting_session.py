@@ -1,4 +1,4 @@
-"""Keeps a node's control connection to a meeting point (rendezvous server), to receive calls and to call others.
+"""Keeps a node's control connection to a meeting point, to receive calls and to call others.
 
 A call is a request to be introduced to another node, that is, to exchange addresses with it.
 

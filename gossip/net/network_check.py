@@ -2,8 +2,7 @@
 
 Connects as client.py does, without becoming a member. Each result is a Finding; a failed check raises nothing.
 
-A ticket is an invitation string that lists members' addresses. A meeting point is a rendezvous server for nodes behind
-NAT. In a dial-back, a member tries to connect to this machine, to test whether it is reachable.
+In a dial-back, a member tries to connect to this machine, to test whether it is reachable.
 """
 
 from __future__ import annotations

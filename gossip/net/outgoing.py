@@ -1,8 +1,8 @@
 """Manages outgoing links and address probes, made by a direct dial, by TCP hole punching or through a meeting point.
 
 A direct dial and a hole punch to the same peer may run concurrently. The attempt that succeeds first cancels the other
-attempt, unless its TCP connection is already open. In that case the peer keeps the newer link. A meeting point is a
-rendezvous server, and a call is a request to it for a connection to a peer.
+attempt, unless its TCP connection is already open. In that case the peer keeps the newer link. A call is a request to a
+meeting point for a connection to a peer.
 
 All hole punches between two nodes use the same pair of ports. So the first punch keeps the ports, and a later punch in
 the opposite direction only waits for its result. Restarting the punch with the dialing and accepting sides swapped does

@@ -5,10 +5,10 @@ means of a permit, which is an expiring credential. The hello carries the permit
 the permit's key. The permit's key is in turn an HMAC made with the swarm key, the secret that all members share. So any
 member can verify a hello without asking other members.
 
-A joining node takes its permit from a ticket (an invitation string). A member creates a new permit for each hello, so
-both are verified in the same way. An expired ticket admits no new nodes, but nodes that joined with it stay members.
-The swarm key changes when the owner bans a member (protocol/run_state/swarm_keys.py). A permit made with an earlier key
-admits only members that were offline when the key changed.
+A joining node takes its permit from a ticket. A member creates a new permit for each hello, so both are verified in the
+same way. An expired ticket admits no new nodes, but nodes that joined with it stay members. The swarm key changes when
+the owner bans a member (protocol/run_state/swarm_keys.py). A permit made with an earlier key admits only members that
+were offline when the key changed.
 
 Both ends also send a greeting, which states their version, name and features. Versions up to 0.3.0 reject a hello or
 welcome with extra bytes, but accept any ZeroMQ routing id. So the dialer puts its greeting into its routing id, which

@@ -1,9 +1,9 @@
 """Lets all machines of a swarm use one shared secret instead of tickets: `gossip node --secret FILE`.
 
-A ticket is an invitation string that the first node prints. In containers and batch jobs, nobody is there to copy it to
-the other nodes. Instead, the swarm key, the owner's key and the first node's key pair are all derived from the secret,
-so every node knows the first node's public key in advance. If the first node loses its disk, it recreates the same
-swarm, and the other nodes reconnect to it.
+In containers and batch jobs, nobody is there to copy the first node's ticket to the other nodes. Instead, the swarm
+key, the owner's key and the first node's key pair are all derived from the secret, so every node knows the first node's
+public key in advance. If the first node loses its disk, it recreates the same swarm, and the other nodes reconnect to
+it.
 """
 
 from __future__ import annotations

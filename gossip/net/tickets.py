@@ -1,4 +1,4 @@
-"""Creates and parses tickets, the invitation strings with which a node joins a swarm.
+"""Creates and parses the tickets with which a node joins a swarm.
 
 A ticket holds a permit (an expiring credential derived from the swarm's secret key) and the seeds (the members to dial
 first). It is written in base32, which survives email, chat and dictation, with a checksum that detects damage.

@@ -1,11 +1,10 @@
 """Implements the engine's Transport interface over ZeroMQ: dial, hang up, send, and poll for events.
 
-A link is an encrypted connection to a peer. This module combines incoming links (incoming.py) and outgoing links
-(outgoing.py). Two nodes may dial each other simultaneously, and then have two links. The caller still sees only one
-LinkUp, when the first link opens, and one LinkDown, when the last link closes.
+This module combines incoming links (incoming.py) and outgoing links (outgoing.py). Two nodes may dial each other
+simultaneously, and then have two links. The caller still sees only one LinkUp, when the first link opens, and one
+LinkDown, when the last link closes.
 
-A permit is the expiring credential with which a node authenticates. A meeting point is a rendezvous server for nodes
-behind NAT.
+A permit is the expiring credential with which a node authenticates.
 
 The transport does not interpret frames. Unless a method says otherwise, call it only on the thread that created the
 transport.

@@ -1,8 +1,7 @@
 """Chooses the classifier head to save after training on photos with differential privacy.
 
-A swarm is a set of machines, called members, that train one model together. A private member publishes the noised sum
-of each class's feature vectors, encoded as synthetic samples. A nearest-class-mean head can be computed from these
-sums.
+A private member publishes the noised sum of each class's feature vectors, encoded as synthetic samples. A
+nearest-class-mean head can be computed from these sums.
 
 That head is more robust than the trained head, which any dishonest member can influence through its model updates.
 `pool_class_means` limits the weight of each member's sums. Prediction uses cosine similarity, so a forged mean captures

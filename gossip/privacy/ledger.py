@@ -1,11 +1,10 @@
 """Keeps the privacy ledger: an on-disk record of the privacy budget that this user has spent on each data set.
 
-A release is a set of differentially private synthetic samples made from real data. Making one spends privacy budget.
-The ledger stores each release with a fingerprint of the real data. A release can then be reused, and a second release
-of the same data is detected.
+Making a release spends privacy budget. The ledger stores each release with a fingerprint of the real data. A release
+can then be reused, and a second release of the same data is detected.
 
 The files are kept outside the cache, because users delete caches. They hold hashes of real samples, so they must be
-kept secret. A swarm is a set of machines, called members, that train one model together.
+kept secret.
 """
 
 from __future__ import annotations

@@ -1,11 +1,8 @@
 """Accounts for the privacy budget: reuses an earlier release of a member's data, or allows and records a new one.
 
-A release is a set of differentially private synthetic samples, made by synthesis.py. This module is the only path from
-real samples to anything that a private member sends.
+synthesis.py makes the releases. This module is the only path from real samples to anything that a private member sends.
 
-A swarm is a set of machines, called members, that train one model together. The ledger (ledger.py) records all earlier
-releases. A group is all samples of one patient or object. A schema states how the data are read: the classes, and each
-column's role, type and format.
+The ledger (ledger.py) records all earlier releases.
 """
 
 from __future__ import annotations

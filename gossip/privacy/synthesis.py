@@ -2,8 +2,7 @@
 
 Photos go through class_sums.py and tables through rows.py. The budget is checked and recorded by release.py.
 
-A `Source` is an opened data set: one `Item` (name, label, split) per sample, and a reader for the samples. A group is
-all samples of one patient or object. A backbone is a frozen pretrained network that turns photos into features.
+A `Source` is an opened data set: one `Item` (name, label, split) per sample, and a reader for the samples.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Submits, lists, signals and cancels jobs in a cluster's batch system, Slurm or PBS.
 
 This module runs on the login node and inside the jobs. SYSTEMS holds the differences between Slurm and PBS. All jobs of
-one training run share a job name, by which they are found again. Each job runs one gossip node (a training process),
-and carries that node's number. A machine of the cluster is always called a "login node" or a "compute node" here.
+one training run share a job name, by which they are found again. Each job runs one gossip node, and carries that node's
+number. A machine of the cluster is always called a "login node" or a "compute node" here.
 
 `gossip queue` also uses this module, with one job for each command (apps/queue/backends.py).
 """

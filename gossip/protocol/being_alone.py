@@ -1,7 +1,7 @@
 """Keeps a member without peers from overfitting the common model to its own data.
 
-The *common model* is the model that the members share by averaging in pairs (*exchanges*). With non-IID data, a few
-hundred steps without exchanges make a model forget the classes of the other members. There are three cases:
+The *common model* is the model that the members share through their exchanges. With non-IID data, a few hundred steps
+without exchanges make a model forget the classes of the other members. There are three cases:
 
 - A member with a private data set trains only while another member is online. It takes some seconds to notice that the
   last peer has crashed, so the member then reverts the steps that it has made since its last exchanges.

@@ -1,4 +1,4 @@
-"""Detects that a node is *cut off*: it has lost its connections (links) to all other members, who have not left.
+"""Detects that a node is *cut off*: it has lost its links to all other members, who have not left.
 
 A cut-off node cannot tell whether the other members have crashed or are still training. It stops counting them as
 reachable, but does not declare them dead. If it did, it would spread false reports about every member when it

@@ -2,11 +2,10 @@
 
 *Settling* is the final averaging of all members' models, after training. This module decides when a phase ends and
 which phase comes next. It also decides whether the node trains from its own *state* (parameters and momentum) or
-downloads the swarm's state from other members, the *donors*.
+downloads the swarm's state from donors.
 
-*Seeds* are the members that a node dials at startup, and a *ticket* is the secret with which it joins. The phase is
-published in the node's *status*, the record that it gossips to the swarm. Methods do no I/O. They return *effects*,
-such as messages to send, which the caller executes.
+The phase is published in the node's status. Methods do no I/O. They return *effects*, such as messages to send, which
+the caller executes.
 """
 
 from __future__ import annotations
@@ -280,9 +279,9 @@ class Lifecycle:
         """Switch between training and pausing as needed, or start the final averaging if the peers are done.
 
         A node that has just joined has only a provisional estimate of the run's progress. If that estimate says that
-        the run is over, a user's PyTorch loop pauses until the estimate is confirmed. Without the pause, a run with two
-        members made 25 % too many steps when the second member joined in the last seconds. The built-in trainer does
-        not pause, because it would then miss the final averaging.
+        the run is over, a user's PyTorch loop pauses until the estimate is confirmed. Without the pause, a member that
+        joins in the last seconds would train well beyond the run's length. The built-in trainer does not pause, because
+        it would then miss the final averaging.
         """
         if self.alone.have_others_ended or self._are_all_out_of_steps():
             self.progress.end_with_peers(now)

@@ -3,11 +3,8 @@
 An *effect* is a request, such as a message to send, that the engine executes. This module mostly routes events to
 components (membership, links, exchanges, lifecycle and so on), each of which can be read and tested alone.
 
-A *link* is a connection to a peer. In an *exchange*, two nodes average a part of their models: one node sends an
-*offer* with its values, and the other sends back an *answer*. The *final averaging* follows the last training step, and
-gives all members the same model. Its phase is called SETTLING. A *newcomer* is a node that downloads the swarm's model
-before it trains, and a *donor* is a member that serves the model to it, in *fragments* of one message each. The
-*progress estimate* (`progress.clock`) is this node's estimate of the run's total samples and elapsed time.
+SETTLING is the phase of the final averaging. The *progress estimate* (`progress.clock`) is this node's estimate of the
+run's total samples and elapsed time.
 """
 
 from __future__ import annotations

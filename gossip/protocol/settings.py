@@ -1,8 +1,4 @@
-"""Immutable settings of the protocol, for a whole run and for a single node.
-
-An *exchange* is one averaging of parameters between two nodes. The *final averaging* follows the last training step,
-and gives all members the same model.
-"""
+"""Immutable settings of the protocol, for a whole run and for a single node."""
 
 from __future__ import annotations
 

@@ -1,8 +1,6 @@
 """Weights the blocks of a model by how useful it is to average them with a given peer.
 
-A *block* is 256 consecutive values of the model's flat parameter vector. A block's *drift* is how far it has moved
-since it was last averaged. A node multiplies each block's drift by its weight, and sends the highest-scoring blocks to
-the peer in an *offer*.
+A node multiplies each block's drift by its weight, and sends the highest-scoring blocks to the peer in an offer.
 
 A difference d between two models raises the loss by about d^2 times the curvature, which is proportional to the
 gradient's mean square v. For a fixed amount of communication, the total loss is lowest if each block is averaged with a

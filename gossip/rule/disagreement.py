@@ -1,7 +1,6 @@
 """Measures how a member's model disagrees with its peers', from the updates that exchanges make to it.
 
-In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. An averaged block is called
-*mixed*.
+A block that an exchange has averaged is called *mixed*.
 
 Time is divided into windows. A window ends once it has enough steps and as many mixed blocks as the model has. With
 u_k the sum of all updates in window k, W its steps, and x_0 the model at the member's first step:

@@ -1,8 +1,5 @@
 """Averages every tensor along the few directions in which members drift apart fastest.
 
-In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. One node sends its
-compressed values in an *offer*, and the peer returns the resulting update in an *answer*.
-
 A layer's gradient is a sum of outer products with its inputs, so most of the difference between members lies in a few
 input directions. Models drift apart along these directions within a few steps, much faster than the blocks are
 exchanged. So an offer also carries each matrix's projections on these directions Q, as in PowerGossip (Vogels et al.

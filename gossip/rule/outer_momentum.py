@@ -1,7 +1,5 @@
 """Outer momentum without synchronous rounds: each block takes a momentum step just before it is averaged.
 
-In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models.
-
 The members' local steps have a common component, which is useful, and individual components, which drive the models
 apart. If members average rarely or are far apart, the update rule lowers their learning rate. Outer momentum, with
 coefficient mu, then amplifies the common component again. Each block x has an *anchor*, its value at its last exchange:

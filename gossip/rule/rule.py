@@ -1,8 +1,5 @@
 """The default update rule: pairwise averaging of a few blocks, and of every tensor in a few directions.
 
-In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. One node sends its
-compressed values in an *offer*, and the peer returns the resulting update in an *answer*.
-
 In the formulas below, x is one member's model, and `progress` is the completed fraction of the run. disagreement.py
 measures three quantities. The *period* tau is the number of steps in which the whole model is averaged once. The
 *spread* q is the size of the exchanges' updates, relative to how far the model has moved. The *persistence* rho is the
@@ -286,7 +283,7 @@ class Rule:
 
         With SGD and frequent averaging, r is proportional to the heterogeneity. Updates between IID members are noise:
         repeating them would increase the distance, which in turn would raise the momentum further. With Adam or rare
-        averaging, r is REPEATED_SHARE, the value with which the slow-link benchmarks were tuned.
+        averaging, r is REPEATED_SHARE.
         """
         if state.layout.is_adam:
             return REPEATED_SHARE

@@ -3,8 +3,7 @@
 It holds spec.toml, run.json (commit, machine, versions, the settings shared by all nodes, the result), events.jsonl,
 model.safetensors and accuracy.svg.
 
-spec.toml holds the run's settings (the experiment). The fields of run.json are called notes. A recipe describes a data
-set: its source, shape and classes. A swarm is the group of nodes that train one model together.
+spec.toml holds the run's settings (the experiment). The fields of run.json are called notes.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Converts the inputs of `predict` to backbone features.
 
-A backbone is a frozen, pretrained network that turns photos into feature vectors. The inputs may be image files, pixel
-arrays of any size, or precomputed features.
+The inputs may be image files, pixel arrays of any size, or precomputed features.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Loads evaluation data for a model with a backbone: the features of held-out photos, and their thumbnails.
 
-A backbone is a frozen, pretrained network that turns photos into feature vectors. A recipe describes a data set: its
-source, shape and classes. To prepare data means to convert them to the binary files that training reads.
+To prepare data means to convert them to the binary files that training reads.
 """
 
 from __future__ import annotations

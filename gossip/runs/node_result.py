@@ -1,8 +1,4 @@
-"""Builds a node's final result, which real and simulated nodes log in their `finished` event.
-
-A swarm is the group of nodes, called members, that train one model together. In an exchange, two members average some
-blocks (256 parameters each) of their models.
-"""
+"""Builds a node's final result, which real and simulated nodes log in their `finished` event."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Finds the classes for which the averaged model is much less accurate on one member's data than on the others'.
 
-Members are the nodes that train a model together, each on its own data. A member with few samples barely affects the
-overall accuracy, so it would otherwise not notice a problem such as swapped labels.
+A member with few samples barely affects the overall accuracy, so it would otherwise not notice a problem such as
+swapped labels.
 """
 
 from __future__ import annotations

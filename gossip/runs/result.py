@@ -1,6 +1,6 @@
 """Builds the result of a multi-node run: its metrics, its averaged model, and a single-node baseline.
 
-Survivors are the nodes that were still running at the end. A shard is the part of the data that one node trains on.
+Survivors are the nodes that were still running at the end.
 """
 
 from __future__ import annotations

@@ -1,8 +1,5 @@
 """Writes and reads swarm.json, which holds what a node needs to rejoin its swarm after a restart.
 
-A swarm is the group of nodes, called members, that train one model together. The owner holds the key that signs
-commands such as pause, stop and ban.
-
 The file contains the swarm's secret key. So it has mode 0600, and is never included in backups, logs or messages. It is
 written whenever the known members change, and before the node uses a new incarnation number (a counter that lets peers
 recognise its newest state). Restarting nodes read the file, and so do clients that send the owner's commands.
@@ -73,7 +70,7 @@ class SwarmFile(msgspec.Struct, frozen=True, kw_only=True):
     key: str  # this node's own public key
     address: str = ""  # where others dial this node; "" before it has listened, or if it only dials out
     incarnation: int = 0  # the last incarnation number used; the next start uses a higher number
-    seeds: tuple[Endpoint, ...] = ()  # the members listed in the ticket (invitation) that this node joined with
+    seeds: tuple[Endpoint, ...] = ()  # the members listed in the ticket that this node joined with
     history: KeyHistory = KeyHistory()  # since version 0.3.0
     members: tuple[Endpoint, ...] = ()  # up to ENDPOINTS_MAX members that were last known to be reachable
 

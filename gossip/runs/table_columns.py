@@ -1,7 +1,7 @@
 """Looks up how a table's columns were encoded as features, in the prepared data on this machine.
 
-To prepare data means to convert them to the binary files that training reads. A recipe describes a data set: its
-source, shape and classes. The manifest lists the prepared files and the table's columns.
+To prepare data means to convert them to the binary files that training reads. The manifest lists the prepared files and
+the table's columns.
 """
 
 from __future__ import annotations

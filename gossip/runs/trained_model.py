@@ -1,8 +1,4 @@
-"""Loads a trained model from a run folder or a model file, for prediction and evaluation.
-
-A backbone is a frozen, pretrained network that turns photos into feature vectors. A recipe describes a data set: its
-source, shape and classes.
-"""
+"""Loads a trained model from a run folder or a model file, for prediction and evaluation."""
 
 from __future__ import annotations
 

@@ -1,8 +1,6 @@
 """Simulates faulty or malicious (Byzantine) members, to measure their effect on the honest members' models.
 
-In an *exchange*, two nodes average a part of their models. One node sends its compressed values in an *offer*, and the
-peer returns the resulting update in an *answer*. A *replica* is the object that carries out the exchanges of one node's
-model.
+A *replica* is the object that carries out the exchanges of one node's model.
 
 A bad member runs the production code with one part replaced: its samples, its replica, or its rate of offers. It
 therefore stays within the protocol, as a modified client would. Attacks that falsify the model are in

@@ -1,8 +1,6 @@
 """Checks every exchange of a simulated swarm against the models of both nodes.
 
-In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. The *offerer* sends its
-values in an *offer*. The *responder* moves towards them, and returns that update in an *answer*, which the offerer
-subtracts. A node sees only its peer's messages, but this audit sees both models. It requires that
+The *offerer* and the *responder* see only each other's messages, but this audit sees both models. It requires that
 - an exchange is answered once, and its answer applied once;
 - the answer comes from the node that got the offer, and says by how much that node has really moved;
 - the two nodes' updates cancel up to rounding, except in undecodable blocks, which are replaced by the peer's values;

@@ -1,8 +1,6 @@
 """Simulated attackers that send false model values to their peers.
 
-In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. One node sends its
-compressed values in an *offer*, and the peer returns the resulting update in an *answer*. An answer's *levels* are the
-quantised update. Most attacks subclass `Replica`, which carries out a node's exchanges.
+An answer's *levels* are the quantised update. Most attacks subclass `Replica`, which carries out a node's exchanges.
 
 Every falsified message is valid in the protocol, and peers whose model is close to the attacker's can decode it. An
 attacker sees only its own model and the offers that it receives.

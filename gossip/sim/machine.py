@@ -1,8 +1,8 @@
 """Models a simulated node's machine: how long its work takes, and what its disk stores.
 
 A node's protocol logic sends commands (*effects*) to its *workers*, which train and encode. `IdleWorkers` computes
-nothing, for protocol tests that need only realistic durations and message sizes. In an *exchange*, two nodes average a
-part of their models. An exchange has three tasks: making the *offer*, answering it, and applying the *answer*.
+nothing, for protocol tests that need only realistic durations and message sizes. An exchange has three tasks: making
+the offer, answering it, and applying the answer.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ It runs an experiment under the given network conditions, and writes the same fi
 summary, a model and a plot. The nodes, their trainers, their codecs and their messages use the production code. Clocks,
 the network and the duration of computations are modelled.
 
-In an *exchange*, two nodes average a part of their models. *Bad members* are simulated attackers (bad_members.py).
+*Bad members* are simulated attackers (bad_members.py).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Workers that train a small model in place of a large model, while simulating the large model's network traffic.
 
-They use the real trainer and codecs on fewer *blocks* (runs of 256 parameters). Message sizes, the fraction of the
-model in a message, and the indices of *fragments* (the parts of a model download) are converted between the two models.
+They use the real trainer and codecs on fewer blocks. Message sizes, the fraction of the model in a message, and the
+indices of fragments are converted between the two models.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """A swarm in virtual time: the real Node and Engine, with a simulated clock, transport and workers.
 
-A *swarm* is the group of nodes, or *members*, that train one model together. The *owner* holds the key that signs
-commands such as pause, stop and ban. A *seed* node is a member through which a new node joins. A node's *incarnation*
-is a counter that grows with each restart, and its *ledger* counts its network traffic.
+A node's *incarnation* is a counter that grows with each restart, and its *ledger* counts its network traffic.
 
 The code under test is real. Only its surroundings are simulated: clock, network, durations. Invariants are checked
 after every event.

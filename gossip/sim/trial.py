@@ -4,13 +4,13 @@ One run of this test is a *trial*. Faults of every kind occur in random order, a
 Within 90 s of the last fault, the remaining nodes must know each other, train, and have models as close together as
 without faults.
 
-The *defence* is the set of checks that reject harmful updates from peers. It may keep models apart, because a node that
-has drifted far looks harmful to its peers. Such a trial is marked in its report, and must recover once the defence is
-switched off. If the nodes run users' training loops, the trial also stops the run and checks the final models.
+The defence may keep models apart, because a node that has drifted far looks harmful to its peers. Such a trial is
+marked in its report, and must recover once the defence is switched off. If the nodes run users' training loops, the
+trial also stops the run and checks the final models.
 
-protocol/invariants.py checks the invariants of a single node. exchange_audit.py checks each *exchange*, in which two
-nodes average parts of their models. This module checks the invariants that span time. tests/sim/test_trial.py injects
-five bugs, and each bug is caught within three trials.
+protocol/invariants.py checks the invariants of a single node. exchange_audit.py checks each exchange. This module
+checks the invariants that span time. tests/sim/test_trial.py injects five bugs, and each bug is caught within three
+trials.
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
 A node normally keeps a copy of the user's model, and averages that copy with its peers in *exchanges*. Synchronising
 the model with the copy takes no virtual time, so here it happens after every step. A real loop with short steps
-synchronises less often. A *streamed* model is too large to copy, so exchanges change its tensors directly between
-steps, as in a real run. A node that restarts gets a newly initialised model.
+synchronises less often. Exchanges change a streamed model's tensors directly between steps, as in a real run. A node
+that restarts gets a newly initialised model.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The workers of a simulated node: the real trainer and codecs, with modelled durations.
 
 Workers carry out the commands (*effects*) of a node's protocol logic. As in a real node, a request that arrives during
-a training step waits until the step ends. A simulated node has one core, so the CPU time of *exchanges* (averaging with
-peers) delays its next step.
+a training step waits until the step ends. A simulated node has one core, so the CPU time of exchanges delays its next
+step.
 """
 
 from __future__ import annotations

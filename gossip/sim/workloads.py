@@ -1,9 +1,7 @@
 """The workloads of simulated nodes: real training, training on a quadratic loss, or no computation.
 
 A workload creates each node's *workers*, which do its training and encoding, and returns the node's result at the end.
-It does not depend on the rest of the simulation. In an *exchange*, two nodes average some *blocks* (runs of 256
-parameters) of their models. One node sends its compressed values in an *offer*, and the peer returns the resulting
-update in an *answer*.
+It does not depend on the rest of the simulation.
 """
 
 from __future__ import annotations

@@ -2,9 +2,6 @@
 
 A node may be reachable at several addresses: they are separated by commas, the best first. This module handles text
 only; no name is looked up.
-
-A meeting point is a publicly reachable host that connects nodes behind routers. A ticket is the secret text with which
-a node joins a training run. It lists the addresses of some participating nodes, called members.
 """
 
 from __future__ import annotations

@@ -1,8 +1,5 @@
 """Validates and fills in the experiment settings model.backbone and model.backbone_sha256.
 
-A backbone is a frozen, pretrained network that turns photos into feature vectors. A recipe describes a data set: its
-source, shape and classes.
-
 If the recipe describes precomputed features, both settings are taken from the recipe. A node can therefore train on the
 features of a backbone that its version of gossip does not know. If the recipe describes images, the backbone is looked
 up in the built-in catalog, and `features.py` computes the features before the run.

@@ -1,8 +1,8 @@
 """Updates a saved experiment when the user's data folder or table has changed.
 
-An experiment holds the settings of a training run. It does not refer to the user's files directly, but to a prepared
-copy in the cache, which is converted to the binary format that training reads. The copy has a recipe, which describes
-its shape and classes, and an `Origin`, which records the files that it was made from.
+An experiment does not refer to the user's files directly, but to a prepared copy in the cache, which is converted to
+the binary format that training reads. The copy has a recipe, and an `Origin`, which records the files that it was made
+from.
 """
 
 from __future__ import annotations

@@ -3,9 +3,6 @@
 All nodes must agree on the settings outside `[node]`. These settings are serialised as JSON, called the canonical form.
 That form is hashed, and nodes with different hashes refuse each other. `[node]` holds the settings of one machine. An
 error in the file raises one SpecError, which names the file, the key, the value and what was expected.
-
-A swarm is the group of nodes that train one model together. A recipe describes a data set: its source, shape and
-classes. A backbone is a frozen, pretrained network that turns photos into feature vectors.
 """
 
 from __future__ import annotations

@@ -1,8 +1,5 @@
 """Computes the features for an experiment that combines an image data set with a backbone.
 
-A backbone is a frozen, pretrained network that turns photos into feature vectors. An experiment holds the settings of a
-training run.
-
 Loading an experiment does not compute its features, so callers must call `with_features` before training. Other
 machines download the features from this machine, because different CPUs do not produce bit-identical results.
 """

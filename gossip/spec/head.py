@@ -1,8 +1,8 @@
 """Default settings for a classification head on a frozen backbone: input scale, layers and hyperparameters.
 
 The head is logistic regression. It converges in a few hundred steps, even if the nodes have different classes, provided
-that the nodes average their models often enough. So the step rate is limited, and the nodes average in pairs (an
-exchange) as often as an upload budget allows. `python analysis/bench/pretrained.py` measures the result.
+that the nodes average their models often enough. So the step rate is limited, and the nodes exchange as often as an
+upload budget allows. `python analysis/bench/pretrained.py` measures the result.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ BATCH = 64
 STEPS_PER_S = 50.0  # without a limit, a node would finish before it has connected to its peers
 UPLOAD_BUDGET_BYTES = 2.6e6  # the bytes that a node may upload during STEPS steps
 BYTES_PER_PARAMETER = 0.8  # the traffic of one exchange, both directions together
-# Bounds on the number of steps between exchanges. The maximum applies even if it exceeds the upload budget: with an
-# exchange every 25 steps, ten nodes with MobileNetV3 and 102 classes lost 6 points of accuracy.
+# Bounds on the number of steps between exchanges. The maximum applies even if it exceeds the upload budget, because
+# rarer exchanges cost several points of accuracy when there are many nodes and classes.
 EVERY_STEPS_MIN, EVERY_STEPS_MAX = 2, 8
 # Each class receives 1 / classes of the gradient, so more classes need a higher learning rate and less weight decay.
 # With higher learning rates than these, the models of nodes that have one class each drift apart.

@@ -1,9 +1,9 @@
 """Prepares the data for swarms in which each member trains on local data that stay on its machine.
 
-A swarm is the group of nodes, called members, that train one model together. Members share only a description of the
-model's inputs, called the form: the classes, and either the image size and colours or a table's columns and scales. The
-form is stored as a `Recipe` (a data set description) whose format is "own", meaning that it lists no files. The first
-member's data define the form (`begin_with`). Every other member converts its data to it locally (`in_form`).
+Members share only a description of the model's inputs, called the form: the classes, and either the image size and
+colours or a table's columns and scales. The form is stored as a `Recipe` whose format is "own", meaning that it lists
+no files. The first member's data define the form (`begin_with`). Every other member converts its data to it locally
+(`in_form`).
 
 To prepare data means to convert them to the binary files that training reads. The class `Own` holds a member's own,
 local data.

@@ -1,9 +1,8 @@
 """Encodes a member's table with the swarm's columns, and reports the values that the encoding loses.
 
-A swarm is the group of nodes, called members, that train one model together. Each member has its own table. The first
-member's table defines the columns and ranges that all members use. They are listed in the swarm's recipe (its data set
-description), together with the categories of categorical columns. User messages call a category a "word". All members
-see the recipe, so this module also removes the categories that could identify a row.
+Each member has its own table. The first member's table defines the columns and ranges that all members use. They are
+listed in the swarm's recipe, together with the categories of categorical columns. User messages call a category a
+"word". All members see the recipe, so this module also removes the categories that could identify a row.
 """
 
 from __future__ import annotations
@@ -52,7 +51,7 @@ CLIPPED_SHARE_MIN = 0.05  # the fraction of rows that must be clearly outside
 MISMATCH_WARNING = "columns whose values differ from the swarm's, perhaps in their unit or category names"
 COLUMNS_BYTES_MAX = 40_000  # limits the features added for constant columns, so the recipe fits into the experiment
 # If a column was constant in the first member's table, at least one of its scaled features must span this range (max -
-# min) for the model to learn from it. In trials, a range of 0.16 was enough and 0.04 was not.
+# min) for the model to learn from it. A range of 0.16 is enough, and 0.04 is not.
 LEARNABLE_SPREAD_MIN = 0.1
 
 

@@ -3,8 +3,7 @@
 The suggestion is a starting point that learns something in minutes on a few cores, written as an experiment file that
 the user can keep and change.
 
-To prepare data means to convert them to the binary files that training reads. A recipe describes a data set: its
-source, shape and classes. A backbone is a frozen, pretrained network that turns photos into feature vectors.
+To prepare data means to convert them to the binary files that training reads.
 """
 
 from __future__ import annotations
@@ -50,8 +49,8 @@ SAMPLES_MIN, SAMPLES_MAX = 20_000, 2_000_000  # bounds on the samples that the w
 # Tables are often small, so they get a higher minimum. Training on this many rows takes about a second
 # (analysis/bench/tables.py).
 TABLE_SAMPLES_MIN = 100_000
-# A run on images trains on at least min(nodes * IMAGE_SAMPLES_PER_NODE_MIN, IMAGE_SAMPLES_MIN_CAP) samples. With half
-# as many samples and larger batches, nodes with different classes lost 7 points of accuracy, even with group
+# A run on images trains on at least min(nodes * IMAGE_SAMPLES_PER_NODE_MIN, IMAGE_SAMPLES_MIN_CAP) samples. With fewer
+# samples and larger batches, nodes with different classes lose several points of accuracy, even with group
 # normalisation (analysis/bench/pictures.py).
 IMAGE_SAMPLES_PER_NODE_MIN = 10_000
 IMAGE_SAMPLES_MIN_CAP = 100_000

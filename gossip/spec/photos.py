@@ -1,7 +1,4 @@
-"""Chooses a backbone for the user's photos, and wraps a data source so that it yields their features.
-
-A backbone is a frozen, pretrained network that turns photos into feature vectors.
-"""
+"""Chooses a backbone for the user's photos, and wraps a data source so that it yields their features."""
 
 from __future__ import annotations
 

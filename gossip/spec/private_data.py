@@ -1,11 +1,9 @@
 """Replaces a node's data with differentially private synthetic samples.
 
-A release consists of noised statistics of the real data and the synthetic samples generated from them. This module
-writes those samples as a separate prepared data set (the binary files that training reads), and the node trains only on
-that data set. A JSON file in the same folder records the privacy guarantee and the location of the real held-out
-samples. The real samples are read only to evaluate the finished model, and only the local user sees the result.
-
-A swarm is the group of nodes, called members, that train one model together.
+This module writes a release's synthetic samples as a separate prepared data set (the binary files that training reads),
+and the node trains only on that data set. A JSON file in the same folder records the privacy guarantee and the location
+of the real held-out samples. The real samples are read only to evaluate the finished model, and only the local user
+sees the result.
 """
 
 from __future__ import annotations

@@ -7,8 +7,8 @@ from gossip.spec.experiment import Experiment
 
 # Bits per parameter when the nodes average their models after the last step, if the model has running statistics (as in
 # batch normalisation). These statistics vary widely in magnitude, and each block of 256 values is quantized with a step
-# size set by its largest value. At 4 bits, four nodes with one or two classes each ended with running variances up to
-# 80 % apart, and some nodes misclassified an entire class.
+# size set by its largest value. At 4 bits, non-IID nodes would end with very different running variances, and some
+# would misclassify an entire class.
 FINAL_AVERAGING_BITS = 8
 
 

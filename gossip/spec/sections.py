@@ -2,8 +2,7 @@
 
 Rules that span several sections, and the texts of errors, are in gossip.spec.experiment. Each key's `description`
 completes the error message "expected ...". `make reference` builds the manual from these descriptions and the
-docstrings below. A swarm is the group of nodes, called members, that train one model together. In an exchange, two
-nodes average some blocks (256 parameters each) of their models. These keys precede all sections:
+docstrings below. These keys precede all sections:
 
 name: The name of the run and of its folder.
 seed: The random seed of the initial model, the shards and all other random choices.

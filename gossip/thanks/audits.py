@@ -1,7 +1,6 @@
 """Writes and reads audits.jsonl in a run's folder, which records the verdicts of `gossip audit`.
 
-An audit checks whether a member (a node, identified by its public key) really did the training that it claims. The
-verdict "sound" means that the member passed, and "unsound" that it failed.
+The verdict "sound" means that the member passed, and "unsound" that it failed.
 """
 
 from __future__ import annotations

@@ -1,7 +1,5 @@
 """Writes and reads thanks.json, which holds a node's report on its peers' work and the reports that they sent it.
 
-A swarm is the group of nodes (its members) that train one model together.
-
 Each member signs its report with an Ed25519 key derived from its node's key. A report arrives over an authenticated
 connection, so the receiving node knows which member the signing key belongs to. The signature covers the report, the
 run and the member. A report (`Thanks`) therefore cannot be changed later, or be reused for another run or member.

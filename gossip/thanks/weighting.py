@@ -1,11 +1,10 @@
 """Ranks the contributors to a run by the work that other nodes confirm.
 
-Each member (a node of the run) writes a report on how much work its peers did. A member is credited only from other
-members' reports. "Our nodes" are the user's own nodes, whose run folders are read. Each report is weighted by the
-number of exchanges (pairwise model averagings) that our nodes completed with its author. Our nodes together count as
-one reporter, whose weight equals the largest weight of any member. A member's credit is the lower weighted median of
-the reports: the largest amount that more than half of the total weight confirms. If our nodes never met a member, they
-count as reporting zero work for it.
+Each member writes a report on how much work its peers did. A member is credited only from other members' reports. "Our
+nodes" are the user's own nodes, whose run folders are read. Each report is weighted by the number of exchanges that our
+nodes completed with its author. Our nodes together count as one reporter, whose weight equals the largest weight of any
+member. A member's credit is the lower weighted median of the reports: the largest amount that more than half of the
+total weight confirms. If our nodes never met a member, they count as reporting zero work for it.
 
 Fake identities that confirm each other's work get no credit: our nodes have hardly exchanged with them, so their
 reports have almost no weight. A single liar cannot raise another member's credit either, because its weight never

@@ -12,8 +12,7 @@ with gossip.join(model, optimizer, "TICKET", steps=100_000) as swarm:  # omit th
             optimizer.zero_grad()
             swarm.log(loss=loss)
 
-A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. A
-ticket is the secret string with which a process joins a swarm. The first member reads it from `swarm.ticket`.
+The first member reads the ticket from `swarm.ticket`.
 """
 
 from __future__ import annotations

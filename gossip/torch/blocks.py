@@ -1,8 +1,7 @@
 """Maps blocks of the flattened model to positions in its tensors, and copies arrays to and from their devices.
 
-All tensors together form one flat vector, and a block is 256 consecutive values of that vector. An upload is a copy
-from the CPU to a device, and a download is a copy back. The indexing uses only operations that both CUDA and MPS
-support, and that do not make the CPU wait for a result.
+An upload is a copy from the CPU to a device, and a download is a copy back. The indexing uses only operations that both
+CUDA and MPS support, and that do not make the CPU wait for a result.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Saves and loads checkpoints: the model and optimizer in one file, and the member's identity in a second.
 
-A member is one participant of a swarm. With its saved identity it can rejoin without a ticket, the secret string that
-new members need.
+With its saved identity, a member can rejoin without a ticket.
 """
 
 from __future__ import annotations

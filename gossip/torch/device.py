@@ -3,8 +3,8 @@
 Only three operations run on the tensors' device: computing sketches, gathering blocks, and adding updates. `sketch` and
 `read` wait for one copy to the CPU from each device involved. `add` and `add_to_squares` are asynchronous.
 
-A block is 256 consecutive values of the flattened model. A block's sketch is a few sums of its values with random
-signs, from which changes of the block are estimated. "Squares" are Adam's second moments.
+A block's sketch is a few sums of its values with random signs, from which changes of the block are estimated. "Squares"
+are Adam's second moments.
 """
 
 from __future__ import annotations

@@ -6,10 +6,6 @@
 Such a trainer plans a number of steps, over which its learning rate decays. In a swarm, all members make these steps
 together. So the learning rate follows the swarm's progress, and each member trains on its shard (sharding.py).
 With Accelerate, pass the results of `accelerator.prepare` to `join`.
-
-A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. A
-ticket is the secret string with which a process joins a swarm. The swarm's progress is the completed fraction of the
-run, counted over the steps of all members.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Defines `join`, which makes a PyTorch model and its optimizer a member of a swarm.
-
-A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. A
-ticket is the secret string with which a process joins a swarm.
-"""
+"""Defines `join`, which makes a PyTorch model and its optimizer a member of a swarm."""
 
 from __future__ import annotations
 

@@ -1,8 +1,6 @@
 """The Lightning callback that `hooks.lightning_callback` creates. It is picklable, which ddp_spawn requires.
 
-A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. The
-swarm's progress is the completed fraction of the run, counted over the steps of all members. The callback advances the
-trainer's epochs and learning rate schedules to match that progress.
+The callback advances the trainer's epochs and learning rate schedules to match the swarm's progress.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """Shared by the Hugging Face and Lightning callbacks: manages the swarm, and advances learning rate schedules.
 
-A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. The
-swarm's progress is the completed fraction of the run, counted over the steps of all members. A trainer is "extended" if
-it was given more epochs than its user had configured, so that it trains until the run ends.
+A trainer is "extended" if it was given more epochs than its user had configured, so that it trains until the run ends.
 """
 
 from __future__ import annotations

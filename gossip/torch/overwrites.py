@@ -1,8 +1,6 @@
 """Detects changes to weights that do not come from gradients, by sampling each tensor.
 
 PyTorch's tensor version counters cannot detect these changes, because writes through `.data` do not increment them.
-
-A newcomer is a joining member, which downloads the swarm's current model before it trains.
 """
 
 from __future__ import annotations

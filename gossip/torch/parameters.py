@@ -1,9 +1,7 @@
 """Presents a PyTorch model's trained parameters and running statistics as the flat vector that members exchange.
 
-A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. A
-model's description lists the names and shapes of the exchanged tensors. Members compare frozen parameters by a digest
-(an exact hash), or by a sketch (random projections, which tolerate rounding). A streamed model is too large to keep a
-CPU copy of, so peers' updates are written directly to its tensors.
+A model's description lists the names and shapes of the exchanged tensors. Members compare frozen parameters by a digest
+(an exact hash), or by a sketch (random projections, which tolerate rounding).
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 If the members of a swarm hold different classes, a batch's statistics reveal which classes to expect. The network
 learns to rely on this information, which is missing in evaluation mode. A renormalised layer instead produces the
 output that normalising with the running statistics would give, and those are averaged over all members. Its gradients
-still pass through the batch's own statistics.
+still pass through the batch's own statistics, because training collapses if these are treated as constants.
 
 To renormalise a layer, its class is replaced by a subclass. Unlike a hook, this makes torch.compile recompile, and is
 not passed on to copies of the model. Until the next step, the layer reuses the running statistics of its first

@@ -1,4 +1,4 @@
-"""Divides a dataset among the members of a swarm, the processes that train one model together.
+"""Divides a dataset among the members of a swarm.
 
 Each member computes its own shard from the list of all members' public keys, so no coordination is needed.
 """

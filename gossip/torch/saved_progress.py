@@ -1,8 +1,7 @@
 """Keeps the swarm's progress in an optimizer's state_dict, so that every trainer's own checkpoint has it.
 
-The progress records how much of the swarm's training run is done. It is stored as an entry of the first parameter
-group, because `load_state_dict` restores such entries without any hook. So a checkpoint can be loaded before this
-process joins the swarm as a member.
+The progress is stored as an entry of the first parameter group, because `load_state_dict` restores such entries without
+any hook. So a checkpoint can be loaded before this process joins the swarm as a member.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 These are the configurations of Hugging Face models and PEFT adapters, the tokenizer, the hyperparameters of layers, and
 whatever the user passes as `same`. Settings that only affect loading, speed, regularisation or generation are left out.
 
-A swarm is a group of processes, its members, that train one model together by averaging parameters with each other.
 Averaging is only meaningful if the same weights compute the same function on every member.
 """
 

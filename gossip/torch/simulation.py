@@ -1,7 +1,4 @@
-"""Simulates a swarm of a user's own PyTorch loops in one process, in virtual time.
-
-A swarm is a group of processes, its members, that train one model together by averaging parameters with each other.
-"""
+"""Simulates a swarm of a user's own PyTorch loops in one process, in virtual time."""
 
 from __future__ import annotations
 

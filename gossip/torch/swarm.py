@@ -1,8 +1,4 @@
-"""A PyTorch model and its optimizer as a member of a swarm.
-
-A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. A
-newcomer is a joining member, which downloads the current model from other members, its donors.
-"""
+"""A PyTorch model and its optimizer as a member of a swarm."""
 
 from __future__ import annotations
 

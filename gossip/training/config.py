@@ -6,8 +6,7 @@ with different values can train together. `gossip.util.overrides` changes fields
 
 The *chance loss* is the loss of a model that gives every class the same probability: log(number of classes). *Full
 steps* are steps weighted by their learning rate: a step at a tenth of the peak rate counts as a tenth of a full step. A
-*finding* is a problem that is reported to the user. In an *exchange*, two nodes average a part of their models. An
-*audit* checks that a member really made the training steps that it claims.
+*finding* is a problem that is reported to the user.
 """
 
 from __future__ import annotations
@@ -207,9 +206,9 @@ class AuditConfig:
     # The correlation of genuine losses must also be this many standard deviations above 0. A higher value needs more
     # steps to confirm honest work. A lower value lets invented losses pass by luck.
     genuine_sigmas: float = 4.0
-    # Losses count as invented if their correlation is below this fraction of the expected correlation. In 1,200 audits
-    # of honest members, some in runs close to diverging, the fraction was 0.2 once and otherwise at least 0.35. A
-    # higher value accuses honest members. A lower value needs more audits to catch a cheater.
+    # Losses count as invented if their correlation is below this fraction of the expected correlation. An honest
+    # member's fraction is nearly always at least 0.35, and can fall to 0.2. A higher value accuses honest members. A
+    # lower value needs more audits to catch a cheater.
     invented_correlation_share: float = 1 / 5
     # The correlation of invented losses must be this many standard deviations below that limit. A higher value needs
     # more audits to catch a cheater. A lower value accuses unlucky honest members.
@@ -293,8 +292,7 @@ class RetentionConfig:
     probability_max: float = 0.2
     probability_sum_max: float = 0.4
     # Gradient of an absent class's bias when that probability is off by 100 %. A higher value makes the bias follow
-    # single batches. A lower value is too slow for short runs: with 0.05, 24 % of the class's images were recognised
-    # instead of 66 %.
+    # single batches. A lower value is too slow for short runs, which then forget most of the class.
     bias_gain: float = 0.3
     check_every_steps: int = 8  # steps between measurements of that probability; each costs a third of a step
     # Update interval and weight of the model's moving average, from which snapshots are taken. A higher weight makes

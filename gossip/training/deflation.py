@@ -27,7 +27,7 @@ from gossip.models.layout import Slot
 
 Vector = NDArray[np.float32]
 
-# Directions per matrix, capped at half its rows and half its columns. LeNet on CIFAR-10 did worse with 4 and 16.
+# Directions per matrix, capped at half its rows and half its columns. Both 4 and 16 train LeNet less well.
 RANK = 8
 # Fraction of the gradient that is removed along these directions. With 1, nothing would be learnt along them.
 REMOVED_FRACTION = 0.9

@@ -9,10 +9,7 @@
 If the model is small, a node runs all stages of its exchanges on the trainer's thread. The simulator runs the same
 stages sequentially. The last stage returns the event that reports the result to the core.
 
-The *core* is the node's protocol state machine, which does no computation or I/O itself. In an *exchange*, two nodes
-average some *blocks* (runs of 256 parameters) of their models. One node sends its compressed values in an *offer*, and
-the peer returns the resulting update in an *answer*. A *fragment* is the part of a model download that fits into one
-message.
+The *core* is the node's protocol state machine, which does no computation or I/O itself.
 """
 
 from __future__ import annotations

@@ -5,8 +5,7 @@ the thread holds `lock` and carries out commands from the *core*, the node's pro
 A user's loop carries out some commands on its own thread, under the same lock. The simulator runs everything on one
 thread, in virtual time.
 
-In an *exchange*, two nodes average a part of their models. A *replica* is the object that carries out the exchanges of
-one node's model. A *donor* is a peer from which this node downloads the model.
+A *replica* is the object that carries out the exchanges of one node's model.
 """
 
 from __future__ import annotations

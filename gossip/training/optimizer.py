@@ -3,12 +3,12 @@
 A transform is a pair (init, update), as in Optax. A chain calls its transforms in turn on the same step. Their state
 arrays have names, which checkpoints use too. The arithmetic is in gossip.kernels.
 
-`x` is the flat parameter vector. In an *exchange*, two nodes average a part of their models. They may average SGD's
-momentum too, and a node that joins downloads the momentum with the model.
+`x` is the flat parameter vector. Exchanges may average SGD's momentum too, and a node that joins downloads the momentum
+with the model.
 
-With Adam, exchanges average only the second moments: averaging the first moments too destroyed training in three of
-three runs. A download contains neither of Adam's moments, because its 8-bit values would round small second moments
-to 0, and Adam divides by them. So both moments are reset whenever part of x is loaded from another node.
+With Adam, exchanges average only the second moments: averaging the first moments too makes training fail. A download
+contains neither of Adam's moments, because its 8-bit values would round small second moments to 0, and Adam divides by
+them. So both moments are reset whenever part of x is loaded from another node.
 """
 
 from __future__ import annotations
@@ -160,7 +160,7 @@ def adamw(decay: float) -> Transform:
 def zeros(length: int) -> Vector:
     """Return float32 zeros whose memory is already written, so that the first step causes no page faults.
 
-    With numpy.zeros, the first step waited up to 2.5 s for 125 million parameters.
+    With numpy.zeros, these faults would delay a large model's first step by seconds.
     """
     return np.full(length, 0, np.float32)
 

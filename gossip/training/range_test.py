@@ -138,9 +138,8 @@ def suggest(curve: Curve, config: RangeTestConfig = RANGE_TEST_DEFAULTS) -> Sugg
     if curve.diverged_at is None:
         advice = f"no rate up to {curve.rates[-1]:.3g} was too high, so try a higher maximum rate"
         return Suggestion(steepest, steepest, f"{reason}; {advice}")
-    # Suggest the larger of the steepest rate and a tenth of the diverging rate. This was compared with the best of
-    # seven fixed rates in nine settings (MNIST and synthetic glyphs; MLP and LeNet; momentum 0.9, momentum 0 and
-    # AdamW), and was always within a factor of 2.4. The steepest rate alone was up to 8 times too low.
+    # Suggest the larger of the steepest rate and a tenth of the diverging rate. On small MLPs and convnets, this is
+    # within a factor of about 2.5 of the best fixed rate. The steepest rate alone can be 8 times too low.
     tenth = curve.diverged_at / 10
     if tenth > steepest:
         return Suggestion(tenth, steepest, f"a tenth of {curve.diverged_at:.3g}, where the loss diverges")

@@ -1,13 +1,9 @@
 """The built-in trainer, which trains one node's model on that node's shard of the data.
 
-It implements `NodeTrainer` (interface.py). Between two steps, the node averages some *blocks* (runs of 256 parameters)
-of its model with a peer. These *exchanges* are carried out by its `Replica` (mixing/replica.py). A single thread both
-trains and handles exchanges, so no locks are needed.
+It implements `NodeTrainer` (interface.py). The node's exchanges are carried out by its `Replica` (mixing/replica.py). A
+single thread both trains and handles exchanges, so no locks are needed.
 
-*Progress* is the completed fraction of the run, from 0 to 1, counted over all nodes. It determines the learning rate. A
-*newcomer* is a node that downloads the current model before it trains, and a *donor* is a peer that serves the
-download. *Common samples* are a small set of samples that represents the data of all nodes. Peers' updates are tested
-on them. The *core* is the node's protocol state machine, which controls the trainer.
+The *core* is the node's protocol state machine, which controls the trainer.
 """
 
 from __future__ import annotations

@@ -1,10 +1,9 @@
 """Encodes a model as its difference from the starting weights, which takes a few bits for each value.
 
-Each member saves its *starting weights*, the weights with which it first joined, in its run folder. A model is
-downloaded in *fragments*, each a run of consecutive *blocks* of 256 values. A request contains a digest of the
-requester's starting weights in that fragment. If the sender has the same digest, it sends the difference; otherwise it
-sends absolute values. So if members add different heads to one pretrained model, only the head is sent in full. The
-wire format is in codec/difference.py.
+Each member saves its *starting weights*, the weights with which it first joined, in its run folder. A request for a
+fragment contains a digest of the requester's starting weights in that fragment. If the sender has the same digest, it
+sends the difference; otherwise it sends absolute values. So if members add different heads to one pretrained model,
+only the head is sent in full. The wire format is in codec/difference.py.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Stores model-sized data on disk, and reads it back one fragment at a time.
-
-A *block* is 256 consecutive values of the model's flat parameter vector. A *fragment* is the part of a model download
-that fits into one message.
-"""
+"""Stores model-sized data on disk, and reads it back one fragment at a time."""
 
 from __future__ import annotations
 

@@ -1,9 +1,5 @@
 """Uploads and downloads whole models, either for a node that joins or to compute the mean of several models.
 
-A *newcomer* is a node that downloads the current model before it trains, and a *donor* is a peer that serves the
-download. A *fragment* is the part of a model download that fits into one message. It covers consecutive *blocks* of 256
-parameters.
-
 Fragments have one of two encodings. The 8-bit encoding includes momentum and the codec's quantisation ranges
 (codec/fragment.py). A member that has saved its initial weights requests the difference from these weights instead
 (differences.py). It still supports the 8-bit encoding for peers that cannot use differences.

@@ -1,9 +1,8 @@
 """Shows a swarm while it trains: a live table on a terminal, plain lines elsewhere.
 
-A swarm is the group of nodes (its members) that train one model. The view is built only from the nodes' events. It
-therefore works for a single node, for a launcher (a process that starts several local nodes), and for a replayed log. A
-"finding" event is a warning from the training diagnostics, and the state "settling" is the final averaging after the
-last step.
+The view is built only from the nodes' events. It therefore works for a single node, for a launcher (a process that
+starts several local nodes), and for a replayed log. A "finding" event is a warning from the training diagnostics, and
+the state "settling" is the final averaging after the last step.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Consoles for the Python API. They print nothing, and report progress to a callback.
-
-A swarm is the group of nodes (its members) that train one model together. A ticket is the secret text with which a node
-joins a run.
-"""
+"""Consoles for the Python API. They print nothing, and report progress to a callback."""
 
 from __future__ import annotations
 

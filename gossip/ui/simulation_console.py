@@ -1,7 +1,4 @@
-"""Shows a simulated swarm: its progress, its virtual time, and the real time that is left.
-
-A swarm is the group of nodes that train one model. Virtual time is the time on the simulator's clock.
-"""
+"""Shows a simulated swarm: its progress, its virtual time, and the real time that is left."""
 
 from __future__ import annotations
 

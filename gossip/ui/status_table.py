@@ -1,8 +1,5 @@
 """The output of `gossip status`: a few lines about the swarm, and a table with a row per node.
 
-A swarm is the group of nodes (its members) that train one model together. A meeting point is a public rendezvous server
-that connects nodes behind NAT.
-
 A report's "when" is "now" if a running member answered, and "past" if the report was read from the run's folder. A
 node's "cut_off_from" is the number of members that it cannot reach while it is isolated.
 """

@@ -1,7 +1,4 @@
-"""Sends a command to a run's nodes when the user clicks a button in the web dashboard.
-
-A run's owner is whoever holds the private key that signs commands such as pause and stop.
-"""
+"""Sends a command to a run's nodes when the user clicks a button in the web dashboard."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
 """Monitors the runs in the web dashboard, sends notifications, and intervenes when training goes wrong.
 
 Notifications are sent with Apprise, which identifies each email, chat or phone destination by a URL. See
-https://github.com/caronc/apprise for the formats. A run's owner is whoever holds the private key that signs commands
-such as pause and stop.
+https://github.com/caronc/apprise for the formats.
 """
 
 from __future__ import annotations

@@ -1,9 +1,6 @@
 """The directory's web server. It serves the list of runs as JSON and HTML, and accepts entries from owners.
 
 openapi.json, beside this file, describes the requests and responses.
-
-A directory is a public listing of training runs that anybody can join. It holds one entry per run, signed by the run's
-owner.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """The client that reads from and publishes to a directory of runs.
 
-A directory is a public listing of training runs that anybody can join. It holds one entry per run, signed by the run's
-owner. Entries without a valid signature are rejected.
+Entries without a valid signature are rejected.
 """
 
 from __future__ import annotations

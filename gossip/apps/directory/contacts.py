@@ -1,7 +1,6 @@
 """Stores the current addresses ("contacts") of the members of publicly listed runs.
 
-A node joins a run with a ticket: an invitation string that contains some members' addresses. Those addresses may be out
-of date, so a node that cannot reach them tries the contacts next.
+The addresses in a ticket may be out of date, so a node that cannot reach them tries the contacts next.
 
 Contacts are unsigned: anybody can join a published run, so a member's signature would prove nothing. Contacts cannot
 alter the listing that the run's owner has signed, and a joining node checks the training settings that it receives

@@ -2,9 +2,6 @@
 
 The signature covers every other field, so an entry can be mirrored anywhere. Unknown fields from later versions are
 preserved and verified too.
-
-A directory is a public listing of training runs that anybody can join. A ticket is the secret invitation string that a
-node needs to join a run. A swarm is the group of nodes (its members) that train one model together.
 """
 
 from __future__ import annotations

@@ -1,9 +1,6 @@
 """Renders a directory as one HTML file that any web server can serve. All untrusted text is escaped.
 
 The page's Content-Security-Policy allows only page.js, by its hash.
-
-A directory is a public listing of training runs that anybody can join. It holds one entry per run, signed by the run's
-owner.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Publishes a run's settings and current progress in directories.
-
-A directory is a public listing of training runs that anybody can join. It holds one entry per run, signed by the run's
-owner. A ticket is the secret invitation string that a node needs to join a run.
-"""
+"""Publishes a run's settings and current progress in directories."""
 
 from __future__ import annotations
 

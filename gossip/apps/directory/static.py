@@ -1,8 +1,4 @@
-"""Exports a directory of runs as a static website: an HTML page, a JSON list, and each run's settings.
-
-A directory is a public listing of training runs that anybody can join. It holds one entry per run, signed by the run's
-owner.
-"""
+"""Exports a directory of runs as a static website: an HTML page, a JSON list, and each run's settings."""
 
 from __future__ import annotations
 

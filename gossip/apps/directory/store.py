@@ -1,9 +1,6 @@
 """Reads and verifies the directory entries in a folder, and follows changes to its files. Thread-safe.
 
 A *.json file holds one entry. A file named `list` holds many, in the format that directory servers return.
-
-A directory is a public listing of training runs that anybody can join. It holds one entry per run, signed by the run's
-owner.
 """
 
 from __future__ import annotations

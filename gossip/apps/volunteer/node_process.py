@@ -1,8 +1,4 @@
-"""Starts a volunteer's training process ("node") at the lowest priority, reads its events, and stops it.
-
-A volunteer is a machine that runs `gossip volunteer` to donate spare compute to other people's training runs. A ticket
-is the secret invitation string that a node needs to join a run.
-"""
+"""Starts a volunteer's training process ("node") at the lowest priority, reads its events, and stops it."""
 
 from __future__ import annotations
 

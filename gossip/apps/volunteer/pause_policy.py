@@ -1,7 +1,4 @@
-"""Decides when a volunteer has to pause, and until when.
-
-A volunteer is a machine that runs `gossip volunteer` to donate spare compute to other people's training runs.
-"""
+"""Decides when a volunteer has to pause, and until when."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
 """Keeps a publicly listed run joinable after its original members have left.
 
-A node joins with a ticket, an invitation string that contains some members' addresses. Those members may leave, so
-nodes also report their current addresses to the directory, the server that lists the run.
+The members whose addresses are in a ticket may leave, so nodes also report their current addresses to the directory.
 """
 
 from __future__ import annotations

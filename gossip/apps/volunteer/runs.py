@@ -1,9 +1,4 @@
-"""Lists the runs that a volunteer can join, chooses one, and remembers the ones it has joined.
-
-A volunteer is a machine that runs `gossip volunteer` to donate spare compute to other people's training runs. A
-directory is a public listing of training runs that anybody can join. It holds one entry per run, signed by the run's
-owner. A ticket is the secret invitation string that a node needs to join a run.
-"""
+"""Lists the runs that a volunteer can join, chooses one, and remembers the ones it has joined."""
 
 from __future__ import annotations
 

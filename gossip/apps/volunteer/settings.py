@@ -1,8 +1,4 @@
-"""A volunteer's settings: read from options, and saved for the service that --install creates.
-
-A volunteer is a machine that runs `gossip volunteer` to donate spare compute to other people's training runs. A ticket
-is the secret invitation string that a node needs to join a run.
-"""
+"""A volunteer's settings: read from options, and saved for the service that --install creates."""
 
 from __future__ import annotations
 

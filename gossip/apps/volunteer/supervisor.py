@@ -1,7 +1,6 @@
 """The main loop of `gossip volunteer`: finds a run, trains in it while the pause policy allows, and resumes later.
 
-The command donates this machine's spare compute to other people's training runs. It is given either a directory, which
-is a public listing of runs, or a ticket, which is the secret invitation to a single run.
+The command is given either a directory, or the ticket of a single run.
 """
 
 from __future__ import annotations

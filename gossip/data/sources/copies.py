@@ -2,8 +2,8 @@
 
 Identical files are found before the data are split. Re-encoded copies are found among the prepared samples.
 
-"Private" data are trained on with differential privacy (the option --epsilon). A group is all pictures of one patient
-or object. A sketch is a small vector that stands in for a picture when distances are computed.
+"Private" data are trained on with differential privacy (the option --epsilon). A sketch is a small vector that stands
+in for a picture when distances are computed.
 """
 
 from __future__ import annotations

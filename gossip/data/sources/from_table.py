@@ -1,8 +1,6 @@
 """Labels picture files from a table, such as a CSV or JSON file, that lists their names.
 
-The result is one `Item` (name, label, split, group) per picture. A group is the patient or object that a picture shows.
-A schema states how the data are read: the classes, and each column's role, type and format. A column's title is its
-name in the header.
+The result is one `Item` (name, label, split, group) per picture. A column's title is its name in the header.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Finds the column that identifies a patient, customer or object, and splits samples by such groups.
 
-A group is all samples with the same identifier, and these samples resemble each other. If a group is in both the
-training and the test set, the accuracy measures how well the model recognises known groups, not how well it generalises
-to new groups. A column's title is its name in the header.
+The samples of a group resemble each other. If a group is in both the training and the test set, the accuracy measures
+how well the model recognises known groups, not how well it generalises to new groups. A column's title is its name in
+the header.
 """
 
 from __future__ import annotations

@@ -2,9 +2,8 @@
 
 A table of pixel values, such as MNIST or CIFAR in a CSV file, is converted to real images instead.
 
-A schema states how the data are read: the classes, and each column's role, type and format. A column's title is its
-name in the header. A group is all rows of one patient or object. A `Source` is an opened data set: one `Item` (name,
-label, split) per sample, and a reader for the samples.
+A column's title is its name in the header. A `Source` is an opened data set: one `Item` (name, label, split) per
+sample, and a reader for the samples.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """Detects the format of a user's data and opens them as a `Source`.
 
-A `Source` is an opened data set: one `Item` (name, label, split) per sample, and a reader for the samples. A schema
-states how the data are read: the classes, and each column's role, type and format. A group column identifies the
-patient or object of each sample.
+A `Source` is an opened data set: one `Item` (name, label, split) per sample, and a reader for the samples.
 """
 
 from __future__ import annotations

@@ -1,9 +1,6 @@
 """Preprocesses a data set once: decodes, resizes, splits and shuffles the samples, and writes them to disk.
 
-A `Source` is an opened data set: one `Item` (name, label, split) per sample, and a reader for the samples. A chunk is
-one file of preprocessed samples, and the manifest lists all chunks of a data set. A recipe is the description of a data
-set: its shape, classes and files. A swarm is a set of machines, called members, that train one model together. A
-backbone is a frozen pretrained network that turns photos into features.
+A `Source` is an opened data set: one `Item` (name, label, split) per sample, and a reader for the samples.
 
 The same source and the same options give the same files, byte for byte. A process that is killed leaves finished chunks
 and a journal, from which the next run resumes.

@@ -5,8 +5,7 @@ Given a schema, no sample affects how another one is read. Without one, `schema_
 The layout follows Frictionless Table Schema and Table Dialect (a dialect, and typed columns with a decimal mark and
 missing values). Their JSON format is not used, because it has no roles, units or comments, and does not cover photos.
 
-A group is all samples of one patient or object, which must stay in the same split. The option --epsilon turns on
-differential privacy.
+The samples of a group must stay in the same split. The option --epsilon turns on differential privacy.
 """
 
 from __future__ import annotations

@@ -1,9 +1,7 @@
 """Infers a table's schema, or applies --label and --group to a schema that the user wrote.
 
-A schema states how the data are read: the classes, and each column's role, type and format. A column's title is its
-name in the header. The group column identifies the patient or object of each row. "Private" data are trained on with
-differential privacy (the option --epsilon). Inferred settings get no noise, so for private data they must not depend on
-a single row.
+A column's title is its name in the header. "Private" data are trained on with differential privacy (the option
+--epsilon). Inferred settings get no noise, so for private data they must not depend on a single row.
 
 This module decides each column's role, and `field_inference.py` its type and notation.
 """

@@ -1,8 +1,4 @@
-"""Defines `Source`, the common form of all input data: labelled items and a reader that loads them by index.
-
-A schema states how the data are read: the classes, and each column's role, type and format. A backbone is a frozen
-pretrained network that turns photos into features.
-"""
+"""Defines `Source`, the common form of all input data: labelled items and a reader that loads them by index."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
 """Holds a table of any file format as named columns, and splits cells that contain several numbers.
 
-A column's title is its name in the header. A compound column has cells such as the blood pressure 120/80. A schema
-states how the data are read: the classes, and each column's role, type and format.
+A column's title is its name in the header. A compound column has cells such as the blood pressure 120/80.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Reads CSV with any delimiter, JSON, ARFF and spreadsheets as rows of text.
 
-A dialect is a file's format settings, such as its encoding and delimiter. A schema gives the dialect and describes the
-columns. "Private" data are trained on with differential privacy (the option --epsilon). For such data, no row may
-affect how the other rows are read.
+A dialect is a file's format settings, such as its encoding and delimiter. "Private" data are trained on with
+differential privacy (the option --epsilon). For such data, no row may affect how the other rows are read.
 """
 
 from __future__ import annotations

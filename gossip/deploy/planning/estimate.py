@@ -1,9 +1,9 @@
 """Estimates what a run will cost each node: memory, disk space, traffic and time.
 
 For a few seconds, two trainers in this process train on separate shards of the real data and run exchanges with each
-other. An exchange averages part of two models with two messages, an offer and an answer, which are encoded here as they
-are between real nodes. From these measurements, pace.py predicts how often nodes exchange, and speedup.py predicts the
-speed-up over a single node. The other estimates are simple formulas, which are printed with the results.
+other. Offers and answers are encoded as they are between real nodes. From these measurements, pace.py predicts how
+often nodes exchange, and speedup.py predicts the speed-up over a single node. The other estimates are simple formulas,
+which are printed with the results.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ MEASURE_S = 5.0
 ROUND_TRIP_S = 0.04  # default round-trip time, typical of two home connections on one continent
 HEADER = bytes(26)  # placeholder for a message header; only its length matters
 EVENT_BYTES = 220  # typical size of one line of events.jsonl
-# Memory that a real node needs in addition to what this process uses, for sockets, threads and evaluations. It was 24
-# to 28 MB in both MNIST experiments.
+# Memory that a real node needs in addition to what this process uses, for sockets, threads and evaluations. The MNIST
+# experiments need 24 to 28 MB.
 NODE_OVERHEAD_BYTES = 25e6
 WARM_UP_EXCHANGES = 4  # the first exchanges are left out of the mean message sizes
 

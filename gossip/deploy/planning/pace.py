@@ -1,8 +1,7 @@
 """Predicts how often a node will average its model with a peer, and how much traffic that causes.
 
-One such averaging is an exchange: the node sends an offer with part of its model, and the peer sends an answer. The
-pace is the number of steps between exchanges, and the fraction of the model in each offer (`blocks`). It is predicted
-by applying a live node's pacing rules to measured costs.
+The pace is the number of steps between exchanges, and the fraction of the model in each offer (`blocks`). It is
+predicted by applying a live node's pacing rules to measured costs.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Runs as root on a rented machine: stops its nodes before preemption, and powers it off when idle or expired.
 
 The first-boot script (first_boot.py) installs this file before gossip is installed, so it uses only the standard
-library. A node is a `gossip node` training process. The settings come from a JSON file with these keys:
+library. The settings come from a JSON file with these keys:
 
     folder       where the nodes of this machine have their working folders
     ends_at      when the rental expires, in Unix seconds

@@ -1,11 +1,10 @@
 """The state of a deployment, kept on the user's own machine in .gossip-deploy/NAME/.
 
-A deployment is a swarm of training processes (nodes) on a set of ssh hosts. The folder holds state.json, the owner's
-key (which signs commands such as stop), the experiment, and gossip's wheel. The wheel is kept so that hosts added later
-install the same code.
+A deployment is a swarm on a set of ssh hosts. The folder holds state.json, the owner's key, the experiment, and
+gossip's wheel. The wheel is kept so that hosts added later install the same code.
 
-state.json has mode 0600 because it contains a ticket, the secret text with which a node joins the swarm. It records
-only which nodes should run where. Commands query the hosts to find out what is actually running.
+state.json has mode 0600 because it contains a ticket. It records only which nodes should run where. Commands query the
+hosts to find out what is actually running.
 """
 
 from __future__ import annotations

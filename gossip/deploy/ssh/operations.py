@@ -2,9 +2,6 @@
 
 Hosts are independent: if one fails, the others continue. Each host is asked for its state every time, so `up` can be
 repeated after any failure.
-
-A node is one training process, and the nodes together form a swarm. A node joins the swarm with a ticket: secret text,
-issued by a running node, that holds some members' addresses and a permit that expires.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Defines and encodes the frames that a node and a meeting point (rendezvous server) exchange.
+"""Defines and encodes the frames that a node and a meeting point exchange.
 
 A frame is one byte for its kind, one for the length of its body, and the body. Later versions may append to a body.
 Relay connections use the same port, and are recognised by their first byte (opening.py). Frames are not encrypted: they

@@ -1,4 +1,4 @@
-"""Resource limits and statistics of a meeting point (rendezvous server).
+"""Resource limits and statistics of a meeting point.
 
 Nodes behind NAT register at a meeting point. A call is one node's request to connect to a registered node. The server
 answers with an introduction, which gives each side the other's address and a one-time token for the relay.

@@ -1,4 +1,4 @@
-"""Proves to a meeting point (rendezvous server) that a node owns its ZeroMQ CURVE key.
+"""Proves to a meeting point that a node owns its ZeroMQ CURVE key.
 
 CURVE keys cannot sign, so the proof uses a key agreement. The server generates an X25519 key for each connection, as
 the challenge. Both sides compute the shared secret, and the node sends an HMAC keyed with it. A proof therefore cannot

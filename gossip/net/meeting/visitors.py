@@ -1,7 +1,7 @@
 """Handles a meeting point's client connections: their registrations, introductions and relays.
 
-A meeting point is a rendezvous server for nodes behind NAT. In a call, one node asks for a registered node. The server
-then introduces the two, by sending each the other's address and a one-time token for the relay.
+In a call, one node asks for a registered node. The server then introduces the two, by sending each the other's address
+and a one-time token for the relay.
 
 Everything runs on one event loop. A client that breaks the protocol is counted and disconnected. A node only ever
 learns the address from which the other end of a call has connected, so a caller cannot direct it at a third party.

@@ -1,4 +1,4 @@
-"""Assigns each chunk (file of samples) of a data set to one live member, its *reader*, without a coordinator.
+"""Assigns each chunk of a data set to one live member, its *reader*, without a coordinator.
 
 The method is weighted rendezvous hashing (Thaler and Ravishankar 1998; with weights: Schindelhauer and Schomaker 2005).
 Each pair of a member's key and a chunk is hashed to a "waiting time", which is exponentially distributed with the

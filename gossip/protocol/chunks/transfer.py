@@ -1,13 +1,12 @@
 """Downloads the chunks of the data set that this node needs, from members and web servers, and serves them to peers.
 
-A *chunk* is a file of samples, and is sent in *pieces* of one message each. A node needs the chunks that it trains on
-(readers.py) and all held-out chunks. Several chunks download in parallel, each from one source at a time. A chunk is
-neither used nor served until it is complete and its SHA-256 is verified. A member that sends a damaged chunk is not
-asked again.
+A node needs the chunks that it trains on (readers.py) and all held-out chunks. Several chunks download in parallel,
+each from one source at a time. A chunk is neither used nor served until it is complete and its SHA-256 is verified. A
+member that sends a damaged chunk is not asked again.
 
-A node first asks its *neighbours*, the members to which it is connected. If no neighbour has a chunk, only the chunk's
-*reader*, the node to which it is assigned, fetches it from the web. A web server therefore sends the data set about
-once, regardless of the number of nodes.
+A node first asks its neighbours. If no neighbour has a chunk, only the chunk's *reader*, the node to which it is
+assigned, fetches it from the web. A web server therefore sends the data set about once, regardless of the number of
+nodes.
 
 Model averaging has priority: while averaging waits for bandwidth, chunks are served at a low rate. Sets of chunks are
 integers with one bit per chunk (sets.py). Methods do no I/O. They return *effects*, such as messages to send, which the

@@ -1,10 +1,9 @@
 """Opens links between members behind NAT: a common neighbour introduces them, and both use TCP hole punching.
 
-A *neighbour* is a peer to which a node has a connection (a *link*). A node asks its neighbours which members they can
-introduce (`Neighbours`) and chooses from these lists, so the cost does not grow with the size of the swarm. The
-introducer sends each of the two nodes the source address that it observes for the other node, never a self-reported
-address. Both nodes then connect simultaneously, which gets through most routers (TCP simultaneous open; Ford et al.
-2005).
+A node asks its neighbours which members they can introduce (`Neighbours`) and chooses from these lists, so the cost
+does not grow with the size of the swarm. The introducer sends each of the two nodes the source address that it observes
+for the other node, never a self-reported address. Both nodes then connect simultaneously, which gets through most
+routers (TCP simultaneous open; Ford et al. 2005).
 
 A publicly reachable introducer sees nodes on its own LAN at private addresses. When it introduces such a node to a node
 outside the LAN, it reports its own public IP address with the LAN node's source port, which most routers preserve.

@@ -1,17 +1,16 @@
-"""Keeps 8 to 16 *links* (connections) to other members open, and periodically replaces one link (*rotation*).
+"""Keeps 8 to 16 links to other members open, and periodically replaces one link (*rotation*).
 
 Failure detection and model averaging use these links. A new connection is expensive (a CURVE handshake transfers about
 1 kB), so a node keeps a few links and replaces them slowly. Over time, models still mix as well as with random peers.
 This module does no I/O: it returns a `Dial` effect for the caller to execute, and a link exists once `LinkUp` arrives.
 
 Before a node closes a link, it sends `Parting`, because the peer would otherwise suspect a crash. *Lost peers* are
-members that were declared dead, and absent *seeds* (the members whose addresses a node is given at startup). They are
-redialed indefinitely, with exponential back-off. If several members are lost at the same time, they are dialed twice a
-second for ten minutes (network_partition.py).
+members that were declared dead, and absent seeds. They are redialed indefinitely, with exponential back-off. If several
+members are lost at the same time, they are dialed twice a second for ten minutes (network_partition.py).
 
 A member behind NAT is reached by an *introduction*: a common neighbour helps both nodes with hole punching
-(introductions.py). Only if that fails is the member dialed through a *meeting point*, a public host that may have to
-relay all traffic of the link.
+(introductions.py). Only if that fails is the member dialed through a meeting point, which may have to relay all traffic
+of the link.
 """
 
 from __future__ import annotations

@@ -1,10 +1,9 @@
 """Tests whether this node is reachable at its advertised addresses, by asking connected members to dial back.
 
-Each of our addresses is tested once, shortly after our first connection (*link*) opens, unless a peer has already
-dialed us at that address. If two members cannot reach the address (or the only member fails twice), we stop advertising
-it, and test it again every ten minutes. A node without any reachable address only makes outgoing connections, and
-relies on hole punching. An address at a *meeting point* (a public rendezvous and relay host) is never tested, and so is
-always advertised.
+Each of our addresses is tested once, shortly after our first link opens, unless a peer has already dialed us at that
+address. If two members cannot reach the address (or the only member fails twice), we stop advertising it, and test it
+again every ten minutes. A node without any reachable address only makes outgoing connections, and relies on hole
+punching. An address at a meeting point is never tested, and so is always advertised.
 
 This node also dials back for other members. A member may request tests only of its own addresses, a few times a minute,
 so that it cannot use this node to dial a third party. A member could also claim an address that points to our own

@@ -1,4 +1,4 @@
-"""Limits the number of a node's links (connections to peers), and chooses which links to close.
+"""Limits the number of a node's links, and chooses which links to close.
 
 A peer with very few links *depends* on its link to us. Such a peer is typically behind a NAT router that randomises
 ports, so it can connect only to the few publicly reachable members. Links to dependent peers do not count towards

@@ -4,8 +4,7 @@ Nodes are ranked by their keys. In the first round, each node averages its model
 first bit. In the second round the ranks differ in the second bit, and so on. After k rounds, 2^k nodes all hold the
 mean of their models, up to rounding errors.
 
-Eight nodes need twelve pairwise averagings (*exchanges*) this way, compared with thirty if pairs are random. In a run
-with an exchange every 64 training steps, random pairs also sent a third more bytes and left the models further apart.
+Eight nodes need twelve exchanges this way. Random pairs need about thirty, and still leave the models further apart.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ The *common model* is the average of the members' models. A member's local model
 classes, however poor the common model is. Each member therefore evaluates a snapshot taken right after it last averaged
 with its peers, when the model is not biased towards its own classes. The member tracks loss and accuracy, and tells the
 other members whether both have reached a plateau. The evaluation history is reset whenever a member joins. No cooldown
-starts while a joining node (a *newcomer*) still prepares its data, which may take minutes for photos.
+starts while a newcomer still prepares its data, which may take minutes for photos.
 
 The *cooldown* starts when more than two thirds of the members are on a plateau. It compresses the rest of the learning
 rate schedule into a third of the time that the run has taken so far. Stopping immediately would lose accuracy, because

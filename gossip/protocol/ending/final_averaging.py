@@ -1,8 +1,7 @@
 """The final averaging: after training, nodes keep averaging in pairs until their models agree or time runs out.
 
-In an *exchange*, two nodes average a part of their models: one node sends an *offer* with its values, and the other
-sends back an *answer*. A *block* is 256 consecutive parameters. A block *fails* if the two models differ so much that
-the receiver cannot decode its quantised values. Members in the final averaging are in the phase SETTLING.
+A block *fails* if the two models differ so much that the receiver cannot decode its quantised values. Members in the
+final averaging are in the phase SETTLING.
 
 Without training, every exchange brings two models closer. For example, the four nodes of
 deploy/experiments/mnist-mlp.toml end at the same accuracy. If all members have stopped training and are fully
@@ -40,18 +39,16 @@ SPACING_ROUND_TRIPS = 3.0
 SPACING_MAX_S = 0.5
 # Minimum and maximum number of times that a node offers its whole model after the last member has stopped training. The
 # node continues beyond the minimum while its last exchange showed a distance above AGREEMENT_DISTANCE.
-# If exchanges were small and frequent during training, one offer per node brings the accuracies of eight nodes within
-# 0.1 percentage points. The minimum is higher because a lost message would leave a node without any exchange. Nodes
-# that exchanged only every 32 steps are 0.3 points apart after two offers, and 0.1 points after ten.
+# After small and frequent exchanges, one offer per node is enough. The minimum is higher because a lost message would
+# leave a node without any exchange. The maximum is for nodes that exchanged rarely during training.
 EXCHANGES_MIN = 2
 EXCHANGES_MAX = 10
-# Relative distance |x - y| / |x| below which two models agree. Non-IID data need a low threshold. Three members that
-# trained on different digits ended up to 5 points of accuracy apart with a threshold of 0.1, and still lost 1 point
-# with 0.04.
+# Relative distance |x - y| / |x| below which two models agree. Non-IID data need a low threshold: at a distance of 0.1,
+# members with different classes can still differ by several points of accuracy.
 AGREEMENT_DISTANCE = 0.03
 FAILED_SHARE_MAX = 0.1  # if this fraction of an exchange's blocks fails, the measured distance is unreliable
-# With random partners, a node continues while more than this fraction of blocks fails. One diverged block can cost 14
-# points of accuracy, and is replaced only after three partners have failed to decode it (codec/unreadable_blocks.py).
+# With random partners, a node continues while more than this fraction of blocks fails. One diverged block can ruin the
+# accuracy, and is replaced only after three partners have failed to decode it (codec/unreadable_blocks.py).
 RESIDUAL_FAILURES_MAX = 0.002
 NO_PARTNER_TIMEOUT_S = 1.0  # after this long without a partner, the remaining members are assumed to have left
 # After this time plus three round trips, we begin an exchange that the partner should have begun. The partner may have

@@ -1,8 +1,6 @@
 """The settings that decide how often a node averages with peers, how much of the model it sends, and to whom.
 
-In an *exchange*, two nodes average a part of their models: one node sends an *offer* with its values, and the other
-sends back an *answer*. The *update rule* is the averaging algorithm, which requests a certain fraction of the model per
-step. A *streamed model* is a PyTorch model so large that it is averaged in place, between steps, without a copy.
+The update rule requests a certain fraction of the model per step.
 
 The settings are local to each node, and are not part of the wire format. `analysis/ablation.py` can vary each setting.
 """
@@ -31,7 +29,8 @@ class PaceConfig:
     # non-IID, if the learning rate is scaled up, or if bandwidth is the limit. A higher value slows training steps.
     cpu_share: float = 0.05
     cpu_share_max: float = 0.15
-    # Replaces `cpu_share` for a streamed model, whose exchanges are so expensive that they always use the whole budget.
+    # Replaces `cpu_share_max` for a streamed model, whose exchanges are so expensive that they always use the whole
+    # budget.
     cpu_share_streamed: float = 0.1
     # The next two values estimate the CPU cost of an exchange (analysis/bench/exchange_cost.py). If they are too high,
     # exchanges are rarer than necessary.
@@ -110,8 +109,8 @@ class DeadlineConfig:
     """How long a node waits for peers. Used by exchange.py."""
 
     # Initial, minimum and maximum timeout for an answer. Only a few exchanges may be open, so a lost message holds up
-    # new exchanges until its timeout. With a minimum of 0.5 s, a swarm that lost 20 % of its messages exchanged a third
-    # as often. Shorter timeouts give up on answers that are merely late.
+    # new exchanges until its timeout. A higher minimum therefore makes exchanges much rarer where messages get lost.
+    # Shorter timeouts give up on answers that are merely late.
     first_s: float = 3.0
     min_s: float = 0.2
     max_s: float = 15.0

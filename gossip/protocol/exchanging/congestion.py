@@ -1,7 +1,6 @@
 """Congestion windows, which limit the bytes in flight over connections of unknown speed.
 
-The traffic consists of *exchanges*: a node sends an *offer* with model parameters, and a peer sends an *answer*. A
-node's *connection* means its access to the internet, which all its traffic shares.
+A node's *connection* means its access to the internet, which all its traffic shares.
 
 A window should be small enough that a liveness probe never waits behind seconds of payload, and large enough that the
 connection is never idle. One window limits our total traffic. It reacts only to the queue in our own connection, so a

@@ -1,8 +1,6 @@
-"""The state machine of an *exchange*, in which two nodes average a part of their models.
+"""The state machine of an exchange.
 
-A node sends an *offer* with some *blocks* (groups of 256 parameters). The peer updates its own model, and sends that
-update back as the *answer*. The first node then subtracts the update from its model, which is called *mixing*. Each
-open exchange occupies one of a few *slots*.
+Subtracting an answer's update from the model is called *mixing*. Each open exchange occupies one of a few *slots*.
 
 This module tracks exchange ids, peers and deadlines. It treats message bodies as opaque bytes, and takes the monotonic
 time `now` as an argument. Methods return *effects*, requests that the engine passes to the trainer or the network. The

@@ -1,11 +1,10 @@
 """Decides how often a node averages with peers, how much of the model it sends, and how many exchanges may be open.
 
-In an *exchange*, two nodes average a part of their models: one node sends an *offer* with its values, and the other
-sends back an *answer*. `decide` is a pure function of the measurements that pacing.py collects.
+`decide` is a pure function of the measurements that pacing.py collects.
 
-The *update rule* (the averaging algorithm) requests a fraction of the model to offer per step. For the same traffic,
-frequent small exchanges work better than rare large exchanges. Exchanges are therefore made rarer and larger only if
-CPU time or network delay require it.
+The update rule requests a fraction of the model to offer per step. For the same traffic, frequent small exchanges work
+better than rare large exchanges. Exchanges are therefore made rarer and larger only if CPU time or network delay
+require it.
 """
 
 from __future__ import annotations

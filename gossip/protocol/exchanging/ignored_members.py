@@ -1,10 +1,9 @@
 """Tracks which members are ignored because their models are outliers (mixing/outliers.py), and helps them recover.
 
-Each member lists the peers that it considers outliers in its *status*, the record that it gossips to the swarm. A
-member that most of its peers list is *ignored*: it does not serve its model to joining nodes, and is left out of all
-averages. If only two members exist, neither can be outvoted, so a large distance between them is only reported, as a
-*dispute*. If their learning rates or inputs explain that distance (members/scales.py), they ignore each other instead.
-A *finding* is a warning to the user.
+Each member lists the peers that it considers outliers in its status. A member that most of its peers list is *ignored*:
+it does not serve its model to joining nodes, and is left out of all averages. If only two members exist, neither can be
+outvoted, so a large distance between them is only reported, as a *dispute*. If their learning rates or inputs explain
+that distance (members/scales.py), they ignore each other instead. A *finding* is a warning to the user.
 
 Pairwise averaging cannot repair an ignored model, because its compressed messages can be decoded only by a node with a
 similar model. An ignored member therefore downloads the swarm's model: immediately, then periodically, and once more

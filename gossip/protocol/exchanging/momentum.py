@@ -1,4 +1,4 @@
-"""Decides whether two nodes that average their parameters (an *exchange*) also average the optimizer's momentum.
+"""Decides whether an exchange also averages the optimizer's momentum.
 
 By default, the full momentum is averaged only if the learning rate is scaled up with the number of members. Otherwise
 it is enough to average low-rank projections of the momentum (rule/low_rank.py). Momentum reflects about the last
@@ -34,8 +34,7 @@ def momentum_steps_max(
 def momentum_setting_error(setting: str, momentum: float, optimizer: str = "sgd") -> str:
     """Returns an explanation for the user if `setting` is invalid for this optimizer, or "" if it is valid.
 
-    With AdamW, "auto" averages only the second moment. Averaging the first moment too destroyed training in three of
-    three runs.
+    With AdamW, "auto" averages only the second moment. Averaging the first moment too makes training fail.
     """
     if setting != "on" or momentum > 0.0:
         return ""

@@ -1,4 +1,4 @@
-"""Rate-limits each peer's *offers*, its requests to average a part of its model with our model.
+"""Rate-limits each peer's offers.
 
 Each offer that we answer pulls our model towards the sender's model. Without a limit, the peer that sends the most
 offers would dominate training. A peer's allowance is a small multiple of the median number of offers per training step,
@@ -7,9 +7,9 @@ so a peer that trains faster may send more offers. Offers beyond the allowance a
 A refused offer costs credit too. An honest peer backs off after a refusal, and soon has credit again. A peer that keeps
 flooding us never does, so it gains less influence than if it had kept to the limit.
 
-An unusually large offer counts as several offers, since it changes more of the model. Size is measured in *blocks* of
-256 parameters. Bytes would be a poor measure: an offer with coarse quantisation and no momentum changes the same
-parameters with a third of the bytes.
+An unusually large offer counts as several offers, since it changes more of the model. Size is measured in blocks. Bytes
+would be a poor measure: an offer with coarse quantisation and no momentum changes the same parameters with a third of
+the bytes.
 """
 
 from __future__ import annotations

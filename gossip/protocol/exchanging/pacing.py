@@ -1,8 +1,6 @@
 """Decides when an exchange starts: collects the measurements for `frequency.decide`, and applies its decision.
 
-In an *exchange*, two nodes average a part of their models: one node sends an *offer* with its values, and the other
-sends back an *answer*. An offer may also carry low-rank *projections* of the whole model. Each open exchange occupies a
-*slot*.
+An offer may also carry low-rank *projections* of the whole model. Each open exchange occupies a *slot*.
 
 Every node chooses its own *pace*, the frequency and size of its exchanges. The pace changes only if a new decision
 differs markedly from the current decision, and the reason is logged. Values that the experiment fixes are never

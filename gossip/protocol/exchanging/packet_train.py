@@ -1,8 +1,8 @@
 """Estimates the bandwidth of a slow connection by sending a node's first offers back to back, as a packet train.
 
-An *offer* is a message with model parameters, which a peer answers. The initial congestion window suits 1 Mbit/s. On a
-much slower connection it would build up a queue of many seconds, early in training when models change fastest. The
-delay in that queue would also be mistaken for the normal latency to each peer.
+The initial congestion window suits 1 Mbit/s. On a much slower connection it would build up a queue of many seconds,
+early in training when models change fastest. The delay in that queue would also be mistaken for the normal latency to
+each peer.
 
 The first offers are therefore small, and all go to the same peer. The gap between their arrivals is the time that the
 connection takes to transmit one offer.

@@ -1,7 +1,7 @@
-"""Chooses the partner for the next *exchange*, in which two nodes average some *blocks* (groups of 256 parameters).
+"""Chooses the partner for the next exchange.
 
-The partner is a random connected peer. The blocks that are sent to the partner are not random: each block is averaged
-with a node's partners in a fixed cyclic order (rule/candidates.py).
+The partner is a random connected peer (ARCHITECTURE.md says why). The blocks that are sent to the partner are not
+random: each block is averaged with a node's partners in a fixed cyclic order (rule/candidates.py).
 
 To build the cycle, members are ranked by their keys. A partner's position in the cycle is derived from the XOR of its
 rank and this node's rank. XOR is symmetric, so both nodes compute the same position without communicating. With 2^k

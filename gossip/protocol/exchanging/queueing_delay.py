@@ -1,9 +1,9 @@
 """Estimates the queueing delay in our internet connection and in each peer's connection, as LEDBAT does (RFC 6817).
 
-Each request that we send (an *offer*) carries a timestamp. The peer's *answer* carries the offer's one-way delay and
-the peer's own timestamp, from which we compute the answer's one-way delay. Both delays include the unknown offset
-between the two clocks, so only the excess over the recent minimum is used. That excess is queueing delay, and is
-attributed to the sender's uplink.
+Each offer that we send carries a timestamp. The peer's answer carries the offer's one-way delay and the peer's own
+timestamp, from which we compute the answer's one-way delay. Both delays include the unknown offset between the two
+clocks, so only the excess over the recent minimum is used. That excess is queueing delay, and is attributed to the
+sender's uplink.
 
 Clocks drift, so the minimum is renewed every `base_delay_s`. A queue that lasts longer than that would become part of
 the minimum and go unnoticed. Such a queue is detected in the sum of both directions, in which offset and drift cancel

@@ -5,10 +5,9 @@ learning rate has to grow with n, as it does with the batch size in data-paralle
 models stay close: a member far from the others gets no noise reduction (Vogels et al. 2022, arXiv 2301.02151; Kong et
 al. 2021, arXiv 2102.04828).
 
-In an *exchange*, two nodes average a part of their models: one node sends an *offer* with its values, and the other
-sends back an *answer*. The answering node measures the distance between the two models. This distance reflects
-everything that affects mixing: the connections, the members' speeds and CPU time, lost messages, and how much the
-members' data differ. It controls two things:
+In an exchange, the answering node measures the distance between the two models. This distance reflects everything that
+affects mixing: the connections, the members' speeds and CPU time, lost messages, and how much the members' data differ.
+It controls two things:
 
 - The *factor* that multiplies the learning rate falls from its maximum, the *ceiling*, towards 1 as the distance grows.
 - Exchanges are made frequent enough that the distance would stay small even with the factor at its ceiling, within the

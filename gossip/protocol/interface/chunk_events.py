@@ -1,7 +1,7 @@
 """The inputs and effects of a node that concern the chunks of its data set.
 
-An *input* is an event that the node receives, and an *effect* is I/O that the node requests. A *chunk* is a file of
-samples, and is transferred in *pieces* of one message each. The protocol treats their contents as opaque bytes.
+An *input* is an event that the node receives, and an *effect* is I/O that the node requests. The protocol treats the
+contents of chunks as opaque bytes.
 """
 
 from __future__ import annotations

@@ -3,10 +3,7 @@
 Inputs are passed to `Node.handle(input, now)`, and the engine executes the returned effects. If an effect has a result,
 its docstring names the input that delivers the result. The protocol treats payload bodies as opaque bytes.
 
-In an *exchange*, two nodes average a part of their models: one node sends an *offer* with its values, and the other
-sends back an *answer*. A *block* is 256 consecutive parameters. A *newcomer* is a node that downloads the swarm's model
-before it trains, and a *donor* is a member that serves the model to it, in *fragments* of one message each. The *common
-model* is the average of the members' models.
+The *common model* is the average of the members' models.
 """
 
 from __future__ import annotations

@@ -6,13 +6,7 @@ therefore neither be sent nor be processed. compatibility.py explains how to add
 Terms used here:
 
 - A *control message* is one of the dataclasses in `Message`. A *payload* is a `Header` followed by a binary body.
-- A *link* is a connection between two nodes, and a *probe* is a liveness check over a link.
-- In an *exchange*, two nodes average a part of their models: one node sends an *offer* with its values, and the other
-  sends back an *answer*.
-- The *final averaging* follows the last training step, and gives all members the same model.
-- A *newcomer* is a joining node. It downloads the model in *fragments*.
-- A *chunk* is a file of the data set. It is sent in *pieces*.
-- In an *audit*, a peer asks a node for evidence that the node really trains.
+- A *probe* is a liveness check over a link.
 - An *incarnation* is a version number that a member raises when it restarts or refutes a report of its failure.
 """
 

@@ -1,4 +1,4 @@
-"""Kinds of links, and the address format for nodes that are reached through a meeting point (a rendezvous server).
+"""Kinds of links, and the address format for nodes that are reached through a meeting point.
 
 A node that is registered at a meeting point advertises a special address: the meeting point's HOST:PORT, with
 MEETING_POINT_SUFFIX appended to the host. This looks like an ordinary address, so it can be stored, gossiped and dialed
@@ -15,7 +15,7 @@ _IPV6_SUFFIX = ".ipv6"  # marks an IPv6 host, written with hyphens because host 
 
 
 class Route(enum.StrEnum):
-    """How a link (a connection between two nodes) was opened."""
+    """How a link was opened."""
 
     DIALED = "dialed"  # one node connected to the other node's listening port
     PUNCHED = "punched"  # a direct connection through NAT, by TCP hole punching

@@ -1,7 +1,6 @@
 """The interface between a node and its transport: *effects* (requests to the transport) and *inputs* (its events).
 
-Both the ZeroMQ transport and the simulated transport use these classes. A *link* is an authenticated connection to a
-peer, and a peer is identified by its 32-byte public key.
+Both the ZeroMQ transport and the simulated transport use these classes. A peer is identified by its 32-byte public key.
 """
 
 from __future__ import annotations

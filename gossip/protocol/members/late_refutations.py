@@ -2,7 +2,7 @@
 
 A *refutation* is the suspect's announcement that it is alive. It can spread slowly for two reasons. In a large swarm,
 it competes with join announcements for space in gossip messages. And a *leaf*, a member behind NAT with only one or two
-connections (links), has few paths to the swarm.
+links, has few paths to the swarm.
 
 In both cases, a node sends its list of suspects to a few connected peers, which reply with any refutation that they
 have received. A leaf also gets time to reconnect after its link breaks.

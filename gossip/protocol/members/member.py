@@ -1,8 +1,7 @@
 """One entry of the member table: another node's last status, and whether that node is believed to be alive.
 
-A member's *status* is the small record about itself that it gossips to the other members. A status is *first-hand* if
-the member sent it to us directly. A *link* is a connection between two nodes. An *incarnation* is a version number that
-a member raises when it restarts or refutes a report of its failure.
+A status is *first-hand* if the member sent it to us directly. An *incarnation* is a version number that a member raises
+when it restarts or refutes a report of its failure.
 """
 
 from __future__ import annotations

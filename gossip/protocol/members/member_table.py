@@ -4,8 +4,7 @@ The indices give the live members, the *suspects* (members that may have crashed
 gossiped, and the members that have been silent for longest. Scanning the table for each query would take most of a
 node's time in a swarm of a thousand members.
 
-A member is *gone* if it is dead or has left. A member's *status* is the small record about itself that it gossips to
-the other members.
+A member is *gone* if it is dead or has left.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Tracks which members are alive, using the SWIM failure detector (Das, Gupta, Motivala 2002).
 
-Nodes send *probes* (pings) over their open *links* (connections), and attach membership records (`Update`) to them. A
-record holds a member's liveness state and its *status*, the member's own report of its phase and metrics.
+Nodes send *probes* (pings) over their open links, and attach membership records (`Update`) to them. A record holds a
+member's liveness state and its status.
 
 A record that a peer sends about itself is *first-hand*, and is trusted. A record about another member is only a hint: a
 member that is reported dead merely becomes a *suspect*. Either our own probe confirms the death, or the suspect
@@ -41,8 +41,8 @@ __all__ = ["Member", "Membership", "is_alive_with_model"]
 # needs more hops in a larger swarm.
 # A crash that breaks a connection is detected after this time. A node that just falls silent is detected within 5 s,
 # because the peers that have been silent for longest are probed first, and a suspicion is broadcast immediately.
-# A node that freezes for 2 s is suspected after 1.2 s at the earliest, so it has 1.4 s to refute when it wakes up. In
-# 1,000 such freezes, no node was wrongly declared dead. With a value of 2.0, two nodes were wrongly declared dead.
+# A node that freezes for 2 s is suspected after 1.2 s at the earliest, so it has 1.4 s to refute when it wakes up. With
+# a lower value, such a node is occasionally declared dead.
 SUSPICION_S = 2.2
 # If a tick is late by more than this, our process was suspended, and the peers' deadlines are extended by the delay.
 TICK_DELAY_MAX_S = 0.3

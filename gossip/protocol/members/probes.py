@@ -15,9 +15,8 @@ PROBE_INTERVAL_S = 1.0
 INDIRECT_PROBES = 3  # number of members that we ask to probe a peer that did not answer us
 # Minimum timeout. It lets a direct probe and the following indirect probe finish within two probe intervals.
 PROBE_TIMEOUT_S = 0.6
-# The timeout is at least this many round trips, to allow for satellite links and long queues. With a fixed timeout of
-# 0.6 s and a latency of 0.6 s, eight nodes kept suspecting each other of crashes, and each node sent 35 kB of such
-# reports per second.
+# The timeout is at least this many round trips, to allow for satellite links and long queues. With a fixed timeout,
+# distant nodes would keep suspecting each other of crashes, and fill their links with such reports.
 TIMEOUT_ROUND_TRIPS = 2
 ROUND_TRIP_MAX_S = 5.0  # round-trip times are clipped to this; a longer time means that a machine was suspended
 # Number of round-trip times kept per peer. Their median is robust to one slow answer, such as from a machine that is

@@ -24,10 +24,9 @@ RATE_RATIO = 9.0
 # Input scales that differ by this factor cause a warning. Unnormalised pixels are at least 100 times too large, whereas
 # correctly normalised datasets differ only by a small factor.
 INPUT_RATIO = 16.0
-# A member with too high a rate has diverged if its weights are DIVERGED_GROWTH times as large as initial ones. At their
-# usual rates, an MLP and a convnet grew less than twofold in GROWTH_STEPS steps; at 100 times these rates, they grew
-# over fivefold in ten steps. Healthy weights grow at most like a random walk, so later the limit rises with the root
-# of the steps.
+# A member with too high a rate has diverged if its weights are DIVERGED_GROWTH times as large as initial ones. At a
+# usual rate, weights grow less than twofold in GROWTH_STEPS steps; at 100 times that rate, they grow over fivefold in
+# ten steps. Healthy weights grow at most like a random walk, so later the limit rises with the root of the steps.
 DIVERGED_GROWTH = 3.0
 GROWTH_STEPS = 200
 LOG_MAX = 128  # base-2 logarithms beyond float32's range are treated as unknown, like NaN

@@ -1,7 +1,6 @@
 """The serving side of a model download: serves a few newcomers, and refers further newcomers to other donors.
 
-A *newcomer* is a node that downloads the swarm's model before it trains, and a *donor* is a member that serves the
-model to it, in *fragments* of one message each. A donor keeps training while it serves.
+A donor keeps training while it serves.
 
 A refusal lists other members that have the model, starting with the least recently suggested. A node that has just
 finished its own download has never been suggested, so it comes first. When many nodes join together, each new member

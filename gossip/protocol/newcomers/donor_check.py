@@ -1,4 +1,4 @@
-"""Detects *donors* (members that serve the model to a joining node) that have sent bad parameters.
+"""Detects donors that have sent bad parameters.
 
 A joining node assembles its model from the parts that several donors send. It then compares the model's loss with and
 without each donor's part.
@@ -14,15 +14,13 @@ from gossip.protocol.run_state.clock import REPORTS_FOR_MEDIAN_MIN
 from gossip.protocol.run_state.contributions import lower_median
 
 # A loss is clearly worse than a baseline if it exceeds WORSE_FACTOR * baseline + WORSE_LOSS_MARGIN. The offset matters
-# when losses are small. Honest nodes of a non-IID swarm differ a lot: with three classes each, one node's model had a
-# loss of 4.28 and another's 0.54, where an untrained model had 2.4.
+# when losses are small. Honest nodes of a non-IID swarm differ a lot: one node's loss can be eight times another's, and
+# above that of an untrained model.
 #
-# The values were tested with analysis/donor_comparison.py on 380 joins, half of them in the first fifth of a run.
-# They rejected no honest donor. Stricter (factor, offset) pairs rejected honest donors: (8, 0.5) in 2 joins, (4, 1) in
-# 5 joins, and (2, 0.2) in 60 joins. A model scaled by 10 or 1000 was caught in 380 of 380 cases. Noise, zeros or
-# flipped signs were caught in 450 of 760 cases, and in 236 of 248 cases in the second half of a run. A small model is
-# downloaded from two donors in full. If neither donor is rejected, the copy with the lower loss is kept, which was the
-# bad copy in 23 cases.
+# Stricter values reject honest donors (analysis/donor_comparison.py). These values catch a model that is scaled by 10
+# or more. They catch noise, zeros or flipped signs nearly always in the second half of a run, but often miss them early
+# in a run. A small model is downloaded from two donors in full. If neither donor is rejected, the copy with the lower
+# loss is kept, which is occasionally the bad one.
 WORSE_FACTOR = 8.0
 WORSE_LOSS_MARGIN = 1.0
 # Replaces WORSE_FACTOR if losses are measured on the joining node's private data. On a class that the swarm has never

@@ -1,9 +1,8 @@
-"""Downloads the swarm's *state* (parameters and momentum) to a joining node from other members, the *donors*.
+"""Downloads the swarm's *state* (parameters and momentum) to a joining node from donors.
 
-The state arrives in *fragments* of one message each, from two donors at a time. Any donor can send any fragment, so if
-a donor is lost, its requests go to another donor. Fragments are kept in memory only. Donors keep training during the
-download, so the fragments come from different training steps. In measurements, this mixture was usually better than a
-single donor's snapshot.
+The state arrives in fragments, from two donors at a time. Any donor can send any fragment, so if a donor is lost, its
+requests go to another donor. Fragments are kept in memory only. Donors keep training during the download, so the
+fragments come from different training steps. Such a mixture is usually better than a single donor's snapshot.
 
 A few secretly chosen fragments are *audited*: each is requested from two donors. When all fragments are loaded, the
 trainer evaluates the state with and without each donor's fragments (donor_check.py). Until the state passes this
@@ -14,8 +13,8 @@ to REFETCHES_MAX times.
 A user's training loop prefers donors whose learning rate and inputs resemble its own (members/scales.py), since the
 others may have made a mistake that has spoilt their models.
 
-In order, a joining node reads its ticket (the swarm's addresses and secret), connects to a member, requests the member
-list, downloads the state, compares the donors, and starts training.
+In order, a joining node reads its ticket, connects to a member, requests the member list, downloads the state, compares
+the donors, and starts training.
 """
 
 from __future__ import annotations

@@ -23,8 +23,8 @@ MEMBER_SAMPLE_SIZE = 32  # in a swarm up to this size, every member is recounted
 # rotation is needed to stop the extrapolation for members that have been silent for too long.
 RECOUNTS_PER_UPDATE = 8
 # How long a silent member is assumed to keep training. With 64 nodes, our latest status of a member is 20 s old on
-# average and 80 s at worst. A long limit is safe, because a crash is detected within seconds. With a limit of 30 s, the
-# sample total of 64 nodes was 4-10 % too low.
+# average and 80 s at worst. A long limit is safe, because a crash is detected within seconds. A shorter limit makes the
+# sample total of a large swarm too low.
 EXTRAPOLATE_MAX_S = 120.0
 # The age of a relayed status is inferred from its run time, but only if the member's run time is known to agree with
 # our run time within this tolerance.

@@ -2,8 +2,7 @@
 
 Each member reports, per class, its number of held-out samples and how many of them its model classifies correctly.
 Members thus learn how good the model is on each other's data without seeing the data. The results are sent in the
-member's *status*, the record that it gossips to the swarm. A status has room for only a few classes, so a member with
-more classes reports them in rotation.
+member's status. A status has room for only a few classes, so a member with more classes reports them in rotation.
 
 During training, each member evaluates its local model, which is biased towards its own classes. After training, a
 *final averaging* gives all members the same *common model*, which they evaluate once more. The final result never mixes

@@ -1,7 +1,7 @@
 """Records how much each peer has contributed to the run, so that contributors can be credited.
 
 Nodes send each other these records in `Thanks` messages, in which contributors are called *helpers*. A contribution
-consists of *exchanges* (pairwise model averagings), samples and time. Three rules limit cheating:
+consists of exchanges, samples and time. Three rules limit cheating:
 
 - Only exchanges that this node started count. The node picks its partners at random, so a peer gains nothing by
   starting more exchanges.

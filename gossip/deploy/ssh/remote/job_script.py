@@ -1,4 +1,4 @@
-"""Writes the Slurm or PBS job script that runs each node (training process) of a swarm.
+"""Writes the Slurm or PBS job script that runs each node of a swarm.
 
 The script embeds the node's whole configuration as one line of JSON, so jobs need no shared folder. That line contains
 the swarm's secret. It is passed in a quoted here-document, so the shell never interprets it.

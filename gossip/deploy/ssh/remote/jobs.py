@@ -1,4 +1,4 @@
-"""Runs a deployment's nodes (training processes) as Slurm or PBS jobs.
+"""Runs a deployment's nodes as Slurm or PBS jobs.
 
 This code runs on the cluster's login machine, which shares its home folder with the machines that run the jobs.
 

@@ -1,6 +1,6 @@
-"""Starts and stops a host's nodes (training processes), and reports their state.
+"""Starts and stops a host's nodes, and reports their state.
 
-A node that is ready prints a ticket: the secret text with which other nodes can join its run.
+A node that is ready prints a ticket.
 """
 
 from __future__ import annotations
