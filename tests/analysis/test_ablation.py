@@ -5,6 +5,8 @@ That script switches off one heuristic at a time. Names of deleted heuristics st
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
+
 import ablation
 import pytest
 
@@ -23,6 +25,7 @@ def test_every_heuristic_changes_a_setting_that_exists() -> None:
 
 def test_a_deleted_heuristic_is_accepted(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setattr("sys.argv", ["ablation.py", "--heuristics", "proven-peers"])
+    monkeypatch.setattr(ablation, "process_pool", ThreadPoolExecutor)  # the real pool first loads all kernels
     ablation.main()
     assert "no longer exists" in capsys.readouterr().out
 

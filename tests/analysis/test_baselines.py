@@ -236,7 +236,10 @@ def test_allreduce_traffic_matches_the_ring_formula(digits: Task) -> None:
     assert all(expected < sent < 1.02 * expected for sent in result.bytes_sent)
 
 
-@pytest.mark.parametrize("method", ["allreduce", *PERIOD_ONE_METHODS])
+# Top-k sends so little that it has to communicate at every step.
+@pytest.mark.parametrize(
+    "method", ["allreduce", *(name.replace("*", "1" if "topk" in name else "4") for name in PERIODIC)]
+)
 def test_every_method_beats_training_alone(digits: Task, method: str) -> None:
     """An isolated node sees only three of the ten digits."""
     result = run(method, digits, nodes=4, steps=200, conditions=FAST_NETWORK)

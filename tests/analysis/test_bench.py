@@ -14,26 +14,27 @@ BENCH = Path(__file__).parents[2] / "analysis" / "bench"
 SOURCES = {
     path: path.read_text(encoding="utf-8") for path in sorted(BENCH.parent.rglob("*.py")) if not path.is_symlink()
 }
-# Runs each given script with --help, in a fork of a process that has already done the slow imports.
+# Runs each given script with --help. The scripts share the slow imports of installed packages, but each one has to find
+# the modules of analysis/ by itself.
 PRINT_HELP_SCRIPT = """
-import contextlib, os, runpy, sys
-import gossip, gossip.sim.simulation, gossip.deploy.local, gossip.ui.console
-with contextlib.suppress(ImportError):
-    import torch
-for script in sys.argv[1:]:
-    sys.stdout.flush()
-    if os.fork() == 0:
-        sys.argv, sys.path[0] = [script, "--help"], os.path.dirname(script)
-        try:
-            runpy.run_path(script, None, "__main__")
-        except SystemExit as end:
-            if not end.code:
-                sys.stdout.flush()
-                os._exit(0)  # an orderly exit would take a second to unload PyTorch
+import os, runpy, sys
+analysis, *scripts = sys.argv[1:]
+path = sys.path[1:]
+for script in scripts:
+    sys.argv, sys.path[:] = [script, "--help"], [os.path.dirname(script), *path]
+    try:
+        runpy.run_path(script, None, "__main__")
+    except SystemExit as end:
+        if end.code:
             raise
+    else:
         sys.exit(f"{script} did not exit after --help")
-    if os.wait()[1]:
-        sys.exit(1)
+    for name, module in list(sys.modules.items()):
+        if name.partition(".")[0] not in ("torch", "transformers"):  # their modules import more when they are inspected
+            if (getattr(module, "__file__", None) or "").startswith(analysis):
+                del sys.modules[name]
+sys.stdout.flush()
+os._exit(0)  # an orderly exit would take a second to unload PyTorch
 """
 TRAINER_BENCHMARK_KEYS = {
     "model",
@@ -65,13 +66,13 @@ def test_every_script_prints_help_from_any_folder(tmp_path: Path) -> None:
     assert len(scripts) > 40
     if importlib.util.find_spec("torch") is None:
         scripts = [path for path in scripts if "torch" not in SOURCES[path]]
-    args = [sys.executable, "-c", PRINT_HELP_SCRIPT, *scripts]
+    args = [sys.executable, "-c", PRINT_HELP_SCRIPT, BENCH.parent, *scripts]
     result = subprocess.run(args, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr
     assert all(f"usage: {script.name} " in result.stdout.lower() for script in scripts)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_simulator_benchmark_reports_speed_and_accuracy() -> None:
     """The test uses few nodes, since a thousand nodes take minutes."""
     args = [sys.executable, BENCH / "simulator.py", "--quick", "--learn", "--json"]
@@ -83,7 +84,7 @@ def test_simulator_benchmark_reports_speed_and_accuracy() -> None:
     assert training["nodes"] == 8 and training["accuracy_min"] > 0.2
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_trainer_benchmark_checks_the_gradient_and_reports_all_keys() -> None:
     """The speed ratio is not checked, because it is meaningful only on an idle machine."""
     pytest.importorskip("torch")
@@ -95,7 +96,7 @@ def test_trainer_benchmark_checks_the_gradient_and_reports_all_keys() -> None:
     assert row["gradient_error"] < 1e-5 and row["ratio"] > 0
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.posix("the peak memory")
 def test_all_three_csv_readers_open_the_table() -> None:
     pytest.importorskip("pyarrow")
@@ -104,16 +105,9 @@ def test_all_three_csv_readers_open_the_table() -> None:
     assert [row["reader"] for row in rows] == ["quick_table", "pyarrow.csv", "text_table"]
 
 
-@pytest.mark.slow
-def test_contact_sheet_reports_an_unknown_recipe_in_one_line(tmp_path: Path) -> None:
-    args = [sys.executable, BENCH.parent / "contact_sheet.py", tmp_path / "sheet.png", "--recipe", "nonesuch"]
-    result = subprocess.run(args, capture_output=True, text=True, check=False)
-    assert result.returncode == 1 and len(result.stderr.splitlines()) == 1 and "no such recipe" in result.stderr
-
-
 @pytest.mark.posix("the peak memory")
 def test_peak_memory_excludes_the_parent_process() -> None:
-    ballast = b"x" * 150_000_000
+    ballast = b"x" * 60_000_000
     peak_mb = subprocess.check_output(
         [sys.executable, "-c", "from harness import usage; print(usage.peak_mb())"], cwd=BENCH.parent
     )

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.posix("the peak memory")
 def test_memory_benchmark_trains_with_all_chunks_loaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The benchmark uses the sampler's private attributes, so it must really be run to notice if they change."""

@@ -23,7 +23,10 @@ def run_pack_data(monkeypatch: pytest.MonkeyPatch, *args: str | Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("option", "name", "subfolder"),
-    [("--cifar10", "cifar10-jpg", "."), ("--caltech101", "caltech101-subset", "101_ObjectCategories")],
+    [
+        pytest.param("--cifar10", "cifar10-jpg", ".", marks=pytest.mark.soak),  # 60,000 files
+        ("--caltech101", "caltech101-subset", "101_ObjectCategories"),
+    ],
 )
 def test_pictures_give_the_published_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, option: str, name: str, subfolder: str

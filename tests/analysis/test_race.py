@@ -64,6 +64,7 @@ def test_longest_stall_includes_both_ends_of_the_race(step_times: list[float], s
     assert scoring.longest_stall_s(step_times, started_at=0, ended_at=10) == stall_s
 
 
+@pytest.mark.soak
 @pytest.mark.root
 def test_race_with_churn_ends_only_after_the_newcomer_has_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
     runner = pytest.importorskip("harness.race.runner")

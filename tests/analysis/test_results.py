@@ -42,7 +42,10 @@ def test_replaced_fraction_converts_to_churn_per_minute() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("split", "accuracy", "megabytes"), [("iid", 0.952, 1.4), ("dirichlet(0.3)", 0.95, 2.5)])
+@pytest.mark.parametrize(
+    ("split", "accuracy", "megabytes"),
+    [pytest.param("iid", 0.952, 1.4, marks=pytest.mark.soak), ("dirichlet(0.3)", 0.95, 2.5)],
+)
 def test_default_settings_reach_the_published_accuracy_and_traffic(
     split: str, accuracy: float, megabytes: float
 ) -> None:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import json
 import re
-import subprocess
+import runpy
 import sys
 import tomllib
 from importlib.resources import files
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
+from unittest import mock
 
 import compare_runs
 import convergence
@@ -33,7 +33,6 @@ partition = "classes(3)"
 [model]
 layers = ["dense 16", "relu", "dense classes"]
 [train]
-samples = 20_000
 learning_rate = 0.03
 """
 
@@ -47,16 +46,21 @@ def test_frontier_reads_files_saved_by_a_windows_shell(tmp_path: Path, encoding:
     assert frontier.read_rows([path]) == [row]
 
 
-def simulate_run(name: str, nodes: int = 3, **changes: Any) -> finished_runs.Run:
+def simulate_run(folder: Path, name: str, nodes: int, samples: int) -> finished_runs.Run:
     """Return a short simulated run of SPEC."""
-    with TemporaryDirectory() as folder:
-        gossip.simulate(tomllib.loads(SPEC), changes, nodes=nodes, step_s=0.02, together=True, folder=folder)
-        return finished_runs.read_run(folder, name)
+    changes = {"train.samples": samples}
+    gossip.simulate(tomllib.loads(SPEC), changes, nodes=nodes, step_s=0.02, together=True, folder=folder)
+    return finished_runs.read_run(folder, name)
 
 
 @pytest.fixture(scope="module")
-def run() -> finished_runs.Run:
-    return simulate_run("three")
+def run(tmp_path_factory: pytest.TempPathFactory) -> finished_runs.Run:
+    return simulate_run(tmp_path_factory.mktemp("run"), "three", nodes=3, samples=10_000)
+
+
+@pytest.fixture(scope="module")
+def single_node_run(tmp_path_factory: pytest.TempPathFactory) -> finished_runs.Run:
+    return simulate_run(tmp_path_factory.mktemp("run"), "one", nodes=1, samples=2_000)
 
 
 def event(t: float, node: str, name: str, **fields: Any) -> dict[str, Any]:
@@ -143,12 +147,11 @@ def test_exchange_takes_a_few_bits_per_parameter(run: finished_runs.Run) -> None
     """
     bits = traffic.bits_per_parameter(run)
     assert bits is not None and 1 < bits < 24
-    assert traffic.bits_per_parameter(simulate_run("one", nodes=1)) is None
 
 
-def test_traffic_tables_handle_a_single_node() -> None:
+def test_traffic_tables_handle_a_single_node(single_node_run: finished_runs.Run) -> None:
     """Nothing was sent, which must not cause a division by zero."""
-    single_node_run = simulate_run("one", nodes=1)
+    assert traffic.bits_per_parameter(single_node_run) is None
     assert "had only one node" in traffic.pair_table(single_node_run)
     assert "offers" not in traffic.kind_table(single_node_run)
 
@@ -183,15 +186,15 @@ def test_runs_with_the_same_name_are_named_by_path(run: finished_runs.Run, tmp_p
 # -- Comparing ---------------------------------------------------------------------------------------
 
 
-def test_comparison_shows_only_differing_settings(run: finished_runs.Run) -> None:
-    other = simulate_run("other", nodes=2, **{"train.batch": 16})
-    assert compare_runs.differences([run, other]) == {"train.batch": [32, 16], "nodes": [3, 2]}
+def test_comparison_shows_only_differing_settings(run: finished_runs.Run, single_node_run: finished_runs.Run) -> None:
+    runs = [run, single_node_run]
+    assert compare_runs.differences(runs) == {"train.samples": [10_000, 2_000], "nodes": [3, 1]}
     assert compare_runs.differences([run, run]) == {}
-    head, _, batch, nodes, worst, *_ = compare_runs.comparison_table([run, other]).splitlines()
-    assert [line.split() for line in (head, batch, nodes)] == [
-        ["three", "other"],
-        ["train.batch", "32", "16"],
-        ["nodes", "3", "2"],
+    head, _, samples, nodes, worst, *_ = compare_runs.comparison_table(runs).splitlines()
+    assert [line.split() for line in (head, samples, nodes)] == [
+        ["three", "one"],
+        ["train.samples", "10000", "2000"],
+        ["nodes", "3", "1"],
     ]
     assert worst.startswith("accuracy_min")
 
@@ -279,22 +282,48 @@ def test_missing_matplotlib_prints_an_install_hint(run: finished_runs.Run, monke
     assert raised.value.code == expected
 
 
-def test_missing_run_is_reported_in_one_line(tmp_path: Path) -> None:
-    args = [sys.executable, ANALYSIS / "traffic.py", tmp_path]
-    output = subprocess.run(args, capture_output=True, text=True, check=False)
-    assert output.returncode == 1 and len(output.stderr.splitlines()) == 1 and "no run there" in output.stderr
+# -- Command lines -----------------------------------------------------------------------------------
+
+
+def run_command(script: str, *args: str | Path) -> None:
+    """Run a script of analysis/ as from the command line, but in this process, which has loaded the kernels."""
+    with mock.patch.object(sys, "argv", [script, *map(str, args)]):
+        runpy.run_path(str(ANALYSIS / script), run_name="__main__")
+
+
+@pytest.mark.parametrize("script", ["convergence.py", "traffic.py", "compare_runs.py"])
+def test_script_reports_on_a_run_folder(
+    script: str, run: finished_runs.Run, capsys: pytest.CaptureFixture[str]
+) -> None:
+    run_command(script, run.folder, "--json")
+    *table, last = capsys.readouterr().out.splitlines()
+    assert table and json.loads(last)
 
 
 @pytest.mark.slow
-def test_convergence_and_traffic_write_json_and_plots(tmp_path: Path) -> None:
-    """The scripts are run from the command line, on the folder of a simulated run."""
+@pytest.mark.parametrize("script", ["convergence.py", "traffic.py"])
+def test_script_plots_a_run_folder(script: str, run: finished_runs.Run, tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
-    (tmp_path / "small.toml").write_text(SPEC, encoding="utf-8")
-    run = tmp_path / "run"
-    command = [sys.executable, "-m", "gossip", "simulate", tmp_path / "small.toml", "--nodes", "3", "--run-dir", run]
-    subprocess.run(command, capture_output=True, check=True)
-    for script in ("convergence", "traffic"):
-        args = [sys.executable, ANALYSIS / f"{script}.py", run, "--json", "--out", tmp_path / f"{script}.svg"]
-        output = subprocess.run(args, capture_output=True, text=True, check=True).stdout
-        assert json.loads(output.splitlines()[-1])
-        assert "<svg" in (tmp_path / f"{script}.svg").read_text(encoding="utf-8")
+    run_command(script, run.folder, "--out", tmp_path / "plot.svg")
+    assert "<svg" in (tmp_path / "plot.svg").read_text(encoding="utf-8")
+
+
+def test_missing_run_is_reported_in_one_line(tmp_path: Path) -> None:
+    with pytest.raises(SystemExit, match=r"\A.*no run there.*\Z"):
+        run_command("traffic.py", tmp_path)
+
+
+@pytest.mark.slow
+def test_speedup_judges_an_experiment(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (tmp_path / "small.toml").write_text(SPEC.replace("classes(3)", "iid"), encoding="utf-8")
+    options = ["--nodes", "2", "--same-data", "--samples", "2000", "--step", "20ms", "--json"]
+    run_command("speedup.py", tmp_path / "small.toml", *options)
+    assert len(json.loads(capsys.readouterr().out.splitlines()[-1])["same_data"]) == 2
+
+
+def test_contact_sheet_draws_a_data_set_or_reports_an_unknown_one(tmp_path: Path) -> None:
+    with pytest.raises(SystemExit) as raised:
+        run_command("contact_sheet.py", tmp_path / "sheet.png", "--columns", "2")
+    assert not raised.value.code and (tmp_path / "sheet.png").read_bytes().startswith(b"\x89PNG")
+    with pytest.raises(SystemExit, match=r"\A.*no such recipe.*\Z"):
+        run_command("contact_sheet.py", tmp_path / "sheet.png", "--recipe", "nonesuch")
