@@ -12,6 +12,7 @@ import contextlib
 import hashlib
 import json
 import shlex
+import tempfile
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import date
@@ -102,6 +103,7 @@ def model(path: str) -> Any:
 
     portable = read(Path(path))
     names = ("x", "classes", "mean", "std", "columns", "label", "dtype", "backbone", "backbone_sha256")
+    names += ("formats", "privacy")
     return {name: getattr(portable, name) for name in names if hasattr(portable, name)}
 
 
@@ -147,7 +149,8 @@ def exported(run: str) -> Any:
     values = np.arange(np.prod(shape)).reshape(shape).astype(dtype)
     (logits,) = ReferenceEvaluator(network).run(None, {source.name: values})
     names = [item.name for item in (source, *network.graph.output)]
-    return {"names": names, "classes": printed["classes"], "logits": logits.tolist()}
+    formats = [json.loads(entry.value) for entry in network.metadata_props if entry.key == "formats"]
+    return {"names": names, "classes": printed["classes"], "logits": logits.tolist(), "formats": formats}
 
 
 # -- Since 8b88276 ----------------------------------------------------------------------------------
@@ -290,9 +293,45 @@ def ledger() -> Any:
             return {name: with_arrays(item) for name, item in msgspec.structs.asdict(value).items()}
         if isinstance(value, frozenset):
             return np.frombuffer(b"".join(sorted(value)), np.uint8)
+        if isinstance(value, dict) and all(isinstance(key, bytes) for key in value):  # counts by hash
+            return with_arrays(frozenset(key + count.to_bytes(4) for key, count in value.items()))
         if isinstance(value, list):
             return list(map(with_arrays, value))
         return np.frombuffer(value, np.uint8) if isinstance(value, bytes) else value
 
     entries_in_ledger = list(ledger.releases())
     return {"releases": with_arrays(entries_in_ledger), "total": compose([item.budget for item in entries_in_ledger])}
+
+
+# -- Since 6f590ca9 ---------------------------------------------------------------------------------
+
+
+def prepared_anew(source: str, *options: str) -> Any:
+    """Read data with a schema or a group, and return their features and which of their samples are held out."""
+    with tempfile.TemporaryDirectory() as temporary:
+        folder = Path(temporary, "prepared")
+        output("data", "prepare", source, *options, "--out", str(folder))
+        prepared = samples(str(folder / "recipe.toml"))
+        manifest = read_json(folder / "manifest.json")
+        held_out = read_json(folder / "held-out.json")["names"]
+    values = np.concatenate([prepared["samples"].train_images, prepared["samples"].test_images])
+    return {key: manifest.get(key) for key in ("classes", "counts", "columns", "formats")} | {
+        "held_out": sorted(held_out),
+        "feature_sums": values.sum((0, 1, 3), np.float64).tolist(),
+    }
+
+
+def curves(path: str) -> Any:
+    """Return what a program reads from a finished run."""
+    from gossip import open_run
+
+    opened = open_run(path)
+    return {"loss": opened.loss, "nodes": opened.nodes, "curves": opened.curves(), "moments": opened.moments()}
+
+
+def weighted_loop(path: str) -> Any:
+    """Like `saved_loop`, for a loop with a parameter outside its model."""
+    from tests.released.torch_loop import WeightedLoop
+
+    loop = WeightedLoop()
+    return {"member": loop.load(path), "state": loop.state()}

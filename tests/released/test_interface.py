@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import importlib
 import inspect
+import re
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,7 +21,9 @@ from gossip import spec
 from gossip.apps.sweep import sweep_file
 from gossip.cli import cli
 from gossip.data.recipes import Recipe, RecipeFile
+from gossip.data.sources.schema import Dialect, Field, PhotoLayout, Schema
 from gossip.models.presets import PRESETS
+from tests.released.archives import CHECKOUT
 from tests.released.settings import Setting, breaking_changes, click_settings, released, schema_setting
 
 
@@ -54,6 +57,13 @@ def test_recipes_keep_their_keys() -> None:
     )
 
 
+def test_schemas_keep_their_keys() -> None:
+    keys = struct_settings(Schema)
+    for prefix, section in {"dialect.": Dialect, "columns.*.": Field, "photos.": PhotoLayout}.items():
+        keys |= struct_settings(section, prefix)
+    assert breaking_changes(released("keys")["schema"], keys) == []
+
+
 def test_sweep_files_keep_their_keys() -> None:
     assert breaking_changes(released("keys")["sweep"], keys_by_type(sweep_file.KEYS)) == []
 
@@ -64,9 +74,17 @@ def test_presets_keep_their_layers() -> None:
 
 
 def test_the_package_keeps_its_extras_and_its_command() -> None:
-    project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+    project = tomllib.loads((CHECKOUT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     assert set(released("package")["extras"]) <= set(project["optional-dependencies"])
     assert set(released("package")["entry_points"]) <= set(project["scripts"])
+
+
+def test_events_keep_their_names() -> None:
+    """Many events are too rare for any test here to see them, so look for their names in the sources."""
+    sources = "".join(path.read_text(encoding="utf-8") for path in (CHECKOUT / "gossip").rglob("*.py"))
+    literals = set(re.findall(r'"(\w+)"', sources))
+    # The names of a member's states, such as "member_alive", are composed.
+    assert [name for name in released("events") if name not in literals and not name.startswith("member_")] == []
 
 
 def format_parameter(parameter: inspect.Parameter) -> str:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import runpy
 import shutil
 import subprocess
 import sys
@@ -38,15 +39,11 @@ COMMANDS = [
     ("8b88276", "data-look", "data look prepared/pictures --sheet sheet.png"),
     ("8b88276", "data-prepare", "data prepare table.csv --out again"),
     ("8b88276", "data-prepare-pictures", "data prepare pictures --size 8 --out again"),
+    ("6f590ca9", "data-look-table", "data look other.csv --group home"),
     ("b820ec1", "thanks", "thanks runs/stopped"),
     ("b17fee4", "eval", "eval runs/finished"),
     ("b17fee4", "predict-many", "predict runs/finished other.csv --out classes.csv"),
 ]
-
-
-def run_for_json(*args: str | Path) -> object:
-    """Run a Python program with --json in a subprocess, and return the parsed result."""
-    return json.loads(subprocess.check_output([sys.executable, *args, "--json"]).splitlines()[-1])
 
 
 @pytest.mark.parametrize(("release", "name", "command"), COMMANDS, ids=[name for _, name, _ in COMMANDS])
@@ -58,8 +55,12 @@ def test_command_keeps_its_json_keys(name: str, command: str) -> None:
 
 @pytest.mark.parametrize("release", ["57cecc6"])
 @pytest.mark.parametrize("script", [name for name in released("outputs") if name.endswith(".py")])
-def test_script_keeps_its_json_keys(script: str) -> None:
-    assert_keys(script, run_for_json(CHECKOUT / script, "runs/simulated"))
+def test_script_keeps_its_json_keys(
+    script: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(sys, "argv", [script, "runs/simulated", "--json"])
+    runpy.run_path(str(CHECKOUT / script))["main"]()
+    assert_keys(script, json.loads(capsys.readouterr().out.splitlines()[-1]))
 
 
 @pytest.mark.parametrize("release", ["57cecc6"])
@@ -87,7 +88,8 @@ def test_a_simulation_keeps_its_result_and_events() -> None:
 def test_detached_node_and_stop_keep_their_json_keys() -> None:
     log = Path("runs/stopped/events.jsonl")
     log.write_text("")
-    started = run_for_json("-m", "gossip", "node", "--run-dir", "runs/stopped", "--listen", ANY_PORT, "--detach")
+    command = f"-m gossip node --run-dir runs/stopped --listen {ANY_PORT} --detach --json"
+    started = json.loads(subprocess.check_output([sys.executable, *command.split()]).splitlines()[-1])
     try:
         wait_until(lambda: list(read_events(log, names=["status"])))
     finally:

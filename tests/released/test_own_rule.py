@@ -1,7 +1,8 @@
 """Tests that a custom update rule and compressor, written for version 0.5.0, still work.
 
 An update rule decides how nodes average their models. own_rule.py defines the examples: `Repeating` overrides every
-method and counts the calls, `Pinning` fixes the first parameter at 0.25, and `Halves` compresses to float16.
+method and counts the calls, `Pinning` fixes the first parameter at 0.25, and `Halves` compresses to float16. The last
+test runs a program that was written for 0.6.0.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import pytest
 
 import gossip
 from gossip.observe import read_events
+from tests.released.comparing import assert_keys
 from tests.released.own_rule import CALLS, Halves, Pinning, Repeating
 from tests.released.waiting import wait_until
 
@@ -20,7 +22,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("released")]
 # An experiment that trains on synthetic digits.
 DIGITS = {
     "data": {"recipe": "glyphs", "shards": 3},
-    "model": {"preset": "mlp"},
+    "model": {"layers": ["dense 24", "relu", "dense classes"]},
     "train": {"samples": 10_000},
 }
 METHODS = ("init", "step", "offer", "exchange", "weights", "controls", "reset")
@@ -78,3 +80,15 @@ def test_custom_rule_changes_the_model_of_a_pytorch_loop(tmp_path: Path) -> None
 
         assert loop.model[0].weight[0, 0].item() != pytest.approx(0.25)
         wait_until(is_pinned, every_s=0.005)
+
+
+def test_program_simulates_its_own_pytorch_loops(tmp_path: Path) -> None:
+    """The program uses `gossip.torch.simulate` as 0.6.0 documents it."""
+    pytest.importorskip("torch").set_num_threads(1)
+    from tests.released.torch_loop import simulate
+
+    run = simulate(str(tmp_path / "run"), rule=Repeating(name="repeating"))
+    assert_keys("torch-simulate", {"result": run.result, "curves": run.curves(), "moments": run.moments()})
+    assert run.loss < 0.5 and run.accuracy > 0.8  # an untrained model has 1.1 and 0.33
+    assert [node["exchanges"] > 0 for node in run.nodes] == [True, True]
+    assert CALLS["exchange"]

@@ -36,6 +36,7 @@ TWO_MEMBER_RUNS = [
     ("b17fee4", "own"),
     ("b17fee4", "stopped"),
     ("a4f7bdc", "own"),
+    ("6f590ca9", "own"),
 ]
 # These fields may differ after restoring. `seen_at` is deliberately reset (mixing/trust.py). The other two fields
 # belong to heuristics that no longer exist.
@@ -56,9 +57,15 @@ def restored(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     return states
 
 
+def assert_restored(checkpoint: dict[str, Any], state: dict[str, Any]) -> None:
+    expected = {"arrays": checkpoint["arrays"], "counters": checkpoint["notes"]["trainer"]}
+    assert [change for change in changed_values(expected, state) if not NOT_RESTORED.match(change)] == []
+
+
 @pytest.mark.parametrize(("release", "name"), TWO_MEMBER_RUNS)
 def test_two_stopped_members_resume_and_finish(release: str, name: str, restored: list[Any]) -> None:
     runs = [f"runs/{name}", f"runs/{name}-peer"]
+    notes = [read_json(f"{run}/run.json") for run in runs]
     saved = [recorded_answers(release)[f"checkpoint {run}"][0] for run in runs]
     with resumed(runs[0]) as first, resumed(runs[1], first) as second:
         for node, checkpoint in zip((first, second), saved, strict=True):
@@ -72,11 +79,35 @@ def test_two_stopped_members_resume_and_finish(release: str, name: str, restored
 
     assert_keys("node-own" if name == "own" else "node", *results)
     for run, checkpoint, state, result in zip(runs, saved, restored, results, strict=True):
-        expected = {"arrays": checkpoint["arrays"], "counters": checkpoint["notes"]["trainer"]}
-        assert [change for change in changed_values(expected, state) if not NOT_RESTORED.match(change)] == []
+        assert_restored(checkpoint, state)
         assert result["key"] == recorded_answers(release)[f"run {run}"]["swarm"]["key"][:8]
         assert result["outcome"] == "finished"
         assert result["exchanges"] > checkpoint["notes"]["node"]["exchanges"]["completed"]
+
+    if ledger := recorded_answers(release).get("ledger"):  # the first member is private, and spends nothing more
+        assert [results[0]["epsilon"], results[0]["delta"]] == ledger["total"]
+        assert len(answer("ledger")["releases"]) == len(ledger["releases"])
+    if release == "6f590ca9":  # a restart reads the tables again, with the schema and the group of the first start
+        assert_keys("node-private", results[0])
+        for run, before in zip(runs, notes, strict=True):
+            after = read_json(f"{run}/run.json")
+            assert list(changed_values(before["own"], after["own"])) == []
+            assert held_out_rows(after) == held_out_rows(before)
+
+
+def held_out_rows(notes: dict[str, Any]) -> list[str]:
+    """Return the names of the rows that a member tests on, given its run.json."""
+    return sorted(read_json(Path(notes["data_dir"], "held-out.json"))["names"])
+
+
+@pytest.mark.parametrize("release", ["6f590ca9"])
+def test_deflated_sgd_resumes_with_its_directions_and_tracks_them(release: str, restored: list[Any]) -> None:
+    question = "checkpoint runs/deflated"
+    before = recorded_answers(release)[question][0]
+    with resumed("runs/deflated") as node:
+        node.wait_for("status", lambda event: event["step"] > before["step"] + 20)
+    assert_restored(before, *restored)
+    assert answer(question)[0]["arrays"]["directions"] != before["arrays"]["directions"]
 
 
 @pytest.mark.parametrize("release", ["57cecc6"])
@@ -96,7 +127,8 @@ def test_an_old_owner_key_signs_commands(release: str) -> None:
         first = node.wait_for("restored")
         assert_keys("rollback", gossip("rollback", run, "--to", "1 h ago", "--yes"))
         assert node.wait_for("restored", lambda event: event is not first)["step"] == first["step"]
-    assert_events(node.events, "restored", "command")
+        node.wait_for("rolled_back")
+    assert_events(node.events, "restored", "command", "work_shown", "rolled_back")
 
 
 @pytest.mark.parametrize("release", ["57cecc6"])

@@ -20,9 +20,9 @@ from tests.released.archives import LOCAL_ADDRESS, RELEASES, contents, recorded_
 from tests.released.comparing import changed_values
 
 BYTES_MAX = 3_000_000
-PACKAGE_BY_READER = {"saved_loop": "torch", "exported": "onnx", "board_notes": "starlette"}
+PACKAGE_BY_READER = {"saved_loop": "torch", "weighted_loop": "torch", "exported": "onnx", "board_notes": "starlette"}
 # The answers to these questions depend on the processor's rounding. All other answers must be exactly equal.
-INEXACT_QUESTIONS = ("gossip eval", "gossip predict", "exported", "cached_photo")
+INEXACT_QUESTIONS = ("gossip eval", "gossip predict", "exported", "cached_photo", "prepared_anew")
 TOLERANCE = 1e-3
 SLOW_QUESTIONS = (
     *INEXACT_QUESTIONS,
@@ -68,7 +68,7 @@ def test_every_released_format_of_models_and_data_is_stored() -> None:
     """This checks the fixtures: a run that silently chose another format would leave a format untested."""
     stored = b"".join(content for release in RELEASES for content in contents(release).values())
     formats = {name.decode() for name in re.findall(rb'format"?\s*[:=]\s*"([\w-]+)"', stored)}
-    assert formats >= {"gossip-1", "gossip-2", "gossip-3", "gossip-4", "gossip-checkpoint-1"}
+    assert formats >= {"gossip-1", "gossip-2", "gossip-3", "gossip-4", "gossip-5", "gossip-checkpoint-1"}
     assert formats >= {"glyphs", "idx", "zips", "chunks", "cropped-chunks", "own", "float-chunks", "float-own"}
 
 

@@ -1,6 +1,7 @@
 """Example PyTorch training loops that earlier releases save and the current version resumes.
 
-`Loop` works with every release since the commit 8b88276. `LargeLoop` and `PrivateLoop` need a4f7bdc or later.
+`Loop` works with every release since the commit 8b88276. `LargeLoop` and `PrivateLoop` need a4f7bdc or later, and
+`WeightedLoop` and `simulate` need 6f590ca9 or later.
 """
 
 from __future__ import annotations
@@ -12,9 +13,11 @@ import torch
 import gossip.torch
 from tests.released.archives import ANY_PORT
 
+RUN_STEPS = 1000  # the length of the stored runs
 SAVED_STEPS = 25  # the steps that a loop makes before it is saved
 PRIVATE_STEPS = 40  # the steps that the private loop's privacy budget allows
-UNSAVED_STEPS = 6  # the steps that the private loop makes after it is saved
+UNSAVED_STEPS = 6  # the steps that the private and the weighted loop make after they are saved
+SAME = {"classes": ["ill", "well"], "mean": 0.45}  # what the weighted loop passes as `same=`
 # The width of a square layer for each model size that gossip handles differently (docs/torch.md). A model is "medium"
 # above 524,288 values, and "streamed" above 16.8 million.
 SIDES = {"small": 128, "medium": 730, "streamed": 4100}
@@ -96,3 +99,62 @@ class PrivateLoop(Loop):
             max_grad_norm=1.0,
         )
         self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.99)
+
+
+class WeightedLoop(Loop):
+    """A linear regression whose loss has a trained weight, which is a parameter outside the model."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.log_variance = torch.nn.Parameter(torch.zeros(()))
+        self.optimizer = torch.optim.Adam([*self.model.parameters(), self.log_variance], 0.02)
+        self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.99)
+
+    def train(self, steps: int) -> None:
+        for _ in range(steps):
+            self.optimizer.zero_grad()
+            error = (self.model(self.inputs)[:, 0] - self.inputs.sum(1)).square().mean()
+            (error / self.log_variance.exp() + self.log_variance).backward()
+            self.optimizer.step()
+            self.scheduler.step()
+
+    def state(self) -> dict[str, Any]:
+        return super().state() | {"log_variance": self.log_variance.item()}
+
+    def save_as_trainer(self, path: str) -> None:
+        """Write a checkpoint without gossip's help, as Lightning and Hugging Face's Trainer do."""
+        torch.save({"model": self.model.state_dict(), "optimizer": self.optimizer.state_dict()}, path)
+
+    def load_as_trainer(self, path: str) -> None:
+        states = torch.load(path, weights_only=True)
+        self.model.load_state_dict(states["model"])
+        self.optimizer.load_state_dict(states["optimizer"])
+
+
+def simulate(folder: str, **options: Any) -> Any:
+    """Simulate two members of a linear classifier, as docs/torch.md of 0.6.0 shows it. Returns the `gossip.Run`."""
+    torch.manual_seed(0)
+    inputs = torch.randn(600, 8)
+    labels = inputs[:, :3].argmax(1)
+
+    def member(number: int) -> Any:
+        model = torch.nn.Linear(8, 3)
+        optimizer = torch.optim.AdamW(model.parameters())
+
+        def step(progress: float) -> None:
+            optimizer.param_groups[0]["lr"] = 0.1 * (1 - progress)
+            optimizer.zero_grad()
+            rows = 250 * number + torch.randint(250, (16,))
+            torch.nn.functional.cross_entropy(model(inputs[rows]), labels[rows]).backward()
+            optimizer.step()
+
+        def evaluate() -> dict[str, Any]:
+            logits, expected = model(inputs[500:]), labels[500:]
+            accuracy = (logits.argmax(1) == expected).float().mean()
+            return {"loss": torch.nn.functional.cross_entropy(logits, expected), "accuracy": accuracy}
+
+        return model, optimizer, step, evaluate
+
+    return gossip.torch.simulate(
+        member, members=2, steps=60, step_s=0.2, link="10 mbit/s", delay_s=0.03, folder=folder, **options
+    )

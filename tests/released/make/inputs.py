@@ -32,6 +32,58 @@ azure:northeurope count=1 type=Standard_B2s hours=3 closed
 slurm:three.invalid count=4 partition=short cpus=2 hours=1
 pbs:four.invalid count=2 queue=batch ppn=2 hours=1
 """
+# Between them, the schemas use every key of docs/schema.md in 0.6.0, except a spreadsheet's `sheet`.
+SCHEMAS = {
+    "visits": """\
+classes = ["ill", "well"]
+
+[dialect]
+delimiter = ";"
+
+[columns]
+home = { role = "group" }
+weight = { type = "number", decimal = ",", unit = "kg", missing = ["-999"] }
+marker = { type = "number", marks = true }
+bill = { type = "number", grouping = "indian" }
+ward = { type = "category" }
+seen = { type = "date", order = "day/month" }
+remarks = { role = "ignore" }
+diagnosis = { role = "label" }
+""",
+    "readings": """\
+classes = ["high", "low"]
+
+[dialect]
+format = "csv"
+encoding = "cp1251"
+delimiter = "|"
+quote = "'"
+header = false
+multiline = true
+
+[columns]
+town = { role = "feature", type = "category" }
+day = { type = "date", order = "month/day" }
+note = { role = "ignore" }
+part = { role = "split" }
+level = { role = "label" }
+""",
+    "album": """\
+classes = ["bottom", "top"]
+
+[photos]
+label = "folder:2"
+split = true
+""",
+    "listed": """\
+classes = ["bottom", "middle", "top"]
+
+[columns]
+photo = { role = "file" }
+camera = { role = "group" }
+band = { role = "label" }
+""",
+}
 
 
 def images(count: int, seed: int) -> tuple[np.ndarray, np.ndarray]:
@@ -66,6 +118,49 @@ def table(path: str, seed: int = 0, *, only_numbers: bool = False) -> None:
             row |= {"length": ""} if number % 10 == 9 else {}
         rows.append(row | {"label": ("letter", "box", "crate")[label]})
     Path(path).write_text("".join(",".join(cells) + "\n" for cells in [rows[0], *map(dict.values, rows)]))
+
+
+def visits(path: str, homes: range, visits_each: int, *, needs_schema: bool = True) -> None:
+    """Write a table for the schema "visits", whose numbers have units, marks and codes for missing values.
+
+    gossip does not detect the group column by itself. If `needs_schema`, some weights lack a unit, and days could be
+    months.
+    """
+    rng = np.random.default_rng(homes.start)
+    days = (1, 13) if needs_schema else (13, 29)
+    lines = ["home;weight;marker;bill;ward;seen;remarks;diagnosis"]
+    for number, home in enumerate(np.repeat(homes, visits_each)):
+        is_ill = home % 2
+        kilograms = rng.normal(80 - 8 * is_ill, 6)
+        bare = f"{kilograms:.1f}".replace(".", ",")
+        weights = (bare if needs_schema else f"{bare} kg", f"{bare} kg", f"{1000 * kilograms:.0f} g", "-999")
+        marker = "<5" if number % 7 == 0 else f"{rng.uniform(5, 20) + 5 * is_ill:.1f}"
+        bill = f"{rng.integers(1, 10)},{rng.integers(10, 100)},000"
+        seen = f"{rng.integers(*days):02}/{rng.integers(1, 13):02}/2026"
+        ward = rng.integers(1, 4)
+        cells = home, rng.choice(weights), marker, bill, ward, seen, number, ("well", "ill")[is_ill]
+        lines.append(";".join(map(str, cells)))
+    Path(path).write_text("\n".join(lines) + "\n")
+
+
+def schemas() -> None:
+    """Write the files of SCHEMAS, and the data for all of them but "visits"."""
+    Path("schemas").mkdir()
+    for name, text in SCHEMAS.items():
+        Path("schemas", f"{name}.toml").write_text(text)
+    readings = [
+        f"{('Омск', 'Тула', 'Уфа')[row % 3]}|{row % 12 + 1:02}/03/2026|'one|two\nthree'|"
+        f"{'test' if row < 6 else 'train'}|{('high', 'low')[row % 2]}\n"
+        for row in range(24)
+    ]
+    Path("readings.csv").write_bytes("".join(readings).encode("cp1251"))
+    pictures("album/train", 12)
+    pictures("album/test", 6, seed=1)
+    photos = [
+        f"{path.as_posix()},C{number // 2},{path.parent.name}\n"
+        for number, path in enumerate(sorted(Path("album").rglob("*.png")))
+    ]
+    Path("listed.csv").write_text("".join(["photo,camera,band\n", *photos]))
 
 
 def recipes() -> None:

@@ -20,8 +20,17 @@ import safetensors.numpy
 
 from tests.privacy.patients import write_patients
 from tests.released.make import inputs
-from tests.released.make.processes import finished_run, node, running, save_ticket, stopped_pair, wait_for_exchanges
+from tests.released.make.processes import (
+    count_events,
+    finished_run,
+    node,
+    running,
+    save_ticket,
+    stopped_pair,
+    wait_for_exchanges,
+)
 from tests.released.readers import board_client, gossip, output, read_json
+from tests.released.waiting import wait_until
 
 SHORT = {"samples": 3000}
 DATA = ["--data-dir", "data"]
@@ -72,6 +81,22 @@ QUESTIONS = {
         "gossip predict runs/finished other.csv",
         "gossip status runs/finished",
         "ledger",
+    ],
+    "6f590ca9": [
+        "gossip eval runs/finished",
+        "gossip predict runs/finished new.csv",
+        "gossip status runs/finished",
+        "exported runs/finished",
+        "ledger",
+        "prepared_anew new.csv --schema schemas/visits.toml",
+        "prepared_anew other.csv --schema schemas/guessed.toml",
+        "prepared_anew other.csv --group home",
+        "prepared_anew readings.csv --schema schemas/readings.toml",
+        "prepared_anew album --schema schemas/album.toml --size 8",
+        "prepared_anew listed.csv --schema schemas/listed.toml --size 8",
+        "gossip status runs/simulated-loops",
+        "curves runs/simulated-loops",
+        "weighted_loop weighted/loop.pt",
     ],
 }
 
@@ -168,7 +193,9 @@ def saved_loop() -> None:
 @contextlib.contextmanager
 def killed_at_the_end(loop: Any, folder: str, **options: Any) -> Iterator[Any]:
     """Start a swarm, and leave its folder as if the process had been killed at the end of the block."""
-    with loop.join(steps=1000, folder=folder, **options) as swarm:
+    from tests.released.torch_loop import RUN_STEPS
+
+    with loop.join(steps=RUN_STEPS, folder=folder, **options) as swarm:
         yield swarm
         shutil.copytree(folder, "as-saved")
     shutil.rmtree(folder)
@@ -283,3 +310,51 @@ def private_loop() -> None:
         loop.train(SAVED_STEPS)
         loop.save("opacus/loop.pt", swarm)
         loop.train(UNSAVED_STEPS)
+
+
+def make_6f590ca9() -> None:
+    tables_with_schemas()
+    inputs.recipes()
+    for unused in (*Path("data").glob("*.zip"), Path("data/zips.toml")):
+        unused.unlink()
+    with node("deflated", inputs.experiment("deflated", train={"optimizer": "deflated"})):
+        wait_until(lambda: count_events("runs/deflated", "status") >= 3)
+    saved_loop()
+    loop_with_own_checkpoint()
+    simulated_loops()
+
+
+def tables_with_schemas() -> None:
+    """Create schemas, a model that protects whole groups, and two stopped members whose tables have groups.
+
+    The first member has a schema and a privacy budget. Its peer only names the group column.
+    """
+    inputs.schemas()
+    inputs.visits("visits.csv", range(130), 2)
+    inputs.visits("other.csv", range(200, 220), 3, needs_schema=False)
+    inputs.visits("new.csv", range(300, 310), 2)
+    Path(gossip("data", "look", "other.csv", "--group", "home")["schema"]).rename("schemas/guessed.toml")
+    shutil.rmtree(*Path("cache").glob("other-*"))
+    private = ["visits.csv", "--schema", "schemas/visits.toml", "--epsilon", "8"]
+    with patch("gossip.privacy.rows.ROWS", 100):
+        finished_run("finished", *private)
+    stopped_pair("own", [*private, "--time", "9 h"], ["other.csv", "--group", "home"])
+
+
+def loop_with_own_checkpoint() -> None:
+    """Save a loop twice: with `gossip.torch.save`, and later as a trainer does, with `torch.save` alone."""
+    from tests.released.torch_loop import RUN_STEPS, SAME, SAVED_STEPS, UNSAVED_STEPS, WeightedLoop
+
+    loop = WeightedLoop()
+    with killed_at_the_end(loop, "weighted/run", same=SAME) as swarm:
+        loop.train(SAVED_STEPS)
+        loop.save("weighted/loop.pt", swarm)
+        loop.train(UNSAVED_STEPS)
+        wait_until(lambda: swarm.progress >= (SAVED_STEPS + UNSAVED_STEPS) / RUN_STEPS)
+        loop.save_as_trainer("weighted/trainer.pt")
+
+
+def simulated_loops() -> None:
+    from tests.released.torch_loop import simulate
+
+    simulate("runs/simulated-loops")
