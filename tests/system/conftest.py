@@ -10,11 +10,21 @@ from typing import Any
 
 import pytest
 from fork_server import ForkServer
-from node_inputs import Start, WriteSpec, spec_text
+from gate import Gate
+from node_inputs import SMALL_MODEL, Start, WriteSpec, spec_text
+from patience import PATIENT
 
 from gossip.platforms import IS_WINDOWS
 from harness.live.paced import PACED
 from harness.live.processes import ONE_THREAD, GossipProcess
+
+# Tests spend much of their time waiting for a node's next status event, or for a check that it makes every few seconds.
+SHORT_INTERVALS = {
+    "gossip.protocol.reporting.REPORT_EVERY_S": 0.25,
+    "gossip.protocol.connections.reachability.FIRST_TEST_S": 1.0,
+    "gossip.protocol.connections.reachability.RETRY_INTERVAL_S": 1.0,
+    "gossip.protocol.run_state.shown_work.AUDIT_INTERVAL_S": 1.0,
+}
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -23,7 +33,7 @@ def forks() -> Iterator[ForkServer | None]:
     if IS_WINDOWS:
         yield None
         return
-    server = ForkServer(os.environ | ONE_THREAD)
+    server = ForkServer(os.environ | ONE_THREAD, SHORT_INTERVALS)
     yield server
     server.close()
 
@@ -63,12 +73,27 @@ def start_node(start: Start, tmp_path: Path) -> Start:
 
 
 @pytest.fixture
+def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the test's forks wait for each other, however long one of them stalls."""
+    monkeypatch.setenv(PATIENT, "1")
+
+
+@pytest.fixture
+def gate(patient: None, tmp_path: Path) -> Gate:
+    return Gate(tmp_path / "gate")
+
+
+@pytest.fixture
 def write_spec(tmp_path: Path) -> WriteSpec:
-    """A function that writes an experiment file and returns its path. It takes settings as section_key=value."""
+    """A function that writes an experiment file and returns its path. It takes settings as section_key=value.
+
+    The model is SMALL_MODEL, unless `model_preset` is given.
+    """
 
     def write(file: str = "test.toml", **changes: Any) -> Path:
         path = tmp_path / file
-        path.write_text(spec_text(**changes), encoding="utf-8")
+        model = {} if "model_preset" in changes else SMALL_MODEL
+        path.write_text(spec_text(**model | changes), encoding="utf-8")
         return path
 
     return write

@@ -7,12 +7,16 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from fork_server import CHILD_PREFIX
 from PIL import Image, ImageDraw, ImageFont
 
-from harness.live.processes import (
-    ENDLESS,
-    GossipProcess,
-)
+from harness.live.paced import PACED
+from harness.live.processes import ENDLESS, GossipProcess
+
+# A quarter of the parameters of the preset "mlp", which makes steps and exchanges that much cheaper.
+SMALL_MODEL = {"model_preset": "", "model_layers": ["dense 32", "relu", "dense classes"]}
+# In this environment, the nodes of a forked `gossip train` sleep after each step, and so leave the cores free.
+PACED_NODES = {CHILD_PREFIX: json.dumps(PACED)}
 
 
 def spec_text(**changes: Any) -> str:

@@ -21,7 +21,7 @@ PARAMETERS = 101_770  # size of the test model
 @pytest.mark.slow
 def test_audit_flags_a_member_that_does_not_train(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
     """The honest member is not flagged and keeps training. Naming a member audits only that one."""
-    spec = write_spec(train_warmup=0.0)
+    spec = write_spec(model_preset="mlp", train_warmup=0.0)
     first = start_node(spec, name="first", PACED_STEP_S="0.003")
     idle = start_node("--join", first.ticket(), name="idle", prefix=LAZY)
     for node in (first, idle):
@@ -60,7 +60,7 @@ def test_audit_flags_a_member_that_does_not_train(start: Start, start_node: Star
 @pytest.mark.slow
 def test_auditor_reconnects_after_a_link_has_closed(start_node: Start, write_spec: WriteSpec) -> None:
     """A member may close the link while the auditor spends minutes loading data or auditing another member."""
-    first = start_node(write_spec(), name="first")
+    first = start_node(write_spec(model_preset="mlp"), name="first")
     first.wait_for("status", 120.0, lambda event: event["step"] > 0)
     swarm = find_swarm(str(first.run))
     assert swarm.permit is not None

@@ -15,7 +15,8 @@ from node_inputs import Start, WriteSpec
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 RATE = 125_000  # bytes per second, or 1 mbit/s
-HEAVY_TRAFFIC = {"exchange_every_steps": 2, "exchange_blocks": 0.25}  # 50 exchanges/s of 18 kB: seven times RATE
+# 50 exchanges a second of 18 kB each: seven times RATE.
+HEAVY_TRAFFIC = {"model_preset": "mlp", "exchange_every_steps": 2, "exchange_blocks": 0.25}
 
 
 def test_upload_cap_holds_at_the_interface(start_node: Start, write_spec: WriteSpec) -> None:

@@ -62,7 +62,7 @@ def test_invalid_experiment_gives_a_one_line_error(
     write_spec: WriteSpec, old: str, new: str, expected: list[str]
 ) -> None:
     """The error names the file, key and value, and gives the expected values or the closest valid name."""
-    spec = write_spec()
+    spec = write_spec(model_preset="mlp")
     replace_in_file(spec, (old, new))
     with pytest.raises(SpecError) as raised:
         load(spec)

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from gate import Gate
 from namespaces import Machine, tutorial_blocks, two_machines
 from node_inputs import Start, WriteSpec
 
@@ -21,7 +22,7 @@ pytestmark = pytest.mark.root
 
 def test_node_byte_counts_match_the_interface_counters(start_node: Start, write_spec: WriteSpec) -> None:
     """Two real nodes train over encrypted links. Their counts agree with the interface's counters within 2 %."""
-    spec = write_spec(train_learning_rate=0.01, train_warmup=0.0)
+    spec = write_spec(model_preset="mlp", train_learning_rate=0.01, train_warmup=0.0)
     with two_machines() as (first_machine, second_machine):
         first = start_node(
             spec,
@@ -51,8 +52,11 @@ def test_node_byte_counts_match_the_interface_counters(start_node: Start, write_
                 assert reported == pytest.approx(kernel_bytes[direction], rel=0.02)
 
 
-def test_two_machine_tutorial_runs_as_written(start: Start, tmp_path: Path) -> None:
-    """Each command runs on its machine, starting from an empty folder. Only the length of the run is reduced."""
+def test_two_machine_tutorial_runs_as_written(start: Start, gate: Gate, tmp_path: Path) -> None:
+    """Each command runs on its machine, starting from an empty folder. Only the length of the run is reduced.
+
+    The gate keeps the first machine from finishing that run before the second has joined.
+    """
     blocks = [(info.split(), text) for info, text in tutorial_blocks("Two machines")]
     consoles = [(info[1], text) for info, text in blocks if info[:1] == ["console"] and len(info) == 2]
     assert {machine_name for machine_name, _ in consoles} == {"first", "second"}
@@ -69,7 +73,8 @@ def test_two_machine_tutorial_runs_as_written(start: Start, tmp_path: Path) -> N
                 ticket = nodes["first"].ticket() if "TICKET" in line else ""
                 gossip, *args = shlex.split(line[2:].replace("TICKET", ticket))
                 assert gossip == "gossip"
-                run_tutorial_command(start, machines[machine_name], folders[machine_name], machine_name, args, nodes)
+                machine, folder = machines[machine_name], folders[machine_name]
+                run_tutorial_command(start, gate, machine, folder, machine_name, args, nodes)
         assert set(nodes) == {"first", "second"}
         for machine_name, node in nodes.items():
             assert node.wait(180) == 0, node.diagnostics()
@@ -78,14 +83,24 @@ def test_two_machine_tutorial_runs_as_written(start: Start, tmp_path: Path) -> N
 
 
 def run_tutorial_command(
-    start: Start, machine: Machine, folder: Path, machine_name: str, args: list[str], nodes: dict[str, GossipProcess]
+    start: Start,
+    gate: Gate,
+    machine: Machine,
+    folder: Path,
+    machine_name: str,
+    args: list[str],
+    nodes: dict[str, GossipProcess],
 ) -> None:
     """Run one tutorial command. A node is left running; any other command first waits for that node to finish."""
     if args[0] == "node":
         args = [str(shorter_experiment(folder.parent)) if arg == "two-machines" else arg for arg in args]
-        nodes[machine_name] = start(*args, cwd=folder, name=f"{machine_name}-node", prefix=machine.prefix)
+        prefix = (*machine.prefix, *gate.prefix)
+        nodes[machine_name] = start(*args, cwd=folder, name=f"{machine_name}-node", prefix=prefix)
         nodes[machine_name].run = folder / "runs" / "two-machines"
         nodes[machine_name].wait_for_text("gossip node --join ")
+        if len(nodes) == 2:
+            gate.train(list(nodes.values()), 700)  # of about 940 steps each
+            gate.open()
         return
     assert nodes[machine_name].wait(180) == 0, nodes[machine_name].diagnostics()
     process = start(*args, "--json", cwd=folder, name=f"{machine_name}-{args[0]}", prefix=machine.prefix)
@@ -97,7 +112,7 @@ def run_tutorial_command(
 
 def shorter_experiment(folder: Path) -> Path:
     """Write a copy of the tutorial's experiment with fewer samples."""
-    text, count = re.subn(r"(?m)^samples = [0-9_]+", "samples = 200_000", find_experiment("two-machines").read_text())
+    text, count = re.subn(r"(?m)^samples = [0-9_]+", "samples = 60_000", find_experiment("two-machines").read_text())
     assert count == 1
     path = folder / "two-machines.toml"
     path.write_text(text)

@@ -188,7 +188,7 @@ def test_corrupt_checkpoint_falls_back_to_the_older_one(start: Start, start_node
 def test_full_disk_is_reported_once_and_training_continues(start_node: Start, write_spec: WriteSpec) -> None:
     """A 600 kB file size limit imitates a full disk. Checkpoints need twice that, but the final model still fits."""
     file_size_limit: dict[str, Any] = {"prefix": ("bash", "-c", 'ulimit -f 600; exec "$@"', "bash", *PACED)}
-    node = start_node(write_spec(**SETTINGS), name="node", **file_size_limit)
+    node = start_node(write_spec(model_preset="mlp", **SETTINGS), name="node", **file_size_limit)
     failed = node.wait_for("checkpoint_failed")
     assert failed["kind"] == "EFBIG"
     step = node.wait_for("status", when=lambda e: e["t"] > failed["t"])["step"]
@@ -264,9 +264,8 @@ def test_failed_backup_is_reported_once_and_training_continues(start_node: Start
 @pytest.mark.slow
 def test_unwritable_model_fails_the_run_cleanly(start_node: Start, write_spec: WriteSpec) -> None:
     """The node logs a `finished` event with the reason, and prints no traceback."""
-    node = start_node(
-        write_spec(**SETTINGS), name="node", prefix=("bash", "-c", 'ulimit -f 300; exec "$@"', "bash", *PACED)
-    )
+    spec = write_spec(model_preset="mlp", **SETTINGS)
+    node = start_node(spec, name="node", prefix=("bash", "-c", 'ulimit -f 300; exec "$@"', "bash", *PACED))
     node.wait_for("checkpoint_failed")
     node.interrupt()
     assert node.wait() == 1

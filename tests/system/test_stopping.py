@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from node_inputs import Start, WriteSpec
+from node_inputs import PACED_NODES, Start, WriteSpec
 
 import gossip
 from gossip.net.security import KeyPair
@@ -62,7 +62,7 @@ def uncompiled_copy(folder: Path) -> str:
     """Copy the package without its compiled kernels, and return the folder for PYTHONPATH."""
     source = Path(gossip.__file__).parent
     copy = folder / "cold"
-    shutil.copytree(source, copy / "gossip", ignore=shutil.ignore_patterns("__pycache__"))
+    shutil.copytree(source, copy / "gossip", ignore=shutil.ignore_patterns("*.nbi", "*.nbc"))
     shutil.copytree(source.parent / "datasets", copy / "datasets")
     return str(copy)
 
@@ -138,7 +138,8 @@ def test_ctrl_c_stops_a_swarm_gracefully(start: Start, write_spec: WriteSpec, tm
     The experiment's [node] settings apply to every node, so each node makes a backup. No command line reveals the
     secret join ticket. Without a terminal, progress is printed as plain lines.
     """
-    launcher = start("train", write_spec(node_backup="copies", node_checkpoint_every_s=1), "--nodes", 2, "--json")
+    spec = write_spec(node_backup="copies", node_checkpoint_every_s=1)
+    launcher = start("train", spec, "--nodes", 2, "--json", forks=None)  # forks have no command line of their own
     pids = wait_for_node_pids(launcher, 2)
     lines = [Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0") for pid in pids]
     assert [line[line.index(b"--join") + 1] for line in lines if b"--join" in line] == [b"-"]
@@ -215,7 +216,8 @@ def test_ctrl_c_skips_the_backup_of_a_finished_run(start_node: Start, write_spec
 @pytest.mark.slow
 def test_ctrl_c_twice_ends_a_swarm_and_its_backups(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
     """This holds whether the nodes exit in time or are killed."""
-    launcher = start("train", write_spec(node_checkpoint_every_s=1, **hanging_backup(tmp_path / "pipe")), "--nodes", 2)
+    spec = write_spec(node_checkpoint_every_s=1, **hanging_backup(tmp_path / "pipe"))
+    launcher = start("train", spec, "--nodes", 2, **PACED_NODES)
     with (tmp_path / "pipe").open() as fifo:
         pids = wait_for_node_pids(launcher, 2)
         fifo.readline()
@@ -239,7 +241,7 @@ def test_launcher_exits_immediately_while_compiling(start: Start, write_spec: Wr
 @pytest.mark.slow
 def test_launcher_exits_immediately_during_the_baseline(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
     """After the run, the launcher trains a single-node baseline. The models are saved by then, so it can exit."""
-    launcher = start("train", write_spec(train_samples=40_000), "--nodes", 2, "--alone-steps", 10**6)
+    launcher = start("train", write_spec(train_samples=10_000), "--nodes", 2, "--alone-steps", 10**6)
     run = tmp_path / "runs" / "test"
     wait_until(lambda: (run / "model.safetensors").exists(), 30.0, "the nodes have ended")
     if launcher.process.poll() is None:
@@ -250,7 +252,7 @@ def test_launcher_exits_immediately_during_the_baseline(start: Start, write_spec
 @pytest.mark.slow
 def test_nodes_do_not_outlive_a_launcher_that_was_killed(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
     """The nodes notice that their standard input has closed, and save before they exit."""
-    launcher = start("train", write_spec(), "--nodes", 2)
+    launcher = start("train", write_spec(), "--nodes", 2, **PACED_NODES)
     pids = wait_for_node_pids(launcher, 2)
     launcher.process.kill()
     wait_until(lambda: not any(map(is_running, pids)), EXIT_TIMEOUT_S, "the nodes are gone")

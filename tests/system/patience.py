@@ -1,0 +1,50 @@
+"""Makes a swarm independent of its members' speed, for tests that must pass while processes stall for seconds.
+
+With the shipped settings, a member that is silent for 4 s is declared dead, cannot be joined, and is assumed to have
+kept training meanwhile, which can end a short run. With these settings, peers wait for it, and count only the steps
+that it has reported. A crash is still detected in the usual time, because it breaks the member's connections.
+"""
+
+from __future__ import annotations
+
+import zmq
+from pytest import MonkeyPatch
+
+from gossip.live import node_start
+from gossip.net import sockets
+from gossip.net.client import SwarmClient
+from gossip.net.join import join_swarm
+
+PATIENT = "TEST_IS_PATIENT"  # the fork servers call `be_patient` in each process that has this environment variable
+TIMEOUT_S = 120.0  # only a failing test waits this long
+TIMEOUTS = (
+    "loop.member.STEP_COUNT_TIMEOUT_S",
+    "loop.node.CLOSE_TIMEOUT_S",
+    "net.accepting.HELLO_TIMEOUT_S",
+    "net.client.WELCOME_TIMEOUT_S",
+    "net.dialing.DIAL_TIMEOUT_S",
+    "protocol.ending.final_averaging.AVERAGING_TIMEOUT_S",
+    "protocol.ending.final_eval.WAIT_S",
+    "protocol.members.membership.SILENT_S",
+    "protocol.members.probes.PROBE_TIMEOUT_S",
+)
+
+
+def be_patient(patch: MonkeyPatch) -> None:
+    """Apply the settings to all nodes and clients that this process starts."""
+    for name in TIMEOUTS:
+        patch.setattr(f"gossip.{name}", TIMEOUT_S)
+    for option in zmq.HEARTBEAT_TIMEOUT, zmq.HANDSHAKE_IVL:
+        patch.setitem(sockets._OPTIONS, option, int(1000 * TIMEOUT_S))
+    patch.setattr(SwarmClient.refresh, "__defaults__", (TIMEOUT_S,))
+    patch.setattr(
+        node_start, "join_swarm", lambda transport, ticket, _, spec: join_swarm(transport, ticket, TIMEOUT_S, spec)
+    )
+
+    # The progress is the sum of the reported counts: not extrapolated, not corrected, and valid as soon as a member has
+    # joined. Probes carry the counts, so frequent reports and probes keep that sum current.
+    patch.setattr("gossip.protocol.run_state.contributions.Contributions.age_s", lambda *_: 0.0)
+    patch.setattr("gossip.protocol.run_state.clock.DEAD_BAND_S", TIMEOUT_S)
+    patch.setattr("gossip.protocol.run_state.clock.PROVISIONAL_S", 0.0)
+    patch.setattr("gossip.loop.trainer.REPORT_S", 0.05)
+    patch.setattr("gossip.protocol.members.membership.PROBE_INTERVAL_S", 0.1)
