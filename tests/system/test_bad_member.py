@@ -8,6 +8,7 @@ from __future__ import annotations
 import statistics
 
 import pytest
+from gate import Gate
 from node_inputs import Start, WriteSpec
 
 from harness.live.bad_node import attacker_prefix
@@ -17,7 +18,7 @@ HONEST_NODES = 4
 # Lower bound on the honest nodes' median accuracy. The median is usually above 0.96, but only 0.2 to 0.3 if the checks
 # on peers' updates are disabled.
 ACCURACY_MIN = 0.8
-SAMPLES = 200_000
+STEPS = 600  # of each node
 
 
 def final_accuracy(node: GossipProcess) -> float:
@@ -28,16 +29,18 @@ def final_accuracy(node: GossipProcess) -> float:
 
 
 @pytest.mark.slow
-def test_honest_members_stay_accurate_despite_an_attacker(start_node: Start, write_spec: WriteSpec) -> None:
-    """All nodes join at the same time, so the attacker may be the first peer that an honest node meets."""
-    spec = write_spec(train_samples=SAMPLES)
-    first = start_node(spec, name="honest0", prefix=())
+def test_honest_members_stay_accurate_despite_an_attacker(start_node: Start, write_spec: WriteSpec, gate: Gate) -> None:
+    """The attacker takes part from the first step to the last."""
+    spec = write_spec(train_samples=(HONEST_NODES + 1) * STEPS * 32, train_batch=32)
+    first = start_node(spec, name="honest0", prefix=gate.prefix)
     ticket = first.ticket()
+    attacker = start_node("--join", ticket, name="bad", prefix=(*gate.prefix, *attacker_prefix("flip")))
     honest = [
         first,
-        *(start_node("--join", ticket, name=f"honest{number}", prefix=()) for number in range(1, HONEST_NODES)),
+        *(start_node("--join", ticket, name=f"honest{n}", prefix=gate.prefix) for n in range(1, HONEST_NODES)),
     ]
-    attacker = start_node("--join", ticket, name="bad", prefix=attacker_prefix("flip"))
+    gate.train([*honest, attacker], STEPS - 50)
+    gate.open()
     accuracies = {node.name: final_accuracy(node) for node in honest}
     # At least one block of the attacker's parameters must have been averaged, or the test would prove nothing.
     assert any(event["blocks_failed"] < event["blocks"] for event in attacker.all("exchange_mixed")), (

@@ -5,24 +5,27 @@ from __future__ import annotations
 import statistics
 
 import pytest
+from gate import Gate
 from node_inputs import Start, WriteSpec
 
 # The final accuracy if no node is killed, from `gossip simulate --nodes 6 --step 10ms --together`.
 BASELINE_ACCURACY = 0.95
-FAST_STEPS = {"PACED_STEP_S": "0.008"}
 
 
 @pytest.mark.slow
-def test_newcomer_matches_the_swarm_and_survivors_finish_after_kills(start_node: Start, write_spec: WriteSpec) -> None:
+def test_newcomer_matches_the_swarm_and_survivors_finish_after_kills(
+    start_node: Start, write_spec: WriteSpec, gate: Gate
+) -> None:
     """A sixth node joins mid-run. Then the first three nodes are killed, and the rest still reach the baseline.
 
     analysis/bench/failures.py measures how long such kills interrupt the surviving nodes.
     """
-    nodes = [start_node(write_spec(data_shards=6, train_samples=160_000), "--shard", 0, **FAST_STEPS)]
-    nodes += [start_node("--join", nodes[0].ticket(), "--shard", shard, **FAST_STEPS) for shard in range(1, 5)]
-    for node in nodes:
-        node.wait_for("evaluated", 90.0, lambda event: event["accuracy"] >= 0.92)  # after about 40 % of the run
-    joiner = start_node("--join", nodes[1].ticket(), "--shard", 5, **FAST_STEPS)
+    spec = write_spec(model_preset="mlp", data_shards=6, train_samples=160_000)
+    nodes = [start_node(spec, "--shard", 0, prefix=gate.prefix)]
+    nodes += [start_node("--join", nodes[0].ticket(), "--shard", shard, prefix=gate.prefix) for shard in range(1, 5)]
+    gate.train(nodes, 450)  # 45 % of the run
+    joiner = start_node("--join", nodes[1].ticket(), "--shard", 5, prefix=gate.prefix)
+    gate.train([*nodes, joiner], 500)
     first_eval = joiner.wait_for("evaluated", 60.0, lambda event: event["step"] > 0)
     peer_accuracies = [
         min(node.all("evaluated"), key=lambda e: abs(e["t"] - first_eval["t"]))["accuracy"] for node in nodes
@@ -33,6 +36,7 @@ def test_newcomer_matches_the_swarm_and_survivors_finish_after_kills(start_node:
 
     for node in nodes[:3]:
         node.process.kill()
+    gate.open()
     for node in (*nodes[3:], joiner):
         assert node.wait(120) == 0, node.diagnostics()
         assert all(event["why"].startswith("the run is over: ") for event in node.all("leaving"))
@@ -40,11 +44,12 @@ def test_newcomer_matches_the_swarm_and_survivors_finish_after_kills(start_node:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("patient")
 def test_non_finite_loss_stops_the_node_with_an_error(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
     """It prints a one-line error, exits with status 1, and saves no model of NaNs."""
-    spec = write_spec(train_learning_rate=100, train_warmup=0.0, train_momentum=0.99)
+    spec = write_spec(model_preset="mlp", train_learning_rate=100, train_warmup=0.0, train_momentum=0.99)
     node = start_node(spec)
-    assert node.wait(20) == 1
+    assert node.wait(60) == 1
     line = node.err.read_text()
     assert line.startswith("gossip: the loss became ")
     assert "first in layer " in line or "first in the loss itself" in line
@@ -53,7 +58,7 @@ def test_non_finite_loss_stops_the_node_with_an_error(start: Start, start_node: 
     assert not (node.run / "model.safetensors").exists()
 
     swarm = start("train", spec, "--nodes", 2, name="swarm")
-    assert swarm.wait(30) == 1
+    assert swarm.wait(60) == 1
     line = swarm.err.read_text()
     assert line.count("\n") == 1
     assert "no node finished the run" in line

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import signal
 from pathlib import Path
@@ -9,18 +10,23 @@ from typing import Any
 
 import psutil
 import pytest
-from node_inputs import Start, spec_text
+from held_worker import holding
+from node_inputs import SMALL_MODEL, Start, spec_text
 
 from gossip.spec import load
 from harness.live.processes import GossipProcess, is_running, wait_until
 
 RATES = "train.learning_rate=0.01,0.03,0.1,0.2,0.3,0.4"
-SAMPLES = ("--samples", "30000")
+SAMPLES = ("--samples", "12000")
 
 
-def sweep(start: Start, tmp_path: Path, *args: str, name: str = "sweep", **changes: Any) -> GossipProcess:
-    (tmp_path / "small.toml").write_text(spec_text(**changes))
-    return start("sweep", "small.toml", "--folder", "trials", "--json", *args, name=name)
+def sweep(
+    start: Start, tmp_path: Path, *args: str, name: str = "sweep", held_rates: str = "", **changes: Any
+) -> GossipProcess:
+    """Start a sweep. Trials with one of the `held_rates` wait after a third of their samples until they are stopped."""
+    (tmp_path / "small.toml").write_text(spec_text(**changes or SMALL_MODEL))
+    env = holding(held_rates) if held_rates else {}
+    return start("sweep", "small.toml", "--folder", "trials", "--json", *args, name=name, **env)
 
 
 def wait_for_report(process: GossipProcess, status: int = 0) -> dict[str, Any]:
@@ -36,13 +42,28 @@ def records(tmp_path: Path) -> list[dict[str, Any]]:
 
 
 def worker_pids(process: GossipProcess) -> list[int]:
-    return [child.pid for child in psutil.Process(process.process.pid).children()]
+    """Return the other processes in the sweep's folder. Its workers are forks, and so not its children."""
+    pids = []
+    for other in psutil.Process().children(recursive=True):
+        with contextlib.suppress(psutil.Error):  # it has ended
+            if other.pid != process.process.pid and process.cwd.samefile(other.cwd()):
+                pids.append(other.pid)
+    return pids
 
 
 @pytest.mark.slow
 def test_sweep_finds_the_best_rate_and_lists_a_diverged_trial(start: Start, tmp_path: Path) -> None:
     """The best trial is then promoted to an experiment file."""
-    args = ("--grid", "train.learning_rate=0.0001,0.05,100", "--grid", "train.warmup=0", *SAMPLES, "--sample", "20%")
+    args = (
+        "--grid",
+        "train.learning_rate=0.0001,0.05,100",
+        "--grid",
+        "train.warmup=0",
+        "--samples",
+        "30000",
+        "--sample",
+        "20%",
+    )
     report = wait_for_report(sweep(start, tmp_path, *args, model_preset="lenet"))
     assert [row["state"] for row in report["rows"]] == ["finished", "finished", "diverged"]
     # "best" is a trial number, and "is_whole" means that every trial has a saved result.
@@ -59,22 +80,21 @@ def test_sweep_finds_the_best_rate_and_lists_a_diverged_trial(start: Start, tmp_
 
 @pytest.mark.slow
 def test_interrupted_sweep_keeps_finished_trials_and_resumes(start: Start, tmp_path: Path) -> None:
-    first = sweep(start, tmp_path, "--grid", RATES, "--jobs", "2", *SAMPLES)
+    first = sweep(start, tmp_path, "--grid", RATES, "--jobs", "2", *SAMPLES, held_rates="0.1,0.2")
     first.wait_for_text("2 of 6", 60)
     workers = worker_pids(first)
+    assert len(workers) == 2
     first.process.send_signal(signal.SIGINT)
     report = wait_for_report(first, 128 + signal.SIGINT)
     saved_trials = records(tmp_path)
-    assert 2 <= len(saved_trials) < 6 and not report["is_whole"]
-    assert sorted(row["state"] for row in report["rows"]) == ["finished"] * len(saved_trials) + ["waiting"] * (
-        6 - len(saved_trials)
-    )
+    assert len(saved_trials) == 2 and not report["is_whole"]
+    assert sorted(row["state"] for row in report["rows"]) == ["finished"] * 2 + ["waiting"] * 4
     assert "run the same command again" in first.err.read_text()
     assert not [pid for pid in workers if is_running(pid)]
     report = wait_for_report(sweep(start, tmp_path, "--grid", RATES, "--jobs", "2", *SAMPLES, name="again"))
     assert report["is_whole"] and len(report["rows"]) == 6
-    assert records(tmp_path)[: len(saved_trials)] == saved_trials and len(records(tmp_path)) == 6
-    assert f"{len(saved_trials)} of 6 trials are done already" in (tmp_path / "again.out").read_text()
+    assert records(tmp_path)[:2] == saved_trials and len(records(tmp_path)) == 6
+    assert "2 of 6 trials are done already" in (tmp_path / "again.out").read_text()
     third = wait_for_report(sweep(start, tmp_path, "--grid", RATES, *SAMPLES, name="third"))
     assert third["rows"] == report["rows"] and len(records(tmp_path)) == 6
 
@@ -123,10 +143,11 @@ def test_killed_worker_fails_only_its_own_trial(start: Start, tmp_path: Path) ->
 @pytest.mark.slow
 def test_stop_early_ends_poor_trials_and_reports_why(start: Start, tmp_path: Path) -> None:
     rates = "train.learning_rate=0.02,0.03,0.04,0.05,0.06,0.00001"
-    report = wait_for_report(sweep(start, tmp_path, "--grid", rates, "--jobs", "1", "--stop-early", *SAMPLES))
+    args = ("--grid", rates, "--jobs", "1", "--stop-early", *SAMPLES)
+    report = wait_for_report(sweep(start, tmp_path, *args, held_rates="0.00001"))
     rows = {row["number"]: row for row in report["rows"]}
     assert rows[6]["state"] == "stopped" and "where the median of 5 was" in rows[6]["why"]
-    assert rows[6]["samples"] < 15_000 and report["rows"][0]["state"] == "finished"
+    assert rows[6]["samples"] < 6_000 and report["rows"][0]["state"] == "finished"
     assert "trial 6 stopped: " in (tmp_path / "sweep.out").read_text()
 
 

@@ -7,12 +7,14 @@ import json
 import os
 import re
 import signal
-import struct
 import subprocess
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import pytest
-from node_inputs import WriteSpec
+from fork_server import ForkServer
+from node_inputs import PACED_NODES, Start, WriteSpec
 
 from gossip.observe import read_events
 from harness.live.processes import GOSSIP, ONE_THREAD, wait_until
@@ -23,44 +25,45 @@ SHOW_CURSOR = "\x1b[?25h"
 ESCAPE = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 
 
-def run_on_terminal(args: list[str], cwd: Path, until: str = "") -> tuple[str, int]:
-    """Run a command on an 80-column terminal, and return its output and exit status.
+class Terminal:
+    """A terminal of 80 columns, on which a fork runs a `gossip` command."""
 
-    If `until` is given, send Ctrl-C as soon as the output contains that text.
-    """
-    termios = pytest.importorskip("termios", reason="needs POSIX")
-    pty = pytest.importorskip("pty", reason="needs POSIX")
-    fcntl = pytest.importorskip("fcntl", reason="needs POSIX")
-    parent_fd, child_fd = pty.openpty()
-    fcntl.ioctl(child_fd, termios.TIOCSWINSZ, struct.pack("HHHH", 24, COLUMNS, 0, 0))
-    env = os.environ | ONE_THREAD | {"TERM": "xterm"}
-    env.pop("COLUMNS", None)
-    process = subprocess.Popen(
-        [*GOSSIP, *args], cwd=cwd, stdin=child_fd, stdout=child_fd, stderr=child_fd, env=env, process_group=0
-    )
-    os.close(child_fd)
-    os.set_blocking(parent_fd, False)
-    text = bytearray()
+    def __init__(self, forks: ForkServer, cwd: Path, *args: str) -> None:
+        termios = pytest.importorskip("termios", reason="needs POSIX")
+        self._fd, child_fd = os.openpty()
+        termios.tcsetwinsize(child_fd, (24, COLUMNS))
+        os.set_blocking(self._fd, False)
+        env = os.environ | ONE_THREAD | PACED_NODES | {"TERM": "xterm"}
+        env.pop("COLUMNS", None)
+        with os.fdopen(child_fd, "wb") as output:
+            self.process = forks.start([*GOSSIP, *args], cwd, output, output, env)
+        self._output = bytearray()
 
-    def has_ended() -> bool:
-        nonlocal until
-        with contextlib.suppress(OSError):  # nothing there yet, or the other end is closed
-            text.extend(os.read(parent_fd, 65_536))
-        if until and until.encode() in text:
-            until = ""
-            process.send_signal(signal.SIGINT)
-        return process.poll() is not None
+    def screen(self) -> str:
+        """Return all output so far. The command blocks if its output is not read."""
+        with contextlib.suppress(OSError):  # nothing is there yet, or the other end is closed
+            while data := os.read(self._fd, 65_536):
+                self._output.extend(data)
+        return self._output.decode(errors="replace")
 
-    try:
-        wait_until(has_ended, 60.0, f"{args} ends; {text.decode()[-2000:]}")
-        with contextlib.suppress(OSError):
-            while data := os.read(parent_fd, 65_536):
-                text.extend(data)
-    finally:
-        process.kill()
-        process.wait()
-        os.close(parent_fd)
-    return text.decode(), process.returncode
+    def wait_until(self, is_true: Callable[[str], Any], what: str) -> None:
+        """Wait until `is_true` holds for the screen."""
+        try:
+            wait_until(lambda: is_true(self.screen()), 60.0, what)
+        except AssertionError as error:
+            raise AssertionError(f"{error}\n{self.screen()[-2000:]}") from None
+
+    def wait_for_success(self) -> str:
+        """Wait until the command has exited with status 0, and return the screen."""
+        self.wait_until(lambda _: self.process.poll() is not None, "the command ends")
+        assert self.process.returncode == 0, self.screen()
+        return self.screen()
+
+    def close(self) -> None:
+        self.process.kill()
+        self.process.wait()
+        self.process.stdin.close()
+        os.close(self._fd)
 
 
 def has_made_a_step(run: Path) -> bool:
@@ -70,21 +73,31 @@ def has_made_a_step(run: Path) -> bool:
 
 
 def rows(screen: str) -> list[str]:
-    """Return the visible lines, except for join commands and paths, which are left unwrapped for copying."""
+    """Return the visible lines, except for join commands, paths and nodes' notices, which the terminal may wrap."""
     plain = [ESCAPE.sub("", line).rsplit("\r", 1)[-1] for line in screen.replace("\r\n", "\n").split("\n")]
-    return [line for line in plain if not line.startswith(("gossip node --join", "run folder", "picture"))]
+    return [
+        line for line in plain if not line.startswith(("gossip node --join", "run folder", "picture", "n0: ", "n1: "))
+    ]
 
 
 @pytest.mark.slow
-def test_swarm_table_fits_the_terminal(write_spec: WriteSpec, tmp_path: Path) -> None:
-    spec = write_spec(train_samples=150_000)
-    screen, status = run_on_terminal(["train", str(spec), "--nodes", "2", "--alone-steps", "50", "--json"], tmp_path)
-    assert status == 0, screen
-    assert HIDE_CURSOR in screen, "the table was never drawn"
+@pytest.mark.usefixtures("patient")
+def test_swarm_table_fits_the_terminal(forks: ForkServer, start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
+    """The run lasts until the table shows both nodes training."""
+
+    def shows_both_nodes(screen: str) -> bool:
+        return all(any(line.startswith(name) and "training" in line for line in rows(screen)) for name in ("n0", "n1"))
+
+    args = ("train", str(write_spec(train_warmup=0.0)), "--nodes", "2", "--alone-steps", "50", "--json")
+    with contextlib.closing(Terminal(forks, tmp_path, *args)) as terminal:
+        terminal.wait_until(shows_both_nodes, "the table is drawn")
+        terminal.wait_until(lambda _: all(map(has_made_a_step, tmp_path.glob("runs/test/nodes/n*"))), "both train")
+        stop = start("stop", "--run", "test")
+        screen = terminal.wait_for_success()
+    assert stop.wait(60) == 0, stop.diagnostics()
+    assert HIDE_CURSOR in screen
     assert screen.rindex(SHOW_CURSOR) > screen.rindex(HIDE_CURSOR), "the cursor stayed hidden"
-    table = rows(screen)
-    assert any(line.startswith("n0") and "training" in line for line in table), screen
-    *table_lines, last = [line for line in table if line.strip()]
+    *table_lines, last = [line for line in rows(screen) if line.strip()]
     assert json.loads(last)["nodes"]
     assert [line for line in table_lines if len(line) > COLUMNS] == []
     assert "…" not in screen, "a column was cut short"
@@ -103,9 +116,8 @@ def test_node_leaves_gracefully_when_its_terminal_closes(write_spec: WriteSpec, 
         os.execvpe(
             GOSSIP[0], [*GOSSIP, "node", spec, "--listen", "tcp://127.0.0.1:0", "--run-dir", str(run)], os.environ
         )
-    text = bytearray()
-    while b"samples/s" not in text and b"training" not in text:
-        text.extend(os.read(terminal, 65_536))
+    while not has_made_a_step(run):
+        os.read(terminal, 65_536)  # the node redraws its table regularly, and would block if that were not read
     os.close(terminal)
     wait_until(lambda: os.waitpid(pid, os.WNOHANG)[0], 30.0, "the node has left")
     result = json.loads((run / "run.json").read_text())["result"]
@@ -113,11 +125,12 @@ def test_node_leaves_gracefully_when_its_terminal_closes(write_spec: WriteSpec, 
 
 
 @pytest.mark.slow
-def test_stopped_node_restores_the_cursor(write_spec: WriteSpec, tmp_path: Path) -> None:
-    screen, status = run_on_terminal(
-        ["node", str(write_spec()), "--listen", "tcp://127.0.0.1:0"], tmp_path, until="training"
-    )
-    assert status == 0, screen
+def test_stopped_node_restores_the_cursor(forks: ForkServer, write_spec: WriteSpec, tmp_path: Path) -> None:
+    args = ("node", str(write_spec()), "--listen", "tcp://127.0.0.1:0", "--run-dir", "run")
+    with contextlib.closing(Terminal(forks, tmp_path, *args)) as terminal:
+        terminal.wait_until(lambda screen: HIDE_CURSOR in screen and has_made_a_step(tmp_path / "run"), "it trains")
+        terminal.process.send_signal(signal.SIGINT)
+        screen = terminal.wait_for_success()
     assert screen.rindex(SHOW_CURSOR) > screen.rindex(HIDE_CURSOR)
     assert "leaving: stopped by SIGINT" in screen
 

@@ -2,20 +2,39 @@
 
 from __future__ import annotations
 
+import functools
 from pathlib import Path
 
 import pytest
+from gate import Gate
 from node_inputs import Start
 from own_pictures import draw
 
+from gossip.spec import load
+from harness.live.processes import GossipProcess
 from tests.privacy.patients import write_patients
 
 pytestmark = pytest.mark.slow
 
 
-def test_members_with_different_classes_learn_one_model(start_node: Start, start: Start, tmp_path: Path) -> None:
+@pytest.fixture
+def start_member(start_node: Start, gate: Gate, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Start:
+    """A function that starts a node behind the gate. Prepared data and privacy ledgers stay in the test's folder."""
+    monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    return functools.partial(start_node, "--json", prefix=gate.prefix)
+
+
+def limit_steps(start: Start, founder: GossipProcess, steps: int) -> None:
+    """Limit the run to `steps` of all members together, so that its learning rate follows steps instead of time."""
+    batch = load(founder.run / "spec.toml").train.batch
+    start("set", f"samples={steps * batch}", "--run", founder.run, "--json").result(60.0)
+
+
+def test_members_with_different_classes_learn_one_model(
+    start_member: Start, start: Start, gate: Gate, tmp_path: Path
+) -> None:
     """The model learns all four classes, although members spell them differently and one has no class subfolders."""
-    env = {"GOSSIP_CACHE": str(tmp_path / "cache")}
     draw(tmp_path / "one", {"red": 40, "green": 40})
     draw(
         tmp_path / "two",
@@ -24,21 +43,23 @@ def test_members_with_different_classes_learn_one_model(start_node: Start, start
         seed=2,
     )
     (draw(tmp_path / "three", {"grey": 40}, seed=3) / "grey").rename(tmp_path / "greys")
-    founder = start_node("one", "--classes", "blue,grey", "--time", "120 s", "--json", name="first", **env)
-    founder.wait_for_text("training begins as soon as somebody joins")
+    founder = start_member("one", "--classes", "blue,grey", "--time", "1 h", name="first")
+    founder.wait_for_text("training begins as soon as somebody joins", 60.0)
     joiners = [
-        start_node("--join", founder.ticket(), folder, "--share", "5%", "--json", name=folder, **env)
-        for folder in ("two", "greys")
+        start_member("--join", founder.ticket(), folder, "--share", "5%", name=folder) for folder in ("two", "greys")
     ]
-    joiners[1].wait_for("state_received", 60.0)
+    gate.wait_for([founder, *joiners])
     # This node has no data of its own. It trains on the samples that the two joiners share.
-    helper = start_node("--join", founder.ticket(), "--json", name="helper", **env)
+    helper = start_member("--join", founder.ticket(), name="helper")
+    gate.wait_for([helper])
+    limit_steps(start, founder, 1_000)
+    gate.train([founder, *joiners, helper], 150)
     for node in (founder, *joiners, helper):
         node.wait_for("status", 60.0, lambda event: event["step"] > 100 and event["members"] == 4)
-    swarm = start("status", founder.run, "--json").result()["swarm"]
+    swarm = start("status", founder.run, "--json").result(60.0)["swarm"]
     # During the run, each member evaluates its own copy of the model. At the end, all evaluate the averaged model.
     assert (swarm["accuracy_of"], swarm["absent_classes"]) == ("own_copies", [])
-    assert start("stop", "--run", founder.run, "--json").result()["missing"] == []
+    assert start("stop", "--run", founder.run, "--json").result(60.0)["missing"] == []
     results = [node.result(60.0) for node in (founder, *joiners, helper)]
     assert "left out, since the swarm does not have their class: 5 (brown)" in joiners[0].out.read_text()
     # "untested" holds the classes for which no held-out samples were evaluated.
@@ -48,15 +69,14 @@ def test_members_with_different_classes_learn_one_model(start_node: Start, start
         assert (result["accuracy_of"], result["untested"]) == ("common_model", {})
         assert result["accuracy"] == results[0]["accuracy"] > 0.85
     new_images = tmp_path / "again"
-    prediction = start(
-        "predict", tmp_path / "greys", draw(new_images, {"red": 1}) / "red" / "IMG_0.png", "--json", **env
-    )
+    prediction = start("predict", tmp_path / "greys", draw(new_images, {"red": 1}) / "red" / "IMG_0.png", "--json")
     assert prediction.result(30.0)["class"] == "red", "this member never had a red image"
 
 
-def test_members_with_different_table_layouts_train_together(start_node: Start, tmp_path: Path) -> None:
+def test_members_with_different_table_layouts_train_together(
+    start_member: Start, start: Start, gate: Gate, tmp_path: Path
+) -> None:
     """The second table has another column order, another separator, and an extra column."""
-    env = {"GOSSIP_CACHE": str(tmp_path / "cache")}
     offset = {"ill": 20, "well": 0}
     rows = [(f"{number % 7}.5", f"{10 + number % 5}", ("ill", "well")[number % 2]) for number in range(80)]
     first = [f"{age},{int(pressure) + offset[label]},{label}" for age, pressure, label in rows]
@@ -66,29 +86,31 @@ def test_members_with_different_table_layouts_train_together(start_node: Start, 
     ]
     (tmp_path / "one.csv").write_text("\n".join(["age,pressure,state", *first]))
     (tmp_path / "two.csv").write_text("\n".join(["State;shoe size;Pressure;Age", *second]))
-    founder = start_node("one.csv", "--label", "state", "--time", "4 s", "--json", name="first", **env)
-    member = start_node("--join", founder.ticket(), "two.csv", "--json", name="second", **env)
+    founder = start_member("one.csv", "--label", "state", "--time", "1 h", name="first")
+    member = start_member("--join", founder.ticket(), "two.csv", name="second")
+    gate.wait_for([founder, member])
+    limit_steps(start, founder, 600)
+    gate.train([founder, member], 250)
+    gate.open()
     results = [node.result(100.0) for node in (founder, member)]
     assert all(result["accuracy"] == 1.0 for result in results)
 
 
-def test_private_member_trains_with_another(start_node: Start, start: Start, tmp_path: Path) -> None:
+def test_private_member_trains_with_another(start_member: Start, start: Start, gate: Gate, tmp_path: Path) -> None:
     """A member with differential privacy evaluates on its real rows, which it never shares.
 
     No assertion depends on the random privacy noise.
     """
-    env = {"GOSSIP_CACHE": str(tmp_path / "cache"), "XDG_STATE_HOME": str(tmp_path / "state")}
     first_table, second_table = (write_patients(str(tmp_path / f"{n}.csv"), seed=n) for n in (1, 2))
-    founder = start_node(first_table, "--time", "10 min", "--json", name="first", **env)
-    member = start_node("--join", founder.ticket(), second_table, "--epsilon", "8", "--json", name="second", **env)
-    for node in (founder, member):
-        node.wait_for("status", 100.0, lambda event: event["step"] > 100 and event["members"] == 2)
+    founder = start_member(first_table, "--time", "10 min", name="first")
+    member = start_member("--join", founder.ticket(), second_table, "--epsilon", "8", name="second")
+    gate.train([founder, member], 100)
     start("stop", "--run", founder.run, "--json").result(60.0)
     founder_result, private_result = (node.result(60.0) for node in (founder, member))
     assert (private_result["epsilon"], private_result["delta"], "epsilon" in founder_result) == (8, 1e-6, False)
     assert "with epsilon 8 and delta 1e-06" in " ".join(member.out.read_text().split())
     # "looked_at" is the number of evaluated samples.
     assert founder_result["looked_at"] < 160, "the evaluation must use only the held-out fifth of the first node's rows"
-    evaluation = start("eval", member.run, "--json", **env).result(60.0)
+    evaluation = start("eval", member.run, "--json").result(60.0)
     assert evaluation["accuracy"] == pytest.approx(private_result["own_accuracy"])
     assert evaluation["samples"] < 160
