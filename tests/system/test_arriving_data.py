@@ -22,8 +22,8 @@ from gossip.spec.experiment import recipe_to_toml
 from harness.live.processes import GossipProcess, wait_until
 
 pytestmark = pytest.mark.slow
-# A run that outlasts these tests, and that evaluates every 3 s.
-LONG_RUN = {"train_time": "120 s", "train_samples": 10**9}
+# A run that outlasts these tests, evaluates every 3 s, and begins at its full learning rate.
+LONG_RUN = {"train_time": "120 s", "train_samples": 10**9, "train_warmup": 0.0}
 FAST_STEPS = {"PACED_STEP_S": "0.004"}
 
 

@@ -2,26 +2,41 @@
 
 from __future__ import annotations
 
+import re
 import xml.etree.ElementTree as ET
 from pathlib import Path
+from typing import Any
 
 import pytest
-from node_inputs import Start
+from node_inputs import PACED_NODES, Start
+from other_constants import with_constants
 
+from gossip.commands.demo import SPEC
 from gossip.observe import read_events
 
-pytestmark = pytest.mark.slow
+SHORT_SPEC = re.sub(r"(?m)^samples = [0-9_]+", "samples = 120_000", SPEC)
+# The nodes are paced, so that the second half of a short run lasts until the killed node is declared dead.
+SHORT = {"prefix": with_constants("gossip.commands.demo", SPEC=SHORT_SPEC, BASELINE_STEPS=150), **PACED_NODES}
 
 
 @pytest.mark.timeout(900)
-def test_demo_reaches_its_accuracy_while_nodes_leave_and_join(start: Start, tmp_path: Path) -> None:
-    result = start("demo", "--json").result(400)
+@pytest.mark.parametrize(
+    ("options", "accuracy_min"),
+    [
+        pytest.param(SHORT, 0.9, marks=pytest.mark.slow, id="short"),
+        pytest.param({"forks": None}, 0.96, marks=pytest.mark.soak, id="full"),
+    ],
+)
+def test_demo_reaches_its_accuracy_while_nodes_leave_and_join(
+    start: Start, tmp_path: Path, options: dict[str, Any], accuracy_min: float
+) -> None:
+    result = start("demo", "--json", **options).result(400)
     outcomes = {node["id"]: node["end"] for node in result["nodes"]}
     assert outcomes == {"n0": "killed", "n1": "left", **dict.fromkeys(("n2", "n3", "n4", "n5"), "finished")}
     assert result["survivors"] == ["n2", "n3", "n4", "n5"]
     assert {node["shard"] for node in result["nodes"] if node["end"] == "finished"} == {0, 1, 2, 3}
     assert result["accuracy_alone_max"] <= 0.35  # the baseline trains on one shard, which has only a few classes
-    assert result["accuracy_min"] >= 0.96
+    assert result["accuracy_min"] >= accuracy_min
     print({key: result[key] for key in ("accuracy_min", "accuracy_alone_max", "seconds", "seconds_total")})
 
     run = tmp_path / "runs" / "demo"

@@ -17,7 +17,7 @@ def test_published_run_can_be_listed_joined_and_removed(
     start: Start, start_node: Start, write_spec: WriteSpec, tmp_path: Path
 ) -> None:
     """The run is published to a folder and to a server. Its entry is enough to join, and is removed at the end."""
-    first = start_node(write_spec(train_samples=300_000), name="first")
+    first = start_node(write_spec(train_samples=150_000), name="first")
     first.wait_for("evaluated", 90.0)
     # The run was configured to be short, so that its first evaluation came early. Now extend it to outlast the test.
     assert start("set", f"samples={ENDLESS}", "--run", first.run).wait(60.0) == 0
@@ -35,7 +35,7 @@ def test_published_run_can_be_listed_joined_and_removed(
         assert entry.accuracy is not None and entry.memory_bytes > 1e8
     newcomer = start_node("--join", entry.ticket, name="stranger")
     newcomer.wait_for("exchange_mixed", 60.0)
-    refresher = start(*args, "--into", "public", "--keep", "--valid", "30 s", name="keeps")
+    refresher = start(*args, "--into", "public", "--keep", "--valid", "15 s", name="keeps")
     refresher.wait_for_text("published in")
     wait_until(
         lambda: any(

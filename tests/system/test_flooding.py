@@ -5,12 +5,8 @@ A node logs "exchange_mixed" after an exchange, in which it averages part of its
 
 from __future__ import annotations
 
-import os
-import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
-from pathlib import Path
+from contextlib import closing
 
 import pytest
 from node_inputs import Start, WriteSpec
@@ -18,32 +14,26 @@ from node_inputs import Start, WriteSpec
 from harness.live import flooding_member
 from harness.live.processes import GossipProcess
 
-HERE = Path(__file__).parent
 KINDS = ("junk", "payloads", "parts", "links")  # the attacks that flooding_member.py implements
 FLOOD_S = 300.0  # longer than a test waits; analysis/bench/flood.py measures how soon a flood is cut off
 
 
-@contextmanager
-def flood(node: GossipProcess, kind: str, source: str) -> Iterator[None]:
+def flood(start: Start, node: GossipProcess, kind: str, source: str) -> closing[GossipProcess]:
     """Flood the node from the IP address `source` while the block runs."""
-    command = [sys.executable, flooding_member.__file__, node.ticket(), kind, str(FLOOD_S), source]
-    environment = os.environ | {"PYTHONPATH": str(HERE.parents[1])}
-    with subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL) as process:
-        try:
-            yield
-        finally:
-            process.kill()
+    return closing(start(node.ticket(), kind, FLOOD_S, source, program=(sys.executable, flooding_member.__file__)))
 
 
 @pytest.mark.slow
-def test_members_that_flood_are_cut_off_and_training_goes_on(start_node: Start, write_spec: WriteSpec) -> None:
+def test_members_that_flood_are_cut_off_and_training_goes_on(
+    start: Start, start_node: Start, write_spec: WriteSpec
+) -> None:
     """Each kind of flood is tried in turn, with its own key and loopback address."""
     node = start_node(write_spec(), name="node")
     member = start_node("--join", node.ticket(), name="member")
     member.wait_for("exchange_mixed")
     known_keys = {member.key()}
     for number, kind in enumerate(KINDS):
-        with flood(node, kind, f"127.0.0.{2 + number}"):
+        with flood(start, node, kind, f"127.0.0.{2 + number}"):
             flooder = node.wait_for("link_up", when=lambda event: event["peer"] not in known_keys)["peer"]
             cutoff = node.wait_for("peer_cut_off", when=lambda event: event["peer"] not in known_keys)
             assert cutoff["peer"] == flooder, kind

@@ -46,7 +46,7 @@ def test_bytes_are_counted_from_the_first_step() -> None:
     assert run.bytes_by(3.0) == 3000.0  # interpolated: 5,000 bytes at 3 s, minus 2,000 bytes at 0 s
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.root
 def test_interrupted_comparison_leaves_nothing_behind() -> None:
     """The namespaces and all their processes are removed."""

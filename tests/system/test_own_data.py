@@ -7,12 +7,15 @@ from pathlib import Path
 
 import pytest
 from node_inputs import Start
+from other_constants import with_constants
 from PIL import Image, ImageDraw
 
 from gossip.observe import Event
 from harness.live.processes import EventTail, GossipProcess, wait_until
 
 pytestmark = pytest.mark.slow
+# The suggested run would have 20,000 samples, but these shapes are learnt from the first thousand.
+SHORT_RUN = with_constants("gossip.spec.own_data", EPOCHS=1, SAMPLES_MIN=5_000, IMAGE_SAMPLES_PER_NODE_MIN=0)
 
 
 def draw(path: Path, is_square: bool, rng: random.Random) -> Path:
@@ -54,7 +57,7 @@ def test_train_predict_and_retrain_on_an_image_folder(start: Start, tmp_path: Pa
     cache = {"GOSSIP_CACHE": str(tmp_path / "cache")}
     options = ("--alone-steps", 0, "--json")
     spec = tmp_path / "shapes.toml"
-    first = start("train", "shapes", "--nodes", 2, *options, name="first", **cache)
+    first = start("train", "shapes", "--nodes", 2, *options, name="first", prefix=SHORT_RUN, **cache)
     result = first.result(240.0)
     assert result["accuracy_min"] > 0.9
     assert spec.read_text() in first.out.read_text()

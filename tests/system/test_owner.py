@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from node_inputs import Start, WriteSpec
+from node_inputs import PACED_NODES, Start, WriteSpec
 
 import gossip
 from gossip.observe import read_events
@@ -182,7 +182,7 @@ def test_rollback_restores_old_checkpoints_on_all_nodes(start: Start, start_node
         node: node.wait_for("status", when=lambda event: event["t"] > target_time)["step"] for node in nodes
     }
     for node in nodes:  # train the steps that the rollback will undo
-        node.wait_for("status", when=lambda event, node=node: event["step"] > steps_before[node] + 400)
+        node.wait_for("status", when=lambda event, node=node: event["step"] > steps_before[node] + 250)
     third.interrupt()
     assert third.wait() == 0
     undone_steps = third.all("finished")[-1]["steps"]
@@ -240,7 +240,7 @@ def test_owner_key_and_ticket_suffice_to_send_commands(start: Start, start_node:
 @pytest.mark.slow
 def test_train_creates_one_owner_key(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
     """`gossip train` creates one owner key for all its nodes, and commands need only the run's name."""
-    launcher = start("train", write_spec(), "--nodes", 2, "--alone-steps", 0, "--json")
+    launcher = start("train", write_spec(), "--nodes", 2, "--alone-steps", 0, "--json", **PACED_NODES)
     run = tmp_path / "runs" / "test"
     n0, n1 = (NodeEvents(run / "nodes" / name) for name in ("n0", "n1"))
     for node in (n0, n1):

@@ -13,7 +13,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from node_inputs import Start, WriteSpec, draw_digit
+from node_inputs import PACED_NODES, Start, WriteSpec, draw_digit
+
+from gossip.observe import read_events
 
 EXPERIMENTS = Path(__file__).parents[2] / "deploy" / "experiments"
 
@@ -84,13 +86,17 @@ def test_swarm_outlives_its_first_node_and_still_lets_others_in(start_node: Star
 def test_short_run_includes_all_nodes_and_ends_near_its_sample_budget(
     start: Start, write_spec: WriteSpec, tmp_path: Path
 ) -> None:
-    """The first node must wait for the others, or a one-second run would be over before the last one joins."""
-    result = start("train", write_spec(train_samples=200_000), "--nodes", 4, "--alone-steps", 0, "--json").result(60)
+    """The first node must wait for the others, or a short run could be over before the last one joins."""
+    spec = write_spec(train_samples=40_000)
+    result = start("train", spec, "--nodes", 4, "--alone-steps", 0, "--json", **PACED_NODES).result(60)
     assert [node["end"] for node in result["nodes"]] == ["finished"] * 4
     assert all(node["steps"] for node in result["nodes"])
+    events = list(read_events(tmp_path / "runs/test/events.jsonl"))
+    ready, training = ([event["t"] for event in events if event["event"] == name] for name in ("ready", "training"))
+    assert len(ready) == 4 and max(ready) <= min(training)
     # The total is approximate. Each node extrapolates its peers' sample counts from their last reports, so it
     # overestimates the total, and ends the run early, if a peer slows down.
-    assert result["samples"] == pytest.approx(200_000, rel=0.2)
+    assert result["samples"] == pytest.approx(40_000, rel=0.2)
     check_result(result)
 
     evaluation = start("eval", "test", "--json").result()
@@ -107,11 +113,17 @@ def test_very_short_run_warns_once(start: Start, write_spec: WriteSpec) -> None:
     assert run.out.read_text().count("the run ended after only") == 1, run.diagnostics()
 
 
+@pytest.mark.slow
+def test_run_ends_at_its_time_limit(start_node: Start, write_spec: WriteSpec) -> None:
+    result = start_node(write_spec(train_time="1 s"), "--json").result(60)
+    assert (result["outcome"], result["why"]) == ("finished", "the run is over: its time limit of 1 s has passed")
+
+
 def test_single_node_result_matches_eval_and_predict_works(
     start: Start, start_node: Start, write_spec: WriteSpec, tmp_path: Path
 ) -> None:
     """A swarm of one node trains and reports like any other."""
-    node = start_node(write_spec(train_samples=100_000), "--json", prefix=(), forks=None)
+    node = start_node(write_spec(model_preset="mlp", train_samples=100_000), "--json", prefix=(), forks=None)
     result = node.result(30)
     assert result["why"].startswith("the run is over: ")
     evaluation = start("eval", node.run, "--json").result()
@@ -126,8 +138,8 @@ def test_single_node_result_matches_eval_and_predict_works(
 
 @pytest.mark.slow
 def test_four_nodes_learn_all_digits_of_mnist_from_three_each(start: Start, mnist: str, tmp_path: Path) -> None:
-    """The tutorial's first experiment, with a tenth of its samples."""
-    text, count = re.subn(r"(?m)^samples = [0-9_]+", "samples = 400_000", (EXPERIMENTS / "mnist-mlp.toml").read_text())
+    """The tutorial's first experiment, with 4 % of its samples."""
+    text, count = re.subn(r"(?m)^samples = [0-9_]+", "samples = 160_000", (EXPERIMENTS / "mnist-mlp.toml").read_text())
     assert count == 1
     (tmp_path / "short.toml").write_text(text)
     result = start("train", "short.toml", "--nodes", 4, "--alone-steps", 200, "--json", GOSSIP_DATA=mnist).result(230)
