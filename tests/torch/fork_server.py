@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 CHECKOUT = Path(__file__).parents[2]
+ENVIRONMENT = {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
 PRELOADED = ("gossip.torch.hooks", "torch._dynamo", "transformers.trainer", "peft", "lightning")
 
 
@@ -51,7 +52,7 @@ class ForkServer:
             self._server = subprocess.Popen(
                 [sys.executable, __file__, str(server_socket.fileno()), str(CHECKOUT), *sys.path],
                 cwd=folder,
-                env=os.environ | {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"},
+                env=os.environ | ENVIRONMENT,
                 pass_fds=[server_socket.fileno()],
                 process_group=0,
             )
@@ -60,7 +61,7 @@ class ForkServer:
         """Run a script in `folder`, like `python -c script arguments`."""
         (child_stdin, stdin) = os.pipe()
         (stdout, child_stdout) = os.pipe()
-        request = json.dumps([script, str(folder), arguments, environment]).encode()
+        request = json.dumps([script, str(folder), arguments, os.environ | ENVIRONMENT | environment]).encode()
         socket.send_fds(self._socket, [request], [child_stdin, child_stdout])
         os.close(child_stdin)
         os.close(child_stdout)
@@ -79,13 +80,19 @@ class ForkServer:
 
 def _serve(requests: socket.socket) -> str:
     """Fork a child for each request. Returns only in a child, with the source of the script to run."""
+    from patience import PATIENT, be_patient
+    from pytest import MonkeyPatch
+
+    from gossip.mixing.warmup import warm_up
+
+    warm_up()
     for name in PRELOADED:
         with contextlib.suppress(ModuleNotFoundError):  # the tests that need it are skipped
             importlib.import_module(name)
     # Without this, each child's garbage collector would touch all imported objects, and trigger copy-on-write.
     gc.freeze()
     for seed in itertools.count(1):
-        request, pipes, _, _ = socket.recv_fds(requests, 1 << 16, 2)
+        request, pipes, _, _ = socket.recv_fds(requests, 1 << 20, 2)
         if not request:
             break
         is_child = os.fork() == 0
@@ -99,6 +106,8 @@ def _serve(requests: socket.socket) -> str:
             sys.stdin, sys.stdout = (os.fdopen(n, mode, buffering=1, closefd=False) for n, mode in enumerate("rw"))
             os.chdir(folder)
             os.environ.update(environment)
+            if PATIENT in environment:
+                be_patient(MonkeyPatch())
             sys.argv[:] = ["-c", *arguments]
             sys.modules["torch"].manual_seed(seed)  # each script must initialise its model differently
             return str(script)

@@ -1,14 +1,10 @@
-"""Tests the integration with Hugging Face's Trainer, Accelerate and Lightning. Skipped where these are missing.
-
-A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. A
-ticket is the secret string with which a process joins a swarm.
-"""
+"""Tests the integration with Hugging Face's Trainer, Accelerate and Lightning. Skipped where these are missing."""
 
 from __future__ import annotations
 
 import socket
-import threading
-import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -19,8 +15,9 @@ torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-
 from gossip.errors import GossipError  # noqa: E402
 from gossip.torch import hooks, join  # noqa: E402
 from tests.torch.fork_server import CHECKOUT, ForkServer, Process  # noqa: E402
+from tests.torch.lockstep import OVERSHOOT_MAX, count_steps, keep_pace, no_peer, wait_until  # noqa: E402
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch")]
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.usefixtures("patient")]
 X = torch.rand(256, 4, generator=torch.Generator().manual_seed(1))
 Y = X.sum(1, keepdim=True)
 
@@ -42,18 +39,26 @@ def has_converged(model: Any) -> bool:
         return float(((model(X, Y)["logits"] - Y) ** 2).mean()) < 0.01
 
 
+def before_each_step(action: Callable[[], None]) -> Any:
+    """Return a callback for Hugging Face's Trainer."""
+    callback = pytest.importorskip("transformers").TrainerCallback()
+    callback.on_step_begin = lambda *_, **__: action()
+    return callback
+
+
 def test_trainer_stops_and_decays_rate_with_swarm(tmp_path: Path) -> None:
-    """The swarm's run has 600 steps, although the trainer has planned 5,000."""
+    """The swarm's run has 200 steps, although the trainer has planned 5,000."""
     transformers = pytest.importorskip("transformers")
-    callback = hooks.trainer_callback(steps=600, listen="tcp://127.0.0.1:0", folder=tmp_path / "run")
+    callback = hooks.trainer_callback(steps=200, listen="tcp://127.0.0.1:0", folder=tmp_path / "run")
     arguments = transformers.TrainingArguments(
         output_dir=str(tmp_path / "out"), max_steps=5_000, learning_rate=0.05, report_to=[], save_strategy="no",
         per_device_train_batch_size=16, use_cpu=True, disable_tqdm=True, lr_scheduler_type="linear",
     )  # fmt: skip
     data = [{"x": x, "labels": y} for x, y in zip(X, Y, strict=True)]
-    trainer = transformers.Trainer(Sum(), arguments, train_dataset=data, callbacks=[callback])
+    callbacks = [callback, before_each_step(lambda: keep_pace(callback.swarm, no_peer))]
+    trainer = transformers.Trainer(Sum(), arguments, train_dataset=data, callbacks=callbacks)
     trainer.train()
-    assert 500 < trainer.state.global_step < 3_000 and has_converged(trainer.model)
+    assert 200 <= trainer.state.global_step <= 200 + OVERSHOOT_MAX and has_converged(trainer.model)
     assert trainer.lr_scheduler.get_last_lr()[0] < 0.002
 
 
@@ -72,7 +77,7 @@ def test_join_accepts_objects_prepared_by_accelerate(tmp_path: Path) -> None:
     accelerator = accelerate.Accelerator(cpu=True)
     model = Sum()
     model, optimizer = accelerator.prepare(model, torch.optim.AdamW(model.parameters(), lr=0.05))
-    with join(model, optimizer, steps=600, listen="tcp://127.0.0.1:0", folder=tmp_path / "run") as swarm:
+    with join(model, optimizer, steps=300, listen="tcp://127.0.0.1:0", folder=tmp_path / "run") as swarm:
         while not swarm.is_over:
             accelerator.backward(model(X, Y)["loss"])
             optimizer.step()
@@ -89,6 +94,7 @@ def test_lightning_stops_and_decays_rate_with_swarm(tmp_path: Path) -> None:
             self.model = Sum()
 
         def training_step(self, batch: Any, number: int) -> Any:
+            keep_pace(callback.swarm, no_peer)
             return self.model(*batch)["loss"]
 
         def configure_optimizers(self) -> Any:
@@ -97,14 +103,14 @@ def test_lightning_stops_and_decays_rate_with_swarm(tmp_path: Path) -> None:
             return {"optimizer": optimizer, "lr_scheduler": {"scheduler": schedule, "interval": "step"}}
 
     module = Module()
-    callback = hooks.lightning_callback(steps=600, listen="tcp://127.0.0.1:0", folder=tmp_path / "run")
+    callback = hooks.lightning_callback(steps=400, listen="tcp://127.0.0.1:0", folder=tmp_path / "run")
     trainer = lightning.Trainer(
         max_steps=5_000, accelerator="cpu", callbacks=[callback], logger=False, enable_checkpointing=False,
         enable_progress_bar=False, enable_model_summary=False, default_root_dir=tmp_path,
     )  # fmt: skip
     data = torch.utils.data.TensorDataset(X, Y)
     trainer.fit(module, torch.utils.data.DataLoader(data, batch_size=16))
-    assert 500 < trainer.global_step < 3_000 and has_converged(module.model)
+    assert 400 <= trainer.global_step <= 400 + OVERSHOOT_MAX and has_converged(module.model)
     assert trainer.lr_scheduler_configs[0].scheduler.get_last_lr()[0] < 0.002, "the schedule ends with the run"
 
 
@@ -112,8 +118,9 @@ def test_lightning_stops_and_decays_rate_with_swarm(tmp_path: Path) -> None:
 # end it prints [sample indices, learning rates, final weights, best checkpoint's weights, step count].
 # Its arguments are the member's name, a ticket ("" starts a swarm), and "best" to load the best checkpoint at the end.
 TRAINER = """
-import json, os, sys, time, torch, transformers
+import json, os, sys, torch, transformers
 from gossip.torch.hooks import trainer_callback
+from tests.torch.lockstep import keep_pace
 name, ticket, best = sys.argv[1:4]
 seen, rates = [], []
 
@@ -130,11 +137,12 @@ class Model(torch.nn.Module):
         super().__init__()
         self.layer = torch.nn.Linear(8, 1)
     def forward(self, x, labels=None):
-        time.sleep(0.02)
         logits = self.layer(x).squeeze(-1)
         return {"loss": (logits - labels).pow(2).mean(), "logits": logits}
 
 class Watch(transformers.TrainerCallback):
+    def on_step_begin(self, *_, **__):
+        keep_pace(hook.swarm)
     def on_step_end(self, args, state, control, **kwargs):
         rates.append(kwargs["lr_scheduler"].get_last_lr()[0])
         if state.global_step == 1 and state.is_world_process_zero:
@@ -142,10 +150,10 @@ class Watch(transformers.TrainerCallback):
             sys.stdin.readline()
 
 hook = trainer_callback(ticket, evaluates_mean=bool(best), listen="tcp://127.0.0.1:0", folder=name)
-evaluation = dict(eval_strategy="steps", save_strategy="steps", eval_steps=20, save_steps=20, learning_rate=0.05,
+evaluation = dict(eval_strategy="steps", save_strategy="steps", eval_steps=10, save_steps=10, learning_rate=0.05,
                   load_best_model_at_end=True, metric_for_best_model="loss") if best else dict(save_strategy="no")
 arguments = transformers.TrainingArguments(
-    name + ".out", per_device_train_batch_size=8, num_train_epochs=int(os.environ.get("EPOCHS", 4)),
+    name + ".out", per_device_train_batch_size=8, num_train_epochs=int(os.environ.get("EPOCHS", 2)),
     report_to="none", use_cpu=True, disable_tqdm=True,
     ddp_backend="gloo" if "RANK" in os.environ else None, **evaluation)
 dataset = Data()
@@ -165,7 +173,7 @@ print(json.dumps([seen, rates, sorted(weights), sorted(best_weights), trainer.st
 
 
 def test_two_trainers_share_the_work(forks: ForkServer, tmp_path: Path) -> None:
-    """Both trainers shuffle in the same order and plan 256 steps, which they must split between them."""
+    """Both trainers shuffle in the same order and plan 128 steps, which they must split between them."""
     pytest.importorskip("transformers")
     first = forks.start(TRAINER, tmp_path, "first", "", "")
     other = forks.start(TRAINER, tmp_path, "other", first.read_json(), "")
@@ -176,17 +184,15 @@ def test_two_trainers_share_the_work(forks: ForkServer, tmp_path: Path) -> None:
     second_seen, second_rates, second_weights, _, second_steps = other.read_json()
     assert not set(second_seen[8:]) & set(seen[len(seen) // 2 :]), "each trains on its own part"
     assert rates[-1] < 0.05 * rates[0] and second_rates[-1] < 0.05 * rates[0], "the schedule ends with the run"
-    # Each trainer learns of the other's steps with a delay, so together they make about 263 steps instead of 256, and
-    # more on a busy machine. Without sharing the work, they would make 512.
-    assert 240 <= steps + second_steps <= 300 and min(steps, second_steps) > 60
+    assert 128 <= steps + second_steps <= 128 + 2 * OVERSHOOT_MAX, "without sharing the work, they would make 256 steps"
     assert weights == pytest.approx(second_weights, abs=0.01), "they end with the members' mean"
 
 
 def test_load_best_model_at_end_is_not_overwritten(forks: ForkServer, tmp_path: Path) -> None:
     """Trainer loads the best checkpoint last. With `evaluates_mean`, that is an earlier mean of the members."""
     pytest.importorskip("transformers")
-    first = forks.start(TRAINER, tmp_path, "first", "", "best")
-    other = forks.start(TRAINER, tmp_path, "other", first.read_json(), "best")
+    first = forks.start(TRAINER, tmp_path, "first", "", "best", EPOCHS="1")
+    other = forks.start(TRAINER, tmp_path, "other", first.read_json(), "best", EPOCHS="1")
     other.read_json()
     first.resume()
     other.resume()
@@ -205,12 +211,10 @@ def test_ranks_of_a_trainer_are_one_member(forks: ForkServer, tmp_path: Path) ->
         "LOCAL_WORLD_SIZE": "2",
     }
     ranks = [
-        forks.start(
-            TRAINER, tmp_path, "ranks", "", "", **environment, EPOCHS="10", RANK=str(rank), LOCAL_RANK=str(rank)
-        )
+        forks.start(TRAINER, tmp_path, "ranks", "", "", **environment, EPOCHS="5", RANK=str(rank), LOCAL_RANK=str(rank))
         for rank in range(2)
     ]
-    other = forks.start(TRAINER, tmp_path, "other", ranks[0].read_json(), "", EPOCHS="10")
+    other = forks.start(TRAINER, tmp_path, "other", ranks[0].read_json(), "", EPOCHS="5")
     other.read_json()
     for member in (ranks[0], other):
         member.resume()
@@ -222,7 +226,7 @@ def test_ranks_of_a_trainer_are_one_member(forks: ForkServer, tmp_path: Path) ->
     assert not set(seen[16:48]) & set(second_seen[16:48]), "the ranks split the member's shard"
     assert not set(peer_seen[8:]) & set(seen[len(seen) // 2 :]), "the members split the data"
     assert weights == pytest.approx(peer_weights, abs=0.01)
-    assert 300 <= steps + peer_steps <= 430, "one step of both ranks counts once; 320 steps are planned"
+    assert 160 <= steps + peer_steps <= 160 + 2 * OVERSHOOT_MAX, "one step of both ranks counts once; 160 are planned"
 
 
 def free_port() -> int:
@@ -251,10 +255,7 @@ def test_interrupted_trainer_leaves_swarm_and_can_restart(tmp_path: Path) -> Non
     trainer = transformers.Trainer(Sum(), arguments, train_dataset=data, callbacks=[callback, StopButton()])
     with pytest.raises(KeyboardInterrupt):
         trainer.train()
-    deadline = time.perf_counter() + 20
-    while callback.swarm is not None:
-        assert time.perf_counter() < deadline, "the member did not leave the swarm"
-        time.sleep(0.05)
+    wait_until(lambda: callback.swarm is None)
     trainer.train()
     assert callback.swarm is None and trainer.state.global_step >= 10
 
@@ -291,11 +292,13 @@ def test_lightning_without_epoch_limit_needs_steps(tmp_path: Path) -> None:
     """With max_epochs=-1 only the swarm ends the run, so the callback must be given its length."""
     lightning = pytest.importorskip("lightning")
     options: dict[str, Any] = {"listen": "tcp://127.0.0.1:0", "folder": tmp_path / "run"}
-    module = lightning_module(lightning, lambda o: torch.optim.lr_scheduler.LinearLR(o, 1.0, 0.0, 300), "step")
+    module = lightning_module(lightning, lambda o: torch.optim.lr_scheduler.LinearLR(o, 1.0, 0.0, 100), "step")
     with pytest.raises(GossipError, match="no last step: give the callback the number of steps"):
         fit(lightning, module, tmp_path, [hooks.lightning_callback(**options)], max_epochs=-1)
-    trainer = fit(lightning, module, tmp_path, [hooks.lightning_callback(steps=300, **options)], max_epochs=-1)
-    assert 280 <= trainer.global_step < 900
+    callback = hooks.lightning_callback(steps=100, **options)
+    module.on_train_batch_start = lambda *_: keep_pace(callback.swarm, no_peer)
+    trainer = fit(lightning, module, tmp_path, [callback], max_epochs=-1)
+    assert 100 <= trainer.global_step <= 100 + OVERSHOOT_MAX
     assert trainer.lr_scheduler_configs[0].scheduler.get_last_lr()[0] < 0.001
 
 
@@ -303,7 +306,7 @@ def test_lightning_without_epoch_limit_needs_steps(tmp_path: Path) -> None:
 def test_lightning_schedule_ends_with_shared_run(tmp_path: Path, interval: str) -> None:
     """The trainer makes only some of the run's steps. OneCycleLR raises an error if stepped beyond its end."""
     lightning = pytest.importorskip("lightning")
-    length = 640 if interval == "step" else 40
+    length = 160 if interval == "step" else 10
 
     def schedule(optimizer: Any) -> Any:
         return torch.optim.lr_scheduler.OneCycleLR(optimizer, max_lr=0.05, total_steps=length)
@@ -311,35 +314,40 @@ def test_lightning_schedule_ends_with_shared_run(tmp_path: Path, interval: str) 
     other = Sum()
     wrapper = torch.nn.ModuleDict({"model": other})  # gives the parameters the same names as in the LightningModule
     optimizer = torch.optim.AdamW(other.parameters(), lr=0.05)
-    swarm = join(wrapper, optimizer, steps=640, listen="tcp://127.0.0.1:0", folder=tmp_path / "other")
-    has_trainer_begun = threading.Event()
+    swarm = join(wrapper, optimizer, steps=160, listen="tcp://127.0.0.1:0", folder=tmp_path / "other")
+    head_start = 32
+
+    def step() -> None:
+        other(X, Y)["loss"].backward()
+        optimizer.step()
+        optimizer.zero_grad()
 
     def train() -> None:
         with swarm:
             while not swarm.is_over:
-                if swarm._trainer.steps == 64:  # the trainer may join late, but must not miss the run
-                    has_trainer_begun.wait(60)
-                other(X, Y)["loss"].backward()
-                optimizer.step()
-                optimizer.zero_grad()
-                time.sleep(0.003)
+                keep_pace(swarm, lambda steps: steps - head_start)
+                step()
 
-    thread = threading.Thread(target=train)
-    thread.start()
+    for _ in range(head_start):
+        step()
+    count_steps(swarm)
     module = lightning_module(lightning, schedule, interval)
-    module.on_train_batch_start = lambda *_: has_trainer_begun.set()
     callback = hooks.lightning_callback(swarm.ticket, listen="tcp://127.0.0.1:0", folder=tmp_path / "run")
-    trainer = fit(lightning, module, tmp_path, [callback], max_epochs=40)
-    thread.join(60)
-    assert trainer.global_step < 620
+    module.on_train_batch_start = lambda *_: keep_pace(callback.swarm, lambda steps: steps + head_start)
+    with ThreadPoolExecutor(1) as pool:
+        training = pool.submit(train)
+        trainer = fit(lightning, module, tmp_path, [callback], max_epochs=10)
+        training.result()
+    assert trainer.global_step <= (160 - head_start) / 2 + OVERSHOOT_MAX
     assert len(set(module.seen[:256])) < 256, "the trainer repeats its shard"
     assert trainer.lr_scheduler_configs[0].scheduler.get_last_lr()[0] < 0.005
     with torch.no_grad():
         assert torch.allclose(other(X, Y)["logits"], module.model(X, Y)["logits"], atol=0.05)
 
 
-def test_lightning_validates_and_logs_the_swarms_model(tmp_path: Path) -> None:
+def test_lightning_validates_and_logs_the_swarms_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Validation uses the members' mean, and training then continues from the local model."""
+    monkeypatch.setattr("gossip.loop.member.FIRST_STEP_S", 0.0)  # the peer never makes a step
     lightning = pytest.importorskip("lightning")
     from lightning.pytorch.loggers import CSVLogger
 
@@ -376,8 +384,9 @@ def test_lightning_validates_and_logs_the_swarms_model(tmp_path: Path) -> None:
 # Like TRAINER, but with Lightning. It ends by printing [sample indices, weights, step count, last learning rate].
 # Its third argument is the number of devices.
 LIGHTNING = """
-import json, sys, time, torch, lightning
+import json, sys, torch, lightning
 from gossip.torch.hooks import lightning_callback
+from tests.torch.lockstep import keep_pace
 name, ticket, devices = sys.argv[1], sys.argv[2], int(sys.argv[3])
 seen = []
 
@@ -386,13 +395,13 @@ class Module(lightning.LightningModule):
         super().__init__()
         self.layer = torch.nn.Linear(8, 1)
     def training_step(self, batch, _):
-        time.sleep(0.01)
+        keep_pace(hook.swarm)
         numbers, x = batch
         seen.extend(numbers.tolist())
         return (self.layer(x).squeeze(-1) - x.sum(1)).pow(2).mean()
     def configure_optimizers(self):
         optimizer = torch.optim.AdamW(self.parameters(), lr=0.03)
-        return [optimizer], [{"scheduler": torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0, 320), "interval": "step"}]
+        return [optimizer], [{"scheduler": torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0, 160), "interval": "step"}]
 
 class Watch(lightning.pytorch.Callback):
     def on_train_batch_end(self, trainer, *_):
@@ -402,7 +411,7 @@ class Watch(lightning.pytorch.Callback):
 
 hook = lightning_callback(ticket, listen="tcp://127.0.0.1:0", folder=name)
 trainer = lightning.Trainer(
-    accelerator="cpu", strategy="ddp" if devices > 1 else "auto", devices=devices, max_steps=320,
+    accelerator="cpu", strategy="ddp" if devices > 1 else "auto", devices=devices, max_steps=160,
     callbacks=[hook, Watch()], logger=False, enable_checkpointing=False, enable_progress_bar=False,
     enable_model_summary=False)
 x = torch.randn(512, 8, generator=torch.Generator().manual_seed(1))
@@ -431,7 +440,7 @@ def test_ranks_of_lightning_are_one_member(forks: ForkServer, tmp_path: Path) ->
     assert not set(seen[16:48]) & set(second_seen[16:48]), "the ranks split the member's shard"
     assert not set(peer_seen[16:]) & set(seen[len(seen) // 2 :]), "the members split the data"
     assert weights == pytest.approx(peer_weights, abs=0.01), "all end with the members' mean"
-    assert 300 <= steps + peer_steps <= 375 and min(steps, peer_steps) > 30, "a DDP step counts once"
+    assert 160 <= steps + peer_steps <= 160 + 2 * OVERSHOOT_MAX, "a DDP step counts once"
     assert max(rate, peer_rate) < 0.003, "the schedule ends with the run"
 
 
@@ -457,37 +466,39 @@ def test_only_adapters_are_exchanged(tmp_path: Path) -> None:
     before, untrained = select_tensors(model, False), select_tensors(model, True)
     rows = [torch.arange(start, start + 16) % 64 for start in range(64)]
     optimizer = torch.optim.AdamW([tensor for tensor in other.parameters() if tensor.requires_grad], lr=0.01)
-    swarm = join(other, optimizer, steps=160, listen="tcp://127.0.0.1:0", folder=tmp_path / "other")
+    swarm = join(other, optimizer, steps=32, listen="tcp://127.0.0.1:0", folder=tmp_path / "other")
 
     def train() -> None:
         batch = torch.stack(rows[:8])
         with swarm:
             while not swarm.is_over:
+                keep_pace(swarm)
                 other(input_ids=batch, labels=batch).loss.backward()
                 optimizer.step()
                 optimizer.zero_grad()
 
-    thread = threading.Thread(target=train)
-    exchanged_sizes: list[int] = []
+    exchanged_sizes: set[int] = set()
 
-    class Watch(transformers.TrainerCallback):  # type: ignore[misc]
-        def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-            if callback.swarm is not None and not exchanged_sizes:
-                exchanged_sizes.append(callback.swarm._model.tensors.size)
-                thread.start()
+    def watch() -> None:
+        exchanged_sizes.add(callback.swarm._model.tensors.size)
+        keep_pace(callback.swarm)
 
     callback = hooks.trainer_callback(
         swarm.ticket, has_own_data=True, listen="tcp://127.0.0.1:0", folder=tmp_path / "run"
     )
     arguments = transformers.TrainingArguments(
-        output_dir=str(tmp_path / "out"), max_steps=160, learning_rate=0.01, report_to=[], save_strategy="no",
+        output_dir=str(tmp_path / "out"), max_steps=32, learning_rate=0.01, report_to=[], save_strategy="no",
         per_device_train_batch_size=8, use_cpu=True, disable_tqdm=True,
     )  # fmt: skip
     data = [{"input_ids": row, "labels": row} for row in rows]
-    transformers.Trainer(model, arguments, train_dataset=data, callbacks=[callback, Watch()]).train()
-    thread.join(60)
+    with ThreadPoolExecutor(1) as pool:
+        training = pool.submit(train)
+        transformers.Trainer(
+            model, arguments, train_dataset=data, callbacks=[callback, before_each_step(watch)]
+        ).train()
+        training.result()
     adapter, peer_adapter = select_tensors(model, True), select_tensors(other, True)
-    assert exchanged_sizes == [sum(tensor.numel() for tensor in adapter.values())], "the base model is not exchanged"
+    assert exchanged_sizes == {sum(tensor.numel() for tensor in adapter.values())}, "the base model is not exchanged"
     for name, tensor in adapter.items():
         assert not torch.equal(tensor, untrained[name])
         assert torch.allclose(tensor, peer_adapter[name], atol=0.01), name
@@ -495,9 +506,15 @@ def test_only_adapters_are_exchanged(tmp_path: Path) -> None:
         assert torch.equal(tensor, before[name]), name
 
 
-# Runs an example, and pauses it after it prints the command for joining, which has the placeholder THEIR-TEXT.
+# Runs an example in step with its peer. It pauses after printing the command for joining, which has the placeholder
+# THEIR-TEXT.
 EXAMPLE = """
 import runpy, sys
+from gossip.torch.swarm import Swarm
+from tests.torch.lockstep import keep_pace
+
+step = Swarm.step
+Swarm.step = lambda swarm: (step(swarm), keep_pace(swarm))
 
 def print_and_wait(*args, **kwargs):
     print(*args, **kwargs)
@@ -531,7 +548,7 @@ def test_language_model_example_trains_with_two_members(forks: ForkServer, tmp_p
     (tmp_path / "mine.txt").write_text("abcdefgh" * 800)
     (tmp_path / "theirs.txt").write_text("hgfedcba" * 800)
     example = str(CHECKOUT / "examples" / "language_model.py")
-    options = "--model", "model", "--steps", "60"
+    options = "--model", "model", "--steps", "32"
     first = forks.start(EXAMPLE, tmp_path, example, "mine.txt", *options)
     other = forks.start(EXAMPLE, tmp_path, example, "theirs.txt", *read_join_arguments(first), *options)
     read_join_arguments(other)

@@ -1,15 +1,12 @@
 """Tests that Lightning's training features keep working with the gossip callback. Skipped without Lightning.
 
-A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. The
-members share the run's steps, so the callback advances each trainer's epochs and schedules according to the steps of
-all members together.
+The members share the run's steps, so the callback advances each trainer's epochs and schedules according to the steps
+of all members together.
 """
 
 from __future__ import annotations
 
 import math
-import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -23,8 +20,9 @@ from gossip.rule import Rule  # noqa: E402
 from gossip.torch import join, lightning_hooks  # noqa: E402
 from gossip.torch.hooks import lightning_callback  # noqa: E402
 from tests.torch.fork_server import ForkServer  # noqa: E402
+from tests.torch.lockstep import ROUND, count_steps, keep_pace  # noqa: E402
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.usefixtures("long_loop_timeouts")]
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.usefixtures("patient")]
 X = torch.rand(128, 4, generator=torch.Generator().manual_seed(1))
 LISTEN = "tcp://127.0.0.1:0"
 
@@ -131,15 +129,17 @@ def test_single_member_matches_training_without_callback(tmp_path: Path, module_
 def test_manually_stepped_schedules_follow_swarm(tmp_path: Path) -> None:
     """The swarm's run is half as long as the trainer's, as it is with two members."""
     module = ManualOptimization()
-    module.on_train_batch_start = lambda *_: time.sleep(0.03)
-    trainer = fit(module, lightning_callback(listen=LISTEN, folder=tmp_path / "run", steps=32), max_epochs=4)
+    callback = lightning_callback(listen=LISTEN, folder=tmp_path / "run", steps=32)
+    module.on_train_batch_start = lambda *_: count_steps(callback.swarm)
+    trainer = fit(module, callback, max_epochs=4)
     step_schedule_position, epoch_schedule_position = (
         scheduler_config.scheduler.last_epoch for scheduler_config in trainer.lr_scheduler_configs
     )
     assert trainer.global_step < 110 and step_schedule_position >= 62 and epoch_schedule_position >= 3
 
 
-def test_reloaded_loaders_are_sharded(tmp_path: Path) -> None:
+def test_reloaded_loaders_are_sharded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gossip.loop.member.FIRST_STEP_S", 0.0)  # the peer never makes a step
     other, module = Module(), Module()
     with join(other, other.configure_optimizers(), steps=10**6, listen=LISTEN, folder=tmp_path / "a") as swarm:
         callback = lightning_callback(swarm.ticket, listen=LISTEN, folder=tmp_path / "b")
@@ -150,25 +150,19 @@ def test_reloaded_loaders_are_sharded(tmp_path: Path) -> None:
 def test_a_backbone_is_unfrozen_at_the_swarms_epoch(tmp_path: Path) -> None:
     """Unfreezing at epoch 25 must follow the swarm's progress, and must reach the peer, which unfreezes nothing.
 
-    The peer makes most of the steps, so the trainer's own steps would never add up to 25 epochs.
+    The peer makes three quarters of the steps, so the trainer's own steps would never add up to 25 epochs.
     """
     other, module = Module(), Module()
     other.backbone.requires_grad_(False)
     optimizer = other.configure_optimizers()
-    swarm = join(other, optimizer, steps=800, listen=LISTEN, folder=tmp_path / "a")
+    swarm = join(other, optimizer, steps=384, listen=LISTEN, folder=tmp_path / "a")
     callback = lightning_callback(swarm.ticket, listen=LISTEN, folder=tmp_path / "b")
-    step_permits = threading.Semaphore(0)
-
-    def on_train_batch_start(*_: Any) -> None:
-        step_permits.release(3)
-        time.sleep(0.01)
-
-    module.on_train_batch_start = on_train_batch_start
+    module.on_train_batch_start = lambda *_: keep_pace(callback.swarm, lambda steps: 3 * steps)
 
     def train() -> None:
         with swarm:
             while not swarm.is_over:
-                step_permits.acquire(timeout=0.3)
+                keep_pace(swarm, lambda steps: steps // (3 * ROUND) * ROUND)
                 other.loss(X).backward()
                 optimizer.step()
                 optimizer.zero_grad()
@@ -290,15 +284,17 @@ def test_accumulation_does_not_divide_the_reported_loss(fit_in_fake_swarm: Any) 
 
 # A script that trains two ranks with the strategy named in its argument, and prints whether the backbone has changed.
 STRATEGY = """
-import json, sys, time, torch, lightning
+import json, pickle, sys, pytest, torch, lightning
 from gossip.torch.hooks import lightning_callback
+from patience import be_patient
+
+be_patient(pytest.MonkeyPatch())  # spawned processes do not inherit the settings
 
 class Module(lightning.LightningModule):
     def __init__(self):
         super().__init__()
         self.backbone, self.head = torch.nn.Linear(4, 4), torch.nn.Linear(4, 1)
     def training_step(self, x, _):
-        time.sleep(0.005)
         return (self.head(self.backbone(x)).squeeze(1) - x.sum(1)).square().mean()
     def configure_optimizers(self):
         return torch.optim.AdamW(self.head.parameters(), lr=0.03)
@@ -309,8 +305,8 @@ class Module(lightning.LightningModule):
 if __name__ == "__main__":
     module = Module()
     before = module.backbone.weight.detach().clone()
-    callbacks = [lightning.pytorch.callbacks.BackboneFinetuning(1),
-                 lightning_callback(listen="tcp://127.0.0.1:0", folder="run")]
+    callback = pickle.loads(pickle.dumps(lightning_callback(listen="tcp://127.0.0.1:0", folder="run")))
+    callbacks = [lightning.pytorch.callbacks.BackboneFinetuning(1), callback]
     lightning.Trainer(
         accelerator="cpu", strategy=sys.argv[1], devices=2, max_epochs=4, callbacks=callbacks, logger=False,
         enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False,
@@ -321,9 +317,13 @@ if __name__ == "__main__":
 RUN_FILE = "import os, runpy; runpy.run_path(os.path.abspath('train.py'), run_name='__main__')"
 
 
-@pytest.mark.parametrize("strategy", ["ddp_fork", "ddp_spawn"])
+@pytest.mark.parametrize("strategy", ["ddp_fork", pytest.param("ddp_spawn", marks=pytest.mark.soak)])
 def test_callback_works_with_fork_and_spawn_strategies(forks: ForkServer, tmp_path: Path, strategy: str) -> None:
-    """Also covers ddp_notebook, an alias of ddp_fork. The script checks that unfreezing works with two ranks."""
+    """Also covers ddp_notebook, an alias of ddp_fork. The script checks that unfreezing works with two ranks.
+
+    With ddp_spawn, each rank imports PyTorch and Lightning anew. That strategy differs in pickling the callback, which
+    the script does with either strategy.
+    """
     (tmp_path / "train.py").write_text(STRATEGY)
     assert forks.start(RUN_FILE, tmp_path, strategy).read_json() == [True]
     assert '"finished"' in (tmp_path / "run" / "run.json").read_text()
