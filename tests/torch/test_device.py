@@ -432,6 +432,7 @@ def test_hooks_do_nothing_while_a_graph_is_captured(monkeypatch: pytest.MonkeyPa
 def test_only_the_users_threads_touch_the_model(size: str, kind: str, tmp_path: Path, monkeypatch: Any) -> None:
     """On MPS a second thread can abort the process, and autocast and the current device belong to one thread."""
     monkeypatch.setattr("gossip.loop.limits.STREAMED_ABOVE", 0 if size == "streamed" else 2**24)
+    monkeypatch.setattr("gossip.loop.limits.SMALL_MAX", 2**19 if size == "small" else 0)
     tickets = queue.Queue[str]()
     has_joined = threading.Event()
     start = threading.Thread.start
@@ -471,7 +472,7 @@ def test_only_the_users_threads_touch_the_model(size: str, kind: str, tmp_path: 
                 time.sleep(0.02)
         return threading.current_thread()
 
-    models = [nn.Linear(1024, 8 if size == "small" else 520, device=kind) for _ in range(2)]
+    models = [nn.Linear(1024, 8 if size == "small" else 130, device=kind) for _ in range(2)]
     models[1].load_state_dict(models[0].state_dict())
     monkeypatch.setattr(threading.Thread, "start", start_watched)
     with ThreadPoolExecutor(2) as pool:

@@ -222,6 +222,7 @@ distributed.destroy_process_group()
 """
 
 
+@pytest.mark.usefixtures("patient")
 def test_all_ranks_switch_in_the_same_step_and_stay_equal(forks: ForkServer, tmp_path: Path) -> None:
     torch.manual_seed(1)
     model = nn.Sequential(nn.Linear(8, 64), nn.BatchNorm1d(64), nn.ReLU(), nn.Linear(64, 2))

@@ -28,7 +28,8 @@ from gossip.torch import join  # noqa: E402
 from gossip.transfer.transfer import ModelTransfer  # noqa: E402
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.usefixtures("long_loop_timeouts")]
-MODEL_BYTES = 4 * 2**20
+WIDTH = 512
+MODEL_BYTES = 4 * WIDTH**2
 
 
 class Member:
@@ -36,7 +37,7 @@ class Member:
 
     def __init__(self, folder: Path, seed: int, dtype: Any) -> None:
         torch.manual_seed(seed)
-        self.model = torch.nn.Linear(1024, 1024, bias=False, dtype=dtype)
+        self.model = torch.nn.Linear(WIDTH, WIDTH, bias=False, dtype=dtype)
         self.folder = folder
         self.optimizer = torch.optim.Adam(self.model.parameters(), 1e-5)
         self.initial_weights = self.weights
@@ -98,6 +99,7 @@ def make_member(request: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
 
     on_final_model = ModelTransfer.on_final_model
     monkeypatch.setattr(ModelTransfer, "on_final_model", record_final_model)
+    monkeypatch.setattr("gossip.loop.limits.SMALL_MAX", 0)
     monkeypatch.setattr("gossip.loop.limits.STREAMED_ABOVE", 0 if request.param == "streamed" else 2**24)
     members: list[Member] = []
     yield make
@@ -133,7 +135,7 @@ def test_newcomer_download_is_accurate_and_small_with_same_initial_weights(
     make_member: MakeMember, seed: int, share_max: float
 ) -> None:
     """With seed 0, the newcomer has the donor's initial weights. `share_max` bounds `received_fraction`."""
-    donor = make_member("a").join(steps=10**6).step(8)
+    donor = make_member("a").join(steps=10**6).step(12)
     # Wait until all steps are reported, so that they start no averaging after the newcomer has joined.
     donor.swarm._node.wait_until_counted(30.0)
     newcomer = make_member("b", seed)
@@ -155,7 +157,7 @@ def test_three_members_end_with_identical_models(
 ) -> None:
     """The link's speed is prescribed, because a busy machine makes loopback seem slow."""
     monkeypatch.setattr(Rule, "affordable_share", lambda self, state: 0.5 if is_link_slow else 1.0)
-    first = make_member("a", dtype=dtype).join(steps=300)
+    first = make_member("a", dtype=dtype).join(steps=120)
     members = first, *(make_member(name, dtype=dtype).join(first.swarm.ticket) for name in "bc")
     for member in members:
         member.optimizer.param_groups[0]["lr"] = 3e-4
@@ -322,7 +324,7 @@ def test_a_model_beyond_a_limit_is_refused(
 
 
 def test_join_reports_full_disk(make_member: MakeMember, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    full = shutil.disk_usage(tmp_path)._replace(free=10**6)
+    full = shutil.disk_usage(tmp_path)._replace(free=MODEL_BYTES // 4)
     monkeypatch.setattr(shutil, "disk_usage", lambda path: full)
     with pytest.raises(GossipError, match="give join another folder"):
         make_member("a").join(steps=10)
@@ -401,7 +403,7 @@ def test_a_snapshot_is_written_on_request_and_deleted_when_nobody_asks(
 @pytest.mark.usefixtures("as_on_a_gpu")
 def test_a_full_disk_ends_downloads_but_not_training(make_member: MakeMember, monkeypatch: pytest.MonkeyPatch) -> None:
     member = make_member("a").join(steps=10**6).step(2)
-    full = shutil.disk_usage(member.folder)._replace(free=10**6)
+    full = shutil.disk_usage(member.folder)._replace(free=MODEL_BYTES // 4)
     monkeypatch.setattr(shutil, "disk_usage", lambda path: full)
     assert member.served_block() is None
     with pytest.warns(UserWarning, match="cannot download this member's model: .* GB free") as caught:

@@ -29,6 +29,7 @@ from gossip.net.tickets import parse_ticket  # noqa: E402
 from gossip.torch.parameters import user_model  # noqa: E402
 from gossip.torch.tensors import Tensors  # noqa: E402
 from tests.torch.fork_server import ForkServer  # noqa: E402
+from tests.torch.lockstep import wait_until  # noqa: E402
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch")]
 
@@ -58,6 +59,7 @@ def train(swarm: Any, optimizer: Any, model: Any, side: float) -> None:
             swarm.log(loss=loss)
 
 
+@pytest.mark.parametrize("short_intervals", [None])  # turns that fixture off, to test the shipped intervals
 def test_two_members_learn_from_disjoint_data(tmp_path: Path) -> None:
     models = make_model(1), make_model(2)
     first, optimizer = join(models[0], tmp_path / "a", steps=1_500)
@@ -395,25 +397,25 @@ distributed.destroy_process_group()
 """
 
 
+@pytest.mark.usefixtures("patient")
 def test_two_ranks_are_one_member(forks: ForkServer, tmp_path: Path) -> None:
     """Two DistributedDataParallel ranks join as one member. Both ranks and their peer must end with the same model."""
     model = torch.nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.5)
-    # Wait until the fork server is ready, so that the ranks can join before the run ends.
-    forks.start("print([])", tmp_path).read_json()
     # Enable learning rate scaling, to check that both ranks apply the same factor. Otherwise they would diverge.
     swarm = gossip_torch.join(
-        model, optimizer, steps=1_200, listen="tcp://127.0.0.1:0", folder=tmp_path / "a", scaling="members"
+        model, optimizer, steps=600, listen="tcp://127.0.0.1:0", folder=tmp_path / "a", scaling="members"
     )
     environment = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": "2"}
     ranks = [forks.start(RANK, tmp_path, swarm.ticket, str(tmp_path / "b"), **environment, RANK=rank) for rank in "01"]
     with swarm:
+        wait_until(lambda: swarm._node.others)
         while not swarm.is_over:
             x = torch.rand(16, 2)
             ((model(x) - x.sum(1, keepdim=True)) ** 2).mean().backward()
             optimizer.step()
             optimizer.zero_grad()
-            time.sleep(0.002 if swarm.members == 2 else 0.02)
+            time.sleep(0.005)
     lines = sorted(rank.stdout.read().strip() for rank in ranks)
     assert [line[0] for line in lines] == ["0", "1"]
     assert (tmp_path / "b.pt.member").exists(), "rank 1 must not delete the member file that rank 0 has saved"

@@ -17,6 +17,7 @@ import pytest
 torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-sgd[torch]'")
 
 from gossip.torch import hooks  # noqa: E402
+from tests.torch.lockstep import count_steps  # noqa: E402
 from tests.torch.small_loop import LISTEN, X, distance, join, network, step, step_until  # noqa: E402
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.usefixtures("long_loop_timeouts")]
@@ -133,7 +134,7 @@ def test_trainer_with_little_data_trains_to_the_end_across_a_restart(tmp_path: P
     rates = []
 
     def on_step(swarm: Any, rate: float) -> None:
-        swarm._flush_step_count()
+        count_steps(swarm)
         rates.append(rate)
         if len(rates) == 25:
             raise OSError("power cut")
