@@ -15,8 +15,8 @@ from harness.live.bad_node import attacker_prefix
 from harness.live.processes import GossipProcess
 
 HONEST_NODES = 4
-# Lower bound on the honest nodes' median accuracy. The median is usually above 0.96, but only 0.2 to 0.3 if the checks
-# on peers' updates are disabled.
+# Lower bound on the honest nodes' median accuracy. The median is about 0.9, but only 0.1 if the checks on peers'
+# updates are disabled.
 ACCURACY_MIN = 0.8
 STEPS = 600  # of each node
 
