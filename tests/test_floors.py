@@ -2,11 +2,15 @@
 
 PyTorch is left out because it is too large to install here. Its minimum version, 2.3, is the first to support NumPy 2,
 and was checked separately with tests/torch.
+
+Another version of Numba has to compile all kernels again. So make check keeps the installed Numba and its compiled
+kernels, and make soak tries the oldest one too.
 """
 
 from __future__ import annotations
 
 import http.cookiejar
+import importlib.metadata
 import os
 import re
 import socket
@@ -25,27 +29,35 @@ CHECKOUT = Path(__file__).parents[1]
 OLDEST_PYTHON = (3, 11)  # the minimum versions have no wheels for later Pythons
 
 
-def minimum_requirements() -> list[str]:
-    """Return pip requirements that pin each dependency to its minimum version."""
+def minimum_requirements(with_oldest_numba: bool) -> list[str]:
+    """Return pip requirements that pin each dependency to its minimum version, or Numba to the installed one."""
     project = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())["project"]
     lines = (CHECKOUT / "requirements.txt").read_text().splitlines()
     requirements = [line for line in lines if line and not line.startswith("#")]
     requirements += project["optional-dependencies"]["board"]
     assert all(re.fullmatch(r"[a-z0-9-]+>=[0-9.]+(,<[0-9.]+)?(; [^>]+)?", requirement) for requirement in requirements)
-    return [requirement.replace(">=", "==") for requirement in requirements]
+    pins = [requirement.replace(">=", "==") for requirement in requirements]
+    if with_oldest_numba:
+        return pins
+    installed = [f"{name}=={importlib.metadata.version(name)}" for name in ("numba", "llvmlite")]
+    return [*installed, *(pin for pin in pins if not pin.startswith("numba=="))]
 
 
-@pytest.fixture(scope="module")
-def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
+@pytest.fixture(
+    params=[
+        pytest.param(False, marks=pytest.mark.slow, id="installed Numba"),
+        pytest.param(True, marks=pytest.mark.soak, id="oldest Numba"),
+    ]
+)
+def python(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     """The interpreter of a fresh virtual environment that has only the minimum versions installed."""
     if sys.version_info[:2] != OLDEST_PYTHON:
         pytest.skip(f"needs Python {OLDEST_PYTHON[0]}.{OLDEST_PYTHON[1]}, the oldest that gossip runs on")
-    folder = tmp_path_factory.mktemp("floors")
-    subprocess.run([sys.executable, "-m", "venv", folder / "env"], check=True)
-    python = folder / "env" / "bin" / "python"
-    pip = [python, "-m", "pip", "--disable-pip-version-check", "install", "--quiet", "--no-compile", "--retries", "1"]
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "env"], check=True)
+    python = tmp_path / "env" / "bin" / "python"
+    pip = [sys.executable, "-m", "pip", "--python", python, "--disable-pip-version-check", "install", "--quiet"]
     result = subprocess.run(
-        [*pip, "--only-binary", ":all:", *minimum_requirements()],
+        [*pip, "--no-compile", "--retries", "1", "--only-binary", ":all:", *minimum_requirements(request.param)],
         capture_output=True,
         text=True,
         check=False,
@@ -57,7 +69,6 @@ def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return python
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_minimum_versions_can_train_and_serve_board(python: Path, tmp_path: Path) -> None:
     """The request accepts gzip as browsers do, because live updates must not get stuck in a compression buffer."""

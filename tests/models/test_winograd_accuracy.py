@@ -67,10 +67,14 @@ def test_largest_accurate_m_is_chosen(errors: dict[int, float], chosen: int, mon
 
 @pytest.mark.slow
 def test_corrupted_transform_falls_back_to_smaller_m(tmp_path: Path) -> None:
-    """An error of 0.001 in one of 36 entries would silently degrade training. The test recompiles the kernels."""
+    """An error of 0.001 in one of 36 entries would silently degrade training.
+
+    Only Winograd's kernels are compiled again. The others call them by name, and keep their cached machine code.
+    """
     here = Path(__file__).parent
-    shutil.copytree(here.parents[1] / "gossip", tmp_path / "gossip", ignore=shutil.ignore_patterns("__pycache__"))
-    environment = os.environ | {"PYTHONPATH": str(tmp_path)}
+    left_out = shutil.ignore_patterns("winograd*.nb?", "*.tmp.*", "*.pyc.*")  # also files that other tests are writing
+    shutil.copytree(here.parents[1] / "gossip", tmp_path / "gossip", ignore=left_out)
+    environment = os.environ | {"PYTHONPATH": str(tmp_path), "NUMBA_CACHE_DIR": ""}
     process = subprocess.run([sys.executable, here / "poisoned.py"], env=environment, capture_output=True, text=True)
     chosen, error = process.stdout.split()
     assert chosen == "2" and 1e-4 < float(error) < np.inf, process.stderr[-2000:]

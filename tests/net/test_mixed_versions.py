@@ -42,7 +42,7 @@ def extract_older_version(folder: Path) -> Path:
     return folder
 
 
-@pytest.mark.slow
+@pytest.mark.soak  # make check trains with a member of 0.5.0, in tests/released
 @pytest.mark.timeout(900)
 def test_member_of_0_3_0_trains_with_current_members(tmp_path: Path, request: pytest.FixtureRequest) -> None:
     """A 0.3.0 member joins a current member. A second current member then joins through the 0.3.0 member only."""

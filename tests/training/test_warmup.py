@@ -89,15 +89,19 @@ def test_run_compiles_nothing_after_warm_up() -> None:
     assert run.stdout.strip() == "[]"
 
 
-@pytest.mark.slow
-def test_helpers_compile_everything_when_the_cache_is_empty(tmp_path: Path) -> None:
-    """The main process only loads the helpers' results, and reports each step once. A later run compiles nothing."""
-    for name in ("gossip", "datasets"):
-        source = Path(gossip.__file__).parents[1] / name
-        shutil.copytree(source, tmp_path / name, ignore=shutil.ignore_patterns("__pycache__"))
-    environment = os.environ | {"PYTHONPATH": str(tmp_path)}
-    for code in (COLD_CACHE_SCRIPT, WARM_CACHE_SCRIPT):
-        command = [sys.executable, "-c", code]
-        run = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, env=environment)
-        assert run.returncode == 0, run.stderr
-        assert run.stdout.strip() == "[]" or (code == COLD_CACHE_SCRIPT and os.cpu_count() == 1)
+@pytest.mark.parametrize(
+    "missing",
+    [
+        pytest.param(("dense.*.nb?", "optimizer.*.nb?", "augment.*.nb?"), marks=pytest.mark.slow, id="some"),
+        pytest.param(("*.nb?",), marks=pytest.mark.soak, id="all"),
+    ],
+)
+def test_helpers_compile_the_kernels_that_the_cache_lacks(missing: tuple[str, ...], tmp_path: Path) -> None:
+    """The main process only loads the helpers' results, and reports each step once."""
+    left_out = shutil.ignore_patterns(*missing, "*.tmp.*", "*.pyc.*")  # also files that other tests are writing
+    shutil.copytree(Path(gossip.__file__).parent, tmp_path / "gossip", ignore=left_out)
+    environment = os.environ | {"PYTHONPATH": str(tmp_path), "NUMBA_CACHE_DIR": ""}
+    command = [sys.executable, "-c", COLD_CACHE_SCRIPT]
+    run = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, env=environment)
+    assert run.returncode == 0, run.stderr
+    assert run.stdout.strip() == "[]" or os.cpu_count() == 1
