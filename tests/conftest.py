@@ -14,8 +14,10 @@ from pathlib import Path
 
 import hypothesis
 import pytest
+from fork_server import ForkServer
 
 from gossip.platforms import IS_WINDOWS
+from harness.live.processes import ONE_THREAD
 
 # The slowest tests start first, in this order, so that parallel workers finish at about the same time.
 LONGEST_FIRST = (
@@ -54,6 +56,8 @@ def pytest_configure(config: pytest.Config) -> None:
     os.environ["HF_HUB_OFFLINE"] = "1"
     # Stop nodes from keeping the developer's machine awake. The tests of that feature enable it, with a fake desktop.
     os.environ["GOSSIP_KEEP_AWAKE"] = "0"
+    # The tests run in parallel already, and OpenBLAS's idle threads spin, in every process that imports NumPy.
+    os.environ["OPENBLAS_NUM_THREADS"] = "1"
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -85,6 +89,17 @@ def pytest_collection_finish() -> None:
     """Exempt collected tests and imported libraries from garbage collection, since they live until the end."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(scope="session")
+def forks() -> Iterator[ForkServer | None]:
+    """A server that starts `gossip` commands as forks, without their start-up time. Windows has none."""
+    if IS_WINDOWS:
+        yield None
+        return
+    server = ForkServer(os.environ | ONE_THREAD)
+    yield server
+    server.close()
 
 
 @pytest.fixture

@@ -22,7 +22,7 @@ from typing import Any
 
 import pytest
 from namespaces import Machine, machines
-from node_inputs import spec_text
+from node_inputs import SMALL_MODEL, spec_text
 
 from gossip.deploy.ssh.remote.folders import Home
 from gossip.deploy.ssh.wheels import fingerprint, make_wheel
@@ -40,7 +40,7 @@ NAME = "digits"  # name of the experiment, which also becomes the deployment's n
 
 def write_spec(folder: Path, shards: int) -> Path:
     """Write the experiment file of an endless run with a checkpoint every second."""
-    text = spec_text(data_shards=shards, train_warmup=0.0, node_checkpoint_every_s=1, node_threads=1)
+    text = spec_text(data_shards=shards, train_warmup=0.0, node_checkpoint_every_s=1, node_threads=1, **SMALL_MODEL)
     path = folder / f"{NAME}.toml"
     path.write_text(text.replace('name = "test"', f'name = "{NAME}"'))
     return path
@@ -129,7 +129,7 @@ class LabMachine:
     def events(self, node: str, name: str) -> list[dict[str, Any]]:
         """Return a node's events with this name, read directly from its log."""
         paths = self.home.glob(f".gossip/*/*/nodes/{node}/run/events.jsonl")
-        return [event for path in paths for event in read_events(path) if event["event"] == name]
+        return [event for path in paths for event in read_events(path, names=(name,))]
 
     def last_status(self, node: str) -> dict[str, Any]:
         """Return the last status event of a node's current process, or {}. Far cheaper than `gossip deploy status`."""

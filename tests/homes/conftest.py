@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -13,14 +12,6 @@ from home_lab import Commands, internet
 
 from harness.live.homelab import Internet
 from harness.live.netlab import NoMachinesError
-from harness.live.processes import ONE_THREAD
-
-
-@pytest.fixture(scope="session")
-def forks() -> Iterator[ForkServer]:
-    server = ForkServer(os.environ | ONE_THREAD)
-    yield server
-    server.close()
 
 
 @pytest.fixture

@@ -13,7 +13,8 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner
-from node_inputs import spec_text
+from fork_server import ForkServer
+from node_inputs import SMALL_MODEL, spec_text
 
 from gossip.cli import cli
 from harness.live.paced import PACED
@@ -23,14 +24,15 @@ Start = Callable[..., GossipProcess]
 
 
 @pytest.fixture
-def start(tmp_path: Path) -> Iterator[Start]:
+def start(tmp_path: Path, forks: ForkServer | None) -> Iterator[Start]:
     """start(person, *args) runs `gossip *args` as that person, with a configuration folder of their own."""
     processes: list[GossipProcess] = []
 
     def start(person: str, *args: Any, name: str = "") -> GossipProcess:
         config = {"XDG_CONFIG_HOME": str(tmp_path / "config" / person)}
         prefix = PACED if args[0] == "node" else ()
-        processes.append(GossipProcess(*args, cwd=tmp_path, name=name or f"p{len(processes)}", prefix=prefix, **config))
+        name = name or f"p{len(processes)}"
+        processes.append(GossipProcess(*args, cwd=tmp_path, name=name, prefix=prefix, forks=forks, **config))
         return processes[-1]
 
     yield start
@@ -43,7 +45,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
 def test_contributors_are_credited_by_name(start: Start, tmp_path: Path) -> None:
     """Credit appears during the run, remains after members leave, and continues after an identity is restored."""
     spec = tmp_path / "test.toml"
-    spec.write_text(spec_text(), encoding="utf-8")
+    spec.write_text(spec_text(**SMALL_MODEL), encoding="utf-8")
 
     def node(person: str, *args: Any, name: str) -> GossipProcess:
         return start(person, "node", "--listen", "tcp://127.0.0.1:0", "--run-dir", tmp_path / name, *args, name=name)
@@ -79,7 +81,8 @@ def test_contributors_are_credited_by_name(start: Start, tmp_path: Path) -> None
     shutil.rmtree(anna.run)
     shutil.rmtree(tmp_path / "config" / "Anna")
     restore_process = start("Anna", "identity", "--restore", "--name", "Anna")
-    restore_process.process.communicate(phrases["Anna"].encode())
+    with restore_process.process.stdin as stdin:
+        stdin.write(phrases["Anna"].encode())
     assert restore_process.wait() == 0, restore_process.diagnostics()
     restored_anna = node("Anna", "--join", ticket, name="again")
     assert restored_anna.wait_for("started", 60.0)["key"] == keys["anna"]

@@ -22,6 +22,7 @@ from typing import Any
 import numpy as np
 import pytest
 from entries import entry
+from fork_server import ForkServer
 from node_inputs import spec_text
 from photo_runs import make_photo_run
 from PIL import Image, ImageDraw
@@ -41,6 +42,7 @@ from gossip.runs import RunFolder
 from gossip.runs.trained_model import open_model
 from gossip.spec.own_data import experiment_for
 from gossip.training.building import build_experiment_model
+from harness.live.processes import GossipProcess
 
 playwright = pytest.importorskip("playwright.sync_api", reason="needs playwright: pip install 'gossip-sgd[browser]'")
 CHROMIUM = shutil.which("chromium")
@@ -52,12 +54,13 @@ pytestmark = [
 
 
 @pytest.fixture(scope="module")
-def runs(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def runs(tmp_path_factory: pytest.TempPathFactory, forks: ForkServer | None) -> Path:
     """A folder with one finished run, in which three nodes trained a digit classifier."""
     folder = tmp_path_factory.mktemp("board")
     (folder / "digits.toml").write_text(spec_text(data_shards=3, train_samples=150_000))
-    command = [sys.executable, "-m", "gossip", "train", "digits.toml", "--nodes", "3", "--alone-steps", "0"]
-    subprocess.run([*command, "--run-dir", "runs/<b>demo"], cwd=folder, check=True, capture_output=True)
+    command = ("train", "digits.toml", "--nodes", "3", "--alone-steps", "0", "--run-dir", "runs/<b>demo")
+    with contextlib.closing(GossipProcess(*command, cwd=folder, name="train", forks=forks)) as train:
+        assert train.wait(120) == 0, train.diagnostics()
     return folder / "runs"
 
 

@@ -1,9 +1,4 @@
-"""End-to-end tests of `gossip volunteer` with real nodes: joining, pausing on user input, resuming and finishing.
-
-A volunteer is a machine that runs `gossip volunteer` to donate spare compute to other people's training runs. It finds
-runs in a directory, which is a public listing, or is given a ticket, which is the invitation to one run. In an
-exchange, two nodes average part of their weights.
-"""
+"""End-to-end tests of `gossip volunteer` with real nodes: joining, pausing on user input, resuming and finishing."""
 
 from __future__ import annotations
 
@@ -15,9 +10,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from fork_server import ForkServer
 from lent_machine import missing_bus, publish, type_at_terminal
 from namespaces import two_machines
-from node_inputs import spec_text
+from node_inputs import PACED_NODES, spec_text
 from tiny_backbone import write_experiment
 
 from gossip.apps.directory.client import contacts
@@ -43,15 +39,20 @@ Start = Callable[..., GossipProcess]
 
 
 @pytest.fixture
-def start(tmp_path: Path) -> Iterator[Start]:
-    """Yield a function that starts `gossip` processes with an isolated state folder and no D-Bus."""
+def start(tmp_path: Path, forks: ForkServer | None) -> Iterator[Start]:
+    """Yield a function that starts `gossip` processes with an isolated state folder and no D-Bus.
+
+    They are forks unless forks=None is passed, and so are a forked volunteer's nodes, whose steps are slowed down.
+    """
     processes: list[GossipProcess] = []
     missing_bus_address = f"unix:path={tmp_path}/no-bus"
     home = {"XDG_STATE_HOME": str(tmp_path / "state"), "XDG_RUNTIME_DIR": str(tmp_path)}
     home |= {"DBUS_SYSTEM_BUS_ADDRESS": missing_bus_address, "DBUS_SESSION_BUS_ADDRESS": missing_bus_address}
 
     def start(*args: Any, name: str, **kwargs: Any) -> GossipProcess:
-        processes.append(GossipProcess(*args, cwd=tmp_path, name=name, **(home | kwargs)))
+        processes.append(
+            GossipProcess(*args, cwd=tmp_path, name=name, **({"forks": forks} | home | PACED_NODES | kwargs))
+        )
         return processes[-1]
 
     yield start
@@ -140,7 +141,10 @@ def test_volunteer_downloads_features_and_needs_no_backbone_weights(start: Start
     args = ("node", write_experiment(tmp_path / "user"), "--listen", LOOPBACK, "--run-dir", "owner")
     owner = start(*args, name="owner", GOSSIP_CACHE=str(tmp_path / "user" / "cache"))
     args = ("volunteer", owner.wait_for_text("gossip node --join ", 90.0), *OPTIONS, "--listen", LOOPBACK)
-    assert wait_for_exchange(start(*args, name="volunteer", GOSSIP_CACHE=str(tmp_path / "lent")))["members"] == 2
+    assert (
+        wait_for_exchange(start(*args, name="volunteer", forks=None, GOSSIP_CACHE=str(tmp_path / "lent")))["members"]
+        == 2
+    )
     assert [*tmp_path.glob("lent/*/manifest.json")] and not (tmp_path / "lent" / "backbones").exists()
 
 
