@@ -73,6 +73,7 @@ def models(swarm: BaselineSwarm) -> np.ndarray:
     return np.array([node.learner.x for node in swarm.nodes])
 
 
+@pytest.mark.slow
 @given(nodes=st.integers(1, 7), length=st.integers(0, 20))
 def test_ring_mean_averages_vectors_of_any_length(nodes: int, length: int) -> None:
     """This includes vectors with fewer values than there are nodes, so that some segments are empty."""
@@ -179,6 +180,7 @@ def test_packed_mean_is_identical_on_all_nodes_and_within_two_rounding_errors() 
 
 
 # Three methods are excluded, because outer momentum and quantised averages do not preserve the mean of the models.
+@pytest.mark.slow
 @pytest.mark.parametrize("method", sorted({*PERIOD_ONE_METHODS} - {"noloco-H1", "diloco4-H1", "local-sgd4-H1"}))
 def test_exchanges_reduce_model_spread_and_preserve_the_mean(method: str) -> None:
     """This holds despite network delays and unequal speeds. The models are randomised before the first step."""
@@ -237,6 +239,7 @@ def test_allreduce_traffic_matches_the_ring_formula(digits: Task) -> None:
 
 
 # Top-k sends so little that it has to communicate at every step.
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "method", ["allreduce", *(name.replace("*", "1" if "topk" in name else "4") for name in PERIODIC)]
 )

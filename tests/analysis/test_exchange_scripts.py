@@ -25,6 +25,7 @@ def test_a_grid_has_a_row_for_each_setting_with_the_mean_of_its_seeds() -> None:
     assert list(rows) == [{"a": 10, "b": 100, "sum": 112}, {"a": 20, "b": 100, "sum": 122}]
 
 
+@pytest.mark.slow
 def test_donor_comparison_keeps_no_state_between_joins() -> None:
     """A lying donor in one join must not cause honest donors to be rejected in a later join."""
     honest_donors, _, *lies = donor_comparison.measure_joins(donor_comparison.Swarm(SMALL, seed=1), joins=3)
@@ -95,6 +96,7 @@ def cross_region_fraction(rule: str) -> float:
     return sum(is_remote) / len(is_remote)
 
 
+@pytest.mark.slow
 def test_near_rule_reduces_exchanges_between_regions() -> None:
     """Four of a node's seven partners are in the other region; "near" chooses them a quarter as often."""
     assert cross_region_fraction("any") == pytest.approx(4 / 7, abs=0.06)

@@ -25,6 +25,8 @@ from gossip.models.portable import pack
 
 CLASSES = ("red", "green", "blue")
 
+pytestmark = pytest.mark.slow  # make test installs no ONNX
+
 
 @pytest.fixture(autouse=True)
 def needs_onnx() -> None:
@@ -69,7 +71,6 @@ def test_onnxruntime_agrees_with_predict(monkeypatch: pytest.MonkeyPatch, tmp_pa
     check_against_predict(tiny_backbone.install(monkeypatch, tmp_path), tmp_path)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", BACKBONES)
 def test_onnxruntime_agrees_with_predict_on_real_weights(
     name: str, real_weights: Callable[[str], Backbone], tmp_path: Path

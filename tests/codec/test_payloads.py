@@ -262,6 +262,7 @@ def test_truncated_or_extended_body_is_refused(kind: int) -> None:
         decode(body + b"\0")
 
 
+@pytest.mark.slow
 @settings(max_examples=150)
 @given(st.integers(0, 4), st.lists(st.tuples(st.integers(0, 2**31), st.integers(0, 255)), min_size=1, max_size=4))
 def test_changed_bytes_are_read_or_refused_but_never_crash(kind: int, changes: list[tuple[int, int]]) -> None:

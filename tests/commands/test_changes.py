@@ -362,6 +362,7 @@ def test_resumed_run_keeps_its_original_shared_data() -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names_data", [True, False])
 @pytest.mark.parametrize("edit", DATA_EDITS)
 def test_restarted_member_reads_its_data_again(edit: str, names_data: bool) -> None:

@@ -69,6 +69,7 @@ def test_training_table_decimal_mark_is_inferred_across_columns(other: str, larg
     assert source.reader.pixels(0, source.reader.shape(0), "crop").flat[0] == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("constant", "values"),
     [

@@ -429,6 +429,7 @@ def test_cache_from_version_0_1_0_is_ignored(tmp_path: Path, cache: Path) -> Non
 MNIST_FOLDER = os.environ.get("GOSSIP_DATA", "")
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not MNIST_FOLDER, reason="set GOSSIP_DATA to a folder that holds MNIST's four files")
 def test_mnist_has_the_standard_statistics() -> None:
     """The class counts and the mean pixel value identify the data set."""
@@ -441,6 +442,7 @@ def test_mnist_has_the_standard_statistics() -> None:
     assert dataset.train_images.mean() / 255 == pytest.approx(recipe.mean[0], abs=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not MNIST_FOLDER, reason="set GOSSIP_DATA to a folder that holds MNIST's four files")
 def test_unzipped_mnist_is_recognised(tmp_path: Path) -> None:
     """A popular copy of MNIST has decompressed files with names such as train-images.idx3-ubyte."""

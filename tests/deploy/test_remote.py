@@ -34,6 +34,8 @@ exec sh -c "$3"
 """
 LAB = Host(target="lab1")
 Connect = Callable[..., Ssh]
+# The less common shells are installed only for make check.
+SHELLS = ["sh", "bash", *(pytest.param(shell, marks=pytest.mark.slow) for shell in ("fish", "tcsh", "zsh"))]
 
 
 @pytest.fixture
@@ -114,7 +116,7 @@ def test_host_key_advice_omits_strict_checking(connect: Connect) -> None:
         ssh.call(Host(target="lab1", port=2222), "python3", {"action": "probe", "root": "~"})
 
 
-@pytest.mark.parametrize("shell", ["sh", "bash", "fish", "tcsh", "zsh"])
+@pytest.mark.parametrize("shell", SHELLS)
 def test_login_that_starts_another_shell_is_detected(connect: Connect, tmp_path: Path, shell: str) -> None:
     """With `exec fish` in .bashrc, a shell receives the program meant for Python. It must not execute any of it."""
     if shutil.which(shell) is None:
@@ -169,7 +171,7 @@ def test_concurrent_logins_are_limited(connect: Connect, tmp_path: Path, monkeyp
     assert max(accumulate(map(int, log.read_text().split()))) == 2
 
 
-@pytest.mark.parametrize("shell", ["sh", "bash", "fish", "tcsh", "zsh"])
+@pytest.mark.parametrize("shell", SHELLS)
 def test_python_path_expands_only_the_home_folder(connect: Connect, tmp_path: Path, shell: str) -> None:
     """No login shell may interpret any other part of the path."""
     if shutil.which(shell) is None:

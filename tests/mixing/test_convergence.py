@@ -66,6 +66,7 @@ class Swarm:
         return float(np.sqrt(np.mean(self.curvature * deviation**2) / self.curvature.mean()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("new_store", "seed", "every", "fraction"),
     [(array_store, 1, 4, 0.25), (array_store, 2, 8, 0.5), (array_store, 3, 8, 1.0), (device_store, 1, 4, 0.25)],
@@ -83,6 +84,7 @@ def test_swarm_converges_to_the_optimum_of_all_data(
     assert failed_share < 0.15
 
 
+@pytest.mark.slow
 def test_swarm_converges_when_every_fifth_answer_is_lost() -> None:
     """If an answer is lost, only one of the two members moves.
 

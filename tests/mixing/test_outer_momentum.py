@@ -49,6 +49,7 @@ def test_pair_mean_takes_a_momentum_step(new_store: NewStore) -> None:
         anchor = mean
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [4, 16])
 def test_outer_momentum_amplifies_common_movement_more_than_differences(count: int) -> None:
     def movement_and_spread(momentum: float) -> tuple[float, float]:

@@ -66,6 +66,7 @@ def log_probabilities(portable: PortableModel, images: np.ndarray) -> np.ndarray
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ARCHITECTURES)
 def test_onnxruntime_output_matches_our_kernels(name: str, tmp_path: Path) -> None:
     """Outputs agree within 1e-4 for any batch size. Non-square images would reveal swapped rows and columns."""
@@ -89,6 +90,7 @@ def test_onnxruntime_output_matches_our_kernels(name: str, tmp_path: Path) -> No
     assert json.loads(session.get_modelmeta().custom_metadata_map["classes"]) == list(portable.classes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("columns", "dtype"), [(5, "uint8"), (2047, "uint8"), (5, "float32"), (2047, "float32")])
 def test_exported_graph_scales_table_columns(columns: int, dtype: Dtype, tmp_path: Path) -> None:
     """The input is raw rows, with missing and out-of-range values. 2,047 columns are folded into two image rows."""
@@ -115,6 +117,7 @@ def test_exported_graph_scales_table_columns(columns: int, dtype: Dtype, tmp_pat
     assert [tuple(column) for column in json.loads(metadata["columns"])] == [*scales] and metadata["label"] == "sort"
 
 
+@pytest.mark.slow
 def test_bounds_of_clip_are_scalars() -> None:
     """The ONNX standard requires scalar bounds, and strict runtimes refuse bounds of the shape [1]."""
     pytest.importorskip("onnx", reason="onnx is not installed: nothing can be exported")
@@ -125,6 +128,7 @@ def test_bounds_of_clip_are_scalars() -> None:
     assert bounds and {tuple(tensor.dims) for tensor in graph.initializer if tensor.name in bounds} == {()}
 
 
+@pytest.mark.slow
 def test_export_command_writes_file_and_reports_errors(tmp_path: Path) -> None:
     pytest.importorskip("onnx", reason="onnx is not installed: nothing can be exported")
     portable = random_model(("conv 2 3x3", "relu", "dense classes"), (8, 9, 1), 3)

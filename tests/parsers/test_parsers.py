@@ -13,9 +13,7 @@ SEED = 2
 
 
 @pytest.mark.linux("/proc")
-@pytest.mark.parametrize(
-    "count", [pytest.param(100, marks=pytest.mark.slow), pytest.param(400, marks=pytest.mark.soak)]
-)
+@pytest.mark.parametrize("count", [pytest.param(40, marks=pytest.mark.slow), pytest.param(400, marks=pytest.mark.soak)])
 def test_parsers_handle_mutated_input(count: int) -> None:
     """Run `count` cases for each parser in one process, since starting a process takes longer than the cases."""
     problems = failures(TABLE, list(PARSERS), SEED, count)

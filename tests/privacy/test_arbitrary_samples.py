@@ -1,11 +1,9 @@
 """Property test of differential privacy: an arbitrary extra sample affects the output only through noised queries.
 
-A release is a set of differentially private synthetic samples made from real data. Making one spends privacy budget.
 Each seed makes two releases, without and with an extra sample or group (all rows of one patient). In the second
 release, every noised query returns the answer recorded in the first. The outputs must then be identical, and each
 query's exact value may differ by at most its declared sensitivity.
 
-A schema file fixes how the data are read. A swarm is a set of machines, called members, that train one model together.
 `Own` describes one member's local data. `begin_with` starts a swarm from the first member's data, and `in_form`
 converts a joining member's data to that swarm's input format.
 """
@@ -151,12 +149,13 @@ def unusual_row(rng: random.Random, patient: int) -> bytes:
     return b",".join(cells[: rng.choice([3, 8, 8, 8, 8])])
 
 
-def seeds(fast: int, total: int) -> list[Any]:
-    """Return `total` seeds, of which all but the first `fast` are marked as slow."""
-    return [*range(fast), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(fast, total))]
+def seeds(fast: int, checked: int, total: int) -> list[Any]:
+    """Return `total` seeds: the first `fast` for make test, those up to `checked` for make check, others for soak."""
+    marks = [()] * fast + [pytest.mark.slow] * (checked - fast) + [pytest.mark.soak] * (total - checked)
+    return [pytest.param(seed, marks=mark) for seed, mark in enumerate(marks)]
 
 
-@pytest.mark.parametrize("seed", seeds(6, 100))
+@pytest.mark.parametrize("seed", seeds(4, 30, 100))
 def test_extra_row_or_group_changes_only_noised_statistics(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = random.Random(seed)
     has_groups = seed % 3 == 0
@@ -170,7 +169,7 @@ def test_extra_row_or_group_changes_only_noised_statistics(seed: int, monkeypatc
     QueryReplayer(monkeypatch).check(Path("without.csv"), Path("with.csv"), read_options, joins=seed % 2 == 1)
 
 
-@pytest.mark.parametrize("seed", seeds(3, 40))
+@pytest.mark.parametrize("seed", seeds(2, 16, 40))
 def test_extra_photo_changes_only_noised_statistics(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = random.Random(seed)
     write_photos(Path("without/train"), ("red", "green"), 8)

@@ -76,6 +76,7 @@ def record_traffic(member_data: Own, founder_data: Own | None, monkeypatch: pyte
     return traffic
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("joins", [False, True])
 @pytest.mark.parametrize("write", [make_photos, make_table])
 def test_extra_sample_changes_private_traffic_only_through_noised_queries(
@@ -111,6 +112,7 @@ def test_extra_sample_changes_private_traffic_only_through_noised_queries(
     assert math.sqrt(sum(spent_mu_squared)) <= BUDGET.mu * (1 + 1e-9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write", [make_photos, make_table])
 def test_extra_sample_changes_traffic_without_privacy(
     write: Callable[..., Path], monkeypatch: pytest.MonkeyPatch

@@ -116,6 +116,7 @@ def test_split_decided_by_one_photo_is_refused() -> None:
         begin_with(Own(data=Path("p"), budget=BUDGET))
 
 
+@pytest.mark.slow
 def test_total_epsilon_always_makes_a_new_release() -> None:
     """Two releases at epsilon 8 compose to 12.2, so a third release exceeds the allowed total."""
     member_data = Own(data=write_patients("t.csv"), budget=Budget(8, total=12.2))

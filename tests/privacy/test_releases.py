@@ -39,6 +39,7 @@ def epsilon_after_release(path: Path, budget: Budget = BUDGET, label: str = "") 
     return read_guarantee(prepared.recipe, prepared.folder).epsilon
 
 
+@pytest.mark.slow
 def test_model_trained_on_synthetic_rows_classifies_real_rows() -> None:
     path = write_patients("t.csv", 1500, extra_rows="\n".join(["50,37,Isolation,2026-01-10,ill"] * 6))
     experiment = begin_with(Own(data=path, budget=BUDGET))
@@ -73,6 +74,7 @@ def test_swarms_with_different_classes_reuse_one_release_of_the_same_photos() ->
     assert len([*ledger.releases()]) == 1
 
 
+@pytest.mark.slow
 def test_second_release_requires_sufficient_total_epsilon() -> None:
     assert (
         epsilon_after_release(write_patients("t.csv"))

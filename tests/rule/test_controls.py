@@ -46,6 +46,7 @@ def test_unbiased_updates_leave_rate_and_normalisation_unchanged(progress: float
     assert (controls.heterogeneity, controls.rate, controls.renormalisation, controls.rank) == (0.0, 1.0, 0.0, 1)
 
 
+@pytest.mark.slow
 def test_controls_grow_smoothly_with_update_bias() -> None:
     controls = [RULE.controls(simulate_updates(bias / 50), 0.5) for bias in range(30)]
     for name, maximum in ("share", RULE.share_max), ("rate", RULE.adam_rate), ("renormalisation", 1.0):

@@ -123,6 +123,7 @@ def test_server_sends_each_chunk_about_once() -> None:
     assert sum(scenario.origin.sent.values()) <= 1.5 * CHUNK_COUNT
 
 
+@pytest.mark.slow
 def test_chunks_are_reassigned_after_a_crash() -> None:
     """Every chunk must be assigned to exactly one running node. There is no server, so chunks come from peers."""
     scenario = ChunkSwarm(are_divided=True, has_urls=False)

@@ -23,6 +23,7 @@ def three_members(seed: int = 1, time_s: float = 30.0) -> OwnDataSwarm:
     return swarm
 
 
+@pytest.mark.slow
 def test_result_lists_untested_classes() -> None:
     """The departed member held all fox samples and half of the dog samples. No member has wolf samples."""
     swarm = three_members(time_s=8.0)
@@ -49,6 +50,7 @@ def test_classes_of_early_crashed_member_are_reported_untested() -> None:
     assert swarm.result("a")["untested"]["fox"]["samples"] == HELD_OUT
 
 
+@pytest.mark.slow
 def test_no_class_is_untested_if_all_members_stay() -> None:
     swarm = three_members(time_s=5.0)
     swarm.add_member("d", "wolf")

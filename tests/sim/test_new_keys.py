@@ -60,6 +60,7 @@ def test_remaining_members_get_new_key_and_keep_links() -> None:
     assert len(swarm.alive()) == 7 and swarm.views_agree()
 
 
+@pytest.mark.slow
 def test_old_ticket_is_refused_and_new_ticket_accepted() -> None:
     """Otherwise a banned member could return under a new identity, with its old ticket or the old swarm key."""
     swarm = start_swarm(5)
@@ -76,6 +77,7 @@ def test_old_ticket_is_refused_and_new_ticket_accepted() -> None:
     )
 
 
+@pytest.mark.slow
 def test_offline_member_can_rejoin_with_old_key() -> None:
     """This works even after two bans and a restart of all other members."""
     swarm = start_swarm(6)
@@ -95,6 +97,7 @@ def test_offline_member_can_rejoin_with_old_key() -> None:
     assert len(swarm.alive()) == 4 and all(are_linked(returning_node, swarm.nodes[name]) for name in ("n0", "n3", "n4"))
 
 
+@pytest.mark.slow
 def test_member_banned_while_offline_stops_on_return() -> None:
     """The member reports the ban, and does not receive the new key."""
     swarm = start_swarm(4)

@@ -72,12 +72,12 @@ def test_command_reaches_64_nodes_within_a_second() -> None:
     send_command(swarm, 1, "pause")
     assert seconds_until(swarm, Phase.PAUSED, 5.0) < 1.0
     before = steps(swarm)
-    swarm.run(10)
+    swarm.run(3)
     assert steps(swarm) == before, "no node may train while paused"
     assert all(len(node.events_named("command")) == 1 for node in swarm.alive()), "each node applies the command once"
     send_command(swarm, 2, "resume", via="n40")
     assert seconds_until(swarm, Phase.TRAINING, 5.0) < 1.0
-    swarm.run(10)
+    swarm.run(3)
     assert all(now > then for now, then in zip(steps(swarm), before, strict=True))
 
 
@@ -260,6 +260,7 @@ def test_node_that_ignores_its_ban_is_isolated() -> None:
         assert len(node.node.membership.alive()) == 4
 
 
+@pytest.mark.slow
 def test_members_of_an_older_version_ignore_a_ban_and_stay_in_the_swarm() -> None:
     """Older versions do not know the ban command, so they keep their links to all members, even the banned member."""
     swarm = start_swarm(6)

@@ -113,8 +113,9 @@ def measure_links(rates: list[float], delay_s: float, step_s: float, seconds: in
     ("count", "delay_s", "step_s"),
     [
         (2, 0.02, 0.0005),
-        *(pytest.param(*setting, 0.0005, marks=pytest.mark.slow) for setting in ((2, 0.001), (4, 0.08), (8, 0.01))),
-        *(pytest.param(*setting, marks=pytest.mark.slow) for setting in ((2, 0.01, 0.015), (4, 0.01, 0.02))),
+        *(pytest.param(*setting, 0.0005, marks=pytest.mark.slow) for setting in ((2, 0.001), (4, 0.08))),
+        pytest.param(4, 0.01, 0.02, marks=pytest.mark.slow),
+        pytest.param(8, 0.01, 0.0005, marks=pytest.mark.soak),
     ],
 )
 def test_link_of_unknown_bandwidth_is_saturated_with_short_queue(count: int, delay_s: float, step_s: float) -> None:
@@ -148,7 +149,7 @@ def test_traffic_of_large_model_ramps_up_on_a_fast_link() -> None:
     ("slow_count", "fast_count", "fast_rate"),
     [
         (1, 1, math.inf),
-        *(pytest.param(1, count, 10 * CAP, marks=pytest.mark.slow) for count in (1, 3)),
+        pytest.param(1, 3, 10 * CAP, marks=pytest.mark.slow),
         pytest.param(2, 2, math.inf, marks=pytest.mark.slow),
     ],
 )

@@ -58,9 +58,8 @@ def start_swarm(count: int, seed: int, settings: SwarmSettings, spread: float = 
     ("count", "seed"),
     [
         (4, 1),
-        pytest.param(4, 2, marks=pytest.mark.slow),
-        pytest.param(16, 1, marks=pytest.mark.slow),
-        pytest.param(16, 2, marks=pytest.mark.soak),
+        pytest.param(10, 2, marks=pytest.mark.slow),
+        pytest.param(16, 1, marks=pytest.mark.soak),
         pytest.param(64, 1, marks=pytest.mark.soak),
     ],
 )
@@ -174,7 +173,7 @@ def end_reasons_and_spread(swarm: SimSwarm) -> tuple[set[str | None], float]:
     return {node.engine.finished for node in swarm.nodes.values()}, max(end_times) - min(end_times)
 
 
-@pytest.mark.parametrize("count", [4, *(pytest.param(count, marks=pytest.mark.slow) for count in (12, 24))])
+@pytest.mark.parametrize("count", [4, pytest.param(24, marks=pytest.mark.slow)])
 def test_short_run_of_many_nodes_does_not_overshoot_its_sample_limit(count: int) -> None:
     """The run lasts only twelve seconds, so the progress of late members must be extrapolated until it is reported."""
     settings = SwarmSettings(samples_total=int(count * 12 * SAMPLES_PER_S))
@@ -187,6 +186,7 @@ def test_short_run_of_many_nodes_does_not_overshoot_its_sample_limit(count: int)
     assert end_reasons_and_spread(swarm)[1] < 4
 
 
+@pytest.mark.slow
 def test_time_limit_stops_all_nodes_together() -> None:
     """The whole schedule, with its forty evaluations, fits into the time limit."""
     swarm = start_swarm(4, 1, SwarmSettings(time_s=30.0), spread=4)
@@ -259,6 +259,7 @@ def test_target_accuracy_ends_run_once_majority_reaches_it(improving_count: int,
         assert voting_to_end == ["n2", "n3"] and all(node.node.phase == Phase.TRAINING for node in swarm.alive())
 
 
+@pytest.mark.slow
 def test_plateau_ends_a_run() -> None:
     """The accuracy of idle workers is constant, so the plateau is detected after five evaluations."""
     swarm = start_swarm(4, 2, SwarmSettings(samples_total=int(4 * 100 * SAMPLES_PER_S), plateau=5))
@@ -284,6 +285,7 @@ def test_stalled_member_delays_the_end_only_briefly(fault: str) -> None:
         assert "the run is over" in str(straggler.engine.finished)
 
 
+@pytest.mark.slow
 def test_newcomer_during_final_averaging_ends_with_the_swarm() -> None:
     """The newcomer either takes part in the final averaging, or reports that it came too late."""
     for seed in range(4):

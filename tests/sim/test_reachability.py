@@ -57,8 +57,9 @@ def test_unreachable_node_exchanges_as_often_as_others(address: str) -> None:
 
 
 @pytest.mark.slow
-def test_firewalled_node_gets_port_forwarding_advice_once() -> None:
+def test_firewalled_node_gets_port_forwarding_advice_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """The node also withdraws its address, so that peers stop dialing it."""
+    monkeypatch.setattr("gossip.protocol.connections.reachability.RETEST_S", 60.0)
     swarm, subject = swarm_with_subject("odd:7700", "odd:7700")
     assert swarm.run(40, lambda: bool(subject.events_named("reachability"))), describe_swarm(swarm)
     assert verdicts(subject) == [("odd:7700", "UNREACHABLE", "")]
@@ -67,7 +68,7 @@ def test_firewalled_node_gets_port_forwarding_advice_once() -> None:
     assert swarm.run(20, lambda: all(n.node.membership.members[subject.key].address == "" for n in others)), (
         describe_swarm(swarm)
     )
-    swarm.run(RETEST_S + 30)
+    swarm.run(90)
     assert len(verdicts(subject)) == 2 and not subject.events_named("reachability")[1]["advice"], (
         "the address must be retested without repeating the advice"
     )
@@ -114,6 +115,7 @@ def test_node_that_has_moved_is_dialed_at_its_new_address() -> None:
     assert subject.node.links.reachability.addresses == "home:7700"
 
 
+@pytest.mark.slow
 def test_incoming_link_proves_reachability() -> None:
     """In an open network, no handshake needs to be spent on a dial-back."""
     swarm = start_swarm(6, settings=SwarmSettings(every_steps=2_000))

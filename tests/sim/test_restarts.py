@@ -92,6 +92,7 @@ def test_long_absence_downloads_swarm_model() -> None:
     assert restarted_node.node.membership.status.samples >= samples > 0
 
 
+@pytest.mark.slow
 def test_restarted_node_discards_stale_model_when_network_returns() -> None:
     """The node restarts while its network is down, and trains alone.
 
@@ -126,6 +127,7 @@ def test_restarted_node_discards_stale_model_when_network_returns() -> None:
     )
 
 
+@pytest.mark.slow
 def test_partitioned_nodes_keep_models_after_long_training() -> None:
     """A node discards its model only if it has hardly trained since its restart."""
     swarm = start_swarm(5, samples_total=1_000_000)
@@ -141,6 +143,7 @@ def test_partitioned_nodes_keep_models_after_long_training() -> None:
     assert all_train(swarm) and not any(node.events_named("far_behind") for node in restarted_nodes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", [(), ("n3",)])
 def test_simultaneous_restart_resumes_training_within_seconds(lost: tuple[str, ...]) -> None:
     """Nodes must not wait for each other's models, or for a node that never returns."""
@@ -179,6 +182,7 @@ def test_random_restart_order_never_deadlocks(seed: int) -> None:
     assert not all(node.events_named("far_behind") for node in swarm.alive())
 
 
+@pytest.mark.slow
 def test_progress_survives_crash_of_all_nodes() -> None:
     """Every checkpoint holds all members' sample counts, so any node can restart first."""
     swarm = start_swarm(4, every_steps=8)
@@ -255,6 +259,7 @@ def test_restarted_newcomer_without_model_waits_for_swarm() -> None:
     assert swarm.run(40, lambda: all_train(swarm)) and restarted_node.events_named("state_received")
 
 
+@pytest.mark.slow
 def test_newcomer_keeps_swarms_progress_estimate_after_its_donors_crash() -> None:
     """The newcomer starts from the progress that its donors last reported, not from zero."""
     swarm = start_swarm(3, samples_total=2_000_000)

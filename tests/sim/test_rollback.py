@@ -95,6 +95,7 @@ def test_offline_member_does_not_undo_rollback() -> None:
     assert all(node.node.membership.rolled_back == command.sequence for node in swarm.alive())
 
 
+@pytest.mark.slow
 def test_member_without_old_checkpoint_downloads_model() -> None:
     """One member joins after the rollback's target time, and another right after the rollback."""
     swarm = start_swarm(4)
@@ -129,6 +130,7 @@ def test_rollback_reaches_other_side_of_partition() -> None:
     assert all(progress_samples(node) < 0.8 * leading_samples for node in swarm.alive())
 
 
+@pytest.mark.slow
 def test_checkpoint_that_either_of_two_rollbacks_undoes_is_never_used() -> None:
     """The member is offline for both rollbacks. Only the first rollback undoes its newest checkpoint."""
     swarm = start_swarm(4)

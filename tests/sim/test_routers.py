@@ -36,6 +36,7 @@ def join(swarm: SimSwarm, router: Router, home: str = "") -> None:
     swarm.add(name, ("n0",))
 
 
+@pytest.mark.slow
 def test_nodes_behind_nat_link_directly_and_survive_loss_of_reachable_node() -> None:
     """The nodes link within seconds, without waiting for the test that shows their addresses to be unreachable."""
     swarm = swarm_behind_routers(*[KEEPS_PORTS] * 6, every_steps=20)
@@ -51,6 +52,7 @@ def test_nodes_behind_nat_link_directly_and_survive_loss_of_reachable_node() -> 
     assert all(node.node.exchanges.completed > count + 10 for node, count in zip(swarm.alive(), before, strict=True))
 
 
+@pytest.mark.slow
 def test_failed_hole_punching_backs_off_and_does_not_delay_joining() -> None:
     """The two nodes retry less and less often.
 
@@ -106,6 +108,7 @@ def test_newcomer_does_not_wait_for_unreachable_second_donor() -> None:
     assert not swarm.nodes["n2"].events_named("introduced")
 
 
+@pytest.mark.slow
 def test_swarm_in_which_all_can_be_dialed_needs_no_introduction() -> None:
     """If every node is reachable, ordinary dials are enough to open and replace links."""
     swarm = start_swarm(11, settings=SwarmSettings(every_steps=2_000))

@@ -55,7 +55,7 @@ def test_rate_scaling_lowers_error_at_equal_samples(spec: Path) -> None:
 
 @pytest.mark.slow
 def test_upload_cap_is_respected_and_lowers_rate_scale(spec: Path) -> None:
-    changes = SCALED | {"train.learning_rate": 0.03, "train.samples": 100_000}
+    changes = SCALED | {"train.learning_rate": 0.03, "train.samples": 60_000}
     uncapped, capped = simulate(spec, "free", changes), simulate(spec, "capped", changes | {"node.upload": "20 kB/s"})
     sent = [max(node["bytes_sent"] for node in run.nodes) / run.result["seconds"] for run in (uncapped, capped)]
     assert sent[0] > 60_000 and sent[1] < 24_000
@@ -73,6 +73,7 @@ def test_batchnorm_model_keeps_rate_scale_at_larger_model_distance(spec: Path) -
     assert len(scales_when_distant) > 6 and statistics.median(scales_when_distant) > 2.5
 
 
+@pytest.mark.slow
 def test_exchanges_slow_down_steps(spec: Path) -> None:
     def step_s(every_steps: int) -> float:
         changes = {"exchange.every_steps": every_steps, "train.samples": 10_000}

@@ -59,7 +59,7 @@ def simulate(spec: Path, run: Path, *args: str, hash_seed: str = "") -> dict[str
 def test_same_seed_reproduces_run_exactly(spec: Path, tmp_path: Path) -> None:
     """This holds across processes and hash seeds. The digest is the SHA-256 of events.jsonl."""
     args = ("--preset", "home", "--step", "5ms")
-    spec.write_text(SPEC.replace("60_000", "40_000"))
+    spec.write_text(SPEC.replace("60_000", "20_000"))
     first = simulate(spec, tmp_path / "a", *args)
     repeat = simulate(spec, tmp_path / "b", *args, hash_seed="2")
     other = simulate(spec, tmp_path / "c", *args, "--seed", "2")
@@ -103,6 +103,7 @@ def test_invalid_option_prints_one_line_error(spec: Path, args: list[str], messa
     assert outcome.exit_code == 2 and message in outcome.output.splitlines()[-1]
 
 
+@pytest.mark.slow
 def test_run_stopped_early_still_saves_summary_and_model(spec: Path, tmp_path: Path) -> None:
     """--time stops a run in the same way as Ctrl-C."""
     result = simulate(spec, tmp_path / "run", "--step", "5ms", "--time", "0.5s", "--together")

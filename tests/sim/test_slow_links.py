@@ -36,6 +36,7 @@ def events(folder: Path, name: str) -> list[Any]:
     return list(read_events(folder / "events.jsonl", names=(name,)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("nodes", "passes"), [(2, 1), (4, 2), (3, 6)])
 def test_final_averaging_converges_quickly_on_slow_links(tmp_path: Path, nodes: int, passes: int) -> None:
     """The averaging may take as long as sending the model `passes` times, plus a margin of 20 % and 3 seconds."""
@@ -56,6 +57,7 @@ def test_final_averaging_converges_quickly_on_slow_links(tmp_path: Path, nodes: 
     assert not [event for event in events(tmp_path, "finding") if event["kind"] == "link too slow"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("speed", [4_000.0, math.inf])
 def test_too_slow_link_is_reported_early(tmp_path: Path, speed: float) -> None:
     data, train = {"recipe": "glyphs", "shards": 2}, {"samples": 4 * 2 * 300, "batch": 4}

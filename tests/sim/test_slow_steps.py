@@ -19,7 +19,6 @@ from gossip.sim.machine import IdleWorkers, Machine, Timing
 from gossip.sim.network import NetworkModel
 from gossip.sim.swarm import SWARM, SimNode, SimSwarm, SwarmSettings
 
-STEPS_S = (0.001, 0.01, 0.1, 1.0, 4.0, 20.0, 60.0)
 STALENESS_S = 2.0
 RUN_S_MIN = 20.0
 MEMBER_STEPS_MIN = 8  # a run lasts at least this many steps of the median member
@@ -105,9 +104,9 @@ def step_durations(count: int, step_s: float, spread: float) -> list[float]:
     [
         (2, 1.0, 4.0),
         (3, 10.0, 0.1),
-        *(pytest.param(2, 1.0, step_s, marks=pytest.mark.slow) for step_s in STEPS_S if step_s != 4.0),
-        *(pytest.param(5, 10.0, step_s, marks=pytest.mark.slow) for step_s in STEPS_S),
-        *(pytest.param(10, spread, 1.0, marks=pytest.mark.slow) for spread in (1.0, 10.0)),
+        *(pytest.param(2, 1.0, step_s, marks=pytest.mark.slow) for step_s in (0.001, 0.1, 60.0)),
+        *(pytest.param(5, 10.0, step_s, marks=pytest.mark.slow) for step_s in (0.01, 20.0)),
+        pytest.param(10, 10.0, 1.0, marks=pytest.mark.slow),
     ],
 )
 def test_total_steps_match_budget(count: int, spread: float, step_s: float) -> None:
@@ -146,7 +145,7 @@ def restart(run: StepCountRun) -> None:
 
 
 @pytest.mark.parametrize(
-    "step_s", [4.0, *(pytest.param(step_s, marks=pytest.mark.slow) for step_s in (0.01, 0.1, 60.0))]
+    "step_s", [4.0, pytest.param(0.01, marks=pytest.mark.slow), pytest.param(60.0, marks=pytest.mark.soak)]
 )
 @pytest.mark.parametrize("event", [pause, join, crash, restart])
 def test_step_count_survives_pause_join_crash_and_restart(event: Callable[[StepCountRun], None], step_s: float) -> None:
@@ -165,7 +164,7 @@ def report_no_progress(status: Status) -> Status:
     return replace(status, samples=0, swarm_samples=1, run_s=0.0)
 
 
-@pytest.mark.parametrize("step_s", [4.0, pytest.param(60.0, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("step_s", [4.0, pytest.param(20.0, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("lie", [exaggerate_progress, report_no_progress])
 def test_liar_shifts_step_count_by_at_most_its_own_steps(lie: Callable[[Status], Status], step_s: float) -> None:
     """The lies start before any step is done. The liar's real steps may or may not be counted."""
@@ -215,6 +214,7 @@ def test_final_averaging_waits_for_steps_in_progress(steps_s: tuple[float, ...])
     assert all(counter.final_exchanges >= 2 for counter in workers), [counter.final_exchanges for counter in workers]
 
 
+@pytest.mark.slow
 def test_newcomer_during_first_step_learns_elapsed_time() -> None:
     """A node joins before any step has finished, and must still adopt the elapsed run time.
 

@@ -45,6 +45,7 @@ def trained_s(swarm: SimSwarm, name: str) -> float:
     return swarm.nodes[name].node.lifecycle.last_report.steps * TIMING.step_s
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("frozen", ["a", "b"], ids=["the founder", "a joiner"])
 def test_suspension_does_not_shorten_run_of_two_members_with_own_data(frozen: str) -> None:
     swarm = start_swarm("ab", time_s=40.0, has_local_holdout=True)
@@ -66,6 +67,7 @@ def test_suspending_all_members_does_not_advance_progress(limit: dict[str, float
     assert [node.node.progress.fraction for node in swarm.alive()] == pytest.approx([11 / 30] * 3, abs=0.04)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", ["ab", "abc"])
 def test_suspended_member_adopts_swarms_run_time(names: str) -> None:
     """After resuming, the member adopts its peers' run time, and with it their learning rate.
@@ -78,6 +80,7 @@ def test_suspended_member_adopts_swarms_run_time(names: str) -> None:
     assert [node.node.progress.run_s for node in swarm.alive()] == pytest.approx([80.0] * len(names), abs=1.5)
 
 
+@pytest.mark.slow
 def test_isolated_member_adopts_swarms_run_time_on_reconnect() -> None:
     swarm = start_swarm("abc", time_s=200.0, has_local_holdout=True)
     swarm.cut(("a",), ("b", "c"))

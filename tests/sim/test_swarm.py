@@ -65,6 +65,7 @@ def describe_swarm(swarm: SimSwarm) -> str:
     return f"seed {swarm.seed}, t = {swarm.world.now():.1f} s\n" + "\n".join(lines)
 
 
+@pytest.mark.slow
 def test_bytes_by_peer_add_up_to_total_bytes() -> None:
     """The engine counts bytes by peer and the transport counts them by kind. Neither may miss a message."""
     swarm = start_swarm(4)
@@ -99,6 +100,7 @@ def test_swarm_survives_crash_of_founder() -> None:
     assert all(node.node.exchanges.completed > count + 20 for node, count in zip(swarm.alive(), before, strict=True))
 
 
+@pytest.mark.slow
 def test_probes_detect_silent_peer() -> None:
     """An unplugged cable causes no connection reset. Probes must detect the silent peer before heartbeats time out."""
     for seed, every_steps in enumerate((8, 8, 400, 400)):  # both busy and nearly idle links
@@ -111,6 +113,7 @@ def test_probes_detect_silent_peer() -> None:
         )
 
 
+@pytest.mark.slow
 def test_clean_departure_is_noticed_immediately() -> None:
     """A node announces that it is leaving, so it is never suspected or declared dead."""
     swarm = start_swarm(4)
@@ -184,6 +187,7 @@ def test_healed_partition_becomes_one_swarm_again(seed: int) -> None:
     assert not any(event["given_up"] for node in swarm.alive() for event in node.events_named("partition_over"))
 
 
+@pytest.mark.slow
 def test_two_nodes_reconnect_immediately_after_partition() -> None:
     """No third node could bring them together, so neither backs off from dialing."""
     swarm = start_swarm(2, settings=RARE_EXCHANGES)
@@ -229,6 +233,7 @@ def test_link_rotation_causes_no_suspicions() -> None:
     assert swarm.views_agree(), describe_swarm(swarm)
 
 
+@pytest.mark.slow
 def test_crash_is_gossiped_to_nodes_without_a_link() -> None:
     """Only some of the 20 nodes have a link to the crashed one."""
     swarm = start_swarm(20, settings=RARE_EXCHANGES)
@@ -321,6 +326,7 @@ def test_newcomer_gives_up_after_run_has_ended() -> None:
     assert late.engine.finished == "the run ended before this node had its state"
 
 
+@pytest.mark.slow
 def test_members_stay_until_a_late_newcomer_has_the_model() -> None:
     swarm = start_swarm(2, settings=SwarmSettings(samples_total=60_000, fragments=600))
     assert swarm.run(60, lambda: any(node.node.phase == Phase.SETTLING for node in swarm.alive()))
@@ -399,6 +405,7 @@ def test_progress_estimates_agree_across_nodes() -> None:
     assert 0.9 * expected_samples < min(counts) < 1.1 * expected_samples
 
 
+@pytest.mark.slow
 def test_run_finishes_without_waiting_for_crashed_node() -> None:
     """A dead peer must not make the end of the run hang."""
     swarm = start_swarm(5, settings=SwarmSettings(samples_total=200_000))
@@ -412,6 +419,7 @@ def test_run_finishes_without_waiting_for_crashed_node() -> None:
     assert min(samples) >= 200_000 and max(samples) < 212_000
 
 
+@pytest.mark.slow
 def test_slow_node_finishes_with_the_others() -> None:
     """Speeds differ by a factor of ten. The swarm's total progress ends the run for every node."""
     swarm = SimSwarm(SEED, SwarmSettings(samples_total=150_000))

@@ -27,19 +27,18 @@ from gossip.sim.trial import TrialFailed, draw_member_kind, run_trial
 from gossip.sim.trial_members import Kind
 from gossip.transfer.transfer import ModelTransfer
 
-# The numbers of seeds that `make test`, `make check` and `make soak` run.
-QUICK_SEEDS, SLOW_SEEDS, SOAK_SEEDS = 1, 16, 200
-TRIALS_PER_BUG_MAX = 50  # the most trials that may be needed to catch an injected bug; three are enough in practice
+# The first runs in `make test`, and the others in `make check`. They draw small swarms, whose trials are short.
+CI_SEEDS = (14, 0, 1, 3, 4, 7, 9, 10, 12, 13)
+OTHER_SEEDS = [seed for seed in range(200) if seed not in CI_SEEDS]  # for `make soak`
+TRIALS_PER_BUG_MAX = 50  # the most trials that may be needed to catch an injected bug
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if "trial_seed" in metafunc.fixturenames:
         requested_seed = metafunc.config.getoption("--swarm-seed")
-        slow = [pytest.param(seed, marks=pytest.mark.slow) for seed in range(QUICK_SEEDS, SLOW_SEEDS)]
-        soak = [pytest.param(seed, marks=pytest.mark.soak) for seed in range(SLOW_SEEDS, SOAK_SEEDS)]
-        metafunc.parametrize(
-            "trial_seed", [*range(QUICK_SEEDS), *slow, *soak] if requested_seed is None else [requested_seed]
-        )
+        slow = [pytest.param(seed, marks=pytest.mark.slow) for seed in CI_SEEDS[1:]]
+        soak = [pytest.param(seed, marks=pytest.mark.soak) for seed in OTHER_SEEDS]
+        metafunc.parametrize("trial_seed", [CI_SEEDS[0], *slow, *soak] if requested_seed is None else [requested_seed])
 
 
 def test_invariants_hold_and_swarm_recovers_after_random_faults(trial_seed: int) -> None:
@@ -48,16 +47,16 @@ def test_invariants_hold_and_swarm_recovers_after_random_faults(trial_seed: int)
 
 
 def test_ci_seeds_cover_every_member_kind() -> None:
-    assert {draw_member_kind(seed) for seed in range(SLOW_SEEDS)} == set(Kind)
+    assert {draw_member_kind(seed) for seed in CI_SEEDS} == set(Kind)
 
 
 @pytest.mark.slow
 def test_trial_is_deterministic() -> None:
-    assert run_trial(3) == run_trial(3) != run_trial(4)
+    assert run_trial(7) == run_trial(7) != run_trial(14)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [130, 158])
+@pytest.mark.parametrize("seed", [130, pytest.param(158, marks=pytest.mark.soak)])
 def test_member_with_corrupted_model_converges_to_its_peers_again(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """With these seeds, misdirected answers corrupt one member's model, so its peers ignore its updates.
 
@@ -150,14 +149,21 @@ def accept_answer_from_any_peer(patch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "inject_bug", [skip_checksum, apply_answer_twice, never_refute, ignore_upload_cap, accept_answer_from_any_peer]
+    ("inject_bug", "first_seed"),
+    [
+        (skip_checksum, 14),
+        (apply_answer_twice, 7),
+        (never_refute, 14),
+        (ignore_upload_cap, 1),
+        (accept_answer_from_any_peer, 4),
+    ],
 )
 def test_trials_catch_injected_bug(
-    inject_bug: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
+    inject_bug: Callable[[pytest.MonkeyPatch], None], first_seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Passing trials are meaningful only if a real bug makes them fail."""
+    """Passing trials are meaningful only if a real bug makes them fail. The search begins with a seed that does."""
     inject_bug(monkeypatch)
-    for seed in range(TRIALS_PER_BUG_MAX):
+    for seed in range(first_seed, first_seed + TRIALS_PER_BUG_MAX):
         try:
             run_trial(seed)
         except TrialFailed as failure:

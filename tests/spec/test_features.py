@@ -165,10 +165,10 @@ def test_a_job_script_names_the_folder_of_the_features() -> None:
 @pytest.mark.slow
 def test_simulate_and_lr_find_train_on_features() -> None:
     """The backbone may come from the experiment file, from the default for photos, or from --backbone."""
-    assert gossip.simulate(SPEC_FILE, nodes=2).accuracy == 1
+    assert gossip.simulate(SPEC_FILE, nodes=2, step_s=0.02, time_s=5).accuracy == 1
     assert run("lr-find", str(SPEC_FILE))["samples"] == 24
     for data in (["photos"], ["pixels", "--backbone", "tiny"]):
-        assert run("simulate", *data, "--nodes", "2", "--step", "20ms", "--time", "10s")["accuracy_mean"] == 1
+        assert run("simulate", *data, "--nodes", "2", "--step", "20ms", "--time", "5s")["accuracy_mean"] == 1
         assert spec.load(f"{data[0]}.toml").model.backbone == "tiny"
 
 

@@ -80,6 +80,7 @@ def test_honest_work_is_sound(judge: Judge, work: Work) -> None:
     assert verdict.figures["gradient_cosine"] > 0.9999 and verdict.figures["loss_correlation"] > 0.5
 
 
+@pytest.mark.slow
 def test_work_with_deflation_is_sound() -> None:
     """The judge does not have the member's preconditioner, so the member must send its gradient before deflation."""
     experiment = from_table(EXPERIMENT_SETTINGS, {"train.optimizer": "deflated"})
@@ -102,6 +103,7 @@ def test_work_on_other_samples_is_unsound(judge: Judge, work: Work) -> None:
     assert verdict.outcome == "unsound" and "its gradient does not match" in verdict.why, verdict
 
 
+@pytest.mark.slow
 def test_invented_losses_are_detected_even_if_the_gradient_is_correct(judge: Judge, work: Work) -> None:
     """Simulates a member that computes only when it is audited. Some audits may be unclear, but none may be sound."""
     losses = np.random.default_rng(2).permutation(work.losses)

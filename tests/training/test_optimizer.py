@@ -116,6 +116,7 @@ def make_trainer(dataset: Dataset, optimizer: str, order_seed: int = 1, **settin
     return trainer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", ["sgd", "nesterov", "deflated", "muon", "adamw"])
 def test_a_restored_trainer_continues_bit_for_bit(glyphs: Dataset, optimizer: str) -> None:
     """The optimizer's arrays and its step count must both be restored, or Adam's bias correction would restart."""

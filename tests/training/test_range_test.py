@@ -32,6 +32,7 @@ def make_curve(losses: list[float], diverged_at: float | None) -> Curve:
     return Curve(rates, np.array(losses), smooth(rates, losses), diverged_at)
 
 
+@pytest.mark.slow
 def test_suggested_rate_beats_much_higher_and_much_lower_rates(tmp_path: Path) -> None:
     """This is an end-to-end check with a real MLP."""
     reported: list[int] = []

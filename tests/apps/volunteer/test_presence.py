@@ -118,6 +118,7 @@ def x_display(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]
         server.terminate()
 
 
+@pytest.mark.slow
 def test_x_server_reports_idle_time(x_display: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The X server answers only clients with the right authentication cookie."""
     idle_s = x11_idle_seconds(x_display)
