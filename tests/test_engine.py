@@ -1,7 +1,6 @@
 """Tests of the engine, which must handle malformed, hostile and late messages without stopping its node.
 
 The engine parses incoming messages for a node, and executes the *effects* (requests for I/O) that the node returns.
-*Seeds* are the members that a joining node dials at startup.
 """
 
 from __future__ import annotations

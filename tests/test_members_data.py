@@ -1,8 +1,8 @@
 """Tests of converting a member's own data to the classes and input format of its swarm.
 
-A swarm is a set of machines, called members, that train one model together. `Own` describes one member's local data.
-`begin_with` starts a swarm from the first member's data, and `in_form` converts a joining member's data to that swarm's
-input format. The swarm's recipe describes that format, and all members see it.
+`Own` describes one member's local data. `begin_with` starts a swarm from the first member's data, and `in_form`
+converts a joining member's data to that swarm's input format. The swarm's recipe describes that format, and all members
+see it.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Tests training on photos: the choice of backbone, the feature cache, and agreement between members.
 
-A backbone is a frozen, pretrained network that turns photos into feature vectors. An experiment holds a run's settings,
-and its recipe describes the dataset. `Own` describes the local data of one member of a swarm. `begin_with` builds a new
-swarm's experiment from such data, and `in_form` prepares a joining member's data to match the swarm's recipe.
+`Own` describes the local data of one member of a swarm. `begin_with` builds a new swarm's experiment from such data,
+and `in_form` prepares a joining member's data to match the swarm's recipe.
 """
 
 from __future__ import annotations

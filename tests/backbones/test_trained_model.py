@@ -1,7 +1,6 @@
 """Tests using a trained photo classifier from Python, `gossip predict`, `gossip eval` and the web dashboard.
 
-The classifier reads the features of a frozen network, the backbone. The test model classifies red and blue photos
-correctly, and never predicts green.
+The test model classifies red and blue photos correctly, and never predicts green.
 """
 
 from __future__ import annotations

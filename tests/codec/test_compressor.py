@@ -1,7 +1,6 @@
 """Tests that a custom `Compressor` supports every feature of an exchange, and rejects malformed payloads.
 
-In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. The *offerer* sends its
-compressed values in an *offer*, and the *responder* returns the update in an *answer*. A *body* is an encoded message.
+The *offerer* sends the offer, and the *responder* answers. A *body* is an encoded message.
 """
 
 from __future__ import annotations

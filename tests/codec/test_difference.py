@@ -1,7 +1,4 @@
-"""Tests the quantised encoding of weight differences, and the encoding of block indices in very large models.
-
-A *block* is 256 consecutive values of the model's flat parameter vector.
-"""
+"""Tests the quantised encoding of weight differences, and the encoding of block indices in very large models."""
 
 from __future__ import annotations
 

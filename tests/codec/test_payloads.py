@@ -1,8 +1,7 @@
 """Tests that payloads survive encoding, and that malformed ones raise only PeerError("DECODE_FAILED").
 
-There are three kinds of payload. An *offer* holds some *blocks* (runs of 256 parameters) that a node wants to average
-with a peer. The peer's *answer* holds the update as quantised *levels*, and copies of any *lost* blocks, which the
-offer has asked to replace. A *fragment* is a part of a model download. A *body* is an encoded payload.
+The three kinds of payload are offers, answers and fragments. An answer holds the update as quantised *levels*, and
+copies of any *lost* blocks, which the offer has asked to replace. A *body* is an encoded payload.
 
 Hypothesis prints the bytes of a failing example. The other tests have their random seed in the test id or in the code.
 """

@@ -1,8 +1,7 @@
 """Tests restarting a command with changed options or data.
 
 Each change must either take effect, or be refused with an error that suggests a working command. "garden" and "yard"
-are two folders of pictures. The founder is the node that starts a run, and other nodes join it with a ticket, an
-invitation string. A recipe describes a data set: its source, shape and classes.
+are two folders of pictures.
 
 The commands run in this process, and are stopped just before training would begin.
 """

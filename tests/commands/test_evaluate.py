@@ -1,6 +1,6 @@
 """Tests `gossip eval` and `gossip predict` with a run's model and with a standalone model file.
 
-A recipe describes a data set: its source, shape and classes. "glyphs" is a synthetic data set of digits.
+"glyphs" is a synthetic data set of digits.
 """
 
 from __future__ import annotations

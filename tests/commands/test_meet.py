@@ -1,7 +1,4 @@
-"""Tests `gossip meet`, the meeting point of `gossip directory`, and the files in deploy/ that start one.
-
-A meeting point is a publicly reachable host that connects nodes behind NAT routers.
-"""
+"""Tests `gossip meet`, the meeting point of `gossip directory`, and the files in deploy/ that start one."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
 """Tests `gossip ticket`, which needs only a run's folder.
 
-A ticket is the secret invitation string that a node needs to join a run. It contains the addresses of some of the run's
-nodes, which are `seeds` in the parsed ticket and "doors" in the JSON output.
+A ticket's addresses are `seeds` in the parsed ticket and "doors" in the JSON output.
 """
 
 from __future__ import annotations

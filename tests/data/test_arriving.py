@@ -1,7 +1,6 @@
 """Tests training on a data set that is still being downloaded, and that may not fit into memory.
 
-A chunk is one file of preprocessed samples, and the manifest lists all chunks of a data set. The sampler shuffles eight
-chunks together, which is called a round. A slot is the memory for one chunk.
+The sampler shuffles eight chunks together, which is called a round. A slot is the memory for one chunk.
 """
 
 from __future__ import annotations

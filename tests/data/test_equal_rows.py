@@ -1,8 +1,7 @@
 """Tests that duplicate rows do not leak between training and test sets, within one member or across members.
 
-A swarm is a set of machines, called members, that train one model together. `Own` describes one member's local data.
-`begin_with` starts a swarm from the first member's data, and `in_form` converts a joining member's data to that swarm's
-input format.
+`Own` describes one member's local data. `begin_with` starts a swarm from the first member's data, and `in_form`
+converts a joining member's data to that swarm's input format.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Tests that all samples of one patient or object end up in the same split.
 
-Such samples form a group. In these tests, `title` is the name of the column that identifies the group.
+In these tests, `title` is the name of the column that identifies a sample's group.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Tests that data preparation is deterministic, resumes after interruptions, and reports what it skips.
 
-Preparation decodes, resizes and shuffles the samples. A chunk is one file of preprocessed samples, and the manifest
-lists all chunks of a data set. A journal file records the finished chunks.
+Preparation decodes, resizes and shuffles the samples. A journal file records the finished chunks.
 """
 
 from __future__ import annotations

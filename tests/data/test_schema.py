@@ -1,7 +1,6 @@
 """Tests schema inference, and reading data with a saved or edited schema.
 
-A schema states how the data are read: the classes, and each column's role, type and format. The command `gossip data
-look` saves the inferred schema as a TOML file.
+The command `gossip data look` saves the inferred schema as a TOML file.
 """
 
 from __future__ import annotations

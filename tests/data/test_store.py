@@ -1,6 +1,6 @@
 """Tests for finding, verifying, downloading and caching data files.
 
-A recipe is the description of a data set: its shape, classes and files. It gives each file's size, SHA-256 and URLs.
+A recipe gives each file's size, SHA-256 and URLs.
 """
 
 import gzip

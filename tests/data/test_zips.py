@@ -1,7 +1,4 @@
-"""Tests for reading labelled pictures from zip files.
-
-A recipe is the description of a data set: its shape, classes and files.
-"""
+"""Tests for reading labelled pictures from zip files."""
 
 from __future__ import annotations
 

@@ -112,7 +112,7 @@ class LabMachine:
         preinstall(self.home, self.ip, name)
 
     def forget_tickets(self) -> None:
-        """Remove the join tickets (secret invitations to the run) from the nodes' logs, as if they had expired."""
+        """Remove the tickets from the nodes' logs, as if they had expired."""
         for log in self.home.glob(".gossip/*/*/nodes/*/run/node.log"):
             lines = log.read_text().splitlines(keepends=True)
             log.write_text("".join(line for line in lines if not line.startswith("gossip node --join ")))

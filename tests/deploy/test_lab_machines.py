@@ -1,7 +1,4 @@
-"""End-to-end tests of `gossip deploy` with real sshd servers and real nodes, in network namespaces.
-
-A node is one training process. It joins the other nodes with a ticket, a secret invitation that expires.
-"""
+"""End-to-end tests of `gossip deploy` with real sshd servers and real nodes, in network namespaces."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Tests how the local Launcher handles the events and exits of its node processes.
 
-The first node prints a ticket, the secret text with which other nodes join. The launcher passes it on to them.
+The first node prints a ticket. The launcher passes it on to the other nodes.
 """
 
 from __future__ import annotations
@@ -86,10 +86,7 @@ def test_launcher_collects_finished_nodes(make_launcher: MakeLauncher) -> None:
 
 
 def test_large_swarm_starts_a_few_nodes_at_a_time(make_launcher: MakeLauncher, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without this limit, forty nodes all download the model from the first node.
-
-    Only five of them were then ready after two minutes.
-    """
+    """Without this limit, all nodes would download the model from the first node, and take minutes to get ready."""
     monkeypatch.setattr(local, "CONCURRENT_STARTS_MIN", 2)
     monkeypatch.setattr(local, "CONCURRENT_STARTS_PER_CORE", 0)
     launcher = make_launcher(

@@ -1,7 +1,6 @@
 """Tests batch queue support without a cluster: job scripts, parsing of queue output, and peer discovery.
 
-Each job runs one node of a swarm, the group of nodes that train together. A node joins with a ticket, which holds a
-permit and the addresses and public keys of some members ("seeds").
+Each job runs one node.
 """
 
 from __future__ import annotations

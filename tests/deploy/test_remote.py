@@ -2,7 +2,7 @@
 
 `ssh` is replaced by a script that prints a login banner and runs the command on this machine.
 
-A node is one training process. When it is ready, it logs a ticket: the secret text with which other nodes can join.
+When a node is ready, it logs a ticket.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Helpers that run `gossip` commands in the simulated home networks of `homelab.py`, and check their events.
-
-A node joins a run with a ticket, the secret invitation that a running node prints. An exchange is one averaging of two
-nodes' models. A meeting point is a public rendezvous server for nodes behind NAT.
-"""
+"""Helpers that run `gossip` commands in the simulated home networks of `homelab.py`, and check their events."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 The router kinds are "masquerade" (ordinary NAT), "rst" (NAT that rejects unsolicited packets instead of dropping them),
 "double" (two layers of NAT) and "random" (NAT with random outside ports). A "punched" route is a direct connection made
-by NAT hole punching. A ticket is the secret text with which a node joins a run.
+by NAT hole punching.
 """
 
 from __future__ import annotations

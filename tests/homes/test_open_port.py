@@ -1,7 +1,6 @@
 """Tests `--open-port` with a real miniupnpd, and the advice that users get without it.
 
-`--open-port` asks the home router to forward a port. A ticket is the secret text with which a node joins a run; it
-lists the addresses of the node that printed it.
+`--open-port` asks the home router to forward a port.
 
 The router kinds are "masquerade" (ordinary NAT), "upnp" (NAT with port mapping) and "double-upnp" (such a router behind
 a second NAT). `home.requests()` counts the port-mapping requests that a router has received. A "dialed" route is an

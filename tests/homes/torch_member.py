@@ -1,7 +1,7 @@
 """A slow PyTorch training loop that takes part in a gossip run, for the home network tests.
 
-With `meet`, it starts a run, using the rendezvous server at HOST:PORT. With `join`, it joins a run with the ticket
-(secret invitation) that the first process printed, and prints how many models `swarm.mean()` averages.
+With `meet`, it starts a run, using the rendezvous server at HOST:PORT. With `join`, it joins a run with the ticket that
+the first process printed, and prints how many models `swarm.mean()` averages.
 
 Usage: python tests/homes/torch_member.py ... (meet HOST:PORT | join TICKET)
 

@@ -1,8 +1,4 @@
-"""Tests for the owner's key file, signed commands, and the confirmation prompt of `gossip stop --run`.
-
-A swarm is the group of nodes (its members) that train one model together. The owner of a run holds the key that signs
-commands such as pause and stop. A ticket is the secret text with which a node joins a run.
-"""
+"""Tests for the owner's key file, signed commands, and the confirmation prompt of `gossip stop --run`."""
 
 from __future__ import annotations
 

@@ -2,14 +2,11 @@
 
 A failing case is replayed by its id, which holds the seed: pytest "tests/kernels/...::test_name[4-seed]".
 
-In an exchange, two nodes average parts of their models: one node sends an offer with its compressed values, and its
-partner answers with the update that it has applied. `x` holds the sender's parameters, and `y` those of the partner
-(the responder). A block is 256 consecutive values of the model's flat parameter vector.
+`x` holds the sender's parameters, and `y` those of the partner (the responder).
 
 Values are rounded to multiples of a step s. The low bits of each integer (the symbol) are sent, and the high bits (the
-wraps) are inferred. A block's range is the largest difference between the two nodes' values at which the partner can
-still decode the block. A code is a range encoded as one byte. Levels are the update in units of s / 2, and `ref` holds
-the parameters after the last exchange.
+wraps) are inferred. A code is a range encoded as one byte. Levels are the update in units of s / 2, and `ref` holds the
+parameters after the last exchange.
 """
 
 from __future__ import annotations

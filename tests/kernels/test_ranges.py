@@ -1,8 +1,6 @@
 """Tests how quantisation ranges are encoded as one byte (a code), and how they adapt.
 
-A node sends blocks of quantised parameters to a partner, to average them. A block's range is the largest difference
-between the two nodes' values at which the partner can still decode the block. `large_gap_fraction` is the fraction of
-values that differed by more than half the range. Its target is 0.001.
+`large_gap_fraction` is the fraction of values that differed by more than half the range. Its target is 0.001.
 """
 
 from __future__ import annotations

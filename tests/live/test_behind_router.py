@@ -1,8 +1,7 @@
 """Tests for --meet and --open-port, with a mocked router and mocked meeting points.
 
-Both options make a node behind NAT reachable: --meet through a meeting point (a rendezvous server), and --open-port
-through a port mapping at the router. The founder is the node that starts a swarm. Other nodes join with a ticket, an
-invitation string that lists the addresses of existing members (seeds).
+Both options make a node behind NAT reachable: --meet through a meeting point, and --open-port through a port mapping at
+the router.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Tests for LiveWorkers: jobs run during training, failures reach the main thread, and `close` stops the threads.
 
-In an exchange, two nodes average blocks of their parameters. `PickBlocks` makes the initiator encode an offer,
-`Respond` makes its peer average and encode an answer, and `Apply` makes the initiator apply that answer.
+In an exchange, `PickBlocks` makes the initiator encode an offer, `Respond` makes its peer average and encode an answer,
+and `Apply` makes the initiator apply that answer.
 """
 
 from __future__ import annotations

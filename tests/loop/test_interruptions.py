@@ -74,10 +74,9 @@ def test_interrupted_donor_comparison_is_retried() -> None:
 
 @pytest.mark.parametrize("method", ["offered", "_apply_blocks"])
 def test_interrupted_answer_counts_as_failed_exchange(method: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An exchange averages blocks of two peers' parameters: one sends an offer, and applies the other's answer.
+    """An interrupted answer may be partly applied, so it cannot be retried.
 
-    An interrupted answer may be partly applied, so it cannot be retried. The exchange must be reported as failed, so
-    that its blocks become available to later exchanges.
+    The exchange must be reported as failed, so that its blocks become available to later exchanges.
     """
 
     def interrupt(*_: object) -> None:

@@ -1,10 +1,7 @@
 """Tests `LoopMember` and `LoopTrainer` with NumPy training loops on threads of this process.
 
-A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. The
-founder starts the swarm, and newcomers join with its ticket, a secret string. A member's node is its networking part,
-which runs on background threads beside the user's training loop. The node averages a CPU copy of the model, `x`, with
-peers. A sync reconciles that copy with the loop's weights, one range (bucket) at a time. The update rule is the
-algorithm that decides which parameters are averaged, and how far they move.
+The node averages a CPU copy of the model, `x`, with peers. A sync reconciles that copy with the loop's weights, one
+bucket at a time.
 """
 
 from __future__ import annotations

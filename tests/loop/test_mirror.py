@@ -1,8 +1,7 @@
 """Tests `Mirror`, which keeps a model in sync with a CPU copy of its weights.
 
-Training steps change the model, and averaging with peers (exchanges) changes the copy. A sync must preserve both kinds
-of change. It works on one range of the weights, a bucket, at a time. The test model has 700 weights, and its copy is
-padded to 768.
+Training steps change the model, and exchanges change the copy. A sync must preserve both kinds of change. It works on
+one bucket at a time. The test model has 700 weights, and its copy is padded to 768.
 """
 
 from __future__ import annotations

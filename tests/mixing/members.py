@@ -1,8 +1,6 @@
 """Test helpers that average models between members in one process, on any parameter store.
 
-In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. One node sends its
-compressed values in an *offer*, and the peer returns the resulting update in an *answer*. The helpers encode and decode
-every message, as if it crossed a network.
+The helpers encode and decode every message, as if it crossed a network.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """Tests `ArrayStore`, which holds a model as one NumPy vector.
 
-A *block* is 256 consecutive values of the model's flat parameter vector. A block's *drift* is how far it has moved
-since it was last averaged. A *survey* measures the drift of some blocks before a node *offers* blocks to a peer for
-averaging. A *fragment* is the part of a model download that fits into one message.
+A *survey* measures the drift of some blocks before a node *offers* blocks to a peer for averaging.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """Tests how a node chooses the blocks that it offers to a peer for averaging.
 
-A *block* is 256 consecutive values of the model's flat parameter vector. A block's *drift* is how far it has moved
-since it was last averaged. These tests cover the criteria other than drift. The *final averaging* follows the last
-training step, and gives all nodes the same model.
+These tests cover the criteria other than drift.
 """
 
 from __future__ import annotations

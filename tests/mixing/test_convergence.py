@@ -1,8 +1,6 @@
 """Tests that four members that train on different losses and average their models converge to the joint optimum.
 
-In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. One node sends its
-compressed values in an *offer*, and the peer returns the resulting update in an *answer*. Most tests use only
-`ArrayStore`, the faster of the two parameter stores.
+Most tests use only `ArrayStore`, the faster of the two parameter stores.
 """
 
 from __future__ import annotations

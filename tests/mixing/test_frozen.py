@@ -1,9 +1,4 @@
-"""Tests that frozen parameters are neither sent nor changed by exchanges.
-
-In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. One node sends its
-compressed values in an *offer*, and the peer returns the resulting update in an *answer*. A *newcomer* is a node that
-downloads the current model before it trains, and a *donor* is a peer that serves the download.
-"""
+"""Tests that frozen parameters are neither sent nor changed by exchanges."""
 
 from __future__ import annotations
 

@@ -1,8 +1,6 @@
 """Tests that exchanges average the momentum of their blocks without bias, and without affecting the parameters.
 
-In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. One node sends its
-compressed values in an *offer*, and the peer returns the resulting update in an *answer*. A block's *peak* is its
-largest magnitude.
+A block's *peak* is its largest magnitude.
 """
 
 from __future__ import annotations

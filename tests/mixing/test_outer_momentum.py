@@ -1,8 +1,6 @@
 """Tests outer momentum, the momentum step that a node applies to parameters just before it averages them with a peer.
 
-In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. The step is MU times the
-block's movement since its *anchor*, its value at its last exchange. The *final averaging* follows the last training
-step, and gives all nodes the same model.
+The step is MU times the block's movement since its *anchor*, its value at its last exchange.
 """
 
 from __future__ import annotations

@@ -1,11 +1,7 @@
 """Tests `Replica`, which averages a node's model with its peers' models.
 
-In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. The *offerer* sends its
-values in an *offer*, and the *responder* returns the update in an *answer*. An offered block is *in flight* until the
-answer arrives. A block's *drift* is how far it has moved since it was last averaged. A block's *range* is the largest
-difference between two nodes' values at which one node can still decode the other's. A block is *lost* once several
-peers have failed to decode it, and *coarse* if it was downloaded at low precision. The *defence* is the set of checks
-that reject harmful updates from peers.
+The *offerer* sends the offer, and the *responder* answers. An offered block is *in flight* until the answer arrives. A
+block is *lost* once several peers have failed to decode it, and *coarse* if it was downloaded at low precision.
 
 The fixtures in conftest.py run each test on both parameter stores. `DeviceStore` estimates drift from count sketches,
 one *slice* of the model at a time. tests/torch/test_exchange.py runs the same tests on PyTorch tensors.

@@ -1,7 +1,6 @@
 """Tests the averaging of batch normalisation's running variances between members with non-IID data.
 
-The members must end with the variance of their pooled samples, not with the mean of their variances. In an *exchange*,
-two nodes average a part of their models.
+The members must end with the variance of their pooled samples, not with the mean of their variances.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """Tests that `Trust` accepts honest peers' updates, and progressively rejects harmful ones.
 
-An *update* is the change to a node's model from averaging with a peer, which is identified by its *key*. *Common
-samples* are a small set of samples that represents the data of all nodes. A *trial* measures their loss with and
-without an update. A peer is *persistent* if its updates keep pointing in the same direction. The *baseline* is the
-median behaviour of the longest-known peers.
+A peer is identified by its *key*. A *trial* measures the loss on the common samples with and without an update. A peer
+is *persistent* if its updates keep pointing in the same direction. The *baseline* is the median behaviour of the
+longest-known peers.
 """
 
 from __future__ import annotations

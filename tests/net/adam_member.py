@@ -1,6 +1,6 @@
 """Trains a small PyTorch model with Adam as a swarm member, under any version of gossip.
 
-Prints its ticket (the invitation string with which other members join), and finally its relative loss.
+Prints its ticket, and finally its relative loss.
 
 Usage: python adam_member.py FOLDER [TICKET]
 """

@@ -1,4 +1,4 @@
-"""Tests for links through a meeting point, a rendezvous and relay server for nodes behind NAT.
+"""Tests for links through a meeting point.
 
 On loopback the links are relayed. tests/homes covers real hole punching through NAT routers.
 """

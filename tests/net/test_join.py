@@ -1,8 +1,7 @@
 """Tests for joining a swarm with a ticket, and for the error messages when that fails.
 
-A ticket is an invitation string that lists the members to dial (the seeds). A seed admits the newcomer with a welcome
-message, which holds the swarm's secret key and its experiment settings (the spec). A meeting point is a rendezvous
-server for seeds behind NAT. `start_or_join` founds a swarm if its ticket argument is None, and otherwise joins a swarm.
+A seed admits the newcomer with a welcome message, which holds the swarm's secret key and its experiment settings (the
+spec). `start_or_join` founds a swarm if its ticket argument is None, and otherwise joins a swarm.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Tests, over real sockets, which nodes are still admitted after a ban has replaced the swarm key.
 
-The swarm key is the secret that all members share. Tickets (invitation strings) are derived from it, so replacing it
-revokes all earlier tickets.
+The swarm key is the secret that all members share. Tickets are derived from it, so replacing it revokes all earlier
+tickets.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Tests that clients that know a member's port but have no valid ticket cannot send it messages.
 
-A ticket is an invitation to the swarm. After ZeroMQ's CURVE handshake, a client must prove that it has one in its first
-message, the hello.
+After ZeroMQ's CURVE handshake, a client must prove that it has a ticket in its first message, the hello.
 """
 
 from __future__ import annotations

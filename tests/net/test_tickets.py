@@ -1,8 +1,4 @@
-"""Tests that tickets still parse after being mailed or pasted, and that corruption is detected.
-
-A ticket is the invitation string with which a node joins a swarm. It holds a permit (an expiring credential) and the
-addresses and public keys of the members to dial (the seeds).
-"""
+"""Tests that tickets still parse after being mailed or pasted, and that corruption is detected."""
 
 from __future__ import annotations
 

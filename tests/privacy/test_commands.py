@@ -1,8 +1,7 @@
 """End-to-end tests of training with differential privacy (--epsilon).
 
 The noised statistics are computed in the test process, so conftest.py can seed their noise. `begin_with` creates a run
-from the local data (`Own`) of its first participant, the founder. Another node joins with a ticket, a secret invitation
-string.
+from the local data (`Own`) of its founder.
 """
 
 from __future__ import annotations

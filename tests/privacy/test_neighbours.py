@@ -5,8 +5,7 @@ query returns the answer recorded in the first run. All bytes sent must then be 
 differ by at most its sensitivity, and all queries together must stay within mu, the budget in Gaussian differential
 privacy.
 
-A swarm is a set of machines, called members, that train one model together. `Own` describes one member's local data,
-and `begin_with` starts a swarm from the data of its first member, the founder.
+`Own` describes one member's local data, and `begin_with` starts a swarm from the founder's data.
 """
 
 from __future__ import annotations

@@ -1,12 +1,10 @@
 """Tests that, with differential privacy, the outputs that get no noise reveal no single sample.
 
-These outputs are inferred schemas, class and column names, accuracies, and whether a release is reused. A schema states
-how the data are read: the classes, and each column's role, type and format. A release is a set of differentially
-private synthetic samples made from real data. Making one spends privacy budget. The ledger records all releases.
+These outputs are inferred schemas, class and column names, accuracies, and whether a release is reused. Making a
+release spends privacy budget. The ledger records all releases.
 
-A swarm is a set of machines, called members, that train one model together. `Own` describes one member's local data.
-`begin_with` starts a swarm from the first member's data, and `in_form` converts a joining member's data to that swarm's
-input format.
+`Own` describes one member's local data. `begin_with` starts a swarm from the first member's data, and `in_form`
+converts a joining member's data to that swarm's input format.
 """
 
 from __future__ import annotations

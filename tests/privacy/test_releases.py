@@ -1,11 +1,10 @@
 """Tests of what a private release contains, and of how the ledger detects a second release of the same data.
 
-A release is a set of differentially private synthetic samples made from real data. Making one spends privacy budget.
-The ledger is the on-disk record of all releases. Two releases at epsilon 8 compose to a total of 12.2.
+Making a release spends privacy budget. The ledger is the on-disk record of all releases. Two releases at epsilon 8
+compose to a total of 12.2.
 
-A swarm is a set of machines, called members, that train one model together. `Own` describes one member's local data.
-`begin_with` starts a swarm from the first member's data, and `in_form` converts a joining member's data to that swarm's
-input format.
+`Own` describes one member's local data. `begin_with` starts a swarm from the first member's data, and `in_form`
+converts a joining member's data to that swarm's input format.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Tests of the donor, which serves a few newcomers at a time and refers the rest to other members.
 
-A *newcomer* is a node that downloads the swarm's model before it trains, and a *donor* is a member that serves the
-model to it, in *fragments* of one message each. Each newcomer being served (a `joiner`) occupies a *slot*.
+Each newcomer being served (a `joiner`) occupies a *slot*.
 
 The third argument of `Donor.on_request` says whether the donor has a model to serve. `in_debt` means that the donor has
 used up its upload cap.

@@ -1,8 +1,7 @@
 """Tests that each exchange is applied exactly once, even if messages are delayed, duplicated or lost.
 
-In an *exchange*, two nodes average a part of their models: one node sends an *offer* with its values, and the other
-sends back an *answer*. Applying the answer is called *mixing*. An open exchange occupies a *slot*, and reserves the
-*blocks* of parameters that it offers. An *incarnation* number distinguishes one start of a node from the next.
+Applying an answer is called *mixing*. An open exchange occupies a *slot*, and reserves the *blocks* of parameters that
+it offers. An *incarnation* number distinguishes one start of a node from the next.
 
 The arguments of `Exchanges.begin` are the peer, the fraction of the model to offer, the interval between exchanges in
 seconds, and the current time.

@@ -1,9 +1,7 @@
 """Tests of the final averaging after training: models must agree, without endless waiting for absent members.
 
-In an *exchange*, two nodes average a part of their models: one node sends an *offer* with its values, and the other
-sends back an *answer*. Fully connected members follow a *plan* that assigns one partner per round. On slow connections
-the model is sent in small *pieces*. A *block* of parameters *fails* if the receiver cannot decode it. Members in the
-final averaging are in the phase SETTLING.
+Fully connected members follow a *plan* that assigns one partner per round. A *block* of parameters *fails* if the
+receiver cannot decode it. Members in the final averaging are in the phase SETTLING.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Tests of introductions, by which a common neighbour helps two members behind NAT to hole-punch a link.
-
-A *link* is a connection, and a *neighbour* is a connected peer. A *meeting point* is a publicly reachable host that
-connects nodes behind NAT.
-"""
+"""Tests of introductions, by which a common neighbour helps two members behind NAT to hole-punch a link."""
 
 from __future__ import annotations
 

@@ -1,9 +1,7 @@
 """Tests of a newcomer's model download, and of the check of its donors.
 
-A *newcomer* (or *joiner*) is a node that downloads the swarm's model before it trains, and a *donor* is a member that
-serves the model to it, in *fragments* of one message each. The *state* is the model with its momentum. A few *audited*
-fragments are fetched from two donors, and a final *comparison* evaluates the loss with and without each donor's
-fragments.
+A *joiner* is a newcomer. The *state* is the model with its momentum. A few *audited* fragments are fetched from two
+donors, and a final *comparison* evaluates the loss with and without each donor's fragments.
 """
 
 from __future__ import annotations

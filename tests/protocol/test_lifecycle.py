@@ -1,8 +1,6 @@
 """Tests of a node's phases, and of whether it trains from its own model (*state*) or downloads the swarm's model.
 
-*Seeds* are the members that a node dials at startup. The *founder* starts the swarm, and has no seeds. A *newcomer* is
-a node that downloads the swarm's model before it trains, and a *donor* is a member that serves the model to it, in
-*fragments* of one message each. SETTLING is the phase in which members average their models after training.
+The founder has no seeds. SETTLING is the phase in which members average their models after training.
 """
 
 from __future__ import annotations

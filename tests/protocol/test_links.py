@@ -1,7 +1,6 @@
 """Tests of link management: dialing, back-off, rotation, and the limits on the number of links.
 
-A *link* is a connection to a peer, and *rotation* periodically replaces one link. A *seed* is a member whose address is
-given at startup. A *meeting point* is a publicly reachable host that connects nodes behind NAT.
+*Rotation* periodically replaces one link.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Nodes gossip membership records (`Update`), each with a member's liveness and its *status* (phase and metrics). A record
 is *first-hand* if it describes its sender. A member that is suspected of a crash *refutes* the suspicion by raising its
-*incarnation*, a version number. A *link* is a connection, and a *probe* is a ping.
+*incarnation*, a version number. A *probe* is a ping.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Tests of when exchanges include optimizer state, and of the validation of the momentum setting.
 
-In an *exchange*, two nodes average a part of their models: one node sends an *offer* with its values, and the other
-sends back an *answer*. `PickBlocks` is a node's request to its trainer to encode an offer.
+`PickBlocks` is a node's request to its trainer to encode an offer.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Tests of a whole Node, which takes events and returns *effects* (requests for I/O or computation).
 
-In an *exchange*, two nodes average a part of their models: one node sends an *offer* with its values, and the other
-sends back an *answer*. A *joiner* dials its *seeds*, and downloads the model (*state*) in fragments from other members
-(*donors*). SETTLING is the phase in which members average their models after training.
+A *joiner* is a newcomer, and the *state* is the model that it downloads. SETTLING is the phase in which members average
+their models after training.
 """
 
 from __future__ import annotations

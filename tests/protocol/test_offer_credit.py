@@ -1,7 +1,6 @@
 """Tests of the limit on each peer's offers, which keeps a flooding peer from dominating our model.
 
-An *offer* is a peer's request to average a part of its model with our model. Its size is measured in *blocks* of
-parameters. In these tests, a normal offer has 20 blocks, and the whole model has 400.
+In these tests, a normal offer has 20 blocks, and the whole model has 400.
 """
 
 from __future__ import annotations

@@ -1,10 +1,9 @@
 """Tests of how delay, CPU time and bandwidth determine the frequency and size of exchanges.
 
-In an *exchange*, two nodes average a part of their models: one node sends an *offer* with its values, and the other
-sends back an *answer*. The *pace* consists of the steps between exchanges (`every_steps`), the offered fraction of the
-model (`blocks`) and the number of concurrent exchanges (`slots`). The update *rule* requests a fraction of the model
-per step (`share`). The first three offers form a *packet train*, which measures the bandwidth. `SetPeriod` sets the
-number of steps between two reports of the trainer.
+The *pace* consists of the steps between exchanges (`every_steps`), the offered fraction of the model (`blocks`) and the
+number of concurrent exchanges (`slots`). The update *rule* requests a fraction of the model per step (`share`). The
+first three offers form a *packet train*, which measures the bandwidth. `SetPeriod` sets the number of steps between two
+reports of the trainer.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Tests of how a node chooses the partner for an *exchange*, in which two nodes average parts of their models.
+"""Tests of how a node chooses the partner for an exchange.
 
 The partner is random, but each *block* of parameters is averaged with a node's partners in a fixed cyclic order.
 """

@@ -1,7 +1,6 @@
 """Tests of the factor that scales the learning rate with the number of members, as long as models stay close.
 
-In an *exchange*, two nodes average a part of their models: one node sends an *offer* with its values, and the other
-sends back an *answer*. The answering node measures the distance between the two models.
+In each exchange, the answering node measures the distance between the two models.
 """
 
 from __future__ import annotations

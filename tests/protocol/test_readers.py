@@ -1,6 +1,6 @@
 """Tests of the assignment of chunks to members: proportional to speed, unique, and stable when members change.
 
-A *chunk* is a file of samples, and its *reader* is the member that trains on it.
+A chunk's *reader* is the member that trains on it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Tests of whether a restarted node continues from its checkpoint or downloads the swarm's model.
 
-The node dials its *seeds* (known members), which reply with a *status*. It then compares their *progress estimates*,
-the run's total samples and elapsed time, with the estimate in its checkpoint.
+The node dials its seeds, which reply with a status. It then compares their *progress estimates*, the run's total
+samples and elapsed time, with the estimate in its checkpoint.
 """
 
 from __future__ import annotations

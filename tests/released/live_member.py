@@ -1,8 +1,7 @@
 """Runs a PyTorch training loop with whichever version of gossip is imported, for test_live_members.py.
 
-Each input line holds the arguments of `take_part` as JSON, and starts one run. Each output line is JSON too. The first
-process of a run (the founder) gets no ticket. The second process (the joiner) gets the founder's ticket, the secret
-text needed to join.
+Each input line holds the arguments of `take_part` as JSON, and starts one run. Each output line is JSON too. The
+founder gets no ticket. The second process (the joiner) gets the founder's ticket.
 """
 
 from __future__ import annotations

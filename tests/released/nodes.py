@@ -1,7 +1,4 @@
-"""Resumes a node from the run folder of an earlier release, on a thread of this process.
-
-A ticket is the secret text with which a node joins a run.
-"""
+"""Resumes a node from the run folder of an earlier release, on a thread of this process."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
 """Tests that released commands, configuration keys and Python signatures stay compatible, including defaults.
 
-`released(NAME)` loads interface/NAME.json, the recorded interface of earlier releases. A recipe is a file that
-describes a data set.
+`released(NAME)` loads interface/NAME.json, the recorded interface of earlier releases.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Tests that PyTorch nodes (members) of version 0.5.0 and of this version can train together.
 
-Either version may start the run (as the founder). An exchange is one averaging between the two members. The model size
-"streamed" is so large that gossip averages the tensors in place, without a copy.
+Either version may be the founder.
 """
 
 from __future__ import annotations

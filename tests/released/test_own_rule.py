@@ -1,8 +1,7 @@
 """Tests that a custom update rule and compressor, written for version 0.5.0, still work.
 
-An update rule decides how nodes average their models. own_rule.py defines the examples: `Repeating` overrides every
-method and counts the calls, `Pinning` fixes the first parameter at 0.25, and `Halves` compresses to float16. The last
-test runs a program that was written for 0.6.0.
+own_rule.py defines the examples: `Repeating` overrides every method and counts the calls, `Pinning` fixes the first
+parameter at 0.25, and `Halves` compresses to float16. The last test runs a program that was written for 0.6.0.
 """
 
 from __future__ import annotations

@@ -1,8 +1,5 @@
 """Tests that nodes and PyTorch loops from earlier releases resume with their full state and their keys.
 
-A swarm is the group of nodes (its members) that train one model together. The owner of a run holds the key that signs
-commands such as pause and stop.
-
 `release` is the git commit that wrote the files, and `recorded_answers(release)` holds the values that it read from
 them. `assert_keys` checks that an output still has its released JSON keys.
 """

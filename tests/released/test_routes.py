@@ -1,7 +1,6 @@
 """Tests that the dashboard and the directory server keep their released HTTP routes and JSON keys.
 
-The dashboard is also called the board. The directory server lists public runs. Each test runs in a copy of the files
-that the git commit `release` wrote.
+The dashboard is also called the board. Each test runs in a copy of the files that the git commit `release` wrote.
 """
 
 from __future__ import annotations

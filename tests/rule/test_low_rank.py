@@ -1,8 +1,7 @@
 """Tests low-rank averaging, in which two members average their weight matrices along a few directions.
 
-In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. One node sends its
-compressed values in an *offer*, and the peer returns the resulting update in an *answer*. Both messages also carry the
-matrices' *projections* on these directions, and may carry the row and column means of Adam's second moments.
+Offers and answers also carry the matrices' *projections* on these directions, and may carry the row and column means of
+Adam's second moments.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Tests for writing and reading a run's folder, including errors for damaged files.
 
-An experiment holds the settings of a training run. A recipe describes a data set: its source, shape and classes. `note`
-and `notes` write and read the fields of run.json.
+`note` and `notes` write and read the fields of run.json.
 """
 
 from __future__ import annotations

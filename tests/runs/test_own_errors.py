@@ -1,6 +1,6 @@
 """Tests for the warning that the averaged model does far worse on one member's samples than on the others'.
 
-Members are the nodes that train a model together. A score is (class index, correct predictions, samples).
+A score is (class index, correct predictions, samples).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Tests for aggregating the nodes' results, and for the single-shard baseline.
 
-A shard is the part of the data that one node trains on. The baseline trains on one shard without any peers.
+The baseline trains on one shard without any peers.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Tests for swarm.json: round trips, permissions, and errors for damaged files.
 
-The file lets a node rejoin its swarm, the group of nodes (members) that train one model. Seeds are the members that the
-node first connected to. When the swarm's owner bans a member, the swarm's secret key is replaced.
+The file lets a node rejoin its swarm. When the swarm's owner bans a member, the swarm's secret key is replaced.
 """
 
 from __future__ import annotations

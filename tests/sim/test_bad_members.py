@@ -1,9 +1,7 @@
 """Tests that each simulated attack has its intended effect, and that results exclude the attackers.
 
-gossip/sim/lying_replicas.py describes the attacks. In an *exchange*, two nodes average a part of their models. One node
-sends its compressed values in an *offer*, and the peer returns the resulting update in an *answer*. A *replica* is the
-object that carries out the exchanges of one node's model. A *newcomer* is a node that downloads the current model
-before it trains, and a *donor* is a peer that serves the download.
+gossip/sim/lying_replicas.py describes the attacks. A *replica* is the object that carries out the exchanges of one
+node's model.
 """
 
 from __future__ import annotations

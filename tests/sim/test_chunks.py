@@ -1,7 +1,7 @@
 """Tests how simulated nodes fetch chunks of a data set from a server and from each other during training.
 
-A *chunk* is a file of samples, and is sent in *pieces*. With `are_divided`, each training chunk is assigned to one
-node; otherwise every node needs all chunks. A node's `chunks.held` is a bitmap of the chunks on its disk.
+With `are_divided`, each training chunk is assigned to one node; otherwise every node needs all chunks. A node's
+`chunks.held` is a bitmap of the chunks on its disk.
 """
 
 from __future__ import annotations

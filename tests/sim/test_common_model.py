@@ -1,7 +1,6 @@
 """Tests that members with different classes end a simulated run with a model that knows all classes.
 
-A *swarm* is the group of nodes, or *members*, that train one model together. A member's *common model* is its model as
-it was when last averaged with a peer, without the local steps since then.
+A member's *common model* is its model as it was when last averaged with a peer, without the local steps since then.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Tests the results and models of the remaining members after a member with its own data leaves or crashes.
 
 A class is *untested* if no remaining member has held-out samples of it. *Retention* keeps the model from forgetting a
-class that no remaining member trains on. A *newcomer* is a member that joins during the run.
+class that no remaining member trains on.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 The *common model* is a member's model as it was when last averaged with a peer. Once its loss reaches a plateau, the
 members start a *cooldown*, in which the learning rate decays to 0. A member emits the event "settling" when it stops
-training. A *newcomer* is a member that joins during the run.
+training.
 """
 
 from __future__ import annotations

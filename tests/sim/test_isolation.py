@@ -1,8 +1,6 @@
 """Tests that a node which loses all its links reports being cut off, and counts only its own progress.
 
-A *swarm* is the group of nodes, or *members*, that train one model together. *Progress* is the completed fraction of
-the run, from 0 to 1, counted over all nodes. The *founder* is the node that started the run. A *newcomer* is a node
-that is still joining. `cut_off_from` is the number of members that an isolated node cannot reach, and 0 otherwise.
+`cut_off_from` is the number of members that an isolated node cannot reach, and 0 otherwise.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Tests the rotation of a swarm's secret key after a ban, and who may still connect with the old key.
 
-A *swarm* is the group of nodes, or *members*, that train one model together. The *owner* holds the key that signs
-commands such as pause, stop and ban. Members need the swarm's key to connect, and a joining node (a *newcomer*) gets it
-from its *ticket*. `views_agree` checks that all nodes have the same list of members.
+Members need the swarm's key to connect, and a newcomer gets it from its ticket. `views_agree` checks that all nodes
+have the same list of members.
 """
 
 from __future__ import annotations

@@ -1,10 +1,4 @@
-"""Tests that the owner's commands spread from one node to the whole swarm, and that forgeries are rejected.
-
-A *swarm* is the group of nodes, or *members*, that train one model together. The *owner* holds the key that signs
-commands such as pause, stop and ban. A *newcomer* is a node that downloads the current model before it trains, and a
-*donor* is a peer that serves the download. In an *exchange*, two nodes average a part of their models. The *final
-averaging* follows the last training step, and gives all nodes the same model.
-"""
+"""Tests that the owner's commands spread from one node to the whole swarm, and that forgeries are rejected."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
 """Tests the pacing of exchanges with upload caps, slow links and nodes of unequal speed.
 
-In an *exchange*, two nodes average a part of their models. One node sends its compressed values in an *offer*, and the
-peer returns the resulting update in an *answer*. *Pacing* chooses the frequency and size of exchanges. A node
-*suspects* a peer of having crashed if its liveness probes go unanswered.
+*Pacing* chooses the frequency and size of exchanges. A node *suspects* a peer of having crashed if its liveness probes
+go unanswered.
 """
 
 from __future__ import annotations

@@ -1,9 +1,7 @@
 """Tests how nodes estimate the run's progress and agree on its end, with honest members and with one lying member.
 
-A *swarm* is the group of nodes, or *members*, that train one model together. *Progress* is the completed fraction of
-the run, from 0 to 1, counted over all nodes. Each node estimates it from its peers' status reports, and derives its
-learning rate from it. A *newcomer* joins during the run. The *final averaging* follows the last training step, and
-gives all nodes the same model. Its phase is called SETTLING.
+Each node estimates the progress from its peers' status reports, and derives its learning rate from it. The phase of the
+final averaging is called SETTLING.
 """
 
 from __future__ import annotations

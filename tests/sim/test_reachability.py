@@ -1,7 +1,7 @@
 """Tests dial-back checks for nodes that are behind a firewall, or advertise several addresses or none.
 
 In a *dial-back*, a node asks a peer to connect to its advertised address, to learn whether that address is reachable.
-All connections are simulated. In an *exchange*, two nodes average a part of their models.
+All connections are simulated.
 """
 
 from __future__ import annotations

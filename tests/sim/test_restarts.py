@@ -1,10 +1,7 @@
 """Tests restarts with and without a checkpoint: counters never decrease, and membership views converge again.
 
-A *swarm* is the group of nodes, or *members*, that train one model together. *Progress* is the completed fraction of
-the run, from 0 to 1, counted over all nodes. In an *exchange*, two nodes average a part of their models. A *newcomer*
-is a node that downloads the current model before it trains, and a *donor* is a peer that serves the download. The event
-"state_received" marks a finished download, "state_given_up" an abandoned download, and "far_behind" a restarted node's
-decision to download.
+The event "state_received" marks a finished download, "state_given_up" an abandoned download, and "far_behind" a
+restarted node's decision to download.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Tests the owner's rollback command, which returns a swarm to an earlier checkpoint.
 
-A *swarm* is the group of nodes, or *members*, that train one model together. The *owner* holds the key that signs
-commands. A node's *progress* is its estimate of the samples that all members have trained on.
+A node's *progress* is its estimate of the samples that all members have trained on.
 """
 
 from __future__ import annotations

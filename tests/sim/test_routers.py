@@ -1,9 +1,8 @@
 """Tests how nodes behind NAT routers connect to each other if only one node is publicly reachable.
 
 A common neighbour *introduces* two nodes by telling each the other's public address, so that they can try hole
-punching. That works if their routers keep source ports, and fails with random ports. A *newcomer* is a node that
-downloads the current model before it trains, and a *donor* is a peer that serves the download.
-analysis/bench/introductions.py measures larger swarms.
+punching. That works if their routers keep source ports, and fails with random ports. analysis/bench/introductions.py
+measures larger swarms.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Tests learning-rate scaling (`train.scaling = "members"`) and the time cost of exchanges in simulations.
 
 With this setting, the learning rate is multiplied by a `rate_scale` that grows with the number of nodes, and shrinks if
-their models are far apart. In an *exchange*, two nodes average a part of their models.
+their models are far apart.
 """
 
 from __future__ import annotations

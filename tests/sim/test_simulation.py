@@ -1,7 +1,7 @@
 """Tests the options and the output files of `gossip simulate`.
 
-A *workload* is what the simulated nodes compute: real training, a cheap quadratic loss, or nothing. In an *exchange*,
-two nodes average a part of their models. In a result, `survivors` lists the nodes that ended with a model.
+A *workload* is what the simulated nodes compute: real training, a cheap quadratic loss, or nothing. In a result,
+`survivors` lists the nodes that ended with a model.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Tests real training over links that need seconds to transfer the whole model.
 
-The *final averaging* follows the last training step, and gives all nodes the same model. A node emits the event
-"settling" when that phase starts. A "finding" event is a warning to the user, with an observation ("saw") and advice
-("try").
+A node emits the event "settling" when the final averaging starts. A "finding" event is a warning to the user, with an
+observation ("saw") and advice ("try").
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Members count only finished steps, so each member may be in the middle of one extra step when the budget is reached.
 Their information about each other is up to STALENESS_S old, so any count may also be off by the steps made in that
-time. The *final averaging* follows the last training step, and gives all nodes the same model.
+time.
 """
 
 from __future__ import annotations

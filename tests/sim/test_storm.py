@@ -1,8 +1,6 @@
 """Tests join storms, in which many nodes simultaneously join a run of four members over links of limited bandwidth.
 
-A *newcomer* is a node that downloads the current model before it trains, and a *donor* is a peer that serves the
-download. A *fragment* is the part of a model download that fits into one message. After every event, the simulator also
-checks that no donor serves more newcomers than its limit.
+After every event, the simulator also checks that no donor serves more newcomers than its limit.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Tests how run time is counted when processes are suspended or a member is left alone.
 
-A *swarm* is the group of nodes, or *members*, that train one model together. With `has_local_holdout`, each member has
-its own private data, and pauses if it has no peers. The *final averaging* follows the last training step, and gives all
-nodes the same model. A node emits the event "settling" when that phase starts.
+With `has_local_holdout`, each member has its own private data, and pauses if it has no peers. A node emits the event
+"settling" when the final averaging starts.
 """
 
 from __future__ import annotations

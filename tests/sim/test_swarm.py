@@ -1,11 +1,8 @@
 """Tests membership, joining and the end of a run, with real nodes on a simulated network and no training.
 
-A *swarm* is the group of nodes, or *members*, that train one model together. The *founder* is the node that started the
-run. In an *exchange*, two nodes average a part of their models. A *newcomer* is a node that downloads the current model
-before it trains, and a *donor* is a peer that serves the download. A *fragment* is the part of a model download that
-fits into one message. A node first *suspects* a silent peer, and declares it dead unless the peer *refutes* the
-suspicion (as in SWIM). A node's *view* is its list of members, and its *ledger* counts its traffic. `Phase.SETTLING`
-is the final averaging after the last step.
+A node first *suspects* a silent peer, and declares it dead unless the peer *refutes* the suspicion (as in SWIM). A
+node's *view* is its list of members, and its *ledger* counts its traffic. `Phase.SETTLING` is the final averaging after
+the last step.
 """
 
 from __future__ import annotations

@@ -1,10 +1,4 @@
-"""End-to-end training tests with the real node, trainer and codecs on a simulated network.
-
-In an *exchange*, two nodes average some *blocks* (runs of 256 parameters) of their models. One node sends its
-compressed values in an *offer*, and the peer returns the resulting update in an *answer*. A *newcomer* joins during the
-run, and downloads the model in *fragments*. The *final averaging* follows the last training step, and gives all nodes
-the same model.
-"""
+"""End-to-end training tests with the real node, trainer and codecs on a simulated network."""
 
 from __future__ import annotations
 

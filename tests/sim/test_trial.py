@@ -1,8 +1,6 @@
 """Runs randomised fault trials, and checks that they catch deliberately injected bugs.
 
-A *trial* (gossip/sim/trial.py) simulates a few nodes under random faults, and checks invariants throughout. In an
-*exchange*, two nodes average a part of their models. One node sends its compressed values in an *offer*, and the peer
-returns the resulting update in an *answer*. The *defence* is the set of checks that reject harmful updates from peers.
+A *trial* (gossip/sim/trial.py) simulates a few nodes under random faults, and checks invariants throughout.
 `Kind.STREAMED` selects the code path for very large models, in which nodes end a run by downloading each other's models
 to compute the *final mean*.
 """

@@ -1,7 +1,4 @@
-"""Tests for validating and normalising addresses.
-
-A meeting point is a publicly reachable host that connects nodes behind routers.
-"""
+"""Tests for validating and normalising addresses."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""Tests for the experiment settings model.backbone and model.backbone_sha256.
-
-A backbone is a frozen, pretrained network that turns photos into feature vectors. A recipe describes a data set: its
-source, shape and classes.
-"""
+"""Tests for the experiment settings model.backbone and model.backbone_sha256."""
 
 from __future__ import annotations
 

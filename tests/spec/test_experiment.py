@@ -1,7 +1,6 @@
 """Tests for experiment files: parsing, the canonical form that a swarm shares, and error messages.
 
-An experiment holds the settings of a training run. A swarm is the group of nodes that train one model together. The
-canonical form of an experiment is the JSON text of the settings that all nodes must share.
+The canonical form of an experiment is the JSON text of the settings that all nodes must share.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Tests for experiments that apply a backbone to an image data set, and for the commands that accept them.
 
-A backbone is a frozen, pretrained network that turns photos into feature vectors. `Network.calls` counts the images
-that the tests' tiny backbone has processed.
+`Network.calls` counts the images that the tests' tiny backbone has processed.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Tests of encoding a joining member's table with the columns of the first member's table.
 
-A swarm is the group of nodes, called members, that train one model together. Each member has its own table. The swarm's
-recipe describes the columns and ranges that all members use.
+Each member has its own table. The swarm's recipe describes the columns and ranges that all members use.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """Repeatedly kills and restarts one node of a swarm, and compares the result with that of an undisturbed swarm.
 
-A swarm is a group of processes (nodes) that train one model. Both swarms run at the same time. Steps are slowed to a
-fixed rate (`paced.py`), so that two cores suffice for six processes. The fixed rate also determines how many samples
-the run needs to last through all kills. In the report, "calm" means never killed. An incarnation is one process of the
-killed node, from a start to the next kill.
+The two swarms run at the same time. Steps are slowed to a fixed rate (`paced.py`), so that two cores suffice for six
+processes. The fixed rate also determines how many samples the run needs to last through all kills. In the report,
+"calm" means never killed. An incarnation is one process of the killed node, from a start to the next kill.
 """
 
 from __future__ import annotations

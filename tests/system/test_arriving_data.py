@@ -1,6 +1,6 @@
 """Tests nodes that download their data from other members or a web server while they train.
 
-A data set is stored in files called chunks. A node logs "chunks_dealt" when it is assigned its share of the chunks.
+A node logs "chunks_dealt" when it is assigned its share of the chunks.
 """
 
 from __future__ import annotations

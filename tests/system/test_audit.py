@@ -1,6 +1,6 @@
 """Tests that `gossip audit` distinguishes members that train from one that only claims to.
 
-An audit re-evaluates training work that a member presents. Its verdict is "sound", "unsound" or "unclear".
+An audit's verdict is "sound", "unsound" or "unclear".
 """
 
 from __future__ import annotations

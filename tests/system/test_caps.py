@@ -1,6 +1,5 @@
 """Tests an upload cap and a slow link, using the network interface's own byte counters.
 
-The traffic consists of exchanges, in which two nodes average part of their models with an offer and an answer.
 analysis/bench/link_use.py measures how much of the allowed bandwidth is used, and tests/sim/test_pace.py checks the
 same in simulation.
 """

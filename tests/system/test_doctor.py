@@ -1,7 +1,7 @@
 """Tests `gossip doctor` with real members, ports in use, and a low limit on open files.
 
-A ticket is the secret text with which a node joins a run. In the findings, "dial" is a TCP connection to a member,
-"hello" is the handshake that checks the ticket, and "dial back" is the member's connection to this machine.
+In the findings, "dial" is a TCP connection to a member, "hello" is the handshake that checks the ticket, and "dial
+back" is the member's connection to this machine.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Tests that an authorized member cannot stall a node by flooding it with messages or connections.
 
-A node logs "exchange_mixed" after an exchange, in which it averages part of its model with a peer.
+A node logs "exchange_mixed" after an exchange.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Tests that a joining node gets the model even if a peer that serves it dies or sends corrupt weights.
-
-The model is downloaded in parts (fragments) from several peers (donors).
-"""
+"""Tests that a joining node gets the model even if a peer that serves it dies or sends corrupt weights."""
 
 from __future__ import annotations
 

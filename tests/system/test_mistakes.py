@@ -1,8 +1,4 @@
-"""Tests that each user mistake results in a one-line error that says what to do.
-
-A ticket is the secret text with which a node joins a run. It lists the addresses and public keys of some members,
-called seeds.
-"""
+"""Tests that each user mistake results in a one-line error that says what to do."""
 
 from __future__ import annotations
 

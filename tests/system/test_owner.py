@@ -1,8 +1,7 @@
 """Tests the owner's commands on real nodes: pause, resume, set, stop, ban, rollback and status.
 
-The owner is whoever holds the key that signs these commands. By default, the first node creates that key. A ticket is
-the secret text with which a node joins a run. In a status report, "when" is "now" if a member answered, and "past" if
-the report comes from the run folder. In a command's reply, "missing" lists the members that did not confirm it.
+By default, the first node creates the owner's key. In a status report, "when" is "now" if a member answered, and "past"
+if the report comes from the run folder. In a command's reply, "missing" lists the members that did not confirm it.
 """
 
 from __future__ import annotations

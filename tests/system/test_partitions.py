@@ -1,6 +1,6 @@
 """Tests real nodes under network partitions, firewalls that block incoming connections, and process suspension.
 
-A node logs "exchange_mixed" after an exchange, in which it averages part of its model with a peer.
+A node logs "exchange_mixed" after an exchange.
 
 analysis/bench/failures.py measures how quickly nodes detect these failures, and tests/sim/test_swarm.py checks the same
 in simulation.

@@ -1,8 +1,6 @@
 """Tests that a killed node resumes from its run folder with the same identity, and tests its backups.
 
-A node's incarnation number counts its restarts. The founder is a run's first node. A ticket is the secret text with
-which a node joins a run. A node logs "exchange_mixed" after an exchange, in which it averages part of its model with a
-peer.
+A node's incarnation number counts its restarts. A node logs "exchange_mixed" after an exchange.
 """
 
 from __future__ import annotations

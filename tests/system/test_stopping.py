@@ -1,7 +1,6 @@
 """Tests that Ctrl-C, SIGTERM or a dead launcher stop a node promptly in every phase, and that it saves its work.
 
-The launcher is the `gossip train` process, which starts several nodes. A node logs "exchange_mixed" after an exchange,
-in which it averages part of its model with a peer.
+The launcher is the `gossip train` process, which starts several nodes. A node logs "exchange_mixed" after an exchange.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Tests that a local swarm of processes learns, and reports its result as text and JSON.
 
-A ticket is the secret text with which a node joins a run. "accuracy_alone_max" is the best accuracy of a baseline that
-trains on one node's data without any averaging.
+"accuracy_alone_max" is the best accuracy of a baseline that trains on one node's data without any averaging.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Tests for Vouching, which records each peer's work and asks peers for their names and contribution reports.
 
-An exchange is one model averaging with a peer. A contribution report (`Thanks`) lists peers in its field `helpers`,
-each as (key, name, exchanges, samples, seconds). `Vouch` is the instruction to send such a report.
+A contribution report (`Thanks`) lists peers in its field `helpers`, each as (key, name, exchanges, samples, seconds).
+`Vouch` is the instruction to send such a report.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Tests that contributors are credited from other members' reports, and that false claims earn nothing.
 
-Each member (a node of the run) signs a report on its peers' work. A report is weighted by the number of exchanges
-(model averagings) that our node, OWN, made with its author. The credit is the weighted median of the reports. A
-report's `helpers` are (key, name, exchanges, samples, seconds), and a record's `words` are (author, report) pairs.
+Each member signs a report on its peers' work. A report is weighted by the number of exchanges that our node, OWN, made
+with its author. The credit is the weighted median of the reports. A report's `helpers` are (key, name, exchanges,
+samples, seconds), and a record's `words` are (author, report) pairs.
 """
 
 from __future__ import annotations

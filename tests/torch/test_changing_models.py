@@ -1,9 +1,4 @@
-"""Tests training loops that unfreeze layers, use several optimizers, or have buffers. Skipped without PyTorch.
-
-A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. A
-newcomer is a joining member, which downloads the swarm's current model before it trains. A ticket is the secret string
-with which a process joins a swarm.
-"""
+"""Tests training loops that unfreeze layers, use several optimizers, or have buffers. Skipped without PyTorch."""
 
 from __future__ import annotations
 

@@ -2,10 +2,8 @@
 
 The tests run on the CPU, on fake CUDA and MPS devices (stand-ins), and on any real CUDA or MPS device.
 
-In an exchange, two members of the swarm average a part of their models. Smaller models are averaged through a CPU copy,
-the mirror, which is synced in ranges called buckets. A streamed model is too large to keep a CPU copy of, so peers'
-updates are written directly to its tensors. A block is 256 consecutive values of the flattened model. A sketch is a
-short summary of many values, made of a few random projections. "Squares" are Adam's second moments.
+Smaller models are averaged through a CPU copy, the mirror, which is synced in buckets. A sketch is a short summary of
+many values, made of a few random projections. "Squares" are Adam's second moments.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Runs the exchange tests of test_replica.py on a PyTorch `DeviceStore`, and adds tests specific to PyTorch.
 
-In an exchange, two members of the swarm average a part of their models. A `Replica` is one member's side of an
-exchange. Its `DeviceStore` reads and writes the parameters directly in the model's tensors, in blocks of 256 values.
-The `new_*` fixtures make the imported tests use such a store.
+A `Replica` is one member's side of an exchange. Its `DeviceStore` reads and writes the parameters directly in the
+model's tensors, in blocks of 256 values. The `new_*` fixtures make the imported tests use such a store.
 """
 
 from __future__ import annotations

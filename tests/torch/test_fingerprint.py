@@ -1,7 +1,6 @@
 """Tests that members with incompatible settings or frozen weights are refused or warned.
 
-A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. A
-fingerprint summarises a model's settings and frozen weights. The argument `same` of `join` adds user-defined values
+A fingerprint summarises a model's settings and frozen weights. The argument `same` of `join` adds user-defined values
 that must be equal on all members.
 """
 

@@ -1,9 +1,4 @@
-"""Members that train with Opacus send only noised updates, keep to their planned steps, and get the final model.
-
-A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. A
-newcomer is a joining member, which downloads the swarm's current model before it trains. A status is the small record
-of its state that each member publishes to its peers.
-"""
+"""Members that train with Opacus send only noised updates, keep to their planned steps, and get the final model."""
 
 from __future__ import annotations
 

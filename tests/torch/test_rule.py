@@ -1,8 +1,6 @@
 """Tests that a PyTorch loop uses the same update rule as gossip's built-in trainer, and accepts a custom rule.
 
-The update rule is the algorithm that decides which parameters are averaged, and how far they move. In an exchange, two
-members of the swarm average a part of their models. A block is 256 consecutive values of the flattened model. The tests
-are skipped without PyTorch.
+The tests are skipped without PyTorch.
 """
 
 from __future__ import annotations

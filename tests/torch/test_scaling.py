@@ -1,7 +1,7 @@
 """Tests `scaling="members"` in a user's own loop. Skipped where PyTorch is not installed.
 
 With this option, the learning rate is multiplied by `rate_scale`, which grows with the number of members that train
-together in the swarm. The founder, which starts the swarm, chooses the option for all members.
+together in the swarm. The founder chooses the option for all members.
 """
 
 from __future__ import annotations

@@ -1,9 +1,6 @@
 """Tests live members with medium (copied) and large (streamed) models: joining, means, resuming and limits.
 
-A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. A
-copied model is averaged through a CPU copy. A streamed model is too large to keep a CPU copy of, so peers' updates are
-written directly to its tensors. A newcomer is a joining member, which downloads the current model from other members,
-its donors. A member's node is its networking part, which runs on background threads beside the user's training loop.
+A copied model is averaged through a CPU copy.
 """
 
 from __future__ import annotations

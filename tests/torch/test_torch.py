@@ -1,9 +1,6 @@
 """Tests `gossip.torch`: joining, the flat vector, the sampler and checkpoints. Skipped without PyTorch.
 
-A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. The
-founder starts the swarm, and newcomers join with its ticket, a secret string. In an exchange, two members of the swarm
-average a part of their models. Exchanges change a flat CPU copy of the model, the mirror, which is synced with the
-tensors in ranges called buckets. A block is 256 consecutive values of the flattened model.
+Exchanges change a flat CPU copy of the model, the mirror, which is synced with the tensors in buckets.
 """
 
 from __future__ import annotations
@@ -161,7 +158,7 @@ def test_user_model_locates_running_means_and_variances() -> None:
 def test_stale_update_keeps_running_variance_positive(dtype: Any) -> None:
     """An update may at most halve a running variance.
 
-    Without this bound, a fifth of all syncs with non-IID data gave a negative variance, and so NaN outputs.
+    Without this bound, syncs with non-IID data would often give a negative variance, and so NaN outputs.
     """
     model = torch.nn.BatchNorm1d(2, dtype=dtype)
     mirror = Mirror(user_model(model, torch.optim.AdamW(model.parameters())).tensors, 512)

@@ -1,9 +1,6 @@
 """Tests that everything a loop trains is exchanged, and that no optimizer's weight copy undoes an exchange.
 
-In an exchange, two members of the swarm average a part of their models. Some optimizers keep a copy of the weights,
-such as master weights, and write it back to the model in each step. A newcomer is a joining member, which downloads the
-swarm's current model before it trains. A streamed model is too large to keep a CPU copy of, so peers' updates are
-written directly to its tensors.
+Some optimizers keep a copy of the weights, such as master weights, and write it back to the model in each step.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Tests that a member trains until the swarm's run ends, even with a small dataset or after a restart.
-
-A swarm is a group of processes, its members, that train one model together by averaging parameters with each other. The
-swarm's progress is the completed fraction of the run, counted over the steps of all members.
-"""
+"""Tests that a member trains until the swarm's run ends, even with a small dataset or after a restart."""
 
 from __future__ import annotations
 

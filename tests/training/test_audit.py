@@ -1,4 +1,4 @@
-"""Tests audits, which check that a member really made the training steps that it claims.
+"""Tests audits of training steps.
 
 The member sends its `Work`: its recent losses, its parameters and one gradient. A `Judge` recomputes some of them, and
 finds the work "sound", "unsound" or "unclear". tests/sim/test_lazy_members.py audits whole swarms.

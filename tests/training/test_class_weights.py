@@ -1,7 +1,6 @@
 """Tests class weighting on imbalanced data, from the automatically suggested settings to the reported result.
 
-A *member* is one of the nodes that train together. `is_own` marks a member's private data, as opposed to a data set
-that all members share.
+`is_own` marks a member's private data, as opposed to a data set that all members share.
 """
 
 from __future__ import annotations

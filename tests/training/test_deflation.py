@@ -1,8 +1,7 @@
 """Tests deflation against a float64 reference, with degenerate gradients, and in a trainer.
 
 Deflation is a preconditioner that shrinks each weight matrix's gradient along its few steepest *directions*. It
-processes large matrices in *bands* of rows. A *newcomer* is a node that downloads the current model before it trains,
-and a *donor* is a peer that serves the download.
+processes large matrices in *bands* of rows.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Tests the optimizers against float64 references, and their state in checkpoints, downloads and exchanges.
-
-In an *exchange*, two nodes average a part of their models. A *newcomer* is a node that downloads the current model
-before it trains, and a *donor* is a peer that serves the download.
-"""
+"""Tests the optimizers against float64 references, and their state in checkpoints, downloads and exchanges."""
 
 from __future__ import annotations
 

@@ -1,8 +1,5 @@
 """Tests that batch normalisation's running statistics are averaged between nodes, and included in model downloads.
 
-In an *exchange*, two nodes average a part of their models. A *newcomer* is a node that downloads the current model
-before it trains, and a *donor* is a peer that serves the download.
-
 test_optimizer.py checks that optimizers do not train the running statistics.
 """
 

@@ -1,8 +1,6 @@
 """Tests that the built-in trainer checks a downloaded model on held-out samples. No network is involved.
 
-A *newcomer* is a node that downloads the current model before it trains, and a *donor* is a peer that serves the
-download. A *fragment* is the part of a model download that fits into one message. If a fragment is *audited*, the
-newcomer keeps every donor's copy, to compare them.
+If a fragment is *audited*, the newcomer keeps every donor's copy, to compare them.
 """
 
 from __future__ import annotations

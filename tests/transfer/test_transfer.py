@@ -1,9 +1,7 @@
 """Tests model downloads, in both encodings (8 bits, or differences from the initial weights) and on both stores.
 
-A *newcomer* is a node that downloads the current model before it trains, and a *donor* is a peer that serves the
-download. A *fragment* is the part of a model download that fits into one message. If a fragment is *audited*, the
-newcomer keeps every donor's copy. It compares the donors by a quadratic loss. The two parameter stores are `ArrayStore`
-and, for large models, `DeviceStore`. A model in a `DeviceStore` is called *streamed*.
+If a fragment is *audited*, the newcomer keeps every donor's copy. It compares the donors by a quadratic loss. The two
+parameter stores are `ArrayStore` and, for large models, `DeviceStore`. A model in a `DeviceStore` is called *streamed*.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Tests the consoles that render events as a live table, as plain lines, or to a launcher's pipe.
 
-A swarm is the group of nodes (its members) that train one model. A launcher is a process that starts local nodes and
-reads their events. An accuracy of -1 in a status event means that the node has not been evaluated yet.
+A launcher is a process that starts local nodes and reads their events. An accuracy of -1 in a status event means that
+the node has not been evaluated yet.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Tests the table and summary lines of `gossip status` on narrow and wide terminals.
-
-A swarm is the group of nodes (its members) that train one model together. A meeting point is a public rendezvous server
-that connects nodes behind NAT.
-"""
+"""Tests the table and summary lines of `gossip status` on narrow and wide terminals."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""Builds directory entries for tests, signed with fixed keys.
-
-A directory is a public listing of training runs that anybody can join. It holds one entry per run, signed by the run's
-owner.
-"""
+"""Builds directory entries for tests, signed with fixed keys."""
 
 from __future__ import annotations
 

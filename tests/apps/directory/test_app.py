@@ -1,8 +1,4 @@
-"""Tests that the directory server conforms to openapi.json and escapes untrusted text.
-
-A directory is a public listing of training runs that anybody can join. It holds one entry per run, signed by the run's
-owner.
-"""
+"""Tests that the directory server conforms to openapi.json and escapes untrusted text."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
 """Tests the directory client: reading and sending entries, and its error messages.
 
-A directory is a public listing of training runs that anybody can join. It holds one entry per run, signed by the run's
-owner. `trainings` returns the runs that a directory lists.
+`trainings` returns the runs that a directory lists.
 """
 
 from __future__ import annotations

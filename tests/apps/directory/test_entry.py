@@ -1,8 +1,4 @@
-"""Tests that directory entries are accepted only as their owner signed them.
-
-A directory is a public listing of training runs that anybody can join. It holds one entry per run, signed by the run's
-owner.
-"""
+"""Tests that directory entries are accepted only as their owner signed them."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
 """Tests reading a folder of entries, exporting it as a static site, and following its changes.
 
-A directory is a public listing of training runs that anybody can join. It holds one entry per run, signed by the run's
-owner. `trainings` returns the runs that a directory lists.
+`trainings` returns the runs that a directory lists.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Fakes of a volunteer's machine for tests: /dev and /sys in a folder, and D-Bus with canned replies.
-
-A volunteer is a machine that runs `gossip volunteer` to donate spare compute to other people's training runs.
-"""
+"""Fakes of a volunteer's machine for tests: /dev and /sys in a folder, and D-Bus with canned replies."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""Tests the options and installation of `gossip volunteer`, without starting to train.
-
-A volunteer is a machine that runs `gossip volunteer` to donate spare compute to other people's training runs. A ticket
-is the secret invitation string that a node needs to join a run.
-"""
+"""Tests the options and installation of `gossip volunteer`, without starting to train."""
 
 from __future__ import annotations
 

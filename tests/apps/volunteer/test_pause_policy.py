@@ -1,7 +1,4 @@
-"""Tests when a volunteer pauses, and the reason that it gives.
-
-A volunteer is a machine that runs `gossip volunteer` to donate spare compute to other people's training runs.
-"""
+"""Tests when a volunteer pauses, and the reason that it gives."""
 
 from __future__ import annotations
 

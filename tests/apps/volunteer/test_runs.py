@@ -1,8 +1,4 @@
-"""Tests how a volunteer lists, chooses and remembers runs.
-
-A volunteer is a machine that runs `gossip volunteer` to donate spare compute to other people's training runs. A ticket
-is the secret invitation string that a node needs to join a run.
-"""
+"""Tests how a volunteer lists, chooses and remembers runs."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Tests a volunteer's status line and its JSON output.
-
-A volunteer is a machine that runs `gossip volunteer` to donate spare compute to other people's training runs.
-"""
+"""Tests a volunteer's status line and its JSON output."""
 
 from __future__ import annotations
 

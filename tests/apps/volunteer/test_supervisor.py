@@ -1,8 +1,4 @@
-"""Tests the main loop ("supervisor") of `gossip volunteer`, with a small script in place of the training node.
-
-A volunteer is a machine that runs `gossip volunteer` to donate spare compute to other people's training runs. A
-directory is a public listing of such runs.
-"""
+"""Tests the main loop ("supervisor") of `gossip volunteer`, with a small script in place of the training node."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Generates typical user inputs: pictures, tables, recipes, experiments and a hostfile.
-
-A recipe describes a data set: its source, shape and classes.
-"""
+"""Generates typical user inputs: pictures, tables, recipes, experiments and a hostfile."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""Runs the nodes and commands of an earlier gossip release as subprocesses.
-
-A ticket is the secret text with which a node joins a run. In an exchange, two nodes average part of their models: one
-sends an offer, and the other returns an answer.
-"""
+"""Runs the nodes and commands of an earlier gossip release as subprocesses."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Creates each release's test files: examples of the formats that it introduced, and folders of stopped nodes.
 
 Each `make_COMMIT` function runs in an empty folder, with the code of the release at that commit. The imports therefore
-use that release's module and class names. A swarm is a group of nodes (members) that train one model.
+use that release's module and class names.
 """
 
 from __future__ import annotations
