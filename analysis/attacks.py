@@ -1,8 +1,5 @@
 """Measures the accuracy that honest members reach while malicious members try to corrupt their models.
 
-A swarm is the group of nodes (its members) that train one model together. The defence is the set of checks that clip or
-reject harmful updates from peers.
-
 Simulates members that train MNIST as in bytes_to_accuracy.py, while some of the members attack (`gossip simulate
 --bad`). The result is the mean accuracy of the honest members' own models on all held-out samples. For backdoors there
 is also the fraction of samples with the backdoor's trigger that these models put into the wrong class.
@@ -132,6 +129,7 @@ def simulate_attack(scenario: Scenario, seed: int) -> dict[str, float]:
     Returns:
         accuracy_mean: The honest members' accuracy. It is 0, and the only metric, if the run failed.
         mb: The megabytes sent per node.
+        seconds: The virtual time that the run took.
         cpu_s: The CPU time of the simulation.
         one_sided_share: The fraction of exchanges in which the defence reverted only one side's update.
         defence_cpu_share: The time spent in the defence, relative to all other time.
@@ -171,6 +169,7 @@ def simulate_attack(scenario: Scenario, seed: int) -> dict[str, float]:
     metrics = {
         "accuracy_mean": result["accuracy_mean"] or 0.0,
         "mb": mean_bytes_sent(result) / 1e6,
+        "seconds": result["seconds"],
         "cpu_s": cpu_s,
         "one_sided_share": simulation.workload.one_sided / max(1, simulation.workload.exchanges),
         "defence_cpu_share": defence.seconds / (elapsed_s - defence.seconds),

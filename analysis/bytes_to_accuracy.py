@@ -37,6 +37,7 @@ import msgspec
 import gossip
 from gossip.errors import SpecError
 from gossip.observe import read_events
+from gossip.rule import Rule
 from harness.cli import ArgumentParser, Option, process_pool, report, run_script
 from harness.rivals import runner
 from harness.rivals.methods import find_method
@@ -141,16 +142,18 @@ def _task(model: str, split: str, nodes: int, seed: int) -> Task:
     return replace(load_task(build_experiment(setting, seed, RATES["sgd"][0])), step_s=STEP_S)
 
 
-def figures(seed: int, rate: float, **setting: Any) -> dict[str, float]:
+def figures(seed: int, rate: float, rule: Rule | None = None, **setting: Any) -> dict[str, float]:
     """Measure one run for analysis/run.py. `setting` holds the fields of `Setting`."""
-    result = simulate_method(Setting(**setting), seed, rate, evaluations=1)
+    result = simulate_method(Setting(**setting), seed, rate, evaluations=1, rule=rule)
     return {"accuracy": 100 * _mean_accuracy(result), "MB": result.bytes_per_node / 1e6, "seconds": result.seconds}
 
 
-def simulate_method(setting: Setting, seed: int, rate: float, evaluations: int = EVALUATIONS) -> RunResult:
-    """Run one method once, in this process."""
+def simulate_method(
+    setting: Setting, seed: int, rate: float, evaluations: int = EVALUATIONS, rule: Rule | None = None
+) -> RunResult:
+    """Run one method once, in this process. `rule` replaces gossip's default update rule."""
     if setting.method.startswith("gossip"):
-        return _simulate_gossip(setting, seed, rate)
+        return _simulate_gossip(setting, seed, rate, rule)
     if setting.model == "cifar":  # no node reaches TARGET, and an evaluation takes seconds
         evaluations = 1
     result = runner.run(
@@ -169,7 +172,7 @@ def simulate_method(setting: Setting, seed: int, rate: float, evaluations: int =
     return RunResult(setting, rate, result.accuracy, sent, _steps_to_target(scores, setting), result.seconds)
 
 
-def _simulate_gossip(setting: Setting, seed: int, rate: float) -> RunResult:
+def _simulate_gossip(setting: Setting, seed: int, rate: float, rule: Rule | None) -> RunResult:
     with tempfile.TemporaryDirectory() as folder:
         run = gossip.simulate(
             build_experiment(setting, seed, rate),
@@ -178,6 +181,7 @@ def _simulate_gossip(setting: Setting, seed: int, rate: float) -> RunResult:
             seed=seed,
             step_s=STEP_S,
             together=True,
+            rule=rule,
             folder=folder,
         )
         scores = [

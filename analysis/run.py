@@ -5,6 +5,7 @@
     python analysis/run.py --stale      list the tables and notebooks of an older version
     python analysis/run.py --confirm    give the current version to the stale cells that one seed reproduces exactly
     python analysis/run.py --repeat 3   run three random rows again, of NAME if given, and compare
+    python analysis/run.py quick        show in minutes what a change does; see quick --help
 
 A cell of gossip is stale if another version measured it. A rival's cell is stale only if the rival's revision in
 harness/tables/revisions.py has changed.
@@ -29,6 +30,7 @@ from notebooks.stored import stale_notebooks
 
 from harness.cli import Argument, ArgumentParser, Option, format_row, log_progress, process_pool, run_script
 from harness.plots import save_figure
+from harness.quick import command as quick
 from harness.tables import bandwidth_plot, curve_plot, documents, race_plot, rows
 from harness.tables.benchmark import Benchmark, Case, matches
 from harness.tables.catalog import BANDWIDTH, BENCHMARKS, BYTES, LANGUAGE_MODEL, RACE, RESNET
@@ -106,6 +108,9 @@ def repeat(benchmarks: Sequence[Benchmark], count: int, only: Sequence[str] = ()
 
 
 def main() -> None:
+    if sys.argv[1:2] == [quick.NAME]:
+        quick.main(sys.argv[2:])
+        return
     parser = ArgumentParser(
         __doc__,
         names=Argument([], ", ".join(BENCHMARKS), nargs="*", metavar="NAME"),
@@ -119,7 +124,7 @@ def main() -> None:
     )
     options = parser.parse_args()
     if unknown := [name for name in options.names if name not in BENCHMARKS]:
-        parser.error(f"{unknown[0]!r}: expected one of {', '.join(BENCHMARKS)}")
+        parser.error(f"{unknown[0]!r}: expected one of {', '.join(BENCHMARKS)}; or quick, as the first argument")
     if options.repeat is not None and options.repeat < 1:
         parser.error(f"--repeat {options.repeat}: expected a number from 1")
     if options.processes < 0:

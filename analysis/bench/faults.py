@@ -1,8 +1,5 @@
 """Measures how one misconfigured member affects the others, and what the defence costs when all are healthy.
 
-A swarm is the group of nodes (its members) that train one model together. The defence is the set of checks that clip or
-reject harmful updates from peers.
-
     python analysis/bench/faults.py [--fault none rate ...] [--optimizer sgd adamw] [--data mnist cifar10-jpg]
         [--split skewed lone ...] [--condition equal late ...] [--members 3] [--steps 300] [--seed 1 2]
         [--streamed] [--undefended] [--json]
@@ -45,7 +42,7 @@ from gossip.torch.scales import current_rate, optimizer_scales, watch_inputs
 from gossip.torch.swarm import hook_steps
 from harness.cli import ArgumentParser, Option, report, run_script
 from harness.grid import grid
-from harness.simulation import open_simulation
+from harness.simulation import mean_bytes_sent, open_simulation
 from harness.workloads import cached_dataset
 
 FAULTS = ("none", "absent", "rate", "low", "raw", "fixed", "reset")
@@ -121,9 +118,9 @@ class Member:
         self._scales = optimizer_scales(self._optimizer, has_trained=False)
         watch_inputs(self._model, self._scales.on_inputs)
 
-    def loop(self) -> UserLoop:
+    def loop(self, rule: Rule) -> UserLoop:
         hook = partial(hook_steps, self._model, self._optimizer, announces=False)
-        model = user_model(self._model, self._optimizer, rule=Rule())
+        model = user_model(self._model, self._optimizer, rule=rule)
         return UserLoop(model, hook, self._step, self._evaluate, self._encode_scales)
 
     def _encode_scales(self) -> bytes:
@@ -158,16 +155,20 @@ class Member:
 
 
 def figures(**fields: Any) -> dict[str, float]:
-    """Measure one run for analysis/run.py, with accuracies in percent. `fields` are passed to `Run`.
+    """Measure one run for the tables, which show no traffic. `fields` are passed to `Run`."""
+    return {name: value for name, value in measure(Run(**fields), Rule()).items() if name != "MB"}
+
+
+def measure(run: Run, rule: Rule) -> dict[str, float]:
+    """Simulate one run, and return its metrics, with accuracies in percent.
 
     "last_accuracy" is the odd member's accuracy, and "warned" counts the members that reported a training problem.
     """
     torch.set_num_threads(1)
-    run = Run(**fields)
     nodes = run.members - 1 if run.fault == "absent" else run.members
-    policy = PolicyConfig(trust=TrustConfig(enabled=not run.undefended))
+    policy = PolicyConfig(rule=rule, trust=TrustConfig(enabled=not run.undefended))
     with mock.patch.object(limits, "STREAMED_ABOVE", 0 if run.streamed else limits.STREAMED_ABOVE):
-        loops = UserLoops(lambda number: Member(run, number).loop(), policy)
+        loops = UserLoops(lambda number: Member(run, number).loop(rule), policy)
         slow_link = Conditions(
             upload_bytes_per_s=LINK_BITS_PER_PARAMETER_AND_STEP / 8 * loops.parameters / STEP_S + CONTROL_BYTES_PER_S
         )
@@ -194,6 +195,7 @@ def figures(**fields: Any) -> dict[str, float]:
         "accuracy": min(accuracy for number, accuracy in enumerate(accuracies) if number != run.odd_member),
         "last_accuracy": accuracies[min(run.odd_member, nodes - 1)],
         "warned": len(warned_nodes),
+        "MB": mean_bytes_sent(result) / 1e6,
         "seconds": result["virtual_s"],
     }
 

@@ -1,6 +1,6 @@
 """Defines the texts, models, training loop and single-process baselines of bench/fine_tune.py.
 
-A member is one of the machines that train together. Each member has a different text.
+Each member has a different text.
 """
 
 from __future__ import annotations

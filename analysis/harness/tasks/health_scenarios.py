@@ -1,7 +1,5 @@
 """End-to-end training scenarios for bench/health.py: non-IID swarms, late joins, restarts and users' own data.
 
-A swarm is the group of nodes (its members) that train one model together.
-
 Each scenario trains in the folder that it is given, and returns the folder of the run. Simulated scenarios take a few
 seconds on one core; the others start real processes.
 """

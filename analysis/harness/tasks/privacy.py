@@ -1,8 +1,5 @@
 """Measures how much accuracy differential privacy (--epsilon) costs, and how well it resists membership inference.
 
-A swarm is a group of nodes (members) that train one model together. A private member never trains on its real data. It
-computes noised statistics once (its release), and trains on synthetic samples made from them.
-
     pip install 'gossip-sgd[tables]'
     python analysis/run.py private-photos private-tables private-attacks
 

@@ -1,7 +1,5 @@
 """Finds the shortest simulated run that ends at a given accuracy, by trying runs of several lengths.
 
-A swarm is the group of nodes (its members) that train one model together.
-
 Every run is complete: its learning rate has decayed to 0, and the nodes have finished averaging. Its accuracy is
 measured with the average of the nodes' models on all held-out samples, averaged over the seeds. speedup.py is the
 command line.

@@ -1,7 +1,4 @@
-"""Defines the character-level language modelling task of the PyTorch benchmarks, and a member that trains on it.
-
-A member is one of the workers that train the model together.
-"""
+"""Defines the character-level language modelling task of the PyTorch benchmarks, and a member that trains on it."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Trains with gossip or a rival method on a budget of bits per parameter and step, for bench/bandwidth.py.
-
-A rival is a baseline method with which gossip is compared.
-"""
+"""Trains with gossip or a rival method on a budget of bits per parameter and step, for bench/bandwidth.py."""
 
 from __future__ import annotations
 

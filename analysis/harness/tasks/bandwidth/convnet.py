@@ -1,7 +1,4 @@
-"""Defines the bandwidth benchmark's image task: a small convnet on CIFAR-10, with the built-in trainer and SGD.
-
-A swarm is the group of nodes (its members) that train one model together.
-"""
+"""Defines the bandwidth benchmark's image task: a small convnet on CIFAR-10, with the built-in trainer and SGD."""
 
 from __future__ import annotations
 

@@ -1,7 +1,5 @@
 """Defines the bandwidth benchmark's text task: a character transformer of about 250,000 parameters, with AdamW.
 
-A swarm is the group of nodes (its members) that train one model together.
-
 There are four texts: Shakespeare, and the source, the manual and the C headers of the running Python installation.
 """
 

@@ -1,8 +1,4 @@
-"""Measures nodes that train while they download their data, for bench/data.py. Needs root for network namespaces.
-
-A chunk is one file of a prepared data set. A recipe describes a data set: its source, shape and classes. A swarm is the
-group of nodes (its members) that train one model together.
-"""
+"""Measures nodes that train while they download their data, for bench/data.py. Needs root for network namespaces."""
 
 import sys
 import time

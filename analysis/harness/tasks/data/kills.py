@@ -1,7 +1,4 @@
-"""Checks that preparing and downloading a data set survive being killed repeatedly, for bench/data.py.
-
-A chunk is one file of a prepared data set.
-"""
+"""Checks that preparing and downloading a data set survive being killed repeatedly, for bench/data.py."""
 
 import contextlib
 import hashlib

@@ -1,7 +1,4 @@
-"""Measures training on more data than fits into memory, for bench/data.py. Needs root for a control group.
-
-A chunk is one file of a prepared data set.
-"""
+"""Measures training on more data than fits into memory, for bench/data.py. Needs root for a control group."""
 
 import hashlib
 import math

@@ -1,7 +1,4 @@
-"""Runs the non-IID task with gossip's built-in trainer: SGD with momentum, on a simulated LAN with steps of 20 ms.
-
-A swarm is the group of nodes (its members) that train one model together.
-"""
+"""Runs the non-IID task with gossip's built-in trainer: SGD with momentum, on a simulated LAN with steps of 20 ms."""
 
 from __future__ import annotations
 

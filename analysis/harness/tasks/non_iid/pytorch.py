@@ -1,7 +1,4 @@
-"""Runs the non-IID task with PyTorch: AdamW at a constant learning rate, in live processes or in the simulator.
-
-A swarm is the group of nodes (its members) that train one model together.
-"""
+"""Runs the non-IID task with PyTorch: AdamW at a constant learning rate, in live processes or in the simulator."""
 
 from __future__ import annotations
 

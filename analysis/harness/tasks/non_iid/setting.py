@@ -1,7 +1,4 @@
-"""Defines the settings of the non-IID benchmark: how samples are split among members, and the convnet's size.
-
-A member is one of the nodes that train the model together.
-"""
+"""Defines the settings of the non-IID benchmark: how samples are split among members, and the convnet's size."""
 
 from __future__ import annotations
 
