@@ -48,12 +48,13 @@ install: $(RUNTIME)
 
 install-tests: $(ANALYSIS) $(TORCH)
 
-# Changed kernels and tests are compiled here once, beside mypy; each worker of pytest would compile them for itself.
+# Changed kernels are compiled here once; each worker of pytest would compile them for itself. mypy runs beside the tests,
+# and reports after them.
 test: $(DEV)
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	@{ $(BIN)/gossip warmup; $(PYTEST) $(FAST) --collect-only; } >/dev/null & $(BIN)/mypy; types=$$?; wait; exit $$types
-	$(PYTEST) $(FAST)
+	@$(BIN)/mypy >.venv/mypy.log 2>&1 & mypy=$$!; $(BIN)/gossip warmup >/dev/null; $(PYTEST) $(FAST); tests=$$?; \
+		wait $$mypy; types=$$?; sed 's/^/mypy: /' .venv/mypy.log; exit $$((tests | types))
 
 check: install-tests docs
 	$(PYTEST) $(SLOW) -m "(slow or root) and not soak"
@@ -97,11 +98,13 @@ $(RUNTIME): $(SOURCES) | $(BIN)/pip
 		$(PIP) --editable .; failed=$$?; kill $$compiling 2>/dev/null; exit $$failed
 	@touch $@
 
-# The kernels are compiled while pip installs the tools. If that fails, the tests of the kernels say why.
+# The kernels are compiled while pip installs the tools, and collecting the tests compiles the modules that they import.
+# If either fails, the tests say why.
 $(DEV): $(SOURCES) | $(BIN)/pip
 	@echo "installing with the tools for tests into .venv (about 525 MB, once) ..."
 	@$(PIP) --requirement requirements.txt
-	@$(BIN)/python -m gossip warmup >/dev/null 2>&1 & $(PIP) --editable '.[dev,board]'; failed=$$?; wait; exit $$failed
+	@$(BIN)/python -m gossip warmup >/dev/null 2>&1 & $(PIP) --editable '.[dev,board]'; failed=$$?; \
+		$(PYTEST) $(FAST) --collect-only >/dev/null 2>&1; wait; exit $$failed
 	@touch $@ $(RUNTIME)
 
 # PyTorch's build for CPUs, with the trainers that gossip has hooks for: 1 GB, where the usual build takes 5. PyPI has
