@@ -44,6 +44,7 @@ def test_train_returns_plain_records(tmp_path: Path) -> None:
     assert gossip.open_run(run.folder).nodes == run.nodes
 
 
+@pytest.mark.slow
 def test_progress_goes_to_the_caller_and_nothing_is_printed(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     """The API must not print into a notebook or replace the caller's SIGINT handler."""
     reports: list[gossip.Progress] = []

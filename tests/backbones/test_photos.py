@@ -183,6 +183,7 @@ def test_held_out_split_is_independent_of_file_names(folder: Path, tmp_path: Pat
     assert {row.tobytes() for row in first_dataset.test_images} == {row.tobytes() for row in second_dataset.test_images}
 
 
+@pytest.mark.slow
 def test_lists_of_paths_images_and_arrays_give_same_dataset(folder: Path) -> None:
     paths = sorted(folder.glob("*/*.jpg"))
     labels = [path.parent.name for path in paths]

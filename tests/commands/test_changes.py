@@ -237,6 +237,7 @@ def test_change_cases_cover_every_option(command: str, functions: tuple[Callable
     assert arguments - api_only <= {option.name for option in options}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGES, ids=lambda change: f"{change.first} + {change.added}")
 def test_changed_option_is_applied_or_refused_with_advice(change: Change) -> None:
     if ".toml" in change.first:
@@ -260,6 +261,7 @@ def test_data_argument_conflicts_with_data_dir_option(command: str) -> None:
         start(f"{command} garden --data-dir yard")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restart", ["node garden", "node --run-dir runs/garden", "node runs/garden/spec.toml --fresh"])
 def test_private_member_stays_private(restart: str) -> None:
     """A node that was started with differential privacy keeps it after a restart without --epsilon."""

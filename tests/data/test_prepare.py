@@ -68,6 +68,7 @@ def test_prepare_is_deterministic_and_keeps_all_samples(pictures: Path, tmp_path
     assert len(set(first.tolist())) > 1, "the samples must be shuffled"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop_at", [1, 5, 12])
 def test_prepare_resumes_after_interruption(pictures: Path, tmp_path: Path, stop_at: int) -> None:
     """Finished chunks are decoded again only if they have been damaged."""

@@ -21,6 +21,7 @@ def test_each_epoch_draws_every_sample_once(shard_size: int, batch: int, seed: i
         )
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(st.integers(1, 40), st.integers(1, 50), st.integers(0, 20))
 def test_restored_sampler_continues_with_the_next_sample(shard_size: int, batch: int, steps: int) -> None:

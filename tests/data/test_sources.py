@@ -402,6 +402,7 @@ def test_guessed_label_column_is_reported(tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.slow
 def test_thousands_of_classes_are_accepted_but_prices_are_refused(tmp_path: Path) -> None:
     """A table may have as many classes as a picture folder, but prices are a regression target."""
     rows = [(f"{n % 97}.5", f"sort {n % 3000}", str(n % 3000), str(n % 3000 * 100)) for n in range(9000)]

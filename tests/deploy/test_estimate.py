@@ -14,6 +14,7 @@ from gossip.spec import load
 FOLDER = Path(__file__).parents[2] / "deploy" / "experiments"
 
 
+@pytest.mark.slow
 def test_printed_formulas_match_the_estimate() -> None:
     result = plan(load(FOLDER / "two-machines.toml"), nodes=2, seconds=0.3)
     traffic = result["traffic"]

@@ -28,6 +28,7 @@ def test_wheel_installs_with_pip_and_is_complete(tmp_path: Path) -> None:
     assert (tmp_path / "there" / "bin" / "gossip").is_file()
 
 
+@pytest.mark.slow
 def test_same_sources_have_the_same_fingerprint(tmp_path: Path) -> None:
     """An unstable fingerprint would make `gossip deploy up` report that unchanged hosts run an older version."""
     first = make_wheel(tmp_path / "first")

@@ -95,6 +95,7 @@ def test_encode_writes_low_bits_and_checksum(seed: int, bits: int) -> None:
     assert np.array_equal(checks, expected)
 
 
+@pytest.mark.slow
 def test_answer_skips_a_block_with_range_code_zero() -> None:
     """A range code of 0 means that the sender has no valid values for the block.
 

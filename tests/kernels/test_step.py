@@ -84,6 +84,7 @@ def assert_same_gradient(
         assert error <= tolerance, f"{name}: relative error {error:.1e}; {context}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("architecture", ARCHITECTURES)
 def test_reference_matches_finite_differences(architecture: str) -> None:
     """In float64, a central difference is accurate to about 1e-8."""

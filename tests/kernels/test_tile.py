@@ -44,6 +44,7 @@ def products(left: np.ndarray, left_indices: np.ndarray, right: np.ndarray, righ
     return np.einsum("rns,vnsl->rvl", left[left_indices].astype(np.float64), right[right_indices].astype(np.float64))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("rows", "vectors"), SIZES)
 def test_multiply_matches_reference(rows: int, vectors: int) -> None:
     """Covers single and repeated loops, dense and padded strides, and all nine start and finish combinations."""

@@ -41,6 +41,7 @@ def member_momentum(member: Member) -> np.ndarray:
     return member.replica.store.momentum
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_momentum_moves_to_the_midpoint_on_average(seed: int) -> None:
     """Quantisation is unbiased: over many pairs with the same momenta, each side's mean result is the midpoint."""
@@ -147,6 +148,7 @@ def test_the_same_seeds_send_the_same_bytes() -> None:
     assert len(set(keys)) == 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_forged_momentum_never_raises_a_blocks_peak(seed: int) -> None:
     """Whatever a peer sends in an offer or an answer, momentum stays within the peak from our own gradients."""

@@ -94,6 +94,7 @@ def is_fully_frozen(layer: str, frozen: tuple[str, ...]) -> bool:
     return all(name in frozen for name in model_with_frozen().layout if name.startswith(layer))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("patterns", [["batchnorm"], ["*.mean", "*.variance"], ["batchnorm", "4.*"]], ids=str)
 def test_frozen_batchnorm_trains_with_running_statistics(patterns: list[str]) -> None:
     """The loss and the gradients must match a float64 reference in evaluation mode."""

@@ -139,6 +139,7 @@ def test_release_is_not_reused_after_the_schema_drops_a_column() -> None:
         begin_with(Own(data=path, budget=BUDGET, read_options=edited_options))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("questions", "rows"), [(9, 301), (9, 100), (8, 300)])
 def test_later_export_of_a_survey_counts_against_budget(questions: int, rows: int) -> None:
     answers = np.random.default_rng(1).choice(["yes", "no"], (9, 301))

@@ -121,6 +121,7 @@ def test_class_or_column_name_from_single_row_is_refused() -> None:
     assert not [*ledger.releases()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cell", ["", "7", "2026-03-01", "yes"])
 def test_column_with_single_value_is_not_published(cell: str) -> None:
     header, first, *rest = write_patients("t.csv").read_text().splitlines()
@@ -147,6 +148,7 @@ def test_release_is_refused_if_ledger_is_damaged_or_unwritable(monkeypatch: pyte
         epsilon_after_release(Path("p"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "count", "epsilon", "warnings"),
     [("photos", 30, 8, 0), ("photos", 5, 0.001, 1), ("table", 1200, 8, 0), ("table", 24, 0.01, 1), ("table", 60, 8, 1)],

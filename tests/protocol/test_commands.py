@@ -90,6 +90,7 @@ random_commands = st.builds(
 ).map(lambda c: command(c.sequence, c.name, "0.5") if c.name == "set lr" else c)
 
 
+@pytest.mark.slow
 @given(st.lists(random_commands, max_size=5))
 def test_registers_do_not_depend_on_arrival_order(issued_commands: list[Command]) -> None:
     """Commands reach different nodes in different orders."""

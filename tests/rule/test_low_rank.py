@@ -132,6 +132,7 @@ def test_members_with_different_optimizers_do_not_average_optimizer_state(optimi
     assert np.array_equal(moments, before) and norm(i.x - j.x) < 0.7 * distance
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", ["sgd", "adamw"])
 @pytest.mark.parametrize("is_answer", [False, True])
 def test_damaged_projections_are_refused_or_harmless(optimizer: str, is_answer: bool) -> None:

@@ -262,6 +262,7 @@ def exact_state(trainer: Trainer) -> dict[str, Any]:
     return {**{name: array.tobytes() for name, array in state.arrays.items()}, "counters": counters}
 
 
+@pytest.mark.slow
 def test_resumed_trainer_matches_an_uninterrupted_one(checkpoints: Checkpoints) -> None:
     """This covers parameters, momentum, batches across epochs, warm-up after joining, and averaging with a peer."""
     trainer, peer = make_trainer(), make_trainer(order_seed=4)

@@ -170,7 +170,8 @@ def test_last_copy_of_a_chunk_is_never_deleted() -> None:
     assert (held[0] | held[1]).bit_count() == CHUNK_COUNT
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2))])
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
 def test_downloads_complete_on_a_lossy_network(seed: int) -> None:
     scenario = ChunkSwarm(are_divided=False, seed=seed)
     for number in range(5):

@@ -113,7 +113,7 @@ def summarise_verdicts(verdicts: list[Verdict]) -> str:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.soak  # CI has a live audit in tests/system, and single kinds of cheating in tests/training
 def test_lazy_members_are_detected_within_20_audits() -> None:
     """This includes a member that works right after each audit. Honest members of three speeds are not accused."""
     swarm = AuditedSwarm()
@@ -161,7 +161,7 @@ HONEST_SETTINGS = {
     "batch normalisation": {"layers": ["conv 8 3x3", "batchnorm", "relu", "maxpool 2", "dense classes"]},
     "three bits": {"exchange": 'method = "3-bit"'},
 }
-IN_CI = ("non-IID data", "close to diverging")  # the other settings run only in soak tests
+IN_CI = ("non-IID data",)  # the other settings run only in soak tests
 
 
 @pytest.mark.parametrize(

@@ -108,12 +108,14 @@ def measure_links(rates: list[float], delay_s: float, step_s: float, seconds: in
     return LinkStatistics(utilisation, queues, suspected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("count", "delay_s", "step_s"),
     [
         (2, 0.02, 0.0005),
-        *(pytest.param(*setting, 0.0005, marks=pytest.mark.slow) for setting in ((2, 0.001), (4, 0.08))),
-        pytest.param(4, 0.01, 0.02, marks=pytest.mark.slow),
+        (2, 0.001, 0.0005),
+        (4, 0.08, 0.0005),
+        (4, 0.01, 0.02),
         pytest.param(8, 0.01, 0.0005, marks=pytest.mark.soak),
     ],
 )
@@ -144,12 +146,13 @@ def test_traffic_of_large_model_ramps_up_on_a_fast_link() -> None:
         assert sent[-1] - sent[0] > 19 * 500_000, name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("slow_count", "fast_count", "fast_rate"),
     [
         (1, 1, math.inf),
-        pytest.param(1, 3, 10 * CAP, marks=pytest.mark.slow),
-        pytest.param(2, 2, math.inf, marks=pytest.mark.slow),
+        (1, 3, 10 * CAP),
+        (2, 2, math.inf),
     ],
 )
 def test_fast_peers_do_not_overload_a_slow_link(slow_count: int, fast_count: int, fast_rate: float) -> None:

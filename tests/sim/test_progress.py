@@ -52,11 +52,12 @@ def start_swarm(count: int, seed: int, settings: SwarmSettings, spread: float = 
 # -- Progress estimates ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("count", "seed"),
     [
         (4, 1),
-        pytest.param(10, 2, marks=pytest.mark.slow),
+        (10, 2),
         pytest.param(16, 1, marks=pytest.mark.soak),
         pytest.param(64, 1, marks=pytest.mark.soak),
     ],

@@ -39,9 +39,8 @@ def verdicts(node: SimNode) -> list[tuple[str, str, str]]:
     return [(e["address"], e["code"], e["advertised"]) for e in node.events_named("reachability")]
 
 
-@pytest.mark.parametrize(
-    "address", [pytest.param("", marks=pytest.mark.slow), "odd:7700"], ids=["no address", "blocked address"]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("address", ["", "odd:7700"], ids=["no address", "blocked address"])
 def test_unreachable_node_exchanges_as_often_as_others(address: str) -> None:
     """Peers cannot dial this node, so they use the links that the node has opened to them."""
     swarm, subject = swarm_with_subject(address, "odd:7700", every_steps=8)
@@ -149,6 +148,7 @@ def test_dial_back_refuses_foreign_addresses_and_is_rate_limited() -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "local_address", ["127.0.0.1:22", "169.254.169.254:80", "[::1]:22", "[::ffff:127.0.0.1]:22", "localhost:1"]
 )

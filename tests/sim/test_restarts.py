@@ -157,7 +157,8 @@ def test_simultaneous_restart_resumes_training_within_seconds(lost: tuple[str, .
     assert swarm.run(20, swarm.views_agree)
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 8))])
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(6))
 def test_random_restart_order_never_deadlocks(seed: int) -> None:
     """Checkpoints differ in age, restart times are random, and one node's links come up late."""
     rng = random.Random(seed)

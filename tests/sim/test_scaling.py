@@ -86,6 +86,7 @@ def test_exchanges_slow_down_steps(spec: Path) -> None:
     assert 0.021 < step_s(2) < 0.023
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("nodes", "extra_toml", "expected_mentions"),
     [(4, "", 1), (2, "", 0), (4, 'scaling = "members"', 0)],

@@ -144,9 +144,8 @@ def restart(run: StepCountRun) -> None:
     run.swarm.restart("n1", timing=before.machine.timing, make_workers=run.workers)
 
 
-@pytest.mark.parametrize(
-    "step_s", [4.0, pytest.param(0.01, marks=pytest.mark.slow), pytest.param(60.0, marks=pytest.mark.soak)]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("step_s", [4.0, 0.01, pytest.param(60.0, marks=pytest.mark.soak)])
 @pytest.mark.parametrize("event", [pause, join, crash, restart])
 def test_step_count_survives_pause_join_crash_and_restart(event: Callable[[StepCountRun], None], step_s: float) -> None:
     """The event occurs in the middle of the run, while steps are in progress."""
@@ -196,9 +195,8 @@ class FinalAveragingCounter(IdleWorkers):
         return super()._dummy_result(effect)
 
 
-@pytest.mark.parametrize(
-    "steps_s", [(20.0, 20.0), *(pytest.param(case, marks=pytest.mark.slow) for case in ((6.0, 50.0), (60.0,) * 4))]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("steps_s", [(20.0, 20.0), (6.0, 50.0), (60.0,) * 4])
 def test_final_averaging_waits_for_steps_in_progress(steps_s: tuple[float, ...]) -> None:
     """Otherwise members would leave with different models before slow peers could answer."""
     swarm = SimSwarm(1, SwarmSettings(samples_total=round(400 * sum(1 / step_s for step_s in steps_s)), batch=1))

@@ -135,7 +135,7 @@ def print_summary(title: str, storm: JoinStorm, waits: list[float]) -> None:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.soak  # CI has the smaller storms below
 def test_hundred_newcomers_join_quickly_without_false_deaths() -> None:
     """A single donor would need 107 s to send all 134 MB.
 

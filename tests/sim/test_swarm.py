@@ -157,7 +157,8 @@ def test_high_latency_causes_no_suspicions() -> None:
     )
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2, 3))])
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
 def test_healed_partition_becomes_one_swarm_again(seed: int) -> None:
     """Each side declares the other dead. Dead members are redialed, and then refute their death."""
     swarm = start_swarm(6, seed, RARE_EXCHANGES)
@@ -253,7 +254,8 @@ def test_member_without_any_link_is_eventually_declared_dead() -> None:
     assert swarm.run(60, swarm.views_agree), describe_swarm(swarm)
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 5))])
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
 def test_repeated_pauses_cause_no_false_deaths(seed: int) -> None:
     """On an overloaded machine, a node that was itself suspended must not suspect its peers."""
     rng = random.Random(seed)

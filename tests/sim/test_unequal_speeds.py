@@ -34,7 +34,7 @@ def baseline_accuracy(seed: int) -> float:
     return train(seed, EQUAL, 32)[0]
 
 
-@pytest.mark.parametrize("batch", [32, "auto"])
+@pytest.mark.parametrize("batch", [pytest.param(32, marks=pytest.mark.soak), "auto"])
 def test_tenfold_speed_difference_costs_under_one_point_of_accuracy(batch: int | Literal["auto"]) -> None:
     """Each node trains on samples in proportion to its speed, and every sample counts equally."""
     equal = []

@@ -190,6 +190,7 @@ def test_node_that_never_trained_claims_no_accuracy() -> None:
     assert out.getvalue().splitlines()[-1] == "accuracy 9.75% on 2,000 held-out samples"
 
 
+@pytest.mark.slow
 def test_node_console_handles_every_event_of_a_simulated_swarm() -> None:
     """The run has a crash, a clean exit and late joiners. A formatting error would crash a real node."""
     swarm = SimSwarm(4, SwarmSettings(samples_total=200_000))

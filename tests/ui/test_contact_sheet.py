@@ -27,6 +27,7 @@ def test_sampling_reads_only_the_parts_it_needs() -> None:
     assert images[labels == 1].ravel().tolist() == [0, 1]
 
 
+@pytest.mark.slow
 def test_captions_fit_below_their_pictures() -> None:
     """Long paths are truncated from the left, and an empty list still gives a valid sheet."""
     black = np.zeros((8, 4, 6, 3), np.uint8)

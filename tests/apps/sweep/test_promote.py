@@ -145,6 +145,7 @@ def test_init_path_is_made_relative_to_the_output(tmp_path: Path) -> None:
 values = st.integers(-9, 9) | st.text(max_size=9) | st.lists(st.text(max_size=5), max_size=3) | st.booleans()
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.sampled_from(["a", "b.x", "b.y", "c.z"]), values), values, st.text("# \t'\"", max_size=6))
 def test_edited_toml_parses_to_the_expected_values(changes: dict[str, Any], old: Any, comment: str) -> None:
     """Editing must set exactly the requested keys, for arbitrary values and comments."""
