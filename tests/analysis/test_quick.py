@@ -21,7 +21,7 @@ def toy_run(seed: int, rule: Rule) -> dict[str, float]:
 
 
 def without_data(seed: int, rule: Rule) -> dict[str, float]:
-    raise DataError("no such files")
+    raise DataError("no such files; pass --data-dir")
 
 
 @pytest.fixture
@@ -115,7 +115,7 @@ def test_task_without_its_data_does_not_stop_the_others(
     toy_tasks: dict[str, Task], capsys: pytest.CaptureFixture[str]
 ) -> None:
     toy_tasks["toy-a"] = Task(without_data, (1, 2))
-    with pytest.raises(SystemExit, match="toy-a did not finish: no such files"):
+    with pytest.raises(SystemExit, match="toy-a did not finish: no such files; set GOSSIP_DATA"):
         command.main([])
     assert "toy-b" in capsys.readouterr().out
 

@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from concurrent.futures import as_completed
 
 import gossip
-from gossip.errors import GossipError, SpecError
+from gossip.errors import DataError, GossipError, SpecError
 from gossip.rule import Rule
 from gossip.util.overrides import parse_overrides, with_overrides
 from harness.cli import ArgumentParser, Option, format_row, log_progress, process_pool
@@ -28,6 +28,7 @@ from harness.tables import rows
 from harness.tables.rows import Row
 
 NAME = "quick"  # of the command, and of the file of its recorded rows
+DATA_ADVICE = "set GOSSIP_DATA to the folder with the data, which analysis/README.md says how to get"
 
 
 def select_tasks(only: Sequence[str]) -> list[str]:
@@ -62,16 +63,19 @@ def measure(tasks: dict[str, Task], rule: Rule, processes: int) -> tuple[list[Ro
         futures = {workers.submit(_run, tasks[name], seed, rule): (name, seed) for name, seed in runs}
         for done, future in enumerate(as_completed(futures), 1):
             name, seed = futures[future]
+            if name in errors:  # its other seeds fail alike
+                continue
             try:
                 figures_by_run[name, seed] = future.result()
                 outcome = format_row(figures_by_run[name, seed])
-            except GossipError as error:  # such as missing data, or a run in which all models diverged
+            except DataError as error:  # its advice may name options that this command lacks
+                outcome = errors[name] = f"{str(error).rsplit(';', 1)[0]}; {DATA_ADVICE}"
+            except GossipError as error:  # such as a run in which all models diverged
                 outcome = errors[name] = str(error)
             except ModuleNotFoundError as error:
                 outcome = errors[name] = f"needs the package {error.name}; run make install-tests"
-            log_progress(
-                f"{done} of {len(runs)}, {time.monotonic() - started_at:.0f} s: {name}, seed {seed}: {outcome}"
-            )
+            elapsed_s = time.monotonic() - started_at
+            log_progress(f"{done} of {len(runs)}, {elapsed_s:.0f} s: {name}, seed {seed}: {outcome}")
     finally:
         workers.shutdown(cancel_futures=True)
     return [_row(name, seed, figures_by_run[name, seed]) for name, seed in runs if name not in errors], errors
