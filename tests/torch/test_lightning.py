@@ -7,6 +7,8 @@ of all members together.
 from __future__ import annotations
 
 import math
+import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -20,7 +22,7 @@ from gossip.rule import Rule  # noqa: E402
 from gossip.torch import join, lightning_hooks  # noqa: E402
 from gossip.torch.hooks import lightning_callback  # noqa: E402
 from tests.torch.fork_server import ForkServer  # noqa: E402
-from tests.torch.lockstep import ROUND, count_steps, keep_pace  # noqa: E402
+from tests.torch.lockstep import count_steps  # noqa: E402
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.usefixtures("patient")]
 X = torch.rand(128, 4, generator=torch.Generator().manual_seed(1))
@@ -147,22 +149,30 @@ def test_reloaded_loaders_are_sharded(tmp_path: Path, monkeypatch: pytest.Monkey
     assert len(module.seen[0]) < 100 and module.seen[0] == module.seen[1] == module.seen[2]
 
 
+@pytest.mark.parametrize("patient", [None], ids=["shipped timeouts"])
 def test_a_backbone_is_unfrozen_at_the_swarms_epoch(tmp_path: Path) -> None:
     """Unfreezing at epoch 25 must follow the swarm's progress, and must reach the peer, which unfreezes nothing.
 
-    The peer makes three quarters of the steps, so the trainer's own steps would never add up to 25 epochs.
+    The peer makes most of the steps, so the trainer's own steps would never add up to 25 epochs. Unfreezing
+    reconnects the members, and one may download the model again, so neither may wait for the other's steps for long.
     """
     other, module = Module(), Module()
     other.backbone.requires_grad_(False)
     optimizer = other.configure_optimizers()
-    swarm = join(other, optimizer, steps=384, listen=LISTEN, folder=tmp_path / "a")
+    swarm = join(other, optimizer, steps=800, listen=LISTEN, folder=tmp_path / "a")
     callback = lightning_callback(swarm.ticket, listen=LISTEN, folder=tmp_path / "b")
-    module.on_train_batch_start = lambda *_: keep_pace(callback.swarm, lambda steps: 3 * steps)
+    step_permits = threading.Semaphore(0)
+
+    def on_train_batch_start(*_: Any) -> None:
+        step_permits.release(3)
+        time.sleep(0.01)
+
+    module.on_train_batch_start = on_train_batch_start
 
     def train() -> None:
         with swarm:
             while not swarm.is_over:
-                keep_pace(swarm, lambda steps: steps // (3 * ROUND) * ROUND)
+                step_permits.acquire(timeout=0.3)
                 other.loss(X).backward()
                 optimizer.step()
                 optimizer.zero_grad()
