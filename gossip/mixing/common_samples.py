@@ -13,9 +13,10 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from gossip.models.interface import FlatModel, running_statistic_slices
+from gossip.models.interface import FlatModel, HasBatchLoss, running_statistic_slices
 
 SAMPLES_MAX = 256
+FORWARD_SHARE = 1 / 3  # the forward pass's share of the time for a gradient
 SHARED_SAMPLES_MIN = 128  # minimum number of shared samples for judging peers
 # The minimum number of peers that must share samples. A single peer would supply half of the common samples, and could
 # choose them so that its harmful updates pass.
@@ -30,7 +31,10 @@ class CommonSamples:
     def __init__(self, model: FlatModel, samples: Samples) -> None:
         """Store the samples. There must be at least one, and they must not be sorted by class."""
         self.batches = 0
+        self.work = 0.0  # samples whose gradient was computed; a loss alone counts FORWARD_SHARE
         self._model = model
+        self._has_statistics = bool(running_statistic_slices(model))
+        self._batch_loss = model.batch_loss if isinstance(model, HasBatchLoss) else model.loss_and_grad
         self._images, self._labels = samples
 
     def next_batch(self, x: NDArray[np.float32], batch: int, gradient: NDArray[np.float32]) -> float:
@@ -38,22 +42,22 @@ class CommonSamples:
         size = min(batch, len(self._labels))
         first = self.batches * size % (len(self._labels) - size + 1)
         self.batches += 1
-        return self._loss_and_grad(slice(first, first + size), x, gradient)
+        self.work += size
+        part = slice(first, first + size)
+        return self._model.loss_and_grad(x, self._images[part], self._labels[part], gradient)
 
     def loss(self, x: NDArray[np.float32], batch: int, samples: int) -> float:
         """Return the loss on the first `samples` samples. `batch` is the batch size of a training step."""
-        if not running_statistic_slices(self._model):
+        self.work += FORWARD_SHARE * min(samples, len(self._labels))
+        if not self._has_statistics:
             return float(self._model.evaluate(x, self._images[:samples], self._labels[:samples]).loss)
         # Use batch statistics, as in training. Running statistics are stale right after an update: with them, the mean
         # of two good models may be no better than chance, and honest nodes would reject each other forever.
         size = min(batch, len(self._labels))
-        unused_gradient = np.zeros_like(x)
+        scratch = np.zeros_like(x)
         batch_starts = range(0, max(1, min(samples, len(self._labels)) - size + 1), size)
-        losses = [self._loss_and_grad(slice(first, first + size), x, unused_gradient) for first in batch_starts]
-        return sum(losses) / len(losses)
-
-    def _loss_and_grad(self, part: slice, x: NDArray[np.float32], gradient: NDArray[np.float32]) -> float:
-        return self._model.loss_and_grad(x, self._images[part], self._labels[part], gradient)
+        parts = [slice(first, first + size) for first in batch_starts]
+        return sum(self._batch_loss(x, self._images[part], self._labels[part], scratch) for part in parts) / len(parts)
 
 
 def evenly_spaced_samples(images: NDArray[np.uint8], labels: NDArray[np.uint16], rows: NDArray[np.int64]) -> Samples:

@@ -50,6 +50,9 @@ class PeerStats:
     variance: float = 0.0  # the variance of that change
     share: float = 0.0  # mean share of the model's blocks in an update
     strikes: int = 0  # number of reverted updates, minus the number of updates that have passed a trial since
+    passed: int = 0  # number of trials that the peer has passed since its last strike
+    passed_ratio: float = 0.0  # the largest norm among those updates, as a multiple of the baseline
+    passed_checks: int = 0  # number of consecutive updates that a fresh gradient has shown to be helpful
     ignored: int = 0  # number of further updates to ignore
     persistence: MeanCosine = field(default_factory=lambda: MeanCosine(prior=2))  # cosine of updates with `direction`
     # The cosine of updates with the mean gradient on common samples. It is positive if the updates raise the loss.

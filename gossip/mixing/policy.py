@@ -39,16 +39,16 @@ OPPOSED_COSINE = -0.5
 class ExchangePolicy:
     """Runs one member's update rule and defence. One thread at a time may change it; others may read `controls`."""
 
-    def __init__(self, layout: Layout, config: PolicyConfig, statistics: Sequence[slice] = ()) -> None:
-        """Create the policy. `statistics` lists the spans of x that hold running statistics."""
+    def __init__(self, layout: Layout, config: PolicyConfig, statistics: Sequence[slice] = (), seed: int = 0) -> None:
+        """`statistics` lists the spans of x that hold running statistics. `seed` seeds the defence's spot checks."""
         self.config = config
         self.layout = layout
         self._rule = config.rule
-        self.trust = Trust(config.trust, statistics)
+        self.trust = Trust(config.trust, statistics, seed)
         self.forget_distances()
         self.suspects: Collection[bytes] = ()  # see outliers.py; any thread may replace the collection
         # Low-rank updates differ from block updates in norm and effect, so they have separate statistics.
-        self._low_rank_trust = Trust(config.trust, statistics)
+        self._low_rank_trust = Trust(config.trust, statistics, seed + 1)
         self._has_common_samples = False
         self.rule_state = self._rule.init(layout)
         self.controls = self._controls_at(0.0)  # the rule's settings for the next step
@@ -227,6 +227,11 @@ class ExchangePolicy:
         # forever.
         self.forget_distances()
 
+    def seed_spot_checks(self, seed: int) -> None:
+        """Seed the defence's spot checks anew. A live node's other seeds follow from its public key."""
+        self.trust.rng.seed(seed)
+        self._low_rank_trust.rng.seed(seed + 1)
+
     def on_gradient(self, gradient: Vector, loss: float) -> None:
         """Record a gradient on the common samples. See `Trust.on_gradient`."""
         self.trust.on_gradient(gradient, loss)
@@ -243,11 +248,13 @@ class ExchangePolicy:
         self._low_rank_trust.forget_updates()
         self._rule.reset(self.rule_state)
         self._is_paused = False
+        self.trust.is_training = self._low_rank_trust.is_training = True
         self._run_start = None
 
     def on_pause(self) -> None:
         """Stop passing updates to the rule: without training steps, they carry no information about the data."""
         self._is_paused = True
+        self.trust.is_training = self._low_rank_trust.is_training = False
 
     # -- Checkpoints ---------------------------------------------------------------------------------
 

@@ -13,6 +13,10 @@ Three rules apply to an update of our parameter vector x:
    updates keep pointing the same way has either unusual data or a malicious goal. A fresh gradient tells which: the
    peer is trusted only if its updates help as much as the others' do.
 
+Trials and fresh gradients cost CPU time, so a good record earns spot checks: after a peer has passed n of them, the
+next one is made with the probability 1 / (n + 1). An update that is larger than any that has passed always gets its
+trial, and so does every suspect update after the last step. A failure erases the record.
+
 Rules 2 and 3 exempt a peer whose updates are of ordinary norm and hardly change the loss: once a small model has
 converged, each member pulls towards the optimum of its own samples, always the same way and harmlessly.
 
@@ -27,6 +31,7 @@ as suspect in `accepted_share`, or lower the share in `_share_by_record`. Give i
 from __future__ import annotations
 
 import math
+import random
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -43,12 +48,13 @@ from gossip.mixing.update import Update, Vector
 # Maximum number of updates since our last step that are kept so that they can be reverted. Without a limit they would
 # pile up after the last step of a run.
 REVERTIBLE_UPDATES_MAX = 8
+SPOT_CHECK_EVERY_MAX = 32  # however good a peer's record is, one in this many suspect updates is tested
 
 
 class Trust:
     """Judges a node's peers by their effect on the loss. `vectors` are the arrays that updates change, x first."""
 
-    def __init__(self, config: TrustConfig, statistics: Sequence[slice] = ()) -> None:
+    def __init__(self, config: TrustConfig, statistics: Sequence[slice] = (), seed: int = 0) -> None:
         """Create an empty record. `statistics` lists the spans of x that hold running statistics.
 
         Those blocks count only in trials. They move much further than weights and have no true gradient, so honest
@@ -56,6 +62,8 @@ class Trust:
         """
         spans = [np.arange(span.start // BLOCK, -(-span.stop // BLOCK)) for span in statistics]
         self._config = config
+        self.rng = random.Random(seed)  # for spot checks
+        self.is_training = True  # False after the last step, when no later step could reveal or repair any harm
         self._statistics_blocks = np.concatenate(spans) if spans else None
         # `checks` counts the comparisons of an update with a fresh gradient, and `reverted` the reverted updates.
         self.trials = self.checks = self.reverted = 0
@@ -168,7 +176,10 @@ class Trust:
         if self._statistics_blocks is not None:
             update = update.without(self._statistics_blocks)
         peer, baseline_norm = self._record(update.peer, norm)
-        peer.is_suspect = norm > config.length_ratio_max * baseline_norm or peer.strikes > 0 or peer.on_trial > 0
+        is_large = norm > config.length_ratio_max * baseline_norm
+        is_unprecedented = norm > peer.passed_ratio * baseline_norm
+        peer.is_suspect = peer.strikes > 0 or peer.on_trial > 0
+        peer.is_suspect |= is_large and (is_unprecedented or self._is_spot_check_due(peer.passed))
         peer.on_trial = max(0, peer.on_trial - 1)
         if self.gradient is not None:
             peer.add(update, self.gradient, config)
@@ -210,6 +221,9 @@ class Trust:
             self._baseline = PeerBaseline.of(active[: config.baseline_peers], config)
         return peer, self._baseline.length if len(self._peers) > 1 else previous_norm
 
+    def _is_spot_check_due(self, passed: int) -> bool:
+        return not self.is_training or self.rng.random() * min(passed + 1, SPOT_CHECK_EVERY_MAX) < 1
+
     # -- Rule 1: trials ------------------------------------------------------------------------------
 
     def _fails_trial(self, update: Update, vectors: tuple[Vector, ...]) -> bool:
@@ -219,11 +233,16 @@ class Trust:
         peer = self._peers[update.peer]
         if self._relative_loss_increase(update, vectors[0]) <= 1.0:
             peer.strikes = max(0, peer.strikes - 1)
+            peer.passed += 1
+            if self._baseline.length > 0.0:
+                peer.passed_ratio = max(peer.passed_ratio, update.norm / self._baseline.length)
             return False
         update.subtract_from(*vectors)
         self.reverted += 1
         peer.ignored = config.probation * min(1 << peer.strikes, self._updates)
         peer.strikes += 1
+        peer.passed = peer.passed_checks = 0
+        peer.passed_ratio = 0.0
         return True
 
     def _relative_loss_increase(self, update: Update, x: Vector) -> float:
@@ -254,16 +273,21 @@ class Trust:
         config = self._config
         if not (self._persistence_score(peer) or self._harm_score(peer)) or self._is_exempt(peer):
             return 1.0
-        peer.is_suspect |= self.gradient is not None and len(update.blocks) >= config.wide_share * len(self.gradient)
-        is_gradient_check_due = (
-            peer.checked.count < config.min_observations or peer.updates % config.min_observations == 0
+        is_wide = self.gradient is not None and len(update.blocks) >= config.wide_share * len(self.gradient)
+        peer.is_suspect |= is_wide and self._is_spot_check_due(peer.passed)
+        is_gradient_check_due = peer.checked.count < config.min_observations or (
+            peer.updates % config.min_observations == 0 and self._is_spot_check_due(peer.passed_checks)
         )
-        if is_gradient_check_due and self._common_gradient is not None:
-            self.checks += 1
-            gradient = self._common_gradient().reshape(-1, BLOCK)
-            product, squares = products(gradient, update.blocks, update.levels, update.scales)
-            peer.checked.add(product, squares, config.memory)
-        return self._trust_score(peer)
+        if not is_gradient_check_due or self._common_gradient is None:
+            return self._trust_score(peer)
+        self.checks += 1
+        gradient = self._common_gradient().reshape(-1, BLOCK)
+        product, squares = products(gradient, update.blocks, update.levels, update.scales)
+        # Rarer checks weigh more, so that a peer that turns bad is not protected by its record for longer.
+        peer.checked.add(product, squares, max(config.min_observations, config.memory // (peer.passed_checks + 1)))
+        trust = self._trust_score(peer)
+        peer.passed_checks = peer.passed_checks + 1 if trust == 1.0 and product < 0.0 else 0
+        return trust
 
     def _trust_score(self, peer: PeerStats) -> float:
         """Return how far to trust a peer, 0 to 1, by comparing its updates with those of others."""

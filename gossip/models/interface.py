@@ -100,6 +100,16 @@ class SupportsBatchRenormalisation(Protocol):
 
 
 @runtime_checkable
+class HasBatchLoss(Protocol):
+    """A model that can compute a batch's training loss without its gradient."""
+
+    def batch_loss(
+        self, x: NDArray[np.float32], images: NDArray[Any], labels: NDArray[np.uint16], scratch: NDArray[np.float32]
+    ) -> float:
+        """Return the loss of `FlatModel.loss_and_grad`. `scratch` has the size of a gradient, and is overwritten."""
+
+
+@runtime_checkable
 class HasHiddenLayers(Protocol):
     """A model that may have hidden layers."""
 

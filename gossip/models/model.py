@@ -34,6 +34,7 @@ from gossip.models.workspace import workspaces
 # A step uses several threads only above this many multiplications, which take about 0.3 ms. In a shorter step, barriers
 # and per-thread gradients cost as much as they save (python analysis/bench/trainer.py --threads 1 2).
 MULTITHREAD_MULTIPLICATIONS_MIN = 40_000_000
+BACKWARD_FLAGS = ["needs_gradient", "needs_input_grads", "needs_other_grads"]  # fields of the layer table
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -105,6 +106,15 @@ class Model:
             return self.loss_and_grad(x, images, labels, gradient)
         finally:
             self._table["renormalises"] = 0
+
+    def batch_loss(self, x: np.ndarray, images: np.ndarray, labels: np.ndarray, scratch: np.ndarray) -> float:
+        """Return the loss of `loss_and_grad`, without its backward pass. `scratch` is overwritten like a gradient."""
+        flags = self._table[BACKWARD_FLAGS].copy()
+        self._table[BACKWARD_FLAGS] = 0
+        try:
+            return self.loss_and_grad(x, images, labels, scratch)
+        finally:
+            self._table[BACKWARD_FLAGS] = flags
 
     def _loss_and_grad(self, x: np.ndarray, gradient: np.ndarray, samples: step.Samples) -> float:
         threads = self._threads_for(len(samples.indices))

@@ -87,6 +87,28 @@ def test_large_update_is_reverted_only_if_it_raises_the_loss() -> None:
     assert shares == [0.0] * CONFIG.probation + [1.0]
 
 
+def with_long_record_of_large_updates() -> Quadratic:
+    """Return a model to which BAD has sent 400 harmless updates of five times the usual norm."""
+    model = Quadratic()
+    for _ in range(400):
+        for peer in (*HONEST, BAD):
+            assert model.receive(model.update(peer, 0.01 if peer == BAD else 0.002)) == 1.0
+    return model
+
+
+def test_good_record_earns_spot_checks() -> None:
+    assert 15 < with_long_record_of_large_updates().trust.trials < 45, "about the root of twice the updates"
+
+
+def test_good_record_does_not_excuse_a_larger_update() -> None:
+    model = with_long_record_of_large_updates()
+    assert model.receive(model.update(BAD, 0.01, bias=0.3)) == 0.0
+    trials = model.trust.trials
+    for _ in range(CONFIG.probation + 1):
+        model.receive(model.update(BAD, 0.01))
+    assert model.trust.trials > trials, "after a failed trial, its updates are tested again"
+
+
 def test_an_update_after_which_our_own_loss_jumps_is_reverted() -> None:
     """The harmful update has an ordinary norm, so it is accepted at first."""
     model = Quadratic()
@@ -214,6 +236,7 @@ def test_suspect_peer_gets_a_trial_when_its_update_covers_the_model(blocks: int,
         accepted_share = model.receive(model.update(BAD, 0.02, 0.02))
     assert accepted_share == 1.0
     threshold[0] = model.x @ direction + 1e-3
+    model.trust.is_training = False
     assert model.receive(make_update(BAD, model.update(BAD, 0.02, 0.02).change[:blocks])) == share
 
 
@@ -244,6 +267,7 @@ def test_a_record_of_version_0_4_0_is_restored() -> None:
     record |= {name: {"prior": 0, "value": 0.4, "count": 9} for name in ("persistence", "uphill", "checked")}
     trust = make_trust()
     trust.restore({"updates": 900, "peers": [[BAD.hex(), record | {"is_proven": False}]]})
+    record |= {"passed": 0, "passed_ratio": 0.0, "passed_checks": 0}
     assert trust.state() == {"updates": 900, "peers": [[BAD.hex(), record]]} and trust.distrusted == {BAD}
 
 

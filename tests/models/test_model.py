@@ -55,6 +55,19 @@ def test_model_learns_to_classify_bar_images(texts: tuple[str, ...]) -> None:
     assert trained.loss < 0.2 * untrained.loss
 
 
+def test_batch_loss_is_the_training_loss_without_a_backward_pass() -> None:
+    block = ("mark shortcut", "conv 4 3x3 same", "batchnorm", "add shortcut", "relu")
+    model = make_model(("conv 4 3x3 same", "batchnorm", "relu", *block, "dense classes"), (8, 8, 1), 3)
+    images, labels = bar_images(1, 30)
+    x = model.init(3)
+    before, scratch, after = np.zeros((3, model.dim), np.float32)
+    loss = model.loss_and_grad(x, images, labels, before)
+    assert model.batch_loss(x, images, labels, scratch) == loss
+    assert not named_parameters(scratch, model.layout)["0.conv.weight"].any()
+    model.loss_and_grad(x, images, labels, after)
+    assert np.array_equal(before, after) and named_parameters(after, model.layout)["0.conv.weight"].any()
+
+
 def test_init_is_determined_by_seed() -> None:
     """All nodes derive the same initial parameters from a shared seed, so the parameters need not be sent."""
     model = make_model(preset_layers("lenet"), (28, 28, 1), 10)
