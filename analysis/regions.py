@@ -28,7 +28,6 @@ import gossip
 from gossip.protocol import node
 from gossip.protocol.exchanging.exchange import Exchanges
 from gossip.protocol.exchanging.pacing import Pacing
-from gossip.protocol.exchanging.rate_scale import RateScale
 from gossip.protocol.run_state import progress
 from gossip.protocol.settings import NodeSettings
 from gossip.sim.swarm import SimSwarm
@@ -59,8 +58,8 @@ def partner_rule(name: str, regions: Mapping[bytes, int], how_often: float) -> A
     """Return a context in which new nodes choose partners by the rule `name`. `regions` maps node keys to regions."""
 
     class NearPacing(Pacing):
-        def __init__(self, exchanges: Exchanges, settings: NodeSettings, scale: RateScale) -> None:
-            super().__init__(exchanges, settings, scale)
+        def __init__(self, exchanges: Exchanges, settings: NodeSettings) -> None:
+            super().__init__(exchanges, settings)
             self._near = {key for key, region in regions.items() if region == regions[settings.key]}
             self._far_weight = far_weight(how_often, len(self._near) - 1, len(regions) - len(self._near))
 

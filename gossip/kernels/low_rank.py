@@ -21,7 +21,7 @@ RESIDUAL_NORM_MIN = 1e-4
 
 
 @kernel(fastmath={"reassoc", "contract"})
-def _dot(a, b):
+def dot(a, b):
     total = np.float32(0.0)
     for c in range(a.size):
         total += a[c] * b[c]
@@ -43,7 +43,7 @@ def project(shapes, x, directions, projections):
         for i in range(rows):
             row = x[start + i * columns : start + (i + 1) * columns]
             for k in range(rank):
-                projections[p_offset + k * rows + i] = _dot(
+                projections[p_offset + k * rows + i] = dot(
                     row, directions[q_offset + k * columns : q_offset + (k + 1) * columns]
                 )
         q_offset, p_offset = q_offset + rank * columns, p_offset + rank * rows
@@ -76,7 +76,7 @@ def power_step(shapes, x, directions):
         for i in range(rows):
             row = x[start + i * columns : start + (i + 1) * columns]
             for offset in range(q_offset, q_offset + rank * columns, columns):
-                _add_scaled(result[offset : offset + columns], _dot(row, directions[offset : offset + columns]), row)
+                _add_scaled(result[offset : offset + columns], dot(row, directions[offset : offset + columns]), row)
         q_offset += rank * columns
     return result
 
@@ -89,11 +89,11 @@ def orthonormalise(shapes, directions):
         _, _, columns, rank = shapes[matrix_index]
         for offset in range(q_offset, q_offset + rank * columns, columns):
             direction = directions[offset : offset + columns]
-            initial_norm = math.sqrt(_dot(direction, direction))
+            initial_norm = math.sqrt(dot(direction, direction))
             for previous_offset in range(q_offset, offset, columns):
                 previous = directions[previous_offset : previous_offset + columns]
-                _add_scaled(direction, -_dot(direction, previous), previous)
-            norm = math.sqrt(_dot(direction, direction))
+                _add_scaled(direction, -dot(direction, previous), previous)
+            norm = math.sqrt(dot(direction, direction))
             is_independent = RESIDUAL_NORM_MIN * initial_norm < norm < math.inf
             for c in range(columns):
                 direction[c] = direction[c] / norm if is_independent else 0.0

@@ -69,6 +69,7 @@ class MainLoop:
         self._inbox: queue.SimpleQueue[ev.Input] = queue.SimpleQueue()
         experiment = entry.experiment
         replica = trainer.replica
+        replica.policy.seed_spot_checks(secrets.randbits(64))
         is_user_loop = bool(experiment.model.torch)
         step_s_min = 0.0 if is_user_loop else experiment.train.step_s_min
         every_steps = experiment.exchange.initial_every_steps
@@ -125,7 +126,7 @@ class MainLoop:
         """
         self.engine.start()
         while self.engine.finished is None:
-            for event in self._transport.poll(self.engine.seconds_to_deadline()):
+            for event in self._transport.poll(self.engine.seconds_to_deadline() if self._inbox.empty() else 0.0):
                 if isinstance(event, LinkRefused):
                     self._raise_if_rule_differs(event)
                 if not intercept(event):

@@ -2,7 +2,8 @@
 
 In a report, "heard_s" is the age of a member's status in seconds, and "cut_off_from" is the number of members that it
 has lost contact with. "ignores" lists the peers that it treats as outliers, and "disputes" names its only peer if that
-peer's model is far away. "owner_wants" holds the settings that the run's owner has changed by command.
+peer's model is far away. "limit" is what keeps it from exchanging more. "owner_wants" holds the settings that the run's
+owner has changed by command.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from gossip.history import REAL_TIME_MIN_S, NodeHistory, RunHistory
 from gossip.net.client import MemberRecord, SwarmClient
 from gossip.net.member_names import Claim
 from gossip.observe import read_events
-from gossip.protocol.interface.messages import SCORES_MAX, Phase, State
+from gossip.protocol.interface.messages import SCORES_MAX, Limit, Phase, State
 from gossip.protocol.run_state.commands import BAN, ROLLBACK, parse_command_value
 from gossip.runs import RunFolder
 from gossip.spec import Experiment
@@ -107,7 +108,7 @@ def _past_node_report(node: NodeHistory, heard_s: float) -> Report:
         "key": node.key, "name": node.name, "address": node.address, "state": node.state, "phase": "", "incarnation": 0,
         "step": 0, "samples": 0, "samples_per_s": 0.0, "loss": None, "accuracy": None, "links": 0, "bytes_sent": 0,
         "bytes_received": 0, "heard_s": round(max(0.0, heard_s), 1), "progress": 0.0, "relayed_links": 0,
-        "cut_off_from": 0, "ignores": [], "is_ignored": False, "disputes": "",
+        "cut_off_from": 0, "ignores": [], "is_ignored": False, "disputes": "", "limit": None,
     }  # fmt: skip
     logged_values = {name: node.metrics[name] for name in defaults if name in node.metrics and name != "key"}
     return defaults | logged_values | _version_and_name_fields(None)
@@ -202,6 +203,7 @@ def _node_report(member: MemberRecord, names: dict[str, str], latest_s: float) -
         "ignores": status.ignored_names,
         "is_ignored": status.is_ignored,
         "disputes": status.disputes.hex(),
+        "limit": Limit.name_of(status.limit),
         "bytes_sent": status.bytes_sent,
         "bytes_received": status.bytes_received,
         "command": status.command,

@@ -10,7 +10,8 @@ Stages that touch a user's tensors run on the thread of the user's training loop
 
 For a small model, an exchange needs little arithmetic, and most of its time goes into waking threads whose CPU caches
 have gone cold. So the trainer's thread encodes and decodes such exchanges itself, and wakes the main loop only once for
-all jobs between two steps.
+all jobs between two steps. A user's loop does not step on that thread, so the main loop does their work itself if
+the model's copy is free.
 """
 
 from __future__ import annotations
@@ -22,9 +23,10 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from gossip.kernels.denormals import flush_denormals
+from gossip.live.contention import Contention
 from gossip.platforms.limits import thread_time
 from gossip.protocol.exchanging.pacing import initial_report_period
 from gossip.protocol.interface import events as ev
@@ -41,6 +43,7 @@ WALL_TO_CPU_TIME_RATIO_MAX = 20.0
 _Job = Callable[[], None]
 _WORKER_THREADS = WorkerThread.TRAINER, WorkerThread.CODEC, WorkerThread.SAVER
 _EXCHANGE_EFFECTS = ev.PickBlocks | ev.Respond | ev.Apply
+_SHORT_EFFECTS = _EXCHANGE_EFFECTS | ev.SetProgress | ev.SetRateScale  # those that every report or exchange causes
 
 
 class LiveWorkers:
@@ -56,7 +59,7 @@ class LiveWorkers:
         step_s_min: float = 0.0,
         post_to_loop: Callable[[_Job], None] | None = None,
     ) -> None:
-        """Start the threads.
+        """Start the threads. Call this on the main loop's thread.
 
         Args:
             trainer: Trains the model.
@@ -78,6 +81,10 @@ class LiveWorkers:
         self._is_small_model = (
             trainer.replica.store.exchanged <= SMALL_MODEL_MAX and trainer.store_thread is WorkerThread.TRAINER
         )
+        self._may_work_on_main_thread = self._is_small_model and not trainer.exchange_cpu.is_store_thread_training
+        if self._may_work_on_main_thread:
+            flush_denormals()
+        self._unfinished_jobs: deque[None] = deque()  # an item for each job of the trainer's thread; thread-safe
         self._mailboxes: dict[WorkerThread, queue.SimpleQueue[_Job | None]] = {
             worker: queue.SimpleQueue() for worker in _WORKER_THREADS
         }
@@ -86,6 +93,7 @@ class LiveWorkers:
         self._exchange_jobs: deque[_RunOnceJob] = deque()
         trainer.period = initial_report_period(every_steps)
         trainer.serve_exchanges = self._serve_exchanges
+        self._contention = Contention()
         self._is_stepping = False
         self._step_s_min = step_s_min
         self._next_step_at = 0.0
@@ -98,6 +106,8 @@ class LiveWorkers:
 
     def submit(self, effect: ev.Effect) -> None:
         """Start the work that `effect` describes. Its result is passed to `deliver`."""
+        if isinstance(effect, _SHORT_EFFECTS) and self._may_work_on_main_thread and self._try_now(effect):
+            return
         if isinstance(effect, ev.StartTraining):
             self._post(WorkerThread.TRAINER, lambda: self._start(effect.ramp_steps))
         elif isinstance(effect, ev.StopTraining):
@@ -165,6 +175,19 @@ class LiveWorkers:
 
     # -- Chains --------------------------------------------------------------------------------------
 
+    def _try_now(self, effect: ev.Effect) -> bool:
+        """Do an effect's work on this thread, unless that would mean waiting or overtaking a job. Say if it is done."""
+        lock = cast("threading.RLock", self._trainer.lock)  # that of a user's loop
+        if self._unfinished_jobs or not lock.acquire(blocking=False):
+            return False
+        try:
+            result = self._run_stages(self._effect_stages.chain(effect))
+        finally:
+            lock.release()
+        if result is not None:
+            self._deliver(result)  # the main loop reads its inbox before it sleeps
+        return True
+
     def _post_next_stage(self, stages: list[Stage], value: Any, post: Callable[[WorkerThread, _Job], None]) -> None:
         """Post the next stage of a chain to its thread, or deliver the chain's result."""
         if is_effect_result(value):
@@ -199,6 +222,8 @@ class LiveWorkers:
             assert self._post_to_loop is not None, "only a user's loop has such stages"
             self._post_to_loop(partial(self._run_on_user_thread, job))
             return
+        if worker is WorkerThread.TRAINER:
+            self._unfinished_jobs.append(None)
         self._mailboxes[worker].put(job)
         if worker is WorkerThread.TRAINER:
             self._trainer.wake()
@@ -242,6 +267,7 @@ class LiveWorkers:
                 return
             with trainer.lock:
                 job()
+            self._unfinished_jobs.pop()
             while self._exchange_jobs and self._exchange_jobs[0].is_done:
                 self._exchange_jobs.popleft()
 
@@ -249,13 +275,18 @@ class LiveWorkers:
         self._next_step_at = time.perf_counter() + self._step_s_min
         report = self._trainer.advance()
         if report is not None:
+            cpu = self._trainer.exchange_cpu
+            cpu.contention = self._contention.measure(cpu.total_s, time.perf_counter())
             if isinstance(report, ev.TrainingFailed):
                 self._is_stepping = False
                 self.has_diverged = True
             self._deliver_batched(report)
 
     def _run_exchange_inline(self, stages: list[Stage]) -> None:
-        """Run all stages of an exchange on the trainer's thread, whichever thread they are assigned to."""
+        self._deliver_batched(self._run_stages(stages))
+
+    def _run_stages(self, stages: list[Stage]) -> Any:
+        """Run all stages of an exchange here, whichever thread they are assigned to, and return the result."""
         start_time = thread_time()
         value: Any = None
         for stage in stages:
@@ -263,7 +294,7 @@ class LiveWorkers:
             if is_effect_result(value):
                 break
         self._trainer.exchange_cpu.trainer_s += thread_time() - start_time
-        self._deliver_batched(value)
+        return value
 
     def _deliver_batched(self, event: ev.Input) -> None:
         """Deliver a result, but delay waking the main loop while more exchange jobs are queued."""

@@ -7,13 +7,15 @@ exchange, one partner adds an update and the other subtracts the same update, so
 
 from __future__ import annotations
 
+import math
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
+from gossip.kernels import mirroring
 from gossip.mixing.store import is_finite
 
 Vector = NDArray[np.float32]
@@ -40,6 +42,12 @@ class FlatTensors(Protocol):
         """Return a zero-padded copy of the values [first, end), or None unless all tensors are in CPU memory.
 
         This is the only method that may be called outside the training loop's thread.
+        """
+
+    def arrays(self, bucket: int) -> Sequence[Vector] | None:
+        """Return flat views of a bucket's parts, if they are float32 in CPU memory and may be changed at will.
+
+        Such a bucket is synced in place, in a single pass. With None, `begin` and `end` sync it.
         """
 
     def begin(self, bucket: int, change: Vector) -> None:
@@ -103,6 +111,10 @@ class Mirror:
         self._next_bucket = 0
         self.sync_buckets(blocking=True)
 
+    def has_changes(self) -> bool:
+        """Return whether the copy has changed since the last sync."""
+        return not np.array_equal(self.copy, self.synced)
+
     def overwrite(self) -> None:
         """Replace the tensors' values by the copy. This resets `synced`, whose previous contents do not matter."""
         self._cancel_sync()
@@ -134,10 +146,19 @@ class Mirror:
 
     def _begin_bucket_sync(self, index: int) -> None:
         bucket = self._tensors.buckets[index]
+        if (arrays := self._tensors.arrays(index)) is not None:
+            self._sync_in_place(bucket.start, arrays)
+            return
         change = np.subtract(self.copy[bucket], self.synced[bucket], out=self._exact[: bucket.stop - bucket.start])
         self.synced[bucket] = self.copy[bucket]
         self._in_flight.append(index)
         self._tensors.begin(index, change)
+
+    def _sync_in_place(self, start: int, arrays: Sequence[Vector]) -> None:
+        for values in arrays:
+            span = slice(start, start + values.size)
+            self.is_finite &= math.isfinite(mirroring.sync(values, self.copy[span], self.synced[span]))
+            start = span.stop
 
     def _finish_bucket_sync(self, index: int, keep_result: bool = True) -> None:
         bucket = self._tensors.buckets[index]

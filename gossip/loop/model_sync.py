@@ -1,8 +1,8 @@
 """Keeps a user's model in sync with its flat CPU copy `x`, the mirror (mirror.py), which is averaged with peers.
 
 Syncs run on the training loop's thread, and never wait for the network. They have a budget, which is a fraction of the
-loop's time. One sync is required in each period, the number of steps between two exchanges. Extra syncs use the
-remaining budget, so that peers' updates reach the model sooner.
+loop's time. One sync is required in each period, the number of steps between two exchanges. Where syncs are cheap,
+extra ones bring peers' updates to the model sooner.
 
 The update rule is applied to `x`. The trainer's thread is the background thread that reports the loop's steps.
 """
@@ -21,7 +21,7 @@ from gossip.kernels.blocks import BLOCK
 from gossip.kernels.optimizer import SEGMENT, TRAINED
 from gossip.loop import limits
 from gossip.loop.mirror import Mirror
-from gossip.loop.steps import SYNC_SHARE, SYNC_SHARE_MAX, LoopSteps
+from gossip.loop.steps import LoopSteps
 from gossip.loop.user_model import UserModel
 from gossip.loop.whole_model import CopiedModel
 from gossip.mixing.array_store import ArrayStore, ExternalOptimizerState
@@ -29,12 +29,10 @@ from gossip.mixing.config import PolicyConfig
 from gossip.mixing.frozen import Frozen
 from gossip.mixing.replica import Replica
 from gossip.protocol.exchanging.pacing import REPORT_S
+from gossip.rule import Rule
 from gossip.training.interface import WorkerThread
 
-# The first FIRST_SYNCS syncs after a peer has connected get the maximum budget, which then decays over another
-# FIRST_SYNCS syncs. Later the budget depends on how non-IID the data are, but that cannot be measured until the whole
-# model has been averaged three times.
-FIRST_SYNCS = 100
+EXTRA_SYNC_SHARE = 0.05  # an extra sync may take this fraction of the time since the last sync
 # A sync may delay a step by this fraction of the step's duration, plus the time to copy one bucket (about 1 MB).
 STEP_DELAY_SHARE_MAX = 0.25
 # At most this multiple of the usual sync time is deducted from the budget. With PyTorch loaded, a garbage collection
@@ -83,6 +81,7 @@ class ModelSync(LoopSteps):
         # A small model is synced in a single pass, which also applies the update rule. For a larger model, the
         # trainer's thread applies the rule, and the rule's changes reach the model with the next sync.
         self.is_small = size <= limits.SMALL_MAX
+        self._rule_may_change_model = type(policy.rule).step is not Rule.step
         self._must_overwrite = False  # whether x came from other members, and has to replace the model
         self._is_downloaded = False  # x is the model that this member downloaded on joining, not the final mean
         self._synced_at_s = clock()
@@ -91,22 +90,16 @@ class ModelSync(LoopSteps):
         self._completed_sync_start_step = self._completed_sync_end_step = steps
         # Mirrors left in the current sync; the model goes last, so it is the least stale.
         self._pending_mirrors: list[Mirror] = []
-        self._syncs = self._syncs_with_peers = self._exchange_count_at_last_sync = 0
+        self._exchange_count_at_last_sync = 0
         self._credit_s = 0.0  # unspent time budget
         self._cost_s = 0.0  # moving average of the time spent syncing after a step
+        self._current_sync_s = 0.0  # time spent on the current sync so far
         self._last_sync = threading.Condition(self.lock)  # see `stop_steps`
         self._last_sync_requested = self._has_left = False
 
     @property
     def is_finite(self) -> bool:
         return self.mirror.is_finite
-
-    @property
-    def budget(self) -> float:
-        """The fraction of the loop's time for syncs. It is higher at first, with non-IID data, or with rate scaling."""
-        warmup = 0.0 if self.is_alone else min(1.0, 2 - self._syncs_with_peers / FIRST_SYNCS)
-        urgency = max(self.replica.policy.controls.heterogeneity, warmup, 1.0 if self.scales_rate else 0.0)
-        return SYNC_SHARE + urgency * (SYNC_SHARE_MAX - SYNC_SHARE)
 
     def on_step(self) -> None:
         self.after_last_step()
@@ -186,9 +179,12 @@ class ModelSync(LoopSteps):
             return True
         if self.is_alone and self._stepped_at_s < self._synced_at_s + SYNC_WITHOUT_PEERS_EVERY_S:
             return False
-        is_sync_required = self._pending_mirrors or self.steps >= self.period_ended_at + self.every
+        if self._pending_mirrors or self.steps >= self.period_ended_at + self.every:
+            return self._credit_s > 0.0
+        has_updates = self.replica.counts.exchanges > self._exchange_count_at_last_sync
+        is_cheap = self.sync_s <= EXTRA_SYNC_SHARE * (self._stepped_at_s - self._synced_at_s + self.sync_s)
         # An extra sync needs enough credit for its whole cost, so that it does not delay the next required sync.
-        return self._credit_s > (0.0 if is_sync_required else self._cost_s)
+        return has_updates and is_cheap and self._credit_s > self._cost_s
 
     def _sync_within_budget(self) -> None:
         if self._must_overwrite:
@@ -198,7 +194,7 @@ class ModelSync(LoopSteps):
         deadline = math.inf if self.is_small else started_at + self._credit_s
         if not self._pending_mirrors:
             self._sync_start_step = self.steps
-            with_second_moments = self._syncs % SECOND_MOMENTS_EVERY == 0
+            with_second_moments = self.syncs % SECOND_MOMENTS_EVERY == 0
             self._pending_mirrors = [
                 mirror for mirror in self._mirrors if mirror is not self.second_moment_mirror or with_second_moments
             ]
@@ -209,6 +205,10 @@ class ModelSync(LoopSteps):
         took_s = min(self.clock() - started_at, OUTLIER_RATIO * self._cost_s or math.inf)
         self._cost_s += (took_s - self._cost_s) * (0.1 if self._cost_s else 1.0)
         self._credit_s -= took_s
+        self._current_sync_s += took_s
+        if not self._pending_mirrors:
+            self.sync_s += (self._current_sync_s - self.sync_s) * (0.1 if self.sync_s else 1.0)
+            self._current_sync_s = 0.0
 
     def _sync_all(self, with_rule: bool = True) -> None:
         if self._must_overwrite:
@@ -228,10 +228,8 @@ class ModelSync(LoopSteps):
         self._on_synced(ends_period=True, with_rule=with_rule)
 
     def _on_synced(self, ends_period: bool, with_rule: bool = True) -> None:
-        self._syncs += 1
+        self.syncs += 1
         self._exchange_count_at_last_sync = self.replica.counts.exchanges
-        if not self.is_alone:
-            self._syncs_with_peers += 1
         self._completed_sync_start_step = self._sync_start_step
         self._completed_sync_end_step = self.steps
         self._synced_at_s = self.clock()
@@ -239,7 +237,7 @@ class ModelSync(LoopSteps):
             self._apply_rule()
             # Write the rule's change to the model immediately. Skip the write if this sync spanned several steps,
             # because it would block on a GPU.
-            if self._sync_start_step == self.steps and not np.array_equal(self.mirror.copy, self.mirror.synced):
+            if self._rule_may_change_model and self._sync_start_step == self.steps and self.mirror.has_changes():
                 self.mirror.sync()
         if ends_period:
             self.period_ended_at = self.steps

@@ -146,6 +146,7 @@ class BackgroundNode:
         # The hash that identifies this run and layout in messages, the swarm's secret keys, and this node's links.
         self._download_context: tuple[bytes, SwarmKeys, MemberLinks] | None = None
         self._ticket: Ticket | None = None
+        self._handled_besides_training = -1  # the node's count when the members were last read
         self._next_ticket_update_at = 0.0  # when the ticket's addresses are next updated
         trainer.sync.is_over = lambda: self.is_over or self.has_ended.is_set()
         self._is_stopped = False
@@ -361,6 +362,15 @@ class BackgroundNode:
         self.total_steps = node.progress.samples_total
         self.ends_by_download = node.lifecycle.final_averaging.averages_by_download
         self.is_over = self.is_over or node.lifecycle.final_averaging.has_begun
+        if node.handled_besides_training != self._handled_besides_training:
+            self._handled_besides_training = node.handled_besides_training
+            self._update_members(node)
+        if node.lifecycle.last_report.steps != self._counted_steps:
+            with self._count_changed:
+                self._counted_steps = node.lifecycle.last_report.steps
+                self._count_changed.notify()
+
+    def _update_members(self, node: Node) -> None:
         alive = node.membership.alive()
         members = tuple(sorted([self.key, *(member.key for member in alive if member.has_trained)]))
         self.others = tuple(member.status for member in alive if member.has_trained)
@@ -378,10 +388,6 @@ class BackgroundNode:
         self._notify_if_isolated(node.membership.cut_off_from)
         self._trainer.policy.suspects = node.lifecycle.ignored.suspects()
         self._trainer.sync.is_alone = not node.links.up
-        if node.lifecycle.last_report.steps != self._counted_steps:
-            with self._count_changed:
-                self._counted_steps = node.lifecycle.last_report.steps
-                self._count_changed.notify()
 
     def _notify_if_isolated(self, unreachable_count: int) -> None:
         if not unreachable_count:

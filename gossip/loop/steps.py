@@ -20,11 +20,11 @@ from collections.abc import Callable
 from gossip.loop.whole_model import WholeModel
 from gossip.mixing.replica import Replica
 from gossip.platforms.signals import ctrl_c_deferred
+from gossip.protocol.exchanging.controller import time_budget
 from gossip.protocol.exchanging.pacing import LONG_STEP_S, REPORT_S
 from gossip.training.interface import WorkerThread
 
 PAUSE_POLL_S = 0.2  # how often a waiting loop checks whether the run is over
-SYNC_SHARE, SYNC_SHARE_MAX = 0.02, 0.15  # fraction of the loop's time for syncs, with IID and with fully non-IID data
 
 Job = Callable[[], object]
 
@@ -56,6 +56,8 @@ class LoopSteps(ABC):
         self.steps = steps
         self.period_ended_at = steps  # the step at which the last period ended
         self.step_s = self.longest_gap_s = 0.0  # moving average and maximum of the time between steps
+        self.syncs = 0  # completed syncs with a copy of the model
+        self.sync_s = 0.0  # moving average of the loop's time for one whole sync
 
         self.clock = clock
         self._stepped_at_s = clock()
@@ -83,7 +85,7 @@ class LoopSteps(ABC):
     @property
     def budget(self) -> float:
         """The share of the loop's time that syncs may take."""
-        return SYNC_SHARE_MAX
+        return time_budget(1.0 if self.scales_rate else self.replica.policy.controls.heterogeneity)
 
     @abstractmethod
     def on_step(self) -> None:

@@ -69,7 +69,7 @@ class LoopTrainer:
         self.transfer = ModelTransfer(self.replica)
         self.lock = self.sync.lock
         self.store_thread = self.sync.store_thread
-        self.exchange_cpu = ExchangeCpu()
+        self.exchange_cpu = ExchangeCpu(is_store_thread_training=self.store_thread is WorkerThread.LOOP)
         # The interface's callback for work between steps. It is never called, because the user's thread makes the
         # steps.
         self.serve_exchanges: Callable[[], None] = lambda: None
@@ -210,7 +210,7 @@ class LoopTrainer:
         self._reported_steps = steps
         self._reported_at_s = now
         self.sync.report_at = math.inf
-        report = steps_done(self, self.loss, step_s, step_s)  # the wall time also serves as the CPU time
+        report = steps_done(self, self.loss, step_s, step_s, self.sync.sync_s)  # wall time serves as CPU time too
         if self.policy.judges_by_distance and self._jumps.has_jumped(self.replica.store.rule_values):
             return replace(report, has_jumped=True)
         return report

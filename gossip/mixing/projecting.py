@@ -21,7 +21,7 @@ from gossip.mixing.statistics import MixStatistics
 from gossip.mixing.store import ParameterStore
 from gossip.mixing.update import Update, Vector
 from gossip.rule import factored_moments
-from gossip.rule.low_rank import LowRank, Projections, Subspace
+from gossip.rule.low_rank import STALE_STEPS, LowRank, Projections, Subspace, bring_up_to_date
 
 # Bytes of projections that any offer may carry. A large offer may carry one byte per value in its blocks.
 PROJECTION_BUDGET_MIN_BYTES = 8192
@@ -44,8 +44,7 @@ class LowRankExchanges:
         # For each tensor, whether its next projections carry the factors of Adam's second moments.
         self.are_factors_due = np.zeros(len(policy.layout.tensors), np.bool_)
         self._open_subspaces: dict[int, Subspace] = {}  # the directions of each unanswered offer, by exchange id
-        # By exchange id, the projections of x that we sent and their mixing weight. Kept only if round trips are long.
-        self._sent_projections: dict[int, tuple[Vector, float]] = {}
+        self._sent_projections: dict[int, Projections] = {}  # by exchange id; only where the answer will be stale
         self._next_allowed_step = 0.0  # our step from which the link's budget allows more projections
 
     @property
@@ -82,10 +81,10 @@ class LowRankExchanges:
         first, count, _ = group.key  # the group's first tensor, and its number of tensors
         factors = self._encode_factors(group) if self.are_factors_due[first] else b""
         self.are_factors_due[first : first + count] = False
-        data, subspace = self.low_rank.offer(x, movement, sent_momentum, group, weights, factors)
-        self._open_subspaces[exchange_id] = subspace
-        if policy.config.rule.is_delayed(policy.rule_state.round_trip):
-            self._sent_projections[exchange_id] = subspace.project(x), weights[0]
+        data, sent = self.low_rank.offer(x, movement, sent_momentum, group, weights, factors)
+        self._open_subspaces[exchange_id] = sent.subspace
+        if policy.rule_state.round_trip >= STALE_STEPS:
+            self._sent_projections[exchange_id] = sent
         # `cost` is the number of steps whose byte budget this offer uses up. Unused budget from earlier steps carries
         # over, but at most `cost` steps' worth.
         cost = len(data) / (LINK_SHARE * policy.rule_state.bytes_per_step)
@@ -117,17 +116,15 @@ class LowRankExchanges:
     ) -> None:
         """Apply an answer's low-rank update, after its blocks. A late answer's momentum is stale, and is dropped.
 
-        If round trips are long, training steps and other answers have changed x a lot since the offer was sent. The
-        update is then corrected so that it leads from the current x towards the peer. The two nodes' updates no longer
-        cancel exactly, which does less harm than applying a stale update.
+        If a round trip takes several steps, these and other exchanges have changed x and the momentum since the offer
+        was sent. The update is then corrected so that it leads from their current values towards the peer. The two
+        nodes' updates no longer cancel exactly, which does less harm than applying a stale update.
         """
         sent_offer = self._sent_projections.pop(exchange_id, None)
         if self._open_subspaces.pop(exchange_id, None) is None or answer is None:
             return
         if sent_offer is not None:
-            projections, weight = sent_offer
-            movement = answer.subspace.project(self._x) - projections
-            answer = answer._replace(x_part=answer.x_part + np.float32(weight) * movement)
+            answer = bring_up_to_date(answer, sent_offer, self._x, self._momentum)
         max_norm = self._max_norm(block_stats)
         momentum = None if is_late else self._momentum
         if max_norm and self.low_rank.apply(momentum, answer, max_norm, partial(self._apply_update, peer)):

@@ -95,7 +95,7 @@ class Replica:
         self.store = store
         self.rule = config.rule
         self.fragments = fragment_count(store.blocks)
-        self.policy = ExchangePolicy(store.layout, config, store.statistics)
+        self.policy = ExchangePolicy(store.layout, config, store.statistics, seed)
         self.coder = store.coder(config.rule.codec, seed)
         self.projecting = LowRankExchanges(store, self.policy, seed)
         self.outer_momentum = OuterMomentum(store.blocks)
@@ -589,11 +589,12 @@ class Replica:
 
     def counters(self) -> dict[str, float]:
         """Return the scalar state for a checkpoint, by name."""
-        return self.coder.counters() | asdict(self.counts)
+        return self.coder.counters() | asdict(self.counts) | {"relative_distance": self.policy.rule_state.distance}
 
     def restore_counters(self, counters: Mapping[str, float]) -> None:
         """Continue from a checkpoint's counters. The caller restores the arrays."""
         self.coder.restore_counters(counters)
+        self.policy.rule_state.distance = counters["relative_distance"]
         for name in asdict(self.counts):
             setattr(self.counts, name, counters[name])
 

@@ -63,9 +63,6 @@ class ExchangeCounts:
     momentum_mixed: int = 0  # blocks whose moments were averaged
     draws: int = 0  # how often momentum was quantised; each quantisation derives its random seed from this count
     failed_share: float = 0.0  # recent share of failed blocks
-    # Moving average of the distance to peers' models. Only offers that we receive update it, because answers do not
-    # contain the peer's parameters.
-    relative_distance: float = 0.0
 
     @property
     def exchanges(self) -> int:
@@ -75,8 +72,6 @@ class ExchangeCounts:
         """Count an exchange in which we answered a peer's offer."""
         self.answers += 1
         self._add(stats)
-        if stats.failed < stats.blocks and stats.is_fully_accepted:
-            self.relative_distance += _average_weight(self.answers) * (stats.relative_distance - self.relative_distance)
 
     def on_applied(self, stats: MixStatistics) -> None:
         """Count an exchange in which we applied the answer to our offer."""

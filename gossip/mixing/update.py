@@ -24,7 +24,9 @@ class Update(NamedTuple):
     @property
     def change(self) -> NDArray[np.float32]:
         """The dequantised update, float32[n, BLOCK]."""
-        return self.levels * self.scales[:, None]
+        change = self.levels.astype(np.float32)  # a product of mixed types would take twice as long
+        change *= self.scales[:, None]
+        return change
 
     def without(self, blocks: NDArray[np.int64]) -> Update:
         """Return the update with these blocks removed."""

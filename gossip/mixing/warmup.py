@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from gossip.kernels import mirroring
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.array_store import ArrayStore, ExternalOptimizerState
 from gossip.mixing.config import TrustConfig
@@ -18,6 +19,7 @@ def warm_up() -> None:
     """Run every kernel once, by averaging two tiny models: first with momentum, then with the compact encoding."""
     low_rank.warm_up()
     ones = np.ones(BLOCK, np.float32)
+    mirroring.sync(*np.zeros((3, 1), np.float32))
     trust = Trust(TrustConfig())
     trust.on_gradient(ones, 1.0)
     outer_momentum = OuterMomentum(1)

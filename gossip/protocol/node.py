@@ -55,6 +55,7 @@ from gossip.protocol.settings import NodeSettings
 # A tick is due at least once a second. After this long without any input the process must have been suspended: it was
 # stopped, its container paused, or its machine put to sleep.
 STALL_S = 3.0
+TRAINING_INPUTS = (ev.StepsDone, ev.OfferReady, ev.PayloadReceived, ev.AnswerReady, ev.Mixed)  # the frequent ones
 
 
 class Node:
@@ -64,6 +65,7 @@ class Node:
         self.settings = settings
         self._rng = rng
         self.handled = 0  # number of events handled so far
+        self.handled_besides_training = 0  # the same without TRAINING_INPUTS, which bring no news of members
         self._handled_at = math.inf
         self.membership = Membership(settings.key, settings.address, rng, settings.incarnation)
         if settings.has_own_optimizer and settings.has_second_moments:
@@ -88,7 +90,7 @@ class Node:
         # experiment. Scaling also requires an automatic exchange interval.
         is_founder = not (settings.seeds or settings.has_own_optimizer)
         self._may_suggest_scaling = is_founder and settings.is_interval_auto and not settings.scales_rate
-        self.pacing = Pacing(self.exchanges, settings, self.rate_scale)
+        self.pacing = Pacing(self.exchanges, settings)
         self.slow_link = SlowLinkWatch(settings.parameters)
         self.batching = BatchSize(self.membership, settings.batch, thresholds.batch) if settings.is_batch_auto else None
         self.donor = Donor(settings.fragments, settings.incarnation, self.membership, rng)
@@ -118,6 +120,7 @@ class Node:
             self.progress,
             self.scores,
             self.rate_scale,
+            self.pacing,
             settings.has_local_holdout,
         )
         self._resume_state = ResumeState(
@@ -190,6 +193,7 @@ class Node:
             self.lifecycle.on_stall(now - self._handled_at)
         self._handled_at = now
         kind = type(event)
+        self.handled_besides_training += kind not in TRAINING_INPUTS
         if kind in PACING_INPUTS:
             self.pacing.on_input(event, now)
         effects = self._handlers[kind](event, now)
@@ -414,7 +418,7 @@ class Node:
             effects.append(ev.Evaluate(full=False))
         if self.batching is not None:
             effects += self.batching.on_steps(now)
-        effects += self.rate_scale.on_steps(event.steps, self.progress.fraction, now)
+        effects += self.rate_scale.on_steps(event.steps, event.distance, self.progress.fraction, now)
         if self._may_suggest_scaling and self.rate_scale.members >= SUGGESTION_MEMBERS_MIN:
             self._may_suggest_scaling = False
             effects.append(ev.Emit("scaling_suggested", {"members": self.rate_scale.members}))
@@ -470,7 +474,7 @@ class Node:
             with_projections=sends_projections and not pacing.is_measuring_link,
             projects_momentum=projects_momentum,
             with_square_means=has_same_optimizer and supports_square_means and pacing.shares_second_moments,
-            is_compact=self._supports_compact(peer) and pacing.uses_compact_offers,
+            is_compact=self._supports_compact(peer) and pace.is_compact,
             budget=pacing.budget,
             turn=self.partners.turn_of(peer, self.links.up),
         )
@@ -534,7 +538,7 @@ class Node:
         if event.failed < event.blocks and self.membership.is_alive(event.peer):
             self.lifecycle.alone.on_averaged(now)
         if event.share and self.phase == Phase.TRAINING:
-            self.rate_scale.on_answered(event.share, event.distance)
+            self.rate_scale.on_answered(event.share)
         return self.exchanges.on_answer_ready(event, self.lifecycle.last_report.steps, now)
 
     def _on_mixed(self, event: ev.Mixed, now: float) -> list[ev.Effect]:

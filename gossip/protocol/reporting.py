@@ -7,9 +7,10 @@ from dataclasses import dataclass
 
 from gossip.protocol.connections.links import Links
 from gossip.protocol.exchanging.exchange import Exchanges
+from gossip.protocol.exchanging.pacing import Pacing
 from gossip.protocol.exchanging.rate_scale import RateScale
 from gossip.protocol.interface.events import Effect, Emit, Evaluated, MeasureTraffic, StepsDone, Traffic
-from gossip.protocol.interface.messages import Phase
+from gossip.protocol.interface.messages import Limit, Phase
 from gossip.protocol.members.membership import Membership
 from gossip.protocol.run_state.progress import RunProgress
 from gossip.protocol.run_state.scores import Scores
@@ -27,6 +28,7 @@ class Reports:
     progress: RunProgress
     scores: Scores
     scale: RateScale
+    pacing: Pacing
     has_local_holdout: bool = False
 
     def __post_init__(self) -> None:
@@ -64,7 +66,8 @@ class Reports:
         self.scores.publish()
         if (accuracy := self.scores.accuracy()) is not None:
             self.membership.set_status(accuracy=accuracy)
-        self.membership.set_status(phase=phase, step=report.steps, loss=loss, **peers, **byte_counts)
+        limit = self.pacing.decision.limit if phase == Phase.TRAINING and self.links.up else Limit.UNKNOWN
+        self.membership.set_status(phase=phase, step=report.steps, loss=loss, limit=int(limit), **peers, **byte_counts)
         status = self.membership.status
         fields = {
             "phase": phase.name.lower(),
@@ -86,6 +89,7 @@ class Reports:
             "exchanges_failed": self.exchanges.failed,
             "exchanges_answered": self.exchanges.answered,
             **byte_counts,
+            "limit": Limit.name_of(limit),  # what keeps this node from exchanging more
             "step_s": round(report.step_s, 6),
             "distance": round(report.distance, 5),
             "rate_scale": round(self.scale.value, 3) if self.scale.is_applied else 1.0,

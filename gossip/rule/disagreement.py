@@ -35,11 +35,13 @@ class Disagreement:
     Attributes:
         persistence: A moving average from -1 to 1. It is 0 until three windows have ended.
         spread: The value q of the last window. It is None until the first window has ended.
+        total_steps: The steps that were recorded.
     """
 
     def __init__(self, layout: Layout, window_steps: int, memory: float) -> None:
         """`window_steps` is the minimum window length, and `memory` the span of moving averages, in windows."""
         self.persistence = 0.0
+        self.total_steps = 0
         self.spread: float | None = None
         self._exchanged_blocks = layout.exchanged  # number of blocks that exchanges may send
         self._window_steps = window_steps
@@ -94,6 +96,7 @@ class Disagreement:
         """Record `steps` more optimizer steps on x, float32[blocks, BLOCK], and end the window if it is complete."""
         if self._initial_values is None:
             self._initial_values = x[:, self._sampled_columns].copy()
+        self.total_steps += steps
         self._steps += steps
         self._idle_steps += steps
         if self._steps >= self._window_steps and self._mixed_blocks >= self._exchanged_blocks:

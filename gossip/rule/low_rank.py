@@ -33,6 +33,8 @@ from gossip.rule.layout import Floats
 # The parameter count of the largest model that uses low-rank averaging. In a larger model, tensors would be projected
 # hardly more often than their blocks are exchanged.
 LOW_RANK_PARAMETERS_MAX = 4 * PARAMETERS_MAX
+# From a round trip of this many steps, an answer is stale: the directions that are projected change fastest of all.
+STALE_STEPS = 2
 ROUNDING_TOLERANCE = 1.05  # rounding to 8 bits may take a clipped update's norm this far beyond its limit
 
 
@@ -90,7 +92,7 @@ class LowRank:
         group: Group,
         weights: tuple[float, float],
         factors: bytes = b"",
-    ) -> tuple[bytes, Subspace]:
+    ) -> tuple[bytes, Projections]:
         """Update the directions by one power iteration, and encode an offer.
 
         Args:
@@ -102,7 +104,7 @@ class LowRank:
             factors: Encoded factors of Adam's second moments, if any.
 
         Returns:
-            The encoded offer, which is empty if x is not finite, and the subspace that `decode_answer` needs.
+            The encoded offer, which is empty if x is not finite, and what it holds.
         """
         first_tensor = group.key[0]  # the key is (index of the first tensor, number of tensors, rank)
         sizes = (group.shapes[:, 2] * group.shapes[:, 3]).tolist()  # each tensor's Q has columns * rank values
@@ -118,11 +120,12 @@ class LowRank:
         packed = group.encode_directions(directions)
         subspace = Subspace(group, group.decode_directions(packed), bool(factors))
         projections = [subspace.project(vector) for vector in (x, momentum) if vector is not None]
-        if not all(map(is_bounded, projections)):
-            return b"", subspace
         x_projections, *momentum_projections = projections
+        sent = Projections(subspace, x_projections, next(iter(momentum_projections), None), factors, weights)
+        if not all(map(is_bounded, projections)):
+            return b"", sent
         parts = HEADER.pack(*group.key, *weights, bool(factors)), packed, x_projections.astype("<f4").tobytes()
-        return b"".join((*parts, *map(group.encode_rounded, momentum_projections), factors)), subspace
+        return b"".join((*parts, *map(group.encode_rounded, momentum_projections), factors)), sent
 
     def answer(
         self,
@@ -234,13 +237,24 @@ class LowRank:
 
     def _limit_momentum_update(self, momentum: Floats, own_projections: Floats, update: Floats) -> Floats:
         """Scale an update down so that the momentum's norm does not exceed its previous maximum."""
-        squared_norm = float(np.einsum("i,i", momentum, momentum))
+        squared_norm = float(kernels.dot(momentum, momentum))
         self._peak_squared_norm = max(self._peak_squared_norm, squared_norm)
         # Solve for the largest scale t with |momentum + t update|^2 = squared_norm + 2 t b + t^2 a <= the peak.
         a = float(update @ update)
         b = float(update @ own_projections)
         scale = (math.sqrt(b * b + a * (self._peak_squared_norm - squared_norm)) - b) / a if a > 0.0 else 0.0
         return update * np.float32(min(1.0, scale))
+
+
+def bring_up_to_date(answer: Projections, offer: Projections, x: Floats, momentum: Floats | None) -> Projections:
+    """Return the answer that the peer would have given if our `offer` had held the current x and momentum."""
+    project = answer.subspace.project
+    x_weight, momentum_weight = np.float32(offer.weights[0]), np.float32(offer.weights[1])
+    answer = answer._replace(x_part=answer.x_part + x_weight * (project(x) - offer.x_part))
+    if momentum is None or answer.momentum_part is None or offer.momentum_part is None:
+        return answer
+    change = project(momentum) - offer.momentum_part
+    return answer._replace(momentum_part=answer.momentum_part + momentum_weight * change)
 
 
 def _decode_moments(data: bytes, subspace: Subspace) -> tuple[Floats | None, bytes]:
@@ -260,7 +274,8 @@ def _clip_norm(update: Floats, max_norm: float) -> Floats:
 def warm_up() -> None:
     """Compile the kernels, or load them from the cache."""
     x = np.ones(1, np.float32)
+    kernels.dot(x, x)
     member = LowRank([Tensor(0, 1, 1)], 0)
     group = member.next_group(1, BYTES_MAX)
     assert group is not None
-    member.offer(x, x, None, group, (0.0, 0.0))[1].add(x, x)  # `Subspace.add` runs the kernel that `offer` does not
+    member.offer(x, x, None, group, (0.0, 0.0))[1].subspace.add(x, x)  # `offer` does not run this kernel

@@ -1,7 +1,7 @@
 """Outer momentum without synchronous rounds: each block takes a momentum step just before it is averaged.
 
 The members' local steps have a common component, which is useful, and individual components, which drive the models
-apart. If members average rarely or are far apart, the update rule lowers their learning rate. Outer momentum, with
+apart. If members average rarely, the update rule lowers their learning rate. Outer momentum, with
 coefficient mu, then amplifies the common component again. Each block x has an *anchor*, its value at its last exchange:
 
     before an exchange, on both sides    v = x - anchor;    anchor = x;    x += mu v

@@ -9,19 +9,20 @@ cosine between recent and older updates, which is high if the data are non-IID. 
     heterogeneity   h = clip((rho - persistence_iid) / (persistence_full - persistence_iid), 0, 1)
     separation      g = clip((3 distance / ((1 - h) + h b) / distance_full - 1) / 2, 0, 1), if the run lasts several
                     periods
-    outer momentum  mu = min(outer_momentum max(g, clip((tau - 20) / 40, 0, 1)), k / (k + 3)), after k periods
-                    r = 0.3 max(h, clip((tau - 20) / 40, 0, 1)) of each update is repeated, or 0.3 for Adam
+    rarity          s = clip((tau - 20) / 40, 0, 1)
+    outer momentum  mu = min(outer_momentum s, k / (k + 3)), after k periods
+                    r = 0.3 max(h, s) of each update is repeated, or 0.3 for Adam
     step            x += the optimizer's step, at ((1 - h) + h a b) c times its learning rate
                     a = min(1, (1 - progress) / annealing);   b = clip(sqrt(adam_period / tau), 1, adam_rate) for Adam
-                    c = 1 - max(mu, min(outer_momentum, 0.6) g), or the square root of this for Adam
-    offer           a fraction (1 - n) (1 - mu) share_per_spread q + n share_max of the blocks per step,
+                    c = 1 - max(mu, min(outer_momentum, 0.6) g s), or the square root of this for Adam
+    offer           a fraction (1 - n) (1 - mu) share_per_spread q + n share_max of the blocks per step is needed,
                     where n = h, or n = max(h, g) with Adam or long round trips. candidates.py weights the blocks.
                     Each tensor is also projected on max(scale, 1 + h (rank - 1)) directions, if bandwidth allows.
-                    With long round trips, max(h, g) replaces h in this number.
+                    With long round trips, max(h, g) replaces h in this number, and with bytes to spare, 1 does.
     exchange        blocks: outer_momentum.py;   then d = codec((x_peer - x) / 2);   x += d, and the peer subtracts d
                     projections: low_rank.py.   Adam's second moments: factored_moments.py
 
-If members are close, average often and have h = 0, the rule changes neither the learning rate nor batch normalisation.
+If members average often and have h = 0, the rule changes neither the learning rate nor batch normalisation.
 """
 
 from __future__ import annotations
@@ -41,14 +42,15 @@ from gossip.protocol.interface.messages import DEFAULT_RULE, RULE_NAME_FORM, is_
 from gossip.rule.candidates import Candidates
 from gossip.rule.disagreement import Disagreement
 from gossip.rule.layout import Blocks, Floats, Layout
+from gossip.rule.low_rank import STALE_STEPS
 from gossip.rule.outer_momentum import REPEATED_SHARE
 
 EXCHANGE_BITS = 7  # bits per value in an offer and its answer together
 # (low, high) run lengths, in periods. Outer momentum needs a few periods to build up before it compensates for a lower
 # learning rate. So the separation g is 0 in a run of at most `low` periods, and has its full value from `high` periods.
 RUN_LENGTH_RAMP_PERIODS = 1, 4
-# (low, high) periods, in steps. Outer momentum ramps up as the period grows from `low` to `high`, even if the members
-# are close.
+# (low, high) periods, in steps. Outer momentum ramps up as the period grows from `low` to `high`. Below that, it would
+# only add to the optimizer's own momentum, which makes SGD oscillate and a GAN collapse.
 PERIOD_RAMP_STEPS = 20, 60
 # Nesterov's schedule k / (k + 3). A model moves most in the first periods of a run, and a high momentum would then
 # overshoot.
@@ -85,7 +87,7 @@ class State:
 class Controls(NamedTuple):
     """The settings that the rule gives the trainer and the node. They apply until its next step."""
 
-    share: float  # share of the model to offer per step, above 0; CPU time, delay and bandwidth may allow less
+    share: float  # share of the model that needs to be offered per step, above 0
     heterogeneity: float = 0.0  # h, 0 to 1
     rank: int = 0  # directions for each tensor in low-rank averaging
     rate: float = 1.0  # factor on the learning rate
@@ -115,9 +117,12 @@ class Rule:
     persistence_iid: float = 0.1
     persistence_full: float = 0.3
 
-    # These two settings give the fraction of the model to offer per step. Network traffic is proportional to it.
+    # These two settings give the fraction of the model that a member needs to offer per step.
     share_per_spread: float = 0.25
     share_max: float = 0.05
+    # A member offers up to this multiple of that fraction, as far as time and bandwidth are to spare. See
+    # `allowed_headroom`.
+    headroom: float = 64.0
 
     # Number of directions on which each tensor is projected (0: none). A direction costs half a byte per column and
     # seven bytes per row of the tensor.
@@ -137,8 +142,8 @@ class Rule:
     adam_rate: float = 4.0
     adam_period: float = 160.0  # if the period is at least this many steps, Adam's learning rate is not raised
 
-    # The largest outer momentum. Members that average rarely or are far apart lower their learning rate, and outer
-    # momentum compensates (0 disables both). The effect starts at a third of the relative distance `distance_full`.
+    # The largest outer momentum. Members that average rarely lower their learning rate, and outer momentum compensates
+    # (0 disables both). They do so from the start if they are beyond a third of the relative distance `distance_full`.
     outer_momentum: float = 0.7
     distance_full: float = 0.3
 
@@ -151,6 +156,12 @@ class Rule:
     def init(self, layout: Layout) -> State:
         """Return a member's initial state."""
         return State(layout, Disagreement(layout, self.window_steps, self.memory_windows))
+
+    @property
+    def allowed_headroom(self) -> float:
+        """`headroom`, or 1 if this rule chooses its own traffic: by its two share settings, or its own `controls`."""
+        has_default_shares = (self.share_per_spread, self.share_max) == (Rule.share_per_spread, Rule.share_max)
+        return self.headroom if has_default_shares and type(self).controls is Rule.controls else 1.0
 
     def heterogeneity(self, state: State) -> float:
         """Return the heterogeneity h of the members' data, from 0 (IID) to 1."""
@@ -172,15 +183,14 @@ class Rule:
     def momentum(self, state: State, progress: float) -> float:
         """Return the outer momentum mu at the run's `progress`, 0 to 1.
 
-        It is 0 for members that are close and mix often, or that do not mix at all.
+        It is 0 for members that mix often, or that do not mix at all.
         """
         period = state.measured.recent_period
         if not 0 < period < math.inf or state.run_steps == math.inf:
             return 0.0
         # Count the periods since a typical block's first exchange, which is half a period into the run.
         periods = max(0.0, progress * state.run_steps / period - 0.5)
-        strength = max(self.separation(state), _ramp(period, *PERIOD_RAMP_STEPS))
-        return min(self.outer_momentum * strength, periods / (periods + NESTEROV_OFFSET))
+        return min(self.outer_momentum * _ramp(period, *PERIOD_RAMP_STEPS), periods / (periods + NESTEROV_OFFSET))
 
     def affordable_share(self, state: State) -> float:
         """Return the fraction of `share_max` that the link's budget allows. It is below 1 on a slow link."""
@@ -219,15 +229,15 @@ class Rule:
         state.measured.on_update(blocks, update)
 
     def is_delayed(self, round_trip: int) -> bool:
-        """Return whether a round trip of this many steps is so long that h is too low and projections are stale."""
+        """Return whether a round trip of this many steps is so long that h is too low."""
         return round_trip > self.window_steps
 
     def weights(self, awaited: int, round_trip: int) -> tuple[float, float]:
         """Return the mixing weights of low-rank averaging.
 
         Concurrent exchanges all correct the same difference, and would overshoot together. So the weight falls with the
-        number of unanswered offers, as Metropolis weights do (Xiao & Boyd 2004). If round trips are long, the weight of
-        x is constant: each answer is then adjusted to the current x (mixing/projecting.py), so no correction is
+        number of unanswered offers, as Metropolis weights do (Xiao & Boyd 2004). If answers are stale, the weight of
+        x is constant: each one is then adjusted to the current x (mixing/projecting.py), so no correction is
         repeated.
 
         Args:
@@ -238,7 +248,7 @@ class Rule:
             The weights for x and for the momentum, each from 0 to 0.5.
         """
         weight = 1 / (2 + max(1, awaited))
-        x_weight = 1 / 3 if self.is_delayed(round_trip) else weight
+        x_weight = 1 / 3 if round_trip >= STALE_STEPS else weight
         momentum_weight = 1.5 * weight * self.momentum_decay ** max(1, round_trip)
         return x_weight, momentum_weight
 
@@ -256,9 +266,12 @@ class Rule:
         iid_share = self.share_per_spread * (1 - momentum) * measured.spread if measured.spread else self.share_max
         rate = min(1.0, (1.0 - progress) / self.annealing) if self.annealing else 1.0
         rate *= self._adam_rate_factor(state)
-        rate_reduction = max(momentum, min(self.outer_momentum, RATE_REDUCTION_MAX) * separation)
+        rarity = _ramp(measured.recent_period, *PERIOD_RAMP_STEPS)
+        rate_reduction = max(momentum, min(self.outer_momentum, RATE_REDUCTION_MAX) * separation * rarity)
         rate_factor = math.sqrt(1 - rate_reduction) if state.layout.is_adam else 1 - rate_reduction
-        wanted_rank = math.ceil(max(state.scale, 1 + effective_heterogeneity * (self.rank - 1)))
+        has_bytes_to_spare = self.allowed_headroom > 1 and state.budget >= 2 * EXCHANGE_BITS * self.share_max
+        rank_weight = 1.0 if has_bytes_to_spare else effective_heterogeneity
+        wanted_rank = math.ceil(max(state.scale, 1 + rank_weight * (self.rank - 1)))
         rank = min(RANK_MAX, wanted_rank) if self.rank else 0
         affordable_rank = self.projection_steps * state.bytes_per_step / max(1, state.layout.direction_bytes)
         return Controls(
@@ -267,16 +280,21 @@ class Rule:
             rank=int(min(rank, affordable_rank)),
             rate=((1 - h) + h * rate) * rate_factor,
             renormalisation=h * self.renormalisation,
-            second_moments=self.second_moments * self.affordable_share(state),
+            # Averaged more often than this, the second moments would keep nothing but their row and column means.
+            second_moments=self.second_moments * min(self.affordable_share(state), measured.period / self.window_steps),
             outer_momentum=momentum,
             repeated_share=self._repeated_share(state, effective_heterogeneity),
         )
 
     def _adam_rate_factor(self, state: State) -> float:
-        """Return b, the factor on Adam's learning rate with non-IID data. It is 1 for other optimizers."""
+        """Return b, the factor on Adam's learning rate with non-IID data. It is 1 for other optimizers.
+
+        It is 1 in a member's first steps too. There h is uncertain, and a rate that is too high does lasting harm.
+        """
         if not state.layout.is_adam:
             return 1.0
-        return min(self.adam_rate, max(1.0, math.sqrt(self.adam_period / state.measured.period)))
+        factor = min(self.adam_rate, max(1.0, math.sqrt(self.adam_period / state.measured.period)))
+        return 1 + (factor - 1) * _ramp(state.measured.total_steps, self.adam_period / 2, self.adam_period)
 
     def _repeated_share(self, state: State, heterogeneity: float) -> float:
         """Return r, the fraction of an exchange's update that outer momentum repeats.
@@ -322,6 +340,7 @@ def _ramp(value: float, low: float, high: float) -> float:
 
 _LIMITS: dict[str, tuple[float, float]] = {
     **dict.fromkeys(("window_steps", "memory_windows", "adam_rate", "adam_period", "projection_steps"), (1, 10_000)),
+    "headroom": (1, 10_000),
     **dict.fromkeys(("second_moments", "momentum_decay", "annealing", "renormalisation"), (0, 1)),
     **dict.fromkeys(("persistence_iid", "persistence_full"), (-2, 2)),
     "share_per_spread": (0.001, 10_000),

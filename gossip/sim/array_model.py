@@ -73,6 +73,9 @@ class ArrayTensors:
     def peek(self, first: int, end: int) -> Vector:
         return self._x[first:end].copy()
 
+    def arrays(self, bucket: int) -> None:
+        return None
+
     def begin(self, bucket: int, change: Vector) -> None:
         """Add `change` to the parameters. On a GPU, this would also start to copy them to the CPU."""
         self._x += change

@@ -35,7 +35,7 @@ from gossip.mixing.replica import Replica
 from gossip.mixing.statistics import MixStatistics
 from gossip.mixing.store import ParameterStore
 from gossip.protocol.interface.events import Turn
-from gossip.rule.low_rank import LowRank, Subspace
+from gossip.rule.low_rank import LowRank, Projections
 
 Rows = NDArray[np.float32]  # [n, BLOCK]: values of the n blocks in an offer
 
@@ -82,7 +82,7 @@ class SignFlippingDonor(Replica):
 class FalseProjections(LowRank):
     """Flips the sign of the model's and the momentum's low-rank projections. The offered blocks stay honest."""
 
-    def offer(self, x: Any, movement: Any, momentum: Any, *args: Any, **kwargs: Any) -> tuple[bytes, Subspace]:
+    def offer(self, x: Any, movement: Any, momentum: Any, *args: Any, **kwargs: Any) -> tuple[bytes, Projections]:
         return super().offer(-x, movement, None if momentum is None else -momentum, *args, **kwargs)
 
     def apply(self, *args: Any, **kwargs: Any) -> bool:

@@ -12,12 +12,14 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from gossip.codec.projections import detach
 from gossip.net.ledger import Ledger
 from gossip.protocol.exchanging.pacing import initial_report_period, report_is_due
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import Command
 from gossip.protocol.run_state.commands import is_rolled_back
 from gossip.sim.world import World
+from gossip.training.interface import NETWORK_CPU_FACTOR
 
 Deliver = Callable[[ev.Input], None]
 
@@ -29,25 +31,32 @@ class Timing:
     step_s: float = 0.01
     exchange_s: float = 0.0005  # base duration of any task, including each of the three tasks of an exchange
     whole_model_s: float = 0.0  # extra duration of a task on the whole model; proportionally less for a part
+    projections_s: float = 0.0  # extra duration of a task whose message holds projections
+    compact_s: float = 0.0  # extra duration of a compact exchange of the whole model, which its offer is charged
+    sample_s: float = 0.0  # duration of one sample's gradient, in which the defence's work is counted
+    sync_s: float = 0.0  # duration of a sync of a user's model with its copy
     # Message sizes in an exchange of the whole model; 0 selects a small default size. For the MNIST MLP they are 52,060
     # and 21,144 bytes.
     offer_bytes: int = 0
     answer_bytes: int = 0
     bits: float = 4  # the bits per parameter that `offer_bytes` assumes
     upload_bytes_per_s: float = math.inf  # the upload cap
-    step_delay_factor: float = 0.0  # an exchange task delays the next step by this multiple of the task's duration
+    delays_steps: bool = False  # whether exchanges, syncs and the defence take time from training
 
     def task_duration_s(self, effect: ev.Effect) -> float:
         """Return the duration of a task, which grows with the fraction of the model that it covers."""
-        share = 0.0
         match effect:
             case ev.PickBlocks():
-                share = effect.fraction
-            case ev.Respond() if self.offer_bytes:
-                share = len(effect.body) / self.offer_bytes
-            case ev.Apply() if self.answer_bytes:
-                share = len(effect.body) / self.answer_bytes
-        return self.exchange_s + share * self.whole_model_s
+                blocks_s = effect.fraction * (self.whole_model_s + effect.is_compact * self.compact_s)
+                has_projections = effect.with_projections
+            case ev.Respond() | ev.Apply():
+                projections, body = detach(effect.body)
+                whole_model_bytes = self.offer_bytes if isinstance(effect, ev.Respond) else self.answer_bytes
+                blocks_s = self.whole_model_s * len(body) / whole_model_bytes if whole_model_bytes else 0.0
+                has_projections = bool(projections)
+            case _:
+                return self.exchange_s
+        return self.exchange_s + blocks_s + has_projections * self.projections_s
 
 
 @dataclass(slots=True)
@@ -202,5 +211,6 @@ class IdleWorkers:
         self._steps += steps
         self._samples += steps * batch
         # Report a dummy loss of 1.0. The median step time, the longest step time and the CPU time all equal `step_s`.
-        self._deliver(ev.StepsDone(self._steps, self._samples, 1.0, step_s, step_s, step_s, self._exchange_s))
+        report = ev.StepsDone(self._steps, self._samples, 1.0, step_s, step_s, step_s, self._exchange_s)
+        self._deliver(replace(report, lost_s=NETWORK_CPU_FACTOR * self._exchange_s))
         self._schedule_period(generation)

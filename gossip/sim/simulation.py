@@ -26,6 +26,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from gossip.codec.projections import PARAMETERS_MAX as PROJECTED_MAX
 from gossip.engine import Workers
 from gossip.errors import InvariantError, SpecError
 from gossip.history import NodeHistory, has_model
@@ -59,8 +60,11 @@ PARAMETERS_PER_S = 1.25e9  # throughput of the optimizer step
 # Fixed and per-parameter cost of each of an exchange's three tasks in a live node (analysis/bench/exchange_cost.py).
 EXCHANGE_OVERHEAD_S = 4e-4
 EXCHANGE_S_PER_PARAMETER = 5e-9
-# Total CPU time of an exchange divided by that of its tasks. The rest is spent in the network loop and in ZeroMQ.
-EXCHANGE_CPU_FACTOR = 2.3
+PROJECTIONS_S_PER_PARAMETER = 2e-9  # further cost of a task with projections
+COMPACT_S_PER_PARAMETER = 15e-9  # further cost of a compact exchange, for each offered parameter
+# Fixed and per-parameter cost of syncing a user's model with its copy (analysis/bench/loop_exchange_cost.py).
+SYNC_OVERHEAD_S = 2e-4
+SYNC_S_PER_PARAMETER = 1.7e-9
 
 JOIN_WINDOW_S = 1.0  # all other nodes join within this time after the first node has started
 SHARE_STATUS_AFTER_S = 2.0  # with `Plan.together`, the nodes learn each other's speed after this time
@@ -108,9 +112,14 @@ class Plan:
 
 def modelled_step_s(experiment: Experiment, parameters: int) -> float:
     """Return the estimated duration of a step on the reference machine, in seconds."""
+    batch_s = modelled_sample_s(experiment) * experiment.train.initial_batch
+    return STEP_OVERHEAD_S + batch_s + parameters / PARAMETERS_PER_S
+
+
+def modelled_sample_s(experiment: Experiment) -> float:
+    """Return the part of `modelled_step_s` that each sample causes."""
     # The forward and backward passes together cost three times the forward pass.
-    multiply_adds = 3 * sum(layer.products for layer in experiment.layers) * experiment.train.initial_batch
-    return STEP_OVERHEAD_S + multiply_adds / MULTIPLY_ADDS_PER_S + parameters / PARAMETERS_PER_S
+    return 3 * sum(layer.products for layer in experiment.layers) / MULTIPLY_ADDS_PER_S
 
 
 def check_memory(node_bytes: int, nodes: int) -> None:
@@ -172,15 +181,20 @@ class Simulation:
         )
         if codec.bits:
             offer_bytes = answer_bytes = round(codec.bits / 8 * parameters)
+        has_projections = plan.tuning.policy.rule.rank > 0 and not (loops and loops.model.is_streamed)
         self.timing = Timing(
             step_s,
             EXCHANGE_OVERHEAD_S,
             EXCHANGE_S_PER_PARAMETER * parameters,
+            projections_s=PROJECTIONS_S_PER_PARAMETER * min(parameters, PROJECTED_MAX) if has_projections else 0.0,
+            compact_s=COMPACT_S_PER_PARAMETER * parameters,
+            sample_s=0.0 if loops else modelled_sample_s(experiment) * step_s / modelled_step_s(experiment, parameters),
+            sync_s=SYNC_OVERHEAD_S + SYNC_S_PER_PARAMETER * parameters,
             offer_bytes=offer_bytes,
             answer_bytes=answer_bytes,
             bits=codec.bits or 4,
             upload_bytes_per_s=experiment.node.upload_bytes_per_s,
-            step_delay_factor=EXCHANGE_CPU_FACTOR,
+            delays_steps=True,
         )
         settings = replace(run_settings(experiment, self.workload.fragments), thresholds=plan.tuning.exchange)
         if loops is not None:

@@ -15,6 +15,7 @@ trials.
 
 from __future__ import annotations
 
+import math
 import random
 import warnings
 from collections import Counter
@@ -187,11 +188,11 @@ class _Trial:
             router = ROUTERS.router(rng)
             if router != Router.NONE:
                 swarm.network.routers.put(key, router)
-        cap = {"upload_bytes_per_s": self._cap_bytes_per_s} if rng.random() < 0.25 else {}
-        timing = Timing(step_s=0.05 * 10 ** rng.random(), offer_bytes=self._kind.dim // 2, **cap)
+        cap = self._cap_bytes_per_s if rng.random() < 0.25 else math.inf
+        timing = Timing(step_s=0.05 * 10 ** rng.random(), offer_bytes=self._kind.dim // 2, upload_bytes_per_s=cap)
         seeds = tuple(rng.sample(running_nodes, min(2, len(running_nodes))))
         self._align_exchange_ids(swarm.add(name, seeds, timing, self._workers, offset_s=rng.uniform(0, 1e4)))
-        if cap:
+        if cap < math.inf:
             self._capped_nodes[name] = None
 
     @staticmethod

@@ -1,9 +1,9 @@
 """Runs users' own training loops in virtual time, with the real `LoopTrainer` and optimizer hooks.
 
-A node normally keeps a copy of the user's model, and averages that copy with its peers in *exchanges*. Synchronising
-the model with the copy takes no virtual time, so here it happens after every step. A real loop with short steps
-synchronises less often. Exchanges change a streamed model's tensors directly between steps, as in a real run. A node
-that restarts gets a newly initialised model.
+A node normally keeps a copy of the user's model, and averages that copy with its peers in *exchanges*. The loop is
+assumed to leave a core free for them, so only the syncs of the model with the copy delay its steps. Exchanges
+change a streamed model's tensors directly between steps, as in a real run. A node that restarts gets a newly
+initialised model.
 """
 
 from __future__ import annotations
@@ -137,7 +137,7 @@ class UserLoops(Workload):
 
 
 class LoopWorkers(StagedWorkers):
-    """Simulates the user's and the trainer's threads on one core, so that exchanges delay the next step."""
+    """Simulates the user's and the trainer's threads."""
 
     def __init__(
         self,
@@ -157,6 +157,7 @@ class LoopWorkers(StagedWorkers):
         self._finish_task: Waits[None] | None = None  # the final averaging of the models, once training has ended
         self._calls_without_update = 0
         trainer.sync.is_alone = False
+        trainer.exchange_cpu.contention = float(trainer.model.is_streamed)
         # With a large model, the loop has to drive the final averaging. With a small model, the node does that itself.
         if trainer.model.sends_differences:
             world.after(POLL_S, self._finish_if_over)
@@ -199,7 +200,11 @@ class LoopWorkers(StagedWorkers):
             return
         trainer = self.trainer
         steps_before = self.trainer.steps
+        syncs_before = trainer.sync.syncs
         self._loop.step(self._peers.progress_given_own_steps(steps_before))
+        if trainer.sync.syncs > syncs_before:
+            trainer.sync.sync_s = self._timing.sync_s  # the virtual clock stands still during a sync
+            self._delay_step(self._timing.sync_s)
         self._compare_scales()
         self._calls_without_update = 0 if trainer.steps > steps_before else self._calls_without_update + 1
         if self._calls_without_update > CALLS_WITHOUT_UPDATE_MAX:

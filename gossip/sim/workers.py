@@ -1,8 +1,8 @@
 """The workers of a simulated node: the real trainer and codecs, with modelled durations.
 
 Workers carry out the commands (*effects*) of a node's protocol logic. As in a real node, a request that arrives during
-a training step waits until the step ends. A simulated node has one core, so the CPU time of exchanges delays its next
-step.
+a training step waits until the step ends. A node with the built-in trainer has one core, so the CPU time of exchanges
+and of the defence delays its next step.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from gossip.protocol.interface import events as ev
 from gossip.sim.machine import Machine
 from gossip.sim.world import World
 from gossip.training.effect_stages import EffectStages, Stage, is_effect_result
-from gossip.training.interface import NodeTrainer
+from gossip.training.interface import NETWORK_CPU_FACTOR, NodeTrainer
 from gossip.training.trainer import Trainer
 
 
@@ -38,8 +38,12 @@ class StagedWorkers:
         duration_s = self._timing.task_duration_s(effect)
         if isinstance(effect, ev.PickBlocks | ev.Respond | ev.Apply):
             self._cpu.trainer_s += duration_s
-            self._exchange_delay_s += self._timing.step_delay_factor * duration_s if delays_step else 0.0
+            if delays_step and self._cpu.is_store_thread_training:
+                self._delay_step(NETWORK_CPU_FACTOR * duration_s)
         self._continue(self.stages.chain(effect), None, duration_s)
+
+    def _delay_step(self, seconds: float) -> None:
+        self._exchange_delay_s += seconds if self._timing.delays_steps else 0.0
 
     def _continue(self, stages: list[Stage], value: Any, duration_s: float) -> None:
         """Run the remaining stages of an effect's work. `value` is the output of the previous stage."""
@@ -76,6 +80,7 @@ class InlineWorkers(StagedWorkers):
         self._steps = 0  # steps since the last report
         self._step_time_sum_s = 0.0  # how long the steps since the last report took
         self._initial_batch = trainer.batch
+        self._defence_samples = 0.0  # the trainer's count, as far as it has been charged
         self._idle_until = 0.0  # the step rate limit `train.steps_per_s` delays the next step until this time
 
     def submit(self, effect: ev.Effect) -> None:
@@ -125,6 +130,9 @@ class InlineWorkers(StagedWorkers):
         return self._timing.step_s * self._trainer.batch / self._initial_batch
 
     def _schedule_step(self, generation: int) -> None:
+        defence_samples = self._trainer.defence_samples
+        self._delay_step(max(0.0, defence_samples - self._defence_samples) * self._timing.sample_s)
+        self._defence_samples = defence_samples
         busy_s = self._step_s + self._exchange_delay_s
         self._exchange_delay_s = 0.0
         duration_s = max(busy_s, self._trainer.step_s_min)
@@ -148,7 +156,7 @@ class InlineWorkers(StagedWorkers):
             mean_loss = self._loss_sum / self._steps
             self._trainer.longest_gap_s = self._step_s
             modelled_s = max(self._step_s, self._trainer.step_s_min)
-            step_s = self._step_time_sum_s / self._steps if self._timing.step_delay_factor else modelled_s
+            step_s = self._step_time_sum_s / self._steps if self._timing.delays_steps else modelled_s
             self._loss_sum = 0.0
             self._step_time_sum_s = 0.0
             self._steps = 0

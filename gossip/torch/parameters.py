@@ -164,7 +164,11 @@ class _ModelBuilder:
             return rows.of(tensors.all()[rows.tensor]).float() / 2 if rows.tensor in variance_indices else None
 
         tensors: Tensors = Tensors(
-            lambda: [*trained, *self._checked_buffers()], len(trained), lower_bound, self.values.copies
+            lambda: [*trained, *self._checked_buffers()],
+            len(trained),
+            lower_bound,
+            self.values.copies,
+            bounded=variance_indices,
         )
         self.values.frozen.ignore(unfrozen_tensors)
         changed = self.values.frozen.changed
@@ -322,7 +326,7 @@ def _second_moments(adams: Sequence[Optimizer], trained: Sequence[nn.Parameter])
         ):
             moments.store_quantized(tensors.all()[index])
 
-    tensors = Tensors(find, lower_bound=lower_bound, on_change=store)
+    tensors = Tensors(find, lower_bound=lower_bound, on_change=store, bounded=range(len(trained)))
     return tensors
 
 

@@ -9,7 +9,7 @@ then rounded.
 from __future__ import annotations
 
 import bisect
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from contextlib import ExitStack
 from typing import Any, NamedTuple
 
@@ -70,6 +70,7 @@ class Tensors:
         lower_bound: Callable[[Rows], torch.Tensor | None] = lambda rows: None,
         copies: WeightCopies | None = None,
         on_change: Callable[[int], None] = lambda index: None,
+        bounded: Container[int] = (),
     ) -> None:
         """Divide the tensors into buckets.
 
@@ -81,8 +82,10 @@ class Tensors:
             lower_bound: Called before rows change. Returns their minimum values, or None for no limit.
             copies: The optimizers' weight copies, which get the same changes.
             on_change: Called with a tensor's index after an addition to it.
+            bounded: The indices of the tensors that need `lower_bound` or `on_change`.
         """
         self._lower_bound = lower_bound
+        self._bounded = bounded
         self.copies = copies
         self.on_change = on_change
         self._find = find
@@ -148,6 +151,19 @@ class Tensors:
                 values = (view.astype(np.int32) << 16).view(np.float32) if view.dtype == np.int16 else view
                 result[span].reshape(view.shape)[:] = values
         return result
+
+    def arrays(self, bucket: int) -> Sequence[Vector] | None:
+        if (views := self._views) is None or self.copies:
+            return None
+        arrays = []
+        for rows in self._parts[bucket]:
+            memory, array = views[rows.tensor]
+            if memory != _memory_of(self._tensors[rows.tensor]):  # the loop has rebound `.data` since `check`
+                return None
+            if array.dtype != np.float32 or not array.flags.c_contiguous or rows.tensor in self._bounded:
+                return None
+            arrays.append(array[rows.first : rows.end].reshape(-1))
+        return arrays
 
     @torch.no_grad()
     def begin(self, bucket: int, change: Vector) -> None:
@@ -244,6 +260,10 @@ def preserve_float64(original: torch.Tensor, values: torch.Tensor) -> torch.Tens
     return torch.where(original.float() == values, original, values.double())
 
 
+def _memory_of(tensor: torch.Tensor) -> tuple[Any, ...]:
+    return tensor.data_ptr(), tensor.dtype, tensor.stride()
+
+
 def _numpy_views(tensors: Sequence[torch.Tensor], cached_views: Sequence[_View] | None) -> list[_View] | None:
     """Return NumPy views of all tensors, reusing valid cached views, or None if any tensor cannot be viewed."""
     views = []
@@ -251,7 +271,7 @@ def _numpy_views(tensors: Sequence[torch.Tensor], cached_views: Sequence[_View] 
         if not tensor.is_cpu:
             return None
         try:
-            memory = tensor.data_ptr(), tensor.dtype, tensor.stride()
+            memory = _memory_of(tensor)
             if cached_views is not None and cached_views[index].memory == memory:
                 views.append(cached_views[index])
             else:

@@ -6,8 +6,8 @@
                so the downloaded blocks may come from slightly different steps.
     SAVER      writes checkpoints to disk.
 
-If the model is small, a node runs all stages of its exchanges on the trainer's thread. The simulator runs the same
-stages sequentially. The last stage returns the event that reports the result to the core.
+If the model is small, a node runs all stages of an exchange on one thread (live/workers.py). The simulator runs the
+same stages sequentially. The last stage returns the event that reports the result to the core.
 
 The *core* is the node's protocol state machine, which does no computation or I/O itself.
 """

@@ -24,6 +24,10 @@ from gossip.models.interface import Evaluation
 from gossip.protocol.interface import events as ev
 from gossip.transfer.transfer import ModelTransfer
 
+# An exchange's total CPU time divided by that of its encoding and averaging. The rest is spent in the main loop and in
+# ZeroMQ (analysis/bench/exchange_cost.py).
+NETWORK_CPU_FACTOR = 2.0
+
 
 @dataclass(slots=True)
 class TrainerState:
@@ -45,10 +49,32 @@ class TrainerState:
 
 @dataclass(slots=True)
 class ExchangeCpu:
-    """CPU time that a node's exchanges have taken so far. Each thread adds only to its own field."""
+    """CPU time that a node's exchanges have taken so far, and how much of it training has lost.
 
-    trainer_s: float = 0.0
+    Each thread adds only to its own field.
+    """
+
+    trainer_s: float = 0.0  # on the thread of the parameter store
     codec_s: float = 0.0
+    is_store_thread_training: bool = True  # False for a copied model, whose exchanges run beside the user's loop
+    # The share of other threads' CPU time that training loses, from 0 if they have a core to themselves to 1.
+    contention: float = 1.0
+    _lost_s: float = 0.0
+    _counted_s: tuple[float, float] = (0.0, 0.0)  # `trainer_s` and `codec_s` as far as `_lost_s` includes them
+
+    @property
+    def total_s(self) -> float:
+        """The estimated CPU time of exchanges on all threads."""
+        return NETWORK_CPU_FACTOR * (self.trainer_s + self.codec_s)
+
+    def lost_s(self) -> float:
+        """Return the total time that training has lost. Call it on the trainer's thread."""
+        totals = self.trainer_s, self.codec_s
+        trainer_s, codec_s = (total - counted for total, counted in zip(totals, self._counted_s, strict=True))
+        blocking_s = trainer_s if self.is_store_thread_training else 0.0
+        self._lost_s += blocking_s + self.contention * (NETWORK_CPU_FACTOR * (trainer_s + codec_s) - blocking_s)
+        self._counted_s = totals
+        return self._lost_s
 
 
 class WorkerThread(enum.Enum):
@@ -148,12 +174,27 @@ class ClassRetainingTrainer(Protocol):
     def retain(self, labels: tuple[int, ...]) -> None: ...
 
 
-def steps_done(trainer: NodeTrainer, loss: float, step_s: float, step_cpu_s: float) -> ev.StepsDone:
+def steps_done(
+    trainer: NodeTrainer, loss: float, step_s: float, step_cpu_s: float, sync_s: float = 0.0
+) -> ev.StepsDone:
     """Build a trainer's report from the loss, wall time and CPU time per step since its last report."""
-    exchange_cpu_s = trainer.exchange_cpu.trainer_s + trainer.exchange_cpu.codec_s
-    step_fields = (trainer.steps, trainer.samples, loss, step_s, trainer.longest_gap_s)
-    cost_fields = step_cpu_s, exchange_cpu_s, trainer.replica.counts.relative_distance
-    controls = trainer.replica.policy.controls
-    outliers = trainer.replica.policy.outliers
-    control_fields = controls.share, controls.heterogeneity, controls.second_moments
-    return ev.StepsDone(*step_fields, *cost_fields, *control_fields, outliers.ignored, outliers.disputed)
+    cpu = trainer.exchange_cpu
+    policy = trainer.replica.policy
+    return ev.StepsDone(
+        trainer.steps,
+        trainer.samples,
+        loss,
+        step_s,
+        trainer.longest_gap_s,
+        step_cpu_s,
+        exchange_cpu_s=cpu.trainer_s + cpu.codec_s,
+        lost_s=cpu.lost_s(),
+        sync_s=sync_s,
+        distance=policy.rule_state.distance,
+        share=policy.controls.share,
+        headroom=policy.config.rule.allowed_headroom,
+        heterogeneity=policy.controls.heterogeneity,
+        second_moments=policy.controls.second_moments,
+        ignored=policy.outliers.ignored,
+        disputed=policy.outliers.disputed,
+    )

@@ -194,6 +194,11 @@ class Trainer:
         """The progress at which the learning rate is at its peak."""
         return self._spec.warmup
 
+    @property
+    def defence_samples(self) -> float:
+        """The defence's work on the current common samples, in training samples that would cost as much."""
+        return 0.0 if self.common is None else self.common.work
+
     # -- Training ------------------------------------------------------------------------------------
 
     def begin(self, ramp_steps: int) -> None:

@@ -29,6 +29,16 @@ COLUMN_DROP_ORDER = (
     "version", "name",
 )  # fmt: skip
 
+LIMITS = {
+    "rule": "nothing (more would not help)",
+    "cpu": "CPU time",
+    "round_trip": "the round trip",
+    "link": "the link's speed",
+    "cap": "--upload",
+    "experiment": "the experiment's [exchange] settings",
+    "message_size": "the size of a message",
+}
+
 
 class StatusTable:
     """Renders a status report as a table that fits the terminal, followed by `note` unless the run is over.
@@ -74,6 +84,7 @@ def headlines(report: Report) -> list[str]:
         *_swarm_notes(swarm),
         *_ignored_node_notes(report["nodes"]),
         *_link_notes(report["nodes"]),
+        *_limit_notes(report["nodes"]),
         *_version_notes(report["nodes"]),
     ]
 
@@ -119,6 +130,13 @@ def _link_notes(nodes: list[Report]) -> Iterator[str]:
         yield f"links: relayed by a meeting point: {abbreviate_names(relayed)}{suffix}"
     elif any(node["links"] for node in live_nodes):
         yield "links: all direct"
+
+
+def _limit_notes(nodes: list[Report]) -> Iterator[str]:
+    """Yield a line for each thing that keeps some live nodes from exchanging more."""
+    for limit, text in LIMITS.items():
+        if names := [node["name"] for node in nodes if node["state"] == "alive" and node.get("limit") == limit]:
+            yield f"exchanges limited by {text}: {abbreviate_names(names)}"
 
 
 def _version_notes(nodes: list[Report]) -> Iterator[str]:

@@ -33,9 +33,9 @@ def test_printed_formulas_match_the_estimate() -> None:
 def test_traffic_falls_on_iid_data() -> None:
     """On IID data, nodes average less often later in a run. The output must say that traffic will then be lower."""
     iid = plan(load(FOLDER / "two-machines.toml", {"data.partition": "iid"}), nodes=2, seconds=0.2)
-    assert iid["pace"]["slows_down"] and any("later in the run much less" in line for line in lines(iid))
+    assert iid["pace"]["slows_down"] and any("late in the run less" in line for line in lines(iid))
     non_iid = plan(load(FOLDER / "two-machines.toml"), nodes=2, seconds=0.2)
-    assert not non_iid["pace"]["slows_down"] and not any("much less" in line for line in lines(non_iid))
+    assert not non_iid["pace"]["slows_down"] and not any("late in the run" in line for line in lines(non_iid))
 
 
 def test_upload_cap_and_latency_limit_traffic() -> None:

@@ -71,12 +71,10 @@ def test_round_trip_option_accepts_a_unit(text: str) -> None:
     assert command.make_context("plan", ["mnist-lenet", "--round-trip", text]).params["round_trip_ms"] == 40
 
 
-def test_smaller_model_distance_needs_fewer_bytes() -> None:
+def test_smaller_model_distance_allows_a_higher_rate_and_ends_sooner() -> None:
     close_models = msgspec.structs.replace(LENET_COSTS, distance=0.002)
-    assert (
-        estimate_speedup(EXPERIMENT, close_models, nodes=8, round_trip_s=0.001, upload_cap=math.inf).bytes_sent
-        < estimate_speedup(EXPERIMENT, LENET_COSTS, nodes=8, round_trip_s=0.001, upload_cap=math.inf).bytes_sent / 4
-    )
+    close, far = (estimate_speedup(EXPERIMENT, costs, 8, 0.001, math.inf) for costs in (close_models, LENET_COSTS))
+    assert close.rate_scale > far.rate_scale and close.seconds < far.seconds and close.bytes_sent < far.bytes_sent
 
 
 def test_no_speedup_estimate_for_non_iid_shards() -> None:

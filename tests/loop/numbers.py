@@ -41,6 +41,9 @@ class Weights:
         values = self.w[first:end]
         return np.pad(values, (0, end - first - values.size))
 
+    def arrays(self, bucket: int) -> None:
+        return None
+
     def begin(self, bucket: int, change: Vector) -> None:
         self.w[self.buckets[bucket]] += change
         self._pending_copies[bucket] = self.w[self.buckets[bucket]].copy()

@@ -6,6 +6,7 @@ bucket at a time.
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
 import queue
@@ -25,7 +26,7 @@ from loopback import closed_port
 import gossip
 from gossip.errors import GossipError
 from gossip.live.workers import LiveWorkers
-from gossip.loop import limits, model_sync
+from gossip.loop import limits
 from gossip.loop.member import LoopMember
 from gossip.loop.member_links import MemberLinks
 from gossip.loop.node import LoopOptions, first_difference
@@ -323,7 +324,7 @@ def test_pause_requests_new_sync_after_multi_step_sync(monkeypatch: pytest.Monke
     loop = LoopTrainer(model(Weights()), seed=1)
     waits = []
     loop.begin(0)
-    while not loop.sync._syncs:
+    while not loop.sync.syncs:
         loop.sync.steps += 1
         loop.sync._sync_within_budget()  # without any time budget, this advances by one bucket
     monkeypatch.setattr(loop.sync._last_sync, "wait", lambda *args: waits.append(args))
@@ -347,11 +348,10 @@ def test_pause_does_not_wait_after_loop_has_left(monkeypatch: pytest.MonkeyPatch
     assert np.all(loop.sync.store.x[:700] == 1.0)
 
 
-def test_one_slow_sync_does_not_exhaust_sync_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_slow_sync_does_not_exhaust_sync_budget() -> None:
     """Simulates a garbage collection during one sync, which makes that sync as slow as a hundred steps."""
     clock = [0.0]
     weights = Weights(start=1.0)
-    monkeypatch.setattr(model_sync, "FIRST_SYNCS", 1)
     loop = LoopTrainer(model(weights), seed=1, clock=lambda: clock[0])
     loop.sync.may_step.set()
     loop.sync.is_alone = False
@@ -366,11 +366,11 @@ def test_one_slow_sync_does_not_exhaust_sync_budget(monkeypatch: pytest.MonkeyPa
 
     def count_syncs(steps: int, seconds: float) -> int:
         loop.sync.mirror.sync_buckets = slow_sync(seconds)  # type: ignore[method-assign]
-        before = loop.sync._syncs
+        before = loop.sync.syncs
         for _ in range(steps):
             clock[0] += 0.01
             loop.sync.on_step()
-        return loop.sync._syncs - before
+        return loop.sync.syncs - before
 
     baseline = count_syncs(50, 0.0005)
     assert baseline >= 20
@@ -661,7 +661,7 @@ def test_incremental_sync_copies_each_bucket_once(monkeypatch: pytest.MonkeyPatc
     )
     for _ in range(2 * 2 * 7):  # 2 vectors, 2 operations (begin and end) per bucket, 7 buckets
         loop.sync._sync_within_budget()
-    assert loop.sync._syncs == 1
+    assert loop.sync.syncs == 1
 
 
 def stepping_loop(weights: Weights, rule: Rule, **extra: Any) -> LoopTrainer:
@@ -675,6 +675,35 @@ def stepping_loop(weights: Weights, rule: Rule, **extra: Any) -> LoopTrainer:
     loops[0].sync.is_alone = False
     loops[0].begin(0)
     return loops[0]
+
+
+def test_extra_sync_follows_an_exchange_and_nothing_else() -> None:
+    weights = Weights()
+    loop = stepping_loop(weights, Rule())
+    loop.period = 40
+    for _ in range(10):
+        loop.sync.on_step()
+    assert loop.sync.syncs == 0
+    loop.replica.store.x[0] += 1.0
+    loop.replica.counts.answers += 1
+    loop.sync.on_step()
+    assert loop.sync.syncs == weights.w[0] == 1
+
+
+@pytest.mark.parametrize("is_copy_in_use", [False, True])
+def test_main_thread_makes_an_offer_itself_unless_it_would_have_to_wait(is_copy_in_use: bool) -> None:
+    loop = LoopTrainer(model(Weights(start=1.0)), seed=1)
+    results: queue.SimpleQueue[tuple[ev.Input, threading.Thread]] = queue.SimpleQueue()
+    workers = LiveWorkers(loop, EffectStages(loop), 2, lambda event: results.put((event, threading.current_thread())))
+    effects = [ev.PickBlocks(number, 0.1, skip_in_flight=True) for number in (1, 2)]
+    main_thread = threading.Thread(target=lambda: [workers.submit(effect) for effect in effects])
+    with loop.lock if is_copy_in_use else contextlib.nullcontext():
+        main_thread.start()
+        main_thread.join()
+    events, threads = zip(*(results.get(timeout=30) for _ in effects), strict=True)
+    workers.close()
+    assert [event.exchange_id for event in events] == [1, 2]
+    assert [thread is main_thread for thread in threads] == [not is_copy_in_use] * 2
 
 
 @pytest.mark.parametrize(("small_max", "expected"), [(1 << 19, [1.0, 1.0]), (0, [5.0, 1.0])])
@@ -701,8 +730,8 @@ def test_rule_update_reaches_small_model_immediately_and_medium_model_at_next_sy
     assert rule_step_counts == [2, 1]
 
 
-def test_sync_budget_starts_high_then_follows_heterogeneity() -> None:
-    """Syncs may take 15 % of the loop's time at first, then 2 %, and 15 % again once the data appear non-IID.
+def test_sync_budget_follows_heterogeneity() -> None:
+    """Syncs may take 10 % of the loop's time, and 20 % once the data appear non-IID.
 
     After step 250, every update from peers points in the same direction, which indicates non-IID data.
     """
@@ -715,7 +744,7 @@ def test_sync_budget_starts_high_then_follows_heterogeneity() -> None:
             update = Update(b"", np.zeros(1, np.int32), np.ones((1, 256), np.int8), np.ones(1, np.float32), 1.0)
             loop.policy.learn(update, np.zeros(1, np.bool_))
         loop.sync.on_step()
-    assert [budgets[step] for step in (0, 100, 250, -1)] == pytest.approx([0.15, 0.15, 0.02, 0.15])
+    assert [budgets[step] for step in (0, 250, -1)] == pytest.approx([0.1, 0.1, 0.2])
 
 
 @pytest.mark.parametrize("method", ["step", "exchange"])

@@ -142,6 +142,7 @@ def test_projections_are_sent_only_to_peers_that_support_them(peer_has_feature: 
 def test_compact_offers_and_second_moment_means_require_peer_support(peer_has_feature: bool) -> None:
     sizes = {"fragments": 2, "samples_total": 1_000, "parameters": 10_000, "every_steps": 4, "blocks": 0.1}
     adam = {"has_second_moments": True, "has_own_optimizer": True, "average_momentum": "auto"}
+    sizes["upload_bytes_per_s"] = 10_000  # below what this pace would send, so that bytes are scarce
     node = Node(NodeSettings(key=ME, address="m:1", seeds=(), **sizes, **adam), random.Random(1))
     node.start(0.0)
     connect_peer(node, A, has_second_moments=True)

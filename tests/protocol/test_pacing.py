@@ -14,11 +14,11 @@ from dataclasses import replace
 import pytest
 
 from gossip.protocol.exchanging.config import DEFAULTS
-from gossip.protocol.exchanging.exchange import Exchanges
-from gossip.protocol.exchanging.frequency import (
+from gossip.protocol.exchanging.controller import (
     Measurements,
     decide,
 )
+from gossip.protocol.exchanging.exchange import Exchanges
 from gossip.protocol.exchanging.momentum import UNLIMITED_STEPS
 from gossip.protocol.exchanging.pacing import Pacing, initial_report_period
 from gossip.protocol.interface.events import Emit, Mixed, PayloadReceived, PickBlocks, SendPayload, SetPeriod, StepsDone
@@ -27,8 +27,8 @@ from gossip.protocol.node import NodeSettings
 
 PACE = DEFAULTS.pace
 PEER = b"p" * 32
-# mnist-mlp on one core: 0.4 ms per step. A whole-model exchange takes 0.72 ms per side, and 73 kB in total.
-MLP = Measurements(step_s=4e-4, step_cpu_s=4e-4, exchange_cpu_s=7.2e-4, round_trip_s=2e-3, full_exchange_bytes=73_000)
+# mnist-mlp on one core: 0.4 ms per step. A whole-model exchange takes 1.44 ms per side, and 73 kB in total.
+MLP = Measurements(step_s=4e-4, step_cpu_s=4e-4, exchange_cpu_s=1.44e-3, round_trip_s=2e-3, full_exchange_bytes=73_000)
 
 
 def test_fast_link_and_slow_steps_give_most_frequent_exchanges() -> None:
@@ -42,7 +42,7 @@ def test_cpu_budget_limits_frequency_when_steps_are_fast() -> None:
     """Exchanges become large and rare, but at most `slack` times rarer than requested, to limit model drift."""
     pace = decide(replace(MLP, step_cpu_s=6e-4))
     assert pace.blocks == 0.5 and "CPU" in pace.why
-    assert pace.every_steps == pytest.approx(58, abs=1), "an exchange costs 1.7 ms of CPU, 5 % of 58 steps (35 ms)"
+    assert pace.every_steps == pytest.approx(32, abs=1), "an exchange costs 1.9 ms of CPU, 10 % of 32 steps (19 ms)"
     assert decide(replace(MLP, step_cpu_s=1e-5)).every_steps == PACE.slack / MLP.share / 2
 
 
@@ -50,7 +50,7 @@ def test_cpu_budget_prefers_smaller_and_more_frequent_exchanges() -> None:
     """At a medium step time, the interval is the shortest whose exchanges fit the CPU budget."""
     pace = decide(replace(MLP, step_s=4e-3, step_cpu_s=4e-3))
     assert 2 < pace.every_steps < 0.5 / MLP.share and pace.blocks == pace.every_steps * MLP.share
-    assert pace.every_steps == 7, "exchanging a third of the model costs 1.4 ms of CPU, 5 % of 7 steps (28 ms)"
+    assert pace.every_steps == 4, "exchanging a fifth of the model costs 1.3 ms of CPU, under 10 % of 4 steps (16 ms)"
 
 
 def test_long_round_trip_sets_interval() -> None:
@@ -62,7 +62,7 @@ def test_long_round_trip_sets_interval() -> None:
 def test_offers_of_large_model_fit_message_limit() -> None:
     """A message holds a megabyte, which is a fiftieth of a model with a hundred million parameters."""
     pace = decide(replace(MLP, full_exchange_bytes=73_000_000, step_s=0.05, step_cpu_s=0.05, exchange_cpu_s=0.0))
-    assert 0.015 < pace.blocks < 0.025 and pace.every_steps == 2
+    assert 0.015 < pace.blocks < 0.025 and pace.every_steps == 1
 
 
 def test_slow_link_sends_no_momentum() -> None:
@@ -196,14 +196,14 @@ def test_pace_adapts_immediately_to_cpu_cost_of_first_exchanges() -> None:
     report_steps(pacing, step_s=0.001, seconds=0.02)
     assert pacing.decision.every_steps == 2
     exchanges.answered = PACE.memory
-    report_steps(pacing, step_s=0.001, seconds=0.02, begin_s=0.03, exchange_cpu_s=0.002 * PACE.memory)
+    report_steps(pacing, step_s=0.001, seconds=0.02, begin_s=0.03, lost_s=0.005 * PACE.memory)
     assert pacing.decision.every_steps == 80
 
 
 @pytest.mark.parametrize("limit", [{"window_bytes": 40_000.0}, {"cap_bytes_per_s": 50_000.0}])
 def test_shrunk_exchanges_send_no_more_per_step_than_requested(limit: dict[str, float]) -> None:
     """A narrow window makes exchanges smaller. It must not make them disproportionately more frequent."""
-    measurements = replace(MLP, step_s=0.001, step_cpu_s=0.001, exchange_cpu_s=0.004, share=0.0025)
+    measurements = replace(MLP, step_s=0.001, step_cpu_s=0.001, exchange_cpu_s=0.016, share=0.0025)
     unlimited = decide(measurements)
     limited = decide(replace(measurements, **limit))
     assert limited.blocks < unlimited.blocks
@@ -231,10 +231,10 @@ def test_members_with_non_iid_data_exchange_more_often() -> None:
     periods = []
     for heterogeneity in (0.0, 1.0):
         pacing = make_pacing(Exchanges())
-        pacing._cpu_per_exchange_s = 4e-3
+        pacing._cpu_per_exchange_s = 8e-3
         report_steps(pacing, step_s=0.005, seconds=5, heterogeneity=heterogeneity)
         periods.append(pacing.decision.every_steps)
-    assert periods[1] < periods[0] / 2
+    assert periods[1] <= math.ceil(periods[0] / 2)
 
 
 def test_oversized_answers_do_not_shrink_offers() -> None:

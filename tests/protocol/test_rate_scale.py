@@ -1,17 +1,14 @@
 """Tests of the factor that scales the learning rate with the number of members, as long as models stay close.
 
-In each exchange, the answering node measures the distance between the two models.
+The trainer reports the distance to its peers' models.
 """
 
 from __future__ import annotations
 
 import itertools
-import math
 
 import pytest
 
-from gossip.protocol.exchanging.config import DEFAULTS
-from gossip.protocol.exchanging.frequency import Measurements, decide
 from gossip.protocol.exchanging.rate_scale import RateScale, ceiling
 from gossip.protocol.interface.events import SetRateScale
 
@@ -26,6 +23,7 @@ class Member:
         self.members = members
         self.steps = 0
         self.progress = 0.5
+        self.distance = 0.0
         self.scale = RateScale(lambda: self.members, is_applied=True, warmup=warmup)
 
     def train(self, steps: int, distance: float | None, every: int = 2, share: float = 0.5) -> list[float]:
@@ -36,11 +34,12 @@ class Member:
         factors = []
         for _ in range(steps // every):
             self.steps += every
-            (effect,) = self.scale.on_steps(self.steps, self.progress, self.steps * STEP_S)
+            self.distance = self.distance if distance is None else distance
+            (effect,) = self.scale.on_steps(self.steps, self.distance, self.progress, self.steps * STEP_S)
             assert isinstance(effect, SetRateScale)
             factors.append(effect.factor)
             if distance is not None:
-                self.scale.on_answered(share, distance)
+                self.scale.on_answered(share)
         return factors
 
 
@@ -96,28 +95,12 @@ def test_factor_is_kept_with_rare_but_regular_exchanges() -> None:
     assert min(Member(8).train(steps=20_000, distance=CLOSE, every=200)[-20:]) > 3.5
 
 
-def test_factor_recovers_from_one_infinite_distance() -> None:
+def test_factor_recovers_from_one_distant_peer() -> None:
     member = Member(8)
     before = member.train(steps=200, distance=CLOSE)[-1]
-    member.scale.on_answered(0.5, math.inf)
+    member.train(steps=2, distance=FAR)
     factors = member.train(steps=100, distance=CLOSE)
     assert min(factors) >= 1 and factors[-1] == pytest.approx(before, rel=0.02)
-
-
-def test_requested_share_grows_with_squared_distance_and_anticipates_warm_up() -> None:
-    """The share is the fraction of the model to exchange per step. During warm-up, the distance is scaled up.
-
-    Halfway through the warm-up, the learning rate will still double, so the distance counts twice.
-    """
-
-    def requested_share(distance: float, progress: float) -> float:
-        member = Member(8, warmup=0.2)
-        member.progress = progress
-        member.train(steps=400, distance=distance)
-        return member.scale.share_per_step()
-
-    assert requested_share(2 * CLOSE, progress=0.5) == pytest.approx(4 * requested_share(CLOSE, progress=0.5), rel=0.05)
-    assert requested_share(CLOSE, progress=0.1) == pytest.approx(requested_share(2 * CLOSE, progress=0.5))
 
 
 def test_factor_does_not_steepen_warm_up() -> None:
@@ -129,20 +112,5 @@ def test_factor_does_not_steepen_warm_up() -> None:
     assert early.train(steps=400, distance=0.025)[-1] == pytest.approx(at_peak.train(steps=400, distance=0.1)[-1])
 
 
-def test_with_rate_scaling_exchanges_are_frequent_only_if_cpu_time_allows() -> None:
-    def interval(step_s: float) -> int:
-        measurements = Measurements(
-            step_s=step_s,
-            step_cpu_s=step_s,
-            exchange_cpu_s=0.001,
-            share=0.04,
-            share_wanted=1.0,
-            cpu_share=DEFAULTS.scaling.pace(DEFAULTS.pace).cpu_share,
-        )
-        return decide(measurements, config=DEFAULTS.scaling.pace(DEFAULTS.pace)).every_steps
-
-    assert interval(0.05) == 2 and interval(0.0002) > 50
-
-
 def test_factor_is_not_sent_to_trainer_without_scaling() -> None:
-    assert RateScale(lambda: 8, is_applied=False).on_steps(2, 0.5, 0.0) == []
+    assert RateScale(lambda: 8, is_applied=False).on_steps(2, CLOSE, 0.5, 0.0) == []

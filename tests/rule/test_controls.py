@@ -19,22 +19,24 @@ from gossip.errors import SpecError
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.config import PolicyConfig
 from gossip.mixing.policy import ExchangePolicy
-from gossip.rule import Layout, Rule, State
+from gossip.rule import Controls, Layout, Rule, State
 from gossip.rule.candidates import Candidates
 
 BLOCKS = 16
 RULE = Rule()
 
 
-def simulate_updates(bias: float, steps: int = 200, state: State | None = None, size: float = 1.0) -> State:
-    """Return the rule's state after mixing every fifth step. Updates are noise plus `bias` times a fixed direction."""
+def simulate_updates(
+    bias: float, steps: int = 200, state: State | None = None, size: float = 1.0, every: int = 5
+) -> State:
+    """Return the rule's state after mixing every few steps. Updates are noise plus `bias` times a fixed direction."""
     rng = np.random.default_rng(1)
     state = state or RULE.init(Layout(BLOCKS, is_adam=True))
     x, direction = rng.standard_normal((2, BLOCKS, BLOCK), np.float32)
     for step in range(steps):
         x += rng.standard_normal(x.shape, np.float32)
         RULE.step(state, x, 1)
-        if step % 5 == 0:
+        if step % every == 0:
             update = size * (bias * direction + rng.standard_normal(x.shape, np.float32))
             RULE.exchange(state, np.arange(BLOCKS, dtype=np.int32), update)
     return state
@@ -43,7 +45,7 @@ def simulate_updates(bias: float, steps: int = 200, state: State | None = None, 
 @pytest.mark.parametrize("progress", [0.0, 0.5, 0.99])
 def test_unbiased_updates_leave_rate_and_normalisation_unchanged(progress: float) -> None:
     controls = RULE.controls(simulate_updates(0.0), progress)
-    assert (controls.heterogeneity, controls.rate, controls.renormalisation, controls.rank) == (0.0, 1.0, 0.0, 1)
+    assert (controls.heterogeneity, controls.rate, controls.renormalisation) == (0.0, 1.0, 0.0)
 
 
 @pytest.mark.slow
@@ -74,34 +76,63 @@ def test_rate_factor_returns_to_one_without_exchanges() -> None:
     assert RULE.controls(state, 0.5).rate == 1.0
 
 
-def state_at_distance(distance: float, is_adam: bool = False) -> State:
-    state = simulate_updates(0.0, state=RULE.init(Layout(BLOCKS, is_adam=is_adam)))
+def state_at_distance(distance: float, is_adam: bool = False, period: int = 5) -> State:
+    state = simulate_updates(0.0, 40 * period, RULE.init(Layout(BLOCKS, is_adam=is_adam)), every=period)
     state.distance = distance
     state.run_steps = 1000
     return state
 
 
-def test_outer_momentum_compensates_the_lower_rate_of_distant_members() -> None:
-    controls = [RULE.controls(state_at_distance(distance), 0.5) for distance in (0.05, 0.2, 0.3, 0.9)]
-    assert [control.outer_momentum for control in controls] == pytest.approx([0.0, 0.35, 0.7, 0.7])
-    assert [control.rate / (1 - control.outer_momentum) for control in controls] == pytest.approx([1.0] * 4)
-    assert RULE.controls(state_at_distance(0.9, is_adam=True), 0.5).rate == pytest.approx(0.3**0.5)
-    assert Rule(outer_momentum=0).controls(state_at_distance(0.9), 0.5).rate == 1.0
+@pytest.mark.parametrize("is_adam", [False, True])
+def test_distant_members_that_mix_often_get_no_outer_momentum(is_adam: bool) -> None:
+    """It would make a GAN collapse on a fast link."""
+    controls = RULE.controls(state_at_distance(0.9, is_adam), 0.5)
+    assert (controls.outer_momentum, controls.rate) == (0.0, 1.0)
 
 
-def test_distance_that_a_raised_adam_rate_explains_causes_no_outer_momentum() -> None:
+def test_outer_momentum_compensates_the_lower_rate_of_members_that_mix_rarely() -> None:
+    sgd, adam = (state_at_distance(0.9, is_adam, period=60) for is_adam in (False, True))
+    controls = RULE.controls(sgd, 0.9)
+    assert (controls.outer_momentum, controls.rate) == pytest.approx((0.7, 0.3))
+    assert RULE.controls(adam, 0.9).rate == pytest.approx(0.3**0.5)
+    assert Rule(outer_momentum=0).controls(sgd, 0.9).rate == 1.0
+
+
+def test_distance_that_a_raised_adam_rate_explains_is_no_separation() -> None:
     state = simulate_updates(1.0)  # non-IID, with frequent exchanges
     state.run_steps = 1000
     state.distance = 0.39
-    controls = RULE.controls(state, 0.5)
-    assert (controls.rate, controls.outer_momentum) == (RULE.adam_rate, 0.0)
-    assert Rule(adam_rate=1).controls(state, 0.5).outer_momentum == RULE.outer_momentum
-    state.distance = 1.0
-    assert RULE.controls(state, 0.5).rate < 0.75 * RULE.adam_rate
+    assert (RULE.separation(state), Rule(adam_rate=1).separation(state)) == (0.0, 1.0)
+
+
+def test_adam_rate_is_raised_only_after_the_first_steps() -> None:
+    """In a warm-up, IID data can look non-IID for a few windows."""
+    rates = [RULE.controls(simulate_updates(1.0, steps), 0.5).rate for steps in (70, 120, 200)]
+    assert rates == pytest.approx([1.0, 2.5, RULE.adam_rate])
+
+
+class OwnShare(Rule):
+    def controls(self, state: State, progress: float) -> Controls:
+        return super().controls(state, progress)._replace(share=0.001)
+
+
+@pytest.mark.parametrize("rule", [Rule(share_max=0.01), Rule(share_per_spread=0.1), OwnShare(), Rule(headroom=1)])
+def test_rule_that_chooses_its_traffic_gets_no_more(rule: Rule) -> None:
+    assert rule.allowed_headroom == rule.controls(simulate_updates(0.0), 0.5).rank == 1
+
+
+def test_iid_members_use_all_directions_only_with_bytes_to_spare() -> None:
+    state = simulate_updates(0.0)
+    assert [RULE.controls(state, 0.5).rank for state.budget in (0.3, np.inf)] == [1, RULE.rank]
+
+
+def test_second_moments_are_averaged_no_more_often_when_exchanges_get_very_frequent() -> None:
+    shares = [RULE.controls(simulate_updates(0.0, every=every), 0.5).second_moments for every in (1, 5, 10, 20)]
+    assert shares == pytest.approx([0.034, 0.17, 0.34, 0.34])
 
 
 def test_outer_momentum_builds_up_gradually_while_the_rate_falls_immediately() -> None:
-    state = state_at_distance(0.9)
+    state = state_at_distance(0.9, period=60)
     controls = [RULE.controls(state, periods * state.measured.period / state.run_steps) for periods in (0.5, 1.5, 3.5)]
     assert [control.outer_momentum for control in controls] == pytest.approx([0.0, 0.25, 0.5])
     assert [control.rate for control in controls] == pytest.approx([0.4] * 3)
@@ -120,9 +151,9 @@ def test_members_with_similar_models_get_outer_momentum_if_they_mix_rarely(perio
 
 
 def test_rate_is_not_lowered_in_short_or_disconnected_runs() -> None:
-    short, disconnected = state_at_distance(0.9), state_at_distance(0.9)
+    short, disconnected = state_at_distance(0.9, period=60), state_at_distance(0.9, period=60)
     short.run_steps = short.measured.period
-    RULE.step(disconnected, np.ones((BLOCKS, BLOCK), np.float32), 30)
+    RULE.step(disconnected, np.ones((BLOCKS, BLOCK), np.float32), 100)
     assert RULE.controls(short, 0.5).rate == RULE.controls(disconnected, 0.5).rate == 1.0
 
 
@@ -144,7 +175,7 @@ def test_small_budget_reduces_projections_and_second_moments() -> None:
     for state.budget in (0.005, 0.2, 1.0, np.inf):
         controls.append(RULE.controls(state, 0.5))
     assert [control.rank for control in controls] == [0, 1, RULE.rank, RULE.rank]
-    assert controls[0].second_moments < 0.01 and controls[2].second_moments == RULE.second_moments
+    assert controls[0].second_moments < 0.01 and controls[2].second_moments == controls[3].second_moments > 0.1
 
 
 def test_each_correction_can_be_switched_off() -> None:

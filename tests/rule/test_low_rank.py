@@ -76,7 +76,18 @@ def test_rank_1_averaging_removes_most_of_the_difference_and_keeps_the_sum(name:
     np.testing.assert_allclose(i_values + j_values, total, atol=1e-5)
 
 
-@pytest.mark.parametrize("round_trip", [2, 32])
+def test_a_stale_answer_is_brought_up_to_date_for_the_momentum_too() -> None:
+    i, j = member(1), member(2)
+    i.replica.policy.rule_state.round_trip = 2
+    momentum, peer = i.replica.store.momentum, j.replica.store.momentum.copy()
+    distance = norm(momentum - peer)
+    answer = respond(j, offer(i, ONE_BLOCK)).body
+    momentum[:] = peer
+    apply(i, answer)
+    assert norm(momentum - peer) < 0.05 * distance
+
+
+@pytest.mark.parametrize("round_trip", [1, 2, 32])
 def test_a_delayed_answer_does_not_repeat_a_correction_that_was_made_meanwhile(round_trip: int) -> None:
     i, j = member(1), member(2)
     i.replica.policy.rule_state.round_trip = round_trip
@@ -85,7 +96,7 @@ def test_a_delayed_answer_does_not_repeat_a_correction_that_was_made_meanwhile(r
     answer = respond(j, offer(i, ONE_BLOCK)).body
     i.x[:] = peer  # as if other exchanges had already moved this member to the peer's values
     apply(i, answer)
-    assert (norm(i.x - peer) < 0.2 * distance) == (round_trip == 32)
+    assert (norm(i.x - peer) < 0.2 * distance) == (round_trip > 1)
 
 
 def test_projections_do_not_overshoot_after_all_blocks_were_averaged() -> None:

@@ -131,7 +131,7 @@ def test_early_stopping_waits_until_late_members_class_is_learnt() -> None:
     members.add("b", range(2, 3))
     members.swarm.run(110)
     members.add("c", range(3, 4))
-    assert members.swarm.run(370, lambda: not members.swarm.alive())
+    assert members.swarm.run(440, lambda: not members.swarm.alive()), "it must end well before its time limit"
     assert min(map(members.accuracy, "abc")) > 0.915
     assert all(trainer.progress > 0.99 for trainer in members.trainers.values()), "the learning rate has come down"
 

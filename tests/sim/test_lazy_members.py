@@ -15,7 +15,9 @@ import pytest
 
 from gossip.codec.work import decode_work, encode_work
 from gossip.data.store import load_dataset
+from gossip.mixing.config import PolicyConfig
 from gossip.mixing.replica import Replica
+from gossip.rule import Rule
 from gossip.sim.bad_members import ATTACKS
 from gossip.sim.lazy_members import FREE_RIDER_TRAINERS, CopyingTrainer
 from gossip.sim.machine import Machine, Timing
@@ -78,6 +80,7 @@ class AuditedSwarm:
             indices,
             order_seed=order_seed,
             shard_number=shard,
+            policy=PolicyConfig(rule=Rule(headroom=1)),  # further exchanges would only make the test longer
             new_replica=new_replica,
         )
         if isinstance(trainer, CopyingTrainer):

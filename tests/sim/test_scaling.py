@@ -82,8 +82,8 @@ def test_exchanges_slow_down_steps(spec: Path) -> None:
         ends = [event for event in read_events(run.folder / "events.jsonl") if event["event"] == "settling"]
         return float(ends[0]["t"] / ends[0]["step"])
 
-    assert step_s(1_000) == pytest.approx(0.02, rel=0.02)
-    assert 0.021 < step_s(2) < 0.023
+    assert 0.0202 < step_s(1_000) < 0.021, "the defence's gradients are charged too"
+    assert 0.0215 < step_s(2) < 0.024
 
 
 @pytest.mark.slow

@@ -57,7 +57,7 @@ MAY_IMPORT = {
     "ui": "history live observe protocol.interface.routes runs spec",
     "sim": "codec data engine history identity kernels mixing models net.ledger net.wire observe protocol runs spec "
     "rule training ui util loop live.fetcher",
-    "deploy": "backbones codec data history identity kernels live models net observe process protocol runs spec "
+    "deploy": "backbones codec data history identity kernels live models net observe process protocol rule runs spec "
     "training ui util",
     "apps": "",
     "apps.queue": "deploy observe process training util",

@@ -51,4 +51,4 @@ def test_key_table_reports_key_without_description() -> None:
 
 def test_config_field_is_described_by_comment_above_or_beside_it() -> None:
     comments = {name: comment for name, _, comment in code_reference.fields_of(PaceConfig)}
-    assert comments["`every_min`"] and comments["`memory`"] and not comments["`every_max`"]
+    assert comments["`blocks_min`"] and comments["`memory`"] and not comments["`blocks_max`"]

@@ -63,7 +63,7 @@ class UnquantizedGroup(Group):
         self.decode_directions = self.decode_rounded = lambda data: np.frombuffer(data, np.float32).copy()
 
 
-POLICY = PolicyConfig(rule=RoundRobinRule(codec=Float32(), distance_full=0.02))
+POLICY = PolicyConfig(rule=RoundRobinRule(codec=Float32(), distance_full=0.02, adam_period=40, headroom=1))
 
 
 class TrainerPair:
@@ -107,7 +107,7 @@ class TrainerPair:
         self.loop.poll()
 
 
-@pytest.mark.parametrize(("optimizer", "rate"), [("sgd", 0.002), ("adamw", 0.0002)])
+@pytest.mark.parametrize(("optimizer", "rate"), [("sgd", 0.0005), ("adamw", 0.0002)])
 def test_pytorch_loop_matches_built_in_trainer(optimizer: str, rate: float, monkeypatch: pytest.MonkeyPatch) -> None:
     """Two PyTorch members with disjoint classes must reach the same weights as two built-in trainers.
 
@@ -116,6 +116,7 @@ def test_pytorch_loop_matches_built_in_trainer(optimizer: str, rate: float, monk
     """
     monkeypatch.setattr("gossip.loop.model_sync.SECOND_MOMENTS_EVERY", 1)
     monkeypatch.setattr("gossip.rule.low_rank.Group", UnquantizedGroup)
+    monkeypatch.setattr("gossip.rule.rule.PERIOD_RAMP_STEPS", (2, 8))  # so that these exchanges count as rare
     # Makes the quantization of outer momentum negligible.
     monkeypatch.setattr("gossip.rule.outer_momentum.LEVEL_MAX", 2**30)
     images = np.random.default_rng(1).integers(0, 128, (200, 28, 28, 1), np.uint8)

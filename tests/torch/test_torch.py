@@ -184,6 +184,37 @@ def test_small_tensors_share_a_bucket() -> None:
     assert torch.allclose(result[300_204:], torch.arange(300_204.0, flat_tensors.size), rtol=0.01)
 
 
+def test_float32_tensors_are_synced_in_place_with_the_result_of_the_general_path() -> None:
+    torch.manual_seed(1)
+    start = [torch.randn(3), torch.randn(()), torch.randn(600, 500)]
+    change = torch.randn(300_004).numpy() * (torch.arange(300_004).numpy() % 2)
+    results = []
+    for bounded in ((), range(3)):
+        tensors = [tensor.clone() for tensor in start]
+        flat_tensors = Tensors(lambda tensors=tensors: tensors, bounded=bounded)
+        assert (flat_tensors.arrays(0) is None) == bool(bounded)
+        mirror = Mirror(flat_tensors, 300_032)
+        mirror.copy[: change.size] += change
+        tensors[2] *= 1e-6  # a step; a sum in another order would round these values away
+        mirror.sync()
+        results.append(torch.cat([tensor.reshape(-1) for tensor in tensors]))
+        assert torch.equal(results[-1], torch.from_numpy(mirror.copy[: change.size])) and not mirror.has_changes()
+        tensors[0][1] = torch.nan
+        mirror.sync()
+        assert not mirror.is_finite
+    assert torch.equal(*results)
+
+
+def test_update_reaches_a_tensor_whose_data_are_rebound_during_a_sync() -> None:
+    parameter = torch.nn.Parameter(torch.zeros(2, 200_000))
+    mirror = Mirror(Tensors(lambda: [parameter]), 400_128)
+    mirror.copy[:400_000] += 1.0
+    assert not mirror.sync_buckets(has_time=lambda: False)
+    parameter.data = parameter.data.clamp(max=5.0)
+    assert mirror.sync_buckets()
+    assert parameter.min() == parameter.max() == 1.0
+
+
 def test_the_sampler_assigns_every_sample_once() -> None:
     keys = [bytes([number]) * 32 for number in range(3)]
     shards = [list(gossip_torch.sampler.SwarmSampler(range(1_000), lambda key=key: key, lambda: keys)) for key in keys]

@@ -19,7 +19,7 @@ import psutil
 from gossip.data.store import Dataset
 from gossip.deploy.planning.before_features import data_to_measure_on, feature_lines
 from gossip.deploy.planning.measured import BUSY_SLOWDOWN, Measured
-from gossip.deploy.planning.pace import EVALUATION_SHARE, predict_pace, predict_traffic, share_wanted
+from gossip.deploy.planning.pace import EVALUATION_SHARE, predict_pace, predict_traffic
 from gossip.deploy.planning.speedup import speedup_lines, speedups
 from gossip.errors import SpecError
 from gossip.models.model import Model
@@ -27,7 +27,6 @@ from gossip.net.ledger import message_bytes
 from gossip.observe import EVENTS_PER_S_MAX, FILE_BYTES_MAX, OLDER_KEPT
 from gossip.platforms.limits import available_cores, load_average, thread_time, training_cores
 from gossip.protocol.exchanging.exchange import OPEN_MAX
-from gossip.protocol.exchanging.rate_scale import ceiling
 from gossip.runs.checkpoint import NEWEST_KEPT_COUNT
 from gossip.spec import Experiment
 from gossip.spec.units import duration
@@ -82,7 +81,7 @@ def plan(
     )
     pace = predict_pace(experiment, costs, round_trip_s, upload_cap)
     costs = _measure(trainers, experiment, seconds / 2, pace.blocks, pace.every_steps, pace.with_momentum)
-    pace = predict_pace(experiment, costs, round_trip_s, upload_cap, share_wanted(costs, ceiling(nodes)))
+    pace = predict_pace(experiment, costs, round_trip_s, upload_cap)
     state_bytes = sum(array.nbytes for array in trainers[0].state_in_place().arrays.values())
     training_state_bytes = state_bytes + trainers[0].gradient.nbytes
     data_bytes = dataset.nbytes
@@ -206,7 +205,7 @@ def _measure(
         with_momentum=with_momentum,
         steps=steps,
         exchanges=len(offers),
-        distance=initiator.replica.counts.relative_distance * math.sqrt(blocks * len(offers) * len(trainers) / steps),
+        distance=initiator.policy.rule_state.distance * math.sqrt(blocks * len(offers) * len(trainers) / steps),
     )
 
 
@@ -221,7 +220,7 @@ def _exchange(
 ) -> tuple[int, int]:
     """Run one exchange, encoding and decoding both messages. Return the wire sizes of the offer and the answer."""
     started_at = phase_start = thread_time()
-    request = initiator.replica.offer(index, blocks, with_moments=with_momentum, bits=bits, with_projections=False)
+    request = initiator.replica.offer(index, blocks, with_moments=with_momentum, bits=bits)
     offer_s = thread_time() - phase_start
     assert request is not None, "the parameters are finite and no other exchange is in flight"
     offer = initiator.replica.encode_offer(request).body
@@ -289,7 +288,7 @@ def lines(estimate: dict[str, Any]) -> list[str]:
         f"         + {traffic['heartbeat']:,.0f} B/s heartbeats on {traffic['links']} links; "
         f"an exchange every {every_steps} steps",
         f"         of {step_ms:.2f} ms offers {pace['blocks']:.0%} of the model"
-        + ("; later in the run much less" if pace["slows_down"] else ""),
+        + ("; late in the run less" if pace["slows_down"] else ""),
         *(speedup_lines(speedup, format_bytes(speedup["bytes_sent"])) if speedup and nodes > 1 else []),
         *memory_and_disk_lines(estimate),
         *_busy_warning(measured),

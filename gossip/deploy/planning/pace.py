@@ -7,39 +7,27 @@ predicted by applying a live node's pacing rules to measured costs.
 from __future__ import annotations
 
 import math
-from dataclasses import replace
 
 from gossip.deploy.planning.measured import Measured
 from gossip.net.ledger import HEARTBEAT_BYTES, HEARTBEAT_INTERVAL_S
 from gossip.protocol.exchanging.config import DEFAULTS
-from gossip.protocol.exchanging.frequency import Decision, Measurements, decide
+from gossip.protocol.exchanging.controller import Decision, Measurements, decide
 from gossip.protocol.exchanging.momentum import MOMENTUM_COST, momentum_steps_max
 from gossip.protocol.interface.messages import UPDATES_MAX
 from gossip.protocol.members.membership import PROBE_INTERVAL_S
+from gossip.rule import Rule
 from gossip.spec import Experiment
 
 LINKS_WANTED = 8  # number of peer connections that a node tries to keep open
 PROBE_BYTES = 45  # measured size of a membership ping, or of its reply
 UPDATE_BYTES = 105  # measured size of each member's status record that a ping carries
 EVALUATION_SHARE = 0.02  # share of a node's time that goes into evaluation on held-out samples
+# Extra CPU time of an exchange between live nodes, summed over both nodes, that the measurement does not include: the
+# network loop, thread switches, and cache misses after a training step (analysis/bench/exchange_cost.py).
+EXCHANGE_OVERHEAD_S = 0.0035
 
 
-def share_wanted(costs: Measured, rate: float) -> float:
-    """Return the fraction of the model that a node must offer per step to keep the nodes' models close together.
-
-    Live nodes compute the same fraction in `RateScale`.
-
-    Args:
-        costs: The measured costs and model distance.
-        rate: The learning rate, as a multiple of a single node's peak rate.
-    """
-    # Halved, because exchanges that peers start provide the other half of the averaging.
-    return (rate * costs.distance / DEFAULTS.scaling.distance_aim) ** 2 / 2
-
-
-def predict_pace(
-    experiment: Experiment, costs: Measured, round_trip_s: float, upload_cap: float, target_share: float = math.inf
-) -> Decision:
+def predict_pace(experiment: Experiment, costs: Measured, round_trip_s: float, upload_cap: float) -> Decision:
     """Predict how often a node exchanges, and what fraction of the model it offers.
 
     Args:
@@ -47,7 +35,6 @@ def predict_pace(
         costs: The measured costs of steps and exchanges.
         round_trip_s: The round-trip time to peers.
         upload_cap: The upload limit in bytes per second.
-        target_share: The result of `share_wanted`. Used only with `train.scaling = "members"`.
     """
     # Extrapolate the CPU time to an exchange of the whole model. `fixed_share` is the overhead of any exchange.
     full_model_factor = (1 + DEFAULTS.pace.fixed_share) / (costs.blocks + DEFAULTS.pace.fixed_share)
@@ -56,22 +43,20 @@ def predict_pace(
     measurements = Measurements(
         step_s=costs.step_s,
         step_cpu_s=costs.step_s,
-        exchange_cpu_s=costs.exchange_s / 2 * full_model_factor / momentum_cost,
+        exchange_cpu_s=(costs.exchange_s + EXCHANGE_OVERHEAD_S) / 2 * full_model_factor / momentum_cost,
         round_trip_s=_latency_s(costs, round_trip_s),
         full_exchange_bytes=(costs.offer_bytes + costs.answer_bytes) / costs.blocks / momentum_cost,
         cap_bytes_per_s=upload_cap,
+        headroom=Rule.headroom,
+        heterogeneity=float(experiment.partition.kind != "iid"),
+        is_rate_scaled=scales_learning_rate,
         momentum_steps_max=momentum_steps_max(
             experiment.exchange.momentum, experiment.train.shared_momentum, scales_learning_rate
         ),
     )
-    config = DEFAULTS.pace
-    scaling = DEFAULTS.scaling
-    if scales_learning_rate:
-        config = scaling.pace(config)
-        measurements = replace(measurements, share_wanted=target_share, cpu_share=config.cpu_share)
     every = experiment.exchange.every_steps
     blocks = experiment.exchange.blocks
-    return decide(measurements, None if every == "auto" else every, None if blocks == "auto" else blocks, config)
+    return decide(measurements, None if every == "auto" else every, None if blocks == "auto" else blocks)
 
 
 def _latency_s(costs: Measured, round_trip_s: float) -> float:

@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from gossip.deploy.planning.measured import Measured
-from gossip.deploy.planning.pace import EVALUATION_SHARE, predict_pace, predict_traffic, share_wanted
+from gossip.deploy.planning.pace import EVALUATION_SHARE, EXCHANGE_OVERHEAD_S, predict_pace, predict_traffic
 from gossip.protocol.exchanging.config import DEFAULTS, ScalingConfig
 from gossip.protocol.exchanging.rate_scale import ceiling, scale_at
 from gossip.spec import Experiment
@@ -30,9 +30,6 @@ EFFICIENCY_MAX = 0.9
 # If a round trip lasts this many steps, exchanges average stale models, and only half of the increase in the learning
 # rate counts towards the gain.
 STALE_ROUND_TRIP_STEPS = 2.0
-# Extra CPU time of an exchange between live nodes, summed over both nodes, that the measurement does not include: the
-# network loop, thread switches, and cache misses after a training step (analysis/bench/exchange_cost.py).
-EXCHANGE_OVERHEAD_S = 0.0035
 FINAL_AVERAGING_S = 1.0  # duration of the model averaging after the last step
 SCHEDULE_POINTS = 10  # number of points at which the learning-rate schedule is sampled
 MARGINAL_GAIN_MIN = 0.1  # another machine is worthwhile if it adds this much to the speed-up
@@ -73,12 +70,7 @@ def estimate_speedup(
     if nodes == 1:
         return Speedup(1, 1.0, single_node_s, train.samples, 0, 1.0)
     rates = [learning_rate_at((point + 0.5) / SCHEDULE_POINTS, 1.0, train.warmup) for point in range(SCHEDULE_POINTS)]
-    # During warm-up, nodes exchange as often as the peak learning rate requires.
-    pacing_rates = [1.0 if point + 0.5 < train.warmup * SCHEDULE_POINTS else rate for point, rate in enumerate(rates)]
-    points = [
-        _at_schedule_point(experiment, costs, nodes, round_trip_s, upload_cap, *pair)
-        for pair in zip(rates, pacing_rates, strict=True)
-    ]
+    points = [_at_schedule_point(experiment, costs, nodes, round_trip_s, upload_cap, rate) for rate in rates]
     scales, step_durations_s, step_bytes, averaged_fractions = zip(*points, strict=True)
     scale = statistics.fmean(scales, rates)  # weighted by the learning rate
     effective_scale = 1 + (scale - 1) / (1 + (round_trip_s / costs.step_s / STALE_ROUND_TRIP_STEPS) ** 2)
@@ -98,14 +90,12 @@ def _at_schedule_point(
     round_trip_s: float,
     upload_cap: float,
     rate: float,
-    pacing_rate: float,
 ) -> tuple[float, float, float, float]:
     """Return the learning-rate factor, and one step's seconds, bytes and averaged fraction of the model.
 
-    `rate` is the learning rate at this point of the schedule, and `pacing_rate` is the one that sets the frequency of
-    exchanges. Both are fractions of the peak rate.
+    `rate` is the learning rate at this point of the schedule, as a fraction of the peak rate.
     """
-    pace = predict_pace(experiment, costs, round_trip_s, upload_cap, share_wanted(costs, pacing_rate * ceiling(nodes)))
+    pace = predict_pace(experiment, costs, round_trip_s, upload_cap)
     traffic = predict_traffic(costs, pace, nodes, upload_cap, round_trip_s)
     # A parameter can be in only one unanswered exchange at a time. A node therefore offers at most one whole model in
     # the time between an offer and its answer.

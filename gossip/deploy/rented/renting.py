@@ -160,6 +160,11 @@ def print_rental_costs(fleet: Fleet, hosts: list[Host], console: Console) -> Non
     console.print(
         f"{format_count(len(hosts), 'machine')} to rent; {_price_line(total, ', '.join(sorted(unpriced_types)))}"
     )
+    if len({(host_rental(host).cloud, host_rental(host).place) for host in hosts}) > 1:
+        console.print(
+            "Clouds bill traffic between places, and nodes send as much as speeds up the run: `gossip plan` estimates "
+            "how much, and node.upload caps it."
+        )
     for cloud in dict.fromkeys(host_rental(host).cloud for host in hosts):
         console.print(f"{CLOUDS[cloud].title}, if you never run `down`: {CLOUDS[cloud].expiry_note}")
 

@@ -1,7 +1,5 @@
 """The settings that decide how often a node averages with peers, how much of the model it sends, and to whom.
 
-The update rule requests a certain fraction of the model per step.
-
 The settings are local to each node, and are not part of the wire format. `analysis/ablation.py` can vary each setting.
 """
 
@@ -12,33 +10,26 @@ from dataclasses import dataclass, field, replace
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PaceConfig:
-    """Limits on the *pace*, the frequency and size of exchanges. Used by frequency.py and pacing.py."""
+    """Limits on the *pace*, the frequency and size of exchanges. Used by controller.py and pacing.py."""
 
-    # Minimum and maximum number of steps between two exchanges. Short intervals waste CPU time on small messages, and
-    # long intervals leave nodes without contact.
-    every_min: int = 2
+    # Maximum number of steps between two exchanges. Longer intervals leave nodes without contact.
     every_max: int = 512
     # Minimum and maximum fraction of the model in one exchange. A smaller offer would consist mostly of headers. A
     # larger offer would leave no parameters for the next offer while its answer is pending.
     blocks_min: float = 0.1
     blocks_max: float = 0.5
     # To save CPU time or allow for network delay, exchanges may be up to this many times rarer than the update rule
-    # requests. A higher value costs accuracy.
+    # needs. A higher value costs accuracy.
     slack: float = 8.0
-    # Fraction of a CPU core that sending and answering offers may use. It grows to `cpu_share_max` if the data are
-    # non-IID, if the learning rate is scaled up, or if bandwidth is the limit. A higher value slows training steps.
-    cpu_share: float = 0.05
-    cpu_share_max: float = 0.15
-    # Replaces `cpu_share_max` for a streamed model, whose exchanges are so expensive that they always use the whole
-    # budget.
-    cpu_share_streamed: float = 0.1
-    # The next two values estimate the CPU cost of an exchange (analysis/bench/exchange_cost.py). If they are too high,
-    # exchanges are rarer than necessary.
-    # An exchange's total CPU time divided by its encoding and averaging time. The main loop's socket I/O doubles it.
-    loop_factor: float = 2.0
-    # The fixed CPU time of an exchange, relative to the time for processing the whole model. The measured cost is 0.15
-    # ms + 0.57 ms x the offered fraction of the model.
-    fixed_share: float = 0.25
+    # The share of the training time that exchanges may take; twice as much with non-IID data or a scaled learning rate.
+    # If the steps to a given loss fall with the power -a of the traffic, the run is shortest when exchanges take about
+    # the share a of its time. Doubling the traffic saves 5 to 10 % of the steps, and more with non-IID data.
+    cpu_share: float = 0.1
+    # The fixed CPU time of an exchange, relative to the time for processing the whole model
+    # (analysis/bench/exchange_cost.py).
+    fixed_share: float = 0.5
+    # The share of an upload cap that exchanges plan for. The rest is for control messages and for peers' bursts.
+    cap_share: float = 0.9
     # With a scaled learning rate, momentum is averaged only if exchanges are at most this many steps apart, because
     # momentum reflects only about the last ten steps.
     momentum_steps_max: int = 4
@@ -48,8 +39,8 @@ class PaceConfig:
     # Under an upload cap, an exchange is sized to take this long at the capped rate. A higher value causes bursts, and
     # a lower value spends more bytes on headers.
     capped_exchange_s: float = 0.2
-    # If the exchange traffic is below this rate, offers use a more compact encoding. At such rates, that encoding costs
-    # at most 4 % of a core extra.
+    # If a cap or a link below this rate limits the exchanges, offers use a more compact encoding. At such rates, that
+    # encoding costs at most 4 % of a core extra.
     compact_below_bytes_per_s: float = 2e6
     # The pace changes only by at least this factor. With a lower value it would react to noise and fill the log.
     change_min: float = 1.3
@@ -78,15 +69,9 @@ class ScalingConfig:
     # the weight norm, which in turn lowers the effective learning rate (Arora et al. 2019, arXiv 1812.03981). A lower
     # factor would therefore hardly bring the models closer, and would only slow training.
     distance_half_normalised: float = 0.25
-    # The exchange rate is adjusted to keep the relative distance between models at this target. Both the traffic and
-    # the benefit of scaling fall with the square of the target.
-    distance_aim: float = 0.045
-    # Replaces `PaceConfig.blocks_min`. With a scaled learning rate, exchanges are limited by CPU time. Most of that
-    # time is a fixed cost per exchange, so large exchanges, up to the whole model, are more efficient.
-    blocks_min: float = 0.4
-    # Time constant of the moving average of the distance, and of the factor's adaptation. Its unit is the time in which
-    # the whole model is exchanged once. The distance takes about one unit to respond to a new factor, so a lower value
-    # makes the factor oscillate. A higher value delays the adaptation.
+    # Time constant of the factor's adaptation. Its unit is the time in which the whole model is exchanged once. The
+    # distance takes about one unit to respond to a new factor, so a lower value makes the factor oscillate. A higher
+    # value delays the adaptation.
     memory_models: float = 2.0
     # Number of offers over which the interval between offers is averaged. A node without an exchange for this many
     # intervals counts as isolated.
@@ -94,10 +79,6 @@ class ScalingConfig:
     # Time constant, in steps, with which the factor decays when the node is isolated or members leave. It matches the
     # time constant of momentum.
     fall_steps: float = 10.0
-
-    def pace(self, base: PaceConfig) -> PaceConfig:
-        """Return `base` with the limits that apply when the learning rate is scaled."""
-        return replace(base, blocks_min=self.blocks_min, blocks_max=1.0, cpu_share=base.cpu_share_max)
 
     def for_model(self, has_batch_norm: bool) -> ScalingConfig:
         """Return this configuration, adjusted for whether the model has batch normalisation."""

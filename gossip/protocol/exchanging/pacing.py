@@ -1,4 +1,4 @@
-"""Decides when an exchange starts: collects the measurements for `frequency.decide`, and applies its decision.
+"""Decides when an exchange starts: collects the measurements for `controller.decide`, and applies its decision.
 
 An offer may also carry low-rank *projections* of the whole model. Each open exchange occupies a *slot*.
 
@@ -15,21 +15,15 @@ from typing import Protocol
 
 from gossip.protocol.exchanging.config import ExchangeConfig
 from gossip.protocol.exchanging.congestion import CongestionWindows
+from gossip.protocol.exchanging.controller import Decision, Measurements, decide, min_steps_for_cpu_budget
 from gossip.protocol.exchanging.exchange import OPEN_MAX, OPEN_MIN, Exchanges
-from gossip.protocol.exchanging.frequency import (
-    Decision,
-    Measurements,
-    decide,
-    min_steps_for_cpu_budget,
-)
 from gossip.protocol.exchanging.momentum import MOMENTUM_COST, momentum_steps_max
 from gossip.protocol.exchanging.packet_train import TRAIN_LENGTH
 from gossip.protocol.exchanging.queueing_delay import lag
-from gossip.protocol.exchanging.rate_scale import RateScale
 from gossip.protocol.exchanging.token_bucket import TokenBucket
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.events import Effect, Emit
-from gossip.protocol.interface.messages import PayloadKind
+from gossip.protocol.interface.messages import Limit, PayloadKind
 from gossip.protocol.interface.wire_events import LinkDown
 
 # The trainer reports its step count at least this often, because the run's progress is computed from these reports.
@@ -58,6 +52,7 @@ class PaceSettings(Protocol):
     average_momentum: str  # "auto", "on" or "off"
     momentum: float  # the optimizer's momentum coefficient
     has_second_moments: bool  # the optimizer is Adam
+    scales_rate: bool  # the learning rate grows with the number of members
     parameters: int  # number of model parameters; 0 if unknown until the first offer
     bits: int  # bits per parameter in an offer
     upload_bytes_per_s: float
@@ -82,29 +77,24 @@ def report_is_due(steps: int, seconds: float, every_steps: int) -> bool:
 class Pacing:
     """Tracks a node's exchange schedule, and decides whether an exchange is due."""
 
-    def __init__(
-        self,
-        exchanges: Exchanges,
-        settings: PaceSettings,
-        scale: RateScale | None = None,
-    ) -> None:
-        self._scale = scale if scale is not None and scale.is_applied else None
+    def __init__(self, exchanges: Exchanges, settings: PaceSettings) -> None:
+        self._scales_rate = settings.scales_rate
         self._is_streamed = settings.is_streamed
         thresholds = settings.thresholds
-        self._config = thresholds.scaling.pace(thresholds.pace) if self._scale else thresholds.pace
-        if settings.is_streamed:
-            self._config = replace(self._config, cpu_share_max=self._config.cpu_share_streamed)
+        self._config = thresholds.pace
+        if settings.is_streamed:  # its exchanges always use the whole budget, and the largest one would be too costly
+            self._config = replace(self._config, cpu_share=self._config.cpu_share / 2)
         self._small_exchange_bytes = thresholds.congestion.small_exchange_bytes
         self._busy_queue_s = thresholds.congestion.ours_target_s
         self._burst_max_s = thresholds.congestion.burst_max_s if settings.is_streamed else 0.0
         self.bucket = TokenBucket(settings.upload_bytes_per_s, thresholds.congestion)
         self.windows = CongestionWindows(thresholds.congestion)
-        self.measurements = Measurements(cap_bytes_per_s=settings.upload_bytes_per_s, cpu_share=self._config.cpu_share)
+        self.measurements = Measurements(cap_bytes_per_s=settings.upload_bytes_per_s)
         self._fixed_every_steps = None if settings.is_interval_auto else settings.every_steps
         self._fixed_blocks = None if settings.are_blocks_auto else settings.blocks
         self._sends_packet_train = settings.is_interval_auto and settings.are_blocks_auto and settings.parameters > 0
         self._momentum_steps_max = momentum_steps_max(
-            settings.average_momentum, settings.momentum, self._scale is not None, self._config
+            settings.average_momentum, settings.momentum, settings.scales_rate, self._config
         )
         self.shares_second_moments = settings.has_second_moments and settings.average_momentum != "off"
         self._offers_since_moments = 0  # offers sent since the last one with optimizer moments
@@ -120,7 +110,7 @@ class Pacing:
         self._answer_bytes = self._offer_bytes / 2
         self._failed_share = 0.0  # moving average of the fraction of offered blocks that could not be averaged
         self._parameters = settings.parameters
-        # The total CPU time of exchanges, and the number of finished exchanges, at the last measurement.
+        # The total time lost to exchanges, and the number of finished exchanges, at the last measurement.
         self._previous_cpu_s_and_count: tuple[float, int] | None = None
         self._cpu_per_exchange_s = 0.0
         self._was_link_measured = False  # whether the bandwidth was known at the last decision
@@ -158,12 +148,6 @@ class Pacing:
         """How many exchanges may be open now."""
         return TRAIN_LENGTH if self.is_measuring_link else self.decision.slots
 
-    @property
-    def uses_compact_offers(self) -> bool:
-        """Whether to use the compact encoding for offers. It costs CPU time per byte, so it is for low traffic only."""
-        bytes_per_s = self.decision.blocks * self._full_exchange_bytes / self.every_s if self.every_s else math.inf
-        return min(bytes_per_s, self.link_bytes_per_s) < self._config.compact_below_bytes_per_s
-
     def _bytes_per_s(self, is_window_full: bool) -> float:
         """Returns the upload rate that the cap allows. With `is_window_full`, the congestion windows limit it too.
 
@@ -188,6 +172,7 @@ class Pacing:
             is_link_newly_measured
             or self._is_first_cpu_estimate_due()
             or not self._are_close(report.share, self.measurements.share)
+            or self._has_outgrown_measurements()
         )
         if 0 < STEP_TIME_RESET_RATIO * report.step_s < self.measurements.step_s:
             self.measurements = replace(self.measurements, step_s=report.step_s)
@@ -349,10 +334,8 @@ class Pacing:
             return TRAIN_LENGTH
         if not pace.is_bandwidth_limited or measurements.step_s <= LONG_STEP_S:
             return 1.0
-        limit_by_update_rule = measurements.share * pace.every_steps / pace.blocks
-        min_steps_per_exchange = min_steps_for_cpu_budget(
-            measurements, pace.blocks, self._config.cpu_share_max, self._config
-        )
+        limit_by_update_rule = pace.aim * pace.every_steps / pace.blocks
+        min_steps_per_exchange = min_steps_for_cpu_budget(measurements, pace.blocks, 1.0, self._config)
         return min(limit_by_update_rule, pace.every_steps / max(1e-9, min_steps_per_exchange))
 
     @property
@@ -386,37 +369,50 @@ class Pacing:
             and self._previous_cpu_s_and_count[1] < self._config.memory <= finished_count
         )
 
+    def _has_outgrown_measurements(self) -> bool:
+        """Returns whether the round trip or a window that limits the pace has changed markedly since the decision."""
+        old = self.measurements
+        if self.decision.limit == Limit.LINK and not old.is_link_slow:
+            return not self._are_close(old.window_bytes, self.windows.total_bytes)
+        round_trip_s = self._exchanges.round_trip_s
+        is_round_trip_relevant = old.headroom > 1 and not old.is_link_slow and round_trip_s > old.step_s
+        return is_round_trip_relevant and not self._are_close(old.round_trip_s + old.queue_s, round_trip_s)
+
     def _measure(self, report: ev.StepsDone, now: float) -> None:
         finished_count = self._exchanges.completed + self._exchanges.answered
         if self._previous_cpu_s_and_count is not None and finished_count > self._previous_cpu_s_and_count[1]:
-            cost = (report.exchange_cpu_s - self._previous_cpu_s_and_count[0]) / (
+            cost = (report.lost_s - self._previous_cpu_s_and_count[0]) / (
                 finished_count - self._previous_cpu_s_and_count[1]
             )
             full_model_cpu_s = cost * (1 + self._config.fixed_share) / (self.decision.blocks + self._config.fixed_share)
             self._cpu_per_exchange_s = self._average(self._cpu_per_exchange_s, full_model_cpu_s / self._momentum_cost)
-        self._previous_cpu_s_and_count = (report.exchange_cpu_s, finished_count)
+        self._previous_cpu_s_and_count = (report.lost_s, finished_count)
         self._was_link_measured = self._is_link_measured
         self.windows.burst_s = min(self._burst_max_s, report.step_s)
         if self._is_streamed:
             self.bucket.allow_bursts(report.step_s)
-        queued_s = self.windows.queues.local_delay_s(now) + self.windows.queues.median_remote_delay_s()
+        queues = self.windows.queues
+        queue_s = min(self._exchanges.round_trip_s, queues.local_delay_s(now) + queues.median_remote_delay_s())
         # A pause in a user's PyTorch loop looks like one long step, so the average below is clipped to recover quickly.
         step_cpu_s = report.step_cpu_s or report.step_s
         self.measurements = Measurements(
             step_s=self._average(self.measurements.step_s, report.step_s),
             step_cpu_s=self._average(min(self.measurements.step_cpu_s, 1.5 * step_cpu_s), step_cpu_s),
             exchange_cpu_s=self._cpu_per_exchange_s,
-            # Exclude the queueing delay, which our own traffic causes.
-            round_trip_s=max(0.0, self._exchanges.round_trip_s - queued_s),
+            sync_s=report.sync_s,
+            round_trip_s=self._exchanges.round_trip_s - queue_s,
+            queue_s=queue_s,
             full_exchange_bytes=self._offer_bytes + self._answer_bytes,
             cap_bytes_per_s=self.bucket.bytes_per_s,
             burst_s=self.bucket.depth_s if self._is_streamed else 0.0,
             window_bytes=self.windows.total_bytes,
             is_link_slow=self.windows.is_congested or self._is_streamed,
+            link_bytes_per_s=self.link_bytes_per_s,
             slots_max=self._window_slots,
             share=report.share,
-            share_wanted=self._scale.share_per_step() if self._scale else 0.0,
-            cpu_share=max(self._config.cpu_share, report.heterogeneity * self._config.cpu_share_max),
+            headroom=report.headroom,
+            heterogeneity=report.heterogeneity,
+            is_rate_scaled=self._scales_rate,
             # Hysteresis: once momentum is being averaged, raise the limit, so that averaging is not switched on and off
             # every second.
             momentum_steps_max=int(
@@ -425,7 +421,7 @@ class Pacing:
         )
 
     def _reassess(self, now: float) -> list[Effect]:
-        """Makes a new decision. The number of slots is always updated, the pace only if it differs markedly."""
+        """Makes a new decision. Its interval and size take effect only if they differ markedly."""
         proposal = decide(self.measurements, self._fixed_every_steps, self._fixed_blocks, self._config)
         current = self.decision
         is_same = (
@@ -434,7 +430,9 @@ class Pacing:
             and self._are_close(proposal.every_steps, current.every_steps)
             and self._are_close(proposal.blocks, current.blocks)
         )
-        self.decision = replace(current, slots=proposal.slots) if is_same else proposal
+        self.decision = (
+            replace(proposal, every_steps=current.every_steps, blocks=current.blocks) if is_same else proposal
+        )
         effects = self._set_report_period()
         if is_same:
             return effects
@@ -442,6 +440,8 @@ class Pacing:
             "every_steps": proposal.every_steps,
             "blocks": round(proposal.blocks, 4),
             "slots": proposal.slots,
+            "limit": proposal.limit.name.lower(),
+            "is_compact": proposal.is_compact,
             "why": proposal.why,
             "step_s": round(self.measurements.step_s, 6),
             "step_cpu_s": round(self.measurements.step_cpu_s, 6),

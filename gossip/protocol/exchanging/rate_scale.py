@@ -5,13 +5,9 @@ learning rate has to grow with n, as it does with the batch size in data-paralle
 models stay close: a member far from the others gets no noise reduction (Vogels et al. 2022, arXiv 2301.02151; Kong et
 al. 2021, arXiv 2102.04828).
 
-In an exchange, the answering node measures the distance between the two models. This distance reflects everything that
-affects mixing: the connections, the members' speeds and CPU time, lost messages, and how much the members' data differ.
-It controls two things:
-
-- The *factor* that multiplies the learning rate falls from its maximum, the *ceiling*, towards 1 as the distance grows.
-- Exchanges are made frequent enough that the distance would stay small even with the factor at its ceiling, within the
-  limits of frequency.py.
+The distance between the models (mixing/policy.py) reflects everything that affects mixing: the connections, the
+members' speeds and CPU time, lost messages, and how much the members' data differ. So the *factor* that multiplies the
+learning rate falls from its maximum, the *ceiling*, towards 1 as the distance grows.
 """
 
 from __future__ import annotations
@@ -71,36 +67,23 @@ class RateScale:
         self._steps_since_exchange = 0  # reset by every exchange, whether we or the peer started it
         self._measurement_count = 0
         self._steps_per_measurement = 0.0  # moving average of the steps between two measurements
-        self._share = 0.0  # moving average of the model fraction per measurement
-        self._weight = 0.0  # decaying sum of model fractions
-        self._weighted_squared_distances = 0.0  # decaying sum of fraction * distance**2
+        self._distance = 0.0  # as the trainer last reported it
 
     @property
     def distance(self) -> float:
-        """The RMS distance to the peers' models, relative to our model's norm; 0 until it is measured.
+        """The distance to the peers' models, relative to our model's norm; 0 until it is measured.
 
         During the warm-up, the distance is extrapolated to the peak learning rate. The low learning rate of the warm-up
         keeps models close, so the raw distance would raise the factor early and make the warm-up too steep.
         """
-        measured = math.sqrt(self._weighted_squared_distances / self._weight) if self._weight else 0.0
-        return measured * max(1.0, self._warmup / max(self._progress, 1e-6))
+        return self._distance * max(1.0, self._warmup / max(self._progress, 1e-6))
 
-    def on_answered(self, share: float, distance: float) -> None:
-        """Updates the factor after we have answered an offer.
-
-        Args:
-            share: The fraction of the model that was averaged, from 0 to 1.
-            distance: The relative distance between the two models in those blocks, before averaging.
-        """
+    def on_answered(self, share: float) -> None:
+        """Updates the factor after we have answered an offer, and so averaged the fraction `share` of the model."""
         config = self._config
-        distance = min(distance, 1.0)  # even unrelated models have a relative distance of only about 1
-        decay = math.exp(-share / config.memory_models)
-        self._weight = decay * self._weight + share
-        self._weighted_squared_distances = decay * self._weighted_squared_distances + share * distance**2
         self._measurement_count += 1
         step_size = 1 / min(self._measurement_count, config.memory_offers)
         self._steps_per_measurement += step_size * (self._steps_since_measurement - self._steps_per_measurement)
-        self._share += step_size * (share - self._share)
         self._steps_since_measurement = self._steps_since_exchange = 0
         self._decay_factor_towards(scale_at(self.distance, self.members, config), share / config.memory_models)
 
@@ -108,8 +91,9 @@ class RateScale:
         """Records that our own offer was averaged. Answers lack the peer's values, so no distance is measured."""
         self._steps_since_exchange = 0
 
-    def on_steps(self, steps: int, progress: float, now: float) -> list[Effect]:
-        """Updates the factor for the trainer's total `steps` and the run's `progress`, and sends it to the trainer."""
+    def on_steps(self, steps: int, distance: float, progress: float, now: float) -> list[Effect]:
+        """Updates the factor for the trainer's report and the run's `progress`, and sends it to the trainer."""
+        self._distance = distance
         self._progress = progress
         if now >= self._next_count_at:
             self.members = self._count_members()
@@ -124,17 +108,6 @@ class RateScale:
         if self.value > max_factor:
             self._decay_factor_towards(max_factor, new_steps / config.fall_steps)
         return [SetRateScale(self.value)] if self.is_applied else []
-
-    def share_per_step(self) -> float:
-        """Returns the fraction of the model to offer per step to meet the target distance at the maximum factor.
-
-        The squared distance grows with the square of the learning rate, and is inversely proportional to the exchange
-        rate (Gu et al. 2024, arXiv 2310.14423). Returns infinity until the exchange rate and the progress are known.
-        """
-        if not (self._steps_per_measurement and self._progress):
-            return math.inf
-        distance_at_ceiling = self.distance * ceiling(self.members, self._config) / self.value
-        return self._share / self._steps_per_measurement * (distance_at_ceiling / self._config.distance_aim) ** 2
 
     def _decay_factor_towards(self, target: float, time_constants: float) -> None:
         """Moves the factor towards `target` by exponential decay on a logarithmic scale."""

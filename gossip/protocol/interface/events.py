@@ -92,6 +92,9 @@ class StepsDone:
     ignored: tuple[bytes, ...] = ()
     disputed: tuple[bytes, ...] = ()
     has_jumped: bool = False  # a user's loop has just replaced its weights by unrelated ones (loop/jumps.py)
+    headroom: float = 1.0  # the multiple of `share` beyond which more exchanges would not help
+    lost_s: float = 0.0  # total time that exchanges have taken from training, without syncs
+    sync_s: float = 0.0  # the recent duration of one sync of a user's model with its copy
 
     @property
     def is_non_iid(self) -> bool:

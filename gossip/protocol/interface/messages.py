@@ -97,6 +97,24 @@ class State(enum.IntEnum):
     LEFT = 3
 
 
+class Limit(enum.IntEnum):
+    """What keeps a member from exchanging more (exchanging/controller.py)."""
+
+    UNKNOWN = 0
+    RULE = 1  # more would not help
+    CPU = 2
+    ROUND_TRIP = 3
+    LINK = 4
+    CAP = 5
+    EXPERIMENT = 6  # the experiment fixes the interval or the size
+    MESSAGE_SIZE = 7  # every step has an offer of the largest size
+
+    @classmethod
+    def name_of(cls, number: int) -> str | None:
+        """Return a limit's name in lower case; None for UNKNOWN, and for the limits of later versions."""
+        return cls(number).name.lower() if 0 < number < len(cls) else None
+
+
 @with_fast_member_access
 class Phase(enum.IntEnum):
     """The stage of a member's life cycle."""
@@ -215,6 +233,7 @@ class Status:
     disputes: bytes = b""
     is_ignored: bool = False  # most of the member's peers ignore the member
     scales: bytes = b""  # approximate learning rate and input scale of a user's loop (members/scales.py)
+    limit: int = Limit.UNKNOWN  # what keeps the member from exchanging more
 
     @property
     def ignored_names(self) -> list[str]:

@@ -13,7 +13,7 @@ from unittest import mock
 
 import numpy as np
 
-from gossip.protocol.exchanging.pacing import Pacing
+from gossip.protocol.node import Node
 from gossip.rule import Rule, State
 from gossip.rule.layout import Floats
 from harness.tasks.bandwidth import comparison
@@ -68,5 +68,5 @@ RULE_WITHOUT = {
 def figures(seed: int, off: str, split: str) -> dict[str, float]:
     """Train the transformer of text.py at 0.025 bits per parameter and step, without the feature named `off`."""
     setting = Setting(task="text", split=split, method="gossip", bits=0.025, seed=seed, steps=1200, rate=3e-3)
-    with mock.patch.object(Pacing, "uses_compact_offers", False) if off == "compact-offers" else nullcontext():
+    with mock.patch.object(Node, "_supports_compact", return_value=False) if off == "compact-offers" else nullcontext():
         return comparison.measure(setting, RULE_WITHOUT[off], {})
