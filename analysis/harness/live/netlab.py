@@ -74,6 +74,10 @@ class Machines(list[Machine]):
         super().__init__(machines)
         self._switch = switch
 
+    def only(self, count: int) -> Machines:
+        """Return the first `count` machines."""
+        return Machines(self[:count], self._switch)
+
     def slow_down(self, rate: str, burst: str) -> None:
         """Limit every link to `rate` each way. `burst` must cover the bytes between two ticks of the kernel's timer."""
         for machine in self:

@@ -1,4 +1,4 @@
-"""Runs one host of the race with PyTorch's own methods over gloo: DDP with PowerSGD, or local SGD.
+"""Runs one host of the race with PyTorch's own methods over gloo: DDP with PowerSGD, or local SGD. Both send float16.
 
 Each host runs the elastic agent of `torchrun`, which restarts all workers when a host fails or joins. The agent forks
 its worker, so a restart costs no imports. The parameters are in shared memory, so a restart loses no steps either.
@@ -12,8 +12,7 @@ from pathlib import Path
 
 import torch
 from torch import distributed
-from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
-from torch.distributed.algorithms.model_averaging.utils import average_parameters
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from torch.distributed.launcher import LaunchConfig, elastic_launch
 from torch.nn.parallel import DistributedDataParallel
 
@@ -29,15 +28,21 @@ def train_with_local_sgd(learner: Learner) -> None:
     while True:
         for _ in range(learner.settings.local_steps):
             learner.step()
-        average_parameters(learner.model.parameters(), None)
+        # PyTorch's `average_parameters` would send float32, and move the parameters out of shared memory.
+        share = (learner.read() / distributed.get_world_size()).half()
+        distributed.all_reduce(share)
+        learner.write(share.float())
         learner.save_snapshot()
 
 
 def train_with_power_sgd(learner: Learner) -> None:
     learner.model = DistributedDataParallel(learner.model, init_sync=False)
     # PowerSGD requires at least two uncompressed steps, during which DDP arranges its buckets.
-    state = powerSGD_hook.PowerSGDState(None, int(learner.settings.rank), start_powerSGD_iter=2)
-    learner.model.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
+    # Without the epsilon, a small float16 gradient would be divided by 0.
+    state = powerSGD_hook.PowerSGDState(
+        None, int(learner.settings.rank), start_powerSGD_iter=2, orthogonalization_epsilon=1e-4
+    )
+    learner.model.register_comm_hook(state, default_hooks.fp16_compress_wrapper(powerSGD_hook.powerSGD_hook))
     while True:
         learner.step()
 

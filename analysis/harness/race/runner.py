@@ -22,7 +22,7 @@ import gossip
 from gossip.errors import GossipError
 from harness import ANALYSIS, CHECKOUT
 from harness.live.lab import MNIST_SPEC, Lab
-from harness.live.netlab import Machines, kill_processes, machines
+from harness.live.netlab import Machines, delay, kill_processes, machines
 from harness.live.processes import wait_until
 from harness.live.timed_run import bytes_between
 from harness.live.torch_shards import load_shard, save_shard
@@ -34,6 +34,7 @@ LAYERS = ["dense 256", "relu", "dense 128", "relu", "dense classes"]  # 235,146 
 LIMIT_S = 60.0
 POLL_EVERY_S = 0.2
 LAST_HOST = HOSTS - 1  # the host that a scenario slows down or kills
+ROUTER = SERVER + 1  # the machine that delays the packets
 HOST_MODULES = {
     "gossip": "gossip_host",  # gossip around a PyTorch loop
     "built-in": "built_in_host",  # gossip with its own Numba trainer
@@ -45,13 +46,14 @@ HOST_MODULES = {
 
 
 class Scenario(NamedTuple):
-    """The conditions of a race. The newcomer takes over the shard of the killed host."""
+    """The conditions of a race. The newcomer takes over the shard and the speed of the killed host."""
 
     split: str = "iid"
     target: float = 0.97  # the accuracy to reach
     slowdown: float = 1.0  # the factor on the last host's step time
     kill_at_s: float = math.inf
     join_at_s: float = math.inf
+    delay_s: float = 0.0  # one way
 
     @property
     def has_churn(self) -> bool:
@@ -62,6 +64,8 @@ SCENARIOS = {
     "calm": Scenario(),
     "uneven": Scenario("dirichlet(0.3)", target=0.95, slowdown=4.0),
     "churn": Scenario(kill_at_s=2.0, join_at_s=4.0),
+    # Without the newcomer, some classes could be lost with the killed host, and no tool would reach the target.
+    "internet": Scenario("dirichlet(0.3)", target=0.95, slowdown=4.0, kill_at_s=2.0, join_at_s=4.0, delay_s=0.03),
 }
 
 
@@ -85,7 +89,7 @@ def start_hosts(lab: Lab, hosts: Machines, method: str, scenario: Scenario, seed
         host = hosts[number]
         host.run("ip", "route", "del", "default")  # so that name lookups fail immediately, and not after a timeout
         save_shard(lab.folder / f"{number}.npz", experiment, min(number, LAST_HOST))
-        step_s = STEP_S * scenario.slowdown if number == LAST_HOST else STEP_S
+        step_s = STEP_S * scenario.slowdown if number in (LAST_HOST, NEWCOMER) else STEP_S
         settings[host.name] = asdict(Settings(number=number, ip=host.ip, step_s=step_s, **common))
         lab.callback(kill_processes, host.name)
     launcher = lab.start(
@@ -167,7 +171,11 @@ def figures(
         GossipError: If network namespaces cannot be created, or a tool cannot be installed or started.
     """
     torch.set_num_threads(1)
-    with machines(SERVER + 1) as hosts, Lab() as lab:
+    conditions = SCENARIOS[scenario]
+    with machines(ROUTER + 1) as network, Lab() as lab:
+        hosts = network.only(ROUTER)
         hosts.slow_down("10mbit", "15kb")
-        start_hosts(lab, hosts, method, SCENARIOS[scenario], seed, tuned)
-        return watch_race(lab.folder, hosts, SCENARIOS[scenario], target or SCENARIOS[scenario].target, limit_s)
+        if conditions.delay_s:
+            delay(network[ROUTER], hosts, 2 * conditions.delay_s)
+        start_hosts(lab, hosts, method, conditions, seed, tuned)
+        return watch_race(lab.folder, hosts, conditions, target or conditions.target, limit_s)

@@ -56,7 +56,12 @@ def bandwidth_lines(task: str, steps: int, rates: Mapping[str, float]) -> dict[s
     }
 
 
-RACE_SCENARIOS = {"calm": "Calm", "uneven": "Non-IID, one slow host", "churn": "One host killed, one joins"}
+RACE_SCENARIOS = {
+    "calm": "Calm",
+    "uneven": "Non-IID, one slow host",
+    "churn": "One host replaced",
+    "internet": "Both, and 30 ms delay",
+}
 RACE_METHODS: dict[str, Case] = {  # each with the settings from which its tuning starts
     "gossip, PyTorch": {"method": "gossip", "rate": 0.1},
     "gossip, built-in trainer": {"method": "built-in", "rate": 0.1},
@@ -65,6 +70,7 @@ RACE_METHODS: dict[str, Case] = {  # each with the settings from which its tunin
     "Flower": {"method": "flower", "rate": 0.1, "period": 128},
     "hivemind": {"method": "hivemind", "rate": 0.1, "period": 128},
 }
+INTERNET_METHODS = ("gossip", "local-sgd")  # the methods that the table has in this scenario
 RACE = Benchmark(
     name="race",
     module="harness.race.runner",
@@ -78,6 +84,7 @@ RACE = Benchmark(
         f"{scenario}: {label}": case | {"scenario": scenario}
         for scenario in RACE_SCENARIOS
         for label, case in RACE_METHODS.items()
+        if scenario != "internet" or case["method"] in INTERNET_METHODS
     },
     columns={
         "seconds": Column({}, partial(cost_to_target, "seconds")),

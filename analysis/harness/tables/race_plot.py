@@ -19,10 +19,12 @@ AXIS_LABELS = {"seconds": "seconds to the target accuracy", "MB": "MB sent per h
 
 def figure() -> Figure:
     """Draw a column of panels for each scenario. Bars are medians, and lines are the ranges over the seeds."""
-    fig, panels = new_figure(len(RACE_SCENARIOS), len(AXIS_LABELS), width=9.6, height=4.8)
+    fig, panels = new_figure(len(RACE_SCENARIOS), len(AXIS_LABELS), width=11.2, height=4.8)
     cells = [(column, scenario) for column in AXIS_LABELS for scenario in RACE_SCENARIOS]
     for panel, (column, scenario) in zip(panels, cells, strict=True):
-        _draw_bars(panel, {label: cell_values(RACE, f"{scenario}: {label}", column) for label in RACE_METHODS})
+        lines = {label: f"{scenario}: {label}" for label in RACE_METHODS}
+        values = {label: cell_values(RACE, line, column) if line in RACE.lines else [] for label, line in lines.items()}
+        _draw_bars(panel, values)
         position = panel.get_subplotspec()
         panel.set(xlabel=AXIS_LABELS[column], title=RACE_SCENARIOS[scenario] if position.is_first_row() else "")
         panel.tick_params(axis="y", labelleft=position.is_first_col(), length=0, labelcolor="0.1", labelsize=9)
@@ -32,6 +34,7 @@ def figure() -> Figure:
 def _draw_bars(panel: Axes, measurements: dict[str, list[float]]) -> None:
     for y, (label, values) in enumerate(measurements.items()):
         if not values:
+            panel.annotate("not measured", (0, y), (4, 0), textcoords="offset points", va="center", size=8)
             continue
         median = statistics.median(values)
         if math.isinf(median):

@@ -17,8 +17,8 @@ REVISIONS = {
     # race. The pinned releases of Flower and hivemind are part of their revisions.
     "flower": 1,
     "hivemind": 1,
-    "local-sgd": 1,
-    "power-sgd": 1,
+    "local-sgd": 2,
+    "power-sgd": 2,
     # bytes, conditions and speed-up
     "allreduce": 1,
     "allreduce-free": 1,
