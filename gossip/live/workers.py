@@ -59,7 +59,7 @@ class LiveWorkers:
         step_s_min: float = 0.0,
         post_to_loop: Callable[[_Job], None] | None = None,
     ) -> None:
-        """Start the threads. Call this on the main loop's thread.
+        """Start the threads.
 
         Args:
             trainer: Trains the model.
@@ -82,8 +82,6 @@ class LiveWorkers:
             trainer.replica.store.exchanged <= SMALL_MODEL_MAX and trainer.store_thread is WorkerThread.TRAINER
         )
         self._may_work_on_main_thread = self._is_small_model and not trainer.exchange_cpu.is_store_thread_training
-        if self._may_work_on_main_thread:
-            flush_denormals()
         self._unfinished_jobs: deque[None] = deque()  # an item for each job of the trainer's thread; thread-safe
         self._mailboxes: dict[WorkerThread, queue.SimpleQueue[_Job | None]] = {
             worker: queue.SimpleQueue() for worker in _WORKER_THREADS

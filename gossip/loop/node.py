@@ -21,6 +21,7 @@ from msgspec import structs
 from gossip.engine import Engine
 from gossip.errors import NetworkError, SpecError
 from gossip.identity.owner import OwnerKey
+from gossip.kernels.denormals import flush_denormals
 from gossip.live.find_swarm import PERMIT_VALIDITY_S, RUNS, with_known_members
 from gossip.live.main_loop import MainLoop
 from gossip.live.node_folder import PreviousRun, save_node_keys
@@ -304,6 +305,7 @@ class BackgroundNode:
             spec_hash = (int.from_bytes(live.entry.experiment.hash) ^ engine.layout).to_bytes(8)
             links = MemberLinks(live.transport, spec_hash)
             self._download_context = spec_hash, engine.node.keys, links
+            flush_denormals()  # this thread averages small models too (live/workers.py)
             main_loop.run(lambda: self._on_loop_iteration(engine, live.entry, links), links.consume_event)
             live.addresses.write_now(engine.node)
             if self.is_over:

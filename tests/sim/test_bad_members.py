@@ -23,6 +23,7 @@ from gossip.mixing.array_store import ArrayStore
 from gossip.mixing.config import PolicyConfig, TrustConfig
 from gossip.mixing.replica import Replica, exchange
 from gossip.observe import read_events
+from gossip.rule import Rule
 from gossip.sim.bad_members import (
     ATTACKS,
     BACKDOOR_CLASS,
@@ -198,7 +199,10 @@ def test_backdoor_poisons_half_of_training_samples() -> None:
 def test_result_excludes_bad_member(attack: str, tmp_path: Path) -> None:
     """Each attack runs through the whole protocol, with its invariants checked."""
     spec = tomllib.loads(SPEC.replace("30_000", "8_000"))
-    run = gossip.simulate(spec, nodes=4, step_s=0.01, together=True, bad=f"1:{attack}", folder=tmp_path / "run")
+    rule = Rule(headroom=1)  # the log's rate limit would hide a flood among further honest offers
+    run = gossip.simulate(
+        spec, nodes=4, step_s=0.01, together=True, bad=f"1:{attack}", rule=rule, folder=tmp_path / "run"
+    )
     assert run.result["bad"] == {"n3": attack} and sorted(run.result["survivors"]) == ["n0", "n1", "n2"]
     accuracies = [node["accuracy"] for node in run.nodes if node["id"] != "n3"]
     assert run.result["accuracy_mean"] == pytest.approx(np.mean(accuracies))
