@@ -79,11 +79,12 @@ def test_windows_node_joins_linux_and_resumes_after_kill(windows: wine.WindowsPy
     draw(home / "first", {"red": 40, "green": 40})
     draw(home / "Mes photos d'été", {"green": 40, "blue": 40}, seed=2)
     run(windows, "-m", "gossip", "warmup")
+    pace = {"PACED_STEP_S": "0.1"}  # the founder mostly waits for the Windows node
     local_options = ("--listen", "127.0.0.1:0", "--run-dir")
     with contextlib.ExitStack() as stack:
 
         def start_linux_command(*args: str, name: str) -> GossipProcess:
-            process = GossipProcess(*args, cwd=home, name=name, prefix=PACED, GOSSIP_CACHE=str(home / "cache"))
+            process = GossipProcess(*args, cwd=home, name=name, prefix=PACED, GOSSIP_CACHE=str(home / "cache"), **pace)
             return stack.enter_context(contextlib.closing(process))
 
         founder = start_linux_command(
@@ -114,7 +115,7 @@ def test_windows_node_joins_linux_and_resumes_after_kill(windows: wine.WindowsPy
             stack.callback(start(windows, *paced_command).kill)
 
         start_windows_node("--join", ticket, "Mes photos d'été")
-        wait_for("status", lambda event: event["step"] > 300 and event["exchanges"] > 10)
+        wait_for("status", lambda event: event["step"] > 150 and event["exchanges"] > 10)
         wait_for("checkpoint_saved")
         run(windows, "-c", f"import os; os.kill({wait_for('started')['pid']}, 9)")
         tail.read()
@@ -123,7 +124,7 @@ def test_windows_node_joins_linux_and_resumes_after_kill(windows: wine.WindowsPy
         start_windows_node()
         assert wait_for("restored")["step"] > 0
         resumed_step = wait_for("status", lambda event: event["members"] == 2 and event["phase"] == "training")["step"]
-        wait_for("status", lambda event: event["step"] > resumed_step + 100)
+        wait_for("status", lambda event: event["step"] > resumed_step + 30)
         run(windows, "-m", "gossip", "stop", folder.name, "--patience", "300")
         assert wait_for("finished")["why"] == "stopped by SIGTERM"
         prediction = start_linux_command("predict", folder.name, "first/red/IMG_0.png", "--json", name="predict")

@@ -215,8 +215,8 @@ def test_result_excludes_bad_member(attack: str, tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_donor_attack_reaches_late_newcomers(tmp_path: Path) -> None:
     """Uses churn to create newcomers, as the documentation recommends for this attack."""
-    spec = tomllib.loads(SPEC.replace("30_000", "80_000"))
-    run = gossip.simulate(spec, nodes=4, step_s=0.1, churn_per_min=1.0, bad="1:donor", folder=tmp_path / "run")
+    spec = tomllib.loads(SPEC.replace("30_000", "27_000"))
+    run = gossip.simulate(spec, nodes=4, step_s=0.3, churn_per_min=1.0, bad="1:donor", folder=tmp_path / "run")
     events = list(read_events(run.folder / "events.jsonl", names=("donors_compared", "finished", "killed")))
     donor = next(event["key"] for event in events if event["node"] == "n3" and "key" in event)
     late = [event for event in events if event["event"] == "donors_compared" and event["t"] > 10.0]

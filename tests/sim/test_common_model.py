@@ -126,7 +126,7 @@ def test_common_model_evaluation_excludes_latest_local_steps() -> None:
 @pytest.mark.slow
 def test_early_stopping_waits_until_late_members_class_is_learnt() -> None:
     """The best possible accuracy on these clusters is 0.93."""
-    members = Members(gaussian_clusters(25), 0.1, time_s=600.0, early_stop_after_s=120.0)
+    members = Members(gaussian_clusters(25), 0.3, time_s=600.0, early_stop_after_s=120.0)
     members.add("a", range(2))
     members.add("b", range(2, 3))
     members.swarm.run(110)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import pytest
 from test_swarm import all_train, describe_swarm, start_swarm
 
-from gossip.protocol.connections.reachability import DIAL_BACKS_MAX, DIAL_BACKS_PER_PEER_MAX, RETEST_S
+from gossip.protocol.connections.reachability import DIAL_BACKS_MAX, DIAL_BACKS_PER_PEER_MAX
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import DialBack, DialBackRequest
 from gossip.protocol.interface.wire_events import AddressChanged, AddressTried
@@ -81,12 +81,12 @@ def test_private_address_gets_no_configuration_advice() -> None:
 
 
 @pytest.mark.slow
-def test_address_is_advertised_again_after_firewall_opens() -> None:
-    """The address is retested and advertised again within ten minutes."""
+def test_address_is_advertised_again_after_firewall_opens(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gossip.protocol.connections.reachability.RETEST_S", 60.0)
     swarm, subject = swarm_with_subject("odd:7700", "odd:7700")
     assert swarm.run(40, lambda: bool(subject.events_named("reachability"))), describe_swarm(swarm)
     swarm.network.unblock_address(subject.key, "odd:7700")
-    assert swarm.run(RETEST_S + 30, lambda: len(verdicts(subject)) == 2), describe_swarm(swarm)
+    assert swarm.run(90, lambda: len(verdicts(subject)) == 2), describe_swarm(swarm)
     assert verdicts(subject)[1] == ("odd:7700", "", "odd:7700")
     others = [node for node in swarm.alive() if node is not subject]
     assert swarm.run(20, lambda: all(n.node.membership.members[subject.key].address for n in others)), describe_swarm(
@@ -174,13 +174,14 @@ def test_dial_back_reply_does_not_reveal_open_ports() -> None:
 
 
 @pytest.mark.slow
-def test_node_rejoins_after_an_hour_of_sleep() -> None:
+@pytest.mark.parametrize("sleep_s", [200.0, pytest.param(3_600.0, marks=pytest.mark.soak)])
+def test_node_rejoins_after_a_long_sleep(sleep_s: float) -> None:
     """It needs no restart, although its links are gone and all peers have declared it dead."""
     swarm, subject = swarm_with_subject("odd:7700", count=3)
     others = tuple(node.name for node in swarm.alive() if node is not subject)
     swarm.cut(("odd",), others)
-    swarm.pause("odd", 3600)
-    swarm.run(3600)
+    swarm.pause("odd", sleep_s)
+    swarm.run(sleep_s)
     assert all(not node.node.membership.is_alive(subject.key) for node in swarm.alive() if node is not subject)
     swarm.network.heal()
     assert swarm.run(10, lambda: swarm.views_agree() and all_train(swarm)), describe_swarm(swarm)

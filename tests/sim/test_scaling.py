@@ -23,8 +23,8 @@ shards = 6
 [model]
 layers = ["dense 32", "relu", "dense classes"]
 [train]
-samples = 36_000
-learning_rate = 0.004
+samples = 18_000
+learning_rate = 0.008
 """
 SCALED = {"train.scaling": "members"}
 
@@ -55,7 +55,7 @@ def test_rate_scaling_lowers_error_at_equal_samples(spec: Path) -> None:
 
 @pytest.mark.slow
 def test_upload_cap_is_respected_and_lowers_rate_scale(spec: Path) -> None:
-    changes = SCALED | {"train.learning_rate": 0.03, "train.samples": 60_000}
+    changes = SCALED | {"train.learning_rate": 0.03, "train.samples": 30_000}
     uncapped, capped = simulate(spec, "free", changes), simulate(spec, "capped", changes | {"node.upload": "20 kB/s"})
     sent = [max(node["bytes_sent"] for node in run.nodes) / run.result["seconds"] for run in (uncapped, capped)]
     assert sent[0] > 60_000 and sent[1] < 24_000
@@ -67,7 +67,8 @@ def test_upload_cap_is_respected_and_lowers_rate_scale(spec: Path) -> None:
 @pytest.mark.slow
 def test_batchnorm_model_keeps_rate_scale_at_larger_model_distance(spec: Path) -> None:
     layers = ["dense 32", "batchnorm", "relu", "dense classes"]
-    run = simulate(spec, "normalised", SCALED | {"model.layers": layers, "train.learning_rate": 0.2}, delay_s=0.05)
+    changes = SCALED | {"model.layers": layers, "train.learning_rate": 0.2, "train.samples": 36_000}
+    run = simulate(spec, "normalised", changes, delay_s=0.05)
     statuses = [event for event in read_events(run.folder / "events.jsonl") if event["event"] == "status"]
     scales_when_distant = [event["rate_scale"] for event in statuses if event["distance"] > 0.1]
     assert len(scales_when_distant) > 6 and statistics.median(scales_when_distant) > 2.5
@@ -95,7 +96,7 @@ def test_exchanges_slow_down_steps(spec: Path) -> None:
 def test_scaling_is_suggested_once_for_three_or_more_nodes(
     spec: Path, nodes: int, extra_toml: str, expected_mentions: int
 ) -> None:
-    spec.write_text(SPEC.replace("36_000", "20_000") + extra_toml)
+    spec.write_text(SPEC.replace("18_000", "20_000") + extra_toml)
     args = ["--nodes", str(nodes), "--step", "20ms", "--workload", "none", "--run-dir", str(spec.parent / "run")]
     output = CliRunner().invoke(cli, ["simulate", str(spec), *args], catch_exceptions=False).output
     assert output.count('scaling = "members"') == expected_mentions

@@ -58,14 +58,14 @@ def simulate(spec: Path, run: Path, *args: str, hash_seed: str = "") -> dict[str
 @pytest.mark.slow
 def test_same_seed_reproduces_run_exactly(spec: Path, tmp_path: Path) -> None:
     """This holds across processes and hash seeds. The digest is the SHA-256 of events.jsonl."""
-    args = ("--preset", "home", "--step", "5ms")
-    spec.write_text(SPEC.replace("60_000", "20_000"))
+    args = ("--preset", "home", "--step", "20ms")
+    spec.write_text(SPEC.replace("60_000", "16_000"))
     first = simulate(spec, tmp_path / "a", *args)
     repeat = simulate(spec, tmp_path / "b", *args, hash_seed="2")
     other = simulate(spec, tmp_path / "c", *args, "--seed", "2")
     assert first["digest"] == repeat["digest"] != other["digest"]
     assert first["digest"] == hashlib.sha256((tmp_path / "a" / "events.jsonl").read_bytes()).hexdigest()
-    assert first["accuracy_min"] == repeat["accuracy_min"] > 0.25, "the founder's three digits alone give 0.3"
+    assert first["accuracy_min"] == repeat["accuracy_min"] > 0.35, "one member's three digits alone give 0.3"
 
 
 @pytest.mark.slow
@@ -112,6 +112,7 @@ def test_run_stopped_early_still_saves_summary_and_model(spec: Path, tmp_path: P
 @pytest.mark.parametrize("workload", [pytest.param("quadratic", marks=pytest.mark.slow), "none"])
 def test_cheap_workloads_still_exchange(workload: str, spec: Path, tmp_path: Path) -> None:
     """These workloads exercise the protocol and count its bytes, without the cost of real training."""
+    spec.write_text(SPEC.replace("60_000", "15_000"))
     result = simulate(spec, tmp_path / "run", "--step", "5ms", "--workload", workload)
     assert result["survivors"] and result["bytes_by_kind"]["exchange"]["sent"] > 100_000
     assert (result["accuracy_min"] is None) == (workload == "none")

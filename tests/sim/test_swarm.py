@@ -220,10 +220,11 @@ def test_seed_node_that_starts_late_is_dialed_again() -> None:
 
 
 @pytest.mark.slow
-def test_link_rotation_causes_no_suspicions() -> None:
+def test_link_rotation_causes_no_suspicions(monkeypatch: pytest.MonkeyPatch) -> None:
     """A node of a larger swarm keeps 8 to 16 links, changes them slowly, and still knows everybody."""
+    monkeypatch.setattr("gossip.protocol.connections.links.ROTATE_EVERY_S", 10.0)
     swarm = start_swarm(20, settings=RARE_EXCHANGES)
-    swarm.run(100)
+    swarm.run(35)
     assert all(8 <= len(node.node.links.up) <= 16 for node in swarm.alive()), describe_swarm(swarm)
     rotated = sum(len(node.events_named("link_down")) for node in swarm.alive())
     assert rotated > 40

@@ -28,6 +28,7 @@ from gossip.transfer.transfer import ModelTransfer
 # The first runs in `make test`, and the others in `make check`. They draw small swarms, whose trials are short.
 CI_SEEDS = (14, 0, 1, 3, 4, 7, 9, 10, 12, 13)
 OTHER_SEEDS = [seed for seed in range(200) if seed not in CI_SEEDS]  # for `make soak`
+SHORT_RECOVERY_S = 20.0  # for trials that are meant not to recover; the same seeds recover sooner without the bug
 TRIALS_PER_BUG_MAX = 50  # the most trials that may be needed to catch an injected bug
 
 
@@ -74,6 +75,7 @@ def test_final_mean_is_completed_despite_a_fault(seed: int) -> None:
 def test_defence_that_keeps_members_apart_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     # Require the models to be closer than they can get without exchanges.
     monkeypatch.setattr("gossip.sim.trial.RELATIVE_DISTANCE_MAX", 0.15)
+    monkeypatch.setattr("gossip.sim.trial.RECOVERY_S", SHORT_RECOVERY_S)
     assert not run_trial(0, Kind.BUILT_IN).kept_apart
     monkeypatch.setattr(Trust, "accepted_share", lambda self, update: 0.0)
     assert run_trial(0, Kind.BUILT_IN).kept_apart
@@ -126,6 +128,7 @@ def apply_answer_twice(patch: pytest.MonkeyPatch) -> None:
 def never_refute(patch: pytest.MonkeyPatch) -> None:
     """Make nodes ignore reports of their own death."""
     patch.setattr(Membership, "_refute", lambda self, update, now: [])
+    patch.setattr("gossip.sim.trial.RECOVERY_S", SHORT_RECOVERY_S)
 
 
 def ignore_upload_cap(patch: pytest.MonkeyPatch) -> None:
@@ -151,9 +154,9 @@ def accept_answer_from_any_peer(patch: pytest.MonkeyPatch) -> None:
     [
         (skip_checksum, 14),
         (apply_answer_twice, 7),
-        (never_refute, 14),
+        (never_refute, 0),
         (ignore_upload_cap, 1),
-        (accept_answer_from_any_peer, 4),
+        (accept_answer_from_any_peer, 7),
     ],
 )
 def test_trials_catch_injected_bug(

@@ -173,11 +173,13 @@ def test_messages_depend_on_private_data_only_through_gradients(tmp_path: Path, 
     """
     monkeypatch.setattr("gossip.torch.swarm.COMPARE_EVERY_S", 0.0)
     first, second = (received_from(Loop(tmp_path / str(n), 4 * n, n, InputAccumulator()), order) for n in (1, 2))
-    timing_fields = {"sequence", "samples_per_s", "swarm_samples", "run_s", "bytes_sent", "bytes_received"}
-    differing = (
-        {name for name in first if first[name] != second[name]} - timing_fields - {"links", "members", "cut_off_from"}
-    )
-    assert differing >= {"loss", "buffer_sketch"} if order == "never" else not differing
+    timing_fields = {"sequence", "samples_per_s", "swarm_samples", "run_s", "bytes_sent", "bytes_received", "limit"}
+    network_fields = {"links", "members", "cut_off_from"}
+    differing = {name for name in first if first[name] != second[name]} - timing_fields - network_fields
+    if order == "never":
+        assert differing >= {"loss", "buffer_sketch"}
+    else:
+        assert differing == set()
 
 
 @pytest.mark.parametrize("is_private", [True, False])

@@ -6,7 +6,7 @@ At full speed a node would occupy a whole core for the entire test, and these te
 import sys
 import time
 
-STEP_S = 0.02
+STEP_S = 0.03
 
 
 def slow_down_steps() -> None:
