@@ -173,7 +173,7 @@ IN_CI = ("non-IID data",)  # the other settings run only in soak tests
 )
 def test_audit_never_accuses_honest_members(kind: str) -> None:
     """With all of these settings, the member's gradient matches the auditor's up to rounding."""
-    train = {"samples": 100_000, "learning_rate": 0.1} | HONEST_SETTINGS[kind]
+    train = {"samples": 200_000, "learning_rate": 0.1} | HONEST_SETTINGS[kind]
     data, exchange = train.pop("data", ""), train.pop("exchange", "")
     layers = json.dumps(train.pop("layers", ["dense 32", "relu", "dense classes"]))
     keys = "\n".join(f"{key} = {json.dumps(value)}" for key, value in train.items())

@@ -175,8 +175,9 @@ def test_dial_back_reply_does_not_reveal_open_ports() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sleep_s", [200.0, pytest.param(3_600.0, marks=pytest.mark.soak)])
-def test_node_rejoins_after_a_long_sleep(sleep_s: float) -> None:
-    """It needs no restart, although its links are gone and all peers have declared it dead."""
+def test_node_rejoins_after_a_long_sleep(sleep_s: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It needs no restart, although its links are gone, and all peers have declared it dead and stopped dialing it."""
+    monkeypatch.setattr("gossip.protocol.connections.network_partition.REDIAL_DURATION_S", sleep_s / 6)
     swarm, subject = swarm_with_subject("odd:7700", count=3)
     others = tuple(node.name for node in swarm.alive() if node is not subject)
     swarm.cut(("odd",), others)

@@ -107,7 +107,7 @@ class TrainingSwarm:
 def test_four_nodes_with_three_classes_each_learn_all_ten() -> None:
     """This is the project's main use case. Training alone, each node could learn only three of the ten digits."""
     network = NetworkModel(delay_s=0.005, jitter_s=0.003)
-    run = TrainingSwarm(seed=3, partition="classes(3)", network=network)
+    run = TrainingSwarm(seed=3, partition="classes(3)", network=network, samples=150_000)
     run.add("a", 0)
     for shard, name in enumerate("bcd", start=1):
         run.add(name, shard, ("a",), Timing(step_s=0.01 * (1 + shard / 3)))  # up to twice as slow

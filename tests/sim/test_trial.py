@@ -127,8 +127,9 @@ def apply_answer_twice(patch: pytest.MonkeyPatch) -> None:
 
 def never_refute(patch: pytest.MonkeyPatch) -> None:
     """Make nodes ignore reports of their own death."""
-    patch.setattr(Membership, "_refute", lambda self, update, now: [])
     patch.setattr("gossip.sim.trial.RECOVERY_S", SHORT_RECOVERY_S)
+    run_trial(0)  # the shorter time alone fails no trial
+    patch.setattr(Membership, "_refute", lambda self, update, now: [])
 
 
 def ignore_upload_cap(patch: pytest.MonkeyPatch) -> None:
