@@ -167,7 +167,8 @@ class LowRankExchanges:
             if rows_before is None:
                 return True
             blocks = np.arange(first, end, dtype=np.int32)
-            norm = math.sqrt(update @ update / rows.size)
+            # Relative to the whole model: a group of small tensors has far larger values than a group of large ones.
+            norm = math.sqrt(update @ update / x.size)
             block_update = Update(
                 peer, blocks, np.subtract(rows, rows_before, out=rows_before), np.ones(end - first, np.float32), norm
             )

@@ -60,11 +60,13 @@ class Trust:
         Those blocks count only in trials. They move much further than weights and have no true gradient, so honest
         peers would seem persistent and harmful.
         """
-        spans = [np.arange(span.start // BLOCK, -(-span.stop // BLOCK)) for span in statistics]
         self._config = config
         self.rng = random.Random(seed)  # for spot checks
         self.is_training = True  # False after the last step, when no later step could reveal or repair any harm
-        self._statistics_blocks = np.concatenate(spans) if spans else None
+        # The last entry is False, and stands for all further blocks.
+        self._has_statistics = np.zeros(max((span.stop // BLOCK + 2 for span in statistics), default=1), np.bool_)
+        for span in statistics:
+            self._has_statistics[span.start // BLOCK : -(-span.stop // BLOCK)] = True
         # `checks` counts the comparisons of an update with a fresh gradient, and `reverted` the reverted updates.
         self.trials = self.checks = self.reverted = 0
         # Number of updates that were reverted only at our next step. The peer does not revert its half of the exchange.
@@ -173,8 +175,7 @@ class Trust:
             # and may cause our blocks to be replaced with the peer's values.
             stats = self._peers.get(update.peer, PeerStats())
             return 0.0 if stats.ignored else self._trust_score(stats)
-        if self._statistics_blocks is not None:
-            update = update.without(self._statistics_blocks)
+        update = update.without(self._has_statistics.take(update.blocks, mode="clip"))
         peer, baseline_norm = self._record(update.peer, norm)
         is_large = norm > config.length_ratio_max * baseline_norm
         is_unprecedented = norm > peer.passed_ratio * baseline_norm

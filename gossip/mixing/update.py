@@ -28,13 +28,12 @@ class Update(NamedTuple):
         change *= self.scales[:, None]
         return change
 
-    def without(self, blocks: NDArray[np.int64]) -> Update:
-        """Return the update with these blocks removed."""
-        is_kept = ~np.isin(self.blocks, blocks)
-        remainder = self._replace(blocks=self.blocks[is_kept], levels=self.levels[is_kept], scales=self.scales[is_kept])
-        if is_kept.all():
-            return remainder
-        return remainder._replace(norm=float(np.sqrt(np.mean(np.square(remainder.change)))) if is_kept.any() else 0.0)
+    def without(self, is_dropped: NDArray[np.bool_]) -> Update:
+        """Return the update without the blocks that `is_dropped`, bool[n], marks. `norm` stays as it is."""
+        if not is_dropped.any():
+            return self
+        is_kept = ~is_dropped
+        return self._replace(blocks=self.blocks[is_kept], levels=self.levels[is_kept], scales=self.scales[is_kept])
 
     def add_to(self, *vectors: Vector) -> None:
         for vector in vectors:
