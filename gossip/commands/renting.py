@@ -13,6 +13,8 @@ from gossip.deploy.ssh.deployment import Deployment, StateFolder
 from gossip.deploy.ssh.failures import HostError
 from gossip.errors import GossipError, SpecError
 from gossip.runs import RunFolder
+from gossip.sim.costs import modelled_upload
+from gossip.spec import load
 
 
 def print_rent_commands(state: StateFolder, deployment: Deployment) -> None:
@@ -66,7 +68,7 @@ def rent_missing(calls: Calls, is_confirmed: bool, only: tuple[str, ...]) -> dic
     if hosts_to_rent:
         for reason in sorted({str(error) for label, error in inaccessible.items() if label in (only or inaccessible)}):
             console.print(f"cannot rent all machines: {reason}", markup=False)
-        print_rental_costs(fleet, hosts_to_rent, console)
+        print_rental_costs(fleet, hosts_to_rent, console, modelled_upload(load(state.spec)))
         if not is_confirmed and not sys.stdin.isatty():
             raise SpecError("cannot ask for confirmation without a terminal; give --yes to rent without asking")
         if not is_confirmed and not click.confirm("Rent them?", default=False):

@@ -39,6 +39,16 @@ from gossip.runs.node_result import node_result
 from gossip.runs.result import aggregate_results, mean_model, save_best_if_diverged
 from gossip.sim.bad_members import BadMembers, backdoor_share, bad_workers, check_attack
 from gossip.sim.conditions import Conditions, Partition
+from gossip.sim.costs import (
+    COMPACT_S_PER_PARAMETER,
+    EXCHANGE_OVERHEAD_S,
+    EXCHANGE_S_PER_PARAMETER,
+    PROJECTIONS_S_PER_PARAMETER,
+    SYNC_OVERHEAD_S,
+    SYNC_S_PER_PARAMETER,
+    modelled_sample_s,
+    modelled_step_s,
+)
 from gossip.sim.machine import Machine, Timing
 from gossip.sim.routers import Router
 from gossip.sim.swarm import SimNode, SimSwarm
@@ -50,21 +60,6 @@ from gossip.spec.run_settings import run_settings
 from gossip.training.warmup import warm_up
 from gossip.ui.simulation_console import SimulationConsole
 from gossip.ui.summary import save
-
-# These constants model a step's duration on the reference machine, one core of an AMD EPYC (analysis/bench/trainer.py).
-# The duration is computed rather than measured, so that a seed gives the same run on every machine. `--step` overrides
-# it.
-MULTIPLY_ADDS_PER_S = 5.5e10  # forward and backward pass; predicts the presets' step times within 40 %
-STEP_OVERHEAD_S = 3e-5  # fixed cost of every step
-PARAMETERS_PER_S = 1.25e9  # throughput of the optimizer step
-# Fixed and per-parameter cost of each of an exchange's three tasks in a live node (analysis/bench/exchange_cost.py).
-EXCHANGE_OVERHEAD_S = 4e-4
-EXCHANGE_S_PER_PARAMETER = 5e-9
-PROJECTIONS_S_PER_PARAMETER = 2e-9  # further cost of a task with projections
-COMPACT_S_PER_PARAMETER = 15e-9  # further cost of a compact exchange, for each offered parameter
-# Fixed and per-parameter cost of syncing a user's model with its copy (analysis/bench/loop_exchange_cost.py).
-SYNC_OVERHEAD_S = 2e-4
-SYNC_S_PER_PARAMETER = 1.7e-9
 
 JOIN_WINDOW_S = 1.0  # all other nodes join within this time after the first node has started
 SHARE_STATUS_AFTER_S = 2.0  # with `Plan.together`, the nodes learn each other's speed after this time
@@ -108,18 +103,6 @@ class Plan:
             raise SpecError(f"bad members need real training, not the workload {self.workload!r}")
         if self.bad.count >= self.nodes:
             raise SpecError(f"{self.bad.count} bad members of {self.nodes}: expected at least one honest node")
-
-
-def modelled_step_s(experiment: Experiment, parameters: int) -> float:
-    """Return the estimated duration of a step on the reference machine, in seconds."""
-    batch_s = modelled_sample_s(experiment) * experiment.train.initial_batch
-    return STEP_OVERHEAD_S + batch_s + parameters / PARAMETERS_PER_S
-
-
-def modelled_sample_s(experiment: Experiment) -> float:
-    """Return the part of `modelled_step_s` that each sample causes."""
-    # The forward and backward passes together cost three times the forward pass.
-    return 3 * sum(layer.products for layer in experiment.layers) / MULTIPLY_ADDS_PER_S
 
 
 def check_memory(node_bytes: int, nodes: int) -> None:

@@ -31,6 +31,8 @@ from gossip.deploy.ssh.deployment import StateFolder
 from gossip.deploy.ssh.failures import HostError
 from gossip.deploy.ssh.hostfile import parse_hostfile
 from gossip.errors import SpecError
+from gossip.sim.costs import modelled_upload
+from gossip.spec import load
 from harness.live.processes import wait_until
 
 HOSTS = """\
@@ -170,6 +172,8 @@ def test_up_is_idempotent_and_down_deletes_everything(user: User) -> None:
     """The second up orders nothing, and after down nothing is left: no machine, group or firewall rule."""
     first = user.invoke(*user.up)
     assert "5 machines to rent; the price of" in first.output
+    gigabytes = 5 * 6 * 3600 * modelled_upload(load("mnist-mlp")) / 1e9
+    assert f"send up to about {gigabytes:,.1f} GB" in " ".join(first.output.split())
     machines = user.state()["machines"]
     assert all(machine["has_shutdown"] for machine in machines.values())
     assert {(machine["cloud"], machine["place"], machine["spot"]) for machine in machines.values()} == {

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from gossip.data.store import Dataset, load_dataset
 from gossip.models.interface import FlatModel, hidden_weight_slots, model_segments
-from gossip.sim.simulation import modelled_step_s
+from gossip.sim.costs import modelled_step_s
 from gossip.spec import Experiment
 from gossip.spec.sections import TrainSpec
 from gossip.training.batches import Batches

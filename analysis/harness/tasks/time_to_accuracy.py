@@ -22,7 +22,7 @@ import numpy as np
 import gossip
 from gossip.errors import DataError, GossipError, SpecError
 from gossip.sim.conditions import PRESETS, Conditions
-from gossip.sim.simulation import modelled_step_s
+from gossip.sim.costs import modelled_step_s
 from harness import ANALYSIS
 from harness.rivals import runner
 from harness.rivals.methods import find_method

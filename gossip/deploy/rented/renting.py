@@ -130,8 +130,11 @@ def missing_hosts(fleet: Fleet, absent: dict[str, HostError]) -> list[Host]:
     return [host for host in fleet.hosts() if (error := absent.get(host.label)) and error.code == "gone"]
 
 
-def print_rental_costs(fleet: Fleet, hosts: list[Host], console: Console) -> None:
-    """Print the machines to be rented and their maximum cost. A price in the hostfile overrides the cloud's price."""
+def print_rental_costs(fleet: Fleet, hosts: list[Host], console: Console, upload_bytes_per_s: float) -> None:
+    """Print the machines to be rented and their maximum cost. A price in the hostfile overrides the cloud's price.
+
+    `upload_bytes_per_s` is the expected traffic of each node.
+    """
     hosts_by_rental_terms: dict[tuple[object, ...], list[Host]] = {}
     for host in hosts:
         rental = host_rental(host)
@@ -160,10 +163,12 @@ def print_rental_costs(fleet: Fleet, hosts: list[Host], console: Console) -> Non
     console.print(
         f"{format_count(len(hosts), 'machine')} to rent; {_price_line(total, ', '.join(sorted(unpriced_types)))}"
     )
-    if len({(host_rental(host).cloud, host_rental(host).place) for host in hosts}) > 1:
+    if len({host.rental and host_place(host) for host in fleet.deployment.hosts}) > 1:
+        node_hours = sum(len(fleet.deployment.nodes_on(host)) * host_rental(host).hours for host in hosts)
         console.print(
-            "Clouds bill traffic between places, and nodes send as much as speeds up the run: `gossip plan` estimates "
-            "how much, and node.upload caps it."
+            "Clouds bill each GB that leaves a zone or region. If they train for all their hours on one core for each "
+            f"node, these machines send up to about {3600 * node_hours * upload_bytes_per_s / 1e9:,.1f} GB. "
+            "node.upload caps that, and `gossip plan` measures it."
         )
     for cloud in dict.fromkeys(host_rental(host).cloud for host in hosts):
         console.print(f"{CLOUDS[cloud].title}, if you never run `down`: {CLOUDS[cloud].expiry_note}")
