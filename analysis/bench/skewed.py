@@ -83,7 +83,7 @@ def simulate_swarm(swarm: str, class_weights: str, seed: int) -> Row:
         trainer = Trainer(
             experiment.train, seed, workload.model, member_data, np.arange(len(rows)), order_seed=order_seed
         )
-        trainer.batches.on_swarm_classes(dict(enumerate(np.sum(members, axis=0).tolist())))  # as a live node does
+        trainer.batches.on_swarm_classes(dict(enumerate(np.sum(members, axis=0).tolist())))
         return trainer
 
     with patch.object(Training, "_build_trainer", make_trainer):

@@ -49,6 +49,8 @@ class Samples(NamedTuple):
     indices: np.ndarray  # int64[batch], rows of `images` and `labels`; not bounds-checked
     scale: np.ndarray  # float32[features]: the model sees images * scale + shift
     shift: np.ndarray
+    class_ratios: np.ndarray = np.zeros(0, np.float32)  # float32[classes]; see `loss.adjust_gradient`
+    adjustment: float = 0.0  # the weight of the logit-adjusted loss, 0 to 1
 
 
 class Workspace(NamedTuple):
@@ -87,7 +89,7 @@ def loss_and_grad(table, x, gradient, samples, smoothing, workspace):
         micro_batch = samples.indices[start : min(start + micro_batch_size, end)]
         load_micro_batch(samples, micro_batch, workspace)
         forward(table, x, gradient, micro_batch.size, batch_size, workspace)
-        loss += softmax_loss(table[-1], samples.labels, micro_batch, smoothing, 1.0 / batch_size, workspace.values)
+        loss += softmax_loss(table[-1], samples, micro_batch, smoothing, 1.0 / batch_size, workspace.values)
         backward(table, x, gradient, start == first, micro_batch.size, batch_size, workspace)
     return loss / batch_size
 
@@ -120,7 +122,7 @@ def evaluate(table, x, samples, workspace, predictions):
         micro_batch = samples.indices[start : start + micro_batch_size]
         load_micro_batch(samples, micro_batch, workspace)
         forward(table, x, x, micro_batch.size, 0, workspace)  # evaluation writes no gradient, so `x` is a placeholder
-        loss += softmax_loss(last_layer, samples.labels, micro_batch, 0.0, 1.0, values)
+        loss += softmax_loss(last_layer, samples, micro_batch, 0.0, 1.0, values)
         for sample in range(micro_batch.size):
             logits = at(values, sample // LANES * values.shape[1] + last_layer.output_at)
             predictions[start + sample] = argmax_class(logits, last_layer.out_channels, sample % LANES)

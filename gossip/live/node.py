@@ -301,9 +301,6 @@ class _TrainingNode:
     def _on_core_event(self, name: str, fields: dict[str, Any]) -> None:
         """Log an event of the core, and let the trainer's health checks see it."""
         self.trainer.health.on_event(name, fields)
-        # `counts` maps each label to (correct predictions, held-out samples) over the whole swarm.
-        if name == "status" and (counts := self.loop.engine.node.scores.by_class()):
-            self.trainer.batches.on_swarm_classes({label: samples for label, (_, samples) in counts.items()})
         if name == "classes_absent":
             classes = self.live.entry.experiment.recipe.classes
             fields = fields | {"classes": [classes[label] for label in fields["labels"] if label < len(classes)]}

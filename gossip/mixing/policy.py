@@ -187,10 +187,12 @@ class ExchangePolicy:
     def _controls_at(self, progress: float) -> Controls:
         controls = self._rule.controls(self.rule_state, progress)
         is_valid = isinstance(controls, Controls) and controls.share > 0 and controls.rate >= 0
-        if not (is_valid and 0 <= controls.rank <= RANK_MAX and 0 <= controls.outer_momentum < 1):
+        is_valid = is_valid and 0 <= controls.outer_momentum < 1 and 0 <= controls.logit_adjustment < 1
+        if not (is_valid and 0 <= controls.rank <= RANK_MAX):
             raise SpecError(
                 f"{type(self._rule).__name__}.controls returned {controls!r}: expected Controls with a share above 0, "
-                f"a rate of 0 or more, a rank from 0 to {RANK_MAX}, and an outer momentum from 0 to below 1"
+                f"a rate of 0 or more, a rank from 0 to {RANK_MAX}, and an outer momentum and a logit adjustment "
+                "from 0 to below 1"
             )
         return controls
 

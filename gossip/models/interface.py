@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -97,6 +97,32 @@ class SupportsBatchRenormalisation(Protocol):
         strength: float = 1.0,
     ) -> float:
         """As `FlatModel.loss_and_grad`, with batch renormalisation."""
+
+
+class LogitAdjustment(NamedTuple):
+    """A member's correction for its class shares (training/logit_adjustment.py)."""
+
+    ratios: NDArray[np.float32]  # [classes], above 0: the member's share of each class, divided by the swarm's
+    weight: float  # of the adjusted loss, from 0 to below 1; the plain loss has the rest
+
+
+@runtime_checkable
+class SupportsLogitAdjustment(Protocol):
+    """A classifier that can correct its gradient for a member's class shares."""
+
+    @property
+    def classes(self) -> int: ...
+
+    def loss_and_grad_adjusted(
+        self,
+        x: NDArray[np.float32],
+        images: NDArray[Any],
+        labels: NDArray[np.uint16],
+        gradient: NDArray[np.float32],
+        adjustment: LogitAdjustment | None = None,
+        renormalisation: float = 0.0,
+    ) -> float:
+        """As `FlatModel.loss_and_grad`, with logit adjustment and batch renormalisation. It returns the plain loss."""
 
 
 @runtime_checkable

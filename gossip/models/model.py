@@ -24,7 +24,7 @@ from gossip.kernels.compiling import link
 from gossip.kernels.lanes import LANES
 from gossip.models.diagnosis import describe_faulty_layer
 from gossip.models.execution_plan import plan
-from gossip.models.interface import Evaluation
+from gossip.models.interface import Evaluation, LogitAdjustment
 from gossip.models.layers import Layer
 from gossip.models.layout import Slot, named_parameters, parameter_layout
 from gossip.models.team import Team
@@ -93,17 +93,36 @@ class Model:
         Raises:
             InvariantError: If the model has batch normalisation and was built for a smaller batch.
         """
-        if len(images) > self.batch:
-            raise InvariantError(f"a batch of {len(images)} for a model built for {self.batch}")
-        return self._loss_and_grad(x, gradient, self._samples(images, labels))
+        return self.loss_and_grad_adjusted(x, images, labels, gradient)
 
     def loss_and_grad_renormalised(
         self, x: np.ndarray, images: np.ndarray, labels: np.ndarray, gradient: np.ndarray, strength: float = 1.0
     ) -> float:
         """Run `loss_and_grad` with batch renormalisation (kernels/norm.py), at a `strength` from 0 (off) to 1."""
-        self._table["renormalises"] = round(100 * strength)
+        return self.loss_and_grad_adjusted(x, images, labels, gradient, renormalisation=strength)
+
+    def loss_and_grad_adjusted(
+        self,
+        x: np.ndarray,
+        images: np.ndarray,
+        labels: np.ndarray,
+        gradient: np.ndarray,
+        adjustment: LogitAdjustment | None = None,
+        renormalisation: float = 0.0,
+    ) -> float:
+        """Run `loss_and_grad_renormalised` with logit adjustment, which changes the gradient but not the result."""
+        if len(images) > self.batch:
+            raise InvariantError(f"a batch of {len(images)} for a model built for {self.batch}")
+        samples = self._samples(images, labels)
+        if adjustment is not None:
+            if adjustment.ratios.shape != (self.classes,):
+                raise InvariantError(f"class ratios of shape {adjustment.ratios.shape} for {self.classes} classes")
+            samples = samples._replace(class_ratios=adjustment.ratios, adjustment=float(adjustment.weight))
+        if not renormalisation:
+            return self._loss_and_grad(x, gradient, samples)
+        self._table["renormalises"] = round(100 * renormalisation)
         try:
-            return self.loss_and_grad(x, images, labels, gradient)
+            return self._loss_and_grad(x, gradient, samples)
         finally:
             self._table["renormalises"] = 0
 

@@ -48,6 +48,7 @@ from gossip.protocol.run_state.commands import BAN, BANNED, ROLLBACK, Commands
 from gossip.protocol.run_state.progress import RunProgress
 from gossip.protocol.run_state.scores import Scores
 from gossip.protocol.run_state.shown_work import AuditResponder
+from gossip.protocol.run_state.swarm_classes import SwarmClasses
 from gossip.protocol.run_state.swarm_keys import SwarmKeys
 from gossip.protocol.run_state.vouching import Vouching
 from gossip.protocol.settings import NodeSettings
@@ -109,6 +110,7 @@ class Node:
         self.checkpoint_timing = CheckpointTiming(settings.checkpoint_every_s)
         self.scores = Scores(self.membership)
         self.absent = AbsentClasses(self.membership, self.scores)  # classes whose last member has gone
+        self._swarm_classes = SwarmClasses(self.scores)
         # Cleared when our first evaluation is requested. Its per-class results tell the peers which classes we have.
         self._must_announce_classes = settings.has_local_holdout
         self.work = AuditResponder(settings.incarnation)  # answers requests for evidence that this node really trains
@@ -412,7 +414,7 @@ class Node:
         if self.phase != Phase.TRAINING:
             return effects
         if self.settings.has_local_holdout:
-            effects += self.absent.on_steps(now)
+            effects += self.absent.on_steps(now) + self._swarm_classes.on_steps(now)
         if self._must_announce_classes:  # evaluate early, so that the peers know which classes are lost if we crash
             self._must_announce_classes = False
             effects.append(ev.Evaluate(full=False))

@@ -15,6 +15,7 @@ cosine between recent and older updates, which is high if the data are non-IID. 
     step            x += the optimizer's step, at ((1 - h) + h a b) c times its learning rate
                     a = min(1, (1 - progress) / annealing);   b = clip(sqrt(adam_period / tau), 1, adam_rate) for Adam
                     c = 1 - max(mu, min(outer_momentum, 0.6) g s), or the square root of this for Adam
+    loss            l (logit-adjusted loss) + (1 - l) (plain loss), where l <= 1 - (1 - logit_adjustment) / scale
     offer           a fraction (1 - n) (1 - mu) share_per_spread q + n share_max of the blocks per step is needed,
                     where n = h, or n = max(h, g) with Adam or long round trips. candidates.py weights the blocks.
                     Each tensor is also projected on max(scale, 1 + h (rank - 1)) directions, if bandwidth allows.
@@ -97,6 +98,7 @@ class Controls(NamedTuple):
     second_moments: float = 0.0
     outer_momentum: float = 0.0  # mu, for the blocks of the next exchanges: 0 to below 1
     repeated_share: float = REPEATED_SHARE  # r, the share of an exchange's update that outer momentum repeats: 0 to 1
+    logit_adjustment: float = 0.0  # l, the weight of the built-in trainer's logit-adjusted loss: 0 to below 1
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -152,6 +154,9 @@ class Rule:
     # Whether to use batch renormalisation with non-IID data. Without it, a model learns to rely on batch statistics,
     # which reveal the member that a batch comes from, and thus the classes to expect.
     renormalisation: bool = True
+    # The weight of the logit-adjusted loss, which corrects for a member's class shares (0: the plain loss). It should
+    # be the same on all members, or the classes of those with less are predicted too often.
+    logit_adjustment: float = 0.5
 
     def init(self, layout: Layout) -> State:
         """Return a member's initial state."""
@@ -284,7 +289,18 @@ class Rule:
             second_moments=self.second_moments * min(self.affordable_share(state), measured.period / self.window_steps),
             outer_momentum=momentum,
             repeated_share=self._repeated_share(state, effective_heterogeneity),
+            logit_adjustment=self._logit_adjustment(state),
         )
+
+    def _logit_adjustment(self, state: State) -> float:
+        """Return l, the weight of the logit-adjusted loss. It is 0 until a peer has made an offer.
+
+        A scaled rate relies on averaging to remove noise, but the drift that the plain loss causes is not noise. So
+        that loss keeps the unscaled rate.
+        """
+        if not (self.logit_adjustment and state.distance):
+            return 0.0
+        return 1 - (1 - self.logit_adjustment) / max(1.0, state.scale)
 
     def _adam_rate_factor(self, state: State) -> float:
         """Return b, the factor on Adam's learning rate with non-IID data. It is 1 for other optimizers.
@@ -347,5 +363,6 @@ _LIMITS: dict[str, tuple[float, float]] = {
     "rank": (0, RANK_MAX),
     "share_max": (0.0001, 1),
     "outer_momentum": (0, 0.9),
+    "logit_adjustment": (0, 0.99),
     "distance_full": (0.001, 10),
 }

@@ -25,10 +25,11 @@ try:
 except ModuleNotFoundError as error:
     raise MissingExtraError(f"gossip.torch needs PyTorch: {install_extra('torch')}") from error
 
+from gossip.torch.adjusted_loss import AdjustedLoss
 from gossip.torch.checkpoint import load, restore, save
 from gossip.torch.joining import join
 from gossip.torch.privacy import seed_secretly
 from gossip.torch.simulation import simulate
 from gossip.torch.swarm import Swarm
 
-__all__ = ["Swarm", "join", "load", "restore", "save", "seed_secretly", "simulate"]
+__all__ = ["AdjustedLoss", "Swarm", "join", "load", "restore", "save", "seed_secretly", "simulate"]

@@ -63,7 +63,7 @@ class Batches:
         self._labels = np.empty(batch_max, np.uint16)
 
     def _epoch_order(self, rows: NDArray[np.int64], random: np.random.RandomState) -> NDArray[np.int64]:
-        weights = self.weights  # another thread may replace them
+        weights = self.weights
         return (
             shuffled(rows, random)
             if weights is None
@@ -73,7 +73,7 @@ class Batches:
     def on_swarm_classes(self, samples: Mapping[int, int]) -> None:
         """Adjust the class weights, given the number of held-out samples in each class over all nodes.
 
-        Any thread may call it. It takes effect from the next epoch.
+        It takes effect from the next epoch.
         """
         if self._own_weights is not None:
             self.weights = limit_weights_by_swarm(self._own_weights, samples, self._largest_class)

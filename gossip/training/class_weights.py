@@ -35,7 +35,12 @@ def weights_for(choice: str, dataset: Dataset | ArrivingData) -> NDArray[np.floa
         class_counts = np.array(dataset.manifest.counts["train"])
     else:
         class_counts = np.bincount(dataset.train_labels)
-    if choice == "auto" and not needs_weights(class_counts.tolist()):
+    return weights_for_counts(choice, class_counts)
+
+
+def weights_for_counts(choice: str, class_counts: NDArray[np.int64]) -> NDArray[np.float64] | None:
+    """Return the weights that one member would choose for its own data, with these training samples of each class."""
+    if choice == "none" or (choice == "auto" and not needs_weights(class_counts.tolist())):
         return None
     return np.where(class_counts >= WEIGHTED_SAMPLES_MIN, class_counts.max() / np.maximum(class_counts, 1), 1.0)
 

@@ -112,6 +112,9 @@ class EffectStages:
             ev.PrepareAuditEvidence: self._prepare_audit_evidence,
         }
         if isinstance(trainer, ClassRetainingTrainer):
+            self._chains[ev.SetSwarmClasses] = lambda e: [
+                self._trainer_thread_stage(lambda: trainer.set_swarm_classes(e))
+            ]
             self._chains[ev.TakeSnapshot] = lambda e: [self._trainer_thread_stage(trainer.take_snapshot)]
             self._chains[ev.RetainClasses] = lambda e: [self._trainer_thread_stage(lambda: trainer.retain(e.labels))]
 

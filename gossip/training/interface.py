@@ -164,10 +164,12 @@ class NodeTrainer(Protocol):
 
 @runtime_checkable
 class ClassRetainingTrainer(Protocol):
-    """A trainer that can keep its model from forgetting the classes of members that have left (retention.py).
+    """A trainer that adapts its loss to the other members' classes, also of those that have left (retention.py).
 
     A user's loop cannot do this, because the library does not control its loss.
     """
+
+    def set_swarm_classes(self, classes: ev.SetSwarmClasses) -> None: ...
 
     def take_snapshot(self) -> None: ...
 

@@ -70,8 +70,8 @@ class Retention:
         self._confirmed_snapshot = self._latest_snapshot
         self._latest_snapshot = self._average.copy()
 
-    def on_step(self, x: Vector, gradient: Vector) -> None:
-        """Update the moving average of x.
+    def on_step(self, x: Vector, gradient: Vector, plain_weight: float = 1.0) -> None:
+        """Update the moving average of x. `plain_weight` is the plain loss's weight in `gradient`.
 
         The average is needed because, with non-IID data, x favours the classes of the last peer that it was averaged
         with.
@@ -84,8 +84,10 @@ class Retention:
         mean += weight * (x - mean)
         if self._biases.size and isinstance(self._model, HasOutputBiases):
             # The gradient of a class's bias is its mean probability minus its mean target. For a class that this node
-            # lacks, that target comes only from label smoothing, so adding it back gives the probability.
-            batch_probabilities = gradient[self._biases] + np.float32(self._model.smoothing / len(self._biases))
+            # lacks, that target comes only from label smoothing, so adding it back gives the probability. The
+            # logit-adjusted loss has no gradient for such a class.
+            batch_probabilities = gradient[self._biases] / np.float32(plain_weight)
+            batch_probabilities += np.float32(self._model.smoothing / len(self._biases))
             batch_probabilities[self.labels] = probabilities[self.labels]
             probabilities += weight * (batch_probabilities - probabilities)
 

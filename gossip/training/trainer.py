@@ -39,7 +39,9 @@ from gossip.models.interface import (
     Evaluation,
     FlatModel,
     HasLayerDiagnostics,
+    LogitAdjustment,
     SupportsBatchRenormalisation,
+    SupportsLogitAdjustment,
     has_initial_weights,
     hidden_weight_slots,
     model_segments,
@@ -55,6 +57,7 @@ from gossip.training.batches import Batches
 from gossip.training.class_weights import balance_if_skewed
 from gossip.training.health import Health
 from gossip.training.interface import ExchangeCpu, TrainerState, WorkerThread, steps_done
+from gossip.training.logit_adjustment import ClassShares
 from gossip.training.optimizer import Optimizer
 from gossip.training.retention import Retention
 from gossip.training.work_log import WorkLog
@@ -164,6 +167,12 @@ class Trainer:
         self._own_labels: NDArray[np.uint16] | None = None
         if isinstance(shard, np.ndarray):
             self._own_labels = dataset.train_labels[shard[:: len(shard) // SAMPLED_LABELS_MAX + 1]]
+        self._adjusting_model = model if isinstance(model, SupportsLogitAdjustment) else None
+        self.class_shares = ClassShares(
+            self._adjusting_model.classes if self._adjusting_model else 0, spec.class_weights
+        )
+        if self._adjusting_model and isinstance(shard, np.ndarray) and isinstance(dataset, Dataset):
+            self.class_shares.begin(dataset, shard)
         # The rows of a table are stored as images of height 1.
         is_weighted_table = self.batches.weights is not None and dataset.train_images.shape[1] == 1
         self._probe_size = WEIGHTED_TABLE_PROBE_SAMPLES if is_weighted_table else PROBE_SAMPLES
@@ -291,7 +300,7 @@ class Trainer:
         else:
             self._on_divergence(images, labels)
         self._log.on_step(loss, self.batch)
-        self.retention.on_step(self.store.ref, self.gradient)
+        self.retention.on_step(self.store.ref, self.gradient, 1.0 - self._adjustment_weight)
         self.steps += 1
         self.samples += self.batch
         self.progress = min(1.0, self.progress + self._progress_per_step)
@@ -301,13 +310,33 @@ class Trainer:
     def _loss_and_grad(self, images: Inputs, labels: NDArray[np.uint16]) -> float:
         """Compute the loss and gradient of a batch.
 
-        The update rule sets the strength of batch renormalisation. It is 1 while classes are retained (see `retain`).
+        The update rule sets the weight of logit adjustment, and the strength of batch renormalisation. That strength is
+        1 while classes are retained (see `retain`).
         """
         compute = self.model.loss_and_grad
         strength = 1.0 if self.retention.labels.size else self.policy.controls.renormalisation
-        if strength and self._renormalising_model is not None:
+        if (weight := self._adjustment_weight) and self._adjusting_model and self.class_shares.ratios is not None:
+            compute = partial(
+                self._adjusting_model.loss_and_grad_adjusted,
+                adjustment=LogitAdjustment(self.class_shares.ratios, weight),
+                renormalisation=0.0 if self._renormalising_model is None else strength,
+            )
+        elif strength and self._renormalising_model is not None:
             compute = partial(self._renormalising_model.loss_and_grad_renormalised, strength=strength)
         return self.retention.loss_and_grad(compute, self.x, images, labels, self.gradient)
+
+    @property
+    def _adjustment_weight(self) -> float:
+        if self.class_shares.ratios is None:
+            return 0.0
+        return min(
+            self.policy.controls.logit_adjustment, 1.0 - self.class_shares.exclusivity / max(1.0, self.rate_scale)
+        )
+
+    def set_swarm_classes(self, classes: ev.SetSwarmClasses) -> None:
+        """Adapt the class weights and the logit adjustment to the classes of members with their own data."""
+        self.batches.on_swarm_classes(classes.samples)
+        self.class_shares.on_swarm_classes(classes, self.batches.weights)
 
     def take_snapshot(self) -> None:
         """Snapshot each block as of its last exchange, since our later steps favour our own classes."""
@@ -449,6 +478,7 @@ class Trainer:
         ):
             self._dataset = self._dataset.with_extra_samples(images, labels)
             self.batches.take(self._dataset, len(labels))
+            self.class_shares.add_samples(labels)
             # Balance the classes as the sharing peer does in its training, or that peer's updates would seem harmful.
             rows = np.arange(len(labels))
             self._shared_samples.add(

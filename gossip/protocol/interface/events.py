@@ -459,6 +459,16 @@ class AddSharedSamples:
 
 
 @dataclass(frozen=True, slots=True)
+class SetSwarmClasses:
+    """Tell the trainer how common each class is among the members' own held-out samples. The keys are labels."""
+
+    samples: dict[int, int]  # summed over the members
+    shares: dict[int, float]  # the mean of the members' shares, in which no member can claim more weight than another
+    members: int  # the members that have reported
+    effective_samples: float  # the size of one random sample whose shares would be as precise as `shares`
+
+
+@dataclass(frozen=True, slots=True)
 class TakeSnapshot:
     """Copy our model, so that RetainClasses can use a model from before a class lost its last member.
 
@@ -524,6 +534,6 @@ Effect = (
     Dial | TryAddress | HangUp | ShutOut | Send | SendPayload | Vouch | StartTraining | StopTraining | SetProgress
     | SetLearningRate | SetRateScale | SetPeriod | SetBatch | PickBlocks | Respond | Apply | GiveUp | Forget
     | ReadFragment | LoadFragment | CompareDonors | BeginModelDownload | AcceptFragments | DropFragments | Evaluate
-    | AddSharedSamples | TakeSnapshot | RetainClasses
+    | AddSharedSamples | TakeSnapshot | RetainClasses | SetSwarmClasses
     | SaveCheckpoint | PrepareAuditEvidence | MeasureTraffic | Emit | Finish | ChunkEffect | RevertToCommon | Punch
 )  # fmt: skip

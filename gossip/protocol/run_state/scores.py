@@ -75,8 +75,15 @@ class Scores:
 
         Each member's counts refer to its own local model.
         """
-        member_rows = (scores.rows for member, scores in self.others() if member.is_alive or scores.final_rows)
-        return _sum_by_class([self._own_scores, *(rows.values() for rows in member_rows)])
+        return _sum_by_class(self._rows_by_member())
+
+    def by_member(self) -> list[dict[int, int]]:
+        """Return the held-out samples of each class, for each of the members that `by_class` sums over."""
+        return [{label: samples for label, _, samples in rows if samples} for rows in self._rows_by_member()]
+
+    def _rows_by_member(self) -> list[Iterable[Score]]:
+        others = (scores.rows.values() for member, scores in self.others() if member.is_alive or scores.final_rows)
+        return [self._own_scores, *others]
 
     def accuracy(self) -> float | None:
         """Return the overall accuracy of `by_class`, from 0 to 1, or None if there are no results."""
