@@ -11,7 +11,8 @@ def run_host(settings: Settings) -> None:
     learner = Learner(settings)
     learner.recorder.wait_until_allowed_to_connect()
     ticket = wait_for_message("ticket") if settings.number else ""
-    with join(learner.model, learner.optimizer, ticket, settings.ip, folder=f"n{settings.number}") as swarm:
+    options = {"folder": f"n{settings.number}"} | ({"upload": settings.upload} if settings.upload else {})
+    with join(learner.model, learner.optimizer, ticket, settings.ip, **options) as swarm:
         if settings.number == 0:
             write_message("ticket", swarm.ticket)
         learner.recorder.wait_for_start()

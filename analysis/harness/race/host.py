@@ -38,6 +38,7 @@ class Settings:
         step_s: The time that this host needs to compute a gradient.
         period: The time between two averages, in steps of a host of normal speed.
         rank: The rank of PowerSGD's approximation of the gradients.
+        upload: The upload cap of gossip's PyTorch loop, such as "1 mbit/s"; "" for none.
     """
 
     method: str
@@ -49,6 +50,7 @@ class Settings:
     step_s: float = STEP_S
     period: float = 0
     rank: float = 0
+    upload: str = ""
 
     @property
     def local_steps(self) -> int:

@@ -160,7 +160,7 @@ def figures(
         scenario: A key of SCENARIOS.
         target: The accuracy to reach, from 0 to 1, in place of the scenario's.
         limit_s: The time after which the race is abandoned.
-        **tuned: The learning rate `rate`, and the method's `period` or `rank`; see `Settings`.
+        **tuned: The learning rate `rate`, and the method's `period`, `rank` or `upload`; see `Settings`.
 
     Returns:
         Whether the target was `reached`, and these measurements up to that time: the `seconds`, the `MB` that all hosts

@@ -30,15 +30,21 @@ def race_score(row: Row) -> float:
     return -row.figures["seconds"]
 
 
-def calm_race_for_churn(case: Case) -> Case | None:
-    """Return the calm race whose tuned settings a race with churn takes over, or None to tune `case`."""
+def race_without_crash(case: Case) -> Case | None:
+    """Return the race whose tuned settings a race with a crash takes over, or None to tune `case`.
+
+    Local SGD, the best rival, is tuned for `internet` too.
+    """
+    if case["scenario"] == "internet" and case["method"] != "local-sgd":
+        return case | {"scenario": "uneven"}
     return case | {"scenario": "calm"} if case["scenario"] == "churn" else None
 
 
 def gossip_on_the_usual_budget(case: Case) -> Case | None:
-    """Return the case whose learning rate gossip uses on text with any budget and store, or None to tune `case`."""
+    """Return the case whose learning rate gossip uses on text with any cap and store, or None to tune `case`."""
     usual = case | {"method": "gossip", "bits": 0.025}
-    return usual if case["task"] == "text" and case["method"].startswith("gossip") and case != usual else None
+    is_tuned = case == usual or (case["method"], case.get("bits")) == ("gossip", "unlimited")
+    return usual if case["task"] == "text" and case["method"].startswith("gossip") and not is_tuned else None
 
 
 def bandwidth_lines(task: str, steps: int, rates: Mapping[str, float]) -> dict[str, Case]:
@@ -70,7 +76,6 @@ RACE_METHODS: dict[str, Case] = {  # each with the settings from which its tunin
     "Flower": {"method": "flower", "rate": 0.1, "period": 128},
     "hivemind": {"method": "hivemind", "rate": 0.1, "period": 128},
 }
-INTERNET_METHODS = ("gossip", "local-sgd")  # the methods that the table has in this scenario
 RACE = Benchmark(
     name="race",
     module="harness.race.runner",
@@ -78,14 +83,15 @@ RACE = Benchmark(
     tunes=["rate", "period", "rank"],
     integer_settings=["period", "rank"],
     score=race_score,
-    tuned_like=calm_race_for_churn,
+    tuned_like=race_without_crash,
     heading="scenario: method",
     lines={
         f"{scenario}: {label}": case | {"scenario": scenario}
         for scenario in RACE_SCENARIOS
         for label, case in RACE_METHODS.items()
-        if scenario != "internet" or case["method"] in INTERNET_METHODS
-    },
+    }
+    # The rate at which local SGD, the best rival, sends in that race.
+    | {"calm: gossip, PyTorch, capped": RACE_METHODS["gossip, PyTorch"] | {"scenario": "calm", "upload": "190 kB/s"}},
     columns={
         "seconds": Column({}, partial(cost_to_target, "seconds")),
         "MB": Column({}, partial(cost_to_target, "MB")),
