@@ -1,4 +1,4 @@
-"""Runs one host of the race with PyTorch's own methods over gloo: DDP with PowerSGD, or local SGD. Both send float16.
+"""Runs one host of the race with PyTorch's own methods over gloo: DDP with PowerSGD, or local SGD in float16.
 
 Each host runs the elastic agent of `torchrun`, which restarts all workers when a host fails or joins. The agent forks
 its worker, so a restart costs no imports. The parameters are in shared memory, so a restart loses no steps either.
@@ -12,7 +12,7 @@ from pathlib import Path
 
 import torch
 from torch import distributed
-from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
+from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
 from torch.distributed.launcher import LaunchConfig, elastic_launch
 from torch.nn.parallel import DistributedDataParallel
 
@@ -38,11 +38,9 @@ def train_with_local_sgd(learner: Learner) -> None:
 def train_with_power_sgd(learner: Learner) -> None:
     learner.model = DistributedDataParallel(learner.model, init_sync=False)
     # PowerSGD requires at least two uncompressed steps, during which DDP arranges its buckets.
-    # Without the epsilon, a small float16 gradient would be divided by 0.
-    state = powerSGD_hook.PowerSGDState(
-        None, int(learner.settings.rank), start_powerSGD_iter=2, orthogonalization_epsilon=1e-4
-    )
-    learner.model.register_comm_hook(state, default_hooks.fp16_compress_wrapper(powerSGD_hook.powerSGD_hook))
+    # It stays in float32: on a CPU, its matrix products in float16 take longer than the saved bytes would.
+    state = powerSGD_hook.PowerSGDState(None, int(learner.settings.rank), start_powerSGD_iter=2)
+    learner.model.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
     while True:
         learner.step()
 

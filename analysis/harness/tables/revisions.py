@@ -18,7 +18,7 @@ REVISIONS = {
     "flower": 1,
     "hivemind": 1,
     "local-sgd": 2,
-    "power-sgd": 2,
+    "power-sgd": 1,
     # bytes, conditions and speed-up
     "allreduce": 1,
     "allreduce-free": 1,
