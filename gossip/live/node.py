@@ -284,7 +284,14 @@ class _TrainingNode:
         order_seed = int.from_bytes(self.live.transport.key[:4], "big")
         samples = self.data.samples(shard, order_seed)
         trainer = Trainer(
-            experiment.train, experiment.seed, model, dataset, samples, order_seed=order_seed, shard_number=shard
+            experiment.train,
+            experiment.seed,
+            model,
+            dataset,
+            samples,
+            order_seed=order_seed,
+            shard_number=shard,
+            is_member=True,
         )
         if experiment.model.init_sha256 or experiment.model.freeze:
             self.live.observe(

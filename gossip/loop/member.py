@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from functools import partial
+from numbers import Integral
 from pathlib import Path
 from types import TracebackType
 from typing import Any, NoReturn
@@ -33,6 +34,7 @@ from gossip.loop.trainer import LoopTrainer
 from gossip.loop.user_model import UserModel, without_external_tensors
 from gossip.mixing.config import PolicyConfig
 from gossip.mixing.warmup import warm_up
+from gossip.protocol.interface.events import UNKNOWN_SIZE, DataSize
 from gossip.protocol.interface.messages import FragmentRequest, fingerprint_index
 from gossip.runs import RunLock
 from gossip.spec.experiment import Experiment, from_canonical, from_table
@@ -59,6 +61,15 @@ def check_scaling(scaling: str) -> None:
     """Raise SpecError unless `scaling` is "none" or "members"."""
     if scaling not in ("none", "members"):
         raise SpecError(f'scaling={scaling!r}: expected "members" or "none"')
+
+
+def checked_samples(samples: Any) -> int:
+    """Return the size of a training set as an int. Raises SpecError unless it is a whole number above 0."""
+    if isinstance(samples, bool) or not isinstance(samples, Integral) or int(samples) < 1:
+        raise SpecError(
+            f"samples={samples!r:.60}: expected the number of this member's training samples, such as len(dataset)"
+        )
+    return int(samples)
 
 
 def loop_experiment(model: UserModel, steps: int, name: str, scaling: str = "none", **machine: str) -> Experiment:
@@ -140,6 +151,7 @@ class LoopMember:
         self._polls_since_step = 0
         self._is_alone = False
         self._has_compared_fingerprints = False
+        self._found_data_size = UNKNOWN_SIZE
         self._join(model, options, lock)
         try:
             self._check_model_matches_swarm(model.names)
@@ -379,10 +391,10 @@ class LoopMember:
     def step_share(self) -> float:
         """The factor that the averaging algorithm applies to the next step's learning rate; 1 with IID data.
 
-        It does not include the factor that `scaling="members"` applies.
+        It includes the weight of this member's data, but not the factor that `scaling="members"` applies.
         """
-        scale = self._trainer.rate_scale
-        return self._trainer.policy.rate_factor(scale) / scale
+        policy = self._trainer.policy
+        return policy.rate_factor() / policy.rule_state.scale
 
     @property
     def is_non_iid(self) -> bool:
@@ -601,8 +613,17 @@ class LoopMember:
             self._node.wait_until_counted(STEP_COUNT_TIMEOUT_S)
             self._node.recount()
 
+    def on_dataset(self, samples: int, *, is_shared: bool) -> None:
+        """Record the size of the loop's dataset, which counts unless `join` was given `samples`."""
+        self._found_data_size = DataSize(samples, is_shared)
+
+    def _data_size(self) -> DataSize:
+        """Return the size by which the swarm weights this member's steps."""
+        return DataSize(self._options.samples) if self._options.samples else self._found_data_size
+
     def _after_step(self) -> None:
         self._raise_failure()
+        self._trainer.data_size = self._data_size()
         # Wait until the progress includes this step, so that `is_over` is current before the next slow step starts.
         if self._sync.has_long_steps:
             self._node.wait_until_counted(STEP_COUNT_WAIT_SHARE * self._sync.step_s)

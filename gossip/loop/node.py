@@ -72,6 +72,7 @@ class LoopOptions(NodeOptions):
     rule: Rule = field(default_factory=Rule)
     fingerprint: Fingerprint = field(default_factory=Fingerprint)
     scales: bytes = b""  # the loop's learning rate before its first step, as in `Status.scales`
+    samples: int = 0  # the size of the member's own training set; 0 if the user has not stated it
 
 
 Wishes = LoopOptions  # a compatibility alias: the class had this name up to version 0.3.0

@@ -75,10 +75,10 @@ class LoopTrainer:
         self.serve_exchanges: Callable[[], None] = lambda: None
         self.loss = 0.0  # as last logged by the user
         self.accuracy = -1.0  # negative until it is logged
-        # The node sets the next three attributes on every trainer, but a user's loop uses only `rate_scale`.
+        self.data_size = ev.UNKNOWN_SIZE
+        # The node sets the next two attributes on every trainer, but a user's loop uses neither.
         self.batch = 1
         self.learning_rate = 0.0
-        self.rate_scale = 1.0
         self._reported_steps = self._reported_period_end = steps
         self._clock = clock
         self._reported_at_s = clock()
@@ -164,7 +164,7 @@ class LoopTrainer:
 
     def step_controls(self) -> tuple[float, float]:
         """Return the next step's learning rate factor and batch renormalisation strength. Any thread may call this."""
-        return self.policy.rate_factor(self.rate_scale), self.policy.controls.renormalisation
+        return self.policy.rate_factor(), self.policy.controls.renormalisation
 
     def begin(self, ramp_steps: int) -> None:
         """Allow the user's loop to step. `ramp_steps` is ignored, because the loop has its own schedule."""

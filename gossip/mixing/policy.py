@@ -21,7 +21,7 @@ from gossip.mixing.config import PolicyConfig
 from gossip.mixing.outliers import Distance, Outliers, cosine, rms
 from gossip.mixing.trust import Trust
 from gossip.mixing.update import Update, Vector
-from gossip.protocol.interface.events import NON_IID_THRESHOLD
+from gossip.protocol.interface.events import NON_IID_THRESHOLD, SetRateScale
 from gossip.rule import Controls, Layout
 from gossip.rule.candidates import Candidates
 
@@ -52,6 +52,7 @@ class ExchangePolicy:
         self._has_common_samples = False
         self.rule_state = self._rule.init(layout)
         self.controls = self._controls_at(0.0)  # the rule's settings for the next step
+        self._scale = SetRateScale()
         self.steps = 0
         self._is_paused = False
         self._run_start: tuple[int, float] | None = None  # steps and progress when training started or resumed
@@ -196,13 +197,28 @@ class ExchangePolicy:
             )
         return controls
 
-    def rate_factor(self, scale: float = 1.0) -> float:
-        """Return the factor on the next step's learning rate.
+    def set_rate_scale(self, scale: SetRateScale) -> None:
+        self._scale = scale
+        self.rule_state.scale = scale.factor
 
-        `scale` is the factor from `train.scaling`. If both it and the rule raise the rate, only the larger one applies.
+    def rate_factor(self) -> float:
+        """Return the factor on the next step's learning rate. Any thread may call it.
+
+        If both the rule and `train.scaling` raise the rate, only the larger factor applies. The weight of the member's
+        data multiplies the result, but raises it no further than `train.scaling` would.
+
+        With SGD, a member that has too little weight gets larger gradients, which make up for much of that. Adam
+        divides these out, and non-IID members would lose their classes. So there, small weights move halfway to 1, and
+        all members lower their rates as far as the heaviest cannot raise its own.
         """
         rate = self.controls.rate
-        return max(rate, scale * min(1.0, rate))
+        scale = self._scale
+        unweighted, limit = (max(rate, factor * min(1.0, rate)) for factor in (scale.factor, scale.limit))
+        weight = scale.weight
+        if self.layout.is_adam and limit:
+            h = self.controls.heterogeneity
+            weight = max(weight, weight ** (1 - h / 2)) / max(1.0, scale.top_weight * unweighted / limit) ** h
+        return min(unweighted * weight, max(unweighted, limit))
 
     def on_own_loss(self, loss: float, x: Vector, ref: Vector) -> bool:
         """Record a training loss, and return whether recent updates were reverted in x and `ref`."""

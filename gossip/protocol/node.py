@@ -22,6 +22,7 @@ from gossip.protocol.connections.links import LINKS_MAX, Links
 from gossip.protocol.ending.early_stopping import CommonEvaluation
 from gossip.protocol.ending.final_averaging import FINE_BITS, exchanges_per_model, is_link_slow
 from gossip.protocol.exchanging.batch_size import BatchSize
+from gossip.protocol.exchanging.data_weight import Claim, size_code
 from gossip.protocol.exchanging.exchange import OPEN_MAX, Exchanges
 from gossip.protocol.exchanging.offer_credit import OfferCredit
 from gossip.protocol.exchanging.pacing import PACING_INPUTS, Pacing
@@ -36,6 +37,7 @@ from gossip.protocol.interface.messages import Phase, State
 from gossip.protocol.interface.wire_events import AddressChanged, AddressTried, LinkDown, LinkRefused, LinkUp, ShutOut
 from gossip.protocol.lifecycle import Lifecycle
 from gossip.protocol.members.greetings import PeerGreetings
+from gossip.protocol.members.member import is_stepping
 from gossip.protocol.members.membership import Membership
 from gossip.protocol.newcomers.donating import Donor
 from gossip.protocol.newcomers.joining import Joiner
@@ -84,9 +86,7 @@ class Node:
         )
         self.credit = OfferCredit(self.membership, thresholds.credit)  # rate-limits each peer's offers
         scaling = thresholds.scaling.for_model(settings.has_batch_norm)
-        self.rate_scale = RateScale(
-            lambda: self.progress.training_members, settings.scales_rate, settings.warmup, scaling
-        )
+        self.rate_scale = RateScale(self._data_claims, settings.scales_rate, settings.warmup, scaling)
         # Learning rate scaling is suggested only on the node that started the swarm, whose user can edit the
         # experiment. Scaling also requires an automatic exchange interval.
         is_founder = not (settings.seeds or settings.has_own_optimizer)
@@ -420,11 +420,16 @@ class Node:
             effects.append(ev.Evaluate(full=False))
         if self.batching is not None:
             effects += self.batching.on_steps(now)
+        self.membership.set_status(data_size=size_code(event.data.samples), shares_data=event.data.is_shared)
         effects += self.rate_scale.on_steps(event.steps, event.distance, self.progress.fraction, now)
         if self._may_suggest_scaling and self.rate_scale.members >= SUGGESTION_MEMBERS_MIN:
             self._may_suggest_scaling = False
             effects.append(ev.Emit("scaling_suggested", {"members": self.rate_scale.members}))
         return effects + self._check_link_speed(now) + self.pacing.on_steps(event, now)
+
+    def _data_claims(self) -> list[Claim]:
+        peers = [] if self.membership.cut_off_from else filter(is_stepping, self.membership.alive())
+        return [Claim.of(self.membership.status), *(Claim.of(peer.status) for peer in peers)]
 
     def _check_link_speed(self, now: float) -> list[ev.Effect]:
         """Tell peers if our connection is too slow for whole-model offers. Warn the user if it is too slow overall."""

@@ -55,6 +55,7 @@ class UserLoop(NamedTuple):
     step: Callable[[float], object]  # trains on one batch; takes the run's progress, 0 to 1
     evaluate: Callable[[], Score]
     scales: Callable[[], bytes] = bytes  # returns the loop's current `Status.scales`
+    samples: int = 0  # the size of its training set; 0 if it is not stated
 
 
 class UserLoops(Workload):
@@ -121,6 +122,7 @@ class UserLoops(Workload):
                 f"member {number} has a different model from member 0; expected the same tensors and frozen values"
             )
         trainer = LoopTrainer(loop.model, order_seed, policy=self._policy, clock=world.now)
+        trainer.data_size = ev.DataSize(loop.samples)
         folder = self._folder / machine.name
         folder.mkdir(exist_ok=True)
         trainer.open(folder)

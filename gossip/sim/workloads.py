@@ -153,6 +153,7 @@ class Training(Workload):
             shard_number=shard,
             policy=self._policy,
             new_replica=new_replica,
+            is_member=True,
         )
 
 

@@ -82,6 +82,7 @@ def trainer_callback(
             self._had_peers = False
             self._planned_steps = state.max_steps
             if has_own_data:
+                self._membership.on_own_data([kwargs["train_dataloader"]])
                 self._membership.extend_to_run_length(
                     self._planned_steps,
                     bool(ticket),  # whether this member joins an existing swarm

@@ -12,6 +12,7 @@ from torch.nn.parallel import DataParallel, DistributedDataParallel
 
 from gossip.errors import SpecError
 from gossip.live.node_folder import router_options
+from gossip.loop.member import checked_samples
 from gossip.loop.node import LoopOptions
 from gossip.loop.saved_member import SavedMember
 from gossip.rule import Rule
@@ -52,6 +53,7 @@ def join(
     rule: Rule | None = None,
     private_steps: int | None = None,
     same: SameSettings = None,
+    samples: int | None = None,
 ) -> Swarm:
     """Join a swarm and load its parameters into the model, or start a new swarm.
 
@@ -86,6 +88,8 @@ def join(
         private_steps: With Opacus, the most steps that this member makes in the run, across restarts.
         same: Further settings on which members must agree, such as `{"classes": dataset.classes}`. A member with other
             values is refused. Peers can read them.
+        samples: The size of this member's own training set. Members that state it weigh as their data, whatever their
+            speeds. Leave it out if all members draw from one dataset.
 
     Returns:
         The `Swarm`, to be used as a context manager around the training loop.
@@ -105,6 +109,7 @@ def join(
         resume_from=saved_member,
         fresh=fresh,
         rule=rule or Rule(),
+        samples=0 if samples is None else checked_samples(samples),
         **router_options(meet, open_port),
     )
     counts_steps = not isinstance(optimizer, ManuallyCountedOptimizers)

@@ -98,6 +98,7 @@ class GossipCallback(Callback):
         swarm = join(trainer.strategy.model or module, optimizers, self._ticket, **steps, **self._join_options)
         self._membership.begin(swarm, [])
         if self._has_own_data:
+            self._membership.on_own_data(find_loaders(trainer.train_dataloader))
             self._membership.extend_to_run_length(planned_steps, bool(self._ticket), self._epochs.extend)
         self._shard(trainer)
         if any(loader.num_workers for loader in self._loaders):

@@ -84,6 +84,12 @@ class Membership:
         self._saved_rates = []
         self.shard(loaders)
 
+    def on_own_data(self, loaders: Iterable[Any]) -> None:
+        """Tell the swarm the size of the data in these loaders, which no other member has, if they have a length."""
+        assert self.swarm is not None
+        with contextlib.suppress(AttributeError, TypeError):
+            self.swarm.on_dataset(sum(len(loader.dataset) for loader in loaders), is_shared=False)
+
     @property
     def is_extended(self) -> bool:
         return self._steps_before_extension < math.inf

@@ -148,7 +148,13 @@ class Ranks:
 
     def sampler(self, data: Sized) -> SwarmSampler:
         """Return a sampler that shards a dataset among the members, and this member's shard among its ranks."""
-        return SwarmSampler(data, lambda: self.key, lambda: self.keys, self._rank, self._world_size)
+        sampler = SwarmSampler(data, lambda: self.key, lambda: self.keys, self._rank, self._world_size)
+        self.on_dataset(len(data), is_shared=True)
+        return sampler
+
+    def on_dataset(self, samples: int, *, is_shared: bool) -> None:
+        if self._member is not None:
+            self._member.on_dataset(samples, is_shared=is_shared)
 
     def __enter__(self) -> Any:
         return self

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import math
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -15,7 +15,7 @@ from torch import nn
 
 from gossip.api import Run, run_simulation
 from gossip.errors import SpecError
-from gossip.loop.member import check_scaling, loop_experiment
+from gossip.loop.member import check_scaling, checked_samples, loop_experiment
 from gossip.mixing.config import PolicyConfig
 from gossip.rule import Rule
 from gossip.sim.conditions import Conditions
@@ -48,6 +48,7 @@ def simulate(
     renormalise: bool = True,
     shared_buffers: Sequence[str] = (),
     rule: Rule | None = None,
+    samples: Sequence[int] = (),
     folder: str | Path | None = None,
     on_progress: OnProgress | None = None,
     **figures: Any,
@@ -76,6 +77,7 @@ def simulate(
         renormalise: As for `join`.
         shared_buffers: As for `join`.
         rule: As for `join`.
+        samples: The size of each member's own training set, as for `join`.
         folder: The folder for the run's logs. Defaults to a new folder under runs/.
         on_progress: Called about once a second with a `gossip.Progress`, which has the worst member's `loss` and
             `accuracy`; pass `print` to see it.
@@ -99,6 +101,9 @@ def simulate(
     if step_s is None:
         raise SpecError("step_s=None: expected the seconds that a step takes, such as 0.2")
     check_scaling(scaling)
+    sizes = [checked_samples(size) for size in samples] if isinstance(samples, Iterable) else []
+    if not isinstance(samples, Iterable) or len(sizes) not in (0, members):
+        raise SpecError(f"samples={samples!r:.60}: expected a list with a number for each of the {members} members")
     if link:
         speed = _bytes_per_s(link)
         figures = {"upload_bytes_per_s": speed, "download_bytes_per_s": speed} | figures
@@ -127,7 +132,8 @@ def simulate(
             )
         hook = partial(hook_steps, module, optimizers, renormalise=renormalise, announces=False)
         exchanged_model = user_model(module, optimizers, None, shared_buffers, policy.rule, values)
-        return UserLoop(exchanged_model, hook, step, partial(_score, module, evaluate))
+        size = sizes[number % members] if sizes else 0
+        return UserLoop(exchanged_model, hook, step, partial(_score, module, evaluate), samples=size)
 
     def workload(policy: PolicyConfig) -> tuple[Experiment, UserLoops]:
         loops = UserLoops(partial(make_loop, policy), policy, evaluates_during_run=True)

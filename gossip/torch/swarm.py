@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 import warnings
 import weakref
@@ -22,6 +23,7 @@ from gossip.loop.means import wait_for
 from gossip.loop.member import LoopMember
 from gossip.loop.node import LoopOptions
 from gossip.loop.saved_member import SavedMember
+from gossip.protocol.interface.events import DataSize
 from gossip.torch.buffers import Buffers
 from gossip.torch.frozen_values import frozen_tensors
 from gossip.torch.optimizers import (
@@ -317,7 +319,15 @@ class Swarm(LoopMember):
         """Return a sampler for a DataLoader, which shards a dataset among the current members."""
         if self._privacy.detect_opacus():
             self._privacy.warn("other members know which samples swarm.sampler picks; use Opacus's Poisson sampling")
-        return SwarmSampler(data, lambda: self._node.key, lambda: self._node.members)
+        sampler = SwarmSampler(data, lambda: self._node.key, lambda: self._node.members)
+        self.on_dataset(len(data), is_shared=True)
+        return sampler
+
+    def _data_size(self) -> DataSize:
+        if not self.is_private:
+            return super()._data_size()
+        # Publish only a size that the user has stated, and only to within a factor of two.
+        return DataSize(2 ** round(math.log2(self._options.samples)) if self._options.samples else 0)
 
     def __exit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

@@ -30,6 +30,7 @@ from gossip.models.interface import FlatModel
 from gossip.spec import Experiment
 from gossip.training.batches import Batches
 from gossip.training.config import AUDIT_DEFAULTS, AuditConfig
+from gossip.training.logit_adjustment import ClassShares
 from gossip.training.trainer import Trainer
 
 Outcome = Literal["sound", "unsound", "unclear"]
@@ -298,7 +299,10 @@ class _StepBatches:
         order_seed = int.from_bytes(key[:4], "big")
         train = experiment.train
         indices = experiment.indices_of(work.shard, dataset.train_labels)
-        self._batches = Batches(dataset, indices, train.batch_max, order_seed, train.augmentation, train.class_weights)
+        shares = ClassShares(len(experiment.recipe.classes), train.class_weights, evens_shares=True)
+        shares.begin(dataset, indices)
+        drawing = train.augmentation, train.class_weights, shares.draw_factors
+        self._batches = Batches(dataset, indices, train.batch_max, order_seed, *drawing)
         self._sizes = work.batches.tolist()
         # The number of samples from the start of each step to the end of the last step.
         consumed = np.cumsum(work.batches[::-1], dtype=np.int64)[::-1]

@@ -31,6 +31,7 @@ class Batches:
         order_seed: int,
         augmentation: Augmentation,
         class_weights: str = "none",
+        draw_factors: NDArray[np.float64] | None = None,
     ) -> None:
         """Allocate the batch buffer, and set up the sampler.
 
@@ -41,7 +42,9 @@ class Batches:
             order_seed: Seeds the order of the samples and their augmentation.
             augmentation: How to augment images.
             class_weights: The value of `train.class_weights`.
+            draw_factors: float64[classes], which multiply the class weights. A change takes effect from the next epoch.
         """
+        self.draw_factors = draw_factors
         self._dataset = dataset
         self.weights = weights_for(class_weights, dataset)  # float64[classes]; None if classes are not weighted
         # Only weights from this node's private data are later adjusted to the class counts of all nodes.
@@ -64,6 +67,10 @@ class Batches:
 
     def _epoch_order(self, rows: NDArray[np.int64], random: np.random.RandomState) -> NDArray[np.int64]:
         weights = self.weights
+        if (factors := self.draw_factors) is not None:
+            weights = (
+                factors if weights is None else factors * np.append(weights, np.ones(len(factors)))[: len(factors)]
+            )
         return (
             shuffled(rows, random)
             if weights is None
@@ -79,8 +86,10 @@ class Batches:
             self.weights = limit_weights_by_swarm(self._own_weights, samples, self._largest_class)
 
     def resample_by_weight(self, rows: NDArray[np.int64]) -> NDArray[np.int64]:
-        """Resample these row indices, int64[m], so that each class is as frequent as it is in training."""
-        return rows if self.weights is None else self._epoch_order(rows, np.random.RandomState(0))
+        """Resample these row indices, int64[m], by the class weights."""
+        if self.weights is None:
+            return rows
+        return weighted_resample(rows, self._dataset.train_labels, self.weights, np.random.RandomState(0))
 
     def take(self, dataset: Dataset, new_samples: int) -> None:
         """Switch to a data set that has grown by `new_samples` at its end. They are used from the next epoch."""

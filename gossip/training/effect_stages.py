@@ -104,7 +104,7 @@ class EffectStages:
             ev.SetLearningRate: lambda e: [
                 self._trainer_thread_stage(lambda: setattr(trainer, "learning_rate", e.peak))
             ],
-            ev.SetRateScale: lambda e: [self._trainer_thread_stage(lambda: self._scale_rate(e.factor))],
+            ev.SetRateScale: lambda e: [self._trainer_thread_stage(lambda: replica.policy.set_rate_scale(e))],
             ev.SetBatch: lambda e: [self._trainer_thread_stage(lambda: setattr(trainer, "batch", e.batch))],
             ev.SetPeriod: lambda e: [self._trainer_thread_stage(lambda: setattr(trainer, "period", e.every_steps))],
             ev.Evaluate: self._evaluate,
@@ -262,9 +262,6 @@ class EffectStages:
         return [Stage(WorkerThread.TRAINER, copy), Stage(WorkerThread.SAVER, write)]
 
     # -- Other effects -------------------------------------------------------------------------------
-
-    def _scale_rate(self, factor: float) -> None:
-        self._trainer.rate_scale = self._replica.policy.rule_state.scale = factor
 
     def _evaluate(self, effect: ev.Evaluate) -> list[Stage]:
         def evaluate(_: None) -> ev.Evaluated:

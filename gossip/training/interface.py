@@ -102,7 +102,6 @@ class NodeTrainer(Protocol):
     period: int  # number of steps between two `StepsDone` reports to the core
     batch: int  # batch size
     learning_rate: float  # the peak rate of the schedule
-    rate_scale: float  # factor on the learning rate
 
     serve_exchanges: Callable[[], None]  # a long step calls this periodically to serve exchanges, which changes x
 
@@ -117,6 +116,10 @@ class NodeTrainer(Protocol):
     @property
     def samples(self) -> int:
         """The number of samples trained on so far."""
+
+    @property
+    def data_size(self) -> ev.DataSize:
+        """The size of the training set, by which the swarm weights this member's steps."""
 
     @property
     def lock(self) -> AbstractContextManager[Any]:
@@ -192,6 +195,7 @@ def steps_done(
         exchange_cpu_s=cpu.trainer_s + cpu.codec_s,
         lost_s=cpu.lost_s(),
         sync_s=sync_s,
+        data=trainer.data_size,
         distance=policy.rule_state.distance,
         share=policy.controls.share,
         headroom=policy.config.rule.allowed_headroom,

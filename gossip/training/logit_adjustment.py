@@ -10,6 +10,9 @@ member from a sample, which also tells the other classes apart. Summed over the 
 minimum, and so has any mixture. A member therefore trains on a mixture. The update rule sets its weight, but the
 plain loss keeps at least the member's *exclusivity*: the chance that a sample of one of its classes is its own. So
 members with disjoint classes, which only the plain loss can separate, keep it at the full learning rate.
+
+The adjusted loss learns little from a batch that one class dominates. So a member also draws its rare classes more
+often, which moves its shares halfway to the swarm's on a logarithmic scale. Its ratios are those of what it draws.
 """
 
 from __future__ import annotations
@@ -20,12 +23,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.data.store import Dataset
+from gossip.protocol.interface.class_balance import WEIGHTED_SAMPLES_MIN
 from gossip.protocol.interface.events import SetSwarmClasses
 from gossip.rule.class_ratios import class_ratios
 from gossip.training.class_weights import weights_for_counts
 
 Counts = NDArray[np.float64]  # samples of each class
 
+DRAW_FACTOR_MAX = 4.0  # a sample is drawn at most this much more often than one whose class has the ratio 1
 CHANCE_SIGMAS = 5.0  # class shares count as different if Pearson's statistic is this far above its mean for equal ones
 
 
@@ -46,10 +51,13 @@ class ClassShares:
     Attributes:
         ratios: float32[classes], or None while the swarm's shares are unknown or are the member's own.
         exclusivity: From 0 to 1; valid while there are ratios.
+        draw_factors: float64[classes], by which the member's class weights are multiplied; None without ratios.
     """
 
-    def __init__(self, classes: int, class_weights: str) -> None:
-        """`class_weights` is the value of `train.class_weights`."""
+    def __init__(self, classes: int, class_weights: str, evens_shares: bool = False) -> None:
+        """`class_weights` is the value of `train.class_weights`. Without `evens_shares`, there are no draw factors."""
+        self.draw_factors: NDArray[np.float64] | None = None
+        self._evens_shares = evens_shares
         self.ratios: NDArray[np.float32] | None = None
         self._classes = classes
         self._class_weights = class_weights
@@ -73,6 +81,15 @@ class ClassShares:
             self._held_out_share = len(dataset.test_labels) / len(dataset.train_labels)
         self._update()
 
+    @property
+    def weighted_samples(self) -> float:
+        """The member's samples, each counted with its class's weight in the pooled data.
+
+        It is 0 for a private member, and for a representative part of a data set that all members have.
+        """
+        is_stated = self._held_out_share or self.ratios is not None
+        return float(self._own @ self._swarm_weights) if is_stated else 0.0
+
     def add_samples(self, labels: NDArray[np.uint16]) -> None:
         """Count further training samples, which a peer has shared with all members."""
         self._shared = self._shared + self._count(labels)
@@ -91,11 +108,15 @@ class ClassShares:
         self._update()
 
     def _update(self) -> None:
-        self.ratios = None
+        self.ratios = self.draw_factors = None
         if are_shares_different(self._own, self._swarm):
             own = self._own + self._shared
             swarm = self._swarm * (self._own.sum() / self._swarm.sum()) + self._shared
             ratios = class_ratios(own * self._own_weights, swarm * self._swarm_weights)
+            if self._evens_shares:
+                largest = np.where(own >= WEIGHTED_SAMPLES_MIN, DRAW_FACTOR_MAX, 1.0)
+                self.draw_factors = np.minimum(largest, ratios.astype(np.float64) ** -0.5)
+                ratios = class_ratios(own * self._own_weights * self.draw_factors, swarm * self._swarm_weights)
             # Class weights that rest on a few held-out samples could make a ratio larger than is possible.
             self.ratios = np.minimum(ratios, np.float32(self._members))
             self.exclusivity = min(1.0, float(own @ class_ratios(own, swarm) / own.sum()) / self._members)

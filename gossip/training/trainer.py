@@ -103,6 +103,7 @@ class Trainer:
         shard_number: int = 0,
         policy: PolicyConfig = DEFAULT_POLICY,
         new_replica: NewReplica = Replica,
+        is_member: bool = False,
     ) -> None:
         """Initialise the parameters, the optimizer and the replica.
 
@@ -116,6 +117,7 @@ class Trainer:
             shard_number: The shard's index, from which auditors compute the same sample indices.
             policy: The update rule, and the thresholds for rejecting harmful updates.
             new_replica: Creates the replica. The simulator replaces it for malicious members.
+            is_member: Whether the trainer belongs to a swarm, to whose class shares it adapts its batches.
         """
         padded = -(-model.dim // BLOCK) * BLOCK
         self.model = model
@@ -138,7 +140,13 @@ class Trainer:
             model if running_statistic_slices(model) and isinstance(model, SupportsBatchRenormalisation) else None
         )
         self.batch = spec.initial_batch
-        self.batches = Batches(dataset, shard, spec.batch_max, order_seed, spec.augmentation, spec.class_weights)
+        self._adjusting_model = model if isinstance(model, SupportsLogitAdjustment) else None
+        classes = self._adjusting_model.classes if self._adjusting_model else 0
+        self.class_shares = ClassShares(classes, spec.class_weights, is_member and policy.rule.logit_adjustment > 0)
+        if self._adjusting_model and isinstance(shard, np.ndarray) and isinstance(dataset, Dataset):
+            self.class_shares.begin(dataset, shard)
+        drawing = spec.augmentation, spec.class_weights, self.class_shares.draw_factors
+        self.batches = Batches(dataset, shard, spec.batch_max, order_seed, *drawing)
         self.steps = 0
         self.samples = 0
         self.progress = self._swarm_progress = self._progress_per_step = 0.0
@@ -158,7 +166,6 @@ class Trainer:
         self.retention = Retention(model, decay=0.0 if spec.optimizer == "adamw" else spec.weight_decay)
         self._absent_labels: tuple[int, ...] = ()  # labels of the classes whose members have left
         self.learning_rate = spec.learning_rate  # the schedule's peak rate; the swarm's owner may change it
-        self.rate_scale = 1.0  # factor on the learning rate, with `train.scaling = "members"`
         self._spec = spec
         self._seed = seed
         self._dataset = dataset
@@ -167,12 +174,6 @@ class Trainer:
         self._own_labels: NDArray[np.uint16] | None = None
         if isinstance(shard, np.ndarray):
             self._own_labels = dataset.train_labels[shard[:: len(shard) // SAMPLED_LABELS_MAX + 1]]
-        self._adjusting_model = model if isinstance(model, SupportsLogitAdjustment) else None
-        self.class_shares = ClassShares(
-            self._adjusting_model.classes if self._adjusting_model else 0, spec.class_weights
-        )
-        if self._adjusting_model and isinstance(shard, np.ndarray) and isinstance(dataset, Dataset):
-            self.class_shares.begin(dataset, shard)
         # The rows of a table are stored as images of height 1.
         is_weighted_table = self.batches.weights is not None and dataset.train_images.shape[1] == 1
         self._probe_size = WEIGHTED_TABLE_PROBE_SAMPLES if is_weighted_table else PROBE_SAMPLES
@@ -202,6 +203,15 @@ class Trainer:
     def peak_rate_progress(self) -> float:
         """The progress at which the learning rate is at its peak."""
         return self._spec.warmup
+
+    @property
+    def data_size(self) -> ev.DataSize:
+        return ev.DataSize(self.class_shares.weighted_samples)
+
+    @property
+    def _rate_scale(self) -> float:
+        """The factor of `train.scaling`; 1 or more."""
+        return max(1.0, self.policy.rule_state.scale)
 
     @property
     def defence_samples(self) -> float:
@@ -293,7 +303,7 @@ class Trainer:
             )
             # Damp the step if the rate was scaled up for the number of members. Averaging their models removes gradient
             # noise, but does not prevent overshooting in steep directions.
-            self.optimizer.step(self.x, self.gradient, rate, self.serve_exchanges, loss, 1 / max(1.0, self.rate_scale))
+            self.optimizer.step(self.x, self.gradient, rate, self.serve_exchanges, loss, 1 / self._rate_scale)
             if weights_before_step is not None and isinstance(self.model, HasLayerDiagnostics):
                 self.health.on_step(weights_before_step, self.x, self.gradient)
                 self.health.on_dead_relu_fractions(self.model.dead_relu_fractions())
@@ -329,14 +339,13 @@ class Trainer:
     def _adjustment_weight(self) -> float:
         if self.class_shares.ratios is None:
             return 0.0
-        return min(
-            self.policy.controls.logit_adjustment, 1.0 - self.class_shares.exclusivity / max(1.0, self.rate_scale)
-        )
+        return min(self.policy.controls.logit_adjustment, 1.0 - self.class_shares.exclusivity / self._rate_scale)
 
     def set_swarm_classes(self, classes: ev.SetSwarmClasses) -> None:
         """Adapt the class weights and the logit adjustment to the classes of members with their own data."""
         self.batches.on_swarm_classes(classes.samples)
         self.class_shares.on_swarm_classes(classes, self.batches.weights)
+        self.batches.draw_factors = self.class_shares.draw_factors
 
     def take_snapshot(self) -> None:
         """Snapshot each block as of its last exchange, since our later steps favour our own classes."""
@@ -384,7 +393,7 @@ class Trainer:
     def _learning_rate(self) -> float:
         """Return the rate at the swarm's progress. After joining, it ramps up while the momentum builds up."""
         rate = learning_rate_at(self.progress, self.learning_rate, self._spec.warmup)
-        rate *= self.policy.rate_factor(self.rate_scale) * batch_rate_factor(self.batch, self._spec.initial_batch)
+        rate *= self.policy.rate_factor() * batch_rate_factor(self.batch, self._spec.initial_batch)
         ramp_steps_done = self.steps - self._ramp_start_step
         return rate * min(1.0, (ramp_steps_done + 1) / self._ramp_steps) if self._ramp_steps else rate
 
@@ -479,6 +488,7 @@ class Trainer:
             self._dataset = self._dataset.with_extra_samples(images, labels)
             self.batches.take(self._dataset, len(labels))
             self.class_shares.add_samples(labels)
+            self.batches.draw_factors = self.class_shares.draw_factors
             # Balance the classes as the sharing peer does in its training, or that peer's updates would seem harmful.
             rows = np.arange(len(labels))
             self._shared_samples.add(

@@ -9,10 +9,12 @@ import itertools
 
 import pytest
 
+from gossip.protocol.exchanging.data_weight import Claim
 from gossip.protocol.exchanging.rate_scale import RateScale, ceiling
 from gossip.protocol.interface.events import SetRateScale
 
 STEP_S = 0.02
+UNSTATED = Claim(0, 50.0)
 CLOSE, FAR = 0.01, 1.0  # distances between two models, relative to their norm
 
 
@@ -22,9 +24,10 @@ class Member:
     def __init__(self, members: int, warmup: float = 0.0) -> None:
         self.members = members
         self.steps = 0
+        self.factor = 1.0
         self.progress = 0.5
         self.distance = 0.0
-        self.scale = RateScale(lambda: self.members, is_applied=True, warmup=warmup)
+        self.scale = RateScale(lambda: [UNSTATED] * self.members, is_applied=True, warmup=warmup)
 
     def train(self, steps: int, distance: float | None, every: int = 2, share: float = 0.5) -> list[float]:
         """Train, and return the factors sent to the trainer.
@@ -35,9 +38,10 @@ class Member:
         for _ in range(steps // every):
             self.steps += every
             self.distance = self.distance if distance is None else distance
-            (effect,) = self.scale.on_steps(self.steps, self.distance, self.progress, self.steps * STEP_S)
-            assert isinstance(effect, SetRateScale)
-            factors.append(effect.factor)
+            for effect in self.scale.on_steps(self.steps, self.distance, self.progress, self.steps * STEP_S):
+                assert isinstance(effect, SetRateScale)
+                self.factor = effect.factor
+            factors.append(self.factor)
             if distance is not None:
                 self.scale.on_answered(share)
         return factors
@@ -113,4 +117,4 @@ def test_factor_does_not_steepen_warm_up() -> None:
 
 
 def test_factor_is_not_sent_to_trainer_without_scaling() -> None:
-    assert RateScale(lambda: 8, is_applied=False).on_steps(2, CLOSE, 0.5, 0.0) == []
+    assert RateScale(lambda: [UNSTATED] * 8, is_applied=False).on_steps(2, CLOSE, 0.5, 0.0) == []

@@ -48,7 +48,9 @@ def test_rate_scale_grows_with_second_member_and_follows_founder_setting(tmp_pat
         while not has_scale_grown:
             assert time.perf_counter() < deadline, second.rate_scale
             # The node passes a new factor to the trainer only after the trainer's next report of steps.
-            has_scale_grown = second.rate_scale > 1.5 and (scaling == "none" or second._trainer.rate_scale > 1.5)
+            has_scale_grown = second.rate_scale > 1.5 and (
+                scaling == "none" or second._trainer.policy.rule_state.scale > 1.5
+            )
             for swarm in (first, second):
                 swarm.model(torch.rand(2, 4)).sum().backward()
                 swarm.optimizer.step()

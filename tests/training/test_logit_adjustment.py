@@ -102,6 +102,23 @@ def test_ratios_lead_to_balanced_classes_if_pooled_data_would_be_weighted() -> N
     np.testing.assert_allclose(shares.ratios, [1.0, 1.0])
 
 
+def test_member_draws_its_classes_halfway_to_the_swarms_shares() -> None:
+    data = Dataset(*blank_samples(4_000, 4_000), *blank_samples(10, 10))
+    shard = np.r_[:3_600, 4_000:4_400]
+    trainer = Trainer(TrainSpec(samples=1_000), 1, linear_model(2), data, shard, order_seed=1, is_member=True)
+    drawn = np.concatenate([trainer.batches.next(32, step)[1].copy() for step in range(125)])
+    assert drawn.mean() == pytest.approx(0.25, abs=0.001), "odds of 1 to 9 become 1 to 3"
+    np.testing.assert_allclose(trainer.class_shares.ratios, [1.5, 0.5], rtol=1e-5)
+
+
+def test_class_that_pooled_data_would_weight_adds_to_the_members_size() -> None:
+    shares = ClassShares(2, "auto")
+    shares.begin(own_data(0, 400), np.arange(400))
+    assert shares.weighted_samples == 400
+    shares.on_swarm_classes(SetSwarmClasses({0: 1_900, 1: 100}, {0: 0.95, 1: 0.05}, 20, 2_000), None)
+    assert shares.weighted_samples == pytest.approx(19 * 400, rel=0.01)
+
+
 def trained(shard: np.ndarray, has_met_a_peer: bool) -> np.ndarray:
     data = Dataset(*blank_samples(400, 400), *blank_samples(10, 10))
     trainer = Trainer(TrainSpec(samples=1_000), 1, linear_model(2), data, shard, order_seed=1)

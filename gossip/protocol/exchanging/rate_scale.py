@@ -1,4 +1,7 @@
-"""Scales the learning rate with the number of members, for `train.scaling = "members"`.
+"""Decides the factors on the learning rate that depend on the other members: their number, and their data.
+
+The weight for a member's data (data_weight.py) always applies, and the factor for their number applies with
+`train.scaling = "members"`. `ExchangePolicy.rate_factor` combines both with the update rule's factor.
 
 Averaging n members' models reduces gradient noise, but does not increase the step size. So to train faster, the
 learning rate has to grow with n, as it does with the batch size in data-parallel training. That helps only while the
@@ -13,9 +16,10 @@ learning rate falls from its maximum, the *ceiling*, towards 1 as the distance g
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from gossip.protocol.exchanging.config import DEFAULTS, ScalingConfig
+from gossip.protocol.exchanging.data_weight import Claim, data_weights
 from gossip.protocol.interface.events import Effect, SetRateScale
 
 SUGGESTION_MEMBERS_MIN = 3  # if a run without scaling has at least this many members, scaling is suggested to the user
@@ -41,7 +45,7 @@ class RateScale:
 
     def __init__(
         self,
-        count_members: Callable[[], int],
+        training_members: Callable[[], Sequence[Claim]],
         is_applied: bool,
         warmup: float = 0.0,
         config: ScalingConfig = DEFAULTS.scaling,
@@ -49,7 +53,7 @@ class RateScale:
         """Starts with the factor 1.
 
         Args:
-            count_members: Returns the number of members that are training, including this node.
+            training_members: Returns the claims of the members that are training, this node's first.
             is_applied: Whether the trainer uses the factor. Otherwise it is only computed.
             warmup: The fraction of the run in which the learning rate rises to its peak.
             config: The parameters of the scaling rule.
@@ -60,7 +64,9 @@ class RateScale:
         self._config = config
         self.value = 1.0  # the current factor
         self.members = 1  # number of training members, including this node
-        self._count_members = count_members
+        self.weight = 1.0  # the weight of this node's data
+        self.top_weight = 1.0  # the largest weight of any member
+        self._training_members = training_members
         self._next_count_at = -math.inf
         self._steps: int | None = None  # the trainer's step count at its last report
         self._steps_since_measurement = 0
@@ -68,6 +74,7 @@ class RateScale:
         self._measurement_count = 0
         self._steps_per_measurement = 0.0  # moving average of the steps between two measurements
         self._distance = 0.0  # as the trainer last reported it
+        self._sent = SetRateScale()
 
     @property
     def distance(self) -> float:
@@ -96,7 +103,10 @@ class RateScale:
         self._distance = distance
         self._progress = progress
         if now >= self._next_count_at:
-            self.members = self._count_members()
+            weights = data_weights(self._training_members())
+            self.members = len(weights)
+            self.weight = weights[0]
+            self.top_weight = max(weights)
             self._next_count_at = now + COUNT_EVERY_S
         config = self._config
         new_steps = 0 if self._steps is None else max(0, steps - self._steps)
@@ -107,7 +117,12 @@ class RateScale:
         max_factor = 1.0 if is_isolated else ceiling(self.members, config)
         if self.value > max_factor:
             self._decay_factor_towards(max_factor, new_steps / config.fall_steps)
-        return [SetRateScale(self.value)] if self.is_applied else []
+        limit = self.value if self.top_weight > 1 else 1.0
+        effect = SetRateScale(self.value if self.is_applied else 1.0, self.weight, limit, self.top_weight)
+        if effect == self._sent:
+            return []
+        self._sent = effect
+        return [effect]
 
     def _decay_factor_towards(self, target: float, time_constants: float) -> None:
         """Moves the factor towards `target` by exponential decay on a logarithmic scale."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from gossip.protocol.interface.chunk_events import ChunkEffect, ChunkInput
 from gossip.protocol.interface.messages import Header, Message, Score, Thanks
@@ -71,6 +71,16 @@ DEFAULT_EXCHANGE_SHARE = 0.05
 NON_IID_THRESHOLD = 0.5  # data are reported as non-IID if the estimated heterogeneity (0 to 1) is at least this value
 
 
+class DataSize(NamedTuple):
+    """The size of a trainer's training set, by which the swarm weights its steps."""
+
+    samples: float = 0.0  # 0 if it is unknown, or must not be published
+    is_shared: bool = False  # whether other members draw their samples from the same data set
+
+
+UNKNOWN_SIZE = DataSize()
+
+
 @dataclass(frozen=True, slots=True)
 class StepsDone:
     """The trainer's report: another period of local steps is done, or training has stopped."""
@@ -95,6 +105,7 @@ class StepsDone:
     headroom: float = 1.0  # the multiple of `share` beyond which more exchanges would not help
     lost_s: float = 0.0  # total time that exchanges have taken from training, without syncs
     sync_s: float = 0.0  # the recent duration of one sync of a user's model with its copy
+    data: DataSize = UNKNOWN_SIZE
 
     @property
     def is_non_iid(self) -> bool:
@@ -311,9 +322,12 @@ class SetLearningRate:
 
 @dataclass(frozen=True, slots=True)
 class SetRateScale:
-    """Set the multiplier (1 or more) that scales the learning rate with the size of the swarm."""
+    """Set the factors on the learning rate that depend on the other members (exchanging/rate_scale.py)."""
 
-    factor: float
+    factor: float = 1.0  # for the size of the swarm; 1 or more
+    weight: float = 1.0  # for this member's share of the data
+    limit: float = 1.0  # the largest factor that the averaging supports; `weight` never raises the rate beyond it
+    top_weight: float = 1.0  # the largest weight of any member
 
 
 @dataclass(frozen=True, slots=True)
@@ -463,8 +477,8 @@ class SetSwarmClasses:
     """Tell the trainer how common each class is among the members' own held-out samples. The keys are labels."""
 
     samples: dict[int, int]  # summed over the members
-    shares: dict[int, float]  # the mean of the members' shares, in which no member can claim more weight than another
-    members: int  # the members that have reported
+    shares: dict[int, float]  # the shares in the pooled samples, in which a member's claimed size is bounded
+    members: float  # the size of the pooled samples, as a multiple of this member's
     effective_samples: float  # the size of one random sample whose shares would be as precise as `shares`
 
 

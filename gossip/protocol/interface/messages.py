@@ -234,6 +234,8 @@ class Status:
     is_ignored: bool = False  # most of the member's peers ignore the member
     scales: bytes = b""  # approximate learning rate and input scale of a user's loop (members/scales.py)
     limit: int = Limit.UNKNOWN  # what keeps the member from exchanging more
+    data_size: int = 0  # the rounded size of the member's training set; 0 if not stated (exchanging/data_weight.py)
+    shares_data: bool = False  # other members draw their samples from the same data set
 
     @property
     def ignored_names(self) -> list[str]:
@@ -272,7 +274,7 @@ class Status:
         _require(0 <= self.cut_off_from < 2**32, "the number of lost members is out of range")
         _require(0 <= self.relayed_links < 2**16, "relayed links are out of range")
         _require(0 <= self.cooldown_from <= COOLDOWN_UNITS, "the beginning of a cooldown is out of range")
-        _require(0 <= self.speed < 64, "a speed is out of range")
+        _require(0 <= self.speed < 64 and 0 <= self.data_size < 256, "a speed or a size is out of range")
         _require(len(self.scores) <= SCORES_MAX, "too many scores")
         for label, correct, samples in self.scores:
             _require(0 <= label < 2**16 and 0 <= correct <= samples < 2**32, "a score is out of range")

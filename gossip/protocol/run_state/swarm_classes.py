@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 
+from gossip.protocol.exchanging.data_weight import bounded
 from gossip.protocol.interface.events import Effect, SetSwarmClasses
 from gossip.protocol.run_state.scores import Scores
 
@@ -29,16 +30,18 @@ class SwarmClasses:
         if not self._scores.own_counts():  # the shares would lack this member's classes
             return []
         self._checked_at = now
-        members = [counts for counts in self._scores.by_member() if counts]
+        members = [counts for counts in self._scores.by_member() if counts]  # this member comes first
+        sizes = [sum(counts.values()) for counts in members]
+        claims = bounded(sizes)
+        weights = [claim / sum(claims) for claim in claims]
         samples: Counter[int] = Counter()
         shares: dict[int, float] = {}
-        for counts in members:
+        for counts, size, weight in zip(members, sizes, weights, strict=True):
             samples.update(counts)
-            size = sum(counts.values())
             for label, count in counts.items():
-                shares[label] = shares.get(label, 0.0) + count / size / len(members)
-        effective_samples = len(members) ** 2 / sum(1 / sum(counts.values()) for counts in members)
-        if (effect := SetSwarmClasses(dict(samples), shares, len(members), effective_samples)) == self._sent:
+                shares[label] = shares.get(label, 0.0) + weight * count / size
+        effective_samples = 1 / sum(weight**2 / size for size, weight in zip(sizes, weights, strict=True))
+        if (effect := SetSwarmClasses(dict(samples), shares, 1 / weights[0], effective_samples)) == self._sent:
             return []
         self._sent = effect
         return [effect]
