@@ -23,6 +23,7 @@ from harness.plots import PLOT_OPTION, new_figure, save_figure
 NODES_SHOWN = 12  # a table with more columns is hard to read
 # The table label for each kind of message in the event log. "states" are model downloads by joining nodes.
 KIND_LABELS = {"offer": "offers", "answer": "answers", "exchange": "refusals", "fragment": "states", "state": "states"}
+KIND_LABELS |= {"slice": "means", "mean": "means"}
 EXCHANGE_LABELS = ("offers", "answers", "refusals")
 
 

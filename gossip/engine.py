@@ -18,10 +18,8 @@ from gossip.net.ledger import Ledger, frame_bytes, message_bytes
 from gossip.observe import Observer
 from gossip.protocol.interface import chunk_events as chunks
 from gossip.protocol.interface import events as ev
-from gossip.protocol.interface.compatibility import from_legacy_loop_message, to_legacy_message
 from gossip.protocol.interface.messages import (
     Command,
-    Feature,
     Message,
     PayloadKind,
     Refusal,
@@ -33,7 +31,9 @@ from gossip.protocol.interface.wire_events import FramesDropped, FramesReceived,
 from gossip.protocol.node import Node
 from gossip.protocol.run_state.commands import SignatureCheckLimiter
 
-MODEL_PAYLOAD_KINDS = tuple(bytes([kind]) for kind in (PayloadKind.OFFER, PayloadKind.ANSWER, PayloadKind.FRAGMENT))
+MODEL_PAYLOAD_KINDS = tuple(
+    bytes([kind]) for kind in (PayloadKind.OFFER, PayloadKind.ANSWER, PayloadKind.FRAGMENT, PayloadKind.SLICE)
+)
 # Rate limit per peer for messages of unknown kinds. Each message counts as at least UNKNOWN_BYTES_MIN bytes. Messages
 # over the limit are reported to `on_discarded_message`, so that a peer that floods us with them is disconnected.
 UNKNOWN_BYTES_PER_S = 8 << 20
@@ -169,6 +169,11 @@ class Engine:
                 self._unknown_traffic.pop(event.peer, None)
             self.handle(event)
 
+    def act(self, action: Callable[[float], list[ev.Effect]]) -> None:
+        """Call a method of the node with the time, for a user's loop. Execute its effects, and what follows from it."""
+        self._execute_effects(action(self._clock.now()))
+        self.handle(ev.Tick())
+
     def tick_if_due(self) -> None:
         if self._clock.now() >= self.next_deadline():
             self.handle(ev.Tick())
@@ -222,10 +227,6 @@ class Engine:
         if total > UNKNOWN_BYTES_PER_S:
             self._on_discarded_message(peer, "UNKNOWN_KIND", wire_bytes)
 
-    def _is_legacy_peer(self, peer: bytes) -> bool:
-        """Return whether the peer runs an older version, which does not ignore unknown messages."""
-        return not self.node.greetings.supports(peer, Feature.IGNORES_UNKNOWN)
-
     def _parse_frames(self, peer: bytes, frames: tuple[bytes, ...]) -> ev.Input | None:
         """Parse a message into an input, or return None for an unknown kind. Raises PeerError if it is invalid."""
         match frames:
@@ -233,8 +234,6 @@ class Engine:
                 message = self._decode(frame)
                 if isinstance(message, Unknown):
                     return None
-                if self.node.settings.has_own_optimizer and self._is_legacy_peer(peer):
-                    message = from_legacy_loop_message(message)
                 if isinstance(message, Command):
                     self._check_signature(peer, message, self.node.commands.is_new(message))
                 if isinstance(message, SwarmKey):
@@ -256,7 +255,7 @@ class Engine:
             raise PeerError("BAD_SIGNATURE", f"{description}: not signed by this swarm's owner for this swarm")
 
     def _send(self, effect: ev.Send) -> None:
-        message = to_legacy_message(effect.message) if self._is_legacy_peer(effect.peer) else effect.message
+        message = effect.message
         frame = self._encode(message)
         kind = wire.kind_of_message(message)
         if self._transport.send(effect.peer, (frame,), kind):

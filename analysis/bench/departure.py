@@ -64,7 +64,7 @@ def measure(config: RetentionConfig, task: str, leaves_at: float, retained: bool
     pixels = datasets[0].train_images / 255
     model = build_model(resolve_layers(layers, pixels.shape[1:], 10), pixels.mean((0, 1, 2)), pixels.std((0, 1, 2)))
     spec = TrainSpec(learning_rate=0.02, weight_decay=0.003)
-    swarm = SimSwarm(seed, SwarmSettings(time_s=TIME_S, has_local_holdout=True, every_steps=3, blocks=1.0, last_bits=8))
+    swarm = SimSwarm(seed, SwarmSettings(time_s=TIME_S, has_local_holdout=True, every_steps=3, blocks=1.0))
     swarm.checks_invariants = False
     trainers: dict[str, Trainer] = {}
 
@@ -72,7 +72,9 @@ def measure(config: RetentionConfig, task: str, leaves_at: float, retained: bool
         number = int(machine.name)
         samples = replace(datasets[number], is_own=True)
         indices = np.arange(len(datasets[number].train_labels))
-        trainer = trainers[machine.name] = Trainer(spec, seed, model, samples, indices, order_seed=number)
+        trainer = trainers[machine.name] = Trainer(
+            spec, seed, model, samples, indices, order_seed=number, is_member=True
+        )
         trainer.retention.config = config
         if not retained:
             trainer.retention.retain = lambda labels, x: False

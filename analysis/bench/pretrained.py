@@ -137,7 +137,7 @@ def measure_departure(data: Path, backbone: str, seed: int, folder: Path) -> dic
         for number, name in enumerate(CLASSES_BY_MEMBER):
             dataset = Dataset(*samples(slice(14), name), *samples(slice(14, 16), name), is_own=True)
             trainers[name] = Trainer(
-                spec, seed, model, dataset, np.arange(len(dataset.train_labels)), order_seed=number
+                spec, seed, model, dataset, np.arange(len(dataset.train_labels)), order_seed=number, is_member=True
             )
         swarm = SimSwarm(
             seed, replace(settings, fragments=trainers["first"].replica.fragments, average_momentum="auto")

@@ -81,7 +81,13 @@ def simulate_swarm(swarm: str, class_weights: str, seed: int) -> Row:
         member_data = replace(dataset, train_images=dataset.train_images[rows], train_labels=dataset.train_labels[rows])
         member_data = replace(member_data, is_own=True)
         trainer = Trainer(
-            experiment.train, seed, workload.model, member_data, np.arange(len(rows)), order_seed=order_seed
+            experiment.train,
+            seed,
+            workload.model,
+            member_data,
+            np.arange(len(rows)),
+            order_seed=order_seed,
+            is_member=True,
         )
         trainer.batches.on_swarm_classes(dict(enumerate(np.sum(members, axis=0).tolist())))
         return trainer

@@ -16,17 +16,11 @@ import numpy as np
 
 from gossip.codec.bits import take_array, take_range_codes
 from gossip.codec.body import Part, Reader
-from gossip.kernels.blocks import BLOCK
 from gossip.kernels.momentum import BLOCK_BYTES
-from gossip.kernels.ranges import CODES_PER_OCTAVE
 
 KEY = struct.Struct("<Q")
 MOMENTUM_BLOCK_BYTES = 1 + 2 * BLOCK_BYTES
 GROUPS = 8  # groups of consecutive values in a block; each has one mean of its second moments
-# Version 0.5.0 and older send second moments in a `Momentum`. A block's scale is the square root of its largest second
-# moment, and each value is rounded to one of four levels that are a factor of 4 apart. `signs` holds the low bit of
-# each level, and `magnitude_bits` holds the high bit.
-TOP_LEVEL, CODES_PER_LEVEL = 3, 2 * CODES_PER_OCTAVE
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,23 +49,6 @@ class SquareMeans:
     def only(self, mask: np.ndarray) -> SquareMeans:
         """Return the means of the blocks selected by `mask`, bool[n]."""
         return SquareMeans(self.codes[mask])
-
-    def to_legacy_format(self) -> Momentum:
-        """Convert to the format of version 0.5.0 and older. Each value gets the level nearest to its group's mean."""
-        scales = self.codes.max(1)
-        levels_below_top = np.rint((scales[:, None] - self.codes) / CODES_PER_LEVEL).clip(0, TOP_LEVEL)
-        levels = (TOP_LEVEL - levels_below_top).astype(np.uint8).repeat(BLOCK // GROUPS)
-        low, high = (np.packbits(levels & bit, bitorder="little") for bit in (1, 2))
-        return Momentum(0, scales, low, high)
-
-    @classmethod
-    def from_legacy_format(cls, moments: Momentum) -> SquareMeans:
-        """Convert second moments from the format of version 0.5.0 and older."""
-        low, high = (np.unpackbits(plane, bitorder="little") for plane in (moments.signs, moments.magnitude_bits))
-        octaves = (low + 2.0 * high - TOP_LEVEL) * CODES_PER_LEVEL / CODES_PER_OCTAVE
-        means = np.exp2(2 * octaves).reshape(-1, GROUPS, BLOCK // GROUPS).mean(2)
-        codes = moments.codes[:, None] + np.rint(CODES_PER_OCTAVE / 2 * np.log2(means))
-        return cls(codes.clip(0).astype(np.uint8))
 
 
 BlockMoments = Momentum | SquareMeans

@@ -202,10 +202,7 @@ def send_owner_command(
     unconfirmed = [names.get(member_key[:8], member_key[:8]) for member_key in result["missing"]]
     click.echo(_delivery_summary(description or f"{name} {member or value}".strip(), result, unconfirmed))
     if member:
-        warning = (
-            "Members older than version 0.3.0 ignore bans, and let others in with old tickets. " if unconfirmed else ""
-        )
-        click.echo(warning + NEW_TICKET_NOTICE)
+        click.echo(NEW_TICKET_NOTICE)
         click.echo(
             f"gossip node --join {delivery.ticket}"
             if delivery.ticket

@@ -44,6 +44,7 @@ from gossip.live.restart import (
 from gossip.live.stop_signals import StopButton, on_standard_input
 from gossip.models.interface import Evaluation
 from gossip.models.model import Model
+from gossip.models.portable import model_digest
 from gossip.net.address_notes import ticket_note
 from gossip.net.ledger import Ledger
 from gossip.net.tcp import flood_protection_warning
@@ -358,6 +359,8 @@ class _TrainingNode:
         has_usable_model = has_trained_model and trainer.store.is_finite() and (self.has_training_stopped or has_state)
         computed_head = self._head_from_class_sums() if has_usable_model and evaluation else None
         parameters = trainer.x if computed_head is None else computed_head
+        if computed_head is not None and result["model_digest"]:
+            result["model_digest"] = model_digest(computed_head[: self.model.dim])
         if isinstance(self.data, PrivateData):
             result |= self.data.guarantee.as_json()
         if has_usable_model and evaluation and (computed_head is not None or isinstance(self.data, PrivateData)):
@@ -453,7 +456,7 @@ class _TrainingNode:
         if self.loop.workers.has_diverged:
             return "failed"
         engine = self.loop.engine
-        has_run_ended = engine.node.lifecycle.final_averaging.has_begun and engine.finished != self.stop.reason
+        has_run_ended = engine.node.ending.has_begun and engine.finished != self.stop.reason
         return "finished" if has_run_ended else "left"
 
 

@@ -24,7 +24,6 @@ from gossip.runs import RunFolder
 from gossip.spec import Experiment
 from gossip.spec.units import parse_duration
 
-UNREPORTED_VERSION = "<0.4.0"  # the "version" of a member that is too old to report its version
 # The "state" of a member that we know of only through a node that has lost contact with it.
 UNHEARD = "unheard"
 Report = dict[str, Any]  # {"when": "now" | "past", "swarm": {...}, "nodes": [{...}, ...]}: what --json prints
@@ -219,7 +218,7 @@ def _node_report(member: MemberRecord, names: dict[str, str], latest_s: float) -
 def _version_and_name_fields(claim: Claim | None) -> Report:
     if claim is None:
         return {"version": None, "chosen_name": None}
-    return {"version": claim.version or UNREPORTED_VERSION, "chosen_name": claim.name or None}
+    return {"version": claim.version or None, "chosen_name": claim.name or None}
 
 
 def is_over(report: Report) -> bool:

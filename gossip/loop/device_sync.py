@@ -20,6 +20,7 @@ from gossip.mixing.device_model import DeviceModel
 from gossip.mixing.device_store import DeviceStore
 from gossip.mixing.replica import Replica
 from gossip.training.interface import WorkerThread
+from gossip.transfer.transfer import Fragments
 
 # If no exchange has read the model for this many seconds, a small subset of its parameters is read anyway, so that NaN
 # and infinity are detected.
@@ -82,11 +83,15 @@ class DeviceSync(LoopSteps):
             self.period_ended_at = self.steps
             self.report_due.set()
 
-    def sync_now(self, *, has_final_mean: bool = False) -> None:
+    def sync_now(self) -> None:
         # Look the tensors up again: after this call, the caller may read them to compute the mean of several models.
         self._device.check()
         self.do_jobs()
         self._check_finite_if_due()
+
+    def load(self, fragments: Fragments) -> None:
+        self.do_jobs()
+        self.whole.write(fragments)
 
     def after_last_step(self) -> None:
         self.do_jobs()

@@ -1,4 +1,4 @@
-"""Downloads the complete models of several members of the swarm, in order to average them.
+"""Downloads the same fragments from several members, such as the fingerprints of their models.
 
 Requests use the existing link to a member. If there is none, the member is dialed, and is skipped if it cannot be
 reached.

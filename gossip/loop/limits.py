@@ -1,13 +1,13 @@
 """Divides users' models into three size classes, and rejects a model that is too large before allocating memory.
 
 Small: peers' updates are applied to a CPU copy, which is synced with the model in a single pass. Downloads of the model
-are quantized to 8 bits. At the end of the run, the members reach a common model by pairwise averaging.
+are quantized to 8 bits.
 
 Medium: updates are also applied to a CPU copy, but it is synced a part at a time. A download holds the difference from
-the starting weights. At the end, the members of a small swarm download and average each other's models.
+the starting weights.
 
 Streamed: there is no copy, and updates are written directly to the model's tensors. A download holds a coarsely
-quantized difference from the starting weights. At the end, the members download and average each other's models.
+quantized difference from the starting weights.
 """
 
 from __future__ import annotations

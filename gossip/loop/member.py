@@ -23,19 +23,23 @@ from typing import Any, NoReturn
 
 import msgspec
 
+from gossip.engine import Engine
 from gossip.errors import GossipError, NetworkError, SpecError
 from gossip.loop.downloads import Progress
 from gossip.loop.fingerprint import Fingerprint
-from gossip.loop.means import MEAN_MODELS_MAX, Waits, wait_for
+from gossip.loop.means import Waits, wait_for
 from gossip.loop.node import BackgroundNode, LoopOptions, ModelMismatchError
 from gossip.loop.resuming import find_resumable_member
 from gossip.loop.saved_member import SavedMember
+from gossip.loop.scoring import Pooled, agree_on_count, checked_score, pool
 from gossip.loop.trainer import LoopTrainer
 from gossip.loop.user_model import UserModel, without_external_tensors
 from gossip.mixing.config import PolicyConfig
 from gossip.mixing.warmup import warm_up
+from gossip.protocol.ending.ending import Outcome
 from gossip.protocol.interface.events import UNKNOWN_SIZE, DataSize
-from gossip.protocol.interface.messages import FragmentRequest, fingerprint_index
+from gossip.protocol.interface.messages import OWNERS_MAX, FragmentRequest, fingerprint_index
+from gossip.protocol.run_state.metrics import Reading
 from gossip.runs import RunLock
 from gossip.spec.experiment import Experiment, from_canonical, from_table
 
@@ -152,6 +156,7 @@ class LoopMember:
         self._is_alone = False
         self._has_compared_fingerprints = False
         self._found_data_size = UNKNOWN_SIZE
+        self._has_final_model = False
         self._join(model, options, lock)
         try:
             self._check_model_matches_swarm(model.names)
@@ -197,14 +202,13 @@ class LoopMember:
         local_fingerprint = self._options.fingerprint
         if self._has_compared_fingerprints:
             return
-        members = list(self._node.statuses())
+        members = self._node.comparable_peers()
         if not members:
             return
         self._has_compared_fingerprints = True
         if not (peer_fingerprints := self._fetch_fingerprints(members[:FINGERPRINT_SOURCES_MAX])):
             self._node.notify(
-                "no member has sent its model's settings, so they were not compared; "
-                "the link may be too slow, or the others may run gossip 0.5.0"
+                "no member has sent its model's settings, so they were not compared; the link may be too slow"
             )
         elif difference := next(filter(None, map(local_fingerprint.difference, peer_fingerprints)), ""):
             raise ModelMismatchError(names, names, difference)
@@ -265,9 +269,8 @@ class LoopMember:
             while True:
                 self._sync.do_jobs(0.1, may_run_jobs)
                 is_ready = self._sync.may_step.is_set() or self._node.has_ended.is_set()
-                # If the run ends by downloading models, `has_ended` is not set until `LoopTrainer.finish` is called.
-                # So do not wait for it when joining a run that is already over.
-                if self._node.is_over and self._node.ends_by_download:
+                # The node stays until `LoopTrainer.finish` is called, so do not wait for it in a run that is over.
+                if self._node.is_over:
                     is_ready |= not self._trainer.transfer.is_loading
                 self._raise_failure()
                 if is_ready:
@@ -343,7 +346,7 @@ class LoopMember:
             self._layouts_last_matched_at = math.inf
             warnings.warn(
                 f"parameters were unfrozen, and for {LAYOUT_WAIT_S:.0f} s another member has exchanged nothing with "
-                "this one: it makes no steps, or it has gossip 0.3.0 or older and needs an upgrade",
+                "this one: it probably makes no steps",
                 stacklevel=2,
             )
 
@@ -434,7 +437,9 @@ class LoopMember:
         if not self._node.is_over:
             self._sync.on_step()
             self._after_step()
-        elif not self._node.has_ended.is_set():
+            return
+        self._trainer.holds_final_model = False
+        if not self._node.has_ended.is_set():
             self._sync.after_last_step()
 
     def _serve_downloads(self) -> None:
@@ -509,7 +514,8 @@ class LoopMember:
         """Load the mean of the members' models for the duration of a `with` block, to evaluate or save it.
 
         Make no steps inside the block. The mean covers up to nine members, and leaves out members whose updates are
-        being rejected as faulty. Warns if peers could not be reached.
+        being rejected as faulty. Warns if peers could not be reached. Once the run is over, this waits for the final
+        model instead, which stays loaded.
 
         Args:
             within_s: The timeout for the downloads, in seconds. Only what arrives in time is averaged.
@@ -519,18 +525,68 @@ class LoopMember:
         """
         if not self._node.is_over:
             self.catch_up(within_s)
+        if self._node.is_over:
+            outcome = self._load_final_model(self._trainer.load_final_model(self._node))
+            yield 1 if outcome is None else outcome.models
+            return
         with self._trainer.holding_mean(self._node, within_s) as (models, left_out):
             self._node.refresh()
             member_count = len(self._node.members)
-            if models + left_out < min(member_count, 1 + MEAN_MODELS_MAX) and not self._node.is_over:
-                outcome = "this member's own parameters" if models == 1 else f"the mean of only {models} models"
+            if models + left_out < min(member_count, 1 + OWNERS_MAX) and not self._node.is_over:
+                held = "this member's own parameters" if models == 1 else f"the mean of only {models} models"
                 warnings.warn(
                     f"swarm.mean() could not reach {member_count - models - left_out} of the {member_count} members "
-                    f"within {within_s:g} s, so the model holds {outcome}; a router or a slow connection may be the "
+                    f"within {within_s:g} s, so the model holds {held}; a router or a slow connection may be the "
                     "cause",
                     stacklevel=3,
                 )
             yield models
+
+    def score(self, evaluate: Any, samples: int, *, name: str = "score", within_s: float = MEAN_WITHIN_S) -> float:
+        """Return a metric of the swarm's model on all members' held-out samples. All members should call this.
+
+        During the run, the result has the latest value of each peer, so no member waits for another. Once the run is
+        over, it is the score of the final model, which stays loaded. With Opacus, this member's value is not sent.
+
+        Args:
+            evaluate: Returns the metric's mean over this member's held-out samples. It is called inside `mean`, which
+                downloads the peers' models. To save that, pass the metric of this member's own model as a number.
+            samples: The number of these samples.
+            name: Tells several metrics apart.
+            within_s: How long to wait for the peers' models, and at the end for their values.
+
+        Raises:
+            SpecError: If the metric or `samples` is not a number.
+        """
+        checked_score(0.0, samples)
+        if not callable(evaluate):
+            return self.pool(name, evaluate, samples).value
+        with self.mean(within_s):
+            is_final = self._has_final_model
+            value = evaluate()
+        return self.pool(name, value, samples, within_s if is_final else None).value
+
+    def pool(self, name: str, value: Any, samples: int, final_within_s: float | None = None) -> Pooled:
+        """Pool a value with the peers' latest ones. See `scoring.pool`."""
+        own = Reading(self.key, *checked_score(value, samples))
+        return pool(self._node, name, own, is_published=self._shares_metrics, final_within_s=final_within_s)
+
+    def agree_on_count(self, name: str, wanted: int | None) -> int:
+        """See `scoring.agree_on_count`."""
+        return agree_on_count(self._node, name, wanted)
+
+    def vote_to_end(self, reason: str) -> None:
+        """Vote to end the run for all, which happens once most members do. "" withdraws the vote."""
+
+        def vote(engine: Engine) -> None:
+            engine.node.progress.vote_to_end(reason, time.perf_counter())
+            engine.act(lambda now: engine.node.membership.broadcast_updates(engine.node.links.up))
+
+        self._node.call(vote)
+
+    @property
+    def _shares_metrics(self) -> bool:
+        return True
 
     def saved(self) -> SavedMember | None:
         """Return the state needed to rejoin as the same member, or None once it has left."""
@@ -557,9 +613,7 @@ class LoopMember:
         with closing(self._trainer):  # closed last, because an accepted download may still have to reach the model
             try:
                 if exc_type is None and is_over and self._node.failure is None:
-                    if self._node.ends_by_download and (tensor := self._model.first_non_finite_tensor()):
-                        self._leave_with_non_finite_model(tensor)  # or peers would wait to download the model
-                    wait_for(self._trainer.finish(self._node))
+                    self._report(self._load_final_model(self._trainer.finish(self._node)))
             finally:
                 self._node.stop("the loop has ended")
                 self._sync.may_step.clear()
@@ -567,6 +621,29 @@ class LoopMember:
                 self._raise_failure()
                 if not is_over:
                     self._sync.sync_now()
+
+    def _load_final_model(self, waits: Waits[Outcome | None]) -> Outcome | None:
+        if self._model.is_streamed and (tensor := self._model.first_non_finite_tensor()):
+            self._leave_with_non_finite_model(tensor)  # or peers would wait for its slices
+        outcome = wait_for(waits)
+        self._has_final_model = outcome is not None and bool(outcome.digest)
+        if outcome is None and not self._sync.is_finite:
+            self._leave_with_non_finite_model(self._model.first_non_finite_tensor())
+        return outcome
+
+    def _report(self, outcome: Outcome | None) -> None:
+        if outcome is not None and outcome.digest:
+            self._node.notify(f"the common model is {outcome.digest}, the mean of {outcome.models} members' models")
+        elif outcome is not None and outcome.note:
+            warnings.warn(f"the final averaging is incomplete: {outcome.note}", stacklevel=4)
+
+    @property
+    def digest(self) -> str | None:
+        """Identifies the common final model: members with the same digest have bit-identical values.
+
+        It is None until that model is loaded, and if this member keeps its own.
+        """
+        return self._node.outcome.digest if self._has_final_model and self._node.outcome else None
 
     def wait_for_end(self) -> None:
         """Stay in the swarm without further steps, so that the final model is loaded when the `with` block ends.

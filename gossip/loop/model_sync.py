@@ -31,6 +31,7 @@ from gossip.mixing.replica import Replica
 from gossip.protocol.exchanging.pacing import REPORT_S
 from gossip.rule import Rule
 from gossip.training.interface import WorkerThread
+from gossip.transfer.transfer import Fragments, assemble_into
 
 EXTRA_SYNC_SHARE = 0.05  # an extra sync may take this fraction of the time since the last sync
 # A sync may delay a step by this fraction of the step's duration, plus the time to copy one bucket (about 1 MB).
@@ -124,10 +125,16 @@ class ModelSync(LoopSteps):
             self._credit_s + self.budget * (self._stepped_at_s - previous_step_at), STEP_DELAY_SHARE_MAX * self.step_s
         )
 
-    def sync_now(self, *, has_final_mean: bool = False) -> None:
+    def sync_now(self) -> None:
         self.do_jobs()
         with self.lock:
-            self._must_overwrite |= has_final_mean and self.replica.counts.exchanges > self._exchange_count_at_last_sync
+            self._sync_all()
+
+    def load(self, fragments: Fragments) -> None:
+        with self.lock:
+            assemble_into(fragments, self.store.x)
+            self._must_overwrite = True
+            self._is_downloaded = False
             self._sync_all()
 
     def after_last_step(self) -> None:

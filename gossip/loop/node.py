@@ -26,9 +26,9 @@ from gossip.live.find_swarm import PERMIT_VALIDITY_S, RUNS, with_known_members
 from gossip.live.main_loop import MainLoop
 from gossip.live.node_folder import PreviousRun, save_node_keys
 from gossip.live.node_start import Entry, LiveNode, NodeOptions, open_transport
-from gossip.loop.downloads import Download, FragmentCallback, Progress
+from gossip.loop.downloads import Download, FragmentCallback
 from gossip.loop.fingerprint import Fingerprint
-from gossip.loop.means import Waits, peer_statuses
+from gossip.loop.means import Waits
 from gossip.loop.member_links import LiveRoutes, MemberLinks
 from gossip.loop.notices import Notices
 from gossip.loop.records import member_records
@@ -41,8 +41,10 @@ from gossip.net.security import KeyPair, mint_permit
 from gossip.net.tickets import SEEDS_MAX, Ticket, parse_ticket
 from gossip.net.virtual_networks import virtual_network
 from gossip.protocol.ending import stopping
+from gossip.protocol.ending.ending import Outcome
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import FragmentRequest, State, Status
+from gossip.protocol.members.member import is_alive_with_model
 from gossip.protocol.newcomers.resuming import Resumed
 from gossip.protocol.node import Node
 from gossip.protocol.run_state.swarm_keys import SwarmKeys
@@ -54,7 +56,6 @@ from gossip.spec.sections import NodeSpec
 from gossip.training.effect_stages import EffectStages
 
 CLOSE_TIMEOUT_S = 5.0  # how long to wait for the node's thread to exit
-FINAL_AVERAGING_TIMEOUT_S = 120.0  # timeout for one exchange of the final averaging; the node itself gives up sooner
 CALL_TIMEOUT_S = 5.0  # timeout for a call on the node's thread
 # Users share a ticket, and expect it to stay valid for the whole run. One year is longer than any run.
 TICKET_VALID_S = 365 * 24 * 3600.0
@@ -114,8 +115,6 @@ class BackgroundNode:
         self.progress = 0.0
         self.rate_scale = 1.0
         self.downloaded_share = 0.0  # the fraction of the swarm's model that has been downloaded
-        self._final_exchange_count = 0  # completed exchanges of the final averaging
-        self._is_final_averaging_cut_short = False  # the final averaging ended early
         self.total_steps = 0  # the run's length, in steps of all members together
         self.members: tuple[bytes, ...] = ()  # keys of the training members, including this one
         self.cut_off_from = 0  # the number of members that are unreachable because no link is left
@@ -129,7 +128,7 @@ class BackgroundNode:
         self.ticket = ""
         self.folder: Path | None = None
         self.is_over = False  # the run's steps are done, or its owner has stopped it
-        self.ends_by_download = False  # if set, the node starts no exchanges after the run, and stays until `end_run`
+        self.outcome: Outcome | None = None  # which model this member ends with, once that is decided
         self.notify = options.on_notice  # shows a line to the user
         self.has_ended = threading.Event()
         self._trainer = trainer
@@ -158,33 +157,29 @@ class BackgroundNode:
     def stop(self, reason: str) -> None:
         """Leave the swarm gracefully, and wait for the node's thread to end."""
         self._is_stopped = True
-        self._call(lambda engine: engine.handle(ev.StopRequested(reason)), timeout_s=0.0)
+        self.call(lambda engine: engine.handle(ev.StopRequested(reason)), timeout_s=0.0)
         self._thread.join(CLOSE_TIMEOUT_S)
 
     def stop_to_restart(self) -> None:
         """Stop without notifying peers, which would wait for minutes before dialing a member that has left."""
-        self._call(lambda engine: setattr(engine, "finished", RESTART_REASON))
+        self.call(lambda engine: setattr(engine, "finished", RESTART_REASON))
         self._thread.join(2 * CLOSE_TIMEOUT_S)
 
     def fail(self, step: int, loss: float) -> None:
         """Leave the swarm without sending any more of the model, because it is not finite."""
-        self._call(lambda engine: engine.handle(ev.TrainingFailed(step, loss)), timeout_s=0.0)
+        self.call(lambda engine: engine.handle(ev.TrainingFailed(step, loss)), timeout_s=0.0)
 
     def refresh(self) -> None:
         """Update the attributes immediately. They are otherwise updated about once a second."""
-        self._call(lambda engine: self._update_attributes(engine.node))
+        self.call(lambda engine: self._update_attributes(engine.node))
 
     def set_status(self, **fields: Any) -> None:
         """Change fields of this member's status."""
-        self._call(lambda engine: engine.node.membership.set_status(**fields), timeout_s=0.0)
-
-    def own_status(self) -> Status:
-        """Return the status that this member publishes, or an empty status once it has left."""
-        return self._call(lambda engine: engine.node.membership.status) or Status()
+        self.call(lambda engine: engine.node.membership.set_status(**fields), timeout_s=0.0)
 
     def set_out_of_steps(self, is_out_of_steps: bool) -> None:
         """Record whether this member has made its last step."""
-        self._call(lambda engine: engine.node.lifecycle.set_out_of_steps(is_out_of_steps))
+        self.call(lambda engine: engine.node.lifecycle.set_out_of_steps(is_out_of_steps))
 
     def wait_until_counted(self, timeout_s: float) -> None:
         """Wait until `progress` includes this member's last step."""
@@ -199,36 +194,23 @@ class BackgroundNode:
             engine.handle(ev.Tick())
             self._update_attributes(engine.node)
 
-        self._call(count)
+        self.call(count)
 
-    def end_run(self) -> Waits[bool]:
-        """Wait until the final averaging is over and the node has left. Return False if it had to be stopped."""
-        self._call(lambda engine: engine.node.lifecycle.final_averaging.release())
-        progress = Progress(self.notify, FINAL_AVERAGING_TIMEOUT_S)
-        while not (has_ended := self.has_ended.wait(1.0)):
-            if not progress.should_continue(
-                self._final_exchange_count, f"final averaging: {self._final_exchange_count} exchanges are done"
-            ):
-                break
-            yield 0.0
-        self.stop("the loop has ended")
-        if self._is_final_averaging_cut_short or not has_ended:
-            self.notify("the final averaging is incomplete, so the members' models differ; connections may be slow")
-        return has_ended
+    @property
+    def has_left(self) -> bool:
+        return self.has_ended.is_set()
 
-    def statuses(self, *, include_departed: bool = False) -> dict[bytes, Status]:
-        """Return the status of each peer that averages the same tensors as this member, by key, neighbours first.
+    def comparable_peers(self) -> list[bytes]:
+        """Return the keys of the peers that average the same tensors as this member, neighbours first."""
 
-        With `include_departed`, peers that have left are included.
-        """
+        def read_keys(engine: Engine) -> list[bytes]:
+            members = filter(is_alive_with_model, engine.node.membership.members.values())
+            keys = [member.key for member in members if self._frozen.has_same_layout(member.status)]
+            return sorted(keys, key=lambda key: key not in engine.node.links.up)
 
-        def read_statuses(engine: Engine) -> dict[bytes, Status]:
-            all_statuses = peer_statuses(engine.node, include_departed)
-            return {key: status for key, status in all_statuses.items() if self._frozen.has_same_layout(status)}
-
-        while (statuses := self._call(read_statuses)) is None and not self.has_ended.is_set():
+        while (keys := self.call(read_keys)) is None and not self.has_ended.is_set():
             pass  # retry, because a timeout must not be mistaken for having no peers
-        return statuses or {}
+        return keys or []
 
     def download(
         self,
@@ -238,7 +220,7 @@ class BackgroundNode:
         should_continue: Callable[[], bool],
     ) -> Waits[None]:
         """Ask each of these members for these fragments: see downloads.py."""
-        reachable = self._call(lambda engine: self._peer_endpoints(engine.node, include_neighbours=True)) or []
+        reachable = self.call(lambda engine: self._peer_endpoints(engine.node, include_neighbours=True)) or []
         if self._download_context is None or not (
             endpoints := [endpoint for endpoint in reachable if endpoint[1] in members]
         ):
@@ -253,18 +235,18 @@ class BackgroundNode:
 
     def records(self) -> list[dict[str, Any]]:
         """Return a status record for each known member, this one first."""
-        return self._call(lambda engine: member_records(engine.node)) or []
+        return self.call(lambda engine: member_records(engine.node)) or []
 
     def saved(self) -> SavedMember | None:
         """Return the state needed to rejoin, or None if the node has left or its thread does not respond."""
-        notes = self._call(lambda engine: engine.state_dict())
+        notes = self.call(lambda engine: engine.state_dict())
         folder = self.folder
         if notes is None or folder is None or read_swarm_file(folder) is None:
             return None
         member = read_folder_member(folder, self._trainer.steps)
         return structs.replace(member, notes=notes, policy=self._trainer.policy.state())
 
-    def _call(self, call: Callable[[Engine], Any], timeout_s: float = CALL_TIMEOUT_S) -> Any:
+    def call(self, call: Callable[[Engine], Any], timeout_s: float = CALL_TIMEOUT_S) -> Any:
         """Run `call` on the node's thread, and return its result, or None after a timeout."""
         if self.has_ended.is_set():
             return None
@@ -318,7 +300,7 @@ class BackgroundNode:
                 {"accuracy": None} if accuracy < 0 else {}
             )
             live.observe("finished", result)
-            if result.get("cut_off_from") and engine.finished != RESTART_REASON:
+            if not self.is_over and result.get("cut_off_from") and engine.finished != RESTART_REASON:
                 self.notify("this member has ended cut off from the others, so its model is not the swarm's")
             if not (engine.node.lifecycle.has_state or self._is_stopped or engine.finished == RESTART_REASON):
                 self.notify(
@@ -360,11 +342,9 @@ class BackgroundNode:
         self.progress = node.progress.fraction_given_own_samples(self._trainer.steps)
         self.rate_scale = node.rate_scale.value
         self.downloaded_share = node.joiner.share
-        self._final_exchange_count = node.lifecycle.final_averaging.averaged
-        self._is_final_averaging_cut_short = node.lifecycle.final_averaging.is_cut_short
         self.total_steps = node.progress.samples_total
-        self.ends_by_download = node.lifecycle.final_averaging.averages_by_download
-        self.is_over = self.is_over or node.lifecycle.final_averaging.has_begun
+        self.is_over = self.is_over or node.ending.has_begun
+        self.outcome = node.ending.outcome
         if node.handled_besides_training != self._handled_besides_training:
             self._handled_besides_training = node.handled_besides_training
             self._update_members(node)

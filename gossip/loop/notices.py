@@ -9,10 +9,10 @@ from gossip.observe import Event, Silent
 
 
 class Notices(Silent):
-    """An event handler that calls `notify` with a line of text for two kinds of event.
+    """An event handler that calls `notify` with a line of text for three kinds of event.
 
     A "finding" describes a diagnosed problem and suggests a remedy. "accepted_again" reports that the updates of a
-    previously ignored member are being used again.
+    previously ignored member are being used again, and "mean_leaves_out" that the final mean lacks an outlier.
     """
 
     def __init__(self, notify: Callable[[str], object]) -> None:
@@ -23,3 +23,7 @@ class Notices(Silent):
             self._notify(finding_line(event))
         elif event["event"] == "accepted_again":
             self._notify(accepted_again_line(event))
+        elif event["event"] == "mean_leaves_out":
+            self._notify(
+                f"the final mean leaves out the model of member {event['peer']}, which is far from the others'"
+            )

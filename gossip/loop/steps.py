@@ -23,6 +23,7 @@ from gossip.platforms.signals import ctrl_c_deferred
 from gossip.protocol.exchanging.controller import time_budget
 from gossip.protocol.exchanging.pacing import LONG_STEP_S, REPORT_S
 from gossip.training.interface import WorkerThread
+from gossip.transfer.transfer import Fragments
 
 PAUSE_POLL_S = 0.2  # how often a waiting loop checks whether the run is over
 
@@ -92,11 +93,12 @@ class LoopSteps(ABC):
         """Count an optimizer step, and sync within the time budget. Blocks while the run is paused."""
 
     @abstractmethod
-    def sync_now(self, *, has_final_mean: bool = False) -> None:
-        """Apply all pending updates, regardless of the budget.
+    def sync_now(self) -> None:
+        """Apply all pending updates, regardless of the budget."""
 
-        `has_final_mean` says that the store holds the final mean.
-        """
+    @abstractmethod
+    def load(self, fragments: Fragments) -> None:
+        """Replace the model by the final mean."""
 
     @abstractmethod
     def after_last_step(self) -> None:

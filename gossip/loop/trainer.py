@@ -10,7 +10,7 @@ import statistics
 import time
 from collections import deque
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -19,16 +19,18 @@ import numpy as np
 
 from gossip.loop.device_sync import DeviceSync
 from gossip.loop.jumps import JumpDetector
-from gossip.loop.means import FinalMean, MeanCounts, Peers, Waits, holding_mean
+from gossip.loop.means import MeanCounts, NodeHandle, Waits, final_outcome, holding_current_mean, leave
 from gossip.loop.model_sync import ModelSync
 from gossip.loop.steps import LoopSteps
 from gossip.loop.user_model import UserModel
 from gossip.mixing.config import DEFAULT_POLICY, PolicyConfig
 from gossip.models.interface import Evaluation
+from gossip.protocol.ending.ending import Outcome
 from gossip.protocol.exchanging.pacing import REPORT_S
 from gossip.protocol.interface import events as ev
 from gossip.training.interface import ExchangeCpu, TrainerState, WorkerThread, steps_done
 from gossip.transfer.differences import Differences, starting_weights
+from gossip.transfer.mean import Mean, Means
 from gossip.transfer.transfer import Fragments, ModelTransfer
 
 STEP_TIME_WINDOW = 3  # the step duration is the median over this many reports
@@ -67,6 +69,12 @@ class LoopTrainer:
         self.replica = self.sync.replica
         self.policy = self.sync.replica.policy
         self.transfer = ModelTransfer(self.replica)
+        whole = self.sync.whole
+        read_final = whole.read_for_peer if model.is_streamed else whole.read
+        self.means = Means(self.replica, read_final, whole.read_for_peer, model.storage_format.trained_blocks)
+        self._final_mean: Mean | None = None  # once the node has accepted it
+        self.holds_final_model = False  # until the loop makes another step
+        self._held_still: ExitStack | None = None  # keeps a streamed model readable from the end of the run on
         self.lock = self.sync.lock
         self.store_thread = self.sync.store_thread
         self.exchange_cpu = ExchangeCpu(is_store_thread_training=self.store_thread is WorkerThread.LOOP)
@@ -98,6 +106,7 @@ class LoopTrainer:
             start = starting_weights(model.storage_format, whole_model.read, folder, model.frozen.layout)
             self.transfer.differences = Differences(start, whole_model.read_for_peer, is_coarse=model.is_streamed)
             whole_model.open(start)
+            self.means.folder = start.path.parent
 
     @property
     def settings(self) -> dict[str, Any]:
@@ -124,21 +133,47 @@ class LoopTrainer:
         self.sync.on_download()
         self.transfer.accept(self.sync.whole.read if self.model.is_streamed else None)
 
-    def holding_mean(self, peers: Peers, within_s: float) -> AbstractContextManager[MeanCounts]:
+    def holding_mean(self, node: NodeHandle, within_s: float) -> AbstractContextManager[MeanCounts]:
         """See `LoopMember.mean`."""
-        return holding_mean(self.transfer, self.sync, peers, within_s)
+        return holding_current_mean(self.means, self.sync, node, within_s)
 
-    def finish(self, peers: Peers) -> Waits[None]:
-        """Stop the node at the end of the run, and load the members' mean into the model."""
-        if peers.ends_by_download:
-            yield from FinalMean(self.transfer, self.sync, peers).run()
-        else:  # the result of pairwise averaging replaces the model, and so discards steps made after the run's end
-            self.sync.sync_now(has_final_mean=(yield from peers.end_run()))
+    def load_mean(self, mean: Mean) -> bytes:
+        """Keep the final mean for the user's thread, and return its digest; b"" if it is rejected."""
+        if not mean.is_plausible and self.policy.config.trust.enabled:
+            return b""
+        self._final_mean = mean
+        return mean.digest
+
+    def load_final_model(self, node: NodeHandle) -> Waits[Outcome | None]:
+        """Wait for the final mean after the end of the run, and load it. This discards any later steps."""
+        sync = self.sync
+        if self.holds_final_model:  # what the user has loaded since then stays
+            return node.outcome
+        if self.model.is_streamed and self._held_still is None:
+            sync.sync_now()
+            self._held_still = ExitStack()
+            self._held_still.enter_context(sync.whole.serving_fixed_values())
+        outcome = yield from final_outcome(sync, node)
+        if self._final_mean is None:
+            sync.sync_now()
+        else:
+            sync.load(self._final_mean.fragments())
+        self.holds_final_model = True
+        return outcome
+
+    def finish(self, node: NodeHandle) -> Waits[Outcome | None]:
+        """Load the final model, and let the node leave."""
+        outcome = yield from self.load_final_model(node)
+        yield from leave(node)
         if self.transfer.differences is not None:
             self.transfer.differences.start.path.unlink(missing_ok=True)
+        return outcome
 
     def close(self) -> None:
         """Delete the data kept for downloads, after the node has ended."""
+        if self._held_still is not None:
+            self._held_still.close()
+        self.means.close()
         self.sync.whole.close()
         self.transfer.drop()
 

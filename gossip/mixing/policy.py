@@ -25,8 +25,8 @@ from gossip.protocol.interface.events import NON_IID_THRESHOLD, SetRateScale
 from gossip.rule import Controls, Layout
 from gossip.rule.candidates import Candidates
 
-# Added to a block's score for each exchange since it was last mixed. It only breaks ties: of blocks with equal drift
-# (all 0 in the last rounds of a run) the oldest is offered first.
+# Added to a block's score for each exchange since it was last mixed. It only breaks ties: of blocks with equal drift,
+# the oldest is offered first.
 AGE_SCORE = np.float32(1e-30)
 # The weight of a new measurement in the moving average of the distance to peers, if the distance has risen and if it
 # has fallen. The average rises fast because too high a learning rate does its harm within a few exchanges.
@@ -72,13 +72,6 @@ class ExchangePolicy:
             A new float32[n], not negative where `drift` is not.
         """
         age_scores = AGE_SCORE * ages.astype(np.float32)
-        if self._is_paused:  # the final averaging must cover every block with every partner, so the rule is bypassed
-            # Among blocks with equal drift, prefer those that were last averaged with a different peer.
-            scores = drift + np.where(candidates.is_same_peer, age_scores / np.float32(1e6), age_scores)
-            # Send running statistics first. They need high precision, and on a slow link only the first messages of
-            # each averaging round use enough bits.
-            scores[candidates.has_statistics & ((drift > 0) | ~candidates.is_same_peer)] = np.inf
-            return scores
         self.rule_state.candidates = candidates
         scores = np.asarray(self._rule.offer(self.rule_state, np.fmax(drift, 0.0)), np.float32)
         if scores.shape != drift.shape or not scores.min() >= 0.0:
@@ -94,7 +87,7 @@ class ExchangePolicy:
 
     @property
     def outer_momentum(self) -> float:
-        """The outer momentum coefficient for the next exchange. It is 0 during the final averaging."""
+        """The outer momentum coefficient for the next exchange. It is 0 while training is paused."""
         return 0.0 if self._is_paused else self.controls.outer_momentum
 
     @property

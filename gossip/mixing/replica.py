@@ -150,7 +150,7 @@ class Replica:
             with_moments: Send our momentum, or the row and column means of Adam's second moments, and ask the peer to
                 do the same.
             with_square_means: If the second moments cannot be sent as row and column means, exchange one mean for each
-                group of 32 values. If false, `with_moments` uses the larger format of version 0.5.0 for them.
+                group of 32 values. If false, that is done only `with_moments`.
             bits: Bits per value with the lattice codec: 3, 4 or 8, or 5 in a compact offer.
             is_compact: Use the codec's form that takes fewer bytes and more CPU time.
             with_projections: Add the low-rank part, if the rule and the store have one.
@@ -185,7 +185,7 @@ class Replica:
             if not blocks.size:
                 return None
             self._record_drift(blocks)
-            quantised_moments = self._quantise_moments(moments, blocks, with_square_means)
+            quantised_moments = self._quantise_moments(moments, blocks)
             offer = self._offer_blocks(blocks, bits, quantised_moments, is_compact)
         pending_offers = sum(not open_offer.is_timed_out for open_offer in self._open_offers.values())
         self._open_offers[exchange_id] = _OpenOffer(offer.offered, self.policy.steps)
@@ -305,7 +305,7 @@ class Replica:
         own_moments = None
         moment_block_count = 0
         if offer.momentum is not None and is_fully_accepted and mixed.size:
-            own_moments = self._quantise_moments(moments, mixed, isinstance(offer.momentum, SquareMeans))
+            own_moments = self._quantise_moments(moments, mixed)
             moment_block_count = self._average_moments(moments, mixed, offer.momentum, ~applied.failed)
         stats = MixStatistics.of(applied, moment_block_count, is_fully_accepted)
         self.counts.on_answered(stats)
@@ -478,14 +478,13 @@ class Replica:
         x[rows] = np.add(values, change, out=values)
         self.on_outer_step(blocks, change)
 
-    def _quantise_moments(self, moments: Moments, blocks: Blocks, peer_supports_means: bool) -> BlockMoments | None:
-        """Quantise our moments for a message. `peer_supports_means` is true if the peer is newer than version 0.5.0."""
+    def _quantise_moments(self, moments: Moments, blocks: Blocks) -> BlockMoments | None:
+        """Quantise our moments for a message."""
         if moments is None:
             return None
         rows = self.store.rows_of(blocks)
         if isinstance(moments, SecondMoments):
-            means = moments.encode_group_means(rows)
-            return means if peer_supports_means or means is None else means.to_legacy_format()
+            return moments.encode_group_means(rows)
         self.counts.draws += 1
         key = momentum_kernels.derive_dither_key(self._seed, np.uint64(self.counts.draws))
         codes = np.empty(blocks.size, np.uint8)
@@ -501,9 +500,7 @@ class Replica:
         rows = self.store.rows_of(mixed)
         if mixed.size != is_mixed.size:
             peer_moments = peer_moments.only(is_mixed)
-        if isinstance(moments, SecondMoments):
-            if not isinstance(peer_moments, SquareMeans):
-                peer_moments = SquareMeans.from_legacy_format(peer_moments)
+        if isinstance(moments, SecondMoments) and isinstance(peer_moments, SquareMeans):
             return moments.mix(rows, peer_moments)
         if isinstance(moments, np.ndarray) and isinstance(peer_moments, Momentum):
             return int(

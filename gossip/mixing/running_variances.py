@@ -19,7 +19,8 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
-from gossip.codec.interface import Vector
+from gossip.codec.interface import Blocks, Vector
+from gossip.kernels.blocks import BLOCK
 
 
 def _indices(spans: Sequence[slice]) -> np.ndarray:
@@ -38,6 +39,22 @@ class RunningVariances:
     def clip(self, x: Vector) -> None:
         """Clip variances at 0, since exchanges may have rounded them to negative values."""
         x[self._variances] = np.maximum(x[self._variances], 0.0)
+
+    def pool(self, mean: Vector, blocks: Blocks, parts: Sequence[tuple[Vector, int]]) -> None:
+        """Widen the variances in a mean of several models, where these blocks also hold their running means.
+
+        Args:
+            mean: float32[n, BLOCK], the mean of `parts`. It is changed in place.
+            blocks: The sorted indices of the blocks, int32[n].
+            parts: Each part's values, float32[n, BLOCK], and the number of models that it stands for.
+        """
+        is_here = np.isin(self._means // BLOCK, blocks) & np.isin(self._variances // BLOCK, blocks)
+        means, variances = (
+            (np.searchsorted(blocks, indices // BLOCK), indices % BLOCK)
+            for indices in (self._means[is_here], self._variances[is_here])
+        )
+        models = sum(count for _, count in parts)
+        mean[variances] += sum(count / models * np.square(values[means] - mean[means]) for values, count in parts)
 
     def widened(self, x: Vector) -> contextlib.AbstractContextManager[None]:
         """Return a context for an exchange. On exit, it corrects the variances for the movement of the means."""

@@ -183,6 +183,7 @@ def pack(
     else:
         version = FORMAT_OF_PIXELS if dtype == "uint8" else FORMAT_OF_FEATURES
     metadata = {"format": f"{FORMAT}{version}", "digest": _digest(texts, named_parameters(x, layout)), **texts}
+    metadata["model_digest"] = model_digest(x[:end])
     table: dict[str, Any] = {"__metadata__": metadata}
     for name, slot in layout.items():
         table[name] = {"dtype": "F32", "shape": list(slot.shape), "data_offsets": [4 * slot.start, 4 * slot.end]}
@@ -191,6 +192,11 @@ def pack(
     if len(header) > HEADER_BYTES_MAX and columns:
         return pack(layers, classes, mean, std, x, spec, label=label, dtype=dtype, formats=formats, privacy=privacy)
     return _HEADER_LENGTH.pack(len(header)) + header + content
+
+
+def model_digest(x: np.ndarray) -> str:
+    """Return the digest by which members recognise the same parameters: 16 digits of their float32 bytes' SHA-256."""
+    return hashlib.sha256(np.ascontiguousarray(x, "<f4").data).hexdigest()[:16]
 
 
 def read(path: Path) -> PortableModel:

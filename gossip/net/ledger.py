@@ -70,8 +70,8 @@ class CompressionSizes(NamedTuple):
 class Ledger:
     """Counts bytes and messages by direction and kind, bytes sent to each peer, and the savings of lz4.
 
-    The protocol's messages have the kinds "exchange", "membership", "state" and "data" (wire.py). Other traffic is
-    "handshake" (which includes each side's first message), "heartbeat", or "dropped" (received, but discarded).
+    The protocol's messages have the kinds "exchange", "mean", "membership", "state" and "data" (wire.py). Other
+    traffic is "handshake" (with each side's first message), "heartbeat", or "dropped" (received, but discarded).
 
     The per-peer and compression counters start at zero in each process. The other counters are restored from a
     checkpoint after a restart.

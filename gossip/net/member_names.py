@@ -23,7 +23,7 @@ _LOOKALIKES = str.maketrans(
 
 
 class Claim(NamedTuple):
-    """A member's reported version and name. `version` is "" for 0.3.0 and older; `name` is "" if it has none."""
+    """A member's reported version and name. `name` is "" if it has none."""
 
     version: str
     name: str

@@ -10,10 +10,9 @@ same way. An expired ticket admits no new nodes, but nodes that joined with it s
 the owner bans a member (protocol/run_state/swarm_keys.py). A permit made with an earlier key admits only members that
 were offline when the key changed.
 
-Both ends also send a greeting, which states their version, name and features. Versions up to 0.3.0 reject a hello or
-welcome with extra bytes, but accept any ZeroMQ routing id. So the dialer puts its greeting into its routing id, which
-CURVE encrypts. The listener adds its greeting to the welcome only if the dialer has sent a greeting. Later versions may
-append fields to the hello and to the greeting.
+Both ends also send a greeting, which states their version, name and features. The dialer puts its greeting into its
+ZeroMQ routing id, which CURVE encrypts, and the listener adds its own to the welcome. Later versions may append fields
+to the hello and to the greeting.
 
 This module opens no sockets. These frames are parsed here and nowhere else.
 """
@@ -44,7 +43,7 @@ KEY_BYTES = 32
 NO_SPEC = bytes(8)  # sent in place of the hash of the spec (the experiment's settings), to request the spec
 HELLO_BYTES_MAX = 256
 REPLY_BYTES_MAX = 65_536 + 256  # the 256 bytes are for a greeting
-PROTOCOL_VERSION = 1
+PROTOCOL_VERSION = 2
 
 # A permit that a member creates for itself is valid for ten minutes, so that the member is admitted even if its clock
 # is that far behind. The verifier accepts a permit for one more minute, in case its own clock is ahead. A longer grace
@@ -246,9 +245,12 @@ def _check_prefix(frame: bytes, bytes_max: int, code: str) -> None:
     if magic != _MAGIC:
         raise PeerError(code, "the first frame on a link must be a hello or its answer")
     if version != PROTOCOL_VERSION:
+        # The dialer's user reads this, since only a refusal is understood by every version.
+        older = "the joining node" if version < PROTOCOL_VERSION else "the swarm"
         raise PeerError(
             "BAD_VERSION",
-            f"protocol version {version} does not match version {PROTOCOL_VERSION}; use the same release of gossip",
+            f"{older} has an older gossip (protocol version {min(version, PROTOCOL_VERSION)}, expected "
+            f"{max(version, PROTOCOL_VERSION)}); upgrade it, so that all members use the same release",
         )
 
 
@@ -276,17 +278,13 @@ class HelloRefusal:
 
 
 def rule_refusal(dialer: Greeting, listener: Greeting) -> HelloRefusal | None:
-    """Return a refusal if two nodes use different update rules or codecs; None if they match, or one is a client.
-
-    Both ends of a link check this, because version 0.4.0 does not.
-    """
+    """Return a refusal if two nodes use different update rules or codecs; None if they match, or one is a client."""
     if not (dialer.rule and listener.rule) or (dialer.rule, dialer.codec) == (listener.rule, listener.codec):
         return None
     return HelloRefusal(
         "BAD_RULE",
         f"the joining node has rule {dialer.rule!r} with codec {dialer.codec!r}, but the swarm has rule "
-        f"{listener.rule!r} with codec {listener.codec!r}; ask its owner for that rule, and pass it to join(rule=...) "
-        "in a gossip newer than 0.4.0",
+        f"{listener.rule!r} with codec {listener.codec!r}; ask its owner for that rule, and pass it to join(rule=...)",
     )
 
 
@@ -365,7 +363,7 @@ class HelloVerifier:
 
 
 def encode_welcome(swarm_key: bytes, spec: bytes, greeting: Greeting | None = None) -> bytes:
-    """Encode a welcome. Omit `greeting` if the peer sent no greeting, since it is then too old to parse one."""
+    """Encode a welcome. Omit `greeting` if the peer sent none."""
     head = _KIND_WELCOME
     if greeting is not None:
         encoded = encode_greeting(greeting)

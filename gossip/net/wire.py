@@ -5,7 +5,15 @@ codec/ decodes. Nothing here allocates more than the frame's own size times a sm
 limits before it runs: without them, a 10 MB frame of empty arrays costs 751 MB.
 
 For forward compatibility, unknown trailing fields are ignored, and an unknown kind of message is decoded as `Unknown`
-or `PayloadKind.UNKNOWN`. protocol/interface/compatibility.py explains how to add fields and kinds.
+or `PayloadKind.UNKNOWN`. So messages can grow without a new version:
+
+- Append a field to its dataclass, with a default that means "unknown". It is sent only if it differs from the default.
+  A node that does not know a field of `Status` drops it when it forwards the status. Nested tuples, enums and the
+  bodies of payloads cannot be extended.
+- Add a kind of control message to `Message` and `_KINDS`, and handle it in `Node._on_message`. If the sender must know
+  whether the receiver acts on it, add a `Feature`.
+
+For any other change, raise `VERSION` and `PROTOCOL_VERSION` (security.py), so that older nodes are told to upgrade.
 
 An `Update` is a member's membership record, not a model update. The ledger is the node's traffic counter.
 """
@@ -22,7 +30,6 @@ import msgspec
 
 from gossip.errors import PeerError
 from gossip.protocol.interface import messages
-from gossip.protocol.interface.compatibility import FIELDS_OF_0_3
 from gossip.protocol.interface.messages import (
     CONTROL_BYTES_MAX,
     HEADER_BYTES_MAX,
@@ -61,16 +68,20 @@ _KINDS: tuple[type[Message], ...] = (
     messages.Neighbours,
     messages.IntroductionRequest,
     messages.Introduction,
+    messages.MeanState,
+    messages.SliceRequest,
 )
 _TRAFFIC_KIND_BY_MESSAGE: dict[type, str] = {
     **dict.fromkeys((messages.FragmentRequest, messages.WorkRequest), "state"),
     **dict.fromkeys((messages.Holdings, messages.PieceRequest, messages.SharedList, messages.SharedRequest), "data"),
+    **dict.fromkeys((messages.MeanState, messages.SliceRequest), "mean"),
 }
 _TRAFFIC_KIND_BY_PAYLOAD: dict[int, str] = {
     PayloadKind.FRAGMENT: "state",
     PayloadKind.WORK: "state",
     PayloadKind.PIECE: "data",
     PayloadKind.SHARED: "data",
+    PayloadKind.SLICE: "mean",
 }
 _NUMBER_BY_KIND = {kind: number for number, kind in enumerate(_KINDS)}
 _FIELDS = {
@@ -78,9 +89,9 @@ _FIELDS = {
     for kind in (*_KINDS, messages.Update, messages.Status, Greeting)
 }
 # The number of leading fields that are always sent, for each type. Further fields are omitted if they have their
-# default values, so that older nodes can read the message. A status had 15 fields in version 0.1.0.
+# default values.
 _REQUIRED_FIELD_COUNTS = {
-    kind: FIELDS_OF_0_3.get(kind, sum(default is dataclasses.MISSING for default in defaults.values()))
+    kind: len(defaults) if "updates" in defaults else sum(value is dataclasses.MISSING for value in defaults.values())
     for kind, defaults in _FIELDS.items()
 } | {messages.Status: 15, Greeting: 3}
 _DEFAULTS = {kind: tuple(defaults.values()) for kind, defaults in _FIELDS.items()}
@@ -194,9 +205,6 @@ def kind_of_payload(kind: int) -> str:
 def _pack_update(update: messages.Update) -> bytes:
     """Encode a member update as msgpack, and cache the bytes in it, since most updates are sent many times."""
     status = _values(update.status)
-    # Match the encoding of version 0.3.0, which never sends `scores` (17th field) without `has_last_scores` (18th).
-    if len(status) == 17:
-        status.append(False)
     data: bytes = msgpack.packb([status if value is update.status else value for value in _values(update)])
     object.__setattr__(update, "packed", data)  # the dataclass is frozen; its value does not change
     return data

@@ -1,6 +1,6 @@
 """The phases of a node: joining -> training <-> paused -> settling -> done.
 
-*Settling* is the final averaging of all members' models, after training. This module decides when a phase ends and
+*Settling* is the final mean of all members' models, after training (ending/). This module decides when a phase ends and
 which phase comes next. It also decides whether the node trains from its own *state* (parameters and momentum) or
 downloads the swarm's state from donors.
 
@@ -15,8 +15,7 @@ from dataclasses import dataclass
 
 from gossip.protocol.being_alone import SoloTrainingGuard
 from gossip.protocol.connections.links import Links
-from gossip.protocol.ending.final_averaging import FinalAveraging, exchanges_per_model
-from gossip.protocol.ending.final_eval import FinalEvaluation
+from gossip.protocol.ending.ending import Ending
 from gossip.protocol.ending.stopping import has_ended
 from gossip.protocol.exchanging.ignored_members import IgnoredMembers
 from gossip.protocol.interface import events as ev
@@ -52,6 +51,7 @@ class Lifecycle:
     progress: RunProgress
     commands: Commands
     checkpoint_timing: CheckpointTiming
+    ending: Ending
     rng: random.Random
 
     def __post_init__(self) -> None:
@@ -66,9 +66,6 @@ class Lifecycle:
         # Users restart their PyTorch loops independently, from checkpoints of any age. Such a node must therefore
         # compare its progress with the first peer that reports, however late that is.
         self.resuming = Resuming(self.progress, waits_for_report=settings.has_own_optimizer)
-        exchanges = exchanges_per_model(settings.parameters, settings.last_bits)
-        self.final_averaging = FinalAveraging(membership, exchanges, settings.is_streamed)
-        self.final_evaluation = FinalEvaluation(membership)
         # Tracks the members that are ignored because their models are outliers. This node may be one of them.
         self.ignored = IgnoredMembers(membership, is_restarted=settings.resumed is not None)
         self.alone = SoloTrainingGuard(settings, membership)  # keeps a node without peers from overfitting to its data
@@ -101,15 +98,20 @@ class Lifecycle:
 
     @property
     def can_share_model(self) -> bool:
-        """Whether this node can exchange, and serve its state to newcomers."""
+        """Whether this node can serve its state to newcomers."""
         return self.phase in PHASES_WITH_MODEL
+
+    @property
+    def can_exchange(self) -> bool:
+        """Whether this node answers offers. Once it has stopped, its model stays as it is for the final mean."""
+        return self.phase in (Phase.TRAINING, Phase.PAUSED)
 
     def next_deadline(self) -> float:
         return min(
             self.joiner.next_deadline(),
             self.resuming.next_deadline(),
             self.isolation.next_deadline(),
-            (self.final_evaluation if self.final_evaluation.has_begun else self.final_averaging).next_deadline(),
+            self.ending.next_deadline(),
         )
 
     # -- Choice of the state to train from -----------------------------------------------------------
@@ -219,13 +221,14 @@ class Lifecycle:
         if phase not in (Phase.TRAINING, Phase.PAUSED):
             return effects
         if commands.is_stopped:
-            return effects + self._begin_final_averaging(now)
+            return effects + self._begin_ending(now)
         return effects + self._train_or_pause(now)
 
     def on_stall(self, seconds: float) -> None:
         """Handle a suspension of this process that lasted `seconds` and has just ended."""
         self.progress.clock.on_stall(seconds)
         self.alone.on_stall(seconds)
+        self.ending.mean.on_stall(seconds)
 
     def check_links(self, now: float) -> list[ev.Effect]:
         """Update whether this node has lost its connections to all other members."""
@@ -251,7 +254,7 @@ class Lifecycle:
         effects += self.ignored.on_steps(event, self.links.up)
         if event.has_jumped and (finding := self.ignored.on_jump(self.progress.fraction, self.links.up)):
             return effects + finding + self._download_state(now, "replacing_model")
-        if not self.progress.is_over and self.ignored.try_start_download(self.progress.fraction, is_run_over=False):
+        if not self.progress.is_over and self.ignored.try_start_download(self.progress.fraction):
             return effects + self._download_state(now, "replacing_model")
         is_evaluation_due = self.progress.evaluation_is_due()
         if self.evaluation_budget.try_start_evaluation(is_evaluation_due, now):
@@ -259,7 +262,7 @@ class Lifecycle:
         # Broadcast our sample count now. In a short run, regular gossip would deliver it only after the run has ended.
         if is_evaluation_due:
             effects += self.membership.broadcast_status(self.links.up)
-        return effects + (self._begin_final_averaging(now) if self.progress.is_over else self._train_or_pause(now))
+        return effects + (self._begin_ending(now) if self.progress.is_over else self._train_or_pause(now))
 
     def _start_training(self, now: float, ramp_steps: int) -> list[ev.Effect]:
         """Start training once a state is available, unless we must wait for peers or the run is paused or stopped."""
@@ -285,7 +288,7 @@ class Lifecycle:
         """
         if self.alone.have_others_ended or self._are_all_out_of_steps():
             self.progress.end_with_peers(now)
-            return self._begin_final_averaging(now)
+            return self._begin_ending(now)
         if self.alone.must_wait:
             return self._pause_until_peer_returns(now) if self.phase == Phase.TRAINING else []
         has_to_wait = self.commands.is_paused or self._waits_for_launched_nodes or self._is_out_of_steps
@@ -319,7 +322,7 @@ class Lifecycle:
         log_event = ev.Emit("resumed" if self._has_trained else "training", {"progress": round(progress, 4)})
         self._has_trained = True
         if self.progress.is_over:  # the other members are already in the final averaging
-            return [log_event, *self._begin_final_averaging(now)]
+            return [log_event, *self._begin_ending(now)]
         # Estimate the progress per step until the trainer's first report gives this node's speed.
         per_step = self.progress.fraction_for_samples(self.settings.batch)
         effects: list[ev.Effect] = [ev.SetProgress(progress, per_step), ev.StartTraining(self._ramp_steps), log_event]
@@ -343,7 +346,7 @@ class Lifecycle:
         if has_run_ended:
             self.progress.end_with_peers(now)
         if self.phase in (Phase.TRAINING, Phase.PAUSED):
-            effects += self._begin_final_averaging(now) if self.progress.is_over else self._train_or_pause(now)
+            effects += self._begin_ending(now) if self.progress.is_over else self._train_or_pause(now)
         if self.phase == Phase.PAUSED:
             effects += self.alone.on_tick(now, self._has_trained)
             if self._has_trained and self.alone.has_wait_timed_out(now):
@@ -367,15 +370,15 @@ class Lifecycle:
             return effects
         return effects + self.finish(OLD_TICKET_REASON if self._has_old_ticket else give_up_reason, now)
 
-    def on_final_averaging_done(self, now: float) -> list[ev.Effect]:
-        """Finish after the final averaging. A node with its own held-out samples evaluates the result first."""
-        if self.alone.guards_model and self.alone.averaged_at < self.final_averaging.began_at:
+    def advance_ending(self, now: float) -> list[ev.Effect]:
+        """Let the end of the run, and any mean during it, go on. Leave the swarm once the end is complete."""
+        effects = self.ending.advance(self.can_share_model, now)
+        if not self.ending.is_over(now):
+            return effects
+        if self.alone.guards_model and not self.ending.mean.has_mean:
             reason = f"{self._end_reason()}; {OTHERS_LEFT} before the final averaging, so {LAST_COMMON_MODEL_NOTE}"
-            return self.alone.revert_to_common_model() + self.finish(reason, now)
-        if self.settings.has_local_holdout and not self.final_evaluation.has_begun:
-            self.final_evaluation.begin(now)
-            return [ev.Evaluate(full=False)]
-        return self.finish(self._end_reason(), now)
+            return effects + self.alone.revert_to_common_model() + self.finish(reason, now)
+        return effects + self.finish(self._end_reason(), now)
 
     def on_training_failed(self, event: ev.TrainingFailed, now: float) -> list[ev.Effect]:
         where = f", first in {event.where}" if event.where else ""
@@ -409,13 +412,10 @@ class Lifecycle:
         self.phase = Phase.DONE
         return [*effects, ev.Emit("rolled_back", {"step": self.last_report.steps}), ev.Finish(ROLLBACK_REASON)]
 
-    def _begin_final_averaging(self, now: float) -> list[ev.Effect]:
-        needs_swarm_model = self.ignored.is_ignored and not self.final_averaging.would_download()
-        if needs_swarm_model and self.ignored.try_start_download(progress=1.0, is_run_over=True):
-            return self._download_state(now, "replacing_model")
+    def _begin_ending(self, now: float) -> list[ev.Effect]:
         self.progress.stop(now)
         self._set_phase(Phase.SETTLING)
-        self.final_averaging.begin(now, self.last_report.step_s)
+        self.ending.begin(now, self.last_report.step_s, self.progress.run_s)
         log_event = ev.Emit(
             "settling", {"step": self.last_report.steps, "samples": self.last_report.samples, "why": self._end_reason()}
         )

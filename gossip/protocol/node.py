@@ -3,7 +3,7 @@
 An *effect* is a request, such as a message to send, that the engine executes. This module mostly routes events to
 components (membership, links, exchanges, lifecycle and so on), each of which can be read and tested alone.
 
-SETTLING is the phase of the final averaging. The *progress estimate* (`progress.clock`) is this node's estimate of the
+SETTLING is the phase of the final mean. The *progress estimate* (`progress.clock`) is this node's estimate of the
 run's total samples and elapsed time.
 """
 
@@ -13,17 +13,16 @@ import math
 import random
 from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
-from typing import Any
+from typing import Any, get_args
 
 from gossip.protocol.chunks.shared_samples import SharedSamples
 from gossip.protocol.chunks.transfer import ChunkTransfer
 from gossip.protocol.connections.links import LINKS_MAX, Links
 from gossip.protocol.ending.early_stopping import CommonEvaluation
-from gossip.protocol.ending.final_averaging import FINE_BITS, exchanges_per_model, is_link_slow
+from gossip.protocol.ending.ending import Ending
 from gossip.protocol.exchanging.batch_size import BatchSize
 from gossip.protocol.exchanging.data_weight import Claim, size_code
-from gossip.protocol.exchanging.exchange import OPEN_MAX, Exchanges
+from gossip.protocol.exchanging.exchange import Exchanges
 from gossip.protocol.exchanging.offer_credit import OfferCredit
 from gossip.protocol.exchanging.pacing import PACING_INPUTS, Pacing
 from gossip.protocol.exchanging.partners import Partners
@@ -33,6 +32,7 @@ from gossip.protocol.interface import events as ev
 from gossip.protocol.interface import messages as msg
 from gossip.protocol.interface.chunk_events import ChunkChecked, PieceRead
 from gossip.protocol.interface.class_balance import balanced_if_skewed
+from gossip.protocol.interface.mean_events import MeanInput
 from gossip.protocol.interface.messages import Phase, State
 from gossip.protocol.interface.wire_events import AddressChanged, AddressTried, LinkDown, LinkRefused, LinkUp, ShutOut
 from gossip.protocol.lifecycle import Lifecycle
@@ -47,6 +47,7 @@ from gossip.protocol.resume_state import ResumeState
 from gossip.protocol.run_state.absent_classes import AbsentClasses
 from gossip.protocol.run_state.checkpoint_timing import CheckpointTiming
 from gossip.protocol.run_state.commands import BAN, BANNED, ROLLBACK, Commands
+from gossip.protocol.run_state.metrics import Metrics
 from gossip.protocol.run_state.progress import RunProgress
 from gossip.protocol.run_state.scores import Scores
 from gossip.protocol.run_state.shown_work import AuditResponder
@@ -75,8 +76,6 @@ class Node:
             self.membership.set_status(has_second_moments=True)
         if settings.scales:
             self.membership.set_status(scales=settings.scales)
-        if settings.start_digests:
-            self.membership.set_status(reads_differences=True)
         self.greetings = PeerGreetings(self.membership)
         self.links = Links(self.membership, rng)
         self.partners = Partners(self.membership, rng)
@@ -109,6 +108,7 @@ class Node:
         self.commands = Commands(self.membership)
         self.checkpoint_timing = CheckpointTiming(settings.checkpoint_every_s)
         self.scores = Scores(self.membership)
+        self.metrics = Metrics(self.membership, self.links.up)
         self.absent = AbsentClasses(self.membership, self.scores)  # classes whose last member has gone
         self._swarm_classes = SwarmClasses(self.scores)
         # Cleared when our first evaluation is requested. Its per-class results tell the peers which classes we have.
@@ -134,6 +134,7 @@ class Node:
         if banned := self.membership.banned:
             settings = replace(settings, seeds=tuple(seed for seed in settings.seeds if seed[0] not in banned))
             self.settings = settings
+        self.ending = Ending(settings, self.membership, self.links.up, self.pacing, self.scores)
         self.lifecycle = Lifecycle(
             settings,
             initial_report,
@@ -142,10 +143,12 @@ class Node:
             self.progress,
             self.commands,
             self.checkpoint_timing,
+            self.ending,
             rng,
         )
         self.links.protected_peers = lambda: [*self.joiner.active_donors(), *self.donor.joiners]
         self._handlers: dict[type, Callable[[Any, float], list[ev.Effect]]] = {
+            **dict.fromkeys(get_args(MeanInput), self.ending.on_result),
             LinkUp: self._on_link_up,
             AddressTried: lambda e, now: self.links.reachability.on_tried(e),
             AddressChanged: lambda e, now: self.links.on_address_changed(e.address, now),
@@ -200,6 +203,8 @@ class Node:
             self.pacing.on_input(event, now)
         effects = self._handlers[kind](event, now)
         self.pacing.on_effects(effects, now)
+        if self.ending.is_active and self.phase != Phase.DONE:
+            effects += self.lifecycle.advance_ending(now)
         return effects + self._exchange_if_due(now) if self.pacing.wants_exchange else effects
 
     def start(self, now: float) -> list[ev.Effect]:
@@ -266,6 +271,7 @@ class Node:
         effects += self.links.on_link_down(event.peer, now, event.reason)
         effects += self.exchanges.on_link_down(event.peer) + self.lifecycle.check_links(now)
         self.greetings.on_link_down(event.peer)
+        self.ending.on_link_down(event.peer)
         self.progress.early_stopper.on_link_down(event.peer)
         self.commands.on_link_down(event.peer)
         self.keys.on_link_down(event.peer)
@@ -316,6 +322,8 @@ class Node:
             case msg.FragmentRequest() as request:
                 in_debt = self.pacing.bucket.is_in_debt(now)
                 return self.donor.on_request(peer, request, self.lifecycle.can_share_model, now, in_debt)
+            case msg.MeanState() | msg.SliceRequest() | msg.Refusal(msg.PayloadKind.SLICE):
+                return self.ending.on_message(peer, message, now)
             case msg.Command() as command:
                 return self._on_command(peer, command, now)
             case msg.SwarmKey() as key:
@@ -333,7 +341,7 @@ class Node:
                 is_busy = self.pacing.is_link_busy(now)
                 return self.work.on_request(peer, request, step_s, is_busy, now)
             case msg.GreetingsRequest():
-                return [ev.Send(peer, self.greetings.build_reply(self.vouching.peer_records))]
+                return [ev.Send(peer, self.greetings.build_reply())]
             case msg.ThanksRequest():
                 return self.vouching.on_request(peer, now)
             case msg.Thanks() as thanks:
@@ -365,16 +373,15 @@ class Node:
             # Answers to offers could use up the whole upload cap and starve a newcomer's download. So while a newcomer
             # waits for fragments, refuse offers as soon as the token bucket is overdrawn at all.
             in_debt = self.pacing.bucket.is_in_debt(now, beyond_capacity=not self.donor.has_waiting_newcomer(now))
-            # In the final averaging, two nodes that offer each other the whole model simultaneously would swap their
-            # models instead of averaging them. So the node with the lower key refuses the other node's offer.
-            has_priority = self.phase == Phase.SETTLING and self.settings.key < peer
-            is_busy = in_debt or (has_priority and peer in self.exchanges.open_partners())
-            is_busy |= self.phase == Phase.TRAINING and not self.credit.admit_offer(peer)
-            is_ready = self.lifecycle.can_share_model
+            is_training = self.phase == Phase.TRAINING
+            is_busy = in_debt or (is_training and not self.credit.admit_offer(peer))
+            is_ready = self.lifecycle.can_exchange
             has_same_optimizer = self._has_same_optimizer(peer)
             return effects + self.exchanges.on_offer(peer, header, body, now, is_ready, is_busy, has_same_optimizer)
         if header.kind == msg.PayloadKind.ANSWER:
-            return effects + self.exchanges.on_answer(peer, header, body)
+            return effects + self.exchanges.on_answer(peer, header, body) if self.ending.may_change_model else effects
+        if header.kind == msg.PayloadKind.SLICE:
+            return effects + self.ending.on_slice(peer, header.number, body)
         if header.kind == msg.PayloadKind.PIECE:
             return effects + self.chunks.on_data(peer, header.number, body, now)
         if header.kind == msg.PayloadKind.SHARED:
@@ -432,12 +439,9 @@ class Node:
         return [Claim.of(self.membership.status), *(Claim.of(peer.status) for peer in peers)]
 
     def _check_link_speed(self, now: float) -> list[ev.Effect]:
-        """Tell peers if our connection is too slow for whole-model offers. Warn the user if it is too slow overall."""
+        """Warn the user if our connection is too slow for the run."""
         self.progress.clock.queued_s = self.exchanges.longest_wait_s(now)
         speed = self.pacing.link_bytes_per_s if self.links.up else math.inf
-        self.membership.set_status(
-            has_slow_link=is_link_slow(speed, self.settings.parameters, self._final_averaging_bits)
-        )
         progress_per_s = self.progress.fraction_for_seconds(1.0, now) if speed < math.inf else 0.0
         return self.slow_link.check(
             speed, 1 / progress_per_s if progress_per_s else math.inf, self.progress.fraction, now
@@ -450,16 +454,12 @@ class Node:
         peer = self._choose_partner(now, only=open_partners[0] if open_partners else None)
         return self.pacing.on_tried(self._offer(peer, now) if peer else [], self.lifecycle.last_report.steps)
 
-    def _choose_partner(self, now: float, only: bytes | None = None, avoid: bytes | None = None) -> bytes | None:
-        """Returns a random eligible partner, or None.
-
-        With `only`, no other peer is considered. The peer `avoid` is chosen only if no other peer is free.
-        """
+    def _choose_partner(self, now: float, only: bytes | None = None) -> bytes | None:
+        """Returns a random eligible partner, or None. With `only`, no other peer is considered."""
         candidates = [
             peer for peer in self.links.up if only in (None, peer) and not self.exchanges.is_backing_off(peer, now)
         ]
-        busy = [*self.exchanges.open_partners(), *([avoid] if avoid else [])]
-        return self.partners.choose(candidates, busy, self.pacing.partner_weight)
+        return self.partners.choose(candidates, self.exchanges.open_partners(), self.pacing.partner_weight)
 
     def _offer(self, peer: bytes, now: float) -> list[ev.Effect]:
         pacing = self.pacing
@@ -467,10 +467,7 @@ class Node:
         has_same_optimizer = self._has_same_optimizer(peer)
         share = pacing.share_to_offer(peer)
         projects_momentum = self.settings.average_momentum != "off" and not pace.with_momentum
-        sends_projections = self.greetings.supports(peer, msg.Feature.PROJECTIONS) and (
-            share < 1.0 or projects_momentum
-        )
-        supports_square_means = self.greetings.supports(peer, msg.Feature.SQUARE_MEANS)
+        sends_projections = share < 1.0 or projects_momentum
         return self.exchanges.begin(
             peer,
             share,
@@ -480,56 +477,11 @@ class Node:
             slots=pacing.slots,
             with_projections=sends_projections and not pacing.is_measuring_link,
             projects_momentum=projects_momentum,
-            with_square_means=has_same_optimizer and supports_square_means and pacing.shares_second_moments,
-            is_compact=self._supports_compact(peer) and pace.is_compact,
+            with_square_means=has_same_optimizer and pacing.shares_second_moments,
+            is_compact=pace.is_compact,
             budget=pacing.budget,
             turn=self.partners.turn_of(peer, self.links.up),
         )
-
-    def _offer_for_final_mean(self, now: float) -> list[ev.Effect]:
-        averaging = self.lifecycle.final_averaging
-        exchanges = self.exchanges
-        peer = self._choose_partner(now, only=averaging.partner, avoid=averaging.last_partner)
-        if peer is None:
-            return []
-        # On a slow connection, the model is averaged in *pieces*, which are small offers. Otherwise each offer holds
-        # the fraction 1.0 of the model. In both cases, `begin` gets 0.0 as the time between two exchanges.
-        if not averaging.averages_in_pieces:
-            return exchanges.begin(
-                peer, 1.0, 0.0, now, slots=min(OPEN_MAX, averaging.exchanges), bits=self._final_averaging_bits
-            )
-        bits = (
-            self.settings.last_bits
-            if averaging.piece_needs_more_bits(exchanges.share_in_flight)
-            else self.settings.bits
-        )
-        slots = self.pacing.decision.slots
-        default_share = self.pacing.share_to_offer(peer) * self.settings.bits / bits
-        if len(exchanges.open_partners()) >= slots:
-            return []
-        share = averaging.piece(default_share, exchanges.share_in_flight)
-        if not share:
-            return []
-        # The compact encoding saves one bit per parameter. Use that bit for extra precision, since no later exchange
-        # will correct rounding errors.
-        is_compact = self._supports_compact(peer) and bits + 1 in msg.COMPACT_BITS
-        if is_compact:
-            bits += 1
-        return exchanges.begin(peer, share, 0.0, now, slots=slots, bits=bits, is_compact=is_compact)
-
-    def _supports_compact(self, peer: bytes) -> bool:
-        return self.greetings.supports(peer, msg.Feature.COMPACT_OFFERS)
-
-    @property
-    def _final_averaging_bits(self) -> int:
-        """Bits per parameter for whole-model offers in the final averaging.
-
-        A small model gets more bits if the members' models may still be far apart, which makes the quantisation coarse.
-        That is the case with non-IID data, and in a user's PyTorch loop, whose learning rate need not decay.
-        """
-        is_small = exchanges_per_model(self.settings.parameters, FINE_BITS) == 1
-        may_models_differ_widely = self.lifecycle.last_report.is_non_iid or self.settings.has_own_optimizer
-        return FINE_BITS if may_models_differ_widely and is_small else self.settings.last_bits
 
     def _has_same_optimizer(self, peer: bytes) -> bool:
         """Returns whether `peer` averages the same optimizer state as we do: momentum, or Adam's second moments."""
@@ -540,7 +492,6 @@ class Node:
 
     def _on_answer_ready(self, event: ev.AnswerReady, now: float) -> list[ev.Effect]:
         self.credit.on_answered(event.peer, event.blocks)
-        self.lifecycle.final_averaging.on_exchanged(event.peer, event, now)
         # An offer from a departed peer was queued before it left, so it does not show that we have a partner.
         if event.failed < event.blocks and self.membership.is_alive(event.peer):
             self.lifecycle.alone.on_averaged(now)
@@ -557,12 +508,6 @@ class Node:
         if event.failed < event.blocks:
             self.lifecycle.alone.on_averaged(now)
         peer = self.exchanges.peer_of(event.exchange_id)
-        if (
-            peer is not None
-            and self.phase == Phase.SETTLING
-            and (share == 1.0 or self.lifecycle.final_averaging.averages_in_pieces)
-        ):
-            self.lifecycle.final_averaging.on_exchanged(peer, event, now)
         effects = self.exchanges.on_mixed(event, now)
         return effects + self._credit_partner(peer, now) if event.failed < event.blocks else effects
 
@@ -577,7 +522,7 @@ class Node:
 
     def _on_evaluated(self, event: ev.Evaluated, now: float) -> list[ev.Effect]:
         self.lifecycle.evaluation_budget.on_evaluated(event.seconds)
-        is_final_evaluation = self.lifecycle.final_evaluation.has_begun
+        is_final_evaluation = self.ending.is_evaluating
         is_first_evaluation = not self.membership.status.scores
         if event.scores or is_final_evaluation:
             self.scores.on_evaluated(event.scores, is_last=is_final_evaluation)
@@ -608,23 +553,5 @@ class Node:
         effects += self.lifecycle.on_tick(now)
         if self.phase == Phase.DONE:
             return effects
-        if self.lifecycle.final_evaluation.has_begun:
-            effects += self.scores.send_remaining(self.links.up)
-            if self.lifecycle.final_evaluation.is_over(now) and self.scores.has_sent_all:
-                return effects + self.lifecycle.on_final_averaging_done(now)
-        elif self.lifecycle.final_averaging.is_exchange_check_due(now):
-            supports_pieces = partial(self.greetings.supports, feature=msg.Feature.ENDS_IN_PIECES)
-            self.lifecycle.final_averaging.decide_on_pieces(all(map(supports_pieces, self.links.up)))
-            if self.lifecycle.final_averaging.is_over(self.links.up, now):
-                effects += self.lifecycle.on_final_averaging_done(now)
-                return effects + (self._save_and_report(now) if self.lifecycle.final_evaluation.has_begun else [])
-            jitter = self._rng.random()
-            round_trip_s = self.exchanges.round_trip_s
-            if self.pacing.bucket.balance(now) >= 0 and self.lifecycle.final_averaging.should_exchange(
-                round_trip_s, jitter, now
-            ):
-                effects += self._offer_for_final_mean(now)
-        return effects + self._save_and_report(now)
-
-    def _save_and_report(self, now: float) -> list[ev.Effect]:
-        return self.checkpoint_timing.on_tick(now, lambda: self.state_dict(now)) + self.reports.on_tick(now)
+        effects += self.checkpoint_timing.on_tick(now, lambda: self.state_dict(now))
+        return effects + self.reports.on_tick(now)

@@ -24,7 +24,6 @@ class RunSettings:
     every_steps: int  # local steps between two exchanges
     blocks: float  # fraction of the model's parameter blocks that one exchange sends
     bits: int = 4  # bits per parameter in an exchange
-    last_bits: int = 4  # bits per parameter in the final averaging
     average_momentum: str = "off"  # whether exchanges also average the optimizer's momentum: auto | on | off
     momentum: float = 0.0  # the optimizer's momentum coefficient
     has_second_moments: bool = False  # the optimizer is Adam, so exchanges average second moments instead of momentum
@@ -43,12 +42,8 @@ class RunSettings:
     thresholds: ExchangeConfig = DEFAULTS  # tuning constants of exchanges; only simulations override them
 
     def for_codec(self, bits: float) -> RunSettings:
-        """Returns these settings for a custom codec that uses `bits` per parameter. If `bits` is 0, nothing changes.
-
-        `last_bits` is one higher, because a custom codec reserves an extra bit per parameter when it sizes its messages
-        (codec/compressor.py), and the final averaging must plan with the same size.
-        """
-        return replace(self, bits=math.ceil(bits), last_bits=math.ceil(bits) + 1) if bits else self
+        """Returns these settings for a custom codec that uses `bits` per parameter. If `bits` is 0, nothing changes."""
+        return replace(self, bits=math.ceil(bits)) if bits else self
 
     def for_node(self, **node_fields: Any) -> NodeSettings:
         """Returns the settings of one node: the run's settings plus `node_fields`."""
@@ -74,8 +69,7 @@ class NodeSettings(RunSettings):
     # Digests of our initial weights, one for each of the `fragments` of a model download. If a peer started from the
     # same weights, it sends only the differences from them.
     start_digests: tuple[bytes, ...] = ()
-    # Whether the model is a PyTorch model too large to copy in memory. Its trainer then does the final averaging itself
-    # (loop/means.py).
+    # Whether the model is a PyTorch model too large to copy in memory, which is exchanged in place.
     is_streamed: bool = False
     parameters: int = 0  # number of model parameters that exchanges may send; 0 if unknown
     upload_bytes_per_s: float = math.inf  # a cap on everything this node sends

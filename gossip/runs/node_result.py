@@ -7,6 +7,7 @@ from typing import Any
 
 from gossip.history import accuracy_note, has_model
 from gossip.net.ledger import Ledger
+from gossip.protocol.ending.ending import Outcome
 from gossip.protocol.node import Node
 from gossip.protocol.run_state.scores import Counts, Scores
 from gossip.runs.class_report import class_report
@@ -45,6 +46,7 @@ def node_result(
         failed_share: The fraction of recently exchanged blocks that could not be averaged.
     """
     traffic = ledger.totals()
+    final_model = node.ending.outcome or Outcome()
     has_trained_model = steps > 0 or node.lifecycle.has_swarm_model
     return {
         "id": name,
@@ -52,6 +54,9 @@ def node_result(
         "outcome": "cut off" if outcome == "finished" and node.membership.cut_off_from else outcome,
         "why": why,
         "cut_off_from": node.membership.cut_off_from,  # number of unreachable members; 0 if connected
+        # Members with the same digest have bit-identical models. `model_note` says why a member lacks the common one.
+        "model_digest": final_model.digest or None,
+        "model_note": final_model.note or None,
         "steps": steps,
         "has_model": has_trained_model,
         "samples": samples,

@@ -63,6 +63,7 @@ def aggregate_results(
             f"{history.name} {history.end}{f': {history.why}' if history.why else ''}" for history in histories
         )
         raise GossipError(f"no node finished the run ({node_outcomes}); more in {run.path}")
+    digests = {(history.result or {}).get("model_digest") for history in survivors}
     accuracies = [history.metrics["accuracy"] for history in survivors if "accuracy" in history.metrics]
     return {
         "name": experiment.name,
@@ -77,6 +78,7 @@ def aggregate_results(
         "failed": [history.name for history in histories if history.end == "failed"],
         # The survivors that had lost all connections by the end.
         "cut_off": [history.name for history in survivors if history.metrics.get("cut_off_from")],
+        "model_digest": digests.pop() if len(digests) == 1 else None,  # of the model that all survivors hold
         "nodes": nodes,
         "bytes_by_kind": _bytes_by_kind(histories),
         "lz4_gain_by_kind": _compression_by_kind(histories),
@@ -154,6 +156,7 @@ def _node_result(history: NodeHistory, started_at: float) -> dict[str, Any]:
         "steps": metrics.get("step", 0),
         "samples": metrics.get("samples", 0),
         "accuracy": metrics.get("accuracy"),
+        "model_digest": (history.result or {}).get("model_digest"),
         "bytes_sent": metrics.get("bytes_sent", 0),
         "bytes_received": metrics.get("bytes_received", 0),
         "exchanges": metrics.get("exchanges", 0),

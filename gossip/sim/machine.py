@@ -13,10 +13,12 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from gossip.codec.projections import detach
+from gossip.kernels.blocks import BLOCK
 from gossip.net.ledger import Ledger
 from gossip.protocol.exchanging.pacing import initial_report_period, report_is_due
 from gossip.protocol.interface import events as ev
-from gossip.protocol.interface.messages import Command
+from gossip.protocol.interface import mean_events
+from gossip.protocol.interface.messages import MEAN_DIGEST_BYTES, Command
 from gossip.protocol.run_state.commands import is_rolled_back
 from gossip.sim.world import World
 from gossip.training.interface import NETWORK_CPU_FACTOR
@@ -117,6 +119,7 @@ class IdleWorkers:
     OFFER = b"o" * 4_000
     ANSWER = b"a" * 2_000
     FRAGMENT = b"f" * 8_000
+    DIGEST = b"d" * MEAN_DIGEST_BYTES
 
     def __init__(self, world: World, machine: Machine, every_steps: int, batch: int) -> None:
         self._disk = machine.disk
@@ -124,6 +127,7 @@ class IdleWorkers:
         self._every_steps = initial_report_period(every_steps)
         self._initial_batch = self._batch = batch
         self._timing = machine.timing
+        self._blocks = math.ceil(8 * (self._timing.offer_bytes or len(self.OFFER)) / self._timing.bits / BLOCK)
         self._deliver = machine.deliver
         self._generation = 0  # incremented on each start and stop, to cancel periods that are already scheduled
         self._steps = self._disk.steps
@@ -176,6 +180,19 @@ class IdleWorkers:
             case ev.SaveCheckpoint(protocol_state):
                 self._disk.save(self._steps, self._samples, protocol_state, self._world.now())
                 return ev.CheckpointSaved(self._steps, 1, 0.0, self._timing.exchange_s)
+            case mean_events.PrepareMean():
+                return mean_events.MeanPrepared(self._blocks, BLOCK)
+            case mean_events.EncodeSlice(_, peer, request):
+                size = self._blocks * BLOCK * request.bits // (8 * request.slices)
+                return mean_events.SliceEncoded(peer, request.number, b"s" * size)
+            case mean_events.DecodeSlice(_, _, request):
+                return mean_events.SliceDecoded(request.number)
+            case mean_events.AverageSlice(job, index):
+                return mean_events.SliceAveraged(job, index)
+            case mean_events.DigestMean(job):
+                return mean_events.MeanDigested(job, self.DIGEST, models=2**16 - 1)
+            case mean_events.LoadMean():
+                return mean_events.MeanLoaded(self.DIGEST)
             case ev.Evaluate():
                 return ev.Evaluated(accuracy=0.5, loss=1.0, samples=1)
         return None

@@ -483,7 +483,7 @@ class Simulation:
         )
         if has_failed:
             outcome = "failed"
-        elif lifecycle.final_averaging.has_begun:
+        elif node.node.ending.has_begun:
             outcome = "finished"
         else:
             outcome = "left"

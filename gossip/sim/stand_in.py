@@ -10,6 +10,7 @@ from dataclasses import replace
 
 from gossip.codec.fragment import fragment_count
 from gossip.protocol.interface import events as ev
+from gossip.protocol.interface import mean_events
 from gossip.protocol.interface.messages import BODY_BYTES_MAX
 from gossip.sim.machine import Machine
 from gossip.sim.workers import InlineWorkers
@@ -71,6 +72,10 @@ class StandInWorkers(InlineWorkers):
         match value:
             case ev.OfferReady(body=bytes() as body) | ev.AnswerReady(body=bytes() as body):
                 value = replace(value, body=with_scaled_size(body, self._size_factor))
+            case mean_events.SliceEncoded(body=bytes() as body):
+                value = replace(value, body=with_scaled_size(body, self._size_factor))
+            case mean_events.MeanPrepared():
+                value = replace(value, block_size=value.block_size * self._size_factor)
             case ev.FragmentReady(body=bytes() as body):
                 value = replace(
                     value, index=self._fragment_index, body=with_scaled_size(body, self._fragment_size_factor)

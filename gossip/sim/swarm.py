@@ -60,7 +60,6 @@ class SimNode:
     wakes_at: float = math.inf
     paused: bool = False
     backlog: list[Callable[[], None]] = field(default_factory=list)  # calls that are deferred while `paused` is true
-    intercept: Callable[[WireEvent], bool] = lambda event: False  # returns True to hide an event from the engine
 
     @property
     def node(self) -> Node:
@@ -118,7 +117,7 @@ class SimSwarm:
         self.settings_by_node: dict[str, dict[str, Any]] = {}  # further fields of NodeSettings, by name
         self.addresses: dict[str, str] = {}  # by node name; overrides the default address NAME:7700
         self.on_event: Callable[[str, str, dict[str, Any]], None] = lambda name, event, fields: None
-        self.on_end: Callable[[SimNode], None] = lambda node: None  # called when a node has left in an orderly way
+        self.on_end: Callable[[SimNode], object] = lambda node: None  # called when a node has left in an orderly way
         self.chunks = NO_CHUNKS  # the data set of the nodes that are started from now on
         self.max_events_per_node: int | None = None  # number of events to keep for each node; None keeps all
         self.checks_invariants = True  # whether invariants are checked after every event
@@ -215,7 +214,7 @@ class SimSwarm:
 
         def deliver(event: ev.Input) -> None:
             """Pass a worker's result to this node. Results from before a crash never reach the restarted node."""
-            self._dispatch(node, node.engine.handle, event)
+            self.dispatch(node, node.engine.handle, event)
 
         def observe(event: str, fields: dict[str, Any]) -> None:
             events.append((self.world.now(), event, fields))
@@ -253,7 +252,7 @@ class SimSwarm:
             decode=frames.decode,
         )
         node = self.nodes[name] = self._by_key[key] = SimNode(name, key, engine, machine, transport, offset_s, events)
-        self._dispatch(node, node.engine.start)
+        self.dispatch(node, node.engine.start)
         return node
 
     def key_of(self, name: str) -> bytes:
@@ -269,7 +268,7 @@ class SimSwarm:
 
     def stop(self, name: str) -> None:
         """Stop a node, as Ctrl-C does. It notifies its peers that it is leaving."""
-        self._dispatch(self.nodes[name], self.nodes[name].engine.handle, ev.StopRequested("asked to"))
+        self.dispatch(self.nodes[name], self.nodes[name].engine.handle, ev.StopRequested("asked to"))
 
     def deliver_message(self, name: str, message: Message, sender: bytes = bytes(32)) -> None:
         """Deliver a message from outside the swarm, such as an owner's command. `sender` is a non-member's key."""
@@ -317,10 +316,9 @@ class SimSwarm:
         return IdleWorkers(self.world, machine, self.settings.every_steps, self.settings.batch)
 
     def _on_transport(self, node: SimNode, event: WireEvent) -> None:
-        if not (node.alive and node.intercept(event)):
-            self._dispatch(node, node.engine.on_transport, event)
+        self.dispatch(node, node.engine.on_transport, event)
 
-    def _dispatch(self, node: SimNode, callback: Callable[..., None], *args: Any) -> None:
+    def dispatch(self, node: SimNode, callback: Callable[..., None], *args: Any) -> None:
         """Run `callback(*args)` on behalf of a node, and check the node's invariants.
 
         Then shut the node down if it has finished, or else schedule its next deadline. The call is deferred while the
@@ -370,7 +368,7 @@ class SimSwarm:
         if self.world.now() < node.wakes_at:
             return  # this wake-up is obsolete: the node has since set a later deadline
         node.wakes_at = math.inf
-        self._dispatch(node, self._tick_if_due, node)
+        self.dispatch(node, self._tick_if_due, node)
 
     def _tick_if_due(self, node: SimNode) -> None:
         self.network.record_heartbeats(node.key)
@@ -385,7 +383,7 @@ class SimSwarm:
         backlog = node.backlog
         node.backlog = []
         for callback in backlog:
-            self._dispatch(node, callback)
+            self.dispatch(node, callback)
 
 
 def _with_own_status(frames: Sequence[bytes], key: bytes, lie: Callable[[Status], Status]) -> Sequence[bytes]:

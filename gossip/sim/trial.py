@@ -5,8 +5,8 @@ Within 90 s of the last fault, the remaining nodes must know each other, train, 
 without faults.
 
 The defence may keep models apart, because a node that has drifted far looks harmful to its peers. Such a trial is
-marked in its report, and must recover once the defence is switched off. If the nodes run users' training loops, the
-trial also stops the run and checks the final models.
+marked in its report, and must recover once the defence is switched off. Then the run ends, with further faults
+(trial_ending.py).
 
 protocol/invariants.py checks the invariants of a single node. exchange_audit.py checks each exchange. This module
 checks the invariants that span time. tests/sim/test_trial.py injects five bugs, and each bug is caught within three
@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import math
 import random
-import warnings
 from collections import Counter
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
@@ -34,7 +33,8 @@ from gossip.sim.exchange_audit import AuditedStages, ExchangeAudit, require
 from gossip.sim.machine import Machine, Timing
 from gossip.sim.network import HostProfile, NetworkModel
 from gossip.sim.routers import Router
-from gossip.sim.swarm import SWARM, SimNode, SimSwarm, SwarmSettings
+from gossip.sim.swarm import SimNode, SimSwarm, SwarmSettings
+from gossip.sim.trial_ending import TrialEnding
 from gossip.sim.trial_members import BATCH, ArrayLoop, Kind, built_in_trainer
 from gossip.sim.user_loops import LoopWorkers, UserLoop, UserLoops
 from gossip.sim.workers import InlineWorkers
@@ -46,7 +46,6 @@ CAP_BYTES_PER_S = 3_000  # upload cap for the smaller model: a third of what an 
 CAP_OVERSHOOT_FACTOR_MAX = 1.5
 CAP_WINDOW_S = 10.0  # the rate is measured over this time
 RECOVERY_S = 90.0  # time allowed for the swarm to recover after the last fault
-STOP_TIMEOUT_S = 300.0  # time allowed for all nodes to leave after a stop; an upload cap slows the final averaging
 RELATIVE_DISTANCE_MAX = 0.3  # largest distance from the mean model, relative to that model's norm
 # Memory limits per parameter and per block of 256 parameters. A parameter needs three float32: its value, its momentum,
 # and its value after its last exchange.
@@ -134,6 +133,7 @@ class _Trial:
         self._dead_incarnations: dict[tuple[str, int, str], int] = {}
         self._capped_nodes: dict[str, None] = {}
         self._faults: Counter[str] = Counter()
+        self._ending = TrialEnding(self._swarm, self._models, rng)
 
     def loops_attached(self) -> AbstractContextManager[None]:
         return self._loops.attached(self._swarm) if self._loops else nullcontext()
@@ -162,13 +162,14 @@ class _Trial:
         self._check_upload_caps()
         mean = self._mean_model()
         drift = self._audit.drift(len(swarm.alive())) / float(np.sqrt(np.mean(mean**2)))
-        if self._loops is not None:
-            self._check_shutdown(self._loops)
+        if (loops := self._loops) is not None:
+            swarm.on_end = lambda node: loops.running[node.name].end()
+        self._ending.run()
         return Report(
             seed=self._seed,
             kind=self._kind,
             nodes=len(swarm.nodes),
-            faults=dict(sorted(self._faults.items())),
+            faults=dict(sorted((self._faults + self._ending.faults).items())),
             virtual_s=swarm.world.now(),
             exchanges=self._audit.answers_applied,
             half_finished=self._audit.half_finished,
@@ -322,41 +323,13 @@ class _Trial:
                 f"{node.name} must obey its upload cap (it sent at {share:.0%} of the cap for {CAP_WINDOW_S:.0f} s)",
             )
 
-    def _check_shutdown(self, loops: UserLoops) -> None:
-        """Stop the run, and check that all nodes leave.
-
-        If the nodes download each other's models to compute the final mean, they must end with identical models or emit
-        a warning.
-        """
-        swarm = self._swarm
-        members = self._swarm.alive()
-        is_fully_connected = all(len(node.node.links.up) == len(members) - 1 for node in members)
-
-        def leave(node: SimNode) -> None:
-            loops.running[node.name].end()
-
-        swarm.on_end = leave
-        with warnings.catch_warnings(record=True, action="always", category=UserWarning) as caught:
-            swarm.deliver_message(members[0].name, swarm.owner.command(SWARM, 1, "stop"))
-            require(
-                swarm.run(STOP_TIMEOUT_S, lambda: not swarm.alive()),
-                f"{STOP_TIMEOUT_S:.0f} s after the run is stopped, all nodes must have left",
-            )
-        warned = any("final averaging" in str(warning.message) for warning in caught)
-        if all(node.node.lifecycle.final_averaging.averages_by_download for node in members):
-            first, *others = (self._models[node.name] for node in members)
-            require(warned or all(np.array_equal(first, x) for x in others), "all nodes end with the same model")
-            require(
-                not (warned and is_fully_connected),
-                "the final averaging completes if every pair of members is connected",
-            )
-
     def _bytes_transmitted(self, node: SimNode) -> float:
         """Return the bytes that have left a node's uplink so far."""
         return node.ledger.total_bytes("sent") - self._swarm.network.queued_bytes(node.key)
 
     def _on_event(self, name: str, event: str, fields: dict[str, object]) -> None:
         """Check that answers come from the right peer, and that dead members return with a new incarnation."""
+        self._ending.on_event(name, event)
         if event == "exchange_mixed":
             responder = self._swarm.key_of(self._audit.responder_by_exchange.pop((name, int(str(fields["id"]))))).hex()[
                 :8
@@ -409,7 +382,8 @@ class _Trial:
 
     def failure_report(self) -> str:
         """Describe each node's view of the membership and its most recent events."""
-        lines = [f"seed {self._seed}, {self._kind.value}, {self._swarm.world.now():.2f} s, faults {dict(self._faults)}"]
+        faults = dict(self._faults + self._ending.faults)
+        lines = [f"seed {self._seed}, {self._kind.value}, {self._swarm.world.now():.2f} s, faults {faults}"]
         for node in self._swarm.nodes.values():
             lines += [self._describe_node(node) if node.alive else f"{node.name} is gone"]
             recent_events = [line for line in node.events if line[1] not in UNREPORTED_EVENT_NAMES][-REPORTED_EVENTS:]

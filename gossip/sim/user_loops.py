@@ -19,12 +19,12 @@ from typing import Any, NamedTuple
 from gossip.codec.fragment import fragment_count
 from gossip.errors import SpecError
 from gossip.kernels.blocks import BLOCK
-from gossip.loop.means import POLL_S, Waits
+from gossip.loop.means import Waits
 from gossip.loop.trainer import LoopTrainer
 from gossip.loop.user_model import UserModel
 from gossip.mixing.config import DEFAULT_POLICY, PolicyConfig
 from gossip.protocol.interface import events as ev
-from gossip.sim.loop_peers import SimPeers
+from gossip.sim.loop_node import SimLoopNode
 from gossip.sim.machine import Machine
 from gossip.sim.swarm import SimSwarm
 from gossip.sim.workers import StagedWorkers
@@ -130,8 +130,8 @@ class UserLoops(Workload):
             "has_own_optimizer": True,
             "scales": loop.scales(),
         }
-        peers = SimPeers(self._swarm, machine.name)
-        self.running[machine.name] = LoopWorkers(world, machine, trainer, loop, peers, self._draws_curves)
+        node = SimLoopNode(self._swarm, machine.name)
+        self.running[machine.name] = LoopWorkers(world, machine, trainer, loop, node, self._draws_curves)
         return self.running[machine.name]
 
     def end(self, machine: Machine, *, has_swarm_model: bool, on_all_samples: bool) -> WorkloadResult:
@@ -147,22 +147,20 @@ class LoopWorkers(StagedWorkers):
         machine: Machine,
         trainer: LoopTrainer,
         loop: UserLoop,
-        peers: SimPeers,
+        node: SimLoopNode,
         evaluates_during_run: bool,
     ) -> None:
         super().__init__(world, machine, trainer, ExchangeSpec().initial_every_steps)
         self.trainer = trainer
         self._loop = loop
-        self._peers = peers
+        self._node = node
         self._draws_curves = evaluates_during_run
         self._hooks = loop.hook(trainer.step_controls, trainer.sync.on_step)
-        self._finish_task: Waits[None] | None = None  # the final averaging of the models, once training has ended
+        self._finish_task: Waits[object] | None = None  # loads the final model, once training has ended
+        self._is_finishing = False  # whether that task is running now
         self._calls_without_update = 0
         trainer.sync.is_alone = False
         trainer.exchange_cpu.contention = float(trainer.model.is_streamed)
-        # With a large model, the loop has to drive the final averaging. With a small model, the node does that itself.
-        if trainer.model.sends_differences:
-            world.after(POLL_S, self._finish_if_over)
 
     def submit(self, effect: ev.Effect) -> None:
         trainer = self.trainer
@@ -178,6 +176,8 @@ class LoopWorkers(StagedWorkers):
             if sync.may_step.is_set():
                 sync.sync_now()  # otherwise `pause` might block until the next sync
             self._answer(trainer.pause(), 0.0)
+            if self._node.core.ending.has_begun:
+                self._world.after(0.0, self._finish)
         elif isinstance(effect, ev.Evaluate) and self._draws_curves:
             loss, accuracy = self._loop.evaluate()
             # An accuracy of -1 means "not measured". The sample count is unknown, so 1 is reported.
@@ -198,12 +198,12 @@ class LoopWorkers(StagedWorkers):
             sync.do_jobs()
 
     def _step(self, generation: int) -> None:
-        if generation != self._generation or not self._peers.is_alive:
+        if generation != self._generation or self._node.has_left:
             return
         trainer = self.trainer
         steps_before = self.trainer.steps
         syncs_before = trainer.sync.syncs
-        self._loop.step(self._peers.progress_given_own_steps(steps_before))
+        self._loop.step(self._node.core.progress.fraction_given_own_samples(steps_before))
         if trainer.sync.syncs > syncs_before:
             trainer.sync.sync_s = self._timing.sync_s  # the virtual clock stands still during a sync
             self._delay_step(self._timing.sync_s)
@@ -228,8 +228,8 @@ class LoopWorkers(StagedWorkers):
 
     def _compare_scales(self) -> None:
         if scales := self._loop.scales():
-            self._peers.set_status(scales=scales)
-            self.trainer.policy.suspects = self._peers.suspects()
+            self._node.core.membership.set_status(scales=scales)
+            self.trainer.policy.suspects = self._node.core.lifecycle.ignored.suspects()
 
     def _report(self, report: ev.StepsDone) -> None:
         self._deliver(report)
@@ -239,15 +239,18 @@ class LoopWorkers(StagedWorkers):
 
     # -- The end -------------------------------------------------------------------------------------
 
-    def _finish_if_over(self) -> None:
-        if not self._peers.is_alive:
+    def _finish(self) -> None:
+        """Go on with what a loop does at the end of its `with` block."""
+        if self._node.has_left or self._is_finishing:
             return
-        if self._peers.is_over and self._finish_task is None:
+        if self._finish_task is None:
             self.trainer.sync.do_jobs()
-            self._finish_task = self.trainer.finish(self._peers)
-        wait_s = POLL_S if self._finish_task is None else next(self._finish_task, None)
+            self._finish_task = self.trainer.finish(self._node)
+        self._is_finishing = True
+        wait_s = next(self._finish_task, None)
+        self._is_finishing = False
         if wait_s is not None:
-            self._world.after(wait_s, self._finish_if_over)
+            self._world.after(wait_s, self._finish)
 
     def end(self) -> WorkloadResult:
         """Finish the loop after its node has ended, as leaving the `with` block does, and evaluate the model."""
@@ -255,11 +258,11 @@ class LoopWorkers(StagedWorkers):
         trainer = self.trainer
         steps = self.trainer.steps
         is_finite = trainer.replica.store.is_finite()
-        if is_finite:
+        if is_finite and self._finish_task is None:
+            trainer.sync.sync_now()
+        elif is_finite and not self._is_finishing:
             for _ in self._finish_task or ():  # the node has ended, so these waits can be skipped
                 pass
-            if self._finish_task is None:
-                trainer.sync.sync_now(has_final_mean=True)
         self.close()
         if not is_finite:
             return WorkloadResult(steps, steps)  # a user's loop counts each step as one sample
@@ -271,6 +274,6 @@ class LoopWorkers(StagedWorkers):
     def close(self) -> None:
         """Remove the hooks, and close the files of downloads."""
         self._hooks.close()
-        if self._finish_task is not None:
+        if self._finish_task is not None and not self._is_finishing:
             self._finish_task.close()
         self.trainer.close()

@@ -5,12 +5,6 @@ from __future__ import annotations
 from gossip.protocol.settings import RunSettings
 from gossip.spec.experiment import Experiment
 
-# Bits per parameter when the nodes average their models after the last step, if the model has running statistics (as in
-# batch normalisation). These statistics vary widely in magnitude, and each block of 256 values is quantized with a step
-# size set by its largest value. At 4 bits, non-IID nodes would end with very different running variances, and some
-# would misclassify an entire class.
-FINAL_AVERAGING_BITS = 8
-
 
 def run_settings(experiment: Experiment, fragments: int) -> RunSettings:
     """Return the settings that all nodes share. `fragments` is the number of messages in a model download."""
@@ -24,7 +18,6 @@ def run_settings(experiment: Experiment, fragments: int) -> RunSettings:
         every_steps=exchange.initial_every_steps,
         blocks=exchange.initial_blocks,
         bits=exchange.bits,
-        last_bits=FINAL_AVERAGING_BITS if _has_running_statistics(experiment) else exchange.bits,
         average_momentum=exchange.momentum,
         momentum=train.shared_momentum,
         has_second_moments=train.optimizer == "adamw",
@@ -39,8 +32,3 @@ def run_settings(experiment: Experiment, fragments: int) -> RunSettings:
         checkpoint_every_s=experiment.node.checkpoint_every_s,
         has_local_holdout=experiment.recipe.is_own,
     )
-
-
-def _has_running_statistics(experiment: Experiment) -> bool:
-    has_torch_statistics = any("running_var" in name for name in experiment.model.torch)
-    return has_torch_statistics or any(layer.statistics for layer in experiment.layers)

@@ -29,6 +29,7 @@ from gossip.torch.swarm import Swarm
 from gossip.torch.trained_values import TrainedValues
 
 MEMBER_SUFFIX = ".member"  # appended to a checkpoint's file name, to name the identity file
+DIGEST_KEY = "model_digest"  # only in a checkpoint of the common final model
 EXTERNAL_PARAMETERS_KEY = "parameters_outside_the_model"
 
 
@@ -55,6 +56,8 @@ def save(path: str | Path, swarm: Swarm | Ranks, **others: Any) -> None:
         name: _without_numpy_scalars(part.state_dict())
         for name, part in _stateful_objects(swarm.model, swarm.optimizer, others).items()
     }
+    if swarm.digest:
+        states[DIGEST_KEY] = swarm.digest
     member = swarm.saved()
     temporary = file.with_name(f".{file.name}.{secrets.randbits(48)}")  # process ids collide in containers
     try:

@@ -14,11 +14,13 @@ import importlib
 import sys
 import warnings
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from torch import distributed
 
 from gossip.errors import MissingExtraError, SpecError
+from gossip.torch.decisions import Decisions, samples_in
 from gossip.torch.joining import DistributedModel, join
 from gossip.torch.loop_watch import LoopWatch, caller_outside
 from gossip.torch.membership import Membership, advance_schedule
@@ -58,6 +60,7 @@ def trainer_callback(
             self._membership = Membership()
             self._watch: LoopWatch | None = None
             self._had_peers = self._skips_best_checkpoint = False
+            self._held_out_samples = 1
             self._planned_steps = 0  # the length of the trainer's schedule
 
         @property
@@ -79,6 +82,10 @@ def trainer_callback(
             loop_frame = caller_outside("transformers.trainer_callback")
             self._watch = LoopWatch(loop_frame, lambda: self._membership.leave(KeyboardInterrupt))
             self._membership.begin(swarm, [] if has_own_data else [kwargs["train_dataloader"]])
+            self._membership.decisions = Decisions(swarm, lambda: self._held_out_samples)
+            self._membership.decisions.add_scheduler(kwargs.get("lr_scheduler"), None)
+            if (handler := getattr(loop_frame.f_locals.get("self"), "callback_handler", None)) is not None:
+                self._membership.decisions.replace(handler, "on_evaluate", partial(self._on_any_evaluation, handler))
             self._had_peers = False
             self._planned_steps = state.max_steps
             if has_own_data:
@@ -89,6 +96,27 @@ def trainer_callback(
                     lambda total: args.max_steps < 0 and extend_trainer(loop_frame, state, total),
                 )
             self._advance_schedule(kwargs.get("lr_scheduler"), state)
+
+        def _on_any_evaluation(
+            self, handler: Any, call_callbacks: Any, args: Any, state: Any, control: Any, metrics: Any, **kwargs: Any
+        ) -> Any:
+            """Pool the metric that the trainer decides by, and turn the callbacks' wish to stop into a vote."""
+            decisions = self._membership.decisions
+            metric = str(args.metric_for_best_model)
+            metric = metric if metric.startswith("eval_") else f"eval_{metric}"
+            if decisions is None or metric not in metrics:
+                return call_callbacks(args, state, control, metrics, **kwargs)
+
+            def restart() -> None:
+                state.best_metric = None
+                decisions.restart_schedulers()
+
+            self._held_out_samples = samples_in([handler.eval_dataloader])
+            metrics[metric] = decisions.pool(metric, metrics[metric], restart=restart)
+            was_stopping = control.should_training_stop
+            control = call_callbacks(args, state, control, metrics, **kwargs)
+            control.should_training_stop = was_stopping or decisions.vote_to_stop(control.should_training_stop)
+            return control
 
         def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
             self._membership.restore_local_model()
@@ -103,8 +131,7 @@ def trainer_callback(
             self._had_peers |= self.swarm.members > 1
             self._advance_schedule(kwargs.get("lr_scheduler"), state)
             if self._membership.has_ended(state.global_step, state.global_step >= state.max_steps):
-                # Leaving loads the members' mean. Do it now, before the trainer's last evaluation and checkpoint.
-                self._leave()
+                self._membership.finish()  # before the trainer's last evaluation and checkpoint
                 control.should_training_stop = True
                 control.should_evaluate |= args.eval_strategy == "steps"
                 control.should_save |= args.save_strategy == "steps"

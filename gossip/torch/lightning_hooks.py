@@ -8,12 +8,16 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
+import torch
 from lightning.pytorch import Callback
+from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
 from torch import Tensor
 
 from gossip.errors import SpecError
+from gossip.torch.decisions import Decisions, samples_in
 from gossip.torch.joining import join
 from gossip.torch.lightning_epochs import Epochs
 from gossip.torch.membership import Membership, advance_schedule, schedule_position
@@ -44,6 +48,41 @@ class _ManualSchedule:
         if self.steps == self.batches:
             return "step" if self.batches >= PER_STEP_BATCHES_MIN else ""
         return "epoch" if 0 < self.epochs <= self.steps <= self.epochs + 1 else ""
+
+
+def _share_decisions(trainer: Any, swarm: Swarm) -> Decisions:
+    """Give the pooled metrics to the trainer's plateau schedulers, early stopping and checkpoints."""
+    decisions = Decisions(swarm, lambda: samples_in(find_loaders(trainer.val_dataloaders)))
+
+    def stop_by_vote(callback: Any, should_stop: Any, current: Tensor) -> tuple[bool, str | None]:
+        def restart() -> None:
+            callback.best_score = torch.tensor(math.inf if callback.mode == "min" else -math.inf)
+            callback.wait_count = 0
+
+        pooled = decisions.pool(callback.monitor, current, callback, restart)
+        wants_stop, reason = should_stop(current.new_tensor(pooled) if decisions.is_shared else current)
+        if not math.isfinite(pooled) or not decisions.is_shared:
+            decisions.vote_to_stop(False)
+            return wants_stop, reason
+        decisions.vote_to_stop(wants_stop and trainer.fit_loop._can_stop_early)
+        return False, None if wants_stop else reason
+
+    def with_pooled_monitor(callback: Any, read_metrics: Any, *args: Any) -> dict[str, Tensor]:
+        metrics: dict[str, Tensor] = read_metrics(*args)
+        # Lightning also reads the metrics on single ranks, where the others would never join the pooling.
+        if callback.monitor in metrics and callback.monitor not in ("step", "epoch") and trainer.world_size == 1:
+            value = metrics[callback.monitor]
+            metrics[callback.monitor] = value.new_tensor(decisions.pool(callback.monitor, value))
+        return metrics
+
+    for config in trainer.lr_scheduler_configs:
+        decisions.add_scheduler(config.scheduler, config.monitor or "plateau")
+    for callback in trainer.callbacks:
+        if isinstance(callback, EarlyStopping):
+            decisions.replace(callback, "_evaluate_stopping_criteria", partial(stop_by_vote, callback))
+        elif isinstance(callback, ModelCheckpoint):
+            decisions.replace(callback, "_monitor_candidates", partial(with_pooled_monitor, callback))
+    return decisions
 
 
 class GossipCallback(Callback):
@@ -97,6 +136,7 @@ class GossipCallback(Callback):
         # Pass the DistributedDataParallel wrapper, if any, so that `join` finds the process group.
         swarm = join(trainer.strategy.model or module, optimizers, self._ticket, **steps, **self._join_options)
         self._membership.begin(swarm, [])
+        self._membership.decisions = _share_decisions(trainer, swarm)
         if self._has_own_data:
             self._membership.on_own_data(find_loaders(trainer.train_dataloader))
             self._membership.extend_to_run_length(planned_steps, bool(self._ticket), self._epochs.extend)
@@ -157,8 +197,7 @@ class GossipCallback(Callback):
             epochs.end_run(swarm.progress)
         self._sync_with_swarm(trainer)
         if is_over:
-            # Leaving loads the members' mean. Do it now, before the trainer's last validation and checkpoint.
-            self._membership.leave()
+            self._membership.finish()  # before the trainer's last validation and checkpoint
 
     def on_train_end(self, trainer: Any, module: Any) -> None:
         self._leave()

@@ -15,9 +15,12 @@ from typing import Any
 
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
+from gossip.torch.decisions import Decisions
 from gossip.torch.scaled_rate import set_rate
 from gossip.torch.sharding import shard_loader
 from gossip.torch.swarm import Swarm
+
+FOLLOW_VOTES_EVERY_STEPS = 10  # counted in steps, so that all ranks of a member do it together
 
 
 def advance_schedule(schedule: Any, progress: float, steps: int) -> None:
@@ -63,6 +66,8 @@ class Membership:
 
     def __init__(self) -> None:
         self.swarm: Swarm | None = None
+        self.decisions: Decisions | None = None  # set by the callback, while there is a swarm
+        self._finished: Swarm | None = None  # between `finish` and `leave`
         self._is_behind = False
         self._steps_before_extension = math.inf  # an extended trainer's original number of steps; otherwise inf
         # The schedules' counters after the last `advance_schedule`.
@@ -126,6 +131,8 @@ class Membership:
     def has_ended(self, steps_done: int, is_last_step: bool) -> bool:
         """Return whether training is over. After the trainer's last step, wait for the end of the run first."""
         assert self.swarm is not None
+        if self.decisions is not None and steps_done % FOLLOW_VOTES_EVERY_STEPS == 0:
+            self.decisions.follow_votes()
         # If Opacus was added after the trainer was extended, the privacy budget covers only the originally planned
         # steps.
         is_budget_spent = steps_done >= self._steps_before_extension and self.swarm.is_private
@@ -195,12 +202,28 @@ class Membership:
         loss = {"swarm/loss": sum(losses) / len(losses)} if losses else {}
         return {"swarm/members": float(self.swarm.members), "swarm/progress": self.swarm.progress, **loss}
 
+    def finish(self) -> None:
+        """Load the final model, but stay until `leave`, so that the trainer's last evaluation is pooled too."""
+        if self.swarm is None or self.decisions is None or not self.swarm.is_over:
+            self.leave()
+            return
+        self.restore_local_model()
+        self.shard([])
+        with self.swarm.mean():
+            self.decisions.is_final = True
+        self._finished, self.swarm = self.swarm, None
+
     def leave(self, error: type[BaseException] | None = None) -> None:
         """Leave the swarm. With an `error`, the model is left unchanged instead of getting the swarm's updates."""
         with self._lock:  # held throughout, so that rejoining waits until this member has left
             self.restore_local_model()
             self.shard([])
-            swarm = self.swarm
-            self.swarm = None
+            if self.decisions is not None:
+                self.decisions.close()
+                self.decisions = None
+            swarm, finished = self.swarm, self._finished
+            self.swarm = self._finished = None
             if swarm is not None:
                 swarm.__exit__(error, None, None)
+            elif finished is not None:
+                finished.__exit__(None, None, None)

@@ -20,6 +20,7 @@ from torch import distributed, nn
 from gossip.errors import GossipError
 from gossip.loop.member import MEAN_WITHIN_S, Layout
 from gossip.loop.saved_member import SavedMember
+from gossip.loop.scoring import Pooled, checked_score
 from gossip.rule import Rule
 from gossip.torch.device import TorchModel
 from gossip.torch.optimizers import Optimizers
@@ -38,7 +39,7 @@ JOINT_MEAN_TIMEOUT_S = 10.0
 JOINT_MEAN_SHORT_TIMEOUT_S = 1.0
 # Attributes of the first rank's Swarm that every rank has, as of the last broadcast.
 STATE_ATTRIBUTES = ("ticket", "folder", "progress", "total_steps", "members", "key", "keys", "is_over", "is_paused")
-TRAINING_ATTRIBUTES = ("scales_rate", "rate_scale", "step_share", "is_non_iid", "is_private")
+TRAINING_ATTRIBUTES = ("scales_rate", "rate_scale", "step_share", "is_non_iid", "is_private", "digest")
 
 
 def message_device(model: nn.Module, backend: str) -> torch.device | None:
@@ -53,6 +54,7 @@ def message_device(model: nn.Module, backend: str) -> torch.device | None:
 class Ranks:
     """The result of `join` on each rank, with the same attributes and methods as `Swarm`."""
 
+    digest: str | None
     is_over: bool
     is_paused: bool
     key: bytes
@@ -141,6 +143,29 @@ class Ranks:
             self._broadcast_tensors(layout)
             yield model_count
         self._broadcast_tensors()
+
+    def score(self, evaluate: Any, samples: int, *, name: str = "score", within_s: float = MEAN_WITHIN_S) -> float:
+        """Like `Swarm.score`. All ranks call this, and the first rank's value counts."""
+        if not callable(evaluate):
+            return self.pool(name, evaluate, samples).value
+        with self.mean(within_s):
+            is_final = self._member is not None and self._member._has_final_model
+            value = evaluate()
+        return self.pool(name, value, samples, within_s if is_final else None).value
+
+    def pool(self, name: str, value: Any, samples: int, final_within_s: float | None = None) -> Pooled:
+        checked_score(value, samples)  # on every rank, so that none waits for one that has failed
+        pooled: Pooled = self._broadcast_object(
+            self._member and self._member.pool(name, value, samples, final_within_s)
+        )
+        return pooled
+
+    def agree_on_count(self, name: str, wanted: int | None) -> int:
+        return int(self._broadcast_object(self._member and self._member.agree_on_count(name, wanted)))
+
+    def vote_to_end(self, reason: str) -> None:
+        if self._member is not None:
+            self._member.vote_to_end(reason)
 
     def saved(self) -> SavedMember | None:
         """Return the state needed to rejoin on the first rank, and None on the other ranks."""

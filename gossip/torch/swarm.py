@@ -235,6 +235,10 @@ class Swarm(LoopMember):
         if not self._privacy.detect_opacus():
             super().log(loss=loss, accuracy=accuracy)
 
+    @property
+    def _shares_metrics(self) -> bool:
+        return not self._privacy.detect_opacus()
+
     def _on_inputs(self, size: float) -> None:
         if not self._privacy.detect_opacus():
             self._scales.on_inputs(size)
@@ -287,7 +291,9 @@ class Swarm(LoopMember):
         self._next_comparison_at = now + COMPARE_EVERY_S
         self._warn_of_exchange_mismatches()
         self._node.set_status(scales=self._scales.encode(current_rate(self._optimizers[0])))
-        for warning in self._scales.warnings(status.scales for status in self._node.others):
+        others = [status.scales for status in self._node.others]
+        rate = current_rate(self._optimizers[0])
+        for warning in (*self._scales.warnings(others), *self._scales.drift_warnings(rate, others, self.progress)):
             self._node.notify(warning)
         if local_sketch := self._buffers.sketch():
             self._node.set_status(buffer_sketch=b"" if self._privacy.detect_opacus() else local_sketch)

@@ -15,10 +15,11 @@ The *core* is the node's protocol state machine, which does no computation or I/
 from __future__ import annotations
 
 import errno
+import math
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, get_args
 
 from gossip.codec.body import Encoded
 from gossip.codec.interface import AnyAnswer, AnyOffer
@@ -28,7 +29,8 @@ from gossip.kernels.blocks import BLOCK
 from gossip.mixing.replica import Incoming, Outgoing
 from gossip.mixing.statistics import MixStatistics
 from gossip.protocol.interface import events as ev
-from gossip.protocol.interface.messages import FragmentRequest, Purpose, fingerprint_index
+from gossip.protocol.interface import mean_events
+from gossip.protocol.interface.messages import FragmentRequest, fingerprint_index
 from gossip.training.interface import ClassRetainingTrainer, NodeTrainer, TrainerState, WorkerThread
 
 # Size of the largest trainer state that is copied before it is written to disk. A larger state is written directly
@@ -41,6 +43,7 @@ CHECKPOINT_WRITE_TIMEOUT_S = 60.0
 _RESULT_EVENTS = (
     ev.OfferReady, ev.AnswerReady, ev.Mixed, ev.PayloadUnreadable, ev.FragmentReady, ev.FragmentLoaded,
     ev.DonorsCompared, ev.Evaluated, ev.AuditEvidenceReady, ev.CheckpointSaved, ev.CheckpointFailed,
+    ev.TrainingFailed, *get_args(mean_events.MeanInput),
 )  # fmt: skip
 
 
@@ -110,6 +113,7 @@ class EffectStages:
             ev.Evaluate: self._evaluate,
             ev.AddSharedSamples: lambda e: [self._trainer_thread_stage(lambda: trainer.add_shared_samples(e.parcel))],
             ev.PrepareAuditEvidence: self._prepare_audit_evidence,
+            **dict.fromkeys(get_args(mean_events.MeanEffect), self._work_on_mean),
         }
         if isinstance(trainer, ClassRetainingTrainer):
             self._chains[ev.SetSwarmClasses] = lambda e: [
@@ -202,9 +206,9 @@ class EffectStages:
 
     def _read_fragment(self, effect: ev.ReadFragment) -> list[Stage]:
         def read(_: None) -> ev.FragmentReady:
-            if effect.index == fingerprint_index(self._replica.fragments) or effect.purpose == Purpose.FROZEN:
+            if effect.index == fingerprint_index(self._replica.fragments):
                 return ev.FragmentReady(effect.peer, effect.index, self.fingerprint)
-            encoded = self._trainer.transfer.encode(FragmentRequest(effect.index, effect.start, effect.purpose))
+            encoded = self._trainer.transfer.encode(FragmentRequest(effect.index, effect.start))
             return ev.FragmentReady(
                 effect.peer, effect.index, None if encoded is None else self._report_parts_and_get_body(encoded)
             )
@@ -231,6 +235,25 @@ class EffectStages:
         """Load the download, after waiting for any checkpoint that is being written in place. Training waits too."""
         self._no_write_in_progress.wait(CHECKPOINT_WRITE_TIMEOUT_S)
         self._trainer.accept_download()
+
+    def _work_on_mean(self, effect: mean_events.MeanEffect) -> list[Stage]:
+        trainer = self._trainer
+
+        def prepare(_: None) -> mean_events.MeanPrepared | ev.TrainingFailed:
+            is_finite = self._replica.store.is_finite()
+            return trainer.means.prepare() if is_finite else ev.TrainingFailed(trainer.steps, math.nan)
+
+        match effect:
+            case mean_events.PrepareMean():
+                return [Stage(WorkerThread.TRAINER, prepare)]
+            case mean_events.LoadMean(job):
+                return [
+                    Stage(
+                        WorkerThread.TRAINER,
+                        lambda _: mean_events.MeanLoaded(trainer.load_mean(trainer.means.jobs[job])),
+                    )
+                ]
+        return [Stage(WorkerThread.CODEC, lambda _: trainer.means.carry_out(effect))]
 
     def _save_checkpoint(self, effect: ev.SaveCheckpoint) -> list[Stage]:
         """Copy the state, unless it is large, and write it to disk.

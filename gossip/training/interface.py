@@ -22,6 +22,7 @@ from gossip.codec.work import Work
 from gossip.mixing.replica import Replica
 from gossip.models.interface import Evaluation
 from gossip.protocol.interface import events as ev
+from gossip.transfer.mean import Mean, Means
 from gossip.transfer.transfer import ModelTransfer
 
 # An exchange's total CPU time divided by that of its encoding and averaging. The rest is spent in the main loop and in
@@ -94,6 +95,7 @@ class NodeTrainer(Protocol):
 
     replica: Replica  # this node's side of every exchange
     transfer: ModelTransfer  # this node's side of every model download
+    means: Means  # and of every mean
     store_thread: WorkerThread  # the thread on which the replica and its store may be used
     loss_thread: WorkerThread  # the thread on which `compare_donors` is called
     exchange_cpu: ExchangeCpu  # the worker threads add their exchanges' CPU time to this counter
@@ -157,6 +159,9 @@ class NodeTrainer(Protocol):
 
     def accept_download(self) -> None:
         """Replace the model by the download that `compare_donors` has checked. Called on the store's thread."""
+
+    def load_mean(self, mean: Mean) -> bytes:
+        """Make the members' mean the final model, and return that model's digest; b"" if the mean is rejected."""
 
     def state(self, into: TrainerState | None = None) -> TrainerState:
         """Return a copy of the state for a checkpoint. The arrays of `into`, an earlier copy, are reused."""

@@ -48,6 +48,7 @@ from gossip.models.interface import (
     parameter_slots,
     running_statistic_slices,
 )
+from gossip.models.portable import model_digest
 from gossip.platforms.limits import thread_time
 from gossip.protocol.exchanging.pacing import report_is_due
 from gossip.protocol.interface import events as ev
@@ -61,6 +62,7 @@ from gossip.training.logit_adjustment import ClassShares
 from gossip.training.optimizer import Optimizer
 from gossip.training.retention import Retention
 from gossip.training.work_log import WorkLog
+from gossip.transfer.mean import Mean, Means
 from gossip.transfer.transfer import Fragments, ModelTransfer, assemble_into, rows_reader
 
 # Size of the probe, the held-out subset that is evaluated during training: about 20 ms for the MNIST MLP.
@@ -72,6 +74,7 @@ DONOR_COMPARISON_SAMPLES = 250
 # Minimum number of held-out samples for measuring a download's accuracy. On fewer, sampling noise can make a good model
 # look poor.
 ACCURACY_SAMPLES_MIN = 100
+MEAN_HARM_MAX = 0.2  # a final mean is rejected if its accuracy is this much below that of the node's own model
 SAMPLED_LABELS_MAX = 10_000  # training labels that are read to compare this node's classes with the held-out ones
 HEALTH_RATE_MIN = 0.05  # share of the peak learning rate below which a step says nothing about the run's health
 SLICE_SAMPLES = 100  # samples between two points at which a full evaluation can be interrupted
@@ -136,6 +139,7 @@ class Trainer:
         self.replica = new_replica(self.store, order_seed, policy)
         self.policy = self.replica.policy
         self.transfer = ModelTransfer(self.replica)
+        self.means = Means(self.replica, rows_reader(self.x), rows_reader(self.x))
         self._renormalising_model = (
             model if running_statistic_slices(model) and isinstance(model, SupportsBatchRenormalisation) else None
         )
@@ -463,6 +467,25 @@ class Trainer:
     def accept_download(self) -> None:
         """Replace the model by the download that `compare_donors` has checked."""
         self.transfer.accept()
+
+    def load_mean(self, mean: Mean) -> bytes:
+        """Make the members' mean the final model, and return that model's digest; b"" if the mean is rejected.
+
+        Models that have trained apart, as during a partition, may each be good while their mean is not. Only held-out
+        samples of all members' classes can show that.
+        """
+        x = self.gradient  # unused, since training is over
+        x[:] = self.x
+        with self.store.frozen.preserving_values(x):
+            assemble_into(mean.fragments(), x)
+        is_harmful = not mean.is_plausible
+        if not self._dataset.is_own and len(self._probe_labels) >= ACCURACY_SAMPLES_MIN:
+            own, common = (self.model.evaluate(model, self._probe_images, self._probe_labels) for model in (self.x, x))
+            is_harmful |= common.accuracy < own.accuracy - MEAN_HARM_MAX
+        if is_harmful and self.policy.config.trust.enabled:
+            return b""
+        self.x[:] = self.store.ref[:] = x
+        return bytes.fromhex(model_digest(self.x[: self.model.dim]))
 
     def _evaluate_download(self, x: NDArray[np.float32]) -> Evaluation:
         stride = max(1, len(self._probe_labels) // DONOR_COMPARISON_SAMPLES)

@@ -18,18 +18,14 @@ from gossip.codec.difference import BITS_MAX, FLOAT32_BITS, bits_for, decode_dif
 from gossip.codec.fragment import blocks_in_fragment
 from gossip.codec.interface import Blocks, Vector
 from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
-from gossip.protocol.interface.messages import FragmentRequest, Purpose
+from gossip.protocol.interface.messages import FragmentRequest
 from gossip.transfer.files import ModelStorageFormat, Read, Snapshot
 
 # The largest rounding error of a download, as a share of the weights' rms. The loss grows with the error's square.
 RELATIVE_ERROR_MAX = 0.004
-# Extra bits per value in two cases: for models that are downloaded to compute a mean, because nothing corrects their
-# rounding error later, and for absolute values, which need many bits anyway.
+# Extra bits per value in two cases: for a model that is not refined later, and for absolute values, which need many
+# bits anyway.
 FINE_BITS = 2
-# On a slow link, the models for the mean at the end of a run may have a rounding error of this fraction of the measured
-# distance between members. That distance is measured in the blocks that members choose to exchange, and is about twice
-# the distance between their whole models. The error adds a sixteenth to the variance of the models around their mean.
-FINAL_ERROR_PER_DISTANCE = 0.09
 
 
 def starting_weights(storage_format: ModelStorageFormat, read: Read, folder: Path, layout: int) -> Snapshot:
@@ -65,24 +61,14 @@ class Differences:
         self.read = read
         self.is_coarse = is_coarse
         self.digests = tuple(map(start.digest, start.storage_format.fragments()))
-        self.final_distance = 0.0  # relative distance between members; if above 0, the final mean uses fewer bits
 
     def encode(self, request: FragmentRequest, x: Vector) -> Encoded:
         """Encode the requested fragment, given its finite values x, float32[n, BLOCK]."""
         blocks = blocks_in_fragment(self.start.storage_format.blocks, request.index)
         has_same_starting_weights = request.start == self.digests[request.index]
         # In the calls of `_encode`, True sends the difference from the starting weights, and False absolute values.
-        if request.purpose == Purpose.FINAL:  # the models are downloaded for the mean at the end of the run
-            encoded = self._encode(blocks, x, True, FINE_BITS, FINAL_ERROR_PER_DISTANCE * self.final_distance)
-            if has_same_starting_weights:
-                return encoded
-            # Send the rounded values, so that this requester computes the same mean as the members that receive the
-            # difference.
-            rounded, _ = self.decode(blocks, encoded.body)
-            return self._encode(blocks, rounded, False, BITS_MAX)
         if has_same_starting_weights:
-            is_refined_later = self.is_coarse and request.purpose == Purpose.JOIN
-            return self._encode(blocks, x, True, 0 if is_refined_later else FINE_BITS)
+            return self._encode(blocks, x, True, 0 if self.is_coarse else FINE_BITS)
         return self._encode(blocks, x, False, FINE_BITS)
 
     def decode(self, blocks: Blocks, body: bytes) -> tuple[Vector, Vector]:
@@ -90,19 +76,12 @@ class Differences:
         x, noise, is_relative_to_initial = decode_difference(body, blocks.size)
         return x + self.start.read(blocks) if is_relative_to_initial else x, noise
 
-    def _encode(
-        self, blocks: Blocks, x: Vector, is_relative_to_initial: bool, extra_bits: int, allowed_error: float = 0.0
-    ) -> Encoded:
-        """Choose a bit width, and encode x or, if `is_relative_to_initial`, its difference from the starting weights.
-
-        `allowed_error`, a share of the weights' rms, may lower the width.
-        """
+    def _encode(self, blocks: Blocks, x: Vector, is_relative_to_initial: bool, extra_bits: int) -> Encoded:
+        """Choose a bit width, and encode x or its difference from the starting weights."""
         # Send buffers and huge values unrounded. Running variances in one block may differ by many orders of magnitude.
         if blocks[-1] >= self.start.storage_format.trained_blocks or np.abs(x).max() > MAGNITUDE_MAX / 2:
             return encode_difference(x, FLOAT32_BITS, False)
         values = x - self.start.read(blocks) if is_relative_to_initial else x
         weight_rms = float(np.sqrt(np.median(np.einsum("ij,ij->i", x, x)) / BLOCK))
         bits = bits_for(values, RELATIVE_ERROR_MAX * weight_rms) + extra_bits
-        if allowed_error:
-            bits = min(bits, max(1 + extra_bits, bits_for(values, allowed_error * weight_rms)))
         return encode_difference(values, min(BITS_MAX, bits), is_relative_to_initial)

@@ -1,4 +1,4 @@
-"""Uploads and downloads whole models, either for a node that joins or to compute the mean of several models.
+"""Uploads and downloads whole models, for a node that joins.
 
 Fragments have one of two encodings. The 8-bit encoding includes momentum and the codec's quantisation ranges
 (codec/fragment.py). A member that has saved its initial weights requests the difference from these weights instead
@@ -10,7 +10,7 @@ Fragments are stored unchanged until all have arrived, so a download never corru
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -22,10 +22,9 @@ from gossip.codec.difference import is_difference
 from gossip.codec.fragment import blocks_in_fragment, decode_fragment, encode_fragment, make_fragment
 from gossip.codec.interface import Blocks, Vector
 from gossip.kernels.blocks import BLOCK
-from gossip.mixing.outliers import MAJORITY_MEMBERS_MIN, unrelated_models
 from gossip.mixing.replica import Replica
 from gossip.protocol.interface.events import DonorLoss, DonorsCompared
-from gossip.protocol.interface.messages import FragmentRequest, Purpose
+from gossip.protocol.interface.messages import FragmentRequest
 from gossip.transfer.differences import Differences
 from gossip.transfer.files import FragmentBuffer, Read
 
@@ -55,8 +54,6 @@ class ModelTransfer:
     def __init__(self, replica: Replica, differences: Differences | None = None) -> None:
         self.replica = replica
         self.differences = differences
-        self.is_final = False  # true once the model has stopped changing, so that it may be sent for the final mean
-        self.served = 0  # number of fragments served
         self._expects_download = True  # every member starts as a newcomer
         self._received_fragments: FragmentBuffer | None = None  # fragments, until they are accepted or dropped
         self._donors: tuple[bytes, ...] = ()  # the donors of those fragments, best first; set by `compare_donors`
@@ -66,17 +63,10 @@ class ModelTransfer:
         """The digest of each fragment of the starting weights; empty if this member keeps none."""
         return self.differences.digests if self.differences else ()
 
-    def requests(self, purpose: Purpose) -> list[FragmentRequest]:
+    def requests(self) -> list[FragmentRequest]:
         """Return the requests for all fragments of a model."""
         digests = self.digests or [b""] * self.replica.fragments
-        return [FragmentRequest(index, digest, purpose) for index, digest in enumerate(digests)]
-
-    def on_final_model(self) -> None:
-        """Mark the model as final, and freeze its precision so that all members download the same values."""
-        state = self.replica.policy.rule_state
-        if self.differences and self.replica.rule.affordable_share(state) < 1:  # the link is slow, so send fewer bits
-            self.differences.final_distance = state.distance
-        self.is_final = True
+        return [FragmentRequest(index, digest) for index, digest in enumerate(digests)]
 
     def new_fragment_buffer(self) -> FragmentBuffer:
         """Create a buffer for a download. The caller must close it."""
@@ -95,8 +85,6 @@ class ModelTransfer:
         if differences is None or not (request.start or differences.is_coarse):
             fragment = self.replica.fragment(request.index)
             return None if fragment is None else encode_fragment(fragment)
-        if request.purpose == Purpose.FINAL and not self.is_final:
-            return None
         x = differences.read(blocks)
         if x is None or not np.isfinite(x).all():
             return None
@@ -108,9 +96,8 @@ class ModelTransfer:
             return None
         # Widen our quantisation ranges by the rounding error, so that the newcomer can decode the blocks that we send
         # it later.
-        if differences.is_coarse and request.purpose == Purpose.JOIN:
+        if differences.is_coarse:
             self.replica.coder.allow(blocks, self.decode(request.index, encoded.body).noise)
-        self.served += 1
         return encoded
 
     def decode(self, index: int, body: bytes) -> DecodedFragment:
@@ -246,45 +233,6 @@ class ModelTransfer:
             (blocks, read(blocks) if fragment is None else fragment.values)
             for blocks, fragment in self._preferred_fragments(donors)
         )
-
-    # -- Means ---------------------------------------------------------------------------------------
-
-    def outliers_among(
-        self, bodies: FragmentBuffer, members: Sequence[bytes], local: Mapping[bytes, Read]
-    ) -> list[bytes]:
-        """Find the models that would spoil a mean, by their weights or their running statistics.
-
-        Args:
-            bodies: The downloaded models of `members`.
-            members: The keys of the members whose models were downloaded.
-            local: Readers of further models, by their members' keys.
-
-        Returns:
-            The keys of the outliers.
-        """
-        config = self.replica.policy.config.trust
-        if not config.enabled or len(members) + len(local) < MAJORITY_MEMBERS_MIN:
-            return []
-        indices = self._compared_fragments()
-        samples = {key: np.concatenate([read(self._blocks_in(n)) for n in indices]) for key, read in local.items()}
-        for key in members:
-            samples[key] = np.concatenate([self.decode(n, bodies.get(key, n) or b"").values for n in indices])
-        is_statistic = self.replica.has_statistics[np.concatenate([self._blocks_in(n) for n in indices])]
-        weights, statistics = ({key: samples[key][rows] for key in samples} for rows in (~is_statistic, is_statistic))
-        # Running statistics get a wider limit. They depend on each member's data, so even between healthy members their
-        # distance may be as large as their norm.
-        return unrelated_models(weights, config, 1.0) or unrelated_models(statistics, config, config.outlier_ratio)
-
-    def mean_fragments(self, bodies: FragmentBuffer, members: Sequence[bytes], own: Read | None = None) -> Fragments:
-        """Yield the mean of these members' models and of `own`. Equal inputs give identical bits on every member."""
-        for index in range(self.replica.fragments):
-            blocks = self._blocks_in(index)
-            member_values = [
-                self.decode(index, body).values for member in members if (body := bodies.get(member, index))
-            ]
-            first, *others = member_values if own is None else [own(blocks), *member_values]
-            offset = sum(values - first for values in others) / np.float32(1 + len(others))
-            yield blocks, (first + offset).astype(np.float32, copy=False)
 
 
 def rows_reader(vector: Vector) -> Read:

@@ -386,6 +386,15 @@ def _accuracy_caveats(event: Event) -> str:
     return "\n  ".join(lines)
 
 
+def _final_model_lines(event: Event) -> str:
+    """Format which model a node has ended with, and how good the common one is on the node's own samples."""
+    if not (digest := event.get("model_digest")):
+        return f"\n  {event['model_note']}" if event.get("model_note") else ""
+    has_own_samples = event.get("accuracy_of") == "common_model" and "own_accuracy" in event
+    own = f"; on this member's own held-out samples it has {event['own_accuracy']:.2%}" if has_own_samples else ""
+    return f"\n  the common model is {digest}{own}"
+
+
 def command_note(event: Event) -> str:
     """Describe a command, such as pause or ban, that the run's owner has sent."""
     name = event.get("name", "something")
@@ -487,6 +496,6 @@ NODE_NOTES: dict[str, Callable[[Event], str]] = {
     "shared_received": lambda e: f"{e.get('bytes', 0) / 1000:,.0f} kB of shared samples received from another member",
     "finished": lambda e: (
         f"accuracy {e.get('accuracy', 0.0):.2%} on {e.get('looked_at', 0):,} held-out samples"
-        f"{_format_class_accuracies(e)}{_accuracy_caveats(e)}"
+        f"{_format_class_accuracies(e)}{_accuracy_caveats(e)}{_final_model_lines(e)}"
     ),
 }

@@ -13,7 +13,7 @@ from rich.console import Console, ConsoleOptions, RenderableType
 from rich.text import Text
 
 from gossip.history import COMPLETED, EARLY_EXIT_OUTCOMES, OUTCOMES, abbreviate_names, accuracy_note, result_accuracy
-from gossip.live.status import UNHEARD, UNREPORTED_VERSION, Report
+from gossip.live.status import UNHEARD, Report
 from gossip.protocol.interface.routes import parse_meeting_point
 from gossip.spec.units import duration
 from gossip.ui.console import COLOURS, Cell, format_count, format_percent, format_rate, printable, table_that_fits
@@ -141,8 +141,6 @@ def _limit_notes(nodes: list[Report]) -> Iterator[str]:
 
 def _version_notes(nodes: list[Report]) -> Iterator[str]:
     versions = {node.get("version") for node in nodes if node["state"] in ("alive", "suspect")}
-    if UNREPORTED_VERSION in versions:
-        yield f"{UNREPORTED_VERSION}: these members do not report their version, and their names may be missing"
     if None in versions and any(node.get("version") for node in nodes):
         yield "?: no member that answered knows this member's version and name"
 

@@ -75,6 +75,8 @@ def print_summary(result: dict[str, Any], console: SwarmConsole) -> None:
             f"together every survivor reaches at least {result['accuracy_min']:.1%} "
             f"(mean {result['accuracy_mean']:.1%}, mean model {result['accuracy_of_mean_model']:.1%})"
         )
+    if digest := result.get("model_digest"):
+        console.say(f"model    every survivor holds the same one, {digest}")
     if "epsilon" in result:
         unit = result.get("privacy_group", "sample")
         console.say(f"privacy  epsilon {result['epsilon']:g}, delta {result['delta']:g}, for each {unit}")

@@ -25,10 +25,8 @@ from gossip.mixing.frozen import Frozen
 from gossip.mixing.policy import ExchangePolicy
 from gossip.mixing.replica import Replica
 from gossip.mixing.update import Update
-from gossip.protocol.ending.final_averaging import exchanges_per_model
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import BODY_BYTES_MAX, Header, PayloadKind
-from gossip.protocol.settings import RunSettings
 from gossip.rule import Rule
 from gossip.training.effect_stages import EffectStages
 from gossip.training.interface import WorkerThread
@@ -134,16 +132,11 @@ def test_compressor_blocks_fail_independently() -> None:
 
 @pytest.mark.parametrize("codec", [FLOAT32, SIGNS])
 def test_large_model_is_split_over_several_bodies(codec: Codec) -> None:
-    """Each body must leave room for the block bitmap of the largest model.
-
-    `exchanges_per_model` must also plan enough bodies to average the whole model at the end of a run.
-    """
+    """Each body must leave room for the block bitmap of the largest model."""
     i, j = pair(codec, blocks=4_000)
     j.policy.share = 0.7  # reject a random subset of the values, so that their bitmap cannot be compressed
     offer = i.offer()
     assert max(len(offer), len(j.answer(offer))) <= BODY_BYTES_MAX - MODEL_BLOCKS_MAX // 8
-    settings = RunSettings(samples_total=1, every_steps=1, blocks=1, fragments=1).for_codec(codec.bits)
-    assert 100 <= exchanges_per_model(100 * i.last_offer.blocks.size * BLOCK, settings.last_bits) <= 120
 
 
 @pytest.mark.parametrize(

@@ -205,20 +205,20 @@ def test_run_without_events_has_empty_report(experiment: Experiment, tmp_path: P
 
 
 def test_table_shows_versions_and_names_as_plain_text(experiment: Experiment) -> None:
-    """The table fits 80 columns, and has a footnote for each kind of unknown version."""
-    claims = {A: Claim("0.4.0", "[red]Anna :cat:"), B: Claim("", ""), b"c" * 32: None}
+    """The table fits 80 columns, and has a footnote for unknown versions."""
+    claims = {A: Claim("0.4.0", "[red]Anna :cat:"), B: Claim("0.7.0", ""), b"c" * 32: None}
     nodes = [
         _node_report(member_record(key), {}, 0.0) | _version_and_name_fields(claim) for key, claim in claims.items()
     ]
-    assert [(node["version"], node["chosen_name"]) for node in nodes[1:]] == [("<0.4.0", None), (None, None)]
+    assert [(node["version"], node["chosen_name"]) for node in nodes[1:]] == [("0.7.0", None), (None, None)]
     console = Console(width=80, file=io.StringIO(), record=True)
     console.print(
         StatusTable({"when": "now", "swarm": _swarm_summary([member_record()], experiment, {}), "nodes": nodes})
     )
     text = console.export_text()
-    for row in (r"61616161 \[red\]Anna :cat: .* 0\.4\.0", r"62626262 - .* <0\.4\.0", r"63636363 \? .* \?"):
+    for row in (r"61616161 \[red\]Anna :cat: .* 0\.4\.0", r"62626262 - .* 0\.7\.0", r"63636363 \? .* \?"):
         assert re.search(row, text), text
-    assert "<0.4.0: these members do not report their version" in text and "?: no member" in text
+    assert "?: no member" in text
 
 
 def test_members_reported_only_by_partitioned_node_are_not_counted(experiment: Experiment) -> None:

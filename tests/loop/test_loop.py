@@ -105,7 +105,7 @@ def test_single_member_keeps_last_steps_when_exiting_late(tmp_path: Path) -> Non
         for _ in range(20):
             weights.w += 1.0
             member.step()
-        assert member._node.has_ended.wait(30.0)
+        wait_until(lambda: member._node.outcome is not None)
     assert (weights.w == 20.0).all()
 
 
@@ -192,12 +192,12 @@ def test_killed_member_resumes_with_its_key_and_steps(tmp_path: Path) -> None:
 
 def test_newcomer_is_told_if_the_run_ends_before_its_download(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossip.transfer.transfer.ModelTransfer.encode", lambda self, request: None)
-    monkeypatch.setattr("gossip.protocol.ending.final_averaging.AVERAGING_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("gossip.protocol.ending.final_mean.TRAINING_WAIT_S", 0.0)
     weights = Weights()
     first = LoopMember(model(weights), options(tmp_path / "a"), 100, "numbers")
 
     def train_once_the_newcomer_is_known() -> None:
-        wait_until(lambda: first._node._call(lambda engine: bool(engine.node.membership.members)))
+        wait_until(lambda: first._node.call(lambda engine: bool(engine.node.membership.members)))
         train(first, weights, 1.0)
 
     thread = threading.Thread(target=train_once_the_newcomer_is_known, daemon=True)
@@ -387,7 +387,7 @@ def test_loop_options_are_parsed_like_node_options(tmp_path: Path) -> None:
         LoopMember(model(Weights()), replace(node_options, upload="fast"), 1_000, "numbers")
 
 
-def test_join_and_mean_use_remapped_address(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_join_uses_remapped_address(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The founder advertises a closed port, so it can be reached only through the address mapping `Detour`."""
     monkeypatch.setattr(MemberLinks, "request", lambda self, peer, index, deliver: deliver(LinkDown(peer, "no link")))
     closed_address = f"127.0.0.1:{closed_port()}"
@@ -397,9 +397,7 @@ def test_join_and_mean_use_remapped_address(tmp_path: Path, monkeypatch: pytest.
         node_options = LoopOptions(ticket=first.ticket, listen="none", run_dir=tmp_path / "b", detour=detour)
         with LoopMember(model(local_weights), node_options, 0, "b") as second:
             assert local_weights.w.mean() == pytest.approx(4.0, abs=0.2)
-            local_weights.w[:] = 0.0
-            with second._trainer.holding_mean(second._node, 30.0):
-                assert local_weights.w[0] == pytest.approx(2.0, abs=0.1)
+            assert second._has_compared_fingerprints
 
 
 def test_mean_includes_member_without_listening_port(tmp_path: Path) -> None:
@@ -773,7 +771,6 @@ def test_mirror_can_be_read_and_written_during_partial_sync() -> None:
     loop.sync.mirror.write(local_weights)
     loop.sync.sync_now()
     assert (weights.w == 2.0).all(), "the exchanges' change is applied once"
-    loop.sync.sync_now(has_final_mean=True)
 
 
 def test_update_from_outlier_peer_is_ignored() -> None:

@@ -41,12 +41,6 @@ def test_offer_prefers_trained_blocks_to_running_statistics() -> None:
     assert offered_block(replica, vector_of_blocks(0.1, 0.2, 0.1, 1.0)) == 1
 
 
-def test_running_statistics_come_first_in_the_final_averaging() -> None:
-    replica = Replica(ArrayStore(vector_of_blocks(1, 1, 1, 1), running_variances=STATISTICS))
-    replica.policy.on_pause()
-    assert offered_block(replica, vector_of_blocks(0.1, 0.2, 0.1, 0.01)) == 3
-
-
 @pytest.mark.parametrize(
     ("drift", "squares", "expected"),
     [((1, 3, -1), (0, 0, 0), (0.25, 0.75, 0)), ((1, 1, 1), (9, 1, np.nan), (0.74, 0.25, 0.01))],

@@ -15,11 +15,10 @@ import numpy as np
 import pytest
 
 from gossip.codec.answer import Answer, Copies
-from gossip.codec.momentum import GROUPS, Momentum, SquareMeans
+from gossip.codec.momentum import GROUPS, SquareMeans
 from gossip.codec.unreadable_blocks import LOST_AFTER_FAILURES
 from gossip.errors import InvariantError
 from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
-from gossip.kernels.momentum import BLOCK_BYTES
 from gossip.kernels.ranges import GROWTH_MAX, RANGE_CODE_MAX, RANGES
 from gossip.mixing.device_store import SLICE_TO_OFFER_RATIO, DeviceStore
 from gossip.mixing.outliers import Distance
@@ -625,23 +624,6 @@ def test_second_moments_are_averaged_in_groups_and_keep_their_shape_within_each(
     factors = after / before
     is_unclipped = after < 0.99 * before.max()
     assert np.nanmedian(np.nanstd(np.where(is_unclipped, factors, np.nan), 1)) < 1e-4
-
-
-def test_second_moments_of_version_0_5_are_averaged_and_answered_in_its_form(new_store: NewStore) -> None:
-    i, j = adam_member(new_store, 1, np.ones(DIM)), adam_member(new_store, 2, FIRST_HALF_TINY)
-    mean = j.adam.squares.mean()
-    all_bits_set = np.full(BLOCKS * BLOCK_BYTES, 255, np.uint8)
-    all_at_the_mean = Momentum(0, np.full(BLOCKS, 120, np.uint8), all_bits_set, all_bits_set)
-    answer, stats = j.respond(replace(i.offer(), momentum=all_at_the_mean))
-    assert isinstance(answer.momentum, Momentum) and stats.momentum_mixed == BLOCKS
-    assert j.adam.squares[: DIM // 2].mean() == pytest.approx(mean / 2, rel=0.1)
-
-
-def test_square_means_convert_to_the_levels_of_version_0_5_and_back() -> None:
-    legacy = SquareMeans(np.uint8([[120, 112, 104, 96, 119, 110, 10, 0]])).to_legacy_format()
-    assert legacy.codes.tolist() == [120]
-    assert (legacy.signs[::4] // 255 + 2 * (legacy.magnitude_bits[::4] // 255)).tolist() == [3, 2, 1, 0, 3, 2, 0, 0]
-    assert SquareMeans.from_legacy_format(legacy).codes.tolist() == [[120, 112, 104, 96, 120, 112, 96, 96]]
 
 
 @pytest.mark.parametrize("scale", [1.0, 1e-3])

@@ -37,7 +37,10 @@ statuses = st.builds(
     ).map(tuple),
     has_last_scores=st.booleans(),
     has_second_moments=st.booleans(),
-    is_clearly_non_iid=st.booleans(),
+    data_size=st.integers(0, 255),
+    metrics=st.lists(
+        st.tuples(numbers, st.floats(-1e30, 1e30), st.integers(1, 2**32 - 1), st.booleans()), max_size=2
+    ).map(tuple),
     awaits_newcomer=st.booleans(),
     cut_off_from=st.integers(0, 2**32 - 1),
     relayed_links=st.integers(0, 2**16 - 1),
@@ -113,6 +116,26 @@ all_messages = st.one_of(
     st.builds(msg.Neighbours, members=neighbours, at_your_ip=neighbours),
     st.builds(msg.IntroductionRequest, peer=keys),
     st.builds(msg.Introduction, peer=keys, address=st.text(printable_ascii, max_size=128), dials=st.booleans()),
+    st.builds(
+        msg.MeanState,
+        stage=st.sampled_from(msg.MeanStage),
+        attempt=st.integers(1, 99),
+        owners=st.binary(min_size=8, max_size=8),
+        slice_blocks=st.integers(1, 256),
+        bits=st.integers(2, 16),
+        digest=st.binary(min_size=8, max_size=8),
+        held=st.integers(0, 255),
+    ),
+    st.builds(
+        msg.SliceRequest,
+        number=numbers,
+        plan=numbers,
+        index=st.integers(0, 8),
+        slices=st.integers(9, 99),
+        bits=st.integers(2, 8),
+        sent_bits=st.integers(8, msg.FULL_BITS),
+        blocks=st.binary(max_size=32),
+    ),
     st.builds(msg.ThanksRequest),
     st.builds(
         msg.Thanks,

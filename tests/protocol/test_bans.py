@@ -79,7 +79,7 @@ def test_messages_from_banned_member_are_ignored() -> None:
 
 
 def test_banned_member_is_not_revived_by_reports() -> None:
-    """Nodes older than version 0.3.0 ignore bans, and keep reporting the banned member as alive."""
+    """Nodes that have not heard of a ban keep reporting the banned member as alive."""
     node = start_node()
     connect_peers(node, A, B)
     receive(node, ban(A), now=1.0)

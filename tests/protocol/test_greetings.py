@@ -10,11 +10,9 @@ import random
 from gossip.protocol.interface.messages import (
     GREETINGS_MAX,
     NO_GREETING,
-    Feature,
     Greeting,
     State,
     Status,
-    Thanks,
     Update,
 )
 from gossip.protocol.members.greetings import PeerGreetings
@@ -32,20 +30,12 @@ def make_greetings(*members: bytes) -> PeerGreetings:
 
 
 def test_list_includes_disconnected_members_and_excludes_clients() -> None:
-    """An old version sends no greeting, so its name is taken from its contribution report (`Thanks`)."""
     greetings = make_greetings(CURRENT_MEMBER, OLD_MEMBER)
     greetings.on_link_up(CURRENT_MEMBER, Greeting(version="0.4.0", name="Anna"))
     greetings.on_link_up(OLD_MEMBER, NO_GREETING)
     greetings.on_link_up(CLIENT, Greeting(version="0.4.0"))
-    assert [greetings.supports(peer, Feature.IGNORES_UNKNOWN) for peer in (CURRENT_MEMBER, OLD_MEMBER)] == [True, False]
     greetings.on_link_down(CURRENT_MEMBER)
-    assert not greetings.supports(CURRENT_MEMBER, Feature.IGNORES_UNKNOWN), (
-        "the peer may reconnect with another version"
-    )
-    assert greetings.build_reply({OLD_MEMBER: Thanks("Bert", ())}).members == (
-        (CURRENT_MEMBER, "0.4.0", "Anna"),
-        (OLD_MEMBER, "", "Bert"),
-    )
+    assert greetings.build_reply().members == ((CURRENT_MEMBER, "0.4.0", "Anna"), (OLD_MEMBER, "", ""))
 
 
 def test_churn_does_not_evict_greeting_of_linked_member() -> None:
@@ -55,4 +45,4 @@ def test_churn_does_not_evict_greeting_of_linked_member() -> None:
     for key in others:
         greetings.on_link_up(key, Greeting())
         greetings.on_link_down(key)
-    assert [key for key, _, _ in greetings.build_reply({}).members] == [*others[10:], CURRENT_MEMBER]
+    assert [key for key, _, _ in greetings.build_reply().members] == [*others[10:], CURRENT_MEMBER]

@@ -15,7 +15,11 @@ from hypothesis import strategies as st
 
 from gossip.protocol.being_alone import WAIT_FOR_PEER_MAX_S
 from gossip.protocol.connections.links import Links
+from gossip.protocol.ending.ending import Ending
+from gossip.protocol.exchanging.exchange import Exchanges
+from gossip.protocol.exchanging.pacing import Pacing
 from gossip.protocol.interface import events as ev
+from gossip.protocol.interface.mean_events import MeanPrepared
 from gossip.protocol.interface.messages import (
     Command,
     FragmentRequest,
@@ -32,6 +36,7 @@ from gossip.protocol.newcomers.resuming import Resumed, Source
 from gossip.protocol.run_state.checkpoint_timing import CheckpointTiming
 from gossip.protocol.run_state.commands import Commands
 from gossip.protocol.run_state.progress import RunProgress
+from gossip.protocol.run_state.scores import Scores
 from gossip.protocol.settings import NodeSettings
 
 ME, A, B = b"m" * 32, b"a" * 32, b"b" * 32
@@ -75,10 +80,26 @@ class LifecycleHarness:
         self.checkpoint_timing = CheckpointTiming(60.0)
         checkpoint = self.resumed or Resumed()
         done = ev.StepsDone(checkpoint.steps, checkpoint.samples, loss=0.0, step_s=0.0, longest_gap_s=0.0)
+        ending = Ending(
+            settings, self.membership, self.links.up, Pacing(Exchanges(), settings), Scores(self.membership)
+        )
         self.lifecycle = Lifecycle(
-            settings, done, self.membership, self.links, self.progress, self.commands, self.checkpoint_timing, rng
+            settings,
+            done,
+            self.membership,
+            self.links,
+            self.progress,
+            self.commands,
+            self.checkpoint_timing,
+            ending,
+            rng,
         )
         self.record(self.lifecycle.start(self.now))
+
+    def end_alone(self) -> list[ev.Effect]:
+        """Go through the end of the run without peers."""
+        self.lifecycle.ending.on_result(MeanPrepared(blocks=1, block_size=256), self.now)
+        return self.lifecycle.advance_ending(self.now)
 
     def record(self, effects: list[ev.Effect]) -> list[ev.Effect]:
         self.effects += effects
@@ -192,7 +213,7 @@ def test_owner_can_stop_paused_run() -> None:
     harness.send_command("pause")
     harness.send_command("stop")
     assert harness.lifecycle.phase == Phase.SETTLING
-    assert harness.lifecycle.on_final_averaging_done(1.0)[-1] == ev.Finish("stopped by the owner")
+    assert harness.end_alone()[-1] == ev.Finish("stopped by the owner")
     assert harness.lifecycle.phase == Phase.DONE
 
 
@@ -200,9 +221,7 @@ def test_completed_run_enters_final_averaging_and_finishes_with_reason() -> None
     harness = LifecycleHarness()
     assert ev.StopTraining() in harness.step(TOTAL) and harness.lifecycle.phase == Phase.SETTLING
     assert harness.step(32) == [], "a report of steps that were in progress has no effects"
-    assert harness.lifecycle.on_final_averaging_done(harness.now)[-1] == ev.Finish(
-        f"the run is over: all {TOTAL:,} samples have been trained on"
-    )
+    assert harness.end_alone()[-1] == ev.Finish(f"the run is over: all {TOTAL:,} samples have been trained on")
 
 
 def test_newcomer_trains_after_downloading_state() -> None:

@@ -12,7 +12,7 @@ import pytest
 from gossip.protocol.exchanging.exchange import Exchanges
 from gossip.protocol.exchanging.momentum import momentum_setting_error, momentum_steps_max
 from gossip.protocol.interface import events as ev
-from gossip.protocol.interface.messages import FEATURES, Feature, Greeting, Header, PayloadKind, Phase
+from gossip.protocol.interface.messages import Header, PayloadKind
 from gossip.protocol.node import Node, NodeSettings
 from tests.protocol.test_node import ME, A, connect_peer, effects_of_type
 
@@ -45,8 +45,7 @@ def test_momentum_averaging_cannot_be_forced_on_optimizer_without_momentum() -> 
 
 
 @pytest.mark.parametrize(("every_steps", "expected"), [(4, True), (8, False)])
-def test_momentum_is_not_sent_in_final_averaging(every_steps: int, expected: bool) -> None:
-    """Momentum is useless after the last training step, when the members only average their models."""
+def test_momentum_is_sent_only_with_frequent_offers(every_steps: int, expected: bool) -> None:
     settings = NodeSettings(
         key=ME,
         address="m:1",
@@ -67,13 +66,6 @@ def test_momentum_is_not_sent_in_final_averaging(every_steps: int, expected: boo
         ev.PickBlocks,
     )
     assert pick.with_momentum is expected
-    node.handle(ev.OfferReady(pick.exchange_id, None), now=1.0)
-    node.handle(ev.StepsDone(2 * every_steps, samples=1_000, loss=0.5, step_s=0.01, longest_gap_s=0.02), now=2.0)
-    assert node.phase == Phase.SETTLING
-    picks: list[ev.PickBlocks] = []
-    while not picks:
-        picks = effects_of_type(node.handle(ev.Tick(), node.lifecycle.final_averaging.next_deadline()), ev.PickBlocks)
-    assert not any(pick.with_momentum for pick in picks)
 
 
 @pytest.mark.parametrize("has_second_moments", [False, True])
@@ -120,35 +112,14 @@ def test_exchange_event_counts_blocks_with_averaged_momentum() -> None:
     assert (mixed.name, mixed.fields["momentum_mixed"]) == ("exchange_mixed", 6)
 
 
-@pytest.mark.parametrize("peer_has_feature", [False, True])
-def test_projections_are_sent_only_to_peers_that_support_them(peer_has_feature: bool) -> None:
-    """Low-rank projections of the model are added to an offer only if the peer announces support for them.
-
-    Version 0.4 does not support them.
-    """
-    settings = NodeSettings(key=ME, address="m:1", seeds=(), fragments=2, samples_total=999, every_steps=4, blocks=0.1)
-    node = Node(settings, random.Random(1))
-    node.start(0.0)
-    connect_peer(node, A)
-    features_without_projections = FEATURES ^ (1 << Feature.PROJECTIONS)
-    node.greetings.on_link_up(A, Greeting(features=FEATURES if peer_has_feature else features_without_projections))
-    (pick,) = effects_of_type(
-        node.handle(ev.StepsDone(steps=4, samples=256, loss=0.5, step_s=0.01, longest_gap_s=0.02), 1.0), ev.PickBlocks
-    )
-    assert pick.with_projections is peer_has_feature
-
-
-@pytest.mark.parametrize("peer_has_feature", [True, False])
-def test_compact_offers_and_second_moment_means_require_peer_support(peer_has_feature: bool) -> None:
+def test_capped_member_with_adam_makes_compact_offers_with_second_moment_means() -> None:
     sizes = {"fragments": 2, "samples_total": 1_000, "parameters": 10_000, "every_steps": 4, "blocks": 0.1}
     adam = {"has_second_moments": True, "has_own_optimizer": True, "average_momentum": "auto"}
     sizes["upload_bytes_per_s"] = 10_000  # below what this pace would send, so that bytes are scarce
     node = Node(NodeSettings(key=ME, address="m:1", seeds=(), **sizes, **adam), random.Random(1))
     node.start(0.0)
     connect_peer(node, A, has_second_moments=True)
-    old_features = (1 << Feature.ENDS_IN_PIECES) - 1  # a bit mask of the protocol features of version 0.5.0
-    node.greetings.on_link_up(A, Greeting(FEATURES if peer_has_feature else old_features))
     (pick,) = effects_of_type(
         node.handle(ev.StepsDone(steps=4, samples=256, loss=0.5, step_s=0.01, longest_gap_s=0.02), 1.0), ev.PickBlocks
     )
-    assert pick.is_compact is pick.with_square_means is peer_has_feature
+    assert pick.is_compact and pick.with_square_means

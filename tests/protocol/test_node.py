@@ -14,6 +14,7 @@ from dataclasses import replace
 from gossip.protocol import invariants
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface import messages as msg
+from gossip.protocol.interface.mean_events import MeanPrepared, PrepareMean
 from gossip.protocol.interface.messages import Header, PayloadKind, Phase, State, Status, Update
 from gossip.protocol.interface.wire_events import LinkDown, LinkRefused, LinkUp
 from gossip.protocol.newcomers.donating import JOINERS_MAX, PENDING_DIFFERENCES_MAX
@@ -142,31 +143,13 @@ def test_run_ends_when_total_samples_of_all_members_reach_limit() -> None:
         and effects_of_type(effects, ev.StopTraining)
         and "settling" in event_names(effects)
     )
-    node.handle(ev.Tick(), now=1.0)  # plans the final averaging, which begins at the next check
-    assert effects_of_type(node.handle(ev.Tick(), now=1.1), ev.PickBlocks)[0].fraction == 1.0
-    (finish,) = effects_of_type(node.handle(ev.Tick(), now=20.0), ev.Finish)
+    assert effects_of_type(effects, PrepareMean)
+    node.handle(MeanPrepared(blocks=1, block_size=256), now=1.0)
+    node.handle(LinkDown(A, "it left"), now=1.1)
+    effects = [effect for now in range(2, 9) for effect in node.handle(ev.Tick(), now)]
+    (finish,) = effects_of_type(effects, ev.Finish)
     assert finish.reason == "the run is over: all 1,000 samples have been trained on"
     assert node.phase == Phase.DONE and node.next_deadline() == math.inf
-
-
-def test_only_one_of_two_simultaneous_final_offers_is_answered() -> None:
-    """Each offer moves both models by half their difference, so applying both offers would swap the models."""
-    for peer, is_answered in ((B, True), (A, False)):  # the offer of the lower key is answered
-        node = start_node(samples_total=1_000)
-        connect_peer(node, peer, Phase.SETTLING, samples=900)
-        node.handle(STEP_REPORT, now=1.0)
-        picks = []
-        now = 1.0
-        while not picks:  # if the peer has the lower key, we send an offer only once the peer's offer is overdue
-            now = node.lifecycle.final_averaging.next_deadline()
-            picks = effects_of_type(node.handle(ev.Tick(), now), ev.PickBlocks)
-        node.handle(ev.OfferReady(picks[0].exchange_id, b"ours"), now)
-        effects = node.handle(ev.PayloadReceived(peer, Header(PayloadKind.OFFER, 0, 1, 1), b"theirs"), now)
-        refusal_codes = [send.message.code for send in effects_of_type(effects, ev.Send)]
-        assert (
-            refusal_codes == ([] if is_answered else ["BUSY"])
-            and bool(effects_of_type(effects, ev.Respond)) is is_answered
-        )
 
 
 def test_diverged_node_leaves_without_sending_its_model() -> None:
@@ -261,8 +244,8 @@ def test_upload_cap_ignores_bytes_sent_before_restart() -> None:
     restarted.start(0.0)
     restarted.handle(ev.Traffic(10**9, 10**9), now=1.0)
     assert not restarted.pacing.bucket.is_in_debt(1.0)
-    restarted.handle(ev.Traffic(10**9 + 60_000, 10**9), now=1.0)
-    assert restarted.pacing.bucket.is_in_debt(1.0)
+    restarted.handle(ev.Traffic(10**9 + 60_000, 10**9), now=2.0)
+    assert restarted.pacing.bucket.is_in_debt(2.0)
 
 
 def test_late_donor_comparison_does_not_restart_training() -> None:
@@ -290,3 +273,12 @@ def test_automatic_batch_size_survives_restart() -> None:
     node.batching.batch = 96
     restarted = resumed_from(node).batching
     assert restarted is not None and restarted.batch == 96
+
+
+def test_node_that_has_stopped_refuses_offers() -> None:
+    """Its model must stay as it is for the final mean."""
+    node = start_node(samples_total=1_000)
+    connect_peer(node, A, Phase.SETTLING, samples=900)
+    node.handle(STEP_REPORT, now=1.0)
+    effects = node.handle(ev.PayloadReceived(A, Header(PayloadKind.OFFER, 0, 1, 1), b"theirs"), 1.0)
+    assert [send.message.code for send in effects_of_type(effects, ev.Send)] == ["NOT_READY"]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import pytest
 
 from gossip.protocol.members.scales import Scales, has_diverged, is_larger, suspected_peers
@@ -24,6 +26,22 @@ def gets_warning(*members: Scales) -> list[bool]:
 def test_rate_far_from_most_others_is_reported_once(rates: tuple[float, ...], expected: list[bool]) -> None:
     members = [Scales("Adam", rate) for rate in rates]
     assert gets_warning(*members) == expected and not any(gets_warning(*members))
+
+
+@pytest.mark.parametrize(
+    ("other_rate", "expected"),
+    [
+        (lambda progress: 1e-3 if progress < 0.3 else 1e-5, 1),
+        (lambda progress: 5e-4, 0),
+        (lambda progress: 1e-3 * min(1.0, 0.001 + (progress / 0.1) ** 2), 0),
+    ],
+    ids=["a plateau scheduler", "half the rate", "a later warm-up"],
+)
+def test_rates_that_drift_apart_for_long_are_reported_once(other_rate: Callable[[float], float], expected: int) -> None:
+    own, other = Scales("Adam", 1e-3), Scales("Adam", 1e-3)
+    progresses = [step / 100 for step in range(100)]
+    said = [line for p in progresses for line in own.drift_warnings(1e-3, [other.encode(other_rate(p))], p)]
+    assert len(said) == expected and all("swarm.score()" in line for line in said)
 
 
 def test_rates_of_different_optimizers_are_not_compared() -> None:

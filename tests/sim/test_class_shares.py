@@ -16,8 +16,8 @@ def test_ratios_follow_the_members_that_are_present() -> None:
     assert shares.ratios is None
     swarm.add_member("b", "dog", "fox", "owl", "wolf")
     swarm.run(6)
-    # The swarm's shares are the mean of the members', although "b" has twice the samples.
-    np.testing.assert_allclose(shares.ratios, [0.5 / 0.25, 0.5 / 0.375, 0, 0, 0], atol=1e-6)
+    # The swarm's shares are those of the pooled data, of which "b" has two thirds.
+    np.testing.assert_allclose(shares.ratios, [0.5 * 6, 0.5 * 3, 0, 0, 0], atol=1e-6)
     swarm.stop("b")
     swarm.add_member("c", "cat", "dog")
     swarm.run(6)

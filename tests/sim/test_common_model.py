@@ -15,10 +15,7 @@ import pytest
 from gossip.data.store import Dataset
 from gossip.models.layers import resolve_layers
 from gossip.models.model import build_model
-from gossip.protocol.ending.final_averaging import FINE_BITS, FinalAveraging
-from gossip.protocol.interface.events import AnswerReady, Effect, Mixed
 from gossip.protocol.interface.messages import Phase
-from gossip.protocol.node import Node
 from gossip.sim.machine import Machine, Timing
 from gossip.sim.network import NetworkModel
 from gossip.sim.swarm import SimSwarm, SwarmSettings
@@ -137,10 +134,8 @@ def test_early_stopping_waits_until_late_members_class_is_learnt() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [2, 4, 6, 8])
-def test_four_members_that_rarely_exchanged_end_with_the_same_model(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Messages are faster than the members' checks, so one member may begin the planned rounds before its partner."""
-    monkeypatch.setattr(Node, "_final_averaging_bits", FINE_BITS)  # as in a run long enough to detect non-IID data
+def test_four_members_that_rarely_exchanged_end_with_the_same_model() -> None:
+    seed = 2
     members = Members(gaussian_clusters(25), 0.02, is_own=False, seed=seed)
     settings = replace(members.swarm.settings, every_steps=32, blocks=0.5, time_s=1.5)
     members.swarm = SimSwarm(seed, settings, NetworkModel(delay_s=0.002, jitter_s=0.001))
@@ -148,38 +143,4 @@ def test_four_members_that_rarely_exchanged_end_with_the_same_model(seed: int, m
         members.add(name, range(label, label + 1))
     assert members.swarm.run(20, lambda: not members.swarm.alive())
     models = np.array([trainer.x for trainer in members.trainers.values()])
-    mean = models.mean(axis=0)
-    assert np.linalg.norm(models - mean, axis=1).max() < 0.015 * np.linalg.norm(mean)
-
-
-@pytest.mark.slow
-def test_random_partner_of_the_final_averaging_is_not_the_previous_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The previous partner already has the same model. Three members get random partners after their planned rounds."""
-    on_exchanged = FinalAveraging.on_exchanged
-    offer_for_final_mean = Node._offer_for_final_mean
-    previous_partners: dict[FinalAveraging, bytes] = {}
-    pairs = []  # the previous and the next partner
-
-    def record_exchange(averaging: FinalAveraging, peer: bytes, result: AnswerReady | Mixed, now: float) -> None:
-        if averaging.has_begun and result.failed < result.blocks:
-            previous_partners[averaging] = peer
-        on_exchanged(averaging, peer, result, now)
-
-    def record_partners(node: Node, now: float) -> list[Effect]:
-        averaging = node.lifecycle.final_averaging
-        settling = [member for member in node.membership.alive() if member.status.phase == Phase.SETTLING]
-        is_free_to_choose = averaging.partner is None and len(settling) > 1 and not node.exchanges.open_partners()
-        effects = offer_for_final_mean(node, now)
-        if is_free_to_choose and averaging in previous_partners:
-            pairs.extend((previous_partners[averaging], partner) for partner in node.exchanges.open_partners())
-        return effects
-
-    monkeypatch.setattr(FinalAveraging, "on_exchanged", record_exchange)
-    monkeypatch.setattr(Node, "_offer_for_final_mean", record_partners)
-    for seed in range(1, 9):
-        members = Members(gaussian_clusters(25), 0.02, is_own=False, seed=seed, time_s=1.5)
-        for label, name in enumerate("abc"):
-            members.add(name, range(label, label + 1))
-        assert members.swarm.run(20, lambda swarm=members.swarm: not swarm.alive())
-    assert len(pairs) >= 10
-    assert sum(previous == following for previous, following in pairs) == 0
+    assert (models == models[0]).all()

@@ -8,6 +8,7 @@ training.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
 import pytest
 
@@ -81,6 +82,18 @@ def test_flat_loss_stops_after_minimum_time_and_cooldown() -> None:
 @pytest.mark.slow
 def test_run_continues_while_loss_improves_for_one_of_three_members() -> None:
     assert run_to_end(make_swarm(flat_loss, flat_loss, falling_loss)) >= TIME_S
+
+
+def test_member_that_counts_enough_plateaus_for_a_moment_does_not_stop_alone() -> None:
+    swarm = make_swarm(flat_loss, flat_loss, falling_loss, falling_loss)
+    swarm.run(EARLY_STOP_AFTER_S + 10)
+    rumour = swarm.nodes["n0"].node.membership.members[swarm.key_of("n2")]
+    for _ in range(20):
+        rumour.status = replace(rumour.status, is_on_plateau=True)
+        swarm.run(0.1)
+    swarm.run(5)
+    assert [node.node.membership.status.proposes_cooldown for node in swarm.nodes.values()] == [True] + [False] * 3
+    assert not any(node.node.progress.is_cooling_down for node in swarm.nodes.values())
 
 
 @pytest.mark.slow

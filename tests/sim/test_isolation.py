@@ -88,7 +88,7 @@ def test_cut_off_state_survives_restart_and_appears_in_result() -> None:
     assert swarm.run(60, lambda: not swarm.alive()), describe_swarm(swarm)
     for name in ("h0", "h1"):
         node = swarm.nodes[name].node
-        assert node.lifecycle.final_averaging.has_begun and node.membership.cut_off_from == 2
+        assert node.ending.has_begun and node.membership.cut_off_from == 2
         assert make_result(swarm.nodes[name], "finished")["outcome"] == "cut off"
 
 

@@ -82,6 +82,7 @@ class AuditedSwarm:
             shard_number=shard,
             policy=PolicyConfig(rule=Rule(headroom=1)),  # further exchanges would only make the test longer
             new_replica=new_replica,
+            is_member=True,
         )
         if isinstance(trainer, CopyingTrainer):
             trainer.other = lambda: next(iter(self.trainers.values()))

@@ -86,7 +86,7 @@ def test_stop_command_ends_all_nodes_after_final_averaging(was_paused: bool) -> 
     assert swarm.run(10, lambda: not swarm.alive())
     for node in swarm.nodes.values():
         assert node.engine.finished == STOPPED
-        assert node.node.lifecycle.final_averaging.has_begun
+        assert node.node.ending.has_begun
 
 
 def test_paused_node_with_upload_cap_does_not_busy_loop() -> None:

@@ -36,22 +36,15 @@ def events(folder: Path, name: str) -> list[Any]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("nodes", "passes"), [(2, 1), (4, 2), (3, 6)])
-def test_final_averaging_converges_quickly_on_slow_links(tmp_path: Path, nodes: int, passes: int) -> None:
-    """The averaging may take as long as sending the model `passes` times, plus a margin of 20 % and 3 seconds."""
+@pytest.mark.parametrize("nodes", [2, 3, 4])
+def test_final_mean_is_quick_on_slow_links(tmp_path: Path, nodes: int) -> None:
+    """A member sends the others' shares, and its own to each of them, at about five bits for each value."""
     simulation, result = run_simulation(tmp_path, nodes, 200, SLOW_BYTES_PER_S)
     models = np.array([x for _, x in simulation.survivors])
     averaging_start_s = min(event["t"] for event in events(tmp_path, "settling"))
-    training_distance = np.mean(
-        [
-            status["distance"]
-            for status in events(tmp_path, "status")
-            if averaging_start_s - 2 < status["t"] < averaging_start_s
-        ]
-    )
-    final_distance = np.linalg.norm(models - models[0], axis=1).max() / np.linalg.norm(models[0])
-    assert len(models) == nodes and final_distance < 0.5 * training_distance
-    assert result["virtual_s"] - averaging_start_s < 3 + passes * 1.2 * (models[0].size / 2) / SLOW_BYTES_PER_S
+    assert len(models) == nodes and (models == models[0]).all() and result["model_digest"]
+    sent_bytes = 2 * (nodes - 1) / nodes * models[0].size * 5 / 8
+    assert result["virtual_s"] - averaging_start_s < 3 + sent_bytes / SLOW_BYTES_PER_S
     assert not [event for event in events(tmp_path, "member_suspect") if event["t"] > averaging_start_s]
     assert not [event for event in events(tmp_path, "finding") if event["kind"] == "link too slow"]
 

@@ -13,7 +13,6 @@ from dataclasses import replace
 
 import pytest
 
-from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import Phase, Status
 from gossip.sim.machine import IdleWorkers, Machine, Timing
 from gossip.sim.network import NetworkModel
@@ -179,37 +178,15 @@ def test_liar_shifts_step_count_by_at_most_its_own_steps(lie: Callable[[Status],
             assert max(map(abs, error)) <= run.tolerance + liar.node.lifecycle.last_report.samples, error
 
 
-class FinalAveragingCounter(IdleWorkers):
-    """Workers that answer only between steps, and count the exchanges after training has stopped."""
-
-    final_exchanges = 0
-    has_stopped = False
-
-    def submit(self, effect: ev.Effect) -> None:
-        self.has_stopped |= isinstance(effect, ev.StopTraining)
-        super().submit(effect)
-
-    def _dummy_result(self, effect: ev.Effect) -> ev.Input | None:
-        if self.has_stopped and isinstance(effect, ev.Respond | ev.Apply):
-            self.final_exchanges += 1
-        return super()._dummy_result(effect)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("steps_s", [(20.0, 20.0), (6.0, 50.0), (60.0,) * 4])
 def test_final_averaging_waits_for_steps_in_progress(steps_s: tuple[float, ...]) -> None:
     """Otherwise members would leave with different models before slow peers could answer."""
     swarm = SimSwarm(1, SwarmSettings(samples_total=round(400 * sum(1 / step_s for step_s in steps_s)), batch=1))
-    workers: list[FinalAveragingCounter] = []
-
-    def make_workers(machine: Machine) -> FinalAveragingCounter:
-        workers.append(FinalAveragingCounter(swarm.world, machine, every_steps=8, batch=1))
-        return workers[-1]
-
     for number, step_s in enumerate(steps_s):
-        swarm.add(f"n{number}", ("n0",) if number else (), Timing(step_s=step_s), make_workers)
+        swarm.add(f"n{number}", ("n0",) if number else (), Timing(step_s=step_s))
     assert swarm.run(1_500, lambda: not swarm.alive())
-    assert all(counter.final_exchanges >= 2 for counter in workers), [counter.final_exchanges for counter in workers]
+    assert all(node.node.ending.outcome.digest for node in swarm.nodes.values())
 
 
 @pytest.mark.slow

@@ -90,10 +90,22 @@ def test_isolated_member_adopts_swarms_run_time_on_reconnect() -> None:
     assert [node.node.progress.run_s for node in swarm.alive()] == pytest.approx([85.0] * 3, abs=1.5)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("wake_at", [0.84, 0.86, 0.88, 0.9])
+def test_waking_members_end_the_run_for_nobody(wake_at: float) -> None:
+    names, total = "abcdefg", 7 * 60 * 640
+    swarm = start_swarm(names, samples_total=total)
+    awake = swarm.nodes["g"].node.progress
+    for number, name in enumerate("abc"):
+        swarm.pause(name, (wake_at + 0.02 * number - awake.fraction) * total / (4 * 640))
+    swarm.run(200, lambda: any(node.node.phase == Phase.SETTLING for node in swarm.alive()))
+    assert sum(trained_s(swarm, name) for name in names) * 640 > 0.98 * total
+
+
 def test_member_with_own_data_ends_when_its_only_peer_ends() -> None:
     """A node normally stops once most members have finished. With private data, its only peer finishing is enough.
 
-    The peer ends far too early here, as a node of version 0.3.0 does after a suspension.
+    The peer ends far too early here.
     """
     swarm = start_swarm("ab", time_s=100.0, has_local_holdout=True)
     swarm.nodes["b"].node.progress.samples_total = 1

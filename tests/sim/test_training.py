@@ -175,8 +175,8 @@ def test_late_newcomer_matches_accuracy_with_adamw() -> None:
 
 
 @pytest.mark.slow
-def test_momentum_is_averaged_during_training_only() -> None:
-    """With average_momentum="on", exchanges average momentum, except if they are late or in the final averaging."""
+def test_momentum_is_averaged_in_timely_exchanges_only() -> None:
+    """With average_momentum="on", exchanges average momentum, except if they are late."""
     network = NetworkModel(delay_s=0.005, jitter_s=0.003)
     run = TrainingSwarm(3, "classes(3)", network, samples=30_000, every_steps=4, average_momentum="on")
     for shard, name in enumerate("abcd"):
@@ -186,20 +186,13 @@ def test_momentum_is_averaged_during_training_only() -> None:
     run.swarm.run(0.5)
     run.swarm.network.model = replace(network, loss=0.1)
     assert run.swarm.run(600, lambda: not run.swarm.alive())
-    final_exchanges: list[dict[str, Any]] = []
     for node in run.swarm.nodes.values():
-        final_averaging_start = next(at for at, name, _ in node.events if name == "settling")
-        exchanges = [
-            (at - f["seconds"] < final_averaging_start, f) for at, name, f in node.events if name == "exchange_mixed"
-        ]
-        training_exchanges = [fields for is_training, fields in exchanges if is_training]
-        timely_exchanges = [fields for fields in training_exchanges if not fields["late"]]
+        exchanges = node.events_named("exchange_mixed")
+        timely_exchanges = [fields for fields in exchanges if not fields["late"]]
         decoded_blocks = sum(fields["blocks"] - fields["blocks_failed"] for fields in timely_exchanges)
         # Momentum is not averaged in a block if one node's momentum is many times larger than the other node's.
         assert sum(fields["momentum_mixed"] for fields in timely_exchanges) > 0.8 * decoded_blocks > 0
-        assert not any(fields["momentum_mixed"] for fields in training_exchanges if fields["late"])
-        final_exchanges += [fields for is_training, fields in exchanges if not is_training]
-    assert final_exchanges and not any(fields["momentum_mixed"] for fields in final_exchanges)
+        assert not any(fields["momentum_mixed"] for fields in exchanges if fields["late"])
     # The accuracy is 0.69 without momentum averaging, and at most 0.3 for a node that trains alone.
     assert min(run.accuracy(name) for name in "abcd") > 0.7
 

@@ -23,7 +23,7 @@ from gossip.protocol.members.membership import Membership
 from gossip.sim.array_model import ArrayModel
 from gossip.sim.trial import TrialFailed, draw_member_kind, run_trial
 from gossip.sim.trial_members import Kind
-from gossip.transfer.transfer import ModelTransfer
+from gossip.transfer.mean import Mean
 
 # The first runs in `make test`, and the others in `make check`. They draw small swarms, whose trials are short.
 CI_SEEDS = (14, 0, 1, 3, 4, 7, 9, 10, 12, 13)
@@ -63,6 +63,12 @@ def test_member_with_corrupted_model_converges_to_its_peers_again(seed: int, mon
     """
     monkeypatch.setattr("gossip.sim.trial.RECOVERY_S", 130.0)
     assert not run_trial(seed, Kind.BUILT_IN).kept_apart
+
+
+@pytest.mark.slow
+def test_member_with_a_very_low_cap_still_exchanges() -> None:
+    """Its replies to probes alone are more than its cap."""
+    run_trial(26, Kind.SMALL)
 
 
 @pytest.mark.slow
@@ -182,11 +188,9 @@ def apply_model_update_twice(patch: pytest.MonkeyPatch) -> None:
 
 
 def use_unrounded_model_in_final_mean(patch: pytest.MonkeyPatch) -> None:
-    """Each member adds its own unrounded model to the final mean."""
-    original = ModelTransfer.mean_fragments
-    patch.setattr(
-        ModelTransfer, "mean_fragments", lambda self, bodies, keys: original(self, bodies, keys, self.differences.read)
-    )
+    """Each member loads a mean that is slightly its own."""
+    original = Mean.fragments
+    patch.setattr(Mean, "fragments", lambda self: ((b, x + 1e-3 * self._read(b)) for b, x in original(self)))
 
 
 @pytest.mark.slow

@@ -23,7 +23,7 @@ TIMEOUTS = (
     "net.accepting.HELLO_TIMEOUT_S",
     "net.client.WELCOME_TIMEOUT_S",
     "net.dialing.DIAL_TIMEOUT_S",
-    "protocol.ending.final_averaging.AVERAGING_TIMEOUT_S",
+    "protocol.ending.final_mean.TRAINING_WAIT_S",
     "protocol.ending.final_eval.WAIT_S",
     "protocol.members.membership.SILENT_S",
     "protocol.members.probes.PROBE_TIMEOUT_S",

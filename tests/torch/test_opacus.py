@@ -26,7 +26,7 @@ from torch.utils.data import DataLoader, TensorDataset  # noqa: E402
 
 import gossip.torch as gossip  # noqa: E402
 from gossip.errors import SpecError  # noqa: E402
-from gossip.protocol.ending import final_averaging  # noqa: E402
+from gossip.protocol.ending import final_mean  # noqa: E402
 from gossip.torch.privacy import STEP_COUNT_FILE, StepCountFile  # noqa: E402
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.filterwarnings("ignore::UserWarning")]
@@ -188,7 +188,7 @@ def test_a_fast_member_waits_for_a_slow_one(tmp_path: Path, monkeypatch: Any, is
 
     If both use Opacus, the run ends when both have stopped, although its total step count has not been reached.
     """
-    monkeypatch.setattr(final_averaging, "AVERAGING_TIMEOUT_S", TIMEOUT_S / 3)
+    monkeypatch.setattr(final_mean, "TRAINING_WAIT_S", TIMEOUT_S / 3)
     monkeypatch.setattr("gossip.protocol.run_state.clock.PROVISIONAL_S", 0.0)
     fast = Loop(tmp_path / "fast").private()
     slow = Loop(tmp_path / "slow", data_seed=2)
@@ -209,7 +209,7 @@ def test_a_fast_member_waits_for_a_slow_one(tmp_path: Path, monkeypatch: Any, is
         assert not exit_future.done() and not second.is_over
         if not is_private:  # end the run by shortening it for this member only
             second.catch_up(TIMEOUT_S)
-            second._node._call(lambda engine: setattr(engine.node.progress, "samples_total", EPOCH), TIMEOUT_S)
+            second._node.call(lambda engine: setattr(engine.node.progress, "samples_total", EPOCH), TIMEOUT_S)
             wait_until(lambda: second._node.is_over)
     exit_future.result(TIMEOUT_S)
     assert fast.accounted_steps() == EPOCH and bool(loss_calls) != is_private

@@ -9,7 +9,6 @@ import shutil
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -20,9 +19,10 @@ torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-
 
 from gossip.codec import Float32  # noqa: E402
 from gossip.errors import GossipError  # noqa: E402
+from gossip.loop.means import final_outcome  # noqa: E402
+from gossip.protocol.ending.plan import COARSE_BITS, FINE_BITS, Plan  # noqa: E402
 from gossip.rule import Rule  # noqa: E402
 from gossip.torch import join  # noqa: E402
-from gossip.transfer.transfer import ModelTransfer  # noqa: E402
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.usefixtures("long_loop_timeouts")]
 WIDTH = 512
@@ -75,7 +75,7 @@ class Member:
 
     def received_fraction(self) -> float:
         """Return the bytes received, as a fraction of the model's size in float32."""
-        return self.swarm._node._call(lambda engine: engine._ledger.total_bytes("received")) / MODEL_BYTES
+        return self.swarm._node.call(lambda engine: engine._ledger.total_bytes("received")) / MODEL_BYTES
 
 
 MakeMember = Callable[..., Member]
@@ -87,15 +87,17 @@ def make_member(request: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
         members.append(Member(tmp_path / name, seed, dtype))
         return members[-1]
 
-    def record_final_model(transfer: ModelTransfer) -> None:
+    def record_weights(sync: Any, node: Any) -> Any:
         """An exchange may still change the weights after the loop's last step, so they cannot be read earlier."""
+        outcome = yield from final_outcome(sync, node)
         for member in members:
-            if hasattr(member, "swarm") and member.swarm._trainer.transfer is transfer:
+            if hasattr(member, "swarm") and member.swarm._sync is sync:
+                if not member.is_streamed:  # a streamed model enters the mean without the answers that came late
+                    sync.sync_now()
                 member.weights_before_mean = member.weights
-        on_final_model(transfer)
+        return outcome
 
-    on_final_model = ModelTransfer.on_final_model
-    monkeypatch.setattr(ModelTransfer, "on_final_model", record_final_model)
+    monkeypatch.setattr("gossip.loop.trainer.final_outcome", record_weights)
     monkeypatch.setattr("gossip.loop.limits.SMALL_MAX", 0)
     monkeypatch.setattr("gossip.loop.limits.STREAMED_ABOVE", 0 if request.param == "streamed" else 2**24)
     members: list[Member] = []
@@ -145,15 +147,13 @@ def test_newcomer_download_is_accurate_and_small_with_same_initial_weights(
 @pytest.mark.filterwarnings("error:the final averaging")
 @pytest.mark.parametrize(
     ("dtype", "is_link_slow", "error_max"),
-    # On a slow link, each model may be rounded to 3 bits. That changes it by 0.21 of its movement, and the mean of
-    # three models by 0.12.
     [(torch.float32, False, 0.01), (torch.bfloat16, False, 0.01), (torch.float32, True, 0.2)],
 )
 def test_three_members_end_with_identical_models(
     make_member: MakeMember, monkeypatch: pytest.MonkeyPatch, dtype: Any, is_link_slow: bool, error_max: float
 ) -> None:
-    """The link's speed is prescribed, because a busy machine makes loopback seem slow."""
-    monkeypatch.setattr(Rule, "affordable_share", lambda self, state: 0.5 if is_link_slow else 1.0)
+    """The bits are prescribed, because a busy machine makes loopback seem slow."""
+    monkeypatch.setattr(Plan, "for_link", lambda *_: Plan(bits=COARSE_BITS if is_link_slow else FINE_BITS))
     first = make_member("a", dtype=dtype).join(steps=120)
     members = first, *(make_member(name, dtype=dtype).join(first.swarm.ticket) for name in "bc")
     for member in members:
@@ -163,37 +163,25 @@ def test_three_members_end_with_identical_models(
     movement = max((member.weights_before_mean - first.initial_weights).norm() for member in members)
     assert all(member.weights.equal(first.weights) for member in members)
     assert (first.weights - mean).norm() < error_max * movement
+    assert {member.swarm.digest for member in members} == {first.swarm.digest or "a digest"}
     assert not list(first.folder.glob("*.weights"))
 
 
 @only_streamed
-@pytest.mark.filterwarnings("error:the final averaging")
-def test_latecomer_whose_steps_were_not_reported_gets_the_same_mean(
-    make_member: MakeMember, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Its peer leaves it out of the mean as a member without steps, so it must leave itself out too."""
-    first = make_member("a").join(steps=40)
-    late = make_member("b").join(first.swarm.ticket)
-    report = late.swarm._trainer._report
-    monkeypatch.setattr(late.swarm._trainer, "_report", lambda: replace(report(), steps=0, samples=0))
-    finish(first, late.step(3))
-    assert first.weights.equal(late.weights)
-
-
 def test_incomplete_final_averaging_warns(
     make_member: MakeMember, monkeypatch: pytest.MonkeyPatch, capsys: Any
 ) -> None:
-    monkeypatch.setattr("gossip.loop.means.STALLED_S", 1.0)
-    monkeypatch.setattr("gossip.loop.means.STALLED_STEPS", 0)
+    monkeypatch.setattr("gossip.protocol.ending.final_mean.STALLED_S", 1.0)
+    monkeypatch.setattr("gossip.protocol.ending.final_mean.STALLED_STEPS", 0)
     monkeypatch.setattr("gossip.loop.downloads.NOTICE_EVERY_S", 0.0)
     first = make_member("a").join(steps=40)
     late = make_member("b").join(first.swarm.ticket).step(3)
     wait_until(lambda: first.swarm.members == 2)
-    with pytest.warns(UserWarning, match="incomplete: this member has its own model, and 1 of the other 1"):
+    with pytest.warns(UserWarning, match="incomplete: this member could not average with the others"):
         first.finish()
     assert "gossip: final averaging: " in capsys.readouterr().err
     wait_until(lambda: late.swarm.members == 1)
-    with pytest.warns(UserWarning, match="incomplete: this member has its own model"):
+    with pytest.warns(UserWarning, match="incomplete: .* keeps its own model; copy the common one"):
         late.finish()
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from gossip.protocol.interface.messages import Purpose
 from gossip.training.trainer import Trainer
 
 
@@ -12,7 +11,7 @@ def download(newcomer: Trainer, donor: Trainer) -> None:
     The model is not loaded yet: the caller then calls `accept_download` or `transfer.drop`.
     """
     # b"d" stands for the donor's public key.
-    for request in newcomer.transfer.requests(Purpose.JOIN):
+    for request in newcomer.transfer.requests():
         encoded = donor.transfer.encode(request)
         assert encoded is not None
         newcomer.transfer.keep(b"d", request.index, encoded.body, keeps_all_copies=False)

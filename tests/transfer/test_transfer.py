@@ -18,7 +18,7 @@ from gossip.codec.fragment import fragment_count
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.array_store import ArrayStore, ExternalOptimizerState
 from gossip.protocol.interface.events import DonorsCompared
-from gossip.protocol.interface.messages import FragmentRequest, Purpose
+from gossip.protocol.interface.messages import FragmentRequest
 from gossip.protocol.newcomers.donor_check import distrusted_donors
 from gossip.transfer.differences import Differences, starting_weights
 from gossip.transfer.files import ModelStorageFormat
@@ -65,9 +65,9 @@ class Endpoint:
     def fetch(
         self, donor: Endpoint, key: bytes, fragments: Iterable[int] = ALL_FRAGMENTS, keeps_all_copies: bool = False
     ) -> None:
-        requests = self.transfer.requests(Purpose.JOIN)
+        requests = self.transfer.requests()
         for index in fragments:
-            request = requests[index] if self.asks_for_differences else FragmentRequest(index, b"", Purpose.JOIN)
+            request = requests[index] if self.asks_for_differences else FragmentRequest(index, b"")
             body = donor.transfer.encode(request).body
             assert is_difference(body) == self.asks_for_differences
             self.transfer.keep(key, index, body, keeps_all_copies)
@@ -210,7 +210,7 @@ def test_member_frees_its_fragments_and_serves_newcomers_again_after_a_download(
     newcomer = new_endpoint(0.0)
     newcomer.fetch(new_endpoint(1.0), A, keeps_all_copies=True)
     newcomer.compare(A)
-    request = newcomer.transfer.requests(Purpose.JOIN)[0]
+    request = newcomer.transfer.requests()[0]
     bodies = newcomer.transfer._received_fragments
     assert newcomer.transfer.is_loading and newcomer.transfer.encode(request) is None
     if is_accepted:
@@ -224,7 +224,7 @@ def test_member_frees_its_fragments_and_serves_newcomers_again_after_a_download(
 def test_donor_withholds_a_fragment_that_is_not_finite(new_endpoint: NewEndpoint) -> None:
     donor = new_endpoint(1.0)
     donor.x[0] = np.nan
-    is_served = [donor.transfer.encode(request) is not None for request in donor.transfer.requests(Purpose.JOIN)]
+    is_served = [donor.transfer.encode(request) is not None for request in donor.transfer.requests()]
     assert is_served == [index > 0 for index in ALL_FRAGMENTS]
 
 
@@ -252,7 +252,7 @@ def test_download_in_8_bits_includes_momentum_and_quantisation_ranges() -> None:
     for _ in range(3):
         donor.exchange_with(peer)
     sender, receiver = ModelTransfer(donor.replica), ModelTransfer(newcomer.replica)
-    for request in receiver.requests(Purpose.JOIN):
+    for request in receiver.requests():
         receiver.keep(A, request.index, sender.encode(request).body, keeps_all_copies=False)
     receiver.compare_donors([A], None, rows_reader(START))
     receiver.accept()
@@ -265,19 +265,3 @@ def test_download_in_8_bits_includes_momentum_and_quantisation_ranges() -> None:
         donor.exchange_with(newcomer)
     assert donor.replica.counts.failed_share < 0.8
     assert np.linalg.norm(donor.x - newcomer.x) < 0.01 * np.linalg.norm(donor.x)
-
-
-def test_final_model_is_rounded_more_coarsely_on_a_slow_link_if_members_are_far_apart(tmp_path: Path) -> None:
-    endpoint = Endpoint(device_store, True, tmp_path, 1.0)
-    bodies = []
-    state = endpoint.member.replica.policy.rule_state
-    request = endpoint.transfer.requests(Purpose.FINAL)[0]
-    state.distance = 0.3
-    for state.budget in (np.inf, 0.025):  # the bandwidth budgets of a fast link and of a slow link
-        endpoint.transfer.on_final_model()
-        bodies.append(endpoint.transfer.encode(request).body)
-    fast, slow = bodies
-    values = endpoint.transfer.decode(0, slow).values.ravel()
-    assert len(slow) < 0.65 * len(fast) and np.std(values - endpoint.x[: values.size]) < 0.03 * np.std(endpoint.x)
-    state.distance = 0.01
-    assert endpoint.transfer.encode(request).body == slow, "every member gets the same values"

@@ -95,7 +95,13 @@ def train_swarm(
     def make_trainer(name: str) -> Trainer:
         member_data = members[name]
         trainers[name] = Trainer(
-            experiment.train, seed, model, member_data.dataset, member_data.samples(0, 0), order_seed=int(name)
+            experiment.train,
+            seed,
+            model,
+            member_data.dataset,
+            member_data.samples(0, 0),
+            order_seed=int(name),
+            is_member=True,
         )
         return trainers[name]
 

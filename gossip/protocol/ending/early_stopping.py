@@ -6,10 +6,13 @@ with its peers, when the model is not biased towards its own classes. The member
 other members whether both have reached a plateau. The evaluation history is reset whenever a member joins. No cooldown
 starts while a newcomer still prepares its data, which may take minutes for photos.
 
-The *cooldown* starts when more than two thirds of the members are on a plateau. It compresses the rest of the learning
-rate schedule into a third of the time that the run has taken so far. Stopping immediately would lose accuracy, because
-much of the accuracy comes from the last steps, at a small learning rate. A member that still improves starts its
-cooldown once half of the other members are cooling down.
+The *cooldown* compresses the rest of the learning rate schedule into a third of the time that the run has taken so far.
+Stopping immediately would lose accuracy, because much of the accuracy comes from the last steps, at a small learning
+rate.
+
+Plateaus come and go, so one member may count enough of them at a moment when the others do not. A member that sees more
+than two thirds of the members on a plateau therefore only *proposes* the cooldown, and does not take that back. The
+cooldown starts when most members propose it. Once one member has counted such a majority, all others will.
 """
 
 from __future__ import annotations
@@ -83,6 +86,7 @@ class EarlyStopping:
         self._has_model_by_member: dict[bytes, bool] = {}  # live member -> whether it has a trained model
         self._newcomers: set[bytes] = set()  # connected nodes that are not members yet
         self._next_count_at = -math.inf
+        self._proposes_cooldown = False
         # The fraction of the run's time or sample budget at which the cooldown started, multiplied by COOLDOWN_UNITS.
         # It is 0 before the cooldown.
         self._cooldown_start = 0
@@ -131,6 +135,7 @@ class EarlyStopping:
         if any(self._has_model_by_member.get(key) != has_model for key, has_model in has_model_by_member.items()):
             self._history.clear()
             self._plateau_streak = 0
+            self._proposes_cooldown = False
         self._has_model_by_member = has_model_by_member
         self._newcomers -= has_model_by_member.keys()
         awaits_newcomer = bool(self._newcomers) or any(member.status.awaits_newcomer for member in members)
@@ -138,11 +143,17 @@ class EarlyStopping:
         cooldown_starts = [status.cooldown_from for status in statuses if status.cooldown_from]
         votes = [self._is_on_plateau, *(status.is_on_plateau for status in statuses)]
         if run_s >= self._after_s and 0 < share < 1:
-            if cooldown_starts and 2 * len(cooldown_starts) >= len(statuses):
+            self._proposes_cooldown |= 3 * sum(votes) > 2 * len(votes) and not awaits_newcomer
+            proposals = self._proposes_cooldown + sum(status.proposes_cooldown for status in statuses)
+            has_majority = 2 * proposals > len(votes)
+            # A member that has just arrived may have spoilt the majority that others have counted.
+            if cooldown_starts and (
+                has_majority or self._proposes_cooldown or 2 * len(cooldown_starts) >= len(statuses)
+            ):
                 # The value that `_cooldown_start` would have had at the run time `_after_s`.
                 earliest_start = math.floor(COOLDOWN_UNITS * share * self._after_s / run_s)
                 self._cooldown_start = max(earliest_start, median_low(cooldown_starts))
-            elif 3 * sum(votes) > 2 * len(votes) and not awaits_newcomer:
+            elif has_majority:
                 self._cooldown_start = math.ceil(COOLDOWN_UNITS * share)
         self._publish_status()
 
@@ -159,5 +170,8 @@ class EarlyStopping:
 
     def _publish_status(self) -> None:
         self._membership.set_status(
-            is_on_plateau=self._is_on_plateau, cooldown_from=self._cooldown_start, awaits_newcomer=bool(self._newcomers)
+            proposes_cooldown=self._proposes_cooldown or self.is_cooling_down,
+            is_on_plateau=self._is_on_plateau,
+            cooldown_from=self._cooldown_start,
+            awaits_newcomer=bool(self._newcomers),
         )

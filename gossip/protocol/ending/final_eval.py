@@ -32,9 +32,12 @@ class FinalEvaluation:
     def next_deadline(self) -> float:
         return self._next_check_at
 
+    def on_tick(self, now: float) -> None:
+        if now >= self._next_check_at:
+            self._next_check_at = now + CHECK_EVERY_S
+
     def is_over(self, now: float) -> bool:
         """Return whether all living members have reported their final results, or the wait has timed out."""
-        self._next_check_at = now + CHECK_EVERY_S
         if now >= self._deadline:
             return True
         return self._membership.status.has_last_scores and not any(

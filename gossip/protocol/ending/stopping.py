@@ -61,12 +61,16 @@ class Stopping:
         else:
             self._evaluations_without_progress += 1
         if self._target_accuracy and accuracy >= self._target_accuracy:
-            self.stop_reason = f"an accuracy of {self._target_accuracy:g} is reached"
+            self.vote(f"an accuracy of {self._target_accuracy:g} is reached")
         elif self._patience and self._evaluations_without_progress >= self._patience:
-            self.stop_reason = f"{self._patience} evaluations without progress"
-        else:
-            self.stop_reason = ""
-        self._last_stop_reason = self.stop_reason or self._last_stop_reason
+            self.vote(f"{self._patience} evaluations without progress")
+        elif self._target_accuracy or self._patience:
+            self.vote("")
+
+    def vote(self, reason: str) -> None:
+        """Votes to end the run for this reason, or withdraws the vote with ""."""
+        self.stop_reason = reason
+        self._last_stop_reason = reason or self._last_stop_reason
 
     def end_reason(self, include_own_vote: bool, now: float) -> str:
         """Returns why the run is over, or "" if it is not. `include_own_vote` is False until we have a model."""

@@ -6,10 +6,10 @@ outvoted, so a large distance between them is only reported, as a *dispute*. If 
 that distance (members/scales.py), they ignore each other instead. A *finding* is a warning to the user.
 
 Pairwise averaging cannot repair an ignored model, because its compressed messages can be decoded only by a node with a
-similar model. An ignored member therefore downloads the swarm's model: immediately, then periodically, and once more
-before the run ends. Once the cause of the divergence is fixed, the member's model stays close to the other models and
-its updates are accepted again. A member whose loop has replaced its weights by unrelated ones downloads the model at
-once, without waiting to be ignored.
+similar model. An ignored member therefore downloads the swarm's model: immediately, and then periodically. At the
+end it gets the final mean. Once the cause of the divergence is fixed, the member's model stays close to the other
+models and its updates are accepted again. A member whose loop has replaced its weights by unrelated ones downloads the
+model at once, without waiting to be ignored.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class IgnoredMembers:
         self._published_keys = b"", b""  # `ignores` and `disputes` in our status
         self._has_warned_of_dispute = False
         self._has_declined_download = False
-        self._progress_at_last_download = -math.inf  # set to +inf by the download at the end of the run
+        self._progress_at_last_download = -math.inf
 
     def on_steps(self, report: StepsDone, linked: Collection[bytes]) -> list[Effect]:
         """Publish the outliers that our trainer has found, and check whether the connected members ignore us."""
@@ -86,16 +86,11 @@ class IgnoredMembers:
             PAIR_REMEDY,
         )
 
-    def try_start_download(self, progress: float, is_run_over: bool) -> bool:
+    def try_start_download(self, progress: float) -> bool:
         """Decide whether to download the swarm's model now, given the run's `progress` from 0 to 1."""
-        is_due = (
-            self._progress_at_last_download < math.inf
-            if is_run_over
-            else progress >= self._progress_at_last_download + PROGRESS_BETWEEN_DOWNLOADS
-        )
-        if not (self.is_ignored and is_due):
+        if not self.is_ignored or progress < self._progress_at_last_download + PROGRESS_BETWEEN_DOWNLOADS:
             return False
-        self._progress_at_last_download = math.inf if is_run_over else progress
+        self._progress_at_last_download = progress
         return True
 
     def on_jump(self, progress: float, linked: Collection[bytes]) -> list[Effect]:

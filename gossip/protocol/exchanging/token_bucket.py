@@ -13,6 +13,9 @@ from gossip.protocol.exchanging.config import DEFAULTS, CongestionConfig
 # Estimated bytes that the header, encryption (CURVE) and framing add to a payload. Once a second, the estimate is
 # corrected with the exact total from the traffic counter (net/ledger.py).
 PAYLOAD_OVERHEAD_BYTES = 150
+# Control messages are charged at no more than this share of the cap. If they could take all of a very low cap, the node
+# would never exchange again, and could not finish the final mean.
+CONTROL_SHARE_MAX = 0.75
 
 
 class TokenBucket:
@@ -27,6 +30,8 @@ class TokenBucket:
         self._balance = 0.0
         self._updated_at: float | None = None  # when `_balance` was last updated
         self._last_total_bytes: int | None = None  # total bytes sent, as last passed to `on_traffic`
+        self._corrected_at = 0.0
+        self._uncharged_bytes = 0.0  # of control messages
         self._estimated_bytes_since_correction = 0  # bytes deducted since the last call of `on_traffic`
 
     @property
@@ -78,7 +83,11 @@ class TokenBucket:
         The first call only records a baseline, because the total includes bytes that were sent before a restart.
         """
         if self.has_cap and self._last_total_bytes is not None:
-            balance = self.balance(now) - (bytes_sent - self._last_total_bytes - self._estimated_bytes_since_correction)
-            self._balance = max(balance, -self._config.memory_s * self.bytes_per_s)
+            debt_max = self._config.memory_s * self.bytes_per_s
+            due = self._uncharged_bytes + bytes_sent - self._last_total_bytes - self._estimated_bytes_since_correction
+            charged = min(due, CONTROL_SHARE_MAX * self._refill_bytes_per_s * (now - self._corrected_at))
+            self._uncharged_bytes = min(due - charged, debt_max)
+            self._balance = max(self.balance(now) - charged, -debt_max)
+        self._corrected_at = now
         self._last_total_bytes = bytes_sent
         self._estimated_bytes_since_correction = 0

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from gossip.protocol.interface.chunk_events import ChunkEffect, ChunkInput
+from gossip.protocol.interface.mean_events import MeanEffect, MeanInput
 from gossip.protocol.interface.messages import Header, Message, Score, Thanks
 from gossip.protocol.interface.wire_events import (
     AddressChanged,
@@ -258,7 +259,7 @@ Input = (
     LinkUp | LinkDown | LinkRefused | AddressTried | AddressChanged | MessageReceived | PayloadReceived | Tick
     | StopRequested | AllAreReady | StepsDone | OfferReady | AnswerReady | Mixed | PayloadUnreadable | FragmentReady
     | FragmentLoaded | DonorsCompared | Evaluated | TrainingFailed | Traffic | CheckpointSaved | CheckpointFailed
-    | AuditEvidenceReady | ChunkInput
+    | AuditEvidenceReady | ChunkInput | MeanInput
 )  # fmt: skip
 
 
@@ -367,7 +368,7 @@ class PickBlocks:
     peer: bytes = b"?"  # who will get the offer
     budget: float = math.inf  # bits per parameter and step that the bandwidth allows; see `gossip.rule.State`
     turn: Turn | None = None
-    with_square_means: bool = False  # send the means of Adam's second moments, which the peer supports
+    with_square_means: bool = False  # send the means of Adam's second moments, even without `with_momentum`
     is_compact: bool = False  # use the encoding that takes fewer bytes but more CPU time
 
 
@@ -412,7 +413,6 @@ class ReadFragment:
     peer: bytes
     index: int
     start: bytes = b""  # digest of the newcomer's initial weights, if it accepts a difference from these weights
-    purpose: int = 0  # why the fragment is requested; a value of `messages.Purpose`
 
 
 @dataclass(frozen=True, slots=True)
@@ -550,4 +550,5 @@ Effect = (
     | ReadFragment | LoadFragment | CompareDonors | BeginModelDownload | AcceptFragments | DropFragments | Evaluate
     | AddSharedSamples | TakeSnapshot | RetainClasses | SetSwarmClasses
     | SaveCheckpoint | PrepareAuditEvidence | MeasureTraffic | Emit | Finish | ChunkEffect | RevertToCommon | Punch
+    | MeanEffect
 )  # fmt: skip

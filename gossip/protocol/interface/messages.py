@@ -1,7 +1,7 @@
 """The messages that nodes send each other, and their size limits.
 
 A message validates its fields when it is constructed, both at the sender and at the receiver. An invalid message can
-therefore neither be sent nor be processed. compatibility.py explains how to add a field, a message kind or a feature.
+therefore neither be sent nor be processed. net/wire.py explains how to add a field or a kind of message.
 
 Terms used here:
 
@@ -17,9 +17,9 @@ import math
 import string
 import unicodedata
 from dataclasses import dataclass, field
-from typing import TypeVar
+from typing import ClassVar, TypeVar
 
-VERSION = 6
+VERSION = 7
 KEY_BYTES = 32
 ADDRESS_CHARS_MAX = 128  # maximum length of a node's addresses, in messages and everywhere else
 SIGNATURE_BYTES = 64
@@ -28,6 +28,7 @@ UPDATES_MAX = 8  # maximum number of member records attached to a probe; each ha
 # control message.
 MEMBERS_MAX = 224
 SCORES_MAX = 12  # maximum number of per-class scores in a status; each has up to 17 bytes
+METRICS_MAX = 6  # maximum number of metrics in a status, which then has no scores; each has up to 21 bytes
 MEMBERS_WITH_SCORES_MAX = 130  # replaces MEMBERS_MAX if statuses hold scores, since a record then has up to 493 bytes
 COUNT_MAX = 2**62
 COOLDOWN_UNITS = 60_000  # resolution of `Status.cooldown_from`: 1/60,000 of the run, so that it fits in 3 bytes
@@ -49,14 +50,16 @@ PIECE_BYTES = 1 << 15  # size of a piece. Sending one piece delays an exchange b
 SHARED_BYTES_MAX = 16 << 20  # maximum size of a *parcel*, the serialised samples that one member shares
 SHARING_MEMBERS_MAX = 224  # maximum number of members that share samples
 DIGEST_BYTES = 16
-START_DIGEST_BYTES = 8  # size of the digests in `FragmentRequest.start` and `Status.final_mean`
+START_DIGEST_BYTES = 8  # size of the digest in `FragmentRequest.start`
+MEAN_DIGEST_BYTES = 8  # size of the digest that identifies a final model
+OWNERS_MAX = 8  # the most members among which the slices of a mean are divided
+FULL_BITS = 25  # with this many bits for each value, a slice can be decoded without a similar model
 # Maximum number of contributors in a Thanks message. At up to 226 bytes each, they fill 50,624 of the 65,536 bytes of a
 # control message.
 CONTRIBUTORS_MAX = 224
 NAME_CHARS_MAX = 40  # maximum length of a user's display name
 VERSION_CHARS_MAX = 16  # maximum length of a package version, such as 0.4.0
-# The update rule (averaging algorithm) and the codec that are assumed for nodes of version 0.4.0 and older, whose
-# greetings do not name them.
+# The names of the update rule (averaging algorithm) and the codec that greetings leave out.
 DEFAULT_RULE = "gossip"
 DEFAULT_CODEC = "lattice"
 # Maximum length of the name of a rule or codec. The whole greeting, with both names, must fit into a ZeroMQ routing id.
@@ -69,11 +72,7 @@ E = TypeVar("E", bound=enum.Enum)
 
 
 def fingerprint_index(fragments: int) -> int:
-    """Return the reserved fragment index that requests a model's fingerprint (loop/fingerprint.py).
-
-    Nodes up to version 0.5.0 refuse this request. The index is 65,535 if possible, because nodes up to version 0.4.0
-    cannot parse a higher index.
-    """
+    """Return the reserved fragment index that requests a model's fingerprint (loop/fingerprint.py)."""
     return max(fragments, 2**16 - 1)
 
 
@@ -121,32 +120,25 @@ class Phase(enum.IntEnum):
 
     JOINING = 0  # has not downloaded the swarm's model yet, so it can neither exchange nor serve newcomers
     TRAINING = 1
-    SETTLING = 2  # final averaging: the run is over, the node exchanges but does not train
+    SETTLING = 2  # final averaging: the run is over, and the node no longer trains
     DONE = 3
     PAUSED = 4  # has a model and answers offers, but does not train, for example because the owner has paused the run
 
 
-class Purpose(enum.IntEnum):
-    """Why a fragment is asked for. Version 0.4.0 ignores it."""
+class MeanStage(enum.IntEnum):
+    """How far a member is with the final mean (ending/final_mean.py)."""
 
-    JOIN = 0  # a newcomer downloads the model
-    MEAN = 1  # to compute the mean of the members' models; sent with higher precision
-    FINAL = 2  # like MEAN, but served only once the model no longer changes
-    # Sent by version 0.5.0 to request digests of frozen tensors. The reply is the model's fingerprint, which that
-    # version ignores.
-    FROZEN = 3
+    WAITING = 0  # its model cannot be read yet
+    WORKING = 1
+    COMPLETE = 2  # it has the whole mean, but would still give way to a better plan's
+    SETTLED = 3  # it has decided on its final model
 
 
 class Feature(enum.IntEnum):
     """An optional capability of a node. The value is the index of its bit in `Greeting.features`."""
 
-    IGNORES_UNKNOWN = 0  # ignores unknown fields and kinds of messages
     LISTS_GREETINGS = 1  # answers a GreetingsRequest
     INTRODUCES = 2  # introduces peers to each other, and acts on introductions
-    PROJECTIONS = 3  # decodes low-rank projections at the start of an offer (codec/projections.py)
-    ENDS_IN_PIECES = 4  # splits final averaging into pieces if a member sets `Status.has_slow_link`
-    SQUARE_MEANS = 5  # decodes means of Adam's second moments at the end of an offer (codec/momentum.py)
-    COMPACT_OFFERS = 6  # decodes compact offers (codec/offer.py)
 
 
 # Precisions, in bits per parameter, that compact offers support. A compact offer transmits one bit less per parameter
@@ -177,6 +169,9 @@ class Greeting:
 Score = tuple[int, int, int]
 """One member's evaluation result for one class: (class label, correct predictions, held-out samples)."""
 
+Metric = tuple[int, float, int, bool]
+"""(checksum of a metric's name, value, held-out samples, whether the value is that of the final model)."""
+
 _STATES = frozenset(State)
 _PHASES = frozenset(Phase)
 _VERSION_CHARS = frozenset(string.ascii_letters + string.digits + ".+-")
@@ -206,7 +201,6 @@ class Status:
     has_last_scores: bool = False  # whether `scores` were measured on the final model, after the final averaging
     # The member's PyTorch loop uses Adam, so exchanges average second moments instead of momentum.
     has_second_moments: bool = False
-    is_clearly_non_iid: bool = False  # only nodes of version 0.4.0 set and read this field
     is_on_plateau: bool = False  # the common model no longer improves on this member's samples (early_stopping.py)
     # The fraction of the run, in COOLDOWN_UNITS, at which the member started to decay its learning rate for an early
     # stop. It is 0 until then.
@@ -219,13 +213,8 @@ class Status:
     awaits_newcomer: bool = False
     relayed_links: int = 0  # how many of `links` go through a relay
     cut_off_from: int = 0  # number of members that became unreachable when its last link closed (isolation.py)
-    # The member keeps its initial weights, so it can decode models sent as differences from these weights, and can do
-    # the final averaging by downloading models.
-    reads_differences: bool = False
-    final_mean: bytes = b""  # digest of the members whose models it downloaded for the final mean (loop/means.py)
+    final_mean: bytes = b""  # the digest of the common model, once the member has it
     is_spent: bool = False  # the member's loop has used up its step budget, and waits for the final model
-    # The member's connection is too slow for whole-model offers (ending/final_averaging.py).
-    has_slow_link: bool = False
     # Outliers, that is members whose models are far from the majority (exchanging/ignored_members.py):
     ignores: bytes = b""  # concatenated key prefixes of the outliers that this member ignores
     # If the member has a single peer and that peer is an outlier: the peer's key prefix. The two members still
@@ -236,6 +225,8 @@ class Status:
     limit: int = Limit.UNKNOWN  # what keeps the member from exchanging more
     data_size: int = 0  # the rounded size of the member's training set; 0 if not stated (exchanging/data_weight.py)
     shares_data: bool = False  # other members draw their samples from the same data set
+    proposes_cooldown: bool = False  # the member has seen most members on a plateau (early_stopping.py)
+    metrics: tuple[Metric, ...] = ()  # what a user's loop has measured on its held-out samples (run_state/metrics.py)
 
     @property
     def ignored_names(self) -> list[str]:
@@ -252,7 +243,7 @@ class Status:
             len(self.unfrozen) <= UNFROZEN_BYTES_MAX
             and len(self.frozen_sketch) <= FROZEN_SKETCH_BYTES_MAX
             and len(self.scales) <= SCALES_BYTES_MAX
-            and len(self.final_mean) <= START_DIGEST_BYTES
+            and len(self.final_mean) <= MEAN_DIGEST_BYTES
             and len(self.buffer_sketch) <= BUFFER_SKETCH_BYTES_MAX,
             "the description of a model is too long",
         )
@@ -278,6 +269,9 @@ class Status:
         _require(len(self.scores) <= SCORES_MAX, "too many scores")
         for label, correct, samples in self.scores:
             _require(0 <= label < 2**16 and 0 <= correct <= samples < 2**32, "a score is out of range")
+        _require(len(self.metrics) <= METRICS_MAX, "too many metrics")
+        for name, value, samples, _ in self.metrics:
+            _require(0 <= name < 2**32 and math.isfinite(value) and 0 < samples < 2**32, "a metric is out of range")
         _require(0 <= self.samples_per_s < 1e12 and 0 <= self.run_s < 1e12, "a rate or a time is out of range")
         _require(math.isfinite(self.loss) and -1 <= self.accuracy <= 1, "loss or accuracy is out of range")
 
@@ -369,18 +363,67 @@ class FragmentRequest:
     # Digest of the sender's initial weights, if the sender accepts the fragment as a difference from these weights
     # (codec/difference.py).
     start: bytes = b""
-    purpose: int = Purpose.JOIN
 
     def __post_init__(self) -> None:
         _require(0 <= self.index < 2**20, "a fragment index is out of range")
-        _require(len(self.start) <= START_DIGEST_BYTES and 0 <= self.purpose < 256, "invalid digest or purpose")
+        _require(len(self.start) <= START_DIGEST_BYTES, "a digest is too long")
+
+
+@dataclass(frozen=True, slots=True)
+class MeanState:
+    """Tells a neighbour how far the sender is with the final mean. ending/plan.py explains the fields of the plan.
+
+    Bit i of a mask stands for the slices of the plan's owner i.
+    """
+
+    stage: int
+    attempt: int
+    owners: bytes
+    slice_blocks: int
+    bits: int
+    digest: bytes
+    routed: int = 0  # a mask: the sender is the owner, or has chosen its parent towards it
+    via_you: int = 0  # a mask: that parent is the receiver
+    held: int = 0  # a mask: the sender has the results
+    distrusts: bytes = b""  # concatenated key prefixes of the members whose updates have harmed the sender
+
+    def __post_init__(self) -> None:
+        owners, rest = divmod(len(self.owners), SHORT_KEY_BYTES)
+        _require(0 <= self.stage < len(MeanStage) and 0 <= self.attempt < 2**62, "no such stage or attempt")
+        _require(not rest and owners <= OWNERS_MAX and bool(owners) == bool(self.attempt), "invalid owners")
+        _require(0 < self.slice_blocks <= SliceRequest.BLOCKS_MAX and 2 <= self.bits <= 16, "invalid slices")
+        _require(len(self.digest) in (0, MEAN_DIGEST_BYTES), "a digest has the wrong length")
+        _require(all(0 <= mask < 2**OWNERS_MAX for mask in (self.routed, self.via_you, self.held)), "invalid mask")
+        _require(len(self.distrusts) <= IGNORED_MAX * SHORT_KEY_BYTES, "too many distrusted members")
+
+
+@dataclass(frozen=True, slots=True)
+class SliceRequest:
+    """Asks for a slice for a mean (codec/mean_slice.py). Answered by a SLICE payload, once the receiver has it."""
+
+    BLOCKS_MAX: ClassVar[int] = 256  # in one slice
+
+    number: int  # identifies the request
+    plan: int  # the tag of the final mean's plan; 0 asks for the receiver's current model
+    index: int
+    slices: int  # into how many the model is cut
+    bits: int  # sets how finely the values are rounded
+    sent_bits: int  # how many bits of each value to send
+    is_result: bool = False  # asks for the mean itself, and not for a contribution to it
+    blocks: bytes = b""  # a bitmap of the wanted blocks of the slice; empty for all
+
+    def __post_init__(self) -> None:
+        _require(0 <= self.number < 2**32 and 0 <= self.plan < 2**32, "a number is out of range")
+        _require(0 <= self.index < self.slices < 2**32, "no such slice")
+        _require(2 <= self.bits <= self.sent_bits <= FULL_BITS, "the bits are out of range")
+        _require(len(self.blocks) <= self.BLOCKS_MAX // 8, "a bitmap is too long")
 
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
     """Refuses an offer, or a request for a fragment, a piece or audit evidence."""
 
-    kind: int  # PayloadKind.OFFER, FRAGMENT, PIECE or WORK
+    kind: int  # PayloadKind.OFFER, FRAGMENT, PIECE, WORK or SLICE
     number: int  # exchange id, fragment index, id of the piece request, or offset in the audit evidence
     code: str  # the reason, such as BUSY
     updates: tuple[Update, ...] = ()  # members to ask instead
@@ -503,7 +546,7 @@ class WorkRequest:
 
 @dataclass(frozen=True, slots=True)
 class ThanksRequest:
-    """Asks for the receiver's name and its partners' contributions. Answered by Thanks, from version 0.3.0 on."""
+    """Asks for the receiver's name and its partners' contributions. Answered by Thanks."""
 
 
 Helper = tuple[bytes, str, int, int, int]
@@ -536,7 +579,7 @@ class GreetingsRequest:
 
 @dataclass(frozen=True, slots=True)
 class Greetings:
-    """Lists (key, version, name) of the sender's current and former peers. The version is "" for 0.3.0 and older."""
+    """Lists (key, version, name) of the sender's current and former peers."""
 
     members: tuple[tuple[bytes, str, str], ...]
 
@@ -645,6 +688,8 @@ Message = (
     | Neighbours
     | IntroductionRequest
     | Introduction
+    | MeanState
+    | SliceRequest
     | Unknown
 )
 
@@ -658,6 +703,7 @@ class PayloadKind(enum.IntEnum):
     PIECE = 4  # a piece of a chunk
     SHARED = 5  # the digest of a parcel of shared samples, followed by a part of the parcel
     WORK = 6  # the total size of the evidence for an audit, followed by a part of the evidence
+    SLICE = 7  # a slice for a mean
 
 
 @dataclass(frozen=True, slots=True)
@@ -712,4 +758,4 @@ def _require(condition: bool, error_message: str) -> None:
         raise ValueError(error_message)
 
 
-NO_GREETING = Greeting(features=0)  # placeholder for peers of version 0.3.0 or older, which send no greeting
+NO_GREETING = Greeting(features=0)  # stands for a greeting that is missing or cannot be read

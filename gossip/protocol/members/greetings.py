@@ -6,10 +6,8 @@ several members. Each member replies with the greetings that it has received dir
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from gossip.protocol.interface.bookkeeping import put_newest
-from gossip.protocol.interface.messages import GREETINGS_MAX, NO_GREETING, Feature, Greeting, Greetings, Thanks
+from gossip.protocol.interface.messages import GREETINGS_MAX, Greeting, Greetings
 from gossip.protocol.members.membership import Membership
 
 
@@ -21,10 +19,6 @@ class PeerGreetings:
         self._linked: dict[bytes, Greeting] = {}
         self._disconnected: dict[bytes, Greeting] = {}  # oldest first
 
-    def supports(self, peer: bytes, feature: Feature) -> bool:
-        """Return whether `peer` is linked and has announced `feature`."""
-        return self._linked.get(peer, NO_GREETING).supports(feature)
-
     def on_link_up(self, peer: bytes, greeting: Greeting) -> None:
         self._disconnected.pop(peer, None)
         self._linked[peer] = greeting
@@ -34,15 +28,10 @@ class PeerGreetings:
         if greeting is not None and peer in self._membership.members:  # greetings of clients are not kept
             put_newest(self._disconnected, peer, greeting, GREETINGS_MAX)
 
-    def build_reply(self, thanks: Mapping[bytes, Thanks]) -> Greetings:
-        """Build the reply to a GreetingsRequest.
-
-        Args:
-            thanks: Each peer's latest contribution report (`Thanks`). Nodes of version 0.3.0 send their display name
-                only in that message.
-        """
+    def build_reply(self) -> Greetings:
+        """Build the reply to a GreetingsRequest."""
         entries = [
-            (peer, greeting.version, thanks[peer].name if not greeting.version and peer in thanks else greeting.name)
+            (peer, greeting.version, greeting.name)
             for peer, greeting in (self._disconnected | self._linked).items()
             if peer in self._membership.members
         ]

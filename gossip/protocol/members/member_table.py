@@ -68,6 +68,8 @@ class MemberTable(dict[bytes, Member]):
     def set_state(self, member: Member, state: State, now: float) -> None:
         """Set the state that `member` is believed to be in."""
         self._remove_from_indices(member)
+        if not member.is_alive and state <= State.SUSPECT:
+            member.returned_at = now
         member.state = state
         member.since = now
         self._add_to_indices(member)

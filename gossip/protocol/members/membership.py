@@ -168,7 +168,9 @@ class Membership:
         has_large_statuses = bool(
             status.scores or status.unfrozen or status.frozen_sketch or status.buffer_sketch or status.scales
         )
-        has_large_statuses = has_large_statuses or any(member.status.ignores for member in self.members.values())
+        has_large_statuses = has_large_statuses or any(
+            member.status.ignores or member.status.metrics for member in self.members.values()
+        )
         count = min(count, msg.MEMBERS_WITH_SCORES_MAX - 1) if has_large_statuses else count
         relevant = (member for member in self.members.values() if member.since >= since or is_alive_with_model(member))
         others = sorted(relevant, key=lambda member: (member.state, member.key))

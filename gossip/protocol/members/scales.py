@@ -29,6 +29,7 @@ INPUT_RATIO = 16.0
 # ten steps. Healthy weights grow at most like a random walk, so later the limit rises with the root of the steps.
 DIVERGED_GROWTH = 3.0
 GROWTH_STEPS = 200
+DRIFT_SHARE = 0.1  # of the run; rates that differ for less, as in a warm-up or at the end of a decay, are not named
 LOG_MAX = 128  # base-2 logarithms beyond float32's range are treated as unknown, like NaN
 
 
@@ -59,6 +60,7 @@ class Scales:
         self._log_rate = _log2(rate)
         self._log_input_rms = math.nan
         self._has_warned_of_rate = self._has_warned_of_inputs = False
+        self._apart_since = math.inf  # the progress at which the current rates were first found far apart
 
     def on_inputs(self, input_rms: float) -> None:
         """Record the root mean square of a batch. It is rounded to a power of 2 before peers see it."""
@@ -89,6 +91,20 @@ class Scales:
                 f"the model's inputs have a root mean square of about {2**self._log_input_rms:g} here, "
                 f"and {peer_value:g} on {whom}. "
                 "One model cannot fit both scales: normalise the inputs in the same way everywhere"
+            )
+
+    def drift_warnings(self, current_rate: float, others: Iterable[bytes], progress: float) -> Iterator[str]:
+        """Yield one warning if a peer's current rate stays far from ours, although both began alike."""
+        own = self.encode(current_rate)
+        ratios = [_rate_ratios(scales, own) for scales in others]
+        apart = [now for peak, now in ratios if 1 / RATE_RATIO < peak < RATE_RATIO <= max(now, 1 / now)]
+        self._apart_since = min(self._apart_since, progress) if apart else math.inf
+        if progress > self._apart_since + DRIFT_SHARE and not self._has_warned_of_rate:
+            self._has_warned_of_rate = True
+            yield (
+                f"the members' learning rates have drifted apart: {current_rate:.2g} here, and "
+                f"{current_rate * apart[0]:.2g} on another member, so the model favours one member's data. "
+                "Let schedules follow swarm.progress, and give ReduceLROnPlateau the result of swarm.score()"
             )
 
 

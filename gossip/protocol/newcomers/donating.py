@@ -81,7 +81,7 @@ class Donor:
             return [event, self._refuse(peer, index, "BUSY")]
         self._asked_at[peer] = now
         self.serving.append((peer, index))
-        return [ReadFragment(peer, index, start, request.purpose)]
+        return [ReadFragment(peer, index, start)]
 
     def has_waiting_newcomer(self, now: float) -> bool:
         """Return whether a newcomer was recently refused because of the upload cap, and will ask again."""

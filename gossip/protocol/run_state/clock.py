@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from statistics import median_high
 from typing import Any
 
 from gossip.protocol.interface.messages import COUNT_MAX, Phase
@@ -66,6 +67,7 @@ class ProgressEstimator:
         self.samples = 0.0  # total samples trained on by all members
         # Like `samples`, but without our own estimated samples since our trainer's last report.
         self._confirmed_samples = 0.0
+        self._supported_samples = math.inf  # the largest total that half of the members' estimates are close to
         self._own_samples_at_update = 0  # this node's sample count when `_confirmed_samples` was computed
         self.run_s = 0.0  # elapsed run time, excluding pauses
         self.queued_s = 0.0  # how long peers' reports may have been delayed by congestion; widens the tolerances
@@ -96,9 +98,12 @@ class ProgressEstimator:
         """Returns whether the swarm's sample total has reached `samples`.
 
         This node's samples are included only once its trainer has reported them. An extrapolated count could end the
-        run too early if the trainer has stalled.
+        run too early if the trainer has stalled. And half of the members must have nearly as many, so that an error in
+        our own count does not end the run for us alone.
         """
-        return (self._confirmed_samples if self.has_begun else self.samples) >= samples
+        if not self.has_begun:
+            return self.samples >= samples
+        return min(self._confirmed_samples, self._supported_samples) >= samples
 
     def samples_per_s(self, now: float) -> float:
         """Returns the swarm's throughput. In a small swarm, this node's speed is assumed for unmeasured members."""
@@ -284,10 +289,12 @@ class ProgressEstimator:
         total = own_samples + self._contributions.samples  # includes members known only from our checkpoint
         swarm_per_s += self._contributions.per_s
         local_value = max(self.samples, self._samples_before_start + self._correction + total + unreported_samples)
-        median = lower_median((local_value, *self._extrapolated_peer_totals(peers, swarm_per_s, now)))
+        totals = local_value, *self._extrapolated_peer_totals(peers, swarm_per_s, now)
+        median = lower_median(totals)
         self._swarm_per_s = swarm_per_s
         new_samples = swarm_per_s * elapsed_s
         dead_band = (DEAD_BAND_S + self.queued_s) * swarm_per_s + self._samples_in_flight(peers)
+        self._supported_samples = median_high(totals) + dead_band
         correction = _correction_to(local_value, median, dead_band, new_samples)
         if correction:
             self._correction += correction

@@ -172,14 +172,16 @@ class Contributions:
         """Returns the age of a member's status.
 
         For a first-hand status, this is the time since it arrived. For a relayed status, it is how far the run time in
-        the status is behind our run time.
+        the status is behind our run time. A member that has returned was not training while it counted as dead, so
+        that time is left out.
         """
         since_arrival_s = max(0.0, now - member.heard_at)
         entry = self._entries.get(member.key)
+        limit_s = min(self._extrapolation_limit_s, now - member.returned_at)
         if member.is_first_hand or (entry is not None and not entry.is_run_time_in_sync):
-            return min(self._extrapolation_limit_s, since_arrival_s)
+            return min(limit_s, since_arrival_s)
         lag_s = min(self.run_s - member.status.run_s, since_arrival_s + RELAY_MAX_S)
-        return min(self._extrapolation_limit_s, max(since_arrival_s, lag_s))
+        return min(limit_s, max(since_arrival_s, lag_s))
 
     def _is_stepping(self, member: Member) -> bool:
         """Returns whether the member is assumed to be training. Always False while we have no link to the swarm."""

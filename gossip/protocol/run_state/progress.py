@@ -143,6 +143,11 @@ class RunProgress:
         self._stopping.on_evaluation(accuracy, balanced)
         self._check_end(now)
 
+    def vote_to_end(self, reason: str, now: float) -> None:
+        """Records the vote of a user's loop on ending the run; "" withdraws it."""
+        self._stopping.vote(reason)
+        self._check_end(now)
+
     def advance(self, now: float, force: bool = False) -> None:
         """Updates the progress estimate and our status, at most a few times a second unless `force`."""
         if self.clock.advance(now, force):
