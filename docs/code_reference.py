@@ -35,7 +35,7 @@ MEMBERS = {
     "gossip.Experiment": "hash, layers, to_toml",
     "gossip.TrainedModel": "predict, evaluate, classes, shape, backbone, columns, parameters, privacy",
     "gossip.torch.Swarm": "ticket, folder, progress, total_steps, is_over, members, sampler, log, status, mean, "
-    "score, digest, wait_for_end, "
+    "score, agree_on, digest, wait_for_end, "
     "rate_scale, scales_rate, step_share, is_non_iid",
 }
 

@@ -13,7 +13,7 @@ import threading
 import time
 import warnings
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from numbers import Integral
@@ -156,7 +156,8 @@ class LoopMember:
         self._is_alone = False
         self._has_compared_fingerprints = False
         self._found_data_size = UNKNOWN_SIZE
-        self._has_final_model = False
+        self.scored_members: frozenset[bytes] = frozenset()  # those whose samples the last pooled metric covered
+        self._has_final_model = self._has_left = self._votes_to_end = False
         self._join(model, options, lock)
         try:
             self._check_model_matches_swarm(model.names)
@@ -550,7 +551,7 @@ class LoopMember:
 
         Args:
             evaluate: Returns the metric's mean over this member's held-out samples. It is called inside `mean`, which
-                downloads the peers' models. To save that, pass the metric of this member's own model as a number.
+                downloads the peers' models. To save that, pass a number: the metric of the model that is loaded.
             samples: The number of these samples.
             name: Tells several metrics apart.
             within_s: How long to wait for the peers' models, and at the end for their values.
@@ -559,17 +560,30 @@ class LoopMember:
             SpecError: If the metric or `samples` is not a number.
         """
         checked_score(0.0, samples)
-        if not callable(evaluate):
-            return self.pool(name, evaluate, samples).value
-        with self.mean(within_s):
+        if self._has_left:
+            warnings.warn(
+                "after the `with` block, swarm.score() covers only this member's samples; call it inside the block, "
+                "after the last step",
+                stacklevel=2,
+            )
+            return checked_score(evaluate() if callable(evaluate) else evaluate, samples)[0]
+        with self.mean(within_s) if callable(evaluate) else nullcontext():
             is_final = self._has_final_model
-            value = evaluate()
-        return self.pool(name, value, samples, within_s if is_final else None).value
+            value = evaluate() if callable(evaluate) else evaluate
+        pooled = self.pool(name, value, samples, within_s if is_final else None)
+        if is_final and (outcome := self._node.outcome) and len(pooled.members) < outcome.models:
+            self._node.notify(
+                f"the final score covers the samples of only {len(pooled.members)} of the {outcome.models} members; "
+                "all should call swarm.score() once more after their loops"
+            )
+        return pooled.value
 
     def pool(self, name: str, value: Any, samples: int, final_within_s: float | None = None) -> Pooled:
         """Pool a value with the peers' latest ones. See `scoring.pool`."""
         own = Reading(self.key, *checked_score(value, samples))
-        return pool(self._node, name, own, is_published=self._shares_metrics, final_within_s=final_within_s)
+        pooled = pool(self._node, name, own, is_published=self._shares_metrics, final_within_s=final_within_s)
+        self.scored_members = pooled.members
+        return pooled
 
     def agree_on_count(self, name: str, wanted: int | None) -> int:
         """See `scoring.agree_on_count`."""
@@ -583,6 +597,9 @@ class LoopMember:
             engine.act(lambda now: engine.node.membership.broadcast_updates(engine.node.links.up))
 
         self._node.call(vote)
+        if reason and not self._votes_to_end:
+            self._node.notify(f"{reason} votes to end the run, which ends for all once most members do")
+        self._votes_to_end = bool(reason)
 
     @property
     def _shares_metrics(self) -> bool:
@@ -599,6 +616,7 @@ class LoopMember:
         self, exc_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Leave the swarm. If the run is over, first do the final averaging, and load the mean into the model."""
+        self._has_left = True
         # Sync the model first, because the node's final averaging waits for this sync.
         self._sync.leave(is_consistent=exc_type is None)
         if exc_type is None and not self._node.is_over:

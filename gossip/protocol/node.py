@@ -381,6 +381,7 @@ class Node:
         if header.kind == msg.PayloadKind.ANSWER:
             return effects + self.exchanges.on_answer(peer, header, body) if self.ending.may_change_model else effects
         if header.kind == msg.PayloadKind.SLICE:
+            effects += self._credit_partner(peer, now) if self.ending.has_begun else []
             return effects + self.ending.on_slice(peer, header.number, body)
         if header.kind == msg.PayloadKind.PIECE:
             return effects + self.chunks.on_data(peer, header.number, body, now)
@@ -512,7 +513,7 @@ class Node:
         return effects + self._credit_partner(peer, now) if event.failed < event.blocks else effects
 
     def _credit_partner(self, peer: bytes | None, now: float) -> list[ev.Effect]:
-        """Records the partner's contribution to the run, after a successful exchange that we started."""
+        """Records the partner's contribution to the run, after an exchange that we started or a slice of the mean."""
         member = self.membership.members.get(peer) if peer is not None else None
         if member is None:
             return []

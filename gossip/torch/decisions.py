@@ -11,12 +11,15 @@ import math
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
+from gossip.errors import SpecError
 from gossip.loop.member import MEAN_WITHIN_S
-from gossip.torch.swarm import Swarm
+
+if TYPE_CHECKING:
+    from gossip.torch.swarm import Swarm
 
 REDUCTIONS_MAX = 100  # of the learning rate, however many the votes ask for
 
@@ -66,14 +69,19 @@ class Decisions:
             setattr(owner, method, lambda *args, **kwargs: replacement(original, *args, **kwargs))
             self._hooks.callback(delattr, owner, method)
 
-    def add_scheduler(self, scheduler: Any, metric: str | None) -> None:
-        """Take over a scheduler if it reduces the rate on a plateau. With `metric`, its values are not pooled yet."""
+    def add_scheduler(self, scheduler: Any, metric: str | None) -> bool:
+        """Take over a scheduler if it reduces the rate on a plateau, and return whether it does.
+
+        With `metric`, its values are not pooled yet.
+        """
         while hasattr(scheduler, "scheduler"):  # Accelerate's wrappers
             scheduler = scheduler.scheduler
         if isinstance(scheduler, ReduceLROnPlateau) and scheduler not in _plateaus:
-            plateau = _Plateau(self, self._swarm, scheduler, metric, f"plateau {len(self._plateaus)}")
+            number = sum(other.swarm is self._swarm for other in _plateaus.values())
+            plateau = _Plateau(self, self._swarm, scheduler, metric, f"plateau {number}")
             self._plateaus.append(plateau)
             self._hooks.enter_context(plateau.attached())
+        return isinstance(scheduler, ReduceLROnPlateau)
 
     def restart_schedulers(self) -> None:
         """Have the plateau schedulers forget their best values."""
@@ -91,7 +99,7 @@ class _Plateau:
 
     def __init__(self, decisions: Decisions, swarm: Swarm, scheduler: Any, metric: str | None, name: str) -> None:
         self._decisions = decisions
-        self._swarm = swarm
+        self.swarm = swarm
         self._scheduler = scheduler
         self._class = type(scheduler)
         self._metric = metric
@@ -101,6 +109,7 @@ class _Plateau:
         initial_rate = float(scheduler.optimizer.defaults.get("lr") or rate)
         was_restored = scheduler.last_epoch > 0 and 0 < rate < initial_rate and scheduler.factor > 0
         self._made = round(math.log(rate / initial_rate, scheduler.factor)) if was_restored else 0
+        self._members = swarm.scored_members
         self._wanted: int | None = None  # no vote until the first evaluation, so that a newcomer just follows
 
     @contextmanager
@@ -121,6 +130,9 @@ class _Plateau:
     def step(self, metrics: Any, epoch: Any = None) -> None:
         if self._metric is not None:
             metrics = self._decisions.pool(self._metric, metrics, self, self.restart)
+        elif self._members != self.swarm.scored_members:
+            self._members = self.swarm.scored_members
+            self.restart()
         self._wanted = max(self._wanted or 0, self._made)
         self._class.step(self._scheduler, metrics, epoch)
         self.follow_votes()
@@ -132,10 +144,10 @@ class _Plateau:
         self._wanted = self._made + 1
 
     def follow_votes(self) -> None:
-        if self._swarm.is_private:
+        if self.swarm.is_private:
             agreed = self._wanted or 0
         else:
-            agreed = self._swarm.agree_on_count(self._name, self._wanted)
+            agreed = self.swarm.agree_on_count(self._name, self._wanted)
         while self._made < min(agreed, REDUCTIONS_MAX):
             self._made += 1
             self._class._reduce_lr(self._scheduler, self._scheduler.last_epoch)
@@ -143,6 +155,17 @@ class _Plateau:
             self._scheduler.cooldown_counter = self._scheduler.cooldown
             self._scheduler._last_lr = [group["lr"] * 1 for group in self._scheduler.optimizer.param_groups]
         self._wanted = None if self._wanted is None else max(self._wanted, self._made)
+
+
+def share_scheduler(swarm: Any, scheduler: Any) -> Callable[[], None]:
+    """Take over a plain loop's plateau scheduler, and return the function that releases it."""
+    decisions = Decisions(swarm, lambda: 1)
+    if not decisions.add_scheduler(scheduler, None):
+        raise SpecError(
+            f"agree_on got a {type(scheduler).__name__}: expected a ReduceLROnPlateau; let other schedules follow "
+            "swarm.progress"
+        )
+    return decisions.close
 
 
 def samples_in(loaders: Any) -> int:

@@ -6,6 +6,7 @@ The callback advances the trainer's epochs and learning rate schedules to match 
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -50,13 +51,17 @@ class _ManualSchedule:
         return "epoch" if 0 < self.epochs <= self.steps <= self.epochs + 1 else ""
 
 
+def _worst_score(callback: Any) -> Tensor:
+    return torch.tensor(math.inf if callback.mode == "min" else -math.inf)
+
+
 def _share_decisions(trainer: Any, swarm: Swarm) -> Decisions:
     """Give the pooled metrics to the trainer's plateau schedulers, early stopping and checkpoints."""
     decisions = Decisions(swarm, lambda: samples_in(find_loaders(trainer.val_dataloaders)))
 
     def stop_by_vote(callback: Any, should_stop: Any, current: Tensor) -> tuple[bool, str | None]:
         def restart() -> None:
-            callback.best_score = torch.tensor(math.inf if callback.mode == "min" else -math.inf)
+            callback.best_score = _worst_score(callback)
             callback.wait_count = 0
 
         pooled = decisions.pool(callback.monitor, current, callback, restart)
@@ -68,11 +73,15 @@ def _share_decisions(trainer: Any, swarm: Swarm) -> Decisions:
         return False, None if wants_stop else reason
 
     def with_pooled_monitor(callback: Any, read_metrics: Any, *args: Any) -> dict[str, Tensor]:
+        def restart() -> None:
+            callback.best_model_score = callback.kth_value = worst = _worst_score(callback)
+            callback.best_k_models = dict.fromkeys(callback.best_k_models, worst)
+
         metrics: dict[str, Tensor] = read_metrics(*args)
         # Lightning also reads the metrics on single ranks, where the others would never join the pooling.
         if callback.monitor in metrics and callback.monitor not in ("step", "epoch") and trainer.world_size == 1:
             value = metrics[callback.monitor]
-            metrics[callback.monitor] = value.new_tensor(decisions.pool(callback.monitor, value))
+            metrics[callback.monitor] = value.new_tensor(decisions.pool(callback.monitor, value, callback, restart))
         return metrics
 
     for config in trainer.lr_scheduler_configs:
@@ -197,6 +206,13 @@ class GossipCallback(Callback):
             epochs.end_run(swarm.progress)
         self._sync_with_swarm(trainer)
         if is_over:
+            keeps_best = any(getattr(callback, "monitor", None) for callback in trainer.checkpoint_callbacks)
+            if keeps_best and self._has_own_data and not self._evaluates_mean and len(swarm.keys) > 1:
+                warnings.warn(
+                    "ModelCheckpoint has scored each member's own model on its own data, so the best checkpoint may be "
+                    "worse than the final model; pass evaluates_mean=True to score and save the members' average",
+                    stacklevel=2,
+                )
             self._membership.finish()  # before the trainer's last validation and checkpoint
 
     def on_train_end(self, trainer: Any, module: Any) -> None:

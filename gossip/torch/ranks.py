@@ -22,6 +22,7 @@ from gossip.loop.member import MEAN_WITHIN_S, Layout
 from gossip.loop.saved_member import SavedMember
 from gossip.loop.scoring import Pooled, checked_score
 from gossip.rule import Rule
+from gossip.torch.decisions import share_scheduler
 from gossip.torch.device import TorchModel
 from gossip.torch.optimizers import Optimizers
 from gossip.torch.parameters import user_model
@@ -54,6 +55,7 @@ def message_device(model: nn.Module, backend: str) -> torch.device | None:
 class Ranks:
     """The result of `join` on each rank, with the same attributes and methods as `Swarm`."""
 
+    scored_members: frozenset[bytes] = frozenset()
     digest: str | None
     is_over: bool
     is_paused: bool
@@ -146,18 +148,21 @@ class Ranks:
 
     def score(self, evaluate: Any, samples: int, *, name: str = "score", within_s: float = MEAN_WITHIN_S) -> float:
         """Like `Swarm.score`. All ranks call this, and the first rank's value counts."""
-        if not callable(evaluate):
-            return self.pool(name, evaluate, samples).value
-        with self.mean(within_s):
+        with self.mean(within_s) if callable(evaluate) else nullcontext():
             is_final = self._member is not None and self._member._has_final_model
-            value = evaluate()
+            value = evaluate() if callable(evaluate) else evaluate
         return self.pool(name, value, samples, within_s if is_final else None).value
+
+    def agree_on(self, scheduler: Any) -> None:
+        """Like `Swarm.agree_on`. All ranks call this."""
+        self._hooks.callback(share_scheduler(self, scheduler))
 
     def pool(self, name: str, value: Any, samples: int, final_within_s: float | None = None) -> Pooled:
         checked_score(value, samples)  # on every rank, so that none waits for one that has failed
         pooled: Pooled = self._broadcast_object(
             self._member and self._member.pool(name, value, samples, final_within_s)
         )
+        self.scored_members = pooled.members
         return pooled
 
     def agree_on_count(self, name: str, wanted: int | None) -> int:

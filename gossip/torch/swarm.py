@@ -25,6 +25,7 @@ from gossip.loop.node import LoopOptions
 from gossip.loop.saved_member import SavedMember
 from gossip.protocol.interface.events import DataSize
 from gossip.torch.buffers import Buffers
+from gossip.torch.decisions import share_scheduler
 from gossip.torch.frozen_values import frozen_tensors
 from gossip.torch.optimizers import (
     Optimizers,
@@ -326,8 +327,16 @@ class Swarm(LoopMember):
         if self._privacy.detect_opacus():
             self._privacy.warn("other members know which samples swarm.sampler picks; use Opacus's Poisson sampling")
         sampler = SwarmSampler(data, lambda: self._node.key, lambda: self._node.members)
-        self.on_dataset(len(data), is_shared=True)
+        if len(data) >= self._found_data_size.samples:  # a smaller one is probably for validation
+            self.on_dataset(len(data), is_shared=True)
         return sampler
+
+    def agree_on(self, scheduler: Any) -> None:
+        """Make a ReduceLROnPlateau lower the rate on all members alike, once most of their schedulers want to.
+
+        Keep calling its `step`, with the result of `score`. Raises SpecError for other schedulers.
+        """
+        self._hooks.callback(share_scheduler(self, scheduler))
 
     def _data_size(self) -> DataSize:
         if not self.is_private:

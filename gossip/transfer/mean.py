@@ -141,7 +141,7 @@ class Mean:
         self._slices = slices
         self._bits = bits
         self._buffer = buffer
-        self._received: dict[int, dict[bytes, Rounded]] = {}  # by slice and peer; complete or not
+        self._received: dict[tuple[int, bool], dict[bytes, Rounded]] = {}  # by slice, `is_result` and peer
 
     def close(self) -> None:
         self._buffer.close()
@@ -159,7 +159,7 @@ class Mean:
             part, has_failed = decode_slice(effect.body, request.sent_bits, own[is_wanted])
         except PeerError:
             return ev.SliceDecoded(request.number, is_valid=False)
-        received = self._received.setdefault(request.index, {})
+        received = self._received.setdefault((request.index, request.is_result), {})
         if request.blocks and (whole := received.get(effect.peer)):
             whole.levels[is_wanted] = part.levels
             whole.spacings[is_wanted] = part.spacings
@@ -171,13 +171,13 @@ class Mean:
             is_wanted[is_wanted] = has_failed
             return ev.SliceDecoded(request.number, np.packbits(is_wanted).tobytes())
         if request.is_result:
-            self._put(_RESULT, request.index, self._received.pop(request.index)[effect.peer])
+            self._put(_RESULT, request.index, self._received.pop((request.index, True))[effect.peer])
         return ev.SliceDecoded(request.number)
 
     def average(self, effect: ev.AverageSlice) -> ev.SliceAveraged:
         model = self._model
         blocks = model.blocks_in(effect.index, self._slices)
-        received = self._received.get(effect.index, {})
+        received = self._received.get((effect.index, False), {})
         parts = {peer: received.pop(peer) for peer in effect.peers if peer in received}
         values = {OWN: self._read(blocks)} | {peer: part.values for peer, part in parts.items()}
         outliers = self._outliers(values, model.replica.has_statistics[blocks])
@@ -188,7 +188,7 @@ class Mean:
         rounded = model.round(blocks, mean, self._bits, sum(counts.values()), share)
         self._put(_RESULT if effect.is_result else _CONTRIBUTION, effect.index, rounded)
         if effect.is_result or not received:
-            self._received.pop(effect.index, None)
+            self._received.pop((effect.index, False), None)
         return ev.SliceAveraged(effect.job, effect.index, tuple(outliers))
 
     def finish(self, job: int) -> ev.MeanDigested:

@@ -687,8 +687,8 @@ def test_block_that_moves_far_more_than_the_median_stays_readable(new_store: New
     assert differences[BLOCK:].max() < 10 * 1e-4
 
 
-def test_late_member_still_converges_in_the_final_averaging(new_store: NewStore) -> None:
-    """Three members average among themselves for a long time before the fourth has finished training.
+def test_member_that_is_left_out_for_long_still_converges(new_store: NewStore) -> None:
+    """Three members average among themselves for a long time before the fourth takes part.
 
     Their ranges shrink as they converge, but must stay wide enough for them to average with the fourth member.
     """

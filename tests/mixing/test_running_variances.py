@@ -23,7 +23,7 @@ SAMPLES = _random.normal(_random.normal(0, 3, (4, 1, CHANNELS)), 0.5, (4, 500, C
 
 
 def assert_variances_of_all_samples(replicas: list[Replica], variances: list[np.ndarray]) -> None:
-    """Average in pairs, as at the end of a run, and check `variances`, which are views of the members' models."""
+    """Average in pairs, and check `variances`, which are views of the members' models."""
     assert np.mean(variances, axis=0) == pytest.approx(0.25, rel=0.2), "plain averaging would give 0.25"
     for replica in replicas:
         replica.coder.ranges[:] = 16.0  # widen the quantisation range, so that the distant means can be decoded

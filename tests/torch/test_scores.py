@@ -36,6 +36,29 @@ def test_score_pools_latest_values_by_samples(tmp_path: Path) -> None:
                     first.score(value, samples)
 
 
+def test_agreed_schedulers_lower_the_rate_together_whatever_their_speeds(tmp_path: Path) -> None:
+    with join(network(), tmp_path / "a") as fast, join(network(), tmp_path / "b", fast.ticket) as slow:
+        plateaus = [torch.optim.lr_scheduler.ReduceLROnPlateau(swarm.optimizer, patience=2) for swarm in (fast, slow)]
+        fast.agree_on(plateaus[0])
+        slow.agree_on(plateaus[1])
+        plateaus[1].step(1.0)
+        wait_until(lambda: any(status.metrics for status in fast._node.call(peer_statuses)))
+        for _ in range(20):
+            plateaus[0].step(1.0)
+        assert plateaus[0].get_last_lr() == [1e-3]
+        wait_until(lambda: plateaus[1].step(1.0) or plateaus[1].get_last_lr() != [1e-3])
+        wait_until(lambda: plateaus[0].step(1.0) or plateaus[0].get_last_lr() != [1e-3])
+        assert plateaus[0].get_last_lr() == plateaus[1].get_last_lr() == [pytest.approx(1e-4)]
+        with pytest.raises(SpecError, match="expected a ReduceLROnPlateau"):
+            fast.agree_on(torch.optim.lr_scheduler.StepLR(fast.optimizer, 1))
+    with pytest.warns(UserWarning, match="covers only this member's samples"):
+        assert fast.score(lambda: 2.0, 10) == 2.0
+
+
+def peer_statuses(engine: Any) -> list[Any]:
+    return [member.status for member in engine.node.membership.alive()]
+
+
 def test_last_score_is_of_the_common_model_on_all_members(tmp_path: Path) -> None:
     def member(swarm: Any, rows: Any) -> float:
         with swarm:
@@ -56,9 +79,12 @@ def test_last_score_is_of_the_common_model_on_all_members(tmp_path: Path) -> Non
 
 
 def scripted_loss(member: int, swarm: Any) -> float:
-    """The first member's loss rises from the start, but the pooled loss falls until 300 steps are made."""
+    """The first member's loss rises from the start, but the pooled loss falls until 300 steps are made.
+
+    Before the second member has reported, the first one's is lower than the pooled loss will ever be.
+    """
     fall = 1.0 if swarm is None else min(swarm.progress * STEPS, 300) / 300
-    return 2 + fall if member == 0 else 2 - fall
+    return 1 + fall if member == 0 else 7 / 3 - fall
 
 
 def run_pair(train: Callable[[int, Any, Callable[[], None]], Any], make_callback: Any, folder: Path) -> list[Any]:
@@ -86,6 +112,7 @@ def run_pair(train: Callable[[int, Any, Callable[[], None]], Any], make_callback
     return results
 
 
+@pytest.mark.filterwarnings("ignore:ModelCheckpoint has scored")
 def test_lightning_members_lower_their_rates_and_stop_together(tmp_path: Path) -> None:
     lightning = pytest.importorskip("lightning")
 
@@ -107,13 +134,16 @@ def test_lightning_members_lower_their_rates_and_stop_together(tmp_path: Path) -
                 plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=3, min_lr=0.001)
                 return {"optimizer": optimizer, "lr_scheduler": {"scheduler": plateau, "monitor": "loss"}}
 
+        stopping = lightning.pytorch.callbacks.EarlyStopping("loss", patience=8)
+        best = lightning.pytorch.callbacks.ModelCheckpoint(tmp_path / f"out{member}", monitor="loss")
         trainer = lightning.Trainer(
-            accelerator="cpu", callbacks=[callback, lightning.pytorch.callbacks.EarlyStopping("loss", patience=8)],
-            logger=False, enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False,
+            accelerator="cpu", callbacks=[callback, stopping, best],
+            logger=False, enable_progress_bar=False, enable_model_summary=False,
             num_sanity_val_steps=0, max_epochs=-1,
         )  # fmt: skip
         loader = torch.utils.data.DataLoader
         trainer.fit(Module(), loader(X), loader(torch.zeros(HELD_OUT[member], 8), 64))
+        assert best.best_model_score == pytest.approx(1.5), "the pooled loss"
         return float(trainer.optimizers[0].param_groups[0]["lr"])
 
     assert run_pair(train, lightning_callback, tmp_path) == [pytest.approx(0.001)] * 2

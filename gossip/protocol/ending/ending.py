@@ -183,7 +183,8 @@ class Ending:
                 plan = Plan.for_link(self._pacing.link_bytes_per_s, blocks, block_size, peers, self._run_s)
                 self.mean.on_ready(Wishes(blocks, plan, distrusted), now)
             case mean_events.SliceEncoded():
-                self._on_progress(now)
+                if event.body is not None:
+                    self._on_progress(now)
                 return self._answers.on_encoded(event, now)
             case mean_events.SliceDecoded():
                 self._on_progress(now)

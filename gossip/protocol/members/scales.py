@@ -104,7 +104,8 @@ class Scales:
             yield (
                 f"the members' learning rates have drifted apart: {current_rate:.2g} here, and "
                 f"{current_rate * apart[0]:.2g} on another member, so the model favours one member's data. "
-                "Let schedules follow swarm.progress, and give ReduceLROnPlateau the result of swarm.score()"
+                "Let schedules follow swarm.progress; pass a ReduceLROnPlateau to swarm.agree_on(), and step it with "
+                "swarm.score()"
             )
 
 
