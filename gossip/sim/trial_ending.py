@@ -98,6 +98,11 @@ class TrialEnding:
         if not self.faults and len(finishers) > 1:
             pairs = [(finishers[0].name, name) for name in outcomes]
         for first, second in pairs:
+            nodes = self._swarm.nodes[first], self._swarm.nodes[second]
+            if len(finishers) == 2 and any(
+                a.node.membership.status.is_ignoring(b.key) for a, b in (nodes, nodes[::-1])
+            ):
+                continue  # two members cannot tell whose model is the faulty one
             require(
                 outcomes[first].digest == outcomes[second].digest != ""
                 and np.array_equal(self._models[first], self._models[second]),

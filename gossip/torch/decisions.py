@@ -11,15 +11,12 @@ import math
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from gossip.errors import SpecError
 from gossip.loop.member import MEAN_WITHIN_S
-
-if TYPE_CHECKING:
-    from gossip.torch.swarm import Swarm
 
 REDUCTIONS_MAX = 100  # of the learning rate, however many the votes ask for
 
@@ -27,9 +24,9 @@ _plateaus: weakref.WeakKeyDictionary[Any, _Plateau] = weakref.WeakKeyDictionary(
 
 
 class Decisions:
-    """The hooks of one trainer, until `close`. `samples` returns the size of its validation set."""
+    """One trainer's hooks, until `close`. `swarm` is what `join` returns; `samples` counts the validation data."""
 
-    def __init__(self, swarm: Swarm, samples: Callable[[], int]) -> None:
+    def __init__(self, swarm: Any, samples: Callable[[], int]) -> None:
         self.is_final = False  # whether metrics are of the final model
         self._swarm = swarm
         self._samples = samples
@@ -97,7 +94,7 @@ class Decisions:
 class _Plateau:
     """Turns a scheduler's reductions of the rate into votes, and makes as many reductions as most members want."""
 
-    def __init__(self, decisions: Decisions, swarm: Swarm, scheduler: Any, metric: str | None, name: str) -> None:
+    def __init__(self, decisions: Decisions, swarm: Any, scheduler: Any, metric: str | None, name: str) -> None:
         self._decisions = decisions
         self.swarm = swarm
         self._scheduler = scheduler

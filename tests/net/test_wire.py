@@ -168,4 +168,4 @@ def test_kind_of_frames_accepts_garbage() -> None:
     rng = random.Random(1)
     for _ in range(500):
         frames = [rng.randbytes(rng.randint(0, 5)) for _ in range(rng.randint(1, 2))]
-        assert wire.kind_of_frames(frames) in ("membership", "state", "exchange", "data")
+        assert wire.kind_of_frames(frames) in ("membership", "state", "exchange", "mean", "data")

@@ -56,7 +56,7 @@ def test_detached_node_trains_stops_and_resumes(start: Start, write_spec: WriteS
     restarted = start("node", "--run-dir", founder["run"], "--detach", "--json").result(60)
     assert "resuming" in (run / "node.log").read_text()
     os.kill(restarted["pid"], signal.SIGKILL)
-    wait_until(lambda: not is_running(restarted["pid"]), 10, "the node's end")
+    wait_until(lambda: not running_pid(run), 10, "the node's end")  # its last thread holds the folder's lock
     failed_stop = start("stop", founder["run"])
     assert failed_stop.wait() == 1
     assert "no node runs directly in this folder" in failed_stop.err.read_text()

@@ -10,6 +10,7 @@ import math
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -203,12 +204,20 @@ class FakeSwarm:
 
     progress = property(lambda self: min(1.0, self.steps / self.total_steps))
     is_over = property(lambda self: self.progress == 1)
+    digest = ""
 
     def log(self, loss: Any) -> None:
         self.model.reported = loss.item()
 
+    def mean(self) -> Any:
+        """Load the final model, once."""
+        if not self.digest:
+            self.model.head.bias.data.fill_(7.0)
+        self.digest = "7"
+        return nullcontext()
+
     def __exit__(self, *_: Any) -> None:
-        self.model.head.bias.data.fill_(7.0)
+        self.mean()
 
 
 class ScheduledModule(Module):

@@ -6,7 +6,7 @@ It also serves the means that peers compute during the run, since those use the 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -22,7 +22,6 @@ from gossip.protocol.interface import events as ev
 from gossip.protocol.interface import mean_events
 from gossip.protocol.interface.messages import OWNERS_MAX, MeanStage, MeanState, Refusal, SliceRequest
 from gossip.protocol.members.membership import Membership, is_alive_with_model
-from gossip.protocol.run_state.scores import Scores
 
 EndingMessage = MeanState | SliceRequest | Refusal
 
@@ -35,6 +34,15 @@ class EndingSettings(Protocol):
     has_local_holdout: bool
     has_own_optimizer: bool
     is_streamed: bool
+
+
+class Scores(Protocol):
+    """The part of run_state/scores.py that spreads the final evaluation."""
+
+    @property
+    def has_sent_all(self) -> bool: ...
+
+    def send_remaining(self, linked: Iterable[bytes]) -> list[ev.Effect]: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -262,6 +270,8 @@ class Ending:
                 f"this member has missed the common model {holder.status.final_mean.hex()}, and keeps its own; "
                 f"copy the model from member {holder.key.hex()[:8]}, or any other that shows this digest"
             )
+        if any(map(self.mean.is_separated_from, filter(is_alive_with_model, members))):
+            return "one of the two members ignores the other, since their models were far apart, so each keeps its own"
         has_others = any(has_ended(member) or is_alive_with_model(member) for member in members)
         if has_others or self.mean.had_peers or self._membership.cut_off_from:
             return (

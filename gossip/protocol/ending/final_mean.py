@@ -194,10 +194,10 @@ class FinalMean:
             and (is_alive_with_model(member) or (member.is_alive and key in self._states))
             and member.status.unfrozen == unfrozen
             and key not in self._invalid
-            and not self._is_separated_from(member)
+            and not self.is_separated_from(member)
         }
 
-    def _is_separated_from(self, member: Member) -> bool:
+    def is_separated_from(self, member: Member) -> bool:
         """Return whether this is the only other member, and either of us ignores the other."""
         own = self._membership
         has_one_peer = own.members.alive_count == 1
@@ -334,7 +334,7 @@ class FinalMean:
             self._is_hashing = True
             return effects
         if not awaited and not any(self._states[peer].held for peer in self._peers if peer in self._states):
-            others = (member for member in self._membership.alive() if not self._is_separated_from(member))
+            others = (member for member in self._membership.alive() if not self.is_separated_from(member))
             may_connect = any(is_alive_with_model(member) and member.key not in self._peers for member in others)
             return [] if may_connect and now < self._linked_at + RECONNECT_S else self._give_up()
         if not self.plan.attempt:
