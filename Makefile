@@ -117,6 +117,7 @@ $(TORCH): | $(ANALYSIS)
 		|| $(PIP) --retries 1 --timeout 10 --index-url https://download.pytorch.org/whl/cpu $(CPU_BUILD) 2>/dev/null \
 		|| echo "no PyTorch for this Python here: its tests are skipped"
 	@! $(BIN)/python -c 'import torch' 2>/dev/null || $(PIP) transformers accelerate lightning peft opacus
+	@$(PIP) --editable '.[arrays-examples]' || echo "no JAX for this Python here: its tests are skipped"
 	@$(PIP) scipy attrs absl-py && $(PIP) --no-deps 'dp-accounting==0.7.*'  # it pins old versions of common packages
 	@touch $@
 

@@ -22,6 +22,7 @@ API = {
     "gossip": (),
     "gossip.torch": (),
     "gossip.torch.hooks": ("trainer_callback", "lightning_callback"),
+    "gossip.arrays": (),
     "gossip.rule": (),
     "gossip.codec": (),
     "gossip.codec.interface": ("Coder",),
@@ -34,6 +35,8 @@ MEMBERS = {
     "gossip.Conditions": "",
     "gossip.Experiment": "hash, layers, to_toml",
     "gossip.TrainedModel": "predict, evaluate, classes, shape, backbone, columns, parameters, privacy",
+    "gossip.arrays.Swarm": "params, step, ticket, folder, progress, total_steps, is_over, members, sampler, log, "
+    "status, mean, score, digest, wait_for_end",
     "gossip.torch.Swarm": "ticket, folder, progress, total_steps, is_over, members, sampler, log, status, mean, "
     "score, agree_on, digest, wait_for_end, "
     "rate_scale, scales_rate, step_share, is_non_iid",

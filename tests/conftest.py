@@ -15,6 +15,7 @@ from pathlib import Path
 import hypothesis
 import pytest
 from fork_server import ForkServer
+from patience import PATIENT, be_patient
 
 from gossip.platforms import IS_WINDOWS
 from harness.live.processes import ONE_THREAD
@@ -106,6 +107,22 @@ def forks() -> Iterator[ForkServer | None]:
 def runs_stay_alive(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make runs count as running for 10 minutes after their last event, longer than any test may take."""
     monkeypatch.setattr("gossip.runs.listing.STOPPED_AFTER_SILENCE_S", 600.0)
+
+
+@pytest.fixture
+def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shorten the intervals at which members count and publish their steps, since tests mostly wait for those."""
+    monkeypatch.setattr("gossip.loop.trainer.REPORT_S", 0.05)
+    monkeypatch.setattr("gossip.protocol.reporting.REPORT_EVERY_S", 0.25)
+    monkeypatch.setattr("gossip.protocol.members.membership.PROBE_INTERVAL_S", 0.25)
+    monkeypatch.setattr("gossip.protocol.run_state.clock.PROVISIONAL_S", 0.5)  # a newcomer ends no run this early
+
+
+@pytest.fixture
+def patient(short_intervals: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the members in this process and in forks wait for each other, however long one of them stalls."""
+    be_patient(monkeypatch)
+    monkeypatch.setenv(PATIENT, "1")
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ import secrets
 import threading
 import time
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
@@ -25,6 +25,7 @@ import msgspec
 
 from gossip.engine import Engine
 from gossip.errors import GossipError, NetworkError, SpecError
+from gossip.live.node_folder import router_options
 from gossip.loop.downloads import Progress
 from gossip.loop.fingerprint import Fingerprint
 from gossip.loop.means import Waits, wait_for
@@ -40,6 +41,7 @@ from gossip.protocol.ending.ending import Outcome
 from gossip.protocol.interface.events import UNKNOWN_SIZE, DataSize
 from gossip.protocol.interface.messages import OWNERS_MAX, FragmentRequest, fingerprint_index
 from gossip.protocol.run_state.metrics import Reading
+from gossip.rule import Rule
 from gossip.runs import RunLock
 from gossip.spec.experiment import Experiment, from_canonical, from_table
 
@@ -74,6 +76,36 @@ def checked_samples(samples: Any) -> int:
             f"samples={samples!r:.60}: expected the number of this member's training samples, such as len(dataset)"
         )
     return int(samples)
+
+
+def loop_options(
+    ticket: str | SavedMember | None,
+    listen: str,
+    advertise: str,
+    meet: str | Sequence[str],
+    open_port: bool,
+    upload: str,
+    folder: str | Path | None,
+    fresh: bool,
+    rule: Rule | None,
+    samples: int | None,
+) -> LoopOptions:
+    """Check and collect the arguments that every library's `join` has. Raises SpecError."""
+    if not isinstance(rule, Rule | None):
+        raise SpecError(f"rule={rule!r}: expected a gossip.rule.Rule, such as Rule() or Rule(codec=my_codec)")
+    saved_member = ticket if isinstance(ticket, SavedMember) else None
+    return LoopOptions(
+        ticket="" if saved_member is not None or ticket is None else str(ticket),
+        listen=listen,
+        advertise=advertise,
+        upload=upload,
+        run_dir=Path(folder) if folder else None,
+        resume_from=saved_member,
+        fresh=fresh,
+        rule=rule or Rule(),
+        samples=0 if samples is None else checked_samples(samples),
+        **router_options(meet, open_port),
+    )
 
 
 def loop_experiment(model: UserModel, steps: int, name: str, scaling: str = "none", **machine: str) -> Experiment:
@@ -710,7 +742,8 @@ class LoopMember:
 
     def on_dataset(self, samples: int, *, is_shared: bool) -> None:
         """Record the size of the loop's dataset, which counts unless `join` was given `samples`."""
-        self._found_data_size = DataSize(samples, is_shared)
+        if not is_shared or samples >= self._found_data_size.samples:  # a smaller one is probably for validation
+            self._found_data_size = DataSize(samples, is_shared)
 
     def _data_size(self) -> DataSize:
         """Return the size by which the swarm weights this member's steps."""

@@ -22,6 +22,7 @@ from gossip.spec import Experiment, from_canonical
 from gossip.util.text import decode
 
 FORMAT = 1
+MEMBER_SUFFIX = ".member"  # appended to a checkpoint's file name, to name the identity file
 
 Mask = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{1,128}\Z")]  # a bit mask in hex; see frozen_part.py
 

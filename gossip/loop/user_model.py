@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import hashlib
+import re
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from gossip.codec.projections import Tensor
@@ -14,6 +17,19 @@ from gossip.mixing.device_model import DeviceModel
 from gossip.transfer.files import ModelStorageFormat
 
 EXTERNAL_PREFIX = "the optimizer's own tensor "  # name prefix of a trained tensor that is not part of the model
+# The size limit of a model's description. It is part of the run's settings, which must fit into one 64 KiB message.
+NAMES_BYTES_MAX = 30_000
+
+
+def describe_tensors(shapes: Iterable[tuple[str, Sequence[int]]]) -> tuple[str, ...]:
+    """Return a line for each name and shape. Beyond NAMES_BYTES_MAX, count similar layers, and hash their order."""
+    names = tuple(f"{name} {'x'.join(map(str, shape)) or '1'}" for name, shape in shapes)
+    if sum(map(len, names)) <= NAMES_BYTES_MAX:
+        return names
+    parts = (name.rpartition(" ") for name in names)
+    pattern_counts = Counter(f"{re.sub(r'[0-9]+', '#', path)} {shape}" for path, _, shape in parts)
+    order = hashlib.sha256("\n".join(names).encode()).hexdigest()[:16]
+    return (*(f"{count} of {name}" for name, count in pattern_counts.items()), f"tensors in the order {order}")
 
 
 def without_external_tensors(names: Sequence[str]) -> tuple[str, ...]:

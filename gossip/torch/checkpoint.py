@@ -20,7 +20,7 @@ import torch
 from torch import nn
 
 from gossip.errors import SpecError, cause
-from gossip.loop.saved_member import SavedMember, read_saved_member
+from gossip.loop.saved_member import MEMBER_SUFFIX, SavedMember, read_saved_member
 from gossip.platforms.files import replace_file
 from gossip.torch.joining import unwrapped
 from gossip.torch.optimizers import Optimizers
@@ -28,7 +28,6 @@ from gossip.torch.ranks import Ranks
 from gossip.torch.swarm import Swarm
 from gossip.torch.trained_values import TrainedValues
 
-MEMBER_SUFFIX = ".member"  # appended to a checkpoint's file name, to name the identity file
 DIGEST_KEY = "model_digest"  # only in a checkpoint of the common final model
 EXTERNAL_PARAMETERS_KEY = "parameters_outside_the_model"
 

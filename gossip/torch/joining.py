@@ -11,9 +11,7 @@ from torch import distributed, nn
 from torch.nn.parallel import DataParallel, DistributedDataParallel
 
 from gossip.errors import SpecError
-from gossip.live.node_folder import router_options
-from gossip.loop.member import checked_samples
-from gossip.loop.node import LoopOptions
+from gossip.loop.member import loop_options
 from gossip.loop.saved_member import SavedMember
 from gossip.rule import Rule
 from gossip.torch.optimizers import Optimizers, unwrap_optimizers
@@ -97,21 +95,7 @@ def join(
     Raises:
         GossipError: If an argument is invalid, the model differs from the swarm's, or the swarm cannot be reached.
     """
-    if not isinstance(rule, Rule | None):
-        raise SpecError(f"rule={rule!r}: expected a gossip.rule.Rule, such as Rule() or Rule(codec=my_codec)")
-    saved_member = ticket if isinstance(ticket, SavedMember) else None
-    options = LoopOptions(
-        ticket="" if saved_member is not None or ticket is None else str(ticket),
-        listen=listen,
-        advertise=advertise,
-        upload=upload,
-        run_dir=Path(folder) if folder else None,
-        resume_from=saved_member,
-        fresh=fresh,
-        rule=rule or Rule(),
-        samples=0 if samples is None else checked_samples(samples),
-        **router_options(meet, open_port),
-    )
+    options = loop_options(ticket, listen, advertise, meet, open_port, upload, folder, fresh, rule, samples)
     counts_steps = not isinstance(optimizer, ManuallyCountedOptimizers)
     wrapped = optimizer.optimizers if isinstance(optimizer, ManuallyCountedOptimizers) else optimizer
     optimizers = unwrap_optimizers(wrapped)

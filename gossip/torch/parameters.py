@@ -9,8 +9,6 @@ from __future__ import annotations
 import functools
 import hashlib
 import operator
-import re
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
@@ -25,7 +23,7 @@ from gossip.loop.frozen_part import DIGEST_PREFIX, FrozenPart
 from gossip.loop.limits import is_streamed
 from gossip.loop.mirror import Vector
 from gossip.loop.sketches import sketch
-from gossip.loop.user_model import UserModel, without_external_tensors
+from gossip.loop.user_model import UserModel, describe_tensors, without_external_tensors
 from gossip.protocol.interface.messages import FROZEN_SKETCH_BYTES_MAX, UNFROZEN_BYTES_MAX
 from gossip.rule import Rule
 from gossip.torch.adam import Moments, adam_moments, find_adam_optimizers
@@ -38,8 +36,6 @@ from gossip.torch.trained_values import TrainedValues
 
 RUNNING_STATISTIC_NAMES = ("running_mean", "running_var")  # buffers that training changes
 SAMPLE_SIZE = 1024  # values of a tensor that enter its digest or sketch
-# The size limit of a model's description. It is part of the run's settings, which must fit into one 64 KiB message.
-NAMES_BYTES_MAX = 30_000
 
 
 def user_model(
@@ -119,7 +115,7 @@ class _ModelBuilder:
         """Return a line with the name and shape of each exchanged tensor."""
         tensors = [(name, parameter) for name, parameter in self.parameters.items() if name in self.trained]
         tensors += [(name, self.model.get_buffer(name)) for name in self.buffers]
-        return tuple(_compact_names([f"{name} {_shape(tensor)}" for name, tensor in tensors]))
+        return describe_tensors((name, tensor.shape) for name, tensor in tensors)
 
     def with_layout(self, names: tuple[str, ...], unfrozen: int) -> UserModel | None:
         """Build the `UserModel` for a swarm's description `names`, or return None if this model does not match it.
@@ -358,21 +354,7 @@ def _digest(frozen: Sequence[nn.Parameter]) -> str:
 
 def _hash_input(tensor: torch.Tensor, sample: torch.Tensor) -> bytes:
     rounded = sample.to(torch.bfloat16).view(torch.int16) if sample.is_floating_point() else sample
-    return f"{_shape(tensor)} ".encode() + rounded.numpy().tobytes()
-
-
-def _compact_names(names: Sequence[str]) -> Sequence[str]:
-    """Shorten a description that exceeds NAMES_BYTES_MAX: count similar layers, and add a digest of their order."""
-    if sum(map(len, names)) <= NAMES_BYTES_MAX:
-        return names
-    parts = (name.rpartition(" ") for name in names)
-    pattern_counts = Counter(f"{re.sub(r'[0-9]+', '#', path)} {shape}" for path, _, shape in parts)
-    order = hashlib.sha256("\n".join(names).encode()).hexdigest()[:16]
-    return [*(f"{count} of {name}" for name, count in pattern_counts.items()), f"tensors in the order {order}"]
-
-
-def _shape(tensor: torch.Tensor) -> str:
-    return "x".join(map(str, tensor.shape)) or "1"
+    return f"{'x'.join(map(str, tensor.shape)) or '1'} ".encode() + rounded.numpy().tobytes()
 
 
 def _dtype_name(tensor: torch.Tensor) -> str:

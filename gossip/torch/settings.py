@@ -9,21 +9,14 @@ Averaging is only meaningful if the same weights compute the same function on ev
 from __future__ import annotations
 
 import dataclasses
-import enum
-import hashlib
-import json
-import math
 import re
-from collections.abc import Iterator, Mapping, Sequence, Set, ValuesView
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
 from torch import nn
 
-from gossip.errors import SpecError
-from gossip.loop.fingerprint import SAME_PREFIX
-
-Settings = Iterator[tuple[str, Any]]
+from gossip.loop.same_settings import Settings, digest_if_long, digest_text, to_json, user_settings
 
 # Keys of a configuration that members may choose for themselves, as regular expressions.
 IGNORED_CONFIG_KEYS = re.compile(
@@ -52,7 +45,6 @@ LAYER_ATTRIBUTES = (
 CLASS_COMPARED_MODULES = ("torch.nn.modules.activation", "torch.nn.modules.pooling")
 INPUT_ATTRIBUTES = ("do_rescale", "rescale_factor", "do_normalize", "image_mean", "image_std", "sampling_rate")
 PROBE_TEXT = "The Café sells 12 teas."  # shows how a tokenizer treats case, accents and digits
-VALUE_CHARS_MAX = 100_000  # a setting whose JSON is longer is compared by its digest
 
 
 @dataclasses.dataclass(frozen=True)
@@ -80,21 +72,9 @@ def collect_settings(model: nn.Module, same: SameSettings = None) -> dict[str, A
     if isinstance(same, WithPreprocessor):
         settings |= _preprocessor_settings(same.preprocessor)
         same = same.same
-    settings = dict(_user_settings({} if same is None else same)) | dict(_module_settings("", model)) | settings
-    return {name: _digest_if_long(value) for name, value in settings.items()}
-
-
-def _user_settings(same: Any) -> Settings:
-    if not isinstance(same, Mapping):
-        raise SpecError(f'same={same!r:.60}: expected a dict, such as same={{"classes": dataset.classes}}')
-    for key, value in same.items():
-        name = f'{SAME_PREFIX}["{key}"]'
-        try:
-            yield from list(_preprocessor_settings(value, key)) or [(name, _to_json(value))]
-        except TypeError as error:
-            raise SpecError(
-                f"{name} holds a {error}: expected numbers, strings, arrays, lists and dicts of these, or a tokenizer"
-            ) from error
+    stated = dict(user_settings({} if same is None else same, _preprocessor_settings))
+    settings = stated | dict(_module_settings("", model)) | settings
+    return {name: digest_if_long(value) for name, value in settings.items()}
 
 
 def _module_settings(prefix: str, module: nn.Module) -> Settings:
@@ -109,7 +89,7 @@ def _module_settings(prefix: str, module: nn.Module) -> Settings:
         for name in adapters:  # PEFT's `set_scale` changes the layers' scales without updating the configuration
             yield (
                 f"{prefix}{name}.scaling",
-                _to_json({scale.get(name) for scale in scales if isinstance(scale, dict)} - {None}),
+                to_json({scale.get(name) for scale in scales if isinstance(scale, dict)} - {None}),
             )
     config: Any = getattr(module, "config", None)
     if hasattr(config, "model_type") and hasattr(config, "to_dict"):
@@ -134,7 +114,7 @@ def _layer_settings(prefix: str, layer: nn.Module) -> Settings:
         if isinstance(value := vars(layer).get(name), int | float | str | tuple):
             with suppress(TypeError):
                 is_square = isinstance(value, tuple) and len(set(value)) == 1
-                yield prefix + name, _to_json(value[0] if is_square else value)  # type: ignore[index]
+                yield prefix + name, to_json(value[0] if is_square else value)  # type: ignore[index]
 
 
 def _config_settings(name: str, config: Mapping[str, Any]) -> Settings:
@@ -145,7 +125,7 @@ def _config_settings(name: str, config: Mapping[str, Any]) -> Settings:
             yield from _config_settings(f"{name}.{key}", value)
         else:
             with suppress(TypeError):
-                yield f"{name}.{key}", _to_json(value)
+                yield f"{name}.{key}", to_json(value)
 
 
 def _are_unnamed_labels(key: str, value: Any) -> bool:
@@ -159,9 +139,9 @@ def _preprocessor_settings(preprocessor: Any, name: str = "tokenizer") -> Settin
     tokenizer = preprocessor if hasattr(preprocessor, "get_vocab") else getattr(preprocessor, "tokenizer", None)
     if tokenizer is not None and hasattr(tokenizer, "get_vocab"):
         vocabulary = tokenizer.get_vocab()
-        yield f"the {name}'s vocabulary", f"{len(vocabulary):,} tokens with {_digest(vocabulary)}"
+        yield f"the {name}'s vocabulary", f"{len(vocabulary):,} tokens with {digest_text(vocabulary)}"
         with suppress(Exception):  # tokenizers raises a plain Exception for an unknown word
-            yield f'the {name}\'s tokens for "{PROBE_TEXT}"', _to_json(tokenizer.tokenize(PROBE_TEXT))
+            yield f'the {name}\'s tokens for "{PROBE_TEXT}"', to_json(tokenizer.tokenize(PROBE_TEXT))
     for part in (
         preprocessor,
         *(getattr(preprocessor, attribute, None) for attribute in ("image_processor", "feature_extractor")),
@@ -170,39 +150,4 @@ def _preprocessor_settings(preprocessor: Any, name: str = "tokenizer") -> Settin
             continue
         for key in INPUT_ATTRIBUTES:
             if (value := getattr(part, key, None)) is not None:
-                yield f"the processor's {key}", _to_json(value)
-
-
-def _to_json(value: Any) -> Any:
-    """Convert a value to JSON data that is equal in every process. Raises TypeError naming an unsupported type."""
-    match value:
-        case enum.Enum():
-            return _to_json(value.value)
-        case None | bool():
-            return value
-        case str():
-            return value.encode(errors="backslashreplace").decode()  # file names may hold surrogates
-        case int():
-            return value if abs(value) < 2**63 else str(value)
-        case float():
-            # Float32 and float64 agree to six digits.
-            return float(f"{value:.6g}") if math.isfinite(value) else str(value)
-        case Mapping():
-            return {str(_to_json(key)): _to_json(item) for key, item in value.items()}
-        case set() | frozenset():
-            return sorted(map(_to_json, value), key=repr)
-        case Sequence() | Set() | ValuesView():  # the keys of a dict are a Set, and have an order
-            return [_to_json(item) for item in value]
-    if hasattr(value, "tolist"):
-        return _to_json(value.tolist())
-    if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        return _to_json(dataclasses.asdict(value))
-    raise TypeError(type(value).__name__)
-
-
-def _digest_if_long(value: Any) -> Any:
-    return value if len(json.dumps(value)) <= VALUE_CHARS_MAX else f"a long value with {_digest(value)}"
-
-
-def _digest(value: Any) -> str:
-    return f"the digest {hashlib.sha256(json.dumps(_to_json(value), sort_keys=True).encode()).hexdigest()[:12]}"
+                yield f"the processor's {key}", to_json(value)

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import inspect
 import math
-import warnings
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -13,15 +12,13 @@ from typing import Any
 import torch
 from torch import nn
 
-from gossip.api import Run, run_simulation
+from gossip.api import Run
 from gossip.errors import SpecError
-from gossip.loop.member import check_scaling, checked_samples, loop_experiment
+from gossip.loop_simulation import score_of, simulate_loops
 from gossip.mixing.config import PolicyConfig
 from gossip.rule import Rule
 from gossip.sim.conditions import Conditions
-from gossip.sim.user_loops import Score, UserLoop, UserLoops
-from gossip.spec import Experiment
-from gossip.spec.units import parse_data_rate
+from gossip.sim.user_loops import Score, UserLoop
 from gossip.torch import side_effects
 from gossip.torch.joining import unwrapped
 from gossip.torch.optimizers import Optimizers, unwrap_optimizers
@@ -94,20 +91,6 @@ def simulate(
             memory.
         GossipError: If no member finishes, as when the learning rate is so high that all models diverge.
     """
-    if not callable(make_member):
-        raise SpecError(f"make_member={make_member!r:.60}: expected a function that takes a member's number")
-    if isinstance(steps, bool) or not isinstance(steps, int) or steps < 1:
-        raise SpecError(f"steps={steps!r}: expected the optimizer steps of all members together, such as 10_000")
-    if step_s is None:
-        raise SpecError("step_s=None: expected the seconds that a step takes, such as 0.2")
-    check_scaling(scaling)
-    sizes = [checked_samples(size) for size in samples] if isinstance(samples, Iterable) else []
-    if not isinstance(samples, Iterable) or len(sizes) not in (0, members):
-        raise SpecError(f"samples={samples!r:.60}: expected a list with a number for each of the {members} members")
-    if link:
-        speed = _bytes_per_s(link)
-        figures = {"upload_bytes_per_s": speed, "download_bytes_per_s": speed} | figures
-
     parameters_by_member: dict[int, set[nn.Parameter]] = {}  # the trainable parameters, by member number
 
     def make_loop(policy: PolicyConfig, number: int) -> UserLoop:
@@ -132,43 +115,15 @@ def simulate(
             )
         hook = partial(hook_steps, module, optimizers, renormalise=renormalise, announces=False)
         exchanged_model = user_model(module, optimizers, None, shared_buffers, policy.rule, values)
-        size = sizes[number % members] if sizes else 0
-        return UserLoop(exchanged_model, hook, step, partial(_score, module, evaluate), samples=size)
-
-    def workload(policy: PolicyConfig) -> tuple[Experiment, UserLoops]:
-        loops = UserLoops(partial(make_loop, policy), policy, evaluates_during_run=True)
-        torch.manual_seed(seed + 1)
-        return loop_experiment(loops.model, steps, "torch-simulated", scaling), loops
+        return UserLoop(exchanged_model, hook, step, partial(_score, module, evaluate))
 
     with torch.random.fork_rng():
-        run = run_simulation(
-            workload,
-            ("members", members),
-            Conditions() if preset is None else preset,
-            figures,
-            step_s=step_s,
-            time_s=time_s,
-            rule=rule,
-            folder=folder,
-            on_progress=on_progress,
-            seed=seed,
-            together=together,
-        )
-    idle_count = members - sum(node["steps"] > 0 for node in run.nodes[:members])
-    if idle_count:
-        warnings.warn(
-            f"{idle_count} of {members} members made no step: the run was over before they had joined. Check that "
-            "delay_s is in seconds, give the run more steps, or pass together=True",
-            stacklevel=2,
-        )
-    return run
-
-
-def _bytes_per_s(link: Any) -> float:
-    try:
-        return parse_data_rate(str(link))
-    except SpecError as error:
-        raise SpecError(f'link={link!r}: expected a number and a unit, such as "10 mbit/s"') from error
+        torch.manual_seed(seed + 1)
+        return simulate_loops(
+            make_member, make_loop, "torch-simulated", members=members, steps=steps, step_s=step_s, link=link,
+            preset=preset, scaling=scaling, samples=samples, figures=figures, time_s=time_s, rule=rule, folder=folder,
+            on_progress=on_progress, seed=seed, together=together,
+        )  # fmt: skip
 
 
 def _validate_member(member: Any) -> Member:
@@ -188,13 +143,4 @@ def _validate_member(member: Any) -> Member:
 
 def _score(model: nn.Module, evaluate: Callable[[], Any]) -> Score:
     result = side_effects.without_side_effects(model, evaluate, "evaluate", "that evaluates the model")
-    metrics = result if isinstance(result, Mapping) else {"loss": result}
-    try:
-        score = Score(*(float(metrics[name]) if name in metrics else None for name in Score._fields))
-    except (TypeError, ValueError, RuntimeError):
-        score = Score()
-    if score == Score() or not 0 <= (score.accuracy or 0) <= 1:
-        raise SpecError(
-            f'evaluate returned {result!r:.80}: expected a loss, or a dict with "loss", "accuracy" from 0 to 1, or both'
-        )
-    return score
+    return score_of(result)

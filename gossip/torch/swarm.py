@@ -327,8 +327,7 @@ class Swarm(LoopMember):
         if self._privacy.detect_opacus():
             self._privacy.warn("other members know which samples swarm.sampler picks; use Opacus's Poisson sampling")
         sampler = SwarmSampler(data, lambda: self._node.key, lambda: self._node.members)
-        if len(data) >= self._found_data_size.samples:  # a smaller one is probably for validation
-            self.on_dataset(len(data), is_shared=True)
+        self.on_dataset(len(data), is_shared=True)
         return sampler
 
     def agree_on(self, scheduler: Any) -> None:

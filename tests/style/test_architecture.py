@@ -53,7 +53,9 @@ MAY_IMPORT = {
     "privacy.gaussian privacy.head thanks training util __version__",
     "loop": "codec engine identity kernels live mixing models net observe protocol rule runs spec training transfer "
     "history util",
-    "torch": "codec kernels live.node_folder loop mixing protocol rule api sim spec ui util",
+    "loop_simulation": "api loop mixing sim spec",
+    "arrays": "api codec kernels loop loop_simulation mixing observe rule sim ui",
+    "torch": "codec kernels loop loop_simulation mixing protocol rule api sim ui util",
     "ui": "history live observe protocol.interface.routes runs spec",
     "sim": "codec data engine history identity kernels mixing models net.ledger net.wire observe protocol runs spec "
     "rule training ui util loop live.fetcher",

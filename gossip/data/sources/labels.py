@@ -113,7 +113,8 @@ def check_labels(labels: Sequence[str], title: str, table: str, *, are_classes_k
     if count >= QUANTITY_VALUES_MIN and not are_classes_known and _is_regression_target(TableColumn(labels), title):
         raise DataError(
             f"{problem}; that looks like a quantity, but gossip trains classifiers; add a column with a few ranges, "
-            'such as low and high, and name it with --label NAME. If these numbers are classes, name the column "class"'
+            "such as low and high, and name it with --label NAME. If these numbers are classes, name the column "
+            '"class". To predict the quantity itself, adapt examples/regression.py'
         )
     if count > len(labels) / 2:
         raise DataError(
