@@ -120,13 +120,13 @@ class _Model:
         return None if values is None or not np.isfinite(values).all() else self.round(blocks, values, request.bits)
 
     def round(self, blocks: Blocks, values: Vector, bits: int, models: int = 1, share: float = RANGE_SHARE) -> Rounded:
-        """Round so finely that `bits` just tell apart the values within this share of each block's range."""
+        """Round so finely that `bits` just tell apart the values within this share of a block's measured range."""
         first = int(blocks[0])
         codes = self.replica.coder.range_codes(slice(first, int(blocks[-1]) + 1))[blocks - first]
         magnitudes = np.sqrt(np.einsum("ij,ij->i", values, values, dtype=np.float64) / BLOCK)
         distance = max(DISTANCE_MIN, self.replica.policy.rule_state.distance)
-        ranges = np.where(codes > 0, RANGES[codes], RANGE_PER_DISTANCE * distance * magnitudes + RANGES[1])
-        spacings = np.where(self.is_unrounded[blocks], 0.0, share * np.minimum(ranges, RANGES[-1]) / 2 ** (bits - 1))
+        ranges = np.where(codes > 0, share * RANGES[codes], RANGE_PER_DISTANCE * distance * magnitudes + RANGES[1])
+        spacings = np.where(self.is_unrounded[blocks], 0.0, np.minimum(ranges, RANGES[-1]) / 2 ** (bits - 1))
         return round_blocks(values, spacings.astype(np.float32), models)
 
 

@@ -122,7 +122,7 @@ def test_members_keep_their_models_and_say_so_if_an_owner_sends_garbage(monkeypa
     put = Mean._put
 
     def put_garbage(mean: Mean, kind: bytes, index: int, rounded: object) -> None:
-        is_liar = mean._model.replica is run.trainers["n1"].replica and mean.digest == b"" and index in mean._received
+        is_liar = mean._model.replica is run.trainers["n1"].replica and (index, False) in mean._received
         put(mean, kind, index, rounded._replace(spacings=1024 * rounded.spacings) if is_liar else rounded)
 
     monkeypatch.setattr(Mean, "_put", put_garbage)
