@@ -238,7 +238,7 @@ class LiveNode:
             save_node_keys(self.folder, self._keys)
         seeds = tuple(Endpoint(address, key.hex()) for address, key in entry.seeds)
         swarm = first_swarm_file(entry.experiment, entry.swarm_key, self._keys, seeds, entry.swarm_id)
-        self.addresses = SwarmFileWriter(self.folder, swarm)
+        self.addresses = SwarmFileWriter(self.folder, msgspec.structs.replace(swarm, address=self.transport.address))
 
     def open_log(self, name: str, console: Console, **fields: Any) -> None:
         """Open events.jsonl and write the event `started`, with `fields` in addition to the node's key and address."""

@@ -14,7 +14,7 @@ from gossip.live.find_swarm import find_swarm
 from gossip.net import tcp
 
 STEPS = 1_500  # steps to train before the audit, which checks the last quarter of a member's steps
-AUDITS = 8  # maximum attempts: a verdict is unclear if fabricated losses happen to correlate with the real losses
+AUDITS = 8  # maximum attempts: a gradient is not compared if the loss of its batch is nearly 0
 PARAMETERS = 101_770  # size of the test model
 
 
