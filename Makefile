@@ -31,7 +31,7 @@ WORKERS := -n $$(($$(getconf _NPROCESSORS_ONLN) + 1))
 # tests/torch has only slow tests, and importing it takes as long as importing all others.
 FAST := $(WORKERS) --dist worksteal --ignore tests/torch
 # Tests that share an expensive fixture (xdist_group) go to the same worker. They start in the order of tests/conftest.py.
-SLOW := $(WORKERS) --dist loadgroup --no-loadscope-reorder -rs --durations=12 --durations-min=30
+SLOW := $(WORKERS) --dist loadgroup --no-loadscope-reorder -rfEs --durations=12 --durations-min=30
 
 # Evaluated only when .venv has to be made: empty if a tool is missing or Python is too old.
 READY = $(shell command -v git >/dev/null && \
@@ -112,12 +112,13 @@ $(DEV): $(SOURCES) | $(BIN)/pip
 # macOS has only one build, which is small and has no suffix.
 CPU_BUILD := 'torch==2.13.0$(if $(IS_MAC),,+cpu)'
 $(TORCH): | $(ANALYSIS)
-	@echo "installing PyTorch for its tests into .venv (about 1 GB, once) ..."
+	@echo "installing PyTorch, JAX and TensorFlow for their tests into .venv (about 3 GB, once) ..."
 	@$(PIP) --retries 1 $(CPU_BUILD) 2>/dev/null \
 		|| $(PIP) --retries 1 --timeout 10 --index-url https://download.pytorch.org/whl/cpu $(CPU_BUILD) 2>/dev/null \
 		|| echo "no PyTorch for this Python here: its tests are skipped"
 	@! $(BIN)/python -c 'import torch' 2>/dev/null || $(PIP) transformers accelerate lightning peft opacus
 	@$(PIP) --editable '.[arrays-examples]' || echo "no JAX for this Python here: its tests are skipped"
+	@$(PIP) tensorflow$(if $(IS_MAC),,-cpu) || echo "no TensorFlow for this Python here: its tests are skipped"
 	@$(PIP) scipy attrs absl-py && $(PIP) --no-deps 'dp-accounting==0.7.*'  # it pins old versions of common packages
 	@touch $@
 

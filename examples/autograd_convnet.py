@@ -19,6 +19,7 @@ parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
 parser.add_argument("--join", metavar="TICKET", default="")
 parser.add_argument("--steps", type=int, default=2_000, help="total steps of all machines")
 parser.add_argument("--listen", default="tcp://0.0.0.0:0")
+parser.add_argument("--seed", type=int, help="of the batches; give each machine another")
 args = parser.parse_args()
 
 data = load_dataset(find_recipe("glyphs"))  # synthetic digits of 28 x 28 pixels
@@ -38,7 +39,7 @@ def loss(weights, images, labels):
     return np.mean(logsumexp(scores, axis=1) - scores[np.arange(len(labels)), labels])
 
 
-rng = np.random.RandomState()
+rng = np.random.RandomState(args.seed)
 weights = np.random.RandomState(0).normal(0, 0.1, KERNELS + FEATURES * 10)
 with gossip.arrays.join(weights, args.join, steps=args.steps, listen=args.listen) as swarm:
     print(f"others join with: --join {swarm.ticket}", flush=True)

@@ -19,6 +19,7 @@ parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
 parser.add_argument("--join", metavar="TICKET", default="")
 parser.add_argument("--steps", type=int, default=4_000, help="total steps of all machines")
 parser.add_argument("--listen", default="tcp://0.0.0.0:0")
+parser.add_argument("--seed", type=int, help="of the batches; give each machine another")
 args = parser.parse_args()
 
 data = load_dataset(find_recipe("glyphs"))  # synthetic digits
@@ -37,7 +38,7 @@ def train_step(params, state, images, labels, rate):
     return jax.tree.map(lambda weight, update: weight - rate * update, params, updates), state
 
 
-rng = np.random.default_rng()
+rng = np.random.default_rng(args.seed)
 with gossip.arrays.join(params, args.join, steps=args.steps, state=state, listen=args.listen) as swarm:
     print(f"others join with: --join {swarm.ticket}", flush=True)
     params = swarm.params

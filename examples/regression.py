@@ -19,6 +19,7 @@ parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
 parser.add_argument("--join", metavar="TICKET", default="")
 parser.add_argument("--steps", type=int, default=5_000, help="total steps of all machines")
 parser.add_argument("--listen", default="tcp://0.0.0.0:0")
+parser.add_argument("--seed", type=int, help="of the batches; give each machine another")
 args = parser.parse_args()
 
 rows, targets = load_diabetes(return_X_y=True)
@@ -26,7 +27,7 @@ rows, targets = rows * 20, targets / 100  # to a spread of about 1
 TRAINING_ROWS = 350
 
 model = SGDRegressor(learning_rate="constant", eta0=0.002).partial_fit(rows[:1], targets[:1])  # creates the weights
-rng = np.random.default_rng()
+rng = np.random.default_rng(args.seed)
 params = model.coef_, model.intercept_
 with gossip.arrays.join(params, args.join, steps=args.steps, samples=TRAINING_ROWS, listen=args.listen) as swarm:
     print(f"others join with: --join {swarm.ticket}", flush=True)

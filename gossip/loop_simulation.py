@@ -8,7 +8,7 @@ from typing import Any
 
 from gossip.api import Run, run_simulation
 from gossip.errors import SpecError
-from gossip.loop.member import check_scaling, checked_samples, loop_experiment
+from gossip.loop.arguments import check_scaling, checked_samples, loop_experiment
 from gossip.mixing.config import PolicyConfig
 from gossip.sim.conditions import Conditions
 from gossip.sim.user_loops import Score, UserLoop, UserLoops

@@ -30,7 +30,7 @@ import torch
 from torch import nn
 
 from gossip.loop import limits
-from gossip.loop.member import loop_experiment
+from gossip.loop.arguments import loop_experiment
 from gossip.mixing.config import PolicyConfig, TrustConfig
 from gossip.observe import read_events
 from gossip.rule import Rule

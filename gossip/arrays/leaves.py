@@ -5,32 +5,21 @@ Updates go to a copy of a leaf in CPU memory. `tree` turns these copies into arr
 
 from __future__ import annotations
 
-import math
-import re
 import sys
 import weakref
 from functools import cache
-from itertools import accumulate
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from gossip.arrays.layout import FlatLeaves
 from gossip.arrays.trees import flatten, is_exchanged, is_jax_array
 from gossip.errors import SpecError
-from gossip.kernels.blocks import BLOCK
-
-# The names of running means in Flax, Keras and PyTorch. Flax NNX adds "/value".
-MEAN_NAME = re.compile(r"(.*(?:^|/)(?:moving_|running_)?)mean(/value|/raw_value)?")
 
 
-class Leaves:
-    """The exchanged leaves as one flat vector: the trained ones, and from the next block on the running statistics.
-
-    Attributes:
-        names: Of the exchanged leaves, in the vector's order, as are `shapes` and `starts`.
-        trained: How many of them are trained. Pairs of a running mean and its variance follow.
-    """
+class Leaves(FlatLeaves):
+    """The exchanged leaves of a tree."""
 
     def __init__(self, tree: Any) -> None:
         """Raises SpecError if the tree has nothing to train, or a leaf that cannot be exchanged."""
@@ -38,29 +27,13 @@ class Leaves:
         self._refuse_tracers(self._all_names, self._all)
         pairs = enumerate(zip(self._all_names, self._all, strict=True))
         shapes = {number: np.shape(leaf) for number, (name, leaf) in pairs if is_exchanged(name, leaf)}
-        statistics = _running_statistics({self._all_names[number]: number for number in shapes}, shapes)
-        self._numbers = [number for number in shapes if number not in statistics] + statistics  # in `_all`
-        self.trained = len(shapes) - len(statistics)
-        self.names = [self._all_names[number] for number in self._numbers]
-        self.shapes = [shapes[number] for number in self._numbers]
-        self.sizes = [math.prod(shape) for shape in self.shapes]
-        if not any(self.sizes[: self.trained]):
-            raise SpecError("the parameters hold no floating-point numbers; expected at least one such array")
-        self.starts = list(accumulate(self.sizes[: self.trained], initial=0))
-        if statistics:
-            self.starts[-1:] = accumulate(self.sizes[self.trained :], initial=-(-self.starts[-1] // BLOCK) * BLOCK)
-        self.size = self.starts.pop()
-        self._edited: dict[int, NDArray[Any]] = {}
+        super().__init__(self._all_names, shapes)
         self._replaced: dict[int, weakref.ref[Any]] = {}  # leaves for which `tree` has returned others
         self._before_step: list[Any] = []  # copies of the trained leaves, while the next step is to be scaled
         self._factor = 1.0
 
     def dtype(self, index: int) -> np.dtype[Any]:
         return np.dtype(getattr(self._all[self._numbers[index]], "dtype", np.float64))
-
-    @property
-    def edited(self) -> list[int]:
-        return list(self._edited)
 
     @property
     def are_donated(self) -> bool:
@@ -75,34 +48,18 @@ class Leaves:
             )
 
     def wait(self) -> None:
-        """Wait until JAX has computed the leaves."""
         for leaf in filter(is_jax_array, self._all):
             leaf.block_until_ready()
 
-    def read(self, index: int) -> NDArray[Any]:
-        """Return a leaf's values as a flat array, which must be neither changed nor kept."""
-        if index in self._edited:
-            return self._edited[index]
-        return np.asarray(self._all[self._numbers[index]]).reshape(-1)
-
-    def edit(self, index: int, keeps_values: bool = True) -> NDArray[Any]:
-        """Return a leaf's values as a flat array that may be changed."""
-        if index not in self._edited:
-            values = _aligned_empty(self.sizes[index], self.dtype(index))
-            if keeps_values:
-                values[:] = self.read(index)
-            self._edited[index] = values
-        return self._edited[index]
-
-    def first_non_finite(self) -> str:
-        return next((name for index, name in enumerate(self.names) if not np.isfinite(self.read(index)).all()), "")
+    def _values(self, index: int) -> NDArray[Any]:
+        return np.asarray(self._all[self._numbers[index]])
 
     def tree(self) -> Any:
         """Return the parameters with all edits."""
         while self._edited:
             index, values = self._edited.popitem()
             number = self._numbers[index]
-            self._all[number] = _like(self._all[number], values.reshape(self.shapes[index]))
+            self._all[number] = like(self._all[number], values.reshape(self.shapes[index]))
             if index < len(self._before_step):
                 self._before_step[index] = _copy(self._all[number])
         return self._rebuild(iter(self._all))
@@ -180,17 +137,6 @@ class Leaves:
                 )
 
 
-def _running_statistics(numbers: dict[str, int], shapes: dict[int, tuple[int, ...]]) -> list[int]:
-    """Return the numbers of the running means, each followed by that of its variance."""
-    found = []
-    for name, mean in numbers.items():
-        if match := MEAN_NAME.fullmatch(name):
-            candidates = (numbers.get(f"{match[1]}{word}{match[2] or ''}") for word in ("var", "variance"))
-            if variances := [number for number in candidates if number is not None and shapes[number] == shapes[mean]]:
-                found += [mean, variances[0]]
-    return found
-
-
 def _first_difference(old: list[str], new: list[str]) -> str:
     if missing := set(old) - set(new):
         return f"the parameters no longer have {min(missing)}"
@@ -198,14 +144,7 @@ def _first_difference(old: list[str], new: list[str]) -> str:
     return f"the parameters now also have {min(added)}" if added else "the parameters' leaves are in another order"
 
 
-def _aligned_empty(size: int, dtype: np.dtype[Any]) -> NDArray[Any]:
-    """Return an array at an address that JAX can use without a copy."""
-    data = np.empty(size * dtype.itemsize + 64, np.uint8)
-    offset = -data.ctypes.data % 64
-    return data[offset : offset + size * dtype.itemsize].view(dtype)
-
-
-def _like(old: Any, values: NDArray[Any]) -> Any:
+def like(old: Any, values: NDArray[Any]) -> Any:
     """Return `values` with everything of `old` on which a jitted function's compilation depends."""
     if not is_jax_array(old):
         return values if isinstance(old, np.ndarray) else type(old)(values)
@@ -226,7 +165,7 @@ def _scaled(before: Any, after: Any, factor: float) -> Any:
     result -= np.asarray(before)
     result *= factor
     result += np.asarray(before)
-    return _like(after, result.astype(values.dtype, copy=False))
+    return like(after, result.astype(values.dtype, copy=False))
 
 
 @cache

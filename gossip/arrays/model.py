@@ -1,4 +1,4 @@
-"""Presents a tree's leaves to the node: as buckets to sync with a copy, or, for a large model, as blocks."""
+"""Presents arrays to the node: as buckets to sync with a copy, or, for a large model, as blocks."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from gossip.arrays.leaves import Leaves
+from gossip.arrays.layout import FlatLeaves
 from gossip.codec.interface import Blocks, Vector
 from gossip.codec.projections import Tensor
 from gossip.kernels.blocks import BLOCK
@@ -19,13 +19,18 @@ from gossip.mixing.device_model import count_sketch
 from gossip.rule import Rule
 
 BUCKET_VALUES = 2**18  # small leaves are synced together up to this size; a leaf is never split, since edits copy it
+USUAL_MOMENTUM = 0.9  # an optimizer's state does not tell; the run's settings only need a value above 0
 SKETCHED_BLOCKS = 4_096  # at a time
 
 
 def user_model(
-    leaves: Leaves, squares: Leaves | None, rule: Rule, loss: Callable[[Any], Any] | None = None
+    leaves: FlatLeaves,
+    squares: FlatLeaves | None,
+    momentum: FlatLeaves | None,
+    rule: Rule,
+    loss: Callable[[], Any] | None = None,
 ) -> UserModel:
-    """Describe the leaves and their second moments as a `UserModel`. Raises SpecError if they are too large."""
+    """Describe the leaves, with Adam's second moments or SGD's momentum. Raises SpecError if they are too large."""
     spans = [slice(start, start + size) for start, size in zip(leaves.starts, leaves.sizes, strict=True)]
     statistics = spans[leaves.trained :]
     streams = is_streamed(leaves.size, rule)
@@ -34,23 +39,25 @@ def user_model(
         tensors=LeafBuckets(leaves),
         shapes=[Tensor.of(span.start, shape) for span, shape in zip(spans, leaves.shapes, strict=True) if all(shape)],
         running_variances=list(zip(statistics[::2], statistics[1::2], strict=True)),
-        loss=None if loss is None else lambda: float(loss(leaves.tree())),
+        loss=None if loss is None else lambda: float(loss()),
         first_non_finite_tensor=leaves.first_non_finite,
         buffers_start=statistics[0].start if statistics else None,
         is_bfloat16=_is_bfloat16(leaves),
+        momentum=None if momentum is None or streams else LeafBuckets(momentum),
+        momentum_coefficient=0.0 if momentum is None else USUAL_MOMENTUM,
         second_moments=None if squares is None or streams else LeafBuckets(squares),
         device=LeafBlocks(leaves, squares) if streams else None,
     )
 
 
-def _is_bfloat16(leaves: Leaves) -> bool:
+def _is_bfloat16(leaves: FlatLeaves) -> bool:
     return all(leaves.dtype(index).name == "bfloat16" for index in range(len(leaves.names)))
 
 
 class LeafBuckets:
     """Implements `FlatTensors`."""
 
-    def __init__(self, leaves: Leaves) -> None:
+    def __init__(self, leaves: FlatLeaves) -> None:
         self.size = leaves.size
         self.check = leaves.check
         self.wait = leaves.wait
@@ -112,7 +119,7 @@ class LeafBuckets:
 class LeafBlocks:
     """Implements `DeviceModel`."""
 
-    def __init__(self, leaves: Leaves, squares: Leaves | None = None) -> None:
+    def __init__(self, leaves: FlatLeaves, squares: FlatLeaves | None = None) -> None:
         self.has_second_moments = squares is not None
         self._squares = None if squares is None else LeafBlocks(squares)
         self.blocks = -(-leaves.size // BLOCK)

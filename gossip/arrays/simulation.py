@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from gossip.api import Run
-from gossip.arrays.adam import AdamState
 from gossip.arrays.leaves import Leaves
 from gossip.arrays.model import user_model
+from gossip.arrays.moments import OptimizerState
 from gossip.errors import SpecError
 from gossip.loop_simulation import score_of, simulate_loops
 from gossip.mixing.config import PolicyConfig
@@ -64,7 +64,7 @@ def _make_loop(member: Any, policy: PolicyConfig) -> UserLoop:
         )
     params, *states, train, evaluate = member
     leaves = Leaves(params)
-    adam = AdamState(states, leaves)
+    moments = OptimizerState(states, leaves)
     hooks: list[Any] = []
 
     def hook(controls: Callable[[], tuple[float, float]], on_step: Callable[[], None]) -> ExitStack:
@@ -73,12 +73,15 @@ def _make_loop(member: Any, policy: PolicyConfig) -> UserLoop:
 
     def step(progress: float) -> None:
         controls, on_step = hooks
-        result = train(leaves.tree(), *adam.result_of_step(), progress)
+        result = train(leaves.tree(), *moments.result_of_step(), progress)
         given = leaves.take(result[0] if states else result)
-        adam.take(list(result[1:]) if states else [])
+        moments.take(list(result[1:]) if states else [])
         on_step()
         leaves.result_of_step(given, controls()[0])
 
     return UserLoop(
-        user_model(leaves, adam.squares, policy.rule), hook, step, lambda: score_of(evaluate(leaves.tree()))
+        user_model(leaves, moments.squares, moments.momentum, policy.rule),
+        hook,
+        step,
+        lambda: score_of(evaluate(leaves.tree())),
     )

@@ -8,12 +8,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from gossip.arrays.adam import AdamState
 from gossip.arrays.leaves import Leaves
 from gossip.arrays.model import user_model
+from gossip.arrays.moments import OptimizerState
 from gossip.errors import SpecError
+from gossip.loop.arguments import loop_options
 from gossip.loop.fingerprint import Fingerprint
-from gossip.loop.member import MEAN_WITHIN_S, LoopMember, loop_options
+from gossip.loop.member import MEAN_WITHIN_S, LoopMember
 from gossip.loop.node import LoopOptions
 from gossip.loop.same_settings import digest_if_long, user_settings
 from gossip.loop.sampler import ShardSampler
@@ -51,8 +52,8 @@ def join(
             Floating-point leaves are exchanged, and all others stay local.
         ticket: The ticket of the swarm to join, or the member that `load` returns. Without one, a new swarm is started.
         steps: The length of the run, in steps of all members together. A joiner uses the swarm's value.
-        state: The optimizer's state, which you then also pass to `step`. Adam's second moments in it are averaged,
-            which matters if the members' data are non-IID.
+        state: The optimizer's state, which you then also pass to `step`. Adam's second moments or SGD's momentum in it
+            are averaged, which matters if the members' data are non-IID.
         loss: Takes parameters, and returns their loss on a few held-out samples. A joining member uses it to check the
             models that it downloads from peers.
 
@@ -79,9 +80,10 @@ class Swarm(LoopMember):
         scaling: str,
     ) -> None:
         self._leaves = leaves = Leaves(params)
-        self._adam = AdamState(state, leaves)
+        self._state = OptimizerState(state, leaves)
         self._holds_mean = False
-        model = user_model(leaves, self._adam.squares, options.rule, loss)
+        donor_loss = None if loss is None else lambda: loss(leaves.tree())
+        model = user_model(leaves, self._state.squares, self._state.momentum, options.rule, donor_loss)
         super().__init__(model, options, steps, name, scaling=scaling)
 
     @property
@@ -104,10 +106,10 @@ class Swarm(LoopMember):
         if self._holds_mean:
             raise SpecError("swarm.step() was called inside `with swarm.mean()`; make no steps in that block")
         given = self._leaves.take(params)
-        self._adam.take(state)
+        self._state.take(state)
         super().step()
         params = self._leaves.result_of_step(given, self._trainer.step_controls()[0])
-        return params if state is None else (params, self._adam.result_of_step())
+        return params if state is None else (params, self._state.result_of_step())
 
     @contextmanager
     def mean(self, within_s: float = MEAN_WITHIN_S) -> Iterator[int]:

@@ -12,11 +12,10 @@ import secrets
 import threading
 import time
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
-from numbers import Integral
 from pathlib import Path
 from types import TracebackType
 from typing import Any, NoReturn
@@ -25,7 +24,7 @@ import msgspec
 
 from gossip.engine import Engine
 from gossip.errors import GossipError, NetworkError, SpecError
-from gossip.live.node_folder import router_options
+from gossip.loop.arguments import check_scaling, loop_experiment
 from gossip.loop.downloads import Progress
 from gossip.loop.fingerprint import Fingerprint
 from gossip.loop.means import Waits, wait_for
@@ -41,9 +40,8 @@ from gossip.protocol.ending.ending import Outcome
 from gossip.protocol.interface.events import UNKNOWN_SIZE, DataSize
 from gossip.protocol.interface.messages import OWNERS_MAX, FragmentRequest, fingerprint_index
 from gossip.protocol.run_state.metrics import Reading
-from gossip.rule import Rule
 from gossip.runs import RunLock
-from gossip.spec.experiment import Experiment, from_canonical, from_table
+from gossip.spec.experiment import from_canonical
 
 FRAGMENT_TIMEOUT_S = 600.0  # joining fails if no fragment of the swarm's model arrives for this long
 MEAN_WITHIN_S = 30.0  # default timeout for downloading peers' models in `mean`
@@ -61,65 +59,6 @@ FIRST_STEP_S = 5.0  # how long to wait for any peer to report its first step
 
 # The swarm's description of the model, and the bit mask of the unfrozen tensors (see frozen_part.py).
 Layout = tuple[tuple[str, ...], int]
-
-
-def check_scaling(scaling: str) -> None:
-    """Raise SpecError unless `scaling` is "none" or "members"."""
-    if scaling not in ("none", "members"):
-        raise SpecError(f'scaling={scaling!r}: expected "members" or "none"')
-
-
-def checked_samples(samples: Any) -> int:
-    """Return the size of a training set as an int. Raises SpecError unless it is a whole number above 0."""
-    if isinstance(samples, bool) or not isinstance(samples, Integral) or int(samples) < 1:
-        raise SpecError(
-            f"samples={samples!r:.60}: expected the number of this member's training samples, such as len(dataset)"
-        )
-    return int(samples)
-
-
-def loop_options(
-    ticket: str | SavedMember | None,
-    listen: str,
-    advertise: str,
-    meet: str | Sequence[str],
-    open_port: bool,
-    upload: str,
-    folder: str | Path | None,
-    fresh: bool,
-    rule: Rule | None,
-    samples: int | None,
-) -> LoopOptions:
-    """Check and collect the arguments that every library's `join` has. Raises SpecError."""
-    if not isinstance(rule, Rule | None):
-        raise SpecError(f"rule={rule!r}: expected a gossip.rule.Rule, such as Rule() or Rule(codec=my_codec)")
-    saved_member = ticket if isinstance(ticket, SavedMember) else None
-    return LoopOptions(
-        ticket="" if saved_member is not None or ticket is None else str(ticket),
-        listen=listen,
-        advertise=advertise,
-        upload=upload,
-        run_dir=Path(folder) if folder else None,
-        resume_from=saved_member,
-        fresh=fresh,
-        rule=rule or Rule(),
-        samples=0 if samples is None else checked_samples(samples),
-        **router_options(meet, open_port),
-    )
-
-
-def loop_experiment(model: UserModel, steps: int, name: str, scaling: str = "none", **machine: str) -> Experiment:
-    """Build the run's settings for a swarm of user-written loops. Their `samples` field counts optimizer steps.
-
-    Args:
-        model: The model to exchange.
-        steps: The optimizer steps of all members together.
-        name: The run's name.
-        scaling: How the learning rate scales, "none" or "members".
-        **machine: Keys of the experiment's [node] section.
-    """
-    train = {"samples": max(1, steps), "batch": 1, "momentum": model.momentum_coefficient, "scaling": scaling}
-    return from_table({"name": name, "model": {"torch": list(model.names)}, "train": train, "node": machine})
 
 
 class LoopMember:
@@ -431,6 +370,11 @@ class LoopMember:
         """
         policy = self._trainer.policy
         return policy.rate_factor() / policy.rule_state.scale
+
+    @property
+    def is_private(self) -> bool:
+        """Whether this member trains with differential privacy."""
+        return False
 
     @property
     def is_non_iid(self) -> bool:

@@ -20,10 +20,11 @@ from typing import Any
 from torch import distributed
 
 from gossip.errors import MissingExtraError, SpecError
-from gossip.torch.decisions import Decisions, samples_in
+from gossip.loop.decisions import Decisions
+from gossip.loop.loop_watch import LoopWatch, caller_outside
+from gossip.torch.decisions import add_scheduler, samples_in
 from gossip.torch.joining import DistributedModel, join
-from gossip.torch.loop_watch import LoopWatch, caller_outside
-from gossip.torch.membership import Membership, advance_schedule
+from gossip.torch.membership import TorchMembership, advance_schedule
 from gossip.torch.settings import WithPreprocessor
 from gossip.torch.swarm import Swarm
 from gossip.torch.trainer_epochs import extend_trainer
@@ -57,7 +58,7 @@ def trainer_callback(
 
     class GossipCallback(TrainerCallback):
         def __init__(self) -> None:
-            self._membership = Membership()
+            self._membership = TorchMembership()
             self._watch: LoopWatch | None = None
             self._had_peers = self._skips_best_checkpoint = False
             self._held_out_samples = 1
@@ -83,7 +84,7 @@ def trainer_callback(
             self._watch = LoopWatch(loop_frame, lambda: self._membership.leave(KeyboardInterrupt))
             self._membership.begin(swarm, [] if has_own_data else [kwargs["train_dataloader"]])
             self._membership.decisions = Decisions(swarm, lambda: self._held_out_samples)
-            self._membership.decisions.add_scheduler(kwargs.get("lr_scheduler"), None)
+            add_scheduler(self._membership.decisions, kwargs.get("lr_scheduler"), None)
             if (handler := getattr(loop_frame.f_locals.get("self"), "callback_handler", None)) is not None:
                 self._membership.decisions.replace(handler, "on_evaluate", partial(self._on_any_evaluation, handler))
             self._had_peers = False

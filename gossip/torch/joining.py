@@ -11,7 +11,7 @@ from torch import distributed, nn
 from torch.nn.parallel import DataParallel, DistributedDataParallel
 
 from gossip.errors import SpecError
-from gossip.loop.member import loop_options
+from gossip.loop.arguments import loop_options
 from gossip.loop.saved_member import SavedMember
 from gossip.rule import Rule
 from gossip.torch.optimizers import Optimizers, unwrap_optimizers

@@ -18,10 +18,11 @@ from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
 from torch import Tensor
 
 from gossip.errors import SpecError
-from gossip.torch.decisions import Decisions, samples_in
+from gossip.loop.decisions import Decisions
+from gossip.torch.decisions import add_scheduler, samples_in
 from gossip.torch.joining import join
 from gossip.torch.lightning_epochs import Epochs
-from gossip.torch.membership import Membership, advance_schedule, schedule_position
+from gossip.torch.membership import TorchMembership, advance_schedule, schedule_position
 from gossip.torch.sharding import find_loaders
 from gossip.torch.side_effects import preserve_random_state
 from gossip.torch.swarm import ManuallyCountedOptimizers, Swarm
@@ -85,7 +86,7 @@ def _share_decisions(trainer: Any, swarm: Swarm) -> Decisions:
         return metrics
 
     for config in trainer.lr_scheduler_configs:
-        decisions.add_scheduler(config.scheduler, config.monitor or "plateau")
+        add_scheduler(decisions, config.scheduler, config.monitor or "plateau")
     for callback in trainer.callbacks:
         if isinstance(callback, EarlyStopping):
             decisions.replace(callback, "_evaluate_stopping_criteria", partial(stop_by_vote, callback))
@@ -102,7 +103,7 @@ class GossipCallback(Callback):
         self._evaluates_mean = evaluates_mean
         self._has_own_data = has_own_data
         self._join_options = join_options
-        self._membership = Membership()
+        self._membership = TorchMembership()
         self._loaders: list[Any] = []  # the loaders that are currently sharded
         self._epochs: Epochs | None = None
         self._manual_schedules: dict[int, _ManualSchedule] = {}

@@ -8,19 +8,16 @@ from __future__ import annotations
 import contextlib
 import math
 import sys
-import threading
 import warnings
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
-from gossip.torch.decisions import Decisions
+from gossip.loop.membership import Membership
 from gossip.torch.scaled_rate import set_rate
 from gossip.torch.sharding import shard_loader
 from gossip.torch.swarm import Swarm
-
-FOLLOW_VOTES_EVERY_STEPS = 10  # counted in steps, so that all ranks of a member do it together
 
 
 def advance_schedule(schedule: Any, progress: float, steps: int) -> None:
@@ -61,25 +58,17 @@ def _schedule_parts(schedule: Any) -> Iterator[Any]:
         yield from _schedule_parts(scheduler)
 
 
-class Membership:
-    """A trainer's membership in a swarm. `swarm` is None outside training."""
+class TorchMembership(Membership[Swarm]):
+    """Also shards a trainer's loaders, and extends its epochs."""
 
     def __init__(self) -> None:
-        self.swarm: Swarm | None = None
-        self.decisions: Decisions | None = None  # set by the callback, while there is a swarm
-        self._finished: Swarm | None = None  # between `finish` and `leave`
+        super().__init__()
         self._is_behind = False
         self._steps_before_extension = math.inf  # an extended trainer's original number of steps; otherwise inf
         # The schedules' counters after the last `advance_schedule`.
         self._saved_counters: list[tuple[Any, dict[str, int]]] = []
         self._saved_rates: list[tuple[dict[str, Any], Any]] = []  # each parameter group with its rate at that time
         self._unshard_callbacks: list[Callable[[], None]] = []
-        self._mean_context: contextlib.ExitStack | None = None  # closing it restores the local model
-        self._lock = threading.Lock()  # `leave` may be called by a LoopWatch too
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle as an empty membership, for example for a process that Lightning spawns."""
-        return Membership, ()
 
     def begin(self, swarm: Swarm, loaders: Iterable[Any]) -> None:
         self.swarm = swarm
@@ -129,16 +118,11 @@ class Membership:
             )
 
     def has_ended(self, steps_done: int, is_last_step: bool) -> bool:
-        """Return whether training is over. After the trainer's last step, wait for the end of the run first."""
         assert self.swarm is not None
-        if self.decisions is not None and steps_done % FOLLOW_VOTES_EVERY_STEPS == 0:
-            self.decisions.follow_votes()
         # If Opacus was added after the trainer was extended, the privacy budget covers only the originally planned
         # steps.
         is_budget_spent = steps_done >= self._steps_before_extension and self.swarm.is_private
-        if (is_last_step or is_budget_spent) and not self.swarm.is_over:
-            self.swarm.wait_for_end()
-        return is_budget_spent or self.swarm.is_over
+        return super().has_ended(steps_done, is_last_step or is_budget_spent) or is_budget_spent
 
     @contextlib.contextmanager
     def advancing_schedules(self, schedules: Iterable[Any]) -> Iterator[None]:
@@ -179,51 +163,6 @@ class Membership:
         if self.swarm is not None:
             self._unshard_callbacks = [shard_loader(loader, self.swarm.sampler) for loader in loaders]
 
-    def load_mean(self) -> None:
-        """Load the members' mean for evaluation and saving, until `restore_local_model` is called."""
-        if self.swarm is not None and self._mean_context is None:
-            self._mean_context = contextlib.ExitStack()
-            self._mean_context.enter_context(self.swarm.mean())
-
-    def restore_local_model(self) -> None:
-        if self._mean_context is not None:
-            self._mean_context.close()
-            self._mean_context = None
-
-    def discard_local_model(self) -> None:
-        """Drop the saved local model, because the trainer has loaded another one that must stay."""
-        self._mean_context = None
-
-    def metrics(self) -> dict[str, float]:
-        """Return the swarm's metrics for the trainer's loggers."""
-        if self.swarm is None:
-            return {}
-        losses = [record["loss"] for record in self.swarm.status() if record["loss"] and record["state"] == "alive"]
-        loss = {"swarm/loss": sum(losses) / len(losses)} if losses else {}
-        return {"swarm/members": float(self.swarm.members), "swarm/progress": self.swarm.progress, **loss}
-
-    def finish(self) -> None:
-        """Load the final model, but stay until `leave`, so that the trainer's last evaluation is pooled too."""
-        if self.swarm is None or self.decisions is None or not self.swarm.is_over:
-            self.leave()
-            return
-        self.restore_local_model()
+    def _release_trainer(self) -> None:
+        super()._release_trainer()
         self.shard([])
-        with self.swarm.mean():
-            self.decisions.is_final = True
-        self._finished, self.swarm = self.swarm, None
-
-    def leave(self, error: type[BaseException] | None = None) -> None:
-        """Leave the swarm. With an `error`, the model is left unchanged instead of getting the swarm's updates."""
-        with self._lock:  # held throughout, so that rejoining waits until this member has left
-            self.restore_local_model()
-            self.shard([])
-            if self.decisions is not None:
-                self.decisions.close()
-                self.decisions = None
-            swarm, finished = self.swarm, self._finished
-            self.swarm = self._finished = None
-            if swarm is not None:
-                swarm.__exit__(error, None, None)
-            elif finished is not None:
-                finished.__exit__(None, None, None)

@@ -12,7 +12,7 @@ import warnings
 from collections.abc import Callable, Iterator, Sequence, Sized
 from contextlib import contextmanager, nullcontext
 from types import TracebackType
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import distributed, nn
@@ -155,7 +155,7 @@ class Ranks:
 
     def agree_on(self, scheduler: Any) -> None:
         """Like `Swarm.agree_on`. All ranks call this."""
-        self._hooks.callback(share_scheduler(self, scheduler))
+        self._hooks.callback(share_scheduler(cast(Swarm, self), scheduler))
 
     def pool(self, name: str, value: Any, samples: int, final_within_s: float | None = None) -> Pooled:
         checked_score(value, samples)  # on every rank, so that none waits for one that has failed

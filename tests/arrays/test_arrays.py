@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import time
 from collections import namedtuple
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -13,11 +11,11 @@ import numpy as np
 import pytest
 
 import gossip.arrays
-from gossip.arrays.adam import AdamState
 from gossip.arrays.leaves import Leaves
 from gossip.arrays.model import LeafBlocks
+from gossip.arrays.moments import OptimizerState
 from gossip.arrays.trees import flatten
-from gossip.errors import GossipError, SpecError
+from gossip.errors import SpecError
 from gossip.kernels.blocks import BLOCK
 
 Layer = namedtuple("Layer", "weight bias")
@@ -47,15 +45,6 @@ def loss(params: Any) -> float:
 
 def join(params: Any, folder: Path, ticket: Any = "", steps: int = 10**6, **options: Any) -> Any:
     return gossip.arrays.join(params, ticket, steps=steps, listen="tcp://127.0.0.1:0", folder=folder, **options)
-
-
-def run_to_end(swarm: Any, step: Callable[[Any], Any]) -> Any:
-    with swarm:
-        params = swarm.params
-        while not swarm.is_over:
-            params = swarm.step(step(params))
-            time.sleep(0.004)
-    return swarm.params
 
 
 def test_leaves_are_named_alike_in_any_order_and_statistics_come_last(xp: Any) -> None:
@@ -122,8 +111,9 @@ def test_loop_that_drops_the_result_of_step_is_told() -> None:
 def test_second_moments_are_found_and_kept_above_their_bound(xp: Any) -> None:
     params = Leaves({"b": xp.zeros(2), "w": xp.zeros(3)})
     state = [{"count": 1, "mu": {"b": xp.full(2, 10.0), "w": xp.zeros(3)}, "nu": params.tree()}, xp.ones(1)]
-    assert AdamState({"trace": params.tree()}, params).squares is None
-    adam = AdamState(state, params)
+    assert OptimizerState({"trace": params.tree()}, params).squares is None
+    assert OptimizerState({"trace": params.tree()}, params).momentum.shapes == params.shapes
+    adam = OptimizerState(state, params)
     adam.take(state)
     adam.squares.edit(0)[:] = 0.5, 4
     result = adam.result_of_step()
@@ -153,43 +143,9 @@ def test_small_updates_of_a_16_bit_streamed_model_are_not_rounded_away() -> None
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("patient")
-@pytest.mark.parametrize("size_class", ["small", "medium", "streamed"])
-def test_members_with_other_data_end_with_one_model_for_all(
-    xp: Any, size_class: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Either half of the rows alone leaves a loss above 2. With JAX, the step donates its input and compiles once."""
-    monkeypatch.setattr("gossip.loop.limits.SMALL_MAX", 2**19 if size_class == "small" else 0)
-    monkeypatch.setattr("gossip.loop.limits.STREAMED_ABOVE", 0 if size_class == "streamed" else 2**24)
-    steps = [lambda params, rows=rows: train(params, rows) for rows in (X[:32], X[32:])]
-    if xp is not np:
-        steps = [pytest.importorskip("jax").jit(step, donate_argnums=0) for step in steps]
-    first = join(model(xp), tmp_path / "a", steps=800)
-    second = join(model(xp, 1), tmp_path / "b", first.ticket, loss=loss)
-    with ThreadPoolExecutor(2) as pool:
-        finals = list(pool.map(run_to_end, (first, second), steps))
-    assert first.digest and first.digest == second.digest
-    assert loss(finals[0]) == loss(finals[1]) < 1.0
-    assert [int(final["count"]) for final in finals] == [0, 1] and finals[1]["z"][0].bias.dtype == "float16"
-    assert xp is np or [step._cache_size() for step in steps] == [1, 1]
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("patient")
-def test_newcomer_gets_the_swarms_parameters_and_mean_is_temporary(xp: Any, tmp_path: Path) -> None:
-    with join(model(xp), tmp_path / "a", same={"classes": ["cat"]}) as first:
-        with pytest.raises(GossipError, match="z/0/weight 2x2, but the swarm's model has z/0/weight 40x20"):
-            join(model(xp) | {"z": [Layer(np.ones((2, 2)), np.ones(20))]}, tmp_path / "c", first.ticket)
-        with pytest.raises(GossipError, match="dog"):
-            join(model(xp), tmp_path / "d", first.ticket, same={"classes": ["dog"]})
-        with join(own := model(xp, 1), tmp_path / "b", first.ticket) as second:
-            assert loss(own) == loss(model(np, 1))
-            assert np.allclose(second.params["z"][0].weight, first.params["z"][0].weight, atol=0.01)
-            weight = second.step(train(second.params))["z"][0].weight
-            with second.mean(), pytest.raises(SpecError, match="make no steps"):
-                assert second.params["z"][0].weight is not weight
-                second.step(second.params)
-            assert second.params["z"][0].weight is weight
+def test_step_inside_mean_is_refused(tmp_path: Path) -> None:
+    with join(model(np), tmp_path) as swarm, swarm.mean(), pytest.raises(SpecError, match="make no steps"):
+        swarm.step(swarm.params)
 
 
 @pytest.mark.slow

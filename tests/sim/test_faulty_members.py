@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 from gossip.codec.interface import Vector
-from gossip.loop.member import loop_experiment
+from gossip.loop.arguments import loop_experiment
 from gossip.observe import read_events
 from gossip.protocol.members.scales import Scales
 from gossip.sim.conditions import Conditions

@@ -9,7 +9,7 @@ import torch
 from numpy.typing import NDArray
 from torch import nn
 
-from gossip.loop.member import loop_experiment
+from gossip.loop.arguments import loop_experiment
 from gossip.mixing.config import PolicyConfig
 from gossip.rule import Rule
 from gossip.sim.conditions import PRESETS

@@ -1,7 +1,7 @@
 """Detects that a library's training loop has ended without notice, as after Ctrl-C or an error.
 
-Hugging Face's Trainer does not call its callbacks then. In a notebook the process lives on, so it would remain a member
-of the swarm. Its shard of the data would stay assigned to it, and nobody would train on that shard.
+Hugging Face's Trainer and Keras do not call their callbacks then. In a notebook the process lives on, and would remain
+a member. Its shard of the data would stay assigned to it, and nobody would train on that shard.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ class LoopWatch:
 
 
 def caller_outside(module: str) -> FrameType:
-    """Return the frame of the nearest caller outside both gossip.torch and the named module."""
+    """Return the frame of the nearest caller outside both gossip and the named module."""
     frame = sys._getframe(1)
-    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith((module, "gossip.torch.")):
+    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith((module, "gossip.")):
         frame = frame.f_back
     return frame

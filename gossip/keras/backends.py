@@ -1,0 +1,91 @@
+"""Reads and writes a model's variables between two batches of `fit`, wherever the backend holds their values."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import keras
+import numpy as np
+from numpy.typing import NDArray
+
+from gossip.arrays.leaves import like
+from gossip.errors import SpecError
+
+
+class Backend:
+    """TensorFlow, whose variables always hold their values."""
+
+    def __init__(self, model: Any) -> None:
+        self._model = model
+
+    def read(self, variable: Any) -> NDArray[Any]:
+        """Return the values, which must be neither changed nor kept."""
+        return np.asarray(variable.value.value())  # no copy on a CPU
+
+    def view(self, variable: Any) -> NDArray[Any] | None:
+        """Return the variable's own memory, if it may be changed in place."""
+        return None
+
+    def write(self, variable: Any, values: NDArray[Any]) -> None:
+        variable.assign(values)
+
+    def wait(self, variable: Any) -> None:
+        """Wait until the last step has computed the values."""
+
+
+class TorchBackend(Backend):
+    def read(self, variable: Any) -> NDArray[Any]:
+        return keras.ops.convert_to_numpy(variable.value) if (view := self.view(variable)) is None else view
+
+    def view(self, variable: Any) -> NDArray[Any] | None:
+        tensor = variable.value.detach()
+        return tensor.numpy() if tensor.is_cpu and tensor.is_contiguous() and variable.dtype != "bfloat16" else None
+
+
+class JaxBackend(Backend):
+    """During an epoch, `fit` empties the variables, and passes lists of their values from step to step.
+
+    Reading a callback's `model` moves all values back, which is too slow for every step. So we use those lists.
+    """
+
+    def __init__(self, model: Any) -> None:
+        super().__init__(model)
+        if keras.distribution.distribution() is not None or getattr(keras.config, "is_nnx_enabled", bool)():
+            raise SpecError("gossip.keras supports neither keras.distribution nor NNX; run one member for each device")
+        lists = {
+            "trainable_variables": model.trainable_variables,
+            "non_trainable_variables": model.non_trainable_variables,
+            "optimizer_variables": model.optimizer.variables if model.optimizer else [],
+        }
+        self._places = {id(variable): (name, n) for name in lists for n, variable in enumerate(lists[name])}
+
+    def read(self, variable: Any) -> NDArray[Any]:
+        return np.asarray(self._value(variable))
+
+    def write(self, variable: Any, values: NDArray[Any]) -> None:
+        arrays, number = self._find(variable)
+        if arrays is None:
+            variable.assign(like(variable.value, values))
+        else:
+            arrays[number] = like(arrays[number], values)
+
+    def wait(self, variable: Any) -> None:
+        self._value(variable).block_until_ready()
+
+    def _value(self, variable: Any) -> Any:
+        arrays, number = self._find(variable)
+        return variable.value if arrays is None else arrays[number]
+
+    def _find(self, variable: Any) -> tuple[list[Any] | None, int]:
+        """Return the list that holds a variable's values, or None if the variable does, and its number there."""
+        name, number = self._places.get(id(variable), ("", 0))
+        state = None if self._model._jax_state_synced else getattr(self._model, "_jax_state", None)
+        return state.get(name) if state else None, number
+
+
+def find_backend(model: Any) -> Backend:
+    """Return the backend that Keras uses. Raises SpecError if it is not supported."""
+    backends = {"jax": JaxBackend, "tensorflow": Backend, "torch": TorchBackend}
+    if (name := keras.backend.backend()) not in backends:
+        raise SpecError(f"Keras's backend is {name}: expected jax, tensorflow or torch; set KERAS_BACKEND")
+    return backends[name](model)

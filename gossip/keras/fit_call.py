@@ -1,0 +1,60 @@
+"""Finds out what Keras does not tell a callback: the other callbacks, and the sizes of the data."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+from dataclasses import dataclass
+from types import FrameType
+from typing import Any
+
+import keras
+
+from gossip.loop.loop_watch import caller_outside
+
+
+@dataclass(frozen=True, slots=True)
+class FitCall:
+    """The running call of `fit`, or of the user's own loop around a `CallbackList`.
+
+    Attributes:
+        frame: Of that call.
+        callbacks: All of them, in order.
+        samples: For training; 0 if unknown, as is `held_out_samples`.
+        first_epoch: The `initial_epoch`.
+    """
+
+    frame: FrameType
+    callbacks: list[Any]
+    samples: int
+    held_out_samples: int
+    first_epoch: int
+
+    @classmethod
+    def find(cls) -> FitCall:
+        """Inspect the call from which a callback's `on_train_begin` was reached."""
+        frame: FrameType | None = sys._getframe()
+        while frame is not None and not isinstance(frame.f_locals.get("self"), keras.callbacks.CallbackList):
+            frame = frame.f_back
+        if frame is None or frame.f_back is None:
+            return cls(caller_outside("keras."), [], 0, 0, 0)
+        names = frame.f_back.f_locals
+        samples, held_out = map(count_samples, (names.get("x"), names.get("val_x")))
+        return cls(frame.f_back, frame.f_locals["self"].callbacks, samples, held_out, names.get("initial_epoch") or 0)
+
+
+def count_samples(data: Any) -> int:
+    """Return the samples in arrays, a DataLoader, a PyDataset or a tf.data.Dataset; 0 if that is unknown.
+
+    The last two count as if all batches were like the first.
+    """
+    with suppress(TypeError, IndexError, StopIteration, NotImplementedError):
+        if hasattr(data, "batch_sampler"):
+            return len(data.dataset)
+        if isinstance(data, keras.utils.PyDataset):
+            return len(data) * count_samples(data[0])
+        if hasattr(data, "element_spec"):
+            return len(data) * count_samples(next(iter(data)))
+        first = data if hasattr(data, "shape") else keras.tree.flatten(data)[0]
+        return int(getattr(first, "shape", (0,))[0])
+    return 0

@@ -1,0 +1,202 @@
+"""The callback that makes `model.fit` train in a swarm."""
+
+from __future__ import annotations
+
+import inspect
+import warnings
+from contextlib import ExitStack
+from typing import Any
+
+import keras
+
+from gossip.errors import SpecError
+from gossip.keras.backups import restore_backup
+from gossip.keras.decisions import EpochSchedules, share_decisions
+from gossip.keras.fit_call import FitCall
+from gossip.keras.rates import Rates
+from gossip.keras.swarm import Swarm
+from gossip.loop.decisions import Decisions
+from gossip.loop.loop_watch import LoopWatch
+from gossip.loop.membership import Membership
+
+IDLE_SHARE_MAX = 0.1  # warn if a member makes no steps for more than this share of the run
+
+
+def callback(
+    ticket: str | None = "", *, evaluates_mean: bool = False, has_own_data: bool = True, **options: Any
+) -> GossipCallback:
+    """Create a callback that makes `model.fit` train in a swarm, until the run is over.
+
+    Args:
+        ticket: The ticket of the swarm to join. Without one, a new swarm is started, and its ticket is printed.
+        evaluates_mean: Validate and save the members' current mean instead of the local model.
+        has_own_data: Members weigh as their data. Pass False if all have the same data, so that fast ones count fully.
+        **options: Keyword arguments of `gossip.arrays.join`, except `state`; `loss` takes no argument. `steps` counts
+            the batches of all members together. By default it is what this call of `fit` would make alone.
+
+    Returns:
+        The callback. Its attribute `swarm` is None until training begins.
+
+    Raises:
+        SpecError: If an option is unknown. `fit` raises GossipError if the model is not built or differs from the
+            swarm's, or the swarm cannot be reached.
+    """
+    known = list(inspect.signature(Swarm).parameters)[3:]
+    for name in options.keys() - known:
+        raise SpecError(f"gossip.keras.callback got {name}=: expected one of {', '.join(known)}")
+    return GossipCallback(ticket or "", evaluates_mean, has_own_data, options)
+
+
+class GossipCallback(keras.callbacks.Callback):
+    """Joins a swarm for the duration of `fit`.
+
+    Attributes:
+        swarm: The membership, from the start of training. After `fit`, it still has the run's `digest` and `progress`.
+    """
+
+    def __init__(self, ticket: str, evaluates_mean: bool, has_own_data: bool, options: dict[str, Any]) -> None:
+        super().__init__()
+        self.swarm: Swarm | None = None
+        self._ticket = ticket
+        self._evaluates_mean = evaluates_mean
+        self._has_own_data = has_own_data
+        self._options = options
+        self._fit: _Fit | None = None
+
+    def on_train_begin(self, logs: Any = None) -> None:
+        model = self.model
+        # Ctrl-C or an error ends `fit` without a call of its callbacks.
+        if (interrupted := _fits.get(id(model))) is not None:
+            interrupted.leave(KeyboardInterrupt)
+        call = FitCall.find()
+        if sum(isinstance(other, GossipCallback) for other in call.callbacks) > 1:
+            raise SpecError("fit() got several of gossip's callbacks: expected one")
+        epochs = max(0, (self.params.get("epochs") or 0) - call.first_epoch)
+        planned = epochs * (self.params.get("steps") or 0)
+        if not (self._ticket or planned or "steps" in self._options):
+            raise SpecError(
+                "the number of batches of this fit() is unknown: give the callback the number of steps that all "
+                "members make together, such as callback(steps=100_000)"
+            )
+        with ExitStack() as hooks:
+            progress = restore_backup(call.callbacks, self, lambda: swarm.saved(), hooks)
+            self.swarm = swarm = Swarm(model, self._ticket, progress, **{"steps": planned, **self._options})
+            try:
+                self._fit = _Fit(self._model, swarm, call, epochs, self.params.get("steps") or 0, hooks.pop_all())
+            except BaseException as error:
+                swarm.__exit__(type(error), None, None)
+                raise
+        if call.samples:
+            swarm.on_dataset(call.samples, is_shared=not self._has_own_data)
+        if not self._ticket:
+            swarm.notify(f'others join with gossip.keras.callback("{swarm.ticket}")')
+
+    def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
+        if self._fit is not None:
+            self._fit.is_last_epoch = epoch + 1 == self.params.get("epochs")
+
+    def on_train_batch_begin(self, batch: int, logs: Any = None) -> None:
+        if self._fit is not None:
+            self._fit.before_batches(batch)
+
+    def on_train_batch_end(self, batch: int, logs: Any = None) -> None:
+        if self._fit is not None and self._fit.after_batches(batch, (logs or {}).get("loss")):
+            self.model.stop_training = True
+
+    def on_test_begin(self, logs: Any = None) -> None:
+        if self._fit is not None and self._evaluates_mean:
+            self._fit.load_mean()
+
+    def on_train_end(self, logs: Any = None) -> None:
+        fit, self._fit = self._fit, None
+        if fit is None:
+            return
+        if fit.swarm is not None and not self.model.stop_training:  # the data ended before Keras had expected it
+            fit.restore_local_model()
+            fit.wait_for_end()
+        fit.leave()
+
+
+_fits: dict[int, _Fit] = {}  # by the id of the model
+
+
+class _Fit(Membership[Swarm]):
+    """One call of `fit` in a swarm. `batches` is the length of an epoch, or 0 if that is unknown."""
+
+    def __init__(self, model: Any, swarm: Swarm, call: FitCall, epochs: int, batches: int, hooks: ExitStack) -> None:
+        super().__init__()
+        self.swarm = swarm
+        self.is_last_epoch = False
+        self._model = model
+        self._callbacks = call.callbacks
+        self._batches = batches
+        self._first_batch = self._calls = 0
+        self._had_peers = False
+        self.decisions = decisions = Decisions(swarm, lambda: call.held_out_samples or 1)
+        decisions.hooks.enter_context(hooks)
+        share_decisions(decisions, call.callbacks)
+        total = swarm.total_steps
+        first_epoch = 0 if swarm.own_steps else call.first_epoch  # a member that returns has begun the run earlier
+        epochs += call.first_epoch - first_epoch
+        run_epochs = min(epochs, total / batches) if batches else epochs
+        self._epoch_schedules = EpochSchedules(decisions, call.callbacks, first_epoch, run_epochs)
+        self._rates = Rates(model, epochs * batches, total, swarm.own_steps)
+        decisions.hooks.enter_context(self._rates.attached())
+        _fits[id(model)] = self
+        decisions.hooks.callback(_fits.pop, id(model))
+        decisions.hooks.callback(LoopWatch(call.frame, lambda: self.leave(KeyboardInterrupt)).stop)
+
+    def before_batches(self, first: int) -> None:
+        """Prepare the steps that one call of the training function makes."""
+        if (swarm := self.swarm) is None:
+            return
+        self._first_batch = first
+        self.restore_local_model()  # only now, because ModelCheckpoint saves the mean after validation has ended
+        progress = swarm.progress
+        self._epoch_schedules.advance(progress)
+        self._rates.set(swarm.rate_factor, progress)
+
+    def after_batches(self, last: int, loss: Any) -> bool:
+        """Count the steps, and return whether training is over."""
+        if (swarm := self.swarm) is None:
+            return True
+        last = min(last, self._batches - 1) if self._batches else last
+        swarm.log(loss=loss)
+        for _ in range(self._first_batch, last + 1):
+            swarm.step()
+        self._calls += 1
+        self._had_peers = self._had_peers or len(swarm.keys) > 1
+        if swarm.progress == 1 or (self.is_last_epoch and last + 1 == self._batches):
+            self.wait_for_end()
+        if not self.has_ended(self._calls, is_last_step=False):
+            return False
+        self.finish()  # before the last validation and checkpoint
+        if swarm.digest and self._had_peers:
+            self._keep_final_model()
+        return True
+
+    def wait_for_end(self) -> None:
+        assert self.swarm is not None
+        progress = self.swarm.progress
+        self.swarm.wait_for_end()
+        if self.swarm.progress - progress > IDLE_SHARE_MAX:
+            warnings.warn(
+                f"fit() ran out of epochs at {progress:.0%} of the run, so the final model may have forgotten this "
+                "member's data; give it more epochs, since it stops by itself when the run is over",
+                stacklevel=2,
+            )
+
+    def _keep_final_model(self) -> None:
+        """Stop Keras from replacing the common model by this member's moving average, or by its best weights."""
+        assert self.decisions is not None
+        self.decisions.replace(self._model.optimizer, "finalize_variable_values", lambda *args: None)
+        for other in self._callbacks:
+            if isinstance(other, keras.callbacks.EarlyStopping) and other.restore_best_weights:
+                other.restore_best_weights = False
+                other.best_weights = None
+                self.decisions.hooks.callback(setattr, other, "restore_best_weights", True)
+                warnings.warn(
+                    "restore_best_weights is skipped, so that all members end with one model; ModelCheckpoint can "
+                    "save the best one",
+                    stacklevel=2,
+                )

@@ -1,0 +1,152 @@
+"""Finds the variables of a Keras model and its optimizer that members exchange, and those that must be equal."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import keras
+import numpy as np
+from numpy.typing import NDArray
+
+from gossip.arrays.layout import FlatLeaves
+from gossip.arrays.moments import bound_squares
+from gossip.errors import SpecError
+from gossip.keras.backends import Backend, find_backend
+from gossip.loop.fingerprint import FLOAT_STORAGE, PROJECTIONS, FrozenTensor
+
+STATISTICS = ("moving_mean", "moving_variance")
+
+
+class Variables(FlatLeaves):
+    """Named variables as one flat vector. Edits reach them with `flush`."""
+
+    def __init__(self, names: list[str], variables: list[Any], backend: Backend) -> None:
+        super().__init__(names, {number: tuple(variable.shape) for number, variable in enumerate(variables)})
+        self.variables = [variables[number] for number in self._numbers]
+        self._backend = backend
+        self._viewed: set[int] = set()  # edited in place
+
+    def dtype(self, index: int) -> np.dtype[Any]:
+        return np.dtype(self.variables[index].dtype)
+
+    def check(self) -> None:
+        """Do nothing: Keras does not replace variables during `fit`."""
+
+    def wait(self) -> None:
+        self._backend.wait(self.variables[0])
+
+    def edit(self, index: int, keeps_values: bool = True) -> NDArray[Any]:
+        if index not in self._edited and (view := self._backend.view(self.variables[index])) is not None:
+            self._edited[index] = view.reshape(-1)
+            self._viewed.add(index)
+        return super().edit(index, keeps_values)
+
+    def flush(self) -> None:
+        for index in self._edited.keys() - self._viewed:
+            self._backend.write(self.variables[index], self._edited[index].reshape(self.shapes[index]))
+        self._edited = {}
+        self._viewed = set()
+
+    def _values(self, index: int) -> NDArray[Any]:
+        return self._backend.read(self.variables[index])
+
+
+class ModelVariables:
+    """What a member exchanges. Raises SpecError if the model is not built, or has nothing to train.
+
+    Attributes:
+        weights: The trained variables, and the running statistics of trainable layers.
+        squares: Adam's second moments, if one optimizer has them for all trained variables.
+        momentum: Likewise SGD's momentum.
+        frozen: Summaries of the variables that nothing changes, by name.
+    """
+
+    def __init__(self, model: Any) -> None:
+        if not (model.built and all(layer.built for layer in model.layers if layer.weights)) or not model.weights:
+            raise SpecError(
+                f"the model {model.name} is not built, so it has no weights yet; begin it with keras.Input(shape), or "
+                "call it on one batch before fit()"
+            )
+        optimizers = find_optimizers(model)
+        if len(optimizers) == 1 and not model.optimizer.built:  # TensorFlow would do that in the first step
+            model.optimizer.build(model.trainable_variables)
+        self._backend = backend = find_backend(model)
+        found = list(_named_variables(model))
+        exchanged = [entry for entry in found if entry.is_exchanged]
+        if not any(entry.variable.trainable for entry in exchanged):
+            raise SpecError(f"the model {model.name} has no trainable weights; set trainable = True on some layers")
+        self.weights = Variables([entry.name for entry in exchanged], [entry.variable for entry in exchanged], backend)
+        self.frozen = {entry.name: _summary(backend.read(entry.variable)) for entry in found if entry.is_frozen}
+        self._firsts = self._moments(optimizers, "_momentums")
+        self.squares = self._moments(optimizers, "_velocities") if self._firsts else None
+        self.momentum = self._moments(optimizers, "momentums")
+
+    def flush(self) -> None:
+        """Move all edits to the model and its optimizer."""
+        if self.squares is not None and self._firsts is not None:
+            bound_squares(self.squares, self._firsts.read)
+        for variables in filter(None, (self.weights, self.squares, self.momentum)):
+            variables.flush()
+
+    def _moments(self, optimizers: list[Any], attribute: str) -> Variables | None:
+        """Return an optimizer's list of one variable for each trained one, in the order of `weights`."""
+        trained = self.weights.variables[: self.weights.trained]
+        for optimizer in optimizers:
+            owners = map(id, getattr(optimizer, "_trainable_variables", ()))
+            moments = dict(zip(owners, getattr(optimizer, attribute, ()), strict=False))
+            if all(moments.get(id(variable)) is not None for variable in trained):
+                names = list(map(str, range(len(trained))))
+                return Variables(names, [moments[id(variable)] for variable in trained], self._backend)
+        return None
+
+
+def find_optimizers(model: Any) -> list[Any]:
+    """Return the optimizers that make a model's steps, without wrappers. A custom model may hold several."""
+    found = {id(value): value for value in vars(model).values() if isinstance(value, keras.Optimizer)}
+    parts = (part for optimizer in found.values() for part in getattr(optimizer, "optimizers", [optimizer]))
+    return [getattr(optimizer, "inner_optimizer", optimizer) for optimizer in parts]
+
+
+class _Entry(NamedTuple):
+    name: str
+    variable: Any
+    is_exchanged: bool
+    is_frozen: bool  # a variable that is neither is a layer's own state, and stays local
+
+
+def _named_variables(model: Any) -> Iterator[_Entry]:
+    """Name the floating-point variables by their layers' classes.
+
+    Keras's own names depend on how many layers the process has made, so they may differ between members.
+    """
+    layers = {
+        id(variable): layer
+        for layer in model._flatten_layers()
+        for variable in (*layer._trainable_variables, *layer._non_trainable_variables)
+    }
+    counts: Counter[str] = Counter()
+    prefixes: dict[int, str] = {}
+    for variable in model.weights:
+        layer = layers.get(id(variable), model)
+        if id(layer) not in prefixes:
+            kind = re.sub(r"(?<=[a-z])(?=[A-Z])", "_", type(layer).__name__).lower()
+            prefixes[id(layer)] = f"{kind}_{counts[kind]}" if counts[kind] else kind
+            counts[kind] += 1
+        if "float" in variable.dtype:
+            name = f"{prefixes[id(layer)]}/{re.sub(r'^variable_[0-9]+$', 'variable', variable.name)}"
+            is_exchanged = variable.trainable or (layer.trainable and variable.name in STATISTICS)
+            is_fixed = not layer.trainable or isinstance(layer, keras.layers.Normalization)
+            is_weight = any(variable is weight for weight in layer._trainable_variables)
+            yield _Entry(name, variable, is_exchanged, not is_exchanged and (is_fixed or is_weight))
+
+
+def _summary(values: NDArray[Any]) -> FrozenTensor:
+    """Return the norm, and projections on outer products of random signs, whose squares estimate the norm's."""
+    matrix = np.asarray(values, np.float32).reshape(-1, max(values.shape[-1:] or (1,)) or 1)
+    rng = np.random.RandomState(0)  # its values are the same in all versions of NumPy
+    rows, columns = (rng.choice(np.array([-1, 1], np.float32), (size, PROJECTIONS)) for size in matrix.shape)
+    projections = (rows * (matrix @ columns)).sum(0)
+    return FrozenTensor(FLOAT_STORAGE, np.array([np.linalg.norm(matrix), *projections], "<f4").tobytes())

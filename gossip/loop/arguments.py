@@ -1,0 +1,75 @@
+"""Checks the arguments that every library's `join` has, and turns them into a node's options and a run's settings."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from numbers import Integral
+from pathlib import Path
+from typing import Any
+
+from gossip.errors import SpecError
+from gossip.live.node_folder import router_options
+from gossip.loop.node import LoopOptions
+from gossip.loop.saved_member import SavedMember
+from gossip.loop.user_model import UserModel
+from gossip.rule import Rule
+from gossip.spec.experiment import Experiment, from_table
+
+
+def check_scaling(scaling: str) -> None:
+    """Raise SpecError unless `scaling` is "none" or "members"."""
+    if scaling not in ("none", "members"):
+        raise SpecError(f'scaling={scaling!r}: expected "members" or "none"')
+
+
+def checked_samples(samples: Any) -> int:
+    """Return the size of a training set as an int. Raises SpecError unless it is a whole number above 0."""
+    if isinstance(samples, bool) or not isinstance(samples, Integral) or int(samples) < 1:
+        raise SpecError(
+            f"samples={samples!r:.60}: expected the number of this member's training samples, such as len(dataset)"
+        )
+    return int(samples)
+
+
+def loop_options(
+    ticket: str | SavedMember | None,
+    listen: str,
+    advertise: str,
+    meet: str | Sequence[str],
+    open_port: bool,
+    upload: str,
+    folder: str | Path | None,
+    fresh: bool,
+    rule: Rule | None,
+    samples: int | None,
+) -> LoopOptions:
+    """Check and collect the arguments that every library's `join` has. Raises SpecError."""
+    if not isinstance(rule, Rule | None):
+        raise SpecError(f"rule={rule!r}: expected a gossip.rule.Rule, such as Rule() or Rule(codec=my_codec)")
+    saved_member = ticket if isinstance(ticket, SavedMember) else None
+    return LoopOptions(
+        ticket="" if saved_member is not None or ticket is None else str(ticket),
+        listen=listen,
+        advertise=advertise,
+        upload=upload,
+        run_dir=Path(folder) if folder else None,
+        resume_from=saved_member,
+        fresh=fresh,
+        rule=rule or Rule(),
+        samples=0 if samples is None else checked_samples(samples),
+        **router_options(meet, open_port),
+    )
+
+
+def loop_experiment(model: UserModel, steps: int, name: str, scaling: str = "none", **machine: str) -> Experiment:
+    """Build the run's settings for a swarm of user-written loops. Their `samples` field counts optimizer steps.
+
+    Args:
+        model: The model to exchange.
+        steps: The optimizer steps of all members together.
+        name: The run's name.
+        scaling: How the learning rate scales, "none" or "members".
+        **machine: Keys of the experiment's [node] section.
+    """
+    train = {"samples": max(1, steps), "batch": 1, "momentum": model.momentum_coefficient, "scaling": scaling}
+    return from_table({"name": name, "model": {"torch": list(model.names)}, "train": train, "node": machine})

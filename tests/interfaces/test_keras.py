@@ -1,0 +1,204 @@
+"""What is particular to Keras: its schedules, callbacks, optimizers and kinds of variables."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import keras
+import numpy as np
+import pytest
+from keras import callbacks, layers
+from linear_members import TRUTH, X, initial_weight, keras_model
+
+import gossip.keras
+from gossip.errors import GossipError, SpecError
+from gossip.keras.fit_call import count_samples
+from gossip.keras.variables import ModelVariables
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("patient")]
+Y = X @ TRUTH
+
+
+def member(folder: Path, ticket: str = "", **options: Any) -> Any:
+    return gossip.keras.callback(ticket, listen="tcp://127.0.0.1:0", folder=folder, **options)
+
+
+def fit(model: Any, *hooks: Any, epochs: int = 10**4, **options: Any) -> Any:
+    return model.fit(X, Y, 16, epochs, verbose=0, shuffle=False, callbacks=list(hooks), **options).history
+
+
+def fit_pair(tmp_path: Path, run: Callable[[int, list[Any]], Any], **options: Any) -> tuple[list[Any], list[Any]]:
+    """Call `run(number, callbacks)` for two members, which begin each epoch together. Return them and the results."""
+    members = [member(tmp_path / "0", **options)]
+    begun = [0.0, 0.0]
+
+    def hooks(number: int) -> list[Any]:
+        def meet(epoch: int, logs: Any) -> None:
+            begun[number] = epoch + 1
+            swarm = members[number].swarm
+            time.sleep(0.02)
+            while begun[1 - number] < begun[number] and not swarm._node.is_over:
+                swarm.members  # noqa: B018, since reading it serves downloads
+                time.sleep(0.005)
+            if epoch + 1 == members[number].params["epochs"]:
+                begun[number] = math.inf
+
+        return [members[number], callbacks.LambdaCallback(on_epoch_begin=meet)]
+
+    def run_member(number: int) -> Any:
+        try:
+            return run(number, hooks(number))
+        finally:
+            begun[number] = math.inf
+
+    with ThreadPoolExecutor(2) as pool:
+        first = pool.submit(run_member, 0)
+        while members[0].swarm is None:
+            assert not first.done(), first.result()
+            time.sleep(0.01)
+        members.append(member(tmp_path / "1", members[0].swarm.ticket, **options))
+        second = pool.submit(run_member, 1)
+        return members, [first.result(), second.result()]
+
+
+@pytest.mark.parametrize("steps_per_execution", [1, 2])
+def test_single_member_trains_as_keras_would_and_leaves_no_trace(tmp_path: Path, steps_per_execution: int) -> None:
+    def new_model() -> Any:
+        rate = 0.05 if steps_per_execution > 1 else keras.optimizers.schedules.CosineDecay(0.05, 20)
+        return keras_model(initial_weight(), keras.optimizers.Adam(rate), steps_per_execution=steps_per_execution)
+
+    def halving() -> list[Any]:
+        return [callbacks.LearningRateScheduler(lambda epoch, rate: rate / 2)] if steps_per_execution > 1 else []
+
+    plain, model = new_model(), new_model()
+    fit(plain, *halving(), epochs=5)
+    saving = callbacks.ModelCheckpoint(tmp_path / "model.keras")
+    fit(model, hook := member(tmp_path / "run"), saving, *halving(), epochs=5)
+    assert hook.swarm.total_steps == 20 and hook.swarm.progress == 1
+    for trained in (model, keras.saving.load_model(tmp_path / "model.keras")):
+        assert np.allclose(trained.get_weights()[0], plain.get_weights()[0], atol=1e-4)
+    assert not {"train_step", "apply"} & {*vars(model), *vars(model.optimizer)}
+
+
+def test_schedules_follow_the_swarm(tmp_path: Path) -> None:
+    """Each member makes half of the steps."""
+
+    def run(number: int, hooks: list[Any]) -> Any:
+        model = keras_model(initial_weight(), keras.optimizers.SGD(1.0))
+        epochs: list[int] = []
+        count = callbacks.LambdaCallback(on_epoch_end=lambda epoch, logs: hooks[0].swarm._flush_step_count())
+        fit(model, *hooks, count, callbacks.LearningRateScheduler(lambda epoch, rate: epochs.append(epoch) or rate))
+        return epochs
+
+    members, epochs = fit_pair(tmp_path, run, steps=160)
+    for hook, seen in zip(members, epochs, strict=True):
+        assert seen == list(range(len(seen))) and hook.swarm.own_steps / 4 < len(seen) <= 40
+
+
+def test_optimizers_schedule_follows_the_swarms_progress(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gossip.keras.Swarm, "progress", 0.75)
+    model = keras_model(initial_weight(), keras.optimizers.SGD(keras.optimizers.schedules.PolynomialDecay(1, 100, 0)))
+    stop = callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs: setattr(model, "stop_training", True))
+    fit(model, member(tmp_path, steps=100), stop)
+    gradient = 2 / Y[:16].size * X[:16].T @ (X[:16] @ initial_weight() - Y[:16])
+    assert np.allclose(model.get_weights()[0], initial_weight() - 0.25 * gradient, atol=1e-5)
+
+
+def test_members_lower_their_rates_and_stop_together(tmp_path: Path) -> None:
+    """The second member's own score never improves, so that alone it would stop after a few epochs."""
+
+    def run(number: int, hooks: list[Any]) -> Any:
+        def set_score(epoch: int, logs: dict[str, float]) -> None:
+            logs["score"] = 1.0 if number else max(0, 20 - epoch)
+
+        model = keras_model(initial_weight(), keras.optimizers.SGD(1.0, use_ema=True))
+        stopping = callbacks.EarlyStopping("score", patience=12, mode="min", restore_best_weights=True)
+        plateau = callbacks.ReduceLROnPlateau("score", 0.5, patience=5, mode="min", min_lr=0.5)
+        history = fit(model, callbacks.LambdaCallback(on_epoch_end=set_score), stopping, plateau, *hooks)
+        return history, model.get_weights()[0]
+
+    with pytest.warns(UserWarning, match="restore_best_weights is skipped"):
+        members, results = fit_pair(tmp_path, run, steps=10**6)
+    assert members[0].swarm.digest == members[1].swarm.digest is not None
+    assert np.array_equal(results[0][1], results[1][1]) and set(results[1][0]["score"]) == {1.0}
+    for history, _ in results:
+        assert history["learning_rate"][18] == 1 and history["learning_rate"][-1] == 0.5 and len(history["loss"]) > 28
+
+
+def test_member_without_enough_epochs_waits_for_the_final_model(tmp_path: Path) -> None:
+    def run(number: int, hooks: list[Any]) -> Any:
+        model = keras_model(initial_weight(), keras.optimizers.SGD(1.0))
+        history = fit(model, *hooks, epochs=2 if number else 100, validation_data=(X, Y))
+        return history["val_loss"][-1]
+
+    with pytest.warns(UserWarning, match="ran out of epochs"):
+        _, losses = fit_pair(tmp_path, run, steps=24, evaluates_mean=True)
+    assert losses[0] == losses[1]
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_interrupted_fit_leaves_the_swarm_and_can_go_on(tmp_path: Path, is_restarted: bool) -> None:
+    def interrupt(epoch: int, logs: Any) -> None:
+        if epoch == 5:
+            raise KeyboardInterrupt
+
+    def backup() -> list[Any]:
+        return [callbacks.BackupAndRestore(tmp_path / "backup")] if is_restarted else []
+
+    model = keras_model(initial_weight(), keras.optimizers.Adam(0.03))
+    first, again = (member(tmp_path / "run", steps=40) for _ in range(2))
+    pause = callbacks.LambdaCallback(on_epoch_end=lambda epoch, logs: first.swarm._flush_step_count())
+    with pytest.raises(KeyboardInterrupt):
+        fit(model, pause, first, *backup(), callbacks.LambdaCallback(on_epoch_end=interrupt))
+    if is_restarted:
+        while first.swarm.saved_on_exit is None or first.swarm.saved() is not None:
+            time.sleep(0.05)
+        first._fit.leave()  # waits until the member has left
+        model = keras_model(initial_weight(), keras.optimizers.Adam(0.03))
+    fit(model, again, *backup())
+    assert again.swarm.key == first.swarm.key and int(model.optimizer.iterations.numpy()) == 40
+
+
+def test_variables_are_named_alike_in_every_process_and_frozen_ones_are_compared() -> None:
+    def variables(scale: float = 1.0) -> ModelVariables:
+        frozen = layers.Dense(3, use_bias=False, kernel_initializer="ones", trainable=False)
+        scaling = layers.Normalization()
+        parts = [scaling, frozen, layers.BatchNormalization(trainable=False), layers.Dropout(0.5), layers.Dense(2)]
+        model = keras.Sequential([keras.Input((40,)), *parts, layers.BatchNormalization(scale=False)])
+        scaling.adapt(X * scale)
+        model.compile(keras.optimizers.LossScaleOptimizer(keras.optimizers.AdamW()), "mse")
+        return ModelVariables(model)
+
+    first, second, other = variables(), variables(), variables(1.1)
+    statistics = [f"batch_normalization_1/{name}" for name in ("beta", "moving_mean", "moving_variance")]
+    assert first.weights.names == second.weights.names == ["dense_1/kernel", "dense_1/bias", *statistics]
+    assert first.weights.trained == 3 and first.squares.shapes == first.weights.shapes[:3]
+    assert first.frozen == second.frozen and len(first.frozen) == 7
+    differing = [name for name, tensor in first.frozen.items() if not tensor.is_near(other.frozen[name])]
+    assert differing == ["normalization/mean", "normalization/variance"]
+
+
+def test_bad_input_is_named(tmp_path: Path) -> None:
+    with pytest.raises(SpecError, match="not built"):
+        ModelVariables(keras.Sequential([layers.Dense(2)]))
+    with pytest.raises(SpecError, match="got step=: expected one of steps, "):
+        gossip.keras.callback(step=5)
+    model = keras_model(initial_weight(), "sgd")
+    with pytest.raises(GossipError, match="number of batches of this fit"):
+        model.fit(((X, Y) for _ in range(9)), verbose=0, shuffle=False, callbacks=[member(tmp_path)])
+
+
+def test_samples_are_counted() -> None:
+    class Batches(keras.utils.PyDataset):
+        def __len__(self) -> int:
+            return 4
+
+        def __getitem__(self, index: int) -> Any:
+            return X[:16], Y[:16]
+
+    assert [count_samples(data) for data in (X, {"a": X}, [X, Y], Batches(), iter(X), None)] == [64] * 4 + [0, 0]
