@@ -17,6 +17,9 @@ from gossip.arrays.layout import FlatLeaves
 from gossip.arrays.trees import flatten, is_exchanged, is_jax_array
 from gossip.errors import SpecError
 
+# Scaling a step takes two passes over the parameters. So factors near 1 are collected until they add up to this change.
+SCALING_MIN = 0.25
+
 
 class Leaves(FlatLeaves):
     """The exchanged leaves of a tree."""
@@ -31,6 +34,7 @@ class Leaves(FlatLeaves):
         self._replaced: dict[int, weakref.ref[Any]] = {}  # leaves for which `tree` has returned others
         self._before_step: list[Any] = []  # copies of the trained leaves, while the next step is to be scaled
         self._factor = 1.0
+        self._unapplied = 0.0  # the sum of (factor - 1) since the last scaled step
 
     def dtype(self, index: int) -> np.dtype[Any]:
         return np.dtype(getattr(self._all[self._numbers[index]], "dtype", np.float64))
@@ -74,13 +78,13 @@ class Leaves(FlatLeaves):
         self._edited = {}
 
     def result_of_step(self, given: list[Any], factor: float) -> Any:
-        """Return the tree for the next step, which will be scaled by `factor`. `given` came from `take`."""
-        if factor == 1.0:
-            self._before_step = []
+        """Return the tree for the next step, whose length should be scaled by `factor`. `given` came from `take`."""
+        self._before_step = []
         tree = self.tree()
-        if factor != 1.0 and not self._before_step:
+        self._unapplied += factor - 1
+        if abs(self._unapplied) >= SCALING_MIN:
+            self._factor, self._unapplied = max(0.0, 1 + self._unapplied), 0.0
             self._before_step = [_copy(self._all[number]) for number in self._numbers[: self.trained]]
-        self._factor = factor
         changed = (number for number in self._numbers if self._all[number] is not given[number])
         self._replaced = {n: weakref.ref(given[n]) for n in changed if isinstance(given[n], np.ndarray)}
         return tree
@@ -119,10 +123,10 @@ class Leaves(FlatLeaves):
         numbers = self._numbers[: self.trained]
         new = [self._all[number] for number in numbers]
         if all(map(is_jax_array, new + self._before_step)):
-            scaled, self._before_step = _jitted_scaling()(self._before_step, new, self._factor)
+            scaled = _jitted_scaling()(self._before_step, new, self._factor)
         else:
             scaled = [_scaled(*pair, self._factor) for pair in zip(self._before_step, new, strict=True)]
-            self._before_step = list(map(_copy, scaled))
+        self._before_step = []
         for number, leaf in zip(numbers, scaled, strict=True):
             self._all[number] = leaf
 
@@ -170,7 +174,7 @@ def _scaled(before: Any, after: Any, factor: float) -> Any:
 
 @cache
 def _jitted_scaling() -> Any:
-    """Return a function that gives the scaled leaves twice: for the user to donate, and in place of `before`."""
+    """Return a function that gives the scaled leaves, in the memory of `before`."""
     jax = sys.modules["jax"]
 
     def scale_leaf(before: Any, after: Any, factor: Any) -> Any:
@@ -179,8 +183,7 @@ def _jitted_scaling() -> Any:
         wide = after.astype("float32")
         return (wide + (factor - 1) * (wide - before)).astype(after.dtype)
 
-    def scale(before: list[Any], after: list[Any], factor: Any) -> tuple[list[Any], list[Any]]:
-        scaled = [scale_leaf(*pair, factor) for pair in zip(before, after, strict=True)]
-        return scaled, [leaf.copy() for leaf in scaled]
+    def scale(before: list[Any], after: list[Any], factor: Any) -> list[Any]:
+        return [scale_leaf(*pair, factor) for pair in zip(before, after, strict=True)]
 
     return jax.jit(scale, donate_argnums=0)

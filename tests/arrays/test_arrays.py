@@ -67,11 +67,11 @@ def test_edits_keep_types_and_leave_the_users_arrays_alone(xp: Any) -> None:
 def test_factor_scales_each_step_but_neither_updates_nor_statistics(xp: Any) -> None:
     leaves = Leaves({"w": xp.zeros(2, "float32"), "running_mean": xp.zeros(1), "running_var": xp.zeros(1)})
     params = leaves.tree()
-    for factor in (3.0, 0.5, 1.0, 1.0):
+    for factor in (3.0, 0.5, 0.875, 0.875, 1.0, 1.0):
         given = leaves.take({name: value + 1 for name, value in params.items()})
         leaves.edit(0)[:] += 100
         params = leaves.result_of_step(given, factor)
-    assert params["w"].tolist() == [400 + 1 + 3 + 0.5 + 1] * 2 and params["running_mean"] == 4
+    assert params["w"].tolist() == [600 + 1 + 3 + 0.5 + 2 * 0.875 + 1] * 2 and params["running_mean"] == 6
 
 
 @pytest.mark.parametrize(
